@@ -13,9 +13,9 @@ pub(crate) fn found<T>(done: Result<T, DiskError>) -> Result<Option<T>, DiskErro
 }
 
 /// The advice for a server whose data no peer can restore.
-const SALVAGE_ADVICE: &str = "No file was changed. Put the right files back and start again, restore \
-                              a backup, or save what is readable with 'kvraft export salvaged.db \
-                              --data-dir DIR --salvage'";
+const SALVAGE_ADVICE: &str = "No file was changed. Put the right files back and start again, \
+                              restore a backup, or save what is readable with 'kvraft export \
+                              salvaged.db --data-dir DIR --salvage'";
 
 /// An error from creating or opening a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -160,7 +160,7 @@ pub enum OpenError {
         /// Description of the damage.
         detail: String,
         /// The failed write.
-        error: DiskError,
+        error: Box<DiskError>,
     },
 }
 

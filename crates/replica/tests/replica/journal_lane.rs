@@ -63,7 +63,10 @@ fn whole_log_is_not_released_while_the_table_is_damaged() {
             &mut vec![JournalIn::TableDamaged(is_damaged), release],
             &mut outputs,
         );
-        let is_kept = |it: &LaneOutput| matches!(it, LaneOutput::Node(NodeIn::Released(at)) if at.index == Index::ZERO);
-        assert_eq!(outputs.iter().any(is_kept), is_damaged);
+        let released = outputs.iter().find_map(|output| match output {
+            LaneOutput::Node(NodeIn::Released(position)) => Some(position.index),
+            _ => None,
+        });
+        assert_eq!(released == Some(Index::ZERO), is_damaged);
     }
 }

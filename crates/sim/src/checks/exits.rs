@@ -156,7 +156,7 @@ fn check_start(world: &World, id: MemberId, error: &ReplicaError, out: &mut Find
         }
         ReplicaError::Store(OpenError::NoSpaceToRebuild { error, .. }) => {
             let has_cause = server.lacks_data() || server.has_flipped_records;
-            let is_full = has_occurred(server, &error.clone().into());
+            let is_full = has_occurred(server, &Damage::Disk(*error.clone()));
             out.counts.add_if(exemptions::ENLARGED_DISK, has_cause && is_full)
         }
         ReplicaError::Unsupported(_) => !has_lost_data,

@@ -14,7 +14,7 @@ pub(super) enum Log {
     /// It has every entry since the first, so it replaces any table.
     Whole(Replacement),
     /// It has released its first entries, and has lost none of the others.
-    Complete,
+    Released,
     /// Damage has destroyed entries, or may have. The server still cannot vote twice in a term.
     Damaged,
     /// Its newest segment is missing, truncated or erased, so a vote may be lost too.
@@ -23,7 +23,7 @@ pub(super) enum Log {
 
 /// The state of the table, relative to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum TableState {
     /// It ends within the log. With the proof, the two hold all data, so the record segments that
     /// the table does not list are leftovers.
     Continued(Option<Replacement>),
@@ -89,8 +89,8 @@ pub(super) enum Refusal {
 /// The four groups of rows cover, in order: a table that the log rebuilds, a loss that prevents
 /// the start, a loss that peers restore or the operator accepts, and a usable table.
 #[rustfmt::skip]
-pub(super) fn decide(log: Log, state: State, fallback: Fallback) -> Plan {
-    use self::{Fallback::*, Log::*, Plan::*, State::*};
+pub(super) fn decide(log: Log, state: TableState, fallback: Fallback) -> Plan {
+    use self::{Fallback::*, Log::*, Plan::*, TableState::*};
     match (log, state, fallback) {
         // log          table                        fallback
         (Whole(proof),  Unusable,                    Peers | Nothing)    => Rebuild(Some(proof)),

@@ -6,7 +6,7 @@
 use kvraft_base::{ClusterId, Damage, Disk, DiskErrorKind, Index, MemberId, Members};
 
 use super::{
-    decide::{Fallback, Log, Plan, Refusal, State, decide},
+    decide::{Fallback, Log, Plan, Refusal, TableState, decide},
     new_cluster,
 };
 use crate::{
@@ -133,7 +133,7 @@ impl Inspection {
         let mut log = journal::inspect(disk, &identity, options, applied)?;
         let state = match &table {
             Ok(table) => state_of(disk, &identity, &mut log, table)?,
-            Err(_) => State::Unusable,
+            Err(_) => TableState::Unusable,
         };
         let fallback = if options.accepts_lost_end {
             Fallback::Operator
@@ -143,7 +143,7 @@ impl Inspection {
             Fallback::Peers
         };
         let plan = decide(log_of(&log), state, fallback);
-        if state == State::Ahead {
+        if state == TableState::Ahead {
             let detail = format!("the log ends at {}, but the table holds {applied}", log.last());
             log.set_end_lost(detail);
         }
@@ -216,7 +216,7 @@ fn log_of(log: &InspectedJournal) -> Log {
     if log.loss().is_some() {
         return Log::Damaged;
     }
-    log.replacement(Index::ZERO).map_or(Log::Complete, Log::Whole)
+    log.replacement(Index::ZERO).map_or(Log::Released, Log::Whole)
 }
 
 /// Compares the table with the log. If the log continues it, the log also learns its members.
@@ -225,31 +225,31 @@ fn state_of(
     identity: &Identity,
     log: &mut InspectedJournal,
     table: &Table,
-) -> Result<State, OpenError> {
+) -> Result<TableState, OpenError> {
     let applied = table.applied();
     let journal = log.journal();
     if applied.index < journal.released().index {
         let is_committed = journal.is_base_committed();
-        return Ok(if is_committed { State::Behind } else { State::BehindLostEntries });
+        return Ok(if is_committed { TableState::Behind } else { TableState::BehindLostEntries });
     }
     if journal.contains(applied).map_err(OpenError::of_journal)? {
         if let Some(members) = certain_members(table, identity)? {
             log.learn_members(applied.index, &members);
         }
         if table.has_all_segments() {
-            return Ok(State::Continued(log.replacement(applied.index)));
+            return Ok(TableState::Continued(log.replacement(applied.index)));
         }
         let is_old = table.has_unlisted_segments()?;
-        return Ok(if is_old { State::Mismatched } else { State::Continued(None) });
+        return Ok(if is_old { TableState::Mismatched } else { TableState::Continued(None) });
     }
     match read_marker(disk)? {
-        InstallMarker::At(position) if position == applied => Ok(State::Installed),
+        InstallMarker::At(position) if position == applied => Ok(TableState::Installed),
         InstallMarker::Damaged => {
             let detail = "the snapshot install marker is corrupt".into();
             Err(OpenError::Damaged { path: MARKER_PATH.into(), detail })
         }
-        _ if log.has_lost(applied) => Ok(State::AheadOfDamage),
-        _ => Ok(State::Ahead),
+        _ if log.has_lost(applied) => Ok(TableState::AheadOfDamage),
+        _ => Ok(TableState::Ahead),
     }
 }
 
@@ -271,7 +271,7 @@ fn is_alone(
     let me = identity.member;
     let journal: &Journal = log.journal();
     match journal.last_members() {
-        // A learner never leads, so it cannot restore anything. A lost entry may have added a voter.
+        // A learner never leads, so it restores nothing. A lost entry may have added a voter.
         Some(members) => {
             let may_have_grown = log.loss().is_some() && journal.may_exceed(members);
             Ok(members.is_quorum(|voter| voter == me) && !may_have_grown)

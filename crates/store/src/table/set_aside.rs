@@ -209,7 +209,10 @@ pub(crate) fn replace_table(
     let path = match (prepare_empty_table(disk), replacement) {
         (Ok(()), _) => rename_files(disk)?,
         (Err(TableError::Damage(Damage::Disk(error))), None) if error.is_out_of_space() => {
-            return Err(OpenError::NoSpaceToRebuild { detail: damage.to_string(), error });
+            return Err(OpenError::NoSpaceToRebuild {
+                detail: damage.to_string(),
+                error: error.into(),
+            });
         }
         (Err(TableError::Damage(Damage::Disk(error))), Some(proof)) if error.is_out_of_space() => {
             let path = rename_files(disk)?;

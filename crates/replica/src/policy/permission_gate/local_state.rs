@@ -11,7 +11,8 @@ pub(super) fn deficiency(node: &Node, machine: &MachineLane) -> Option<UnknownCa
     let (status, kv) = (node.raft().own_status(), machine.kv());
     let applied = kv.applied().index;
     // A server that joined must have reached its own addition, which follows all earlier changes.
-    let is_member = kv.members().map_or(node.is_founder(), |members| members.contains(status.id));
+    let is_member =
+        kv.members().map_or_else(|| node.is_founder(), |members| members.contains(status.id));
     let is_enabled = kv.auth_status().enabled;
     let mut unapplied = node.raft().entries_after(applied);
     if status.state_missing {

@@ -1,5 +1,7 @@
 //! Tests of damaged records that have no copy.
 
+#![expect(clippy::unwrap_used, reason = "tests may unwrap")]
+
 mod generated;
 
 use std::{ops::ControlFlow, time::Duration};

@@ -93,7 +93,9 @@ pub(in crate::table) fn salvage_block(
     let found = |record: Record<'_>| {
         let bytes =
             data.slice(record.value.start.min(data.len())..record.value.end.min(data.len()));
-        (Bytes::copy_from_slice(record.key), bytes, record.value_in(&data).is_some())
+        // Zeroes in a damaged row decode as an empty record, whose checksum is 0 too.
+        let is_intact = !record.key.is_empty() && record.value_in(&data).is_some();
+        (Bytes::copy_from_slice(record.key), bytes, is_intact)
     };
     block.records().map(found).collect()
 }
@@ -162,4 +164,15 @@ fn repair_block(
     }
     edit.end_block();
     Ok(repaired_count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zeroed_row_yields_no_intact_record() {
+        let found = salvage_block(b"key", &[0; 12], &BTreeMap::new());
+        assert_eq!(found, [(Bytes::new(), Bytes::new(), false)]);
+    }
 }
