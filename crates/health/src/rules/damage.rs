@@ -93,6 +93,7 @@ fn lost_records(cluster: &Cluster<'_>, member: &Observation, count: f64) -> Find
     };
     let cause = format!("{cause}, the first at revision {revision}.");
     let advice = "Start any missing servers. If none has a copy, overwrite or delete the keys that \
-                  its log names as `lost record`, and run the compaction that it logs.";
+                  its log names as `lost record`, and run the compaction that it logs. If it \
+                  names none, save the rest with `kvraft export --salvage`.";
     Finding::new(Kind::Damage, &[member], cause, advice, cluster.log_command(member)).critical()
 }

@@ -92,10 +92,11 @@ impl Service {
     pub(crate) async fn confirm_permissions(self) {
         loop {
             let gate = self.gate().wait_for(|gate| gate.wanted_read().is_some()).await;
+            // A follower with a full queue can send its clients elsewhere, but a leader cannot.
+            let urgency = if gate.is_following() { Urgency::Ordinary } else { Urgency::Urgent };
             let query = Box::new(cheapest_query());
-            // A denial confirms the state as well as a result does, so the read needs no user. It
-            // is urgent, because keep-alives wait for it.
-            let read = self.submit_query(Urgency::Urgent, query, true, self.0.request_timeout);
+            // A denial confirms the state as well as a result does, so the read needs no user.
+            let read = self.submit_query(urgency, query, true, self.0.request_timeout);
             match (read.await, gate.wanted_read()) {
                 (Ok(_), Some(round)) => self.gate().update(|gate| gate.on_caught_up(round)),
                 _ => tokio::time::sleep(PermissionGate::RETRY_INTERVAL).await,

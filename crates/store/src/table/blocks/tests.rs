@@ -260,7 +260,8 @@ fn unknown_page_format_is_rejected_and_is_not_damage() {
 fn corrupt_page_format_version_is_damage_and_can_be_salvaged() {
     for offset in SLOT_OFFSETS {
         let disk = with_unknown_page_format(offset, false);
-        let error = crate::recovery::open::open(&disk, &Options::default(), None).unwrap_err();
+        let inspection = crate::inspect(&disk, &Options::default(), None).unwrap();
+        let error = inspection.read().unwrap_err();
         assert!(error.table_damage().is_some(), "{error}");
         let table = crate::offline::salvage::salvage(&disk).unwrap().table;
         table.for_each_loss(&mut |loss| panic!("{loss:?}"));
