@@ -107,11 +107,13 @@ impl Trial {
         }
         let is_alone = damaged.len() == 1;
         out.counts.add(if is_alone { ALONE } else { ALIKE }, 1);
+        // Only a majority has the last writes, and damage to their batches hides that they existed.
+        let may_lose = !is_alone && self.harm.may_hit_last_batch();
         let (before, saved) = (self.each_disk(files_of), self.salvaged_keys());
         for _ in 0..2 {
             self.start()?;
             if self.cluster.await_service() {
-                return self.check_reads(is_alone, out);
+                return self.check_reads(may_lose, out);
             }
             if is_alone && !self.cluster.has_exited() {
                 return Err("the sole member neither serves nor exits".into());
@@ -120,10 +122,13 @@ impl Trial {
             self.check_salvage(&saved)?;
         }
         out.counts.add(PUT_BACK, 1);
+        let mut are_all_back = true;
         for (id, machine) in &self.cluster.machines {
-            harm::put_back(&machine.disk, damaged[id].as_ref(), &intact[id], &before[id]);
+            are_all_back &=
+                harm::put_back(&machine.disk, damaged[id].as_ref(), &intact[id], &before[id]);
         }
-        self.check_restored()
+        // The members may have elected a leader without their last batches, and then lacked space.
+        self.check_restored(may_lose && !are_all_back, out)
     }
 
     /// Writes keys, and cuts the power. Returns the files as they were after the first round.
@@ -169,9 +174,7 @@ impl Trial {
         Ok(())
     }
 
-    fn check_reads(&mut self, is_alone: bool, out: &mut Findings) -> Tried {
-        // Only a majority has the last writes, and damage to their batches hides that they existed.
-        let may_lose = !is_alone && self.harm.may_hit_last_batch();
+    fn check_reads(&mut self, may_lose: bool, out: &mut Findings) -> Tried {
         for (id, key, read) in self.read_all(1) {
             match read {
                 Read::Value(value) if value == self.acknowledged[&key] => {}
@@ -193,14 +196,16 @@ impl Trial {
         Ok(())
     }
 
-    fn check_restored(&mut self) -> Tried {
+    fn check_restored(&mut self, may_lose: bool, out: &mut Findings) -> Tried {
         let prefix = "after the files were put back";
         self.cluster.start_all().map_err(|error| format!("{prefix}, a start fails: {error}"))?;
         if !self.cluster.await_service() {
             return Err(format!("{prefix}, no server serves").into());
         }
         for (id, key, read) in self.read_all(SERVICE_TIMEOUT_COUNT) {
-            if read != Read::Value(self.acknowledged[&key].clone()) {
+            let is_lost = read == Read::Missing;
+            let is_exempt = out.counts.add_if(exemptions::QUORUM_NEEDS_DATA, may_lose && is_lost);
+            if !is_exempt && read != Read::Value(self.acknowledged[&key].clone()) {
                 return Err(format!("{prefix}, server {id} does not return {key:?}").into());
             }
         }

@@ -123,10 +123,15 @@ fn choose_offset(bytes: &[u8], prng: &mut Prng) -> Option<usize> {
     prng.pick(part).copied()
 }
 
-/// Restores the damaged file from `intact`, and frees the disk.
-pub(super) fn put_back(disk: &SimDisk, path: Option<&String>, intact: &Files, damaged: &Files) {
+/// Restores the damaged file from `intact`, and frees the disk. Returns false if it is too late.
+pub(super) fn put_back(
+    disk: &SimDisk,
+    path: Option<&String>,
+    intact: &Files,
+    damaged: &Files,
+) -> bool {
     disk.mend();
-    let Some(path) = path else { return };
+    let Some(path) = path else { return true };
     // A start that has accepted the files continues from them, which makes the copy an older one.
     // If it was wrong to accept them, keys stay missing.
     let now = files_of(disk);
@@ -140,6 +145,7 @@ pub(super) fn put_back(disk: &SimDisk, path: Option<&String>, intact: &Files, da
     if !has_moved_on {
         write(disk, path, &intact[path]);
     }
+    !has_moved_on
 }
 
 /// The part of a record segment's path that stays when it is set aside.
