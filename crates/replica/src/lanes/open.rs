@@ -270,7 +270,6 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let replacement = opened.journal.replacement(applied.index);
     let mut journal = JournalLane::new(opened.journal, room, reserve, applied.index);
     journal.set_small_files(opened.identity.clone(), recovered.peers);
-    journal.set_table_damaged(machine.is_loading());
     journal.probe();
     node.init_disk_space(journal.room(), machine.kv().disk_demand());
     let mut table = TableLane::new(
@@ -286,6 +285,8 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         now.instant,
         machine.is_loading(),
     );
+    let is_unverified = recovered.released == Position::ZERO && table.verify_if_low(now.instant);
+    journal.set_table_damaged(machine.is_loading() || is_unverified);
     machine.start_comparison(options.integrity, now.instant);
     node.init_table_status(table.is_over_quota(), table.has_room());
     let (watch, inboxes) = (WatchHub::new(options.watch), Inboxes::default());

@@ -65,6 +65,8 @@ pub(super) struct Repair {
     reported: DamageStatus,
     /// Whether the journal lane knows of damage to the table.
     was_damaged: bool,
+    /// The table counts as damaged until a pass that began at this time has finished.
+    distrusted_at: Option<Instant>,
 }
 
 /// Blocks of the file `table` that are in use and damaged.
@@ -112,6 +114,26 @@ impl Repair {
             discard_requests: Verifications::default(),
             reported: DamageStatus::default(),
             was_damaged: is_load_pending,
+            distrusted_at: None,
+        }
+    }
+
+    /// Treats the table as damaged until all of it is verified.
+    pub(super) fn distrust(&mut self, now: Instant) {
+        self.scrubber.request_pass(now);
+        self.distrusted_at = Some(now);
+        self.was_damaged = true;
+    }
+
+    /// Notifies the journal lane when the table becomes damaged, or intact again.
+    fn report_damage(&mut self, out: &mut Vec<LaneOutput>) {
+        self.distrusted_at.take_if(|at| self.scrubber.has_verified(*at));
+        let is_damaged = self.is_load_pending
+            || self.has_damaged_records()
+            || self.blocks.is_some()
+            || self.distrusted_at.is_some();
+        if std::mem::replace(&mut self.was_damaged, is_damaged) != is_damaged {
+            out.push(LaneOutput::Journal(JournalIn::TableDamaged(is_damaged)));
         }
     }
 
@@ -437,11 +459,7 @@ impl Repair {
         }
         self.report_lost(now, out);
         self.request_rebuild(storage, now, out);
-        let is_damaged =
-            self.is_load_pending || self.has_damaged_records() || self.blocks.is_some();
-        if std::mem::replace(&mut self.was_damaged, is_damaged) != is_damaged {
-            out.push(LaneOutput::Journal(JournalIn::TableDamaged(is_damaged)));
-        }
+        self.report_damage(out);
         let status = self.status(now);
         if std::mem::replace(&mut self.reported, status) != status {
             out.push(IntegrityEvent::Status(status).into());
