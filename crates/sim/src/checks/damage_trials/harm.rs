@@ -145,7 +145,9 @@ pub(super) fn put_back(
     if !has_moved_on {
         write(disk, path, &intact[path]);
     }
-    !has_moved_on
+    // A new segment makes the cut of a damaged log permanent.
+    let is_cut = segments(disk).iter().any(|path| !damaged.contains_key(path));
+    !has_moved_on && !is_cut
 }
 
 /// The part of a record segment's path that stays when it is set aside.
