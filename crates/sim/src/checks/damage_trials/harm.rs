@@ -75,14 +75,18 @@ impl Harm {
         out: &mut Findings,
     ) -> Option<String> {
         let path = prng.pick(&self.candidates(disk))?.clone();
-        // Both would blank the last batches, which cannot be distinguished from a torn write.
+        let mut bytes = disk.contents(&path);
+        let offset = choose_offset(&bytes, prng)?;
+        // These would remove the last batches, and look like a torn write.
         let is_hidden = self.target == Target::NewestSegment
-            && matches!(self.mutation, Mutation::Zero | Mutation::Outdate);
+            && match self.mutation {
+                Mutation::Zero | Mutation::Outdate => true,
+                Mutation::Truncate => offset >= initial_size(&bytes)?,
+                Mutation::Flip | Mutation::Delete => false,
+            };
         if out.counts.add_if(exemptions::ZEROED_TAIL, is_hidden) {
             return None;
         }
-        let mut bytes = disk.contents(&path);
-        let offset = choose_offset(&bytes, prng)?;
         match self.mutation {
             Mutation::Flip => bytes[offset] ^= 1 << prng.below(8),
             Mutation::Truncate => bytes.truncate(offset),
@@ -157,4 +161,11 @@ fn stem(path: &str) -> &str {
 
 fn write(disk: &SimDisk, path: &str, bytes: &[u8]) {
     disk.set_contents(path, bytes).sync().expect("the disk is unlimited");
+}
+
+/// The size with which a journal segment was created. Its header stores that in sectors.
+fn initial_size(segment: &[u8]) -> Option<usize> {
+    const FIELD_OFFSET: usize = SECTOR_SIZE_BYTES - 8;
+    let sector_count = u32::from_le_bytes(*segment.get(FIELD_OFFSET..)?.first_chunk()?);
+    Some(sector_count as usize * SECTOR_SIZE_BYTES)
 }
