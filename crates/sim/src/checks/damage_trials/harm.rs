@@ -147,7 +147,12 @@ pub(super) fn put_back(
         _ => path.starts_with("journal/") && has_changed(path),
     };
     if !has_moved_on {
-        write(disk, path, &intact[path]);
+        let mut bytes = intact[path].clone();
+        // The server may have appended records since, which the intact copy lacks.
+        if let Some(current) = now.get(path).filter(|_| path.ends_with(".rec")) {
+            bytes.extend(current.iter().skip(bytes.len()));
+        }
+        write(disk, path, &bytes);
     }
     // A new segment makes the cut of a damaged log permanent.
     let is_cut = segments(disk).iter().any(|path| !damaged.contains_key(path));
