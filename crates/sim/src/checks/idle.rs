@@ -132,7 +132,9 @@ fn has_spare_voters(world: &World) -> bool {
 fn check_leaks(world: &World, id: MemberId, out: &mut Findings) {
     let Some(lanes) = world.servers.lanes(id) else { return };
     let (waiting, left) = (lanes.node.waiting_count(), world.servers[&id].disk.leftover_files());
-    if waiting > 0 {
+    // A server that has missed heartbeats starts a read of its own, even without clients.
+    let expected = usize::from(world.is_confirming_permissions(id));
+    if waiting > expected {
         out.fail(Check::NothingLeaks, format!("server {id} still has {waiting} pending requests"));
     } else if !left.is_empty() && lanes.node.is_sending_snapshots() {
         out.counts.add(exemptions::OPEN_TRANSFER, 1);

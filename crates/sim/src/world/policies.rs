@@ -32,6 +32,8 @@ pub(crate) struct Policies {
     gate: Option<PermissionGate>,
     /// The round in which the gate's last read began.
     read_round: Option<GateRound>,
+    /// The simulated time at which that read began.
+    read_began_at: Instant,
     pace: UpkeepPace,
     compactor: Option<(Retention, Compactor)>,
     /// The policies that have a pending request.
@@ -44,6 +46,7 @@ impl Policies {
             announcer: Announcer::new(id, |_| false),
             gate: None,
             read_round: None,
+            read_began_at: Instant::ZERO,
             pace: UpkeepPace::default(),
             compactor: None,
             waiting: Vec::new(),
@@ -138,12 +141,21 @@ impl World {
         let gate = self.servers.lanes(id).and_then(|lanes| lanes.policies.gate);
         let Some(round) = gate.and_then(|gate| gate.wanted_read()) else { return };
         let Some(ticket) = self.policy_ticket(id, Policy::CatchUp) else { return };
+        let now = self.now;
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         lanes.policies.read_round = Some(round);
+        lanes.policies.read_began_at = now;
         let range = RangeRequest { key: "\0".into(), ..Default::default() };
         let query = Box::new(as_server(Query::Range(range)));
         let read = ClientRequest::Query { query, linearizable: true };
         self.submit(id, ticket, read, Caller::default());
+    }
+
+    /// Whether a server's permission gate waits for a read whose deadline has not passed.
+    pub(crate) fn is_confirming_permissions(&self, id: MemberId) -> bool {
+        let Some(Lanes { policies, .. }) = self.servers.lanes(id) else { return false };
+        let deadline = policies.read_began_at + self.config.request_time_max();
+        policies.waiting.contains(&Policy::CatchUp) && self.now < deadline
     }
 
     /// Allocates a request id for a policy. Returns `None` if the policy's previous request is
