@@ -132,6 +132,13 @@ impl SpaceBudget {
         self.free_bytes.saturating_add(table_bytes).saturating_sub(self.reserve_bytes)
     }
 
+    /// Whether a snapshot of `table_bytes` fits once `freed_bytes` are deleted, beside the log that
+    /// [`Self::allows_log_before_snapshot`] admits meanwhile.
+    pub(crate) fn fits_snapshot_after(&self, freed_bytes: u64, table_bytes: u64) -> bool {
+        let after = Self { free_bytes: self.free_bytes.saturating_add(freed_bytes), ..*self };
+        after.fits(Purpose::Snapshot, table_bytes.saturating_add(self.reserve_bytes / 4))
+    }
+
     /// The size of the entries that fit. Each takes its size in the journal, and up to twice that
     /// in the table. Without a reserve, there is no limit.
     pub(crate) fn entries_bytes_max(&self) -> u64 {

@@ -7,8 +7,7 @@
 //! Invariants:
 //! - a read returns the acknowledged value, or fails;
 //! - a sole member serves or exits, and a refused start changes no file;
-//! - starts that do not end in serving never reduce what salvage saves, except on a server to
-//!   which a peer with that data has begun to send a snapshot;
+//! - starts that do not end in serving never reduce what salvage saves;
 //! - once the files are back, every server serves every key.
 //!
 //! Not covered: runs with authentication, and runs that end with unrepaired damage.
@@ -189,12 +188,8 @@ impl Trial {
     }
 
     fn check_salvage(&self, before: &BTreeMap<MemberId, Vec<Bytes>>) -> Tried {
-        let after = self.salvaged_keys();
-        for (id, saved) in &after {
-            let Some(key) = before[id].iter().find(|key| !saved.contains(key)) else { continue };
-            // A low disk deletes a damaged table for the snapshot of a peer that has everything.
-            let has_all = |keys: &Vec<Bytes>| before[id].iter().all(|key| keys.contains(key));
-            if !(self.cluster.has_received_snapshot(*id) && after.values().any(has_all)) {
+        for (id, saved) in self.salvaged_keys() {
+            if let Some(key) = before[&id].iter().find(|key| !saved.contains(key)) {
                 return Err(format!("after a start, server {id} cannot salvage {key:?}").into());
             }
         }

@@ -7,7 +7,7 @@
 //! - the journal is not modified, so votes and acknowledgements remain valid;
 //! - a replacement can be interrupted at any point and repeated.
 
-use std::collections::BTreeMap;
+use std::{cell::OnceCell, collections::BTreeMap};
 
 use kvraft_base::{Damage, Disk, DiskError, DiskFile};
 
@@ -69,6 +69,8 @@ impl Generation {
 pub struct SetAside {
     tables: Vec<Generation>,
     segments: Vec<(Generation, u64)>,
+    /// The result of [`SetAside::size_bytes`], until a file is removed.
+    size_bytes: OnceCell<u64>,
 }
 
 impl SetAside {
@@ -86,13 +88,26 @@ impl SetAside {
         let mut segments: Vec<_> =
             files::list_all(disk)?.into_iter().filter_map(of_segment).collect();
         segments.sort_unstable();
-        Ok(Self { tables, segments })
+        Ok(Self { tables, segments, size_bytes: OnceCell::new() })
     }
 
     /// Whether there is no such file.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tables.is_empty() && self.segments.is_empty()
+    }
+
+    /// A lower bound on the space that [`SetAside::remove_all`] would free. The first call reads
+    /// the tables.
+    #[must_use]
+    pub fn size_bytes(&self, disk: &dyn Disk) -> u64 {
+        *self.size_bytes.get_or_init(|| {
+            let tables = self.tables.iter().flat_map(|it| disk.open(&it.table_path()));
+            let table_sizes = tables.map(|file| written_bytes(&*file));
+            let paths = self.segments.iter().map(|(it, number)| it.segment_path(*number));
+            let segment_sizes = paths.flat_map(|path| disk.open(&path)?.size());
+            table_sizes.chain(segment_sizes).sum()
+        })
     }
 
     /// Whether [`SetAside::remove_older`] would remove a table.
@@ -124,6 +139,7 @@ impl SetAside {
         end: Generation,
         _: Replacement,
     ) -> Result<(), DiskError> {
+        self.size_bytes.take();
         let tables = self.tables.extract_if(.., |generation| *generation < end);
         remove_files(disk, "", tables.map(Generation::table_path))?;
         let segments = self.segments.extract_if(.., |(generation, _)| *generation < end);
@@ -169,6 +185,20 @@ impl SetAside {
         let last = taken.map(|(generation, _)| generation).chain(&self.tables).max();
         last.map_or(Generation::FIRST, |last| Generation(last.0 + 1))
     }
+}
+
+/// The size of a file without its blank blocks, which may be holes that take no space.
+fn written_bytes(file: &dyn DiskFile) -> u64 {
+    let mut block = [0; 4096];
+    let block_bytes = block.len() as u64;
+    let mut size_bytes = 0;
+    for number in 0..file.size().unwrap_or(0) / block_bytes {
+        let is_read = file.read_at(number * block_bytes, &mut block).is_ok();
+        if is_read && block.iter().any(|byte| *byte != 0) {
+            size_bytes += block_bytes;
+        }
+    }
+    size_bytes
 }
 
 /// A file that cannot be removed stays, which is harmless. Only a failed sync is an error.

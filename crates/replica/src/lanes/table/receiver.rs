@@ -7,7 +7,9 @@
 //! - an out-of-order chunk is acknowledged with the last imported sequence number, and a duplicate
 //!   with its own sequence number. If the sender never fills the gap, the transfer restarts;
 //! - a received table replaces the old one only on the node's request, durably, and only if
-//!   its content is a valid state.
+//!   its content is a valid state;
+//! - damaged tables are deleted before an install only if a snapshot has not fitted beside them,
+//!   and a voter has since reported a verified table that fits in their place.
 
 mod incoming;
 
@@ -81,7 +83,8 @@ impl SnapshotReceiver {
         let is_new = self.retried_bytes.is_none_or(|it| table_bytes < it);
         let fits = self.has_dropped_chunk
             && is_new
-            && storage.budget().fits(Purpose::Snapshot, table_bytes);
+            && (storage.budget().fits(Purpose::Snapshot, table_bytes)
+                || storage.fits_without_damaged(table_bytes));
         if fits {
             (self.import_backoff, self.has_dropped_chunk) = (None, false);
             self.retried_bytes = Some(table_bytes);
@@ -145,8 +148,11 @@ impl SnapshotReceiver {
         if let Some(suspended) = &mut self.suspended {
             suspended.replacement = Some(proof);
         }
+        if chunk.seq == 0 {
+            self.make_room(storage, proof)?;
+        }
         // Without disk space, drop the chunk silently. The sender times out and retries later.
-        if !has_room_for_import(storage, proof)? {
+        if !storage.budget().allows(Purpose::Snapshot) {
             return self.refuse_incoming(now);
         }
         self.has_dropped_chunk = self.incoming.is_none()
@@ -198,6 +204,19 @@ impl SnapshotReceiver {
         if incoming.complete {
             let term = incoming.term;
             out.push(LaneOutput::Node(NodeIn::ImportReady { from, term, position }));
+        }
+        Ok(())
+    }
+
+    /// Deletes the damaged tables if a retried snapshot is known to fit in their place. Otherwise
+    /// they stay, because a server that cannot catch up is useful only for salvage.
+    fn make_room(&mut self, storage: &mut Storage, proof: Replacement) -> Result<(), Damage> {
+        if let Some(table_bytes) = self.retried_bytes
+            && !storage.set_aside.is_empty()
+            && storage.fits_without_damaged(table_bytes)
+        {
+            storage.set_aside.remove_all(&*storage.disk, proof)?;
+            self.import_backoff = None;
         }
         Ok(())
     }
@@ -360,13 +379,4 @@ fn load_state(import: &mut Import, versions: Versions) -> Result<Kv, StateError>
         return Err(Damage::Lost { what: "snapshot".to_owned(), detail }.into());
     }
     Ok(kv)
-}
-
-/// Whether an import may continue. It takes precedence over the damaged tables that it replaces.
-fn has_room_for_import(storage: &mut Storage, proof: Replacement) -> Result<bool, Damage> {
-    if storage.budget().allows(Purpose::Put) {
-        return Ok(true);
-    }
-    storage.set_aside.remove_all(&*storage.disk, proof)?;
-    Ok(storage.budget().allows(Purpose::Snapshot))
 }

@@ -95,6 +95,16 @@ impl Storage {
         }
     }
 
+    /// The space that the damaged tables take.
+    pub(super) fn damaged_bytes(&self) -> u64 {
+        self.set_aside.size_bytes(&*self.disk)
+    }
+
+    /// Whether a snapshot of `table_bytes` fits in place of the damaged tables.
+    pub(super) fn fits_without_damaged(&self, table_bytes: u64) -> bool {
+        self.budget().fits_snapshot_after(self.damaged_bytes(), table_bytes)
+    }
+
     /// The budget without its free space, which takes system calls to measure.
     pub(super) fn unmeasured_budget(&self) -> SpaceBudget {
         let (demand, has_free_pages) = (self.demand, self.has_free_pages());

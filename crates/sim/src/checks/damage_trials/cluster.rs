@@ -9,7 +9,7 @@ use kvraft_kv::{
 };
 use kvraft_replica::{
     ClientRequest, ConnectionKind, Fatal, Host, LaneId, LaneIn, NodeIn, NotSent, Now, OpenOptions,
-    Outcome, Replica, ReplicaError, Reply, TableIn, route,
+    Outcome, Replica, ReplicaError, Reply, route,
 };
 use kvraft_simdisk::SimDisk;
 
@@ -33,7 +33,6 @@ pub(super) struct Machine {
     pub(super) options: OpenOptions,
     replica: Option<Replica>,
     exit_count: u32,
-    has_received_snapshot: bool,
 }
 
 impl Machine {
@@ -49,7 +48,7 @@ impl Machine {
         options.node.retain_count = of_run.node.retain_count;
         options.integrity.retry_interval = Duration::from_millis(100);
         let options = OpenOptions { versions, incarnation, seed, ..options };
-        Self { disk, options, replica: None, exit_count: 0, has_received_snapshot: false }
+        Self { disk, options, replica: None, exit_count: 0 }
     }
 
     fn stop(&mut self) {
@@ -114,11 +113,6 @@ impl Cluster {
     /// Whether every server is down.
     pub(super) fn has_exited(&self) -> bool {
         self.machines.values().all(|machine| machine.replica.is_none())
-    }
-
-    /// Whether a chunk of a snapshot has ever reached this server's table.
-    pub(super) fn has_received_snapshot(&self, id: MemberId) -> bool {
-        self.machines[&id].has_received_snapshot
     }
 
     fn on_exit(&mut self, id: MemberId) {
@@ -245,9 +239,6 @@ struct Member<'a> {
 
 impl Host for Member<'_> {
     fn deliver(&mut self, input: LaneIn) {
-        if matches!(input, LaneIn::Table(TableIn::Import { .. })) {
-            self.cluster.machine(self.id).has_received_snapshot = true;
-        }
         self.cluster.deliver(self.id, input);
     }
 

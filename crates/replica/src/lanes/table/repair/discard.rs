@@ -63,7 +63,7 @@ impl Discard {
         }
         let request = self.request.as_mut().filter(|request| request.repeat_at <= now)?;
         request.repeat_at = now + options.retry_interval;
-        let room_bytes = storage.budget().replacement_bytes(storage.table.space().size_bytes);
+        let room_bytes = room_bytes(storage);
         Some(Message::DiscardWanted { round: request.round, applied, room_bytes })
     }
 
@@ -92,6 +92,16 @@ impl Discard {
         let has_granted = |id| request.grants.get(&id).is_some_and(|expires_at| now < *expires_at);
         Replacement::by_quorum(members, has_granted)
     }
+}
+
+/// The largest table for which a peer should grant the request.
+fn room_bytes(storage: &Storage) -> u64 {
+    // An empty table is never discarded. The grant then only reports the size of the snapshot, from
+    // which the receiver decides whether to delete the damaged tables.
+    if storage.checkpointed() == Index::ZERO && !storage.set_aside.is_empty() {
+        return u64::MAX;
+    }
+    storage.budget().replacement_bytes(storage.table.space().size_bytes + storage.damaged_bytes())
 }
 
 /// The size of a snapshot of this table, if it and the space that it sets aside fit in `room_bytes`.

@@ -139,3 +139,24 @@ fn full_follower_recovers_once_the_data_fits_and_a_quorum_holds_it() {
     assert_eq!(group.kv(C).state_hash(), group.kv(B).state_hash());
     assert!(group.kv(C).stats().key_count > 0);
 }
+
+#[test]
+fn damaged_table_is_deleted_only_for_a_snapshot_that_fits_in_its_place() {
+    let mut group = start_tuned(index_on_disk);
+    (0..30).for_each(|_| assert!(put_batch(&mut group, 10, 8_000)));
+    wait(&mut group, 5_000);
+    group.stop(C);
+    (0..60).for_each(|_| assert!(put_batch(&mut group, 10, 8_000)));
+    assert!(group.disks[&C].damage("table", 20, 1));
+    leave_free(&group, C, 2 << 20);
+    group.start(C);
+    let is_kept = |it: &Group| it.disks[&C].paths().iter().any(|path| path == "table.damaged");
+    assert!(!discards(&mut group));
+    assert!(is_kept(&group), "the snapshot is three times as large as the damaged table");
+
+    execute(&mut group, &Request::DeleteRange(delete("k".into(), "k00062".into()))).unwrap();
+    compact(&mut group, &[A, B]);
+    until(&mut group, |it| it.kv(C).applied() == it.kv(B).applied());
+    assert_eq!(group.kv(C).state_hash(), group.kv(B).state_hash());
+    assert!(!is_kept(&group));
+}
