@@ -81,7 +81,7 @@ impl Harm {
         let is_hidden = self.target == Target::NewestSegment
             && match self.mutation {
                 Mutation::Zero | Mutation::Outdate => true,
-                Mutation::Truncate => offset >= initial_size(&bytes)?,
+                Mutation::Truncate => offset >= recorded_size(&bytes, offset)?,
                 Mutation::Flip | Mutation::Delete => false,
             };
         if out.counts.add_if(exemptions::ZEROED_TAIL, is_hidden) {
@@ -168,9 +168,18 @@ fn write(disk: &SimDisk, path: &str, bytes: &[u8]) {
     disk.set_contents(path, bytes).sync().expect("the disk is unlimited");
 }
 
-/// The size with which a journal segment was created. Its header stores that in sectors.
-fn initial_size(segment: &[u8]) -> Option<usize> {
-    const FIELD_OFFSET: usize = SECTOR_SIZE_BYTES - 8;
-    let sector_count = u32::from_le_bytes(*segment.get(FIELD_OFFSET..)?.first_chunk()?);
-    Some(sector_count as usize * SECTOR_SIZE_BYTES)
+/// The largest size of a journal segment that its header, or a batch that survives a cut at
+/// `offset`, has recorded. Recovery must detect a cut below it.
+fn recorded_size(segment: &[u8], offset: usize) -> Option<usize> {
+    const SEGMENT_FIELD_OFFSET: usize = SECTOR_SIZE_BYTES - 8;
+    const BATCH_FIELD_OFFSET: usize = 92;
+    let size_at = |header: &[u8], at: usize| {
+        let sector_count = u32::from_le_bytes(*header.get(at..)?.first_chunk()?);
+        Some(sector_count as usize * SECTOR_SIZE_BYTES)
+    };
+    let sectors = segment[..offset].chunks(SECTOR_SIZE_BYTES);
+    // The last batch before the cut may be incomplete.
+    let batches = sectors.filter(|sector| sector.starts_with(b"kvBA")).rev().skip(1);
+    let of_batches = batches.filter_map(|header| size_at(header, BATCH_FIELD_OFFSET));
+    of_batches.chain(size_at(segment, SEGMENT_FIELD_OFFSET)).max()
 }
