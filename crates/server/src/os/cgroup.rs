@@ -6,15 +6,37 @@ use super::memory::size_in;
 
 /// The lowest limit in bytes, or `None` on a system without `/proc`.
 pub(crate) fn memory_limit() -> Option<u64> {
-    limit_from(|path| std::fs::read_to_string(path).unwrap_or_default())
+    // The name of any mount can be invalid UTF-8.
+    let read = |path: &Path| {
+        String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+    };
+    let machine_bytes = size_in(&read("/proc/meminfo".as_ref()), "MemTotal:");
+    let group_bytes = group_limit(read);
+    if group_bytes.is_none() && cfg!(target_os = "linux") {
+        tracing::info!(
+            machine_mib = machine_bytes.map(|size| size >> 20),
+            "cannot read the memory limit of this process's cgroup; if it runs in a container with \
+             a limit, set memory-limit"
+        );
+    }
+    group_bytes.into_iter().chain(machine_bytes).min()
 }
 
+/// The limit of the process's groups: `u64::MAX` if there is none, and `None` if it is unknown.
 /// `read` returns an empty text for a missing file.
-fn limit_from(read: impl Fn(&Path) -> String) -> Option<u64> {
-    let [groups, mounts, machine] =
-        ["/proc/self/cgroup", "/proc/self/mountinfo", "/proc/meminfo"].map(|it| read(it.as_ref()));
-    let limits = mounts.lines().filter_map(|mount| limit_in_mount(mount, &groups, &read));
-    limits.chain(size_in(&machine, "MemTotal:")).min()
+fn group_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
+    let groups = read("/proc/self/cgroup".as_ref());
+    let mounts = read("/proc/self/mountinfo".as_ref());
+    mounts.lines().filter_map(|mount| limit_in_mount(mount, &groups, &read)).min()
+}
+
+/// Parses a file that holds one limit, or `memory.stat`.
+fn parse_limit(text: &str) -> Option<u64> {
+    let inherited = text.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    match inherited.unwrap_or(text).trim() {
+        "max" => Some(u64::MAX),
+        number => number.parse().ok(),
+    }
 }
 
 /// The lowest limit of the process's group and its visible ancestors. For the formats of `mount`
@@ -24,7 +46,8 @@ fn limit_in_mount(mount: &str, groups: &str, read: impl Fn(&Path) -> String) -> 
     let (controller, files) = match system.split(' ').next()? {
         // The kernel stalls a process above `memory.high`.
         "cgroup2" => ("", &["memory.max", "memory.high"][..]),
-        "cgroup" => ("memory", &["memory.limit_in_bytes"][..]),
+        // `memory.stat` includes the ancestors that a container cannot see.
+        "cgroup" => ("memory", &["memory.limit_in_bytes", "memory.stat"][..]),
         _ => return None,
     };
     let group = groups.lines().find_map(|line| {
@@ -37,7 +60,7 @@ fn limit_in_mount(mount: &str, groups: &str, read: impl Fn(&Path) -> String) -> 
     let folders = group.strip_prefix(root).ok()?.ancestors();
     let folders = folders.map(|folder| Path::new(&mount_point).join(folder));
     let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
-    paths.filter_map(|path| read(&path).trim().parse().ok()).min()
+    paths.filter_map(|path| parse_limit(&read(&path))).min()
 }
 
 #[cfg(test)]
@@ -48,9 +71,8 @@ mod tests {
     const V1: &str = "40 36 0:36 /docker/a\\134x2db /m rw - cgroup cgroup rw,memory";
 
     fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
-        let machine = ("/proc/meminfo", "MemTotal:   8 kB\n");
-        let common = [("/proc/self/cgroup", groups), ("/proc/self/mountinfo", mounts), machine];
-        limit_from(|path| {
+        let common = [("/proc/self/cgroup", groups), ("/proc/self/mountinfo", mounts)];
+        group_limit(|path| {
             let found = common.iter().chain(files).find(|it| Path::new(it.0) == path);
             found.map_or("", |it| it.1).to_owned()
         })
@@ -72,14 +94,17 @@ mod tests {
     fn version_1_container_sees_its_group_at_the_mount_point() {
         let (groups, mounts) = ("5:cpu:/\n4:memory:/docker/a\\x2db\n0::/", format!("{V2}\n{V1}"));
         assert_eq!(limit(groups, &mounts, &[("/m/memory.limit_in_bytes", "100\n")]), Some(100));
-        let unlimited = [("/m/memory.limit_in_bytes", "9223372036854771712\n")];
-        assert_eq!(limit(groups, &mounts, &unlimited), Some(8192));
+        let hidden_parent = [
+            ("/m/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("/m/memory.stat", "rss 5\nhierarchical_memory_limit 256\ntotal_rss 5\n"),
+        ];
+        assert_eq!(limit(groups, &mounts, &hidden_parent), Some(256));
     }
 
     #[test]
-    fn machine_memory_applies_without_a_visible_group() {
-        assert_eq!(limit("4:memory:/other", V1, &[("/m/memory.limit_in_bytes", "1")]), Some(8192));
-        assert_eq!(limit("nonsense", " - cgroup2", &[]), Some(8192));
-        assert_eq!(limit_from(|_| String::new()), None);
+    fn unreadable_limit_differs_from_no_limit() {
+        assert_eq!(limit("0::/", V2, &[("/c/memory.max", "max\n")]), Some(u64::MAX));
+        assert_eq!(limit("4:memory:/other", V1, &[("/m/memory.limit_in_bytes", "1")]), None);
+        assert_eq!(limit("nonsense", " - cgroup2", &[]), None);
     }
 }
