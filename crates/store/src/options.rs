@@ -17,7 +17,7 @@ pub struct Options {
     /// Approximate size limit for the table's rows, beyond which writes of values are rejected. 0
     /// is unlimited.
     pub quota_size_bytes: u64,
-    /// Size in bytes of each of the table's caches: one for its pages, and one for record segments.
+    /// Size in bytes of the cache of records. [`Self::page_cache_bytes`] derives from it.
     pub cache_size_bytes: usize,
     /// Table size in bytes from which every checkpoint records the free pages, so that a restart
     /// after a crash need not scan the table for them.
@@ -47,5 +47,15 @@ impl Default for Options {
             accepts_damaged_table: false,
             rewrite_from_bytes: 64 * 1024 * 1024,
         }
+    }
+}
+
+impl Options {
+    /// The size of redb's cache. Unlike the cache of records, it keeps every page that was written,
+    /// so any sustained load fills it. The system's page cache holds the same pages.
+    #[must_use]
+    pub fn page_cache_bytes(&self) -> usize {
+        const UNDIVIDED_BYTES_MAX: usize = 16 << 20;
+        (self.cache_size_bytes / 4).max(self.cache_size_bytes.min(UNDIVIDED_BYTES_MAX))
     }
 }

@@ -20,6 +20,12 @@ use crate::{
     types::{meta::Meta, record_pin::PinSource, version::VERSION_STORAGE},
 };
 
+/// Scaling to fewer keys would save little memory, and cause more merges.
+const SCALED_KEY_COUNT_MIN: u64 = 1 << 17;
+
+/// Enough for about three entries of each live key.
+const CACHE_BYTES_PER_KEY: u64 = 64;
+
 /// The sizes of the key index's parts. They are local to a member and never affect a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexOptions {
@@ -67,6 +73,20 @@ impl IndexOptions {
             commit_size_bytes: 1 << 10,
             cache_size_bytes: 8 * BLOCK_SIZE_BYTES,
             ..Self::default()
+        }
+    }
+
+    /// Shrinks the memtables and the cache of an index on disk, so that their memory follows the
+    /// number of live keys, and not the rate of writes.
+    pub(crate) fn scaled_to(self, manifest: &Manifest) -> Self {
+        let key_count = manifest.totals.live_count.clamp(SCALED_KEY_COUNT_MIN, u32::MAX.into());
+        // With powers of two, a growing store rarely resizes its cache.
+        let cache_bytes = key_count.next_power_of_two() * CACHE_BYTES_PER_KEY;
+        let cache_bytes = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
+        Self {
+            memtable_count_max: self.memtable_count_max.min(key_count / 4),
+            cache_size_bytes: self.cache_size_bytes.min(cache_bytes),
+            ..self
         }
     }
 
@@ -171,7 +191,9 @@ impl Index {
             indexed = last;
         }
         assert_eq!(indexed, manifest.indexed, "the runs end where a memtable begins");
-        replaced.extend(disk.flushed.take_if(|it| it.is_full(&self.options, 2)));
+        let options = self.options.scaled_to(&manifest);
+        replaced.extend(disk.flushed.take_if(|it| it.is_full(&options, 2)));
+        disk.cache.resize(options.cache_size_bytes);
         disk.cache.retain(&manifest.runs);
         disk.manifest = manifest;
         self.requests.push(RequestKind::Adopted { number, _replaced: replaced });
@@ -182,7 +204,8 @@ impl Index {
         let (at, revision, compacted) = (meta.applied.index, meta.revision, meta.compacted);
         self.count_log.drop_upto(compacted);
         self.release_reclaimed(compacted);
-        let is_full = self.active.is_full(&self.options, 1);
+        let options = self.manifest().map_or(self.options, |it| self.options.scaled_to(it));
+        let is_full = self.active.is_full(&options, 1);
         let Some(disk) = &mut self.disk else {
             if is_full && meta.cluster_version >= VERSION_STORAGE && !self.is_disk_requested {
                 self.is_disk_requested = true;

@@ -379,6 +379,7 @@ impl Indexer {
     }
 
     fn publish(&mut self) -> IndexUpdate {
+        self.cache.resize(self.options.scaled_to(&self.manifest).cache_size_bytes / 4);
         self.cache.retain(&self.manifest.runs);
         let number = self.published.back().map_or(0, |(number, _)| number + 1);
         self.published.push_back((number, self.manifest.runs.iter().map(|run| run.id).collect()));

@@ -119,7 +119,7 @@ impl Store {
         }
         let backend = Backend(Arc::clone(&blocks));
         let opened = Database::builder()
-            .set_cache_size(options.cache_size_bytes)
+            .set_cache_size(options.page_cache_bytes())
             .create_with_backend(backend);
         let quick_repair_from_bytes = options.quick_repair_from_bytes;
         let database = opened.map_err(|error| fault(&blocks, &error))?;

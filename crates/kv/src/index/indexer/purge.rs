@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// A purge returns the records to remove in batches of `BATCH_FACTOR * memtable_count_max` (16 MiB
-/// by default). Batches are large so that many records are removed from each part of the table at
+/// at most). Batches are large so that many records are removed from each part of the table at
 /// once.
 const BATCH_FACTOR: u64 = 4;
 
@@ -70,7 +70,8 @@ impl Indexer {
             self.purge = self.next_purge(context).map(|upto| Purge::new(from, upto, runs.clone()));
         }
         let Some(purge) = &mut self.purge else { return Ok(()) };
-        let count_max = self.options.memtable_count_max.saturating_mul(BATCH_FACTOR);
+        let count_max =
+            self.options.scaled_to(&self.manifest).memtable_count_max.saturating_mul(BATCH_FACTOR);
         let is_done =
             purge.advance(RunReader { records, cache: &self.cache }, count_max, budget)?;
         if purge.batch.len() as u64 >= count_max || (is_done && !purge.batch.is_empty()) {

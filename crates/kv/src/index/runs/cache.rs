@@ -33,6 +33,16 @@ impl BlockCache {
         Self { set_count_max: size_bytes / BLOCK_SIZE_BYTES / WAY_COUNT, sets: Mutex::default() }
     }
 
+    /// Changes the size. A cache that has grown beyond it starts empty again.
+    pub(crate) fn resize(&mut self, size_bytes: usize) {
+        let empty = Self::new(size_bytes);
+        if self.lock().len() > empty.set_count_max {
+            *self = empty;
+        } else {
+            self.set_count_max = empty.set_count_max;
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Vec<Set>> {
         self.sets.lock().unwrap_or_else(PoisonError::into_inner)
     }

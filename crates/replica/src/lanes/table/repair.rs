@@ -615,7 +615,8 @@ impl Repair {
         mut scan: BlockScan,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let findings = storage.table.resolve_blocks(&mut scan, storage.options.cache_size_bytes)?;
+        let findings =
+            storage.table.resolve_blocks(&mut scan, storage.options.page_cache_bytes())?;
         let known = self.blocks.take();
         let before = known.as_ref().map_or(&[][..], |known| &known.damage);
         let all = || findings.repaired.iter().chain(&findings.damaged);
