@@ -8,6 +8,7 @@ mod output;
 
 mod access;
 mod admin;
+mod allocator;
 mod arguments;
 mod common;
 mod daemons;
@@ -25,13 +26,8 @@ use clap::CommandFactory as _;
 
 use self::arguments::{Arguments, Command, CompletionArgs};
 
-/// Uses mimalloc, because a put executes about 12% more CPU instructions with the system allocator.
-/// Tests use a counting allocator.
-#[cfg(not(test))]
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
+    kvraft_server::set_memory_release_hook(allocator::release_free_pages);
     let code = run(arguments::parse().command).unwrap_or_else(|error| {
         if error.is::<output::OutputClosed>() {
             return ExitCode::SUCCESS;

@@ -95,6 +95,8 @@ pub enum Kind {
     NoFaultTolerance,
     /// A server is near its memory limit.
     Memory,
+    /// A client holds memory, and has stopped reading or sending.
+    StalledClient,
     /// A certificate expires soon, or has expired.
     Certificate,
     /// A member's clock differs from the others by a large part of a token's lifetime.
@@ -122,6 +124,7 @@ impl Kind {
             Self::Lagging => "lagging",
             Self::NoFaultTolerance => "no-fault-tolerance",
             Self::Memory => "low-memory",
+            Self::StalledClient => "stalled-client",
             Self::Certificate => "certificate",
             Self::Clock => "clock",
             Self::UncompactedHistory => "uncompacted-history",

@@ -58,6 +58,7 @@ impl<'a> Cluster<'a> {
         findings.extend(authentication::finding(self));
         findings.extend(self.members.iter().filter_map(certificates::finding));
         findings.extend(self.members.iter().filter_map(|it| memory::finding(self, it)));
+        findings.extend(self.members.iter().filter_map(|it| memory::stalled_clients(self, it)));
         findings.sort_by_key(|finding| (finding.severity, finding.kind));
         let latency = |member| Latency {
             sync_seconds: latency::sync(self, member),

@@ -61,6 +61,14 @@ fn member_lags_only_if_it_lacks_entries_that_were_committed_earlier() {
 }
 
 #[test]
+fn stalled_client_is_named() {
+    let series = "kvraft_stalled_client_bytes{client=\"10.0.0.7:5\",connection=\"closed\"} 8000\n";
+    let report = examine([kvraft(1, ""), kvraft(2, series), kvraft(3, "")]);
+    assert_eq!(summary(&report), ["stalled-client [s2] kvraft top"]);
+    assert!(report.findings[0].cause.contains("10.0.0.7:5 held"), "{report:?}");
+}
+
+#[test]
 fn recent_syncs_of_etcd_outweigh_its_uptime() {
     let syncs = |id, slow: u32| {
         let bucket = |le, count| {

@@ -41,7 +41,7 @@ pub use api::{
     },
     changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
-        LostPart,
+        LostPart, PinnedRecord,
     },
     command::{Command, Origin, SessionOp, is_auth_change, is_lease_change, set_time},
     deferred::{DeferredPairs, DeferredSizes, PairBatch},
@@ -104,6 +104,6 @@ pub use types::{
     work_budget::WorkBudget,
 };
 pub use watch::{
-    Event, EvictionCause, WATCHER_COUNT_MAX, WatchBacklog, WatchHub, WatchIn, WatchOptions,
-    WatchOut, WatchOutbox, WatchRequest, WatchResponse, decode_events,
+    DeferredEvents, Event, EvictionCause, WATCHER_COUNT_MAX, WatchBacklog, WatchHub, WatchIn,
+    WatchOptions, WatchOut, WatchOutbox, WatchRequest, WatchResponse, decode_events,
 };

@@ -3,5 +3,6 @@
 mod memory;
 mod space;
 
-pub use self::memory::{MemoryBudget, MemoryPressure, MemoryShare};
+pub(crate) use self::memory::INLINE_PAIRS_BYTES;
+pub use self::memory::{MemoryBudget, MemoryShare};
 pub(crate) use self::space::{Purpose, SpaceBudget};

@@ -5,11 +5,13 @@
 //! inputs, so flight recordings and peers do not depend on them.
 
 mod announce;
+pub mod client_memory;
 mod compaction;
 pub mod fairness;
 mod limits;
 pub mod lock_queue;
 mod membership;
+mod memory_pressure;
 mod permission_gate;
 mod rejoin;
 mod root_user;
@@ -23,6 +25,7 @@ pub use membership::{
     MemberRejection, MemberRequest, MemberView, TransferStep, first_version_delay, is_in_effect,
     retry_delay,
 };
+pub use memory_pressure::{MemoryGovernor, MemoryPressure, WriteAdmission};
 pub use permission_gate::{Admission, GateRound, PermissionGate, Permissions, UnknownCause};
 pub use rejoin::{ReplaceRefusal, Replacement, share_address};
 pub use root_user::root_user_requests;

@@ -1,7 +1,7 @@
 //! The client API. A request passes from a [`transport`] through [`dispatch`] to [`services`].
 //!
 //! Each of these three depends only on the later ones, and on the shared modules `auth`,
-//! `call_context`, `errors`, `message` and `response_budget`. [`serving`] connects them when the
+//! `call_context`, `errors`, `message` and `request_permit`. [`serving`] connects them when the
 //! server starts.
 
 pub(crate) mod auth;
@@ -9,7 +9,7 @@ mod call_context;
 mod dispatch;
 mod errors;
 mod message;
-mod response_budget;
+mod request_permit;
 pub(crate) mod services;
 pub(crate) mod serving;
 pub(crate) mod transport;

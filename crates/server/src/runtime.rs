@@ -1,6 +1,7 @@
 //! The threads, channels and clock that run a replica, and the flight recorder.
 
 pub(crate) mod announce;
+pub(crate) mod client_memory;
 pub(crate) mod compactor;
 pub(crate) mod driver;
 pub(crate) mod edge;

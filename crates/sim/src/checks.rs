@@ -30,6 +30,7 @@ mod idle;
 mod integrity;
 mod leases;
 mod lock_queues;
+mod memory;
 mod online_backups;
 mod permissions;
 mod placement;
@@ -97,6 +98,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     start_trials::COUNTERS,
     storage_trials::COUNTERS,
     damage_trials::COUNTERS,
+    memory::COUNTERS,
 ];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
@@ -163,6 +165,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(config.disk_reserve >= 4, reserves::Reserves::default()),
         always(storage_trials::StorageTrials::default()),
         always(damage_trials::DamageTrials),
+        always(memory::MemoryShares::default()),
     ];
     checks.into_iter().flatten().collect()
 }

@@ -14,6 +14,7 @@ mod divergence;
 mod hold;
 mod late_frames;
 mod links;
+mod memory;
 mod notes;
 mod operator;
 mod processes;
@@ -51,5 +52,6 @@ pub(crate) const ALL: &[Registration] = &[
     copies::REGISTRATION,
     divergence::REGISTRATION,
     hold::REGISTRATION,
+    memory::REGISTRATION,
     repair::REGISTRATION,
 ];

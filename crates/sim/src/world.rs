@@ -18,6 +18,7 @@ mod flight;
 mod lanes;
 mod ledger;
 mod members;
+mod memory;
 mod observers;
 mod peers;
 mod plan_notes;
@@ -54,7 +55,7 @@ use crate::{
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
 pub(crate) use calls::{Call, CallRequest, DefragmentRequested};
 pub(crate) use causes::{Cause, MEASUREMENT_LIFETIME};
-pub(crate) use deferred::{DEFERRED, PairsReport};
+pub(crate) use deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
 pub(crate) use disks::{
     Conditions, files_size_bytes, has_journal_damage, has_table_damage, record_segments, segments,
 };
@@ -62,6 +63,7 @@ pub(crate) use flight::Flight;
 pub(crate) use lanes::announces_rebuild;
 pub(crate) use ledger::{ConfigStep, Configured, Ledger, Turn};
 pub(crate) use members::{first_directory, has_same_roles};
+pub(crate) use memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
 pub(crate) use observers::{Findings, Notice, Observer};
 pub(crate) use plan_notes::UNPLANNED;
 pub(crate) use policies::own_info;
@@ -277,6 +279,9 @@ impl World {
         self.find_repaired();
         self.step_policies();
         self.poll_pinned_records();
+        for id in self.server_ids() {
+            self.evict_stalled_clients(id);
+        }
         self.publish(&Notice::Tick);
         self.signal(Signal::Tick);
         self.after(TICK, Self::on_tick);

@@ -117,3 +117,34 @@ async fn leased_keys_that_fill_the_memory_are_reported_and_can_be_revoked() {
     client.lease_revoke(lease).await.unwrap();
     client.put("puts", "are accepted again").await.unwrap();
 }
+
+#[apply(bounded_test)]
+async fn puts_beyond_the_memory_for_requests_wait() {
+    let mut node = nodes("memory-puts", 1).remove(0);
+    node.start(&["--set", "memory-limit=64MiB", "--set", "request-timeout=10m"]);
+    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
+    client.build().unwrap().put("the server", "is ready").await.unwrap();
+    let kv = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
+    let value = Bytes::from(vec![7; VALUE_SIZE_BYTES]);
+    let put = async |_| {
+        kv.clone()
+            .put(PutRequest { key: "k".into(), value: value.clone(), ..Default::default() })
+            .await
+    };
+    futures::future::try_join_all((0..30).map(put)).await.unwrap();
+}
+
+#[apply(bounded_test)]
+async fn deletion_that_exceeds_the_memory_names_a_part_that_fits() {
+    let mut node = nodes("memory-deletion", 1).remove(0);
+    node.start(&["--set", "memory-limit=64MiB"]);
+    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
+    let client = client.build().unwrap();
+    for number in 100..300 {
+        client.put(format!("k{number}{}", "x".repeat(60_000)), "").await.unwrap();
+    }
+    let error = combined(&node.execute(&["del", "--prefix", "k"]));
+    assert!(error.contains("not enough memory"), "{error}");
+    let part: Vec<_> = error.split('\'').collect();
+    assert!(node.execute(&["del", part[1], part[3]]).status.success());
+}

@@ -1,4 +1,4 @@
-//! The rule about servers that are near their memory limit.
+//! The rules about servers that are near their memory limit, and clients that hold their memory.
 
 use kvraft_base::Escaped;
 
@@ -14,6 +14,7 @@ pub(super) fn finding(cluster: &Cluster<'_>, member: &Observation) -> Option<Fin
     let effect = match pressure {
         ..2.0 => "shrinks its caches",
         ..3.0 => "delays puts",
+        _ if pool == "leases" => "rejects puts, to keep the memory for deleting its leased keys",
         _ => "rejects puts",
     };
     let cause = format!(
@@ -32,4 +33,28 @@ pub(super) fn finding(cluster: &Cluster<'_>, member: &Observation) -> Option<Fin
     let advice = format!("Restart it with a higher memory limit, or {remedy}.");
     let finding = Finding::new(Kind::Memory, &[member], cause, &advice, cluster.command(command));
     Some(finding.critical_if(pressure >= 3.0))
+}
+
+/// Names the clients that are stalled, or that were recently disconnected for it.
+pub(super) fn stalled_clients(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
+    let mut clients = Vec::new();
+    for series in member.metrics.as_ref()?.series("kvraft_stalled_client_bytes") {
+        let address = Escaped(series.label("client")?.as_bytes());
+        let size = format_size(series.value);
+        clients.push(match series.label("connection")? {
+            "closed" => format!("{address} held {size}, and was disconnected"),
+            _ => format!("{address} holds {size}"),
+        });
+    }
+    if clients.is_empty() {
+        return None;
+    }
+    let cause = format!(
+        "Clients of {} have stopped reading or sending: {}.",
+        member.name(),
+        clients.join("; ")
+    );
+    let advice = "Check whether their processes or machines are paused. The server disconnects \
+                  them when other clients need the memory.";
+    Some(Finding::new(Kind::StalledClient, &[member], cause, advice, cluster.command("kvraft top")))
 }

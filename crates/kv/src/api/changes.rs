@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvraft_base::Revision;
 
-use crate::types::span_set::SpanSet;
+use crate::types::{indexed_change::IndexedChange, record_pin::RecordPin, span_set::SpanSet};
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,6 +62,17 @@ pub struct KeyChange {
     pub prev_kv: Option<Bytes>,
     /// The part that is missing because its record is lost. Watchers that need it must fail.
     pub lost: Option<LostPart>,
+    /// The record of `prev_kv`, which a large revision keeps in place of the value.
+    pub prev_record: Option<PinnedRecord>,
+}
+
+/// A reference to a record, which stays readable after a compaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PinnedRecord {
+    pub(crate) change: IndexedChange,
+    /// The store's compaction revision when the pin was issued.
+    pub(crate) compacted: i64,
+    pub(crate) pin: RecordPin,
 }
 
 /// The part of a [`KeyChange`] whose record is lost.

@@ -163,6 +163,12 @@ pub struct PairBatch {
 }
 
 impl PairBatch {
+    /// The total size of the encoded pairs.
+    #[must_use]
+    pub fn encoded_size(&self) -> usize {
+        self.pairs.iter().map(PairRef::encoded_size).sum()
+    }
+
     /// The approximate memory size of the references to the pairs.
     #[must_use]
     pub fn size_bytes(&self) -> usize {

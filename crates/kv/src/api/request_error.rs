@@ -198,8 +198,8 @@ pub enum RequestError {
     TooManyQuotas,
     /// The disks lack the space for the tombstones of a deletion. The fields name a part that fits.
     #[error(
-        "kvraft: not enough disk space for this deletion; delete a part with \"del '{}' '{}'\", \
-         compact, and retry",
+        "kvraft: not enough disk space for this deletion, or not enough memory; delete a part \
+         with \"del '{}' '{}'\", compact, and retry",
         Escaped(key),
         Escaped(range_end)
     )]

@@ -12,7 +12,7 @@ use kvraft_base::{Damage, Records, Revision, RowVisitor, TableId, Writer};
 use crate::{
     api::changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
-        LostPart,
+        LostPart, PinnedRecord,
     },
     machine::{kv::Kv, lost::LostTracker},
     types::{
@@ -111,16 +111,22 @@ impl Kv {
         // dominates the cost here. A change at or before the compaction revision gets no previous
         // value, because that value has been compacted.
         let mut prev_kv = None;
+        let mut prev_record = None;
+        let view = self.view_at(records, rev.main);
         let mut lost = self.lost.key_of(rev).map(|_| LostPart::Pair);
         if rev.main > self.meta.compacted
             && with_prev.contains(&key)
-            && let Some(before) =
-                self.view_at(records, rev.main).find(&key, rev.main - 1, budget)?
+            && let Some(before) = view.find(&key, rev.main - 1, budget)?
         {
             match self.lost.key_of(before.change.rev) {
                 Some(_) => lost = lost.or(Some(LostPart::Previous)),
                 None => prev_kv = self.overlay.read_record(records, before.change.rev)?,
             }
+            prev_record = prev_kv.is_some().then(|| PinnedRecord {
+                change: before.change,
+                compacted: view.compacted,
+                pin: view.pins.pin(),
+            });
         }
         let kv = if rev.tombstone {
             let mut writer = Writer::new();
@@ -129,7 +135,8 @@ impl Kv {
         } else {
             row
         };
-        Ok(KeyChange { revision: rev.main, key, is_delete: rev.tombstone, kv, prev_kv, lost })
+        let is_delete = rev.tombstone;
+        Ok(KeyChange { revision: rev.main, key, is_delete, kv, prev_kv, lost, prev_record })
     }
 }
 

@@ -229,6 +229,11 @@ impl Leases {
         Ok(())
     }
 
+    /// The number of attached keys, and their total size.
+    pub(crate) fn attached_totals(&self) -> (u64, u64) {
+        (self.attached.len() as u64, self.keys_size_bytes as u64)
+    }
+
     pub(crate) fn memory_bytes(&self) -> usize {
         let overhead =
             self.leases.len() * LEASE_MEMORY_BYTES + self.attached.len() * KEY_MEMORY_BYTES;

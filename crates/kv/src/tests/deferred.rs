@@ -46,7 +46,7 @@ pub(super) fn read_all(
 }
 
 /// Compacts at a new revision, and removes all unpinned records from the table.
-fn compact_all(machine: &mut Machine) {
+pub(super) fn compact_all(machine: &mut Machine) {
     machine.request(put("\0", "")).result.unwrap();
     machine.request(compact(machine.kv.revision())).result.unwrap();
     while machine.write_checkpoint(usize::MAX) {}

@@ -94,7 +94,7 @@ impl Run {
             client.compacted = Some(response.compact_revision);
             return;
         }
-        let events = decode_events(&response.events).unwrap();
+        let events = self.fixture.events_of(response);
         if let Some(first) = events.first() {
             assert!(client.upto < first.kv.mod_revision.0, "a revision was repeated or split");
             client.upto = response.revision;
@@ -196,6 +196,7 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
     let options = WatchOptions {
         stream_size_bytes_max: 300,
         large_size_bytes: 40,
+        revision_size_bytes_max: 0,
         large_buffers_size_bytes_max: 100,
         stall_timeout: Duration::from_secs(1_000_000),
         batch_delay: Duration::from_millis(3),

@@ -10,7 +10,7 @@ pub(crate) const PIN_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// A guard that keeps records readable: while it exists, the records that later compactions drop
 /// are not deleted from the table.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecordPin {
     _count: Arc<()>,
 }

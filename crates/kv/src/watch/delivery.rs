@@ -3,20 +3,20 @@
 use kvraft_base::Instant;
 
 use super::{
-    WatchHub, WatchOut, WatchResponse, WatcherId, messages::WATCH_ID_SIZE_BYTES, stream::State,
+    WatchHub, WatchOut, WatcherId, messages::WATCH_ID_SIZE_BYTES, source::Revisions, stream::State,
     visits,
 };
-use crate::api::changes::{Feed, KeyChange};
+use crate::api::changes::Feed;
 
 impl WatchHub {
-    /// Sends `changes`, the revisions `begin..end`, to the watchers of `feed`. Returns the watchers
+    /// Sends `whole`, the revisions `begin..end`, to the watchers of `feed`. Returns the watchers
     /// for whose events there is no memory, each with the revision that it must read from history.
     pub(super) fn deliver(
         &mut self,
         now: Instant,
         feed: Feed,
         (begin, end): (i64, i64),
-        changes: &[KeyChange],
+        whole: Revisions,
         out: &mut Vec<WatchOut>,
     ) -> Vec<(WatcherId, i64)> {
         let Self { streams, behind, waiting_size_bytes, options, large, .. } = self;
@@ -25,8 +25,14 @@ impl WatchHub {
             Feed::Live => &self.live_interests,
             Feed::CatchUp => &self.lagging_interests,
         };
-        for mut matched in interests.matched(changes) {
+        let groups = match whole.packed {
+            Some(packed) => interests.matched_packed(begin, packed),
+            None => interests.matched(&whole.changes),
+        };
+        for mut matched in groups {
             let events = &mut matched.events;
+            // The group's large responses share one buffer.
+            let mut buffer = None;
             // The last stream that received all events, and the index of that response in `out`.
             // Further watchers on that stream share the response.
             let mut shared = None;
@@ -52,27 +58,29 @@ impl WatchHub {
                     *waiting_size_bytes += WATCH_ID_SIZE_BYTES;
                     continue;
                 }
-                let is_large = events.size_from(from) >= options.large_size_bytes;
-                if has_room && is_large && events.buffer.is_none() {
-                    events.buffer = large.reserve(id, events.size_bytes, options);
+                let large_bytes = events.large_memory_bytes(from, options);
+                let is_large = large_bytes.is_some();
+                if has_room && buffer.is_none() {
+                    buffer = large_bytes.and_then(|size| large.reserve(id, size, options));
                 }
-                if !has_room || (is_large && events.buffer.is_none()) {
+                if !has_room || (is_large && buffer.is_none()) {
                     postponed.push(((id, watch_id), first));
                     continue;
                 }
                 watcher.is_idle = false;
-                let pieces = events.pieces_from(from, watcher.fragment, options);
+                let pieces = events.responses_from(from, watcher.fragment, options);
                 if is_shared {
                     shared = Some((id, out.len()));
                 }
                 let last = pieces.len() - 1;
-                for (place, events) in pieces.into_iter().enumerate() {
-                    let mut response = WatchResponse { watch_id, events, ..Default::default() };
-                    (response.revision, response.fragment) = (end - 1, place < last);
+                for (place, mut response) in pieces.into_iter().enumerate() {
+                    response.watch_id = watch_id;
+                    response.revision = end - 1;
+                    response.fragment = place < last;
                     *waiting_size_bytes += stream.add(&response);
                     out.push(WatchOut::Respond { stream: id, response });
                 }
-                if let Some(buffer) = events.buffer.filter(|_| is_large) {
+                if is_large && let Some(buffer) = buffer {
                     large.hold(now, id, stream.waiting_size_bytes, buffer);
                 }
             }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvraft_base::{DecodeError, Writer};
 
-use super::{WatchOptions, large::BufferId};
+use super::WatchOptions;
 use crate::{
     api::changes::KeyChange,
     types::key_value::{KeyValue, put_bytes, put_varint, take_bytes, take_varint},
@@ -26,14 +26,12 @@ pub(super) struct Events<'a> {
     whole: Option<Bytes>,
     /// The encoded size of all changes.
     pub(super) size_bytes: usize,
-    /// The id under which `whole` is counted in `LargeBuffers`, once a large response uses it.
-    pub(super) buffer: Option<BufferId>,
 }
 
 impl<'a> Events<'a> {
     pub(super) fn new(changes: Vec<&'a KeyChange>, with_prev: bool) -> Self {
         let size_bytes = encoded_size(&changes, with_prev);
-        Self { changes, with_prev, whole: None, size_bytes, buffer: None }
+        Self { changes, with_prev, whole: None, size_bytes }
     }
 
     /// The revision of the first change at or after `revision`.
@@ -97,39 +95,58 @@ impl<'a> Events<'a> {
                 break;
             }
             count += 1;
-            size += field_size(event_size(change, self.with_prev));
+            size += encoded_size(&[change], self.with_prev);
         }
         (count, size)
     }
 }
 
+fn prev_kv_of(change: &KeyChange, with_prev: bool) -> Option<&Bytes> {
+    if with_prev { change.prev_kv.as_ref() } else { None }
+}
+
 fn encoded_size(changes: &[&KeyChange], with_prev: bool) -> usize {
-    changes.iter().map(|change| field_size(event_size(change, with_prev))).sum()
+    let size = |change: &&KeyChange| {
+        let prev_size = prev_kv_of(change, with_prev).map(Bytes::len);
+        event_field_size(change.is_delete, change.kv.len(), prev_size)
+    };
+    changes.iter().map(size).sum()
 }
 
 fn encode(changes: &[&KeyChange], with_prev: bool) -> Bytes {
     let mut writer = Writer::with_capacity(encoded_size(changes, with_prev));
-    changes.iter().for_each(|change| encode_event(change, with_prev, &mut writer));
+    for change in changes {
+        encode_event(change.is_delete, &change.kv, prev_kv_of(change, with_prev), &mut writer);
+    }
     writer.finish()
 }
 
-fn encode_event(change: &KeyChange, with_prev: bool, writer: &mut Writer) {
+pub(super) fn encode_event(
+    is_delete: bool,
+    kv: &[u8],
+    prev_kv: Option<&Bytes>,
+    writer: &mut Writer,
+) {
     put_varint(writer, FIELD_EVENTS << 3 | WIRE_BYTES);
-    put_varint(writer, event_size(change, with_prev) as u64);
-    if change.is_delete {
+    put_varint(writer, event_size(is_delete, kv.len(), prev_kv.map(Bytes::len)) as u64);
+    if is_delete {
         put_varint(writer, FIELD_TYPE << 3);
         put_varint(writer, TYPE_DELETE);
     }
-    put_bytes(writer, FIELD_KV, &change.kv);
-    if let Some(prev_kv) = change.prev_kv.as_ref().filter(|_| with_prev) {
+    put_bytes(writer, FIELD_KV, kv);
+    if let Some(prev_kv) = prev_kv {
         put_bytes(writer, FIELD_PREV_KV, prev_kv);
     }
 }
 
-fn event_size(change: &KeyChange, with_prev: bool) -> usize {
-    let type_size = if change.is_delete { 2 } else { 0 };
-    let prev_kv = change.prev_kv.as_ref().filter(|_| with_prev);
-    type_size + field_size(change.kv.len()) + prev_kv.map_or(0, |kv| field_size(kv.len()))
+/// The number of bytes that [`encode_event`] writes.
+pub(super) fn event_field_size(is_delete: bool, kv_size: usize, prev_size: Option<usize>) -> usize {
+    field_size(event_size(is_delete, kv_size, prev_size))
+}
+
+fn event_size(is_delete: bool, kv_size: usize, prev_size: Option<usize>) -> usize {
+    let type_size = if is_delete { 2 } else { 0 };
+    type_size + field_size(kv_size) + prev_size.map_or(0, field_size)
 }
 
 /// The encoded size of a field with this content size: tag, length and content.

@@ -8,7 +8,10 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{WatcherId, encode::Events, previous::PreviousKeys, ranges::Ranges, visits};
+use super::{
+    DeferredEvents, WatcherId, encode::Events, matched::MatchedEvents, packed::PackedRevision,
+    previous::PreviousKeys, ranges::Ranges, visits,
+};
 use crate::{
     api::changes::{KeyChange, LostPart},
     types::span_set::SpanSet,
@@ -30,8 +33,8 @@ impl Interest {
         self.key.len() + self.range_end.len()
     }
 
-    fn wants(&self, change: &KeyChange) -> bool {
-        if change.is_delete { !self.no_delete } else { !self.no_put }
+    fn wants(&self, is_delete: bool) -> bool {
+        if is_delete { !self.no_delete } else { !self.no_put }
     }
 }
 
@@ -56,7 +59,7 @@ pub(super) struct Interests {
 /// The members of one group and the events to send to them.
 pub(super) struct Matched<'a> {
     pub(super) members: &'a BTreeSet<WatcherId>,
-    pub(super) events: Events<'a>,
+    pub(super) events: MatchedEvents<'a>,
 }
 
 impl Interests {
@@ -138,7 +141,9 @@ impl Interests {
         let is_without = |change: &&KeyChange| {
             let mut is_wanted = false;
             if !read.contains(&change.key) {
-                self.visit(change, &mut |_, interest| is_wanted |= interest.with_prev);
+                self.visit(&change.key, change.is_delete, &mut |_, interest| {
+                    is_wanted |= interest.with_prev
+                });
             }
             is_wanted
         };
@@ -148,14 +153,14 @@ impl Interests {
     /// Whether any watcher matches a change.
     pub(super) fn is_wanted(&self, change: &KeyChange) -> bool {
         let mut is_wanted = false;
-        self.visit(change, &mut |_, _| is_wanted = true);
+        self.visit(&change.key, change.is_delete, &mut |_, _| is_wanted = true);
         is_wanted
     }
 
     /// The watchers that match a change and need its lost part.
     pub(super) fn needing_lost(&self, change: &KeyChange, part: LostPart) -> Vec<WatcherId> {
         let mut watchers = Vec::new();
-        self.visit(change, &mut |id, interest| {
+        self.visit(&change.key, change.is_delete, &mut |id, interest| {
             if part == LostPart::Pair || interest.with_prev {
                 watchers.extend(&self.groups[&id].members);
             }
@@ -164,27 +169,47 @@ impl Interests {
     }
 
     /// Visits the groups that match a change.
-    fn visit(&self, change: &KeyChange, visit: &mut dyn FnMut(usize, &Interest)) {
+    fn visit(&self, key: &[u8], is_delete: bool, visit: &mut dyn FnMut(usize, &Interest)) {
         let mut visit = |id| {
             visits::record();
             let interest = &self.groups[&id].interest;
-            if interest.wants(change) {
+            if interest.wants(is_delete) {
                 visit(id, interest);
             }
         };
-        self.of_key.get(&change.key).into_iter().flatten().copied().for_each(&mut visit);
-        self.ranges.of_key(&change.key, &mut visit);
+        self.of_key.get(key).into_iter().flatten().copied().for_each(&mut visit);
+        self.ranges.of_key(key, &mut visit);
     }
 
     /// The matching changes for each group.
     pub(super) fn matched<'a>(&'a self, changes: &'a [KeyChange]) -> Vec<Matched<'a>> {
         let mut found: BTreeMap<usize, Vec<&KeyChange>> = BTreeMap::new();
         for change in changes {
-            self.visit(change, &mut |id, _| found.entry(id).or_default().push(change));
+            self.visit(&change.key, change.is_delete, &mut |id, _| {
+                found.entry(id).or_default().push(change)
+            });
         }
         let matched = found.into_iter().map(|(id, changes)| {
             let Group { interest, members } = &self.groups[&id];
-            Matched { members, events: Events::new(changes, interest.with_prev) }
+            let events = MatchedEvents::Loaded(Events::new(changes, interest.with_prev));
+            Matched { members, events }
+        });
+        matched.collect()
+    }
+
+    /// The matching changes of a large revision for each group.
+    pub(super) fn matched_packed(&self, revision: i64, packed: PackedRevision) -> Vec<Matched<'_>> {
+        let mut found: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        for place in 0..packed.count() {
+            let change = packed.get(place);
+            let mut add = |id, _: &Interest| found.entry(id).or_default().push(place);
+            self.visit(change.key(), change.is_delete, &mut add);
+        }
+        let packed = Arc::new(packed);
+        let matched = found.into_iter().map(|(id, places)| {
+            let Group { interest, members } = &self.groups[&id];
+            let events = DeferredEvents::new(Arc::clone(&packed), places, interest.with_prev);
+            Matched { members, events: MatchedEvents::Deferred { revision, events } }
         });
         matched.collect()
     }

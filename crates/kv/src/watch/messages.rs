@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::Revision;
 
+use super::DeferredEvents;
 use crate::api::changes::{ChangesRequest, ChangesResponse};
 
 const RESPONSE_OVERHEAD_BYTES: usize = 128;
@@ -120,25 +121,38 @@ pub struct WatchResponse {
     pub events: Bytes,
     /// Other watchers on the stream that receive the same events.
     pub also: Vec<i64>,
+    /// The events of a large revision, in place of `events`.
+    pub deferred: Option<Box<DeferredEvents>>,
 }
 
 impl WatchResponse {
-    /// The response's size in memory while it is queued.
+    /// The encoded size of the events, even if they are deferred.
+    #[must_use]
+    pub fn events_size_bytes(&self) -> usize {
+        self.deferred.as_ref().map_or(self.events.len(), |deferred| deferred.size_bytes())
+    }
+
+    /// The size with which the response counts towards its stream's queue.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        RESPONSE_OVERHEAD_BYTES + self.events.len() + self.also.len() * WATCH_ID_SIZE_BYTES
+        RESPONSE_OVERHEAD_BYTES + self.events_size_bytes() + self.also.len() * WATCH_ID_SIZE_BYTES
     }
 
     /// Moves some watchers from `also` into a new response. Counting one copy of the events per
     /// watcher, it moves as many as fit into about `size_bytes`, but at least one. Returns `None`
     /// if the whole response fits in that size.
     pub fn split_off(&mut self, size_bytes: usize) -> Option<Self> {
-        let count = size_bytes / (RESPONSE_OVERHEAD_BYTES + self.events.len());
+        let count = match self.deferred {
+            // Deferred events are read for one watcher at a time.
+            Some(_) => 1,
+            None => size_bytes / (RESPONSE_OVERHEAD_BYTES + self.events.len()),
+        };
         let left_count = self.also.len().checked_sub(count.max(1))?;
         let mut also = self.also.split_off(left_count);
         let watch_id = also.pop()?;
         let (revision, events) = (self.revision, self.events.clone());
-        Some(Self { watch_id, revision, events, also, ..Self::default() })
+        let deferred = self.deferred.clone();
+        Some(Self { watch_id, revision, events, also, deferred, ..Self::default() })
     }
 }
 
@@ -162,6 +176,8 @@ pub struct WatchOptions {
     /// The memory limit for all large buffers of encoded events. Once it is reached, further large
     /// responses wait.
     pub large_buffers_size_bytes_max: usize,
+    /// The size above which a revision's events are [deferred](DeferredEvents).
+    pub revision_size_bytes_max: usize,
     /// How long a client may leave a large response unread before its stream can be evicted.
     pub stall_timeout: Duration,
     /// The delay before the next batch of events is this duration times the number of responses in
@@ -203,6 +219,7 @@ impl Default for WatchOptions {
             streams_size_bytes_max: 128 << 20,
             large_size_bytes: Self::LARGE_SIZE_BYTES,
             large_buffers_size_bytes_max: 128 << 20,
+            revision_size_bytes_max: 1 << 20,
             stall_timeout: Duration::from_secs(5),
             batch_delay: Duration::from_micros(300),
         }

@@ -14,14 +14,17 @@
 //! Each feed has its own index, so a page visits only that feed's watchers of the changed keys.
 
 mod damaged;
+mod deferred;
 mod delivery;
 mod encode;
 mod interests;
 mod lagging;
 mod large;
+mod matched;
 mod merge;
 mod messages;
 mod outbox;
+mod packed;
 mod previous;
 mod progress;
 mod ranges;
@@ -35,6 +38,7 @@ use bytes::Bytes;
 use kvraft_base::Instant;
 
 pub use self::{
+    deferred::DeferredEvents,
     encode::{Event, decode_events},
     messages::{EvictionCause, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
     outbox::{WatchBacklog, WatchOutbox},
@@ -365,6 +369,7 @@ impl WatchHub {
 
     fn on_changes(&mut self, now: Instant, changes: ChangesResponse, out: &mut Vec<WatchOut>) {
         let ChangesResponse { wanted, found } = changes;
+        let options = self.options;
         let (source, interests) = self.feed(wanted.feed);
         if source.requested != Some(wanted.from) {
             return; // The request was superseded.
@@ -387,15 +392,21 @@ impl WatchHub {
             page.next = wanted.from.max(Cursor::at(revision));
             has_more = true;
         }
+        if let Some(end) = source.page_end().filter(|end| Cursor::at(*end) < page.next) {
+            page.changes.retain(|change| change.revision < end);
+            page.next = Cursor::at(end);
+            has_more = true;
+        }
         let end = page.next.revision;
-        let mut whole = source.take(page, interests);
-        self.evict_for_lost(wanted.feed, begin, &mut whole, out);
+        let mut whole = source.take(page, interests, &options);
+        self.evict_for_lost(wanted.feed, begin, &mut whole.changes, out);
+        let change_count = whole.changes.len();
         let queued_before = out.len();
-        let postponed = self.deliver(now, wanted.feed, (begin, end), &whole, out);
+        let postponed = self.deliver(now, wanted.feed, (begin, end), whole, out);
         match wanted.feed {
             Feed::Live => {
                 postponed.into_iter().for_each(|(id, next)| self.fall_behind(id, next));
-                let delay = self.options.batch_delay(out.len() - queued_before, whole.len());
+                let delay = self.options.batch_delay(out.len() - queued_before, change_count);
                 self.live_due = if has_more { now } else { now + delay };
             }
             Feed::CatchUp => {
@@ -444,6 +455,9 @@ impl WatchHub {
     /// Requests the next changes from the state machine, for both up-to-date and lagging watchers.
     fn request_changes(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
         if self.watcher_count == 0 {
+            // The next watcher restarts the live feed.
+            self.live.release();
+            self.catch_up = Source::default();
             return;
         }
         // Skip the batching delay if a progress request waits for the live feed. A request that

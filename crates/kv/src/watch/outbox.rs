@@ -109,7 +109,8 @@ impl WatchOutbox {
     fn merge_waiting(&mut self, backlog: &mut dyn WatchBacklog) -> usize {
         let (mut mergeable, mut last, mut size_bytes) = (Vec::new(), None, 0);
         while let Some(response) = backlog.pop() {
-            let is_fitting = size_bytes + response.size_bytes() < self.large_size_bytes;
+            let is_fitting = !self.is_large(&response)
+                && size_bytes + response.size_bytes() < self.large_size_bytes;
             size_bytes += if self.is_large(&response) { 0 } else { response.size_bytes() };
             // Clients take the revision from the first fragment, so no fragment is merged.
             let follows_fragment =
@@ -126,6 +127,6 @@ impl WatchOutbox {
     }
 
     fn is_large(&self, response: &WatchResponse) -> bool {
-        response.events.len() >= self.large_size_bytes
+        response.deferred.is_some() || response.events.len() >= self.large_size_bytes
     }
 }

@@ -4,8 +4,44 @@
 //! Invariant: the buffer of a partially read revision holds only the changes that matched one of
 //! this feed's watchers. A watcher that joins later must not receive that revision from the buffer.
 
-use super::interests::Interests;
-use crate::api::changes::{ChangePage, Cursor, KeyChange};
+use bytes::Bytes;
+
+use super::{WatchOptions, interests::Interests, packed::PackedRevision};
+use crate::api::changes::{ChangePage, Cursor, KeyChange, LostPart};
+
+/// The changes of consecutive revisions, or of a single large one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Revisions {
+    /// The changes. If `packed` is set, only those with a lost part.
+    pub(super) changes: Vec<KeyChange>,
+    pub(super) packed: Option<PackedRevision>,
+    /// The memory of the buffered changes, until they are packed.
+    size_bytes: usize,
+}
+
+impl Revisions {
+    /// Buffers a change of a partially read revision, and packs that revision once it is large.
+    fn buffer(&mut self, change: KeyChange, options: &WatchOptions) {
+        // A revision with one change is never packed, because the size of a value is bounded.
+        if self.packed.is_none() && self.size_bytes > options.revision_size_bytes_max {
+            self.packed = Some(PackedRevision::default());
+            for earlier in std::mem::take(&mut self.changes) {
+                self.buffer(earlier, options);
+            }
+        }
+        let Some(packed) = &mut self.packed else {
+            let prev_size = change.prev_kv.as_ref().map_or(0, Bytes::len);
+            self.size_bytes += size_of::<KeyChange>() + change.kv.len() + prev_size;
+            return self.changes.push(change);
+        };
+        if change.lost != Some(LostPart::Pair) {
+            packed.add(&change);
+        }
+        if change.lost.is_some() {
+            self.changes.push(change);
+        }
+    }
+}
 
 /// The read state of one change feed.
 #[derive(Clone, Debug, Default)]
@@ -13,7 +49,7 @@ pub(super) struct Source {
     /// The next position to read. All earlier revisions have been delivered.
     pub(super) next: Cursor,
     /// The buffered changes of the partially read revision `next.revision`.
-    part: Vec<KeyChange>,
+    part: Revisions,
     /// The position of the outstanding request.
     pub(super) requested: Option<Cursor>,
 }
@@ -32,18 +68,39 @@ impl Source {
         self.next.sub > 0 && self.next.revision == revision
     }
 
+    /// The revision before which the next page must end, so that a packed one is delivered alone.
+    pub(super) fn page_end(&self) -> Option<i64> {
+        self.part.packed.is_some().then(|| self.next.revision + 1)
+    }
+
     /// Consumes the next page and returns the changes of the revisions that are now complete.
-    pub(super) fn take(&mut self, page: ChangePage, interests: &Interests) -> Vec<KeyChange> {
+    pub(super) fn take(
+        &mut self,
+        page: ChangePage,
+        interests: &Interests,
+        options: &WatchOptions,
+    ) -> Revisions {
         let ChangePage { mut changes, next } = page;
         let count = changes.partition_point(|change| change.revision < next.revision);
         let rest = changes.split_off(count);
-        let mut whole = Vec::new();
+        let mut whole = Revisions::default();
         if self.next.revision < next.revision {
             whole = std::mem::take(&mut self.part);
-            whole.append(&mut changes);
         }
-        self.part.extend(rest.into_iter().filter(|change| interests.is_wanted(change)));
+        if whole.packed.is_some() {
+            changes.into_iter().for_each(|change| whole.buffer(change, options));
+        } else {
+            whole.changes.append(&mut changes);
+        }
+        for change in rest.into_iter().filter(|change| interests.is_wanted(change)) {
+            self.part.buffer(change, options);
+        }
         self.next = next;
         whole
+    }
+
+    /// Frees the buffer and its pin. The feed must be replaced before it is read again.
+    pub(super) fn release(&mut self) {
+        self.part = Revisions::default();
     }
 }

@@ -61,9 +61,9 @@ pub struct MachineOptions {
     /// The sizes of the key index's parts. A replay does not depend on them.
     #[serde(skip)]
     pub index: IndexOptions,
-    /// The size thresholds of reads. A replay uses the defaults. Of the thresholds that affect
-    /// applying entries, a memory limit lowers only `heads_size_bytes_max`, and the keys of a full
-    /// memtable still fit within it.
+    /// The size thresholds of reads. Two affect applying entries: a recording stores
+    /// `inline_size_bytes_max`, and the keys of a full memtable fit within any
+    /// `heads_size_bytes_max` that a memory limit sets.
     #[serde(skip)]
     pub reads: ReadOptions,
 }

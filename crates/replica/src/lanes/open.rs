@@ -91,6 +91,7 @@ impl OpenOptions {
             (&mut watch.streams_size_bytes_max, MemoryShare::Backlog),
             (&mut watch.large_buffers_size_bytes_max, MemoryShare::Backlog),
             (&mut reads.heads_size_bytes_max, MemoryShare::Responses),
+            (&mut reads.inline_size_bytes_max, MemoryShare::InlinePairs),
         ] {
             *size = budget.cap(*size, share);
         }

@@ -14,7 +14,10 @@ use kvraft_base::Index;
 use tokio::task::futures::TaskLocalFuture;
 use tonic::{body::Body, codegen::http::Response};
 
-use crate::observe::slow_requests::{Stage, Timeline};
+use crate::{
+    observe::slow_requests::{Stage, Timeline},
+    runtime::client_memory::Account,
+};
 
 /// The value of the task-local. It is boxed, because every poll swaps it in and out.
 pub(crate) type ContextCell = Box<RefCell<CallContext>>;
@@ -25,9 +28,8 @@ tokio::task_local! {
 
 #[derive(Clone, Debug)]
 pub(crate) struct CallContext {
-    /// A number that is unique to the connection, and the client's address.
-    pub(crate) connection: u64,
-    pub(crate) address: Arc<str>,
+    /// The client's connection.
+    pub(crate) account: Arc<Account>,
     /// The authenticated user. Empty until it is verified, and without authentication.
     pub(crate) user: Bytes,
     /// The key of the last request that the call submitted.
@@ -36,9 +38,9 @@ pub(crate) struct CallContext {
 }
 
 impl CallContext {
-    pub(crate) fn new(connection: u64, address: Arc<str>) -> Self {
+    pub(crate) fn new(account: Arc<Account>) -> Self {
         let (user, key, timeline) = (Bytes::new(), Bytes::new(), Timeline::new(Instant::now()));
-        Self { connection, address, user, key, timeline }
+        Self { account, user, key, timeline }
     }
 
     /// Runs `work` in this context.

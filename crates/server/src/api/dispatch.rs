@@ -43,15 +43,15 @@ use crate::{
         auth::{Caller, ClientIdentity},
         call_context::CallContext,
         errors::{self, Certainty},
-        message::{self, PREFIX_SIZE, reserve},
-        response_budget::Reservation,
+        message::{self, BodyKind, PREFIX_SIZE, ReservedBody},
+        request_permit::RequestPermit,
         services::{
             RangeParts, Service, ServiceState, ends_without_leader, needs_leader,
             required_permission, timeout_of, wants_identity,
         },
     },
     observe::{metrics::Call, slow_requests::Stage},
-    runtime::request_memory::{MemoryPermit, RequestMemory},
+    runtime::{client_memory::Account, request_memory::RequestMemory},
 };
 
 /// Checks the calls of one client connection, and passes them to the services.
@@ -61,12 +61,13 @@ pub(super) struct Dispatcher {
     /// Health checks call the service directly, so that they do not appear in call metrics.
     pub(super) service: Service,
     pub(super) client: ClientIdentity,
+    pub(super) account: Arc<Account>,
 }
 
 /// The response to a call.
 pub(super) enum Reply {
     /// A successful unary response, which a transport can send without polling a body.
-    Message { head: Response<()>, encoded: Bytes, reservation: Reservation },
+    Message { head: Response<()>, encoded: Bytes },
     /// Any other response.
     Http(Response<Body>),
 }
@@ -82,11 +83,19 @@ enum Payload {
 impl Dispatcher {
     /// `routes` is tonic's router for all gRPC services. `service` implements most of them.
     pub(super) fn new(routes: Routes, service: Service) -> Self {
-        Self { routes: routes.prepare(), service, client: ClientIdentity::default() }
+        let account = Arc::clone(&service.0.own_account);
+        Self { routes: routes.prepare(), service, client: ClientIdentity::default(), account }
     }
 
     pub(super) fn for_client(self, client: ClientIdentity) -> Self {
-        Self { client, ..self }
+        let pools = &self.request_memory().clients;
+        let account = Account::open(pools, client.connection(), Arc::clone(client.address()));
+        Self { client, account, ..self }
+    }
+
+    /// The permit for a new request.
+    pub(super) fn new_permit(&self) -> RequestPermit {
+        RequestPermit::new(Arc::clone(&self.account))
     }
 
     pub(super) fn state(&self) -> &ServiceState {
@@ -98,10 +107,14 @@ impl Dispatcher {
     }
 
     /// Serves a call, and converts its result to an HTTP response.
-    pub(super) async fn call(&self, request: Request<Body>) -> Response<Body> {
-        match self.dispatch(request).await {
-            // Drop the reservation: the transport reserves memory for each frame of a body.
-            Ok(Reply::Message { head, encoded, reservation: _ }) => {
+    pub(super) async fn call(
+        &self,
+        request: Request<Body>,
+        permit: RequestPermit,
+    ) -> Response<Body> {
+        match self.dispatch(request, permit).await {
+            Ok(Reply::Message { mut head, encoded }) => {
+                head.extensions_mut().insert(ReservedBody::Message);
                 let frames = [Frame::data(encoded), Frame::trailers(message::ok_trailers())];
                 let frames = stream::iter(frames.map(Ok::<_, Infallible>));
                 head.map(|()| Body::new(StreamBody::new(frames)))
@@ -112,7 +125,11 @@ impl Dispatcher {
     }
 
     /// Serves a call.
-    pub(super) async fn dispatch<B>(&self, request: Request<B>) -> Result<Reply, Status>
+    pub(super) async fn dispatch<B>(
+        &self,
+        request: Request<B>,
+        permit: RequestPermit,
+    ) -> Result<Reply, Status>
     where
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
     {
@@ -121,10 +138,10 @@ impl Dispatcher {
         let wants_identity = wants_identity(headers);
         let call = Call::begin(&self.state().edge.metrics, path, headers, timeout);
         let (method, reads_keys) = (quick_method(path), path.starts_with("/etcdserverpb.KV/"));
-        let context = CallContext::new(self.client.connection(), Arc::clone(self.client.address()));
+        let context = CallContext::new(Arc::clone(&self.account));
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.
-        let serving = pin!(self.serve(request, call.has_one_request()));
+        let serving = pin!(self.serve(request, call.has_one_request(), permit));
         let serving = pin!(context.scope(serving));
         let slow_requests = &self.state().edge.metrics.slow_requests;
         let mut tracked = Tracked { serving, method, slow_requests };
@@ -177,21 +194,28 @@ impl Dispatcher {
     }
 
     /// Receives the request, waits until this server is ready for it, and calls its service.
-    async fn serve<B>(&self, request: Request<B>, has_one_message: bool) -> Result<Reply, Status>
+    async fn serve<B>(
+        &self,
+        request: Request<B>,
+        has_one_message: bool,
+        mut permit: RequestPermit,
+    ) -> Result<Reply, Status>
     where
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
     {
         let (head, body) = request.into_parts();
-        let (memory, mut permit) = (self.request_memory(), MemoryPermit::default());
-        reserve(memory, message::headers_size(&head.headers), &mut permit)?;
+        let memory = self.request_memory();
+        permit.add(memory, message::headers_size(&head.headers), 0).await?;
         let payload = if has_one_message {
             let method = KvMethod::of(head.uri.path());
+            let kind = if method.is_some() { BodyKind::Kv } else { BodyKind::Grpc };
             let size_max = PREFIX_SIZE + memory.message_size_bytes_max();
-            let bytes = message::receive(memory, body, size_max, method.is_some(), &mut permit);
-            let bytes = bytes.await?;
-            self.decode(method, bytes, &head.headers, &mut permit)?
+            let bytes = message::receive(memory, body, size_max, kind, &mut permit).await?;
+            self.decode(method, bytes, &head.headers, &mut permit).await?
         } else {
-            Payload::Encoded(message::charge_stream(Body::new(body), memory.clone()))
+            // The stream takes the permit: waiting while holding a second one could deadlock.
+            let permit = std::mem::replace(&mut permit, self.new_permit());
+            Payload::Encoded(message::charge_stream(Body::new(body), memory.clone(), permit))
         };
         CallContext::enter(Stage::Admit);
         let size_bytes = if let Payload::Kv(_, size) = payload { size } else { 0 };
@@ -212,19 +236,21 @@ impl Dispatcher {
 
     /// Decompresses a call's only message, and decodes it if it is for a [`KvMethod`]. Malformed
     /// messages are left for tonic to reject.
-    fn decode(
+    async fn decode(
         &self,
         method: Option<KvMethod>,
         body: Bytes,
         headers: &HeaderMap,
-        permit: &mut MemoryPermit,
+        permit: &mut RequestPermit,
     ) -> Result<Payload, Status> {
         let memory = self.request_memory();
-        let body = message::decompress(memory, message::first_message(body)?, headers, permit)?;
+        let received_bytes = body.len();
+        let body = message::decompress(memory, message::first_message(body)?, headers)?;
+        permit.add(memory, body.len().saturating_sub(received_bytes), 0).await?;
         if let Some(method) = method
             && let Some(content) = message::plain_content(&body, headers)
         {
-            reserve(memory, method.decoded_size(&content), permit)?;
+            permit.add(memory, method.decoded_size(&content), 0).await?;
             if let Some(request) = method.decode(content) {
                 self.count_request(&request, body.len() - PREFIX_SIZE);
                 return Ok(Payload::Kv(request, body.len()));
@@ -237,7 +263,7 @@ impl Dispatcher {
         &self,
         head: Parts,
         body: Body,
-        permit: MemoryPermit,
+        permit: RequestPermit,
     ) -> Result<Reply, Status> {
         let Ok(mut response) = self.routes.clone().call(Request::from_parts(head, body)).await;
         if let Some(status) = response.extensions().get().and_then(errors::from_tonic_error) {

@@ -64,11 +64,12 @@ pub(crate) fn failed(failure: Failure) -> Status {
     with_certainty(status, Certainty::Failed)
 }
 
-/// There is no memory for the response. The request may have taken effect.
-pub(crate) fn budget_exhausted() -> Status {
+/// The queue of responses that wait for memory is full. The request may have taken effect, so the
+/// code is not that of a rejection.
+pub(crate) fn response_queue_full() -> Status {
     let text =
         "kvraft: too many responses are waiting for clients to read them (limits.unread-size)";
-    with_certainty(Status::resource_exhausted(text), Certainty::Unknown)
+    with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 
 /// The core replied with the wrong kind of result, which is a bug. The log names the call site.

@@ -13,10 +13,9 @@ use std::io::Read as _;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flate2::read::GzDecoder;
-use futures::StreamExt as _;
+use futures::stream;
 use http_body::Body as HttpBody;
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
-use kvraft_replica::Failure;
+use http_body_util::{BodyExt as _, StreamBody};
 use tonic::{
     Status,
     body::Body,
@@ -24,9 +23,9 @@ use tonic::{
 };
 
 use crate::{
-    api::errors::{self, message_too_large},
+    api::{errors::message_too_large, request_permit::RequestPermit},
     observe::metrics::MessageCounter,
-    runtime::request_memory::{MemoryPermit, RequestMemory, Shortage},
+    runtime::request_memory::RequestMemory,
 };
 
 // Static, so that the header names are not parsed on every call.
@@ -42,6 +41,25 @@ const HEADER_OVERHEAD_BYTES: usize = 100;
 /// As an extension of an HTTP response, marks a single message whose request changed nothing.
 #[derive(Clone, Copy)]
 pub(crate) struct Repeatable;
+
+/// As an extension of an HTTP response, marks a body whose frames reserve their own memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReservedBody {
+    Message,
+    Stream,
+}
+
+/// The format of a request's body.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BodyKind {
+    /// A gRPC message that goes straight to the driver, which reserves memory for it. If it arrives
+    /// in one frame, it needs no reservation and no copy.
+    Kv,
+    /// Any other gRPC message.
+    Grpc,
+    /// JSON, with its `Content-Length`, if any.
+    Json(Option<usize>),
+}
 
 /// Returns the first value of a header. A gRPC request has so few headers that comparing all names
 /// costs less than hashing a name that is not standard.
@@ -112,43 +130,49 @@ pub(crate) fn headers_size(headers: &HeaderMap) -> usize {
     sizes.sum::<usize>() + headers.len() * HEADER_OVERHEAD_BYTES
 }
 
-/// Reserves memory for the next `size_bytes` of an arriving request, or rejects the request.
-pub(crate) fn reserve(
-    memory: &RequestMemory,
-    size_bytes: usize,
-    permit: &mut MemoryPermit,
-) -> Result<(), Status> {
-    memory.reserve_part(size_bytes, permit).map_err(|shortage| match shortage {
-        Shortage::Temporary => errors::failed(Failure::Busy),
-        Shortage::Permanent => errors::exceeds_request_memory(),
-    })
-}
-
-/// Reads a body to its end.
-///
-/// Set `is_admitted_soon` if the request goes straight to the driver, which reserves memory for it.
-/// A body that arrives in one frame is then returned without a reservation or a copy.
+/// Reads a body to its end. Its whole declared size is reserved at once.
 pub(crate) async fn receive(
     memory: &RequestMemory,
     mut body: impl HttpBody<Data = Bytes, Error = Status> + Unpin,
     size_bytes_max: usize,
-    is_admitted_soon: bool,
-    permit: &mut MemoryPermit,
+    kind: BodyKind,
+    permit: &mut RequestPermit,
 ) -> Result<Bytes, Status> {
-    let (mut first, mut joined) = (Bytes::new(), BytesMut::new());
+    let mut first = Bytes::new();
+    let mut joined = BytesMut::new();
+    let mut declared_bytes = if let BodyKind::Json(length) = kind { length } else { None };
     while !body.is_end_stream() {
-        let Some(frame) = body.frame().await.transpose()? else { break };
+        let incoming = &permit.account.incoming;
+        let frame = match permit.is_large() {
+            true => incoming.wait_for(body.frame()).await,
+            false => body.frame().await,
+        };
+        let Some(frame) = frame.transpose()? else { break };
         let Ok(part) = frame.into_data() else { continue };
-        if first.len() + joined.len() + part.len() > size_bytes_max {
+        incoming.on_transferred(part.len());
+        let size_bytes = first.len() + joined.len() + part.len();
+        if size_bytes > size_bytes_max {
             return Err(message_too_large());
         }
-        let is_borrowed = is_admitted_soon && first.is_empty() && joined.is_empty();
-        if !(is_borrowed && body.is_end_stream()) {
-            reserve(memory, part.len(), permit)?;
+        let is_first = size_bytes == part.len();
+        let is_borrowed = is_first && kind == BodyKind::Kv;
+        if is_borrowed && body.is_end_stream() {
+            return Ok(part);
         }
+        if is_first && !matches!(kind, BodyKind::Json(_)) {
+            declared_bytes =
+                part.first_chunk().map(|it| declared_size(it).saturating_add(PREFIX_SIZE));
+        }
+        // Without a declared size, doubling keeps the number of waits small.
+        let total_bytes =
+            declared_bytes.unwrap_or(2 * size_bytes).clamp(size_bytes, size_bytes_max);
+        permit.add(memory, part.len(), total_bytes - size_bytes).await?;
         if is_borrowed {
             first = part;
         } else if !part.is_empty() {
+            if permit.is_large() && declared_bytes.is_some() {
+                joined.reserve(total_bytes - joined.len());
+            }
             joined.extend_from_slice(&std::mem::take(&mut first));
             joined.extend_from_slice(&part);
         }
@@ -156,13 +180,12 @@ pub(crate) async fn receive(
     Ok(if joined.is_empty() { first } else { joined.freeze() })
 }
 
-/// Decompresses a message so that its real size is charged. Malformed messages are left for the
-/// gRPC library to report.
+/// Decompresses a message so that its real size can be charged. Malformed messages are left for
+/// the gRPC library to report.
 pub(crate) fn decompress(
     memory: &RequestMemory,
     message: Bytes,
     headers: &HeaderMap,
-    permit: &mut MemoryPermit,
 ) -> Result<Bytes, Status> {
     let is_gzip = find_header(headers, &GRPC_ENCODING).is_some_and(|encoding| encoding == "gzip");
     let Some((prefix, compressed)) = message.split_first_chunk::<PREFIX_SIZE>() else {
@@ -177,13 +200,12 @@ pub(crate) fn decompress(
     let Ok(size) = decoder.read_to_end(&mut plain) else { return Ok(message) };
     let size = u32::try_from(size).ok().filter(|size| u64::from(*size) <= size_bytes_max);
     plain[1..PREFIX_SIZE].copy_from_slice(&size.ok_or_else(message_too_large)?.to_be_bytes());
-    reserve(memory, plain.len(), permit)?;
     Ok(plain.into())
 }
 
 /// Keeps the request's memory reserved until the response ends, because a stream may still use the
 /// request.
-pub(crate) fn hold_until_sent(permit: MemoryPermit, response: Response<Body>) -> Response<Body> {
+pub(crate) fn hold_until_sent(permit: RequestPermit, response: Response<Body>) -> Response<Body> {
     if !permit.is_large() {
         return response;
     }
@@ -195,20 +217,27 @@ pub(crate) fn hold_until_sent(permit: MemoryPermit, response: Response<Body>) ->
     })
 }
 
-/// Charges the messages of a streaming request to `memory`.
-pub(crate) fn charge_stream(body: Body, memory: RequestMemory) -> Body {
-    let (mut messages, mut permit) = (MessageCounter::default(), MemoryPermit::default());
-    let mut charged_size = 0;
-    let frames = BodyStream::new(body).map(move |frame| {
-        let frame = frame?;
+/// A streaming request whose messages are charged to `permit`.
+struct ChargedStream {
+    body: Body,
+    memory: RequestMemory,
+    permit: RequestPermit,
+    messages: MessageCounter,
+    charged_bytes: usize,
+}
+
+pub(crate) fn charge_stream(body: Body, memory: RequestMemory, permit: RequestPermit) -> Body {
+    let messages = MessageCounter::default();
+    let stream = Box::new(ChargedStream { body, memory, permit, messages, charged_bytes: 0 });
+    let frames = stream::try_unfold(stream, |mut it| async move {
+        let Some(frame) = it.body.frame().await.transpose()? else { return Ok(None) };
         if let Some(part) = frame.data_ref() {
-            messages.count(part);
+            it.messages.count(part);
         }
-        if messages.incomplete_size() > charged_size {
-            reserve(&memory, messages.incomplete_size() - charged_size, &mut permit)?;
-            charged_size = messages.incomplete_size();
-        }
-        Ok::<_, Status>(frame)
+        let growth_bytes = it.messages.incomplete_size().saturating_sub(it.charged_bytes);
+        it.charged_bytes += growth_bytes;
+        it.permit.add(&it.memory, growth_bytes, 0).await?;
+        Ok::<_, Status>(Some((frame, it)))
     });
     Body::new(StreamBody::new(frames))
 }
@@ -218,10 +247,20 @@ mod tests {
     use std::convert::Infallible;
 
     use flate2::{Compression, read::GzEncoder};
-    use futures::stream;
+    use futures::FutureExt as _;
     use http_body::Frame;
 
     use super::*;
+    use crate::runtime::client_memory::Account;
+
+    fn permit_of(memory: &RequestMemory, connection: u64) -> RequestPermit {
+        RequestPermit::new(Account::open(&memory.clients, connection, "a".into()))
+    }
+
+    fn charged(pieces: &[&[u8]], room_bytes: usize) -> Body {
+        let memory = RequestMemory::new(room_bytes, 1);
+        charge_stream(body(pieces), memory.clone(), permit_of(&memory, 1))
+    }
 
     fn body(parts: &[&[u8]]) -> Body {
         let parts: Vec<_> = parts.iter().map(|part| Bytes::copy_from_slice(part)).collect();
@@ -234,25 +273,22 @@ mod tests {
         [&[0], &size.to_be_bytes()[..], &content].concat()
     }
 
-    /// Received data counts against the request memory limit until it is dropped. Small requests
-    /// are served even at the limit.
     #[tokio::test]
-    async fn partial_requests_are_charged() {
-        let memory = RequestMemory::new(10_000);
-        let receive = async |parts: &[&[u8]]| {
-            let mut permit = MemoryPermit::default();
-            let received = receive(&memory, body(parts), 20_000, false, &mut permit).await;
-            received.map(|whole| (whole.len(), permit)).map_err(|status| status.code())
+    async fn large_request_waits_for_memory_and_a_small_one_does_not() {
+        let memory = RequestMemory::new(50_000, 1);
+        let receive = async |size: u32| {
+            let mut permit = permit_of(&memory, size.into());
+            let body = body(&Vec::from_iter(message(size).chunks(3000)));
+            let received = receive(&memory, body, 100_000, BodyKind::Grpc, &mut permit).await;
+            received.map(|whole| (whole, permit)).map_err(|status| status.code())
         };
-        let (size, first) = receive(&[&[1; 3000], &[2; 3000]]).await.unwrap();
-        assert_eq!(size, 6000);
-        assert_eq!(receive(&[&[1; 5000]]).await.unwrap_err(), tonic::Code::ResourceExhausted);
-        assert_eq!(receive(&[&[1; 2000], &[2; 2000]]).await.unwrap().0, 4000);
-        assert_eq!(receive(&[&[1; 11_000]]).await.unwrap_err(), tonic::Code::InvalidArgument);
+        let first = receive(30_000).await.unwrap();
+        let mut second = Box::pin(receive(30_001));
+        assert!(second.as_mut().now_or_never().is_none());
+        assert_eq!(receive(4000).await.unwrap().0, message(4000));
         drop(first);
-        assert_eq!(receive(&[&[1; 5000]]).await.unwrap().0, 5000);
-        let never_fits = receive(&[&[1; 6000], &[2; 6000]]).await;
-        assert_eq!(never_fits.unwrap_err(), tonic::Code::InvalidArgument);
+        assert_eq!(second.await.unwrap().0, message(30_001));
+        assert_eq!(receive(60_000).await.unwrap_err(), tonic::Code::InvalidArgument);
     }
 
     /// Only an incomplete message is charged, however the stream is fragmented.
@@ -261,13 +297,13 @@ mod tests {
         let small = message(100).repeat(1000);
         for piece in [1, 7, 105, 4096] {
             let pieces: Vec<_> = small.chunks(piece).collect();
-            let messages = charge_stream(body(&pieces), RequestMemory::new(1));
+            let messages = charged(&pieces, 1);
             assert_eq!(messages.collect().await.unwrap().to_bytes(), small, "{piece}");
         }
         let large = message(9000);
         let pieces: Vec<_> = large.chunks(1000).collect();
         for (room, is_read) in [(10_000, true), (8000, false)] {
-            let messages = charge_stream(body(&pieces), RequestMemory::new(room));
+            let messages = charged(&pieces, room);
             assert_eq!(messages.collect().await.is_ok(), is_read, "{room}");
         }
     }
@@ -286,9 +322,8 @@ mod tests {
     fn messages_are_decompressed_up_to_the_limit() {
         let headers = [("grpc-encoding".parse().unwrap(), "gzip".parse().unwrap())];
         let headers = headers.into_iter().collect();
-        let memory = RequestMemory::new(100 << 20);
-        let decompress =
-            |message| decompress(&memory, message, &headers, &mut MemoryPermit::default());
+        let memory = RequestMemory::new(100 << 20, 1);
+        let decompress = |message| decompress(&memory, message, &headers);
         let compressed = |size: usize| {
             let content = vec![7; size];
             let mut compressed = vec![1; PREFIX_SIZE];

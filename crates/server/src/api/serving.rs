@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use kvraft_replica::policy::PermissionGate;
+use kvraft_replica::policy::{PermissionGate, client_memory::Pool};
 use kvraft_tls::Acceptor;
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,6 @@ use crate::{
     api::{
         auth::{Passwords, Tokens},
         dispatch::Dispatcher,
-        response_budget::ResponseBudget,
         services,
         transport::{
             Endpoint,
@@ -32,7 +31,7 @@ use crate::{
     config::{ListenAddress, ServerConfig, ServerOptions, TlsMode},
     disk::pending_root::PendingRoot,
     net::listener::Port,
-    runtime::{driver::Driver, edge::ServerEdge, start_error::StartError},
+    runtime::{client_memory::Account, driver::Driver, edge::ServerEdge, start_error::StartError},
 };
 
 /// The bound ports and the token keys, acquired before anything else starts.
@@ -109,7 +108,7 @@ impl Ports {
             stopping: stopping.clone(),
             members: config.members.clone(),
             schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
-            response_budget: ResponseBudget::new(config.limits.unread_size_max()),
+            own_account: Account::open(&driver.request_memory().clients, 0, "".into()),
             snapshot_slots: Default::default(),
             known_queues: Default::default(),
             passwords: Passwords::new(config.bcrypt_cost),
@@ -151,17 +150,19 @@ impl Ports {
     }
 }
 
-/// Runs the memory monitor until the server stops.
+/// Runs the monitors of memory and of stalled clients until the server stops.
 async fn monitor_memory(service: services::Service, connections: ConnectionPermits) {
     /// The typical memory of a connection with its streams.
     const CONNECTION_SIZE_BYTES: usize = 48 << 10;
     let (stopping, memory) = (service.0.stopping.clone(), Arc::clone(&service.0.edge.memory));
+    let clients = Arc::clone(&service.0.driver.request_memory().clients);
     let measure = move || {
-        let services::ServiceState { driver, edge, response_budget, .. } = &*service.0;
+        let services::ServiceState { driver, edge, .. } = &*service.0;
+        let responses = [Pool::Results, Pool::Selections, Pool::Responses];
         vec![
             ("connections", connections.open_count() * CONNECTION_SIZE_BYTES),
             ("requests", driver.request_memory().used_bytes()),
-            ("responses", response_budget.used_bytes()),
+            ("responses", driver.request_memory().clients.used_bytes(&responses)),
             ("watches", edge.metrics.watch.memory_bytes.load(Ordering::Relaxed)),
             ("peers", driver.peer_frames_size_bytes()),
         ]
@@ -171,7 +172,7 @@ async fn monitor_memory(service: services::Service, connections: ConnectionPermi
     if let Err(error) = thread.spawn(move || memory.run(&stopped, measure)) {
         tracing::warn!(%error, "cannot start the memory monitor; running without it");
     }
-    stopping.cancelled().await;
+    stopping.run_until_cancelled(clients.monitor()).await;
 }
 
 /// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a

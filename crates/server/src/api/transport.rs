@@ -25,13 +25,13 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Serves a gRPC call, or passes any other request to the gateway.
-    async fn serve(self, request: Request<Body>) -> Response<Body> {
+    async fn serve(mut self, request: Request<Body>) -> Response<Body> {
         if is_grpc(&request) {
-            return self.dispatcher.call(request).await;
+            return self.dispatcher.call(request, self.dispatcher.new_permit()).await;
         }
         // As in etcd, a certificate does not authenticate a gateway client.
-        let client = self.dispatcher.client.without_certificate();
-        gateway::serve(&self.dispatcher.for_client(client), &self.gateway, request).await
+        self.dispatcher.client = self.dispatcher.client.without_certificate();
+        gateway::serve(&self.dispatcher, &self.gateway, request).await
     }
 }
 

@@ -41,7 +41,7 @@ pub struct Limits {
     /// quota.
     #[serde(with = "units::size_or_off")]
     pub quota: u64,
-    /// Memory for pages of the table.
+    /// Memory for cached record values. The size of the table's page cache derives from it.
     #[serde(with = "units::size")]
     pub table_cache_size: u64,
     /// A checkpoint is taken when this much has changed since the last one.
@@ -54,12 +54,11 @@ pub struct Limits {
     /// catches up.
     #[serde(with = "units::size")]
     pub overlay_size: u64,
-    /// Memory for pending client requests, each charged its size plus 2 KiB. Beyond it, reads are
-    /// rejected and writes wait.
+    /// Memory for pending client requests, each charged its size plus 2 KiB. Beyond it, requests
+    /// wait.
     #[serde(with = "units::size")]
     pub waiting_size: u64,
-    /// Memory for responses that clients have not read yet. Further responses are replaced by an
-    /// error.
+    /// Memory for responses that clients have not read yet. Further responses wait.
     #[serde(with = "units::size")]
     pub unread_size: u64,
     /// Maximum number of committed but unapplied entries. Beyond it, proposals wait.

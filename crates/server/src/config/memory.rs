@@ -87,8 +87,8 @@ impl Limits {
     /// Lowers the limits that are not set explicitly to their shares of the budget.
     pub(crate) fn fit(&mut self, budget: MemoryBudget, options: &ServerOptions) {
         let (mut defaults, mut derived) = (Self::default(), Self::within(budget));
-        // A streamed response reserves three times its largest value, and may use only three
-        // quarters of `unread-size`.
+        // One client may hold half of `unread-size`, which must cover sending one value while the
+        // next is read.
         let largest_values = self.max_request_bytes.saturating_mul(4);
         derived.unread_size = largest_values.clamp(derived.unread_size, defaults.unread_size);
         let overlay_size = self.overlay_size;

@@ -406,8 +406,10 @@ fn start_driver(
 ) -> Result<Arc<Driver>, StartError> {
     let status_cache = Arc::clone(&edge.status_cache);
     let edge = Arc::clone(edge);
-    let memory = RequestMemory::new(config.limits.waiting_size_max())
-        .with_send_queue(edge.peer_buffers.queue_size);
+    let memory =
+        RequestMemory::new(config.limits.waiting_size_max(), config.limits.unread_size_max())
+            .within(edge.memory.budget)
+            .with_send_queue(edge.peer_buffers.queue_size);
     let flight = start_flight(config, folder, incarnation, edge.memory.budget);
     let driver =
         Driver::start(replica, memory, incarnation, flight, edge).map_err(StartError::Thread)?;

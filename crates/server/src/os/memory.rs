@@ -1,5 +1,9 @@
 //! The memory of the process: its page size, its use, and its return to the system.
 
+use std::sync::OnceLock;
+
+static RELEASE_HOOK: OnceLock<fn(bool)> = OnceLock::new();
+
 /// Disables transparent huge pages. Each batch of inputs allocates and frees buffers of a few
 /// hundred kilobytes. With huge pages, the kernel zeroes 2 MiB for each buffer, which costs a sixth
 /// of a put's CPU time.
@@ -15,18 +19,17 @@ pub(crate) fn anonymous_bytes() -> Option<u64> {
     size_in(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
 }
 
-/// Makes mimalloc return the pages that have been free for a second. It looks for them only when it
-/// frees a whole block of pages, which an idle server rarely does. The allocation is never written.
-pub(crate) fn release_expired_pages() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
+/// Sets the function that makes the program's allocator return free pages to the system. Servers
+/// call it at least once a second. Its argument is true if memory is short, and all free pages
+/// must be returned at once. Only the first call has an effect.
+pub fn set_memory_release_hook(release: fn(is_urgent: bool)) {
+    RELEASE_HOOK.get_or_init(|| release);
 }
 
-/// Makes mimalloc return all free pages at once, as it does when an allocation fails. Calling
-/// `mi_collect` would need unsafe code. The size exceeds a 64-bit process's address space.
-pub(crate) fn release_free_pages() {
-    let mut impossible = Vec::<u8>::new();
-    _ = impossible.try_reserve_exact(usize::MAX >> 16);
-    std::hint::black_box(impossible);
+pub(crate) fn release_free_pages(is_urgent: bool) {
+    if let Some(release) = RELEASE_HOOK.get() {
+        release(is_urgent);
+    }
 }
 
 /// Parses a size in kB from a file such as `/proc/self/status`, and returns it in bytes.

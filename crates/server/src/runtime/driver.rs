@@ -316,6 +316,29 @@ impl Driver {
         make: impl FnOnce(Ticket) -> ClientRequest,
     ) -> Result<Pending<'_>, Overloaded> {
         let admission = self.request_memory.admit(size_bytes, urgency).ok_or(Overloaded)?;
+        Ok(self.submit(admission, make))
+    }
+
+    /// Like [`Self::request_of`], but waits for memory until `until`.
+    pub(crate) async fn request_by(
+        &self,
+        (urgency, until): (Urgency, tokio::time::Instant),
+        size_bytes: usize,
+        make: impl FnOnce(Ticket) -> ClientRequest,
+    ) -> Result<Pending<'_>, Overloaded> {
+        let mut admission = self.request_memory.admit(size_bytes, urgency);
+        if admission.is_none() {
+            // Boxed, so that the futures of requests that do not wait stay small.
+            admission = Box::pin(self.request_memory.admit_by(size_bytes, until)).await;
+        }
+        Ok(self.submit(admission.ok_or(Overloaded)?, make))
+    }
+
+    fn submit(
+        &self,
+        admission: AdmissionPermit,
+        make: impl FnOnce(Ticket) -> ClientRequest,
+    ) -> Pending<'_> {
         let ticket = Ticket(self.ticket_next.fetch_add(1, Ordering::Relaxed));
         let (reply, receiver) = oneshot::channel();
         // If the core has stopped, the waiter is dropped here, which notifies the receiver.
@@ -330,7 +353,7 @@ impl Driver {
         } else {
             self.core.put_and_step(input);
         }
-        Ok(Pending { driver: self, ticket: Some(ticket), receiver, read_timer })
+        Pending { driver: self, ticket: Some(ticket), receiver, read_timer }
     }
 
     /// Submits a small internal request and waits for its outcome. Returns `None` if it was not

@@ -1,4 +1,4 @@
-//! Measures the process's memory, and publishes the pressure that [`MemoryBudget`] derives from it.
+//! Measures the process's memory, and runs its [`MemoryGovernor`].
 
 use std::{
     collections::BTreeMap,
@@ -9,8 +9,11 @@ use std::{
     time::Duration,
 };
 
-use kvraft_kv::{Footprint, Request};
-use kvraft_replica::{MachineLane, MemoryBudget, MemoryPressure, Node};
+use kvraft_kv::Request;
+use kvraft_replica::{
+    MachineLane, MemoryBudget, Node,
+    policy::{MemoryGovernor, MemoryPressure, WriteAdmission},
+};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::time::{Instant, sleep};
@@ -30,17 +33,14 @@ pub(crate) type Pool = (&'static str, usize);
 pub(crate) struct MemoryMonitor {
     pub(crate) budget: MemoryBudget,
     sample: Mutex<Sample>,
-    /// Whether the pressure is above `Low`. Lets requests skip the lock in the common case.
-    is_short: AtomicBool,
+    /// Only the core thread and the monitor change it, while they hold `sample`.
+    governor: Mutex<MemoryGovernor>,
     is_core_sample_due: AtomicBool,
 }
 
 #[derive(Clone, Default)]
 struct Sample {
-    pressure: MemoryPressure,
     used_bytes: u64,
-    /// The part that only a deletion frees.
-    state_bytes: u64,
     pools: BTreeMap<&'static str, usize>,
 }
 
@@ -55,24 +55,37 @@ impl Sample {
 
 impl MemoryMonitor {
     pub(crate) fn new(budget: MemoryBudget) -> Self {
-        let (sample, is_short) = Default::default();
-        Self { budget, sample, is_short, is_core_sample_due: AtomicBool::new(true) }
+        let governor = Mutex::new(MemoryGovernor::new(budget.limit_bytes()));
+        Self {
+            budget,
+            sample: Mutex::default(),
+            governor,
+            is_core_sample_due: AtomicBool::new(true),
+        }
+    }
+
+    pub(crate) fn governor(&self) -> MemoryGovernor {
+        *self.governor.lock()
     }
 
     pub(crate) fn pressure(&self) -> MemoryPressure {
-        match self.is_short.load(Ordering::Relaxed) {
-            true => self.sample.lock().pressure,
-            false => MemoryPressure::Low,
-        }
+        self.governor().pressure()
+    }
+
+    /// The pressure as operators see it: any rejection of puts counts as the highest level.
+    fn reported_pressure(&self) -> MemoryPressure {
+        let governor = self.governor();
+        if governor.is_full_of_leases() { MemoryPressure::Exhausted } else { governor.pressure() }
     }
 
     /// Delays a write while memory is short. Returns false if the write must be rejected.
     pub(crate) async fn admit_write(&self, request: &Request) -> bool {
-        let (footprint, began) = (Footprint::of_request(request), Instant::now());
+        let began = Instant::now();
         loop {
-            match self.pressure().admits_write(footprint, began.elapsed()) {
-                Some(is_admitted) => return is_admitted,
-                None => sleep(SAMPLE_INTERVAL_MIN).await,
+            match self.governor().admit_write(request, began.elapsed()) {
+                WriteAdmission::Propose => return true,
+                WriteAdmission::Wait => sleep(SAMPLE_INTERVAL_MIN).await,
+                WriteAdmission::Reject => return false,
             }
         }
     }
@@ -83,10 +96,11 @@ impl MemoryMonitor {
             return;
         }
         self.is_core_sample_due.store(false, Ordering::Relaxed);
-        if self.pressure() >= MemoryPressure::High {
-            machine.shrink_caches();
-        }
-        let state = machine.kv().memory_use();
+        let mut sample = self.sample.lock();
+        // Measure on a copy, so that requests do not wait for the lock meanwhile.
+        let mut governor = self.governor();
+        let state = governor.observe(machine);
+        *self.governor.lock() = governor;
         let pools = [
             ("log", node.raft().window_size_bytes()),
             ("overlay", machine.kv().overlay_size_bytes()),
@@ -96,10 +110,7 @@ impl MemoryMonitor {
             ("leases", state.leases),
             ("sessions", state.sessions),
         ];
-        let index = if machine.kv().is_index_on_disk() { 0 } else { state.index };
-        let mut sample = self.sample.lock();
         sample.pools.extend(pools);
-        sample.state_bytes = (index + state.leases + state.sessions) as u64;
     }
 
     /// Samples until `stopping` closes. It needs a thread, because a task would wait behind the
@@ -108,7 +119,8 @@ impl MemoryMonitor {
         let mut warning_due = Instant::now();
         loop {
             let sample = self.update(self.release_and_measure(), measure());
-            if sample.pressure >= MemoryPressure::Critical && Instant::now() >= warning_due {
+            if self.reported_pressure() >= MemoryPressure::Critical && Instant::now() >= warning_due
+            {
                 warning_due = Instant::now() + WARNING_INTERVAL;
                 tracing::warn!(
                     used_mib = sample.used_bytes >> 20,
@@ -130,11 +142,7 @@ impl MemoryMonitor {
     /// Free pages save page faults, so the allocator keeps them for a second if memory is ample.
     fn release_and_measure(&self) -> u64 {
         let used_bytes = memory::anonymous_bytes().unwrap_or(0);
-        if used_bytes < self.budget.limit_bytes() / 3 {
-            memory::release_expired_pages();
-            return used_bytes;
-        }
-        memory::release_free_pages();
+        memory::release_free_pages(used_bytes >= self.budget.limit_bytes() / 3);
         memory::anonymous_bytes().unwrap_or(0)
     }
 
@@ -142,8 +150,7 @@ impl MemoryMonitor {
         let mut sample = self.sample.lock();
         sample.pools.extend(pools);
         sample.used_bytes = used_bytes;
-        sample.pressure = self.budget.pressure(used_bytes, sample.state_bytes);
-        self.is_short.store(sample.pressure > MemoryPressure::Low, Ordering::Relaxed);
+        self.governor.lock().on_measured(used_bytes);
         self.is_core_sample_due.store(true, Ordering::Relaxed);
         sample.clone()
     }
@@ -154,7 +161,7 @@ impl MemoryMonitor {
         r.gauge("kvraft_memory_limit_bytes", help, self.budget.limit_bytes() as f64);
         r.gauge("kvraft_memory_used_bytes", "Anonymous memory of the process", sample.used_bytes);
         let help = "1 while caches shrink, 2 while puts are delayed, 3 while they are rejected";
-        r.gauge("kvraft_memory_pressure", help, sample.pressure as u64);
+        r.gauge("kvraft_memory_pressure", help, self.reported_pressure() as u64);
         let series =
             |(name, size): (&str, u64)| (vec![("pool", name.into())], ConstGauge::new(size));
         r.family("kvraft_memory_pool_bytes", "Estimated memory by use", sample.pools().map(series));

@@ -1,5 +1,5 @@
-//! The memory budget for client requests that are being received or are pending. Requests over the
-//! budget are rejected, not queued.
+//! The memory for client requests that the core executes, or that wait to be submitted to it.
+//! [`ClientPools`] covers large requests while they are received.
 //!
 //! Large writes are also admitted in FIFO order. Otherwise a busy leader would reject many of them,
 //! they would be resent repeatedly, and later ones could overtake them.
@@ -11,18 +11,17 @@ use std::sync::{
 
 use kvraft_base::limits;
 use kvraft_kv::RequestLimits;
+use kvraft_replica::{MemoryBudget, MemoryShare, policy::client_memory::Pool};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
     time::{Instant, error::Elapsed, timeout_at},
 };
 
+use super::client_memory::ClientPools;
 use crate::config::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX};
 
-/// The baseline memory of an open call. Smaller requests are not charged while they are received.
-const SMALL_SIZE_BYTES: usize = 4 << 10;
-
-/// Larger writes are admitted in FIFO order. They span several HTTP/2 frames, so they are charged
-/// to the `arriving` budget while they wait.
+/// Larger writes are admitted in FIFO order. They span several HTTP/2 frames, so they hold memory
+/// of [`ClientPools`] while they wait.
 const SMALL_WRITE_SIZE_BYTES: usize = 16 << 10;
 
 /// The limit on the total size of the large writes that this server has in progress. With default
@@ -38,13 +37,16 @@ const MESSAGE_MARGIN_BYTES: usize = 512 * 1024;
 pub(crate) const MESSAGE_SIZE_BYTES_CEILING: usize =
     limits::REQUEST_SIZE_BYTES_CEILING + MESSAGE_MARGIN_BYTES;
 
-/// The `arriving` budget grows by this multiple of any increase in the request limit: enough for
+/// The pool for arriving requests grows by this multiple of any increase in the request limit: for
 /// eight maximum-size requests over gRPC, or for two through the gateway.
 const ARRIVING_GROWTH_FACTOR: usize = 8;
 
 /// The memory that the gateway needs to parse one comparison and two operations. Raising
 /// `max-txn-ops` by one lets a transaction hold that much more.
 const TXN_OP_SIZE_BYTES: usize = 16 << 10;
+
+/// The largest flow control window of a stream.
+const STREAM_WINDOW_BYTES_MAX: usize = 8 << 20;
 
 /// The memory budget for client requests. Cheap to clone.
 #[derive(Clone)]
@@ -55,11 +57,15 @@ pub(crate) struct RequestMemory {
     size_bytes_max: Arc<AtomicUsize>,
     /// The remaining reserve for urgent requests, in bytes.
     urgent: Arc<Semaphore>,
-    /// The remaining budget for large requests that are still arriving, in bytes. It is separate,
-    /// so that clients that stall mid-request do not block others.
-    arriving: Arc<Semaphore>,
-    /// The size of the whole `arriving` budget.
+    /// The remaining budget for requests that wait to be submitted, in bytes.
+    delayed: Arc<Semaphore>,
+    /// The setting `waiting-size`, which is the size of the whole budget `delayed`.
+    pub(crate) waiting_size_bytes: usize,
+    pub(crate) clients: Arc<ClientPools>,
+    /// The size of the whole pool for arriving requests.
     arriving_size_bytes_max: Arc<AtomicUsize>,
+    /// The most that a client can send of a request that waits for memory.
+    pub(crate) stream_window_bytes: usize,
     /// The remaining budget for large writes, in bytes.
     large_writes: Arc<Semaphore>,
     large_writes_size_max: usize,
@@ -76,34 +82,20 @@ pub(crate) enum Urgency {
     Urgent,
 }
 
-/// The reason why memory could not be reserved.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shortage {
-    /// Other requests use the memory.
-    Temporary,
-    /// The request alone exceeds the budget.
-    Permanent,
-}
-
 /// The memory reservation of one request.
 pub(crate) type AdmissionPermit = OwnedSemaphorePermit;
 
-/// The memory reservation for the received part of a request, released on drop.
-#[derive(Debug, Default)]
-pub(crate) struct MemoryPermit {
-    /// Bytes received but not yet charged to the budget, because the request is still small.
-    uncounted_size: usize,
-    memory: Option<OwnedSemaphorePermit>,
-}
-
 impl RequestMemory {
-    pub(crate) fn new(size_bytes_max: usize) -> Self {
+    pub(crate) fn new(size_bytes_max: usize, unread_size_bytes: usize) -> Self {
         let size_bytes_max = size_bytes_max.min(Semaphore::MAX_PERMITS / 2);
         Self {
             all: Arc::new(Semaphore::new(size_bytes_max)),
             size_bytes_max: Arc::new(AtomicUsize::new(size_bytes_max)),
             urgent: Arc::new(Semaphore::new(URGENT_SIZE_BYTES_MAX)),
-            arriving: Arc::new(Semaphore::new(size_bytes_max)),
+            delayed: Arc::new(Semaphore::new(size_bytes_max)),
+            waiting_size_bytes: size_bytes_max,
+            clients: ClientPools::new(size_bytes_max, unread_size_bytes),
+            stream_window_bytes: STREAM_WINDOW_BYTES_MAX,
             arriving_size_bytes_max: Arc::new(AtomicUsize::new(size_bytes_max)),
             large_writes: Arc::new(Semaphore::new(LARGE_WRITES_SIZE_BYTES_MAX)),
             large_writes_size_max: LARGE_WRITES_SIZE_BYTES_MAX,
@@ -119,12 +111,22 @@ impl RequestMemory {
         Self { large_writes: Arc::new(Semaphore::new(size)), large_writes_size_max: size, ..self }
     }
 
-    /// The memory of the requests that are arriving or pending.
+    /// Limits the data that a waiting request can buffer to its share of the budget.
+    pub(crate) fn within(self, budget: MemoryBudget) -> Self {
+        let stream_window_bytes = budget.cap(self.stream_window_bytes, MemoryShare::StreamWindow);
+        Self { stream_window_bytes, ..self }
+    }
+
+    /// The memory of the requests that are arriving, delayed or pending.
     pub(crate) fn used_bytes(&self) -> usize {
-        let used = |total: &AtomicUsize, free: &Semaphore| {
-            total.load(Ordering::Relaxed).saturating_sub(free.available_permits())
-        };
-        used(&self.size_bytes_max, &self.all) + used(&self.arriving_size_bytes_max, &self.arriving)
+        let total_bytes = self.size_bytes_max.load(Ordering::Relaxed) + self.waiting_size_bytes;
+        let free_bytes = self.all.available_permits() + self.delayed.available_permits();
+        total_bytes.saturating_sub(free_bytes) + self.clients.used_bytes(&[Pool::Requests])
+    }
+
+    /// The most memory that one request may take, with its headers and its decoded form.
+    pub(crate) fn request_size_bytes_max(&self) -> usize {
+        self.arriving_size_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Returns the current size limit for decoding a message.
@@ -146,7 +148,7 @@ impl RequestMemory {
         self.all.add_permits(size_bytes);
         let growth = size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES;
         self.arriving_size_bytes_max.fetch_add(growth, Ordering::Relaxed);
-        self.arriving.add_permits(growth);
+        self.clients.update(|pools| pools.grow_requests(growth));
     }
 
     /// Reserves memory for a request of approximately `size_bytes`, if available.
@@ -158,36 +160,26 @@ impl RequestMemory {
         })
     }
 
-    /// Reserves memory for another part of a request.
-    pub(crate) fn reserve_part(
+    /// Waits for the memory of a request that [`Self::admit`] rejected. Returns `None` if too many
+    /// requests wait, or at `until`.
+    pub(crate) async fn admit_by(
         &self,
         size_bytes: usize,
-        permit: &mut MemoryPermit,
-    ) -> Result<(), Shortage> {
-        let size = permit.uncounted_size.saturating_add(size_bytes);
-        if permit.memory.is_none() && size <= SMALL_SIZE_BYTES {
-            permit.uncounted_size = size;
-            return Ok(());
+        until: Instant,
+    ) -> Option<AdmissionPermit> {
+        let _held = self.hold(size_bytes)?;
+        // A request that can never fit would block all later ones.
+        if cost(size_bytes) as usize > self.size_bytes_max.load(Ordering::Relaxed) {
+            return None;
         }
-        let held_size = permit.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        if held_size.saturating_add(size) > self.arriving_size_bytes_max.load(Ordering::Relaxed) {
-            return Err(Shortage::Permanent);
-        }
-        let size = u32::try_from(size).map_err(|_| Shortage::Permanent)?;
-        let more = Arc::clone(&self.arriving).try_acquire_many_owned(size);
-        let more = more.map_err(|_| Shortage::Temporary)?;
-        permit.uncounted_size = 0;
-        match &mut permit.memory {
-            Some(memory) => memory.merge(more),
-            none => *none = Some(more),
-        }
-        Ok(())
+        let admission = Arc::clone(&self.all).acquire_many_owned(cost(size_bytes));
+        timeout_at(until, admission).await.ok()?.ok()
     }
 
     /// Reserves memory for a fully received request while it waits to be submitted to the core.
-    /// Returns `None` if the `arriving` budget is exhausted.
+    /// Returns `None` if too many requests wait.
     pub(crate) fn hold(&self, size_bytes: usize) -> Option<SemaphorePermit<'_>> {
-        self.arriving.try_acquire_many(cost(size_bytes)).ok()
+        self.delayed.try_acquire_many(cost(unreserved_bytes(size_bytes))).ok()
     }
 
     /// Waits until a large write may proceed, in FIFO order. Small writes do not wait.
@@ -211,11 +203,9 @@ impl RequestMemory {
     }
 }
 
-impl MemoryPermit {
-    /// Whether the request is charged to the budget.
-    pub(crate) fn is_large(&self) -> bool {
-        self.memory.is_some()
-    }
+/// The part of a received request that holds no memory of [`ClientPools`].
+pub(crate) fn unreserved_bytes(size_bytes: usize) -> usize {
+    if size_bytes > SMALL_WRITE_SIZE_BYTES { 0 } else { size_bytes }
 }
 
 fn cost(size_bytes: usize) -> u32 {
@@ -232,7 +222,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_writes_queue_and_small_ones_do_not() {
-        let memory = RequestMemory::new(1);
+        let memory = RequestMemory::new(1, 1);
         let until = Instant::now() + Duration::from_secs(3600);
         let begins = |size_bytes| memory.turn(size_bytes, until).now_or_never();
         let half = LARGE_WRITES_SIZE_BYTES_MAX / 2;

@@ -21,8 +21,8 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
 use kvraft_kv::{
-    EvictionCause, WatchBacklog, WatchHub, WatchIn, WatchOptions, WatchOutbox, WatchRequest,
-    WatchResponse,
+    DeferredEvents, EvictionCause, WatchBacklog, WatchHub, WatchIn, WatchOptions, WatchOutbox,
+    WatchRequest, WatchResponse,
 };
 use kvraft_replica::{Host, LaneIn, route};
 use parking_lot::Mutex;
@@ -130,7 +130,9 @@ impl<D: Fn(LaneIn)> Host for Streams<D> {
     fn on_watch_response(&mut self, stream: u64, response: WatchResponse) {
         let pending = self.counts.enqueue(&response);
         // If the stream is not in `open`, it has closed and its watchers are about to be removed.
-        drop(self.open.get(&stream).map(|(sender, _)| sender.send((response, pending))));
+        if let Some((sender, _)) = self.open.get(&stream) {
+            drop(sender.send((response, pending)));
+        }
     }
 
     fn on_watch_evicted(&mut self, stream: u64, cause: EvictionCause) {
@@ -181,6 +183,7 @@ impl Watchers {
             responses,
             outbox: WatchOutbox::new(WatchOptions::LARGE_SIZE_BYTES),
             sending: Bytes::new(),
+            deferred: None,
         };
         let queue = Arc::new(Mutex::new(Ok(queue)));
         let stream = WatchStream { id, inbox, queue: queue.clone() };
@@ -202,6 +205,8 @@ pub(crate) struct Queue {
     outbox: WatchOutbox,
     /// The unsent events of a large response.
     sending: Bytes,
+    /// The unread events of a large revision.
+    deferred: Option<Box<DeferredEvents>>,
 }
 
 /// A stream's channel during one poll.
@@ -250,6 +255,30 @@ impl LargeEvents {
         }
     }
 
+    pub(crate) fn start_deferred(&self, events: Box<DeferredEvents>) {
+        if let Ok(queue) = self.queue.lock().as_mut() {
+            queue.deferred = Some(events);
+        }
+    }
+
+    /// Takes the next deferred events, of about `size_bytes`.
+    pub(crate) fn next_piece(
+        &self,
+        size_bytes: usize,
+    ) -> Result<Option<DeferredEvents>, StreamEnd> {
+        let mut queue = self.queue.lock();
+        let deferred = &mut queue.as_mut().map_err(|end| *end)?.deferred;
+        let piece = deferred.as_mut().and_then(|events| events.next_piece(size_bytes));
+        deferred.take_if(|events| events.count() == 0);
+        self.report_progress();
+        Ok(piece)
+    }
+
+    fn report_progress(&self) {
+        let progress = WatchIn::Sent { stream: self.stream, size_bytes: 0 };
+        drop(self.inbox.send(Message::In(progress)));
+    }
+
     /// Returns a copy of the next chunk; a slice would keep the whole buffer in memory.
     pub(crate) fn next_chunk(&self) -> Result<Option<Bytes>, StreamEnd> {
         let mut queue = self.queue.lock();
@@ -261,8 +290,7 @@ impl LargeEvents {
         if sending.is_empty() {
             *sending = Bytes::new();
         } else {
-            let progress = WatchIn::Sent { stream: self.stream, size_bytes: 0 };
-            drop(self.inbox.send(Message::In(progress)));
+            self.report_progress();
         }
         Ok(Some(Bytes::copy_from_slice(&chunk)))
     }

@@ -328,35 +328,6 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
     response.body().is_end_stream()
 }
 
-/// An unread response counts against the `unread-size` limit until its client disconnects.
-#[apply(bounded_test)]
-async fn unread_responses_hold_their_memory() {
-    let (server, _directory) = start_with(|config| config.limits.unread_size = 1 << 20).await;
-    // The value far exceeds the client's receive window, so most of the response stays on the
-    // server.
-    let value = "A".repeat(800_000);
-    call(&server, "/v3/kv/put", &json!({ "key": "YQ==", "value": value })).await;
-    let socket = TcpStream::connect(server.local_addr()).await.unwrap();
-    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
-    let connection = tokio::spawn(connection);
-    let uri = "http://x/etcdserverpb.KV/Range";
-    let request = Request::post(uri).header("content-type", "application/grpc").body(()).unwrap();
-    let (response, mut body) = client.send_request(request, false).unwrap();
-    body.send_data(b"\0\0\0\0\x03\x0a\x01a".as_slice().into(), true).unwrap();
-    let unread = response.await.unwrap();
-    let range = json!({ "key": "YQ==" });
-    let read = || call(&server, "/v3/kv/range", &range);
-    assert_eq!(read().await.0, 429);
-    let mut streams = KvClient::new(connect(&server));
-    let refused =
-        streams.range_stream(range_request("a")).await.unwrap().into_inner().message().await;
-    assert!(refused.unwrap_err().message().contains("unread-size"));
-    drop(unread);
-    connection.abort();
-    until(async || read().await.0 == 200).await;
-    server.stop().await;
-}
-
 /// Extra client addresses serve the full API. The metrics address serves probes and Prometheus, but
 /// no keys.
 #[apply(bounded_test)]

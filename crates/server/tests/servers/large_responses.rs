@@ -6,6 +6,7 @@ use std::{io::Write as _, time::Duration};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
+use futures::future::join_all;
 use kvraft_proto::{
     etcdserverpb::{
         self as pb, kv_client::KvClient, request_op::Request as Op, response_op::Response as Done,
@@ -20,7 +21,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tonic::{codegen::http::Request, transport::Channel};
 
-use super::{apply, bounded_test, channel, put_request, soon, start_single};
+use super::{apply, bounded_test, channel, http_get, put_request, soon, start_single};
 
 /// Sizes of the test values. Their sum exceeds all buffers between server and client.
 const VALUE_SIZES: [usize; 8] = [700_000, 10, 1_200_000, 0, 30_000, 700_001, 700_002, 500];
@@ -35,9 +36,14 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Starts a server whose `unread-size` limit allows only one streamed response at a time.
+    /// Starts a server whose `unread-size` limit allows only one large value at a time.
     async fn start() -> Self {
-        let (server, config, directory) = start_single(|it| it.limits.unread_size = 8 << 20).await;
+        Self::with_unread_size(1 << 20).await
+    }
+
+    async fn with_unread_size(size_bytes: u64) -> Self {
+        let (server, config, directory) =
+            start_single(|it| it.limits.unread_size = size_bytes).await;
         let channel = channel(&config);
         let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pairs = Vec::new();
@@ -224,7 +230,7 @@ async fn a_slow_client_gets_its_revision_after_a_compaction() {
 /// The watchers receive a revision whose events exceed both one chunk and the `unread-size` limit.
 #[apply(bounded_test)]
 async fn stalled_json_watchers_do_not_exhaust_the_budget() {
-    let mut fixture = Fixture::start().await;
+    let mut fixture = Fixture::with_unread_size(8 << 20).await;
     fixture.kv.put(put_request("kz", vec![7; 1_400_000])).await.unwrap();
     let request = br#"{"create_request":{"key":"aw==","range_end":"bA==","prev_kv":true}}"#;
     let mut watchers = Vec::new();
@@ -245,5 +251,40 @@ async fn stalled_json_watchers_do_not_exhaust_the_budget() {
     assert_eq!(events.as_array().unwrap().len(), 9);
     assert!(events[2]["prev_kv"]["value"] == STANDARD.encode(&fixture.pairs[2].value));
     drop((watcher, watchers));
+    fixture.server.stop().await;
+}
+
+#[apply(bounded_test)]
+async fn parallel_reads_and_deletions_wait_for_memory() {
+    let fixture = Fixture::start().await;
+    let read = async |pair: &KeyValue| {
+        let range = pb::RangeRequest { key: pair.key.clone(), ..Default::default() };
+        let found = fixture.kv.clone().range(range).await.unwrap().into_inner();
+        assert!(found.kvs == [pair.clone()]);
+    };
+    join_all(fixture.pairs.iter().cycle().take(64).map(read)).await;
+    // This pair is not deferred, so its reads are repeated after their wait.
+    join_all([&fixture.pairs[4]; 200].map(read)).await;
+    let delete = async |pair: &KeyValue| {
+        let key = pair.key.clone();
+        let delete = pb::DeleteRangeRequest { key, prev_kv: true, ..Default::default() };
+        let done = fixture.kv.clone().delete_range(delete).await.unwrap().into_inner();
+        assert!(done.prev_kvs == [pair.clone()]);
+    };
+    join_all(fixture.pairs.iter().map(delete)).await;
+    fixture.server.stop().await;
+}
+
+#[apply(bounded_test)]
+async fn stalled_client_is_disconnected_and_named_when_another_waits() {
+    let mut fixture = Fixture::start().await;
+    let range = pb::RangeRequest { key: fixture.pairs[0].key.clone(), ..Default::default() };
+    let mut stalled = fixture.call("Range", &range, false).await;
+    stalled.data().await.unwrap().unwrap();
+    assert!(fixture.kv.range(all()).await.unwrap().into_inner().kvs == fixture.pairs);
+    let metrics = http_get(fixture.server.local_addr(), "/metrics").await;
+    let series = metrics.lines().find(|line| line.starts_with("kvraft_stalled_client_bytes{"));
+    assert!(series.is_some_and(|it| it.contains("127.0.0.1") && it.contains("closed")));
+    while stalled.data().await.expect("the response is incomplete").is_ok() {}
     fixture.server.stop().await;
 }

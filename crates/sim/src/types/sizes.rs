@@ -66,6 +66,7 @@ const SIZES: &[Size] = &[
     ("memory-mib", &[64, 128, 1_024], |it, size| {
         it.limit_memory(MemoryBudget::new((size as u64) << 20))
     }),
+    ("watch-revision-bytes", &[0, 500], |it, size| it.watch.revision_size_bytes_max = size),
 ];
 
 /// The sizes that a plan sets, by their place in [`SIZES`].

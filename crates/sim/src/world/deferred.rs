@@ -6,15 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, MemoryTable};
 use kvraft_kv::{
-    Answer, DeferredPairs, DeferredSizes, KeyValue, PairBatch, PutResponse, Query, RequestError,
-    Response, ResponseOp, StoredPairs, TxnResponse,
+    Answer, DeferredEvents, DeferredPairs, DeferredSizes, KeyValue, PairBatch, PutResponse, Query,
+    RequestError, Response, ResponseOp, StoredPairs, TxnResponse, WatchResponse,
 };
-use kvraft_replica::{ClientRequest, Failure, LaneId, Outcome, Reply};
+use kvraft_replica::{ClientRequest, Failure, LaneId, MachineLane, Outcome, Reply};
 
-use super::{Caller, Stage, World, as_server};
+use super::{Caller, Signal, Stage, World, as_server};
 
 /// The coverage counter of responses with deferred pairs.
 pub(crate) const DEFERRED: &str = "pairs deferred";
+pub(crate) const EVENTS_DEFERRED: &str = "watch events deferred";
 
 /// One client in this many stops reading, for up to this many election timeouts.
 const SLOW_ONE_IN: u64 = 6;
@@ -65,19 +66,30 @@ impl World {
 
     fn await_client(&mut self, mut sending: Sending) {
         let pause = sending.pause.take_if(|_| self.links.prng.chance(1, 2));
-        self.after(pause.unwrap_or_default(), |world| world.read_batch(sending));
+        self.offer_batch(sending.id, sending.reply.ticket);
+        self.after(pause.unwrap_or_default(), |world| world.begin_batch(sending));
     }
 
-    fn read_batch(&mut self, mut sending: Sending) {
+    fn begin_batch(&mut self, mut sending: Sending) {
         let (id, mut batch) = (sending.id, None);
         let batch_count = self.links.prng.one_of(&[1, 2, 4]);
-        let Some(lanes) = self.lanes_of(id, sending.incarnation) else { return };
+        if self.lanes_of(id, sending.incarnation).is_none() {
+            return;
+        }
+        let ticket = sending.reply.ticket;
+        self.release_batch(id, ticket);
         visit_pairs(&mut sending.reply.outcome, &mut |_, deferred| {
             batch =
                 deferred.as_mut().and_then(|it| it.next_batch(it.sizes().encoded / batch_count));
             batch.is_some()
         });
         let Some(batch) = batch else { return self.send_reply(id, sending.reply) };
+        self.reserve_batch((id, ticket), batch.encoded_size(), |it| it.read_batch(sending, batch));
+    }
+
+    fn read_batch(&mut self, sending: Sending, batch: PairBatch) {
+        let id = sending.id;
+        let Some(lanes) = self.lanes_of(id, sending.incarnation) else { return };
         let (stored, rest) = match lanes.machine.reader().view() {
             Ok(view) => batch.read_stored(&view),
             Err(_) => batch.read_stored(&MemoryTable::default()),
@@ -107,6 +119,7 @@ impl World {
                 if let Some(Outcome::Answered(Err(error))) = failure {
                     world.report(&PairsReport::Rejected(id, sending.began, error));
                 }
+                world.release_batch(id, sending.reply.ticket);
                 world.cancel_after(Duration::ZERO, id, sending.reply.ticket);
             }
         });
@@ -129,6 +142,32 @@ impl World {
         self.await_client(sending);
     }
 
+    /// Encodes a watch response's deferred events, if any. If damage or a snapshot has removed a
+    /// previous value, ends the stream and returns false.
+    pub(super) fn load_events(
+        &mut self,
+        id: MemberId,
+        stream: u64,
+        response: &mut WatchResponse,
+    ) -> bool {
+        let Some(lanes) = self.servers.lanes_mut(id) else { return false };
+        if lanes.aborted_streams.contains(&stream) {
+            return false;
+        }
+        let Some(deferred) = response.deferred.take() else { return true };
+        let events = encode_in_pieces(&lanes.machine, *deferred);
+        if events.is_none() {
+            lanes.aborted_streams.push(stream);
+            self.signal(Signal::Watch(id, stream, None));
+        }
+        // These reads run on another thread, so they delay no lane.
+        let _: Duration = self.servers[&id].disk.take_cost();
+        let Some(events) = events else { return false };
+        self.counts.add(EVENTS_DEFERRED, 1);
+        response.events = events;
+        true
+    }
+
     /// Steps the tables that wait to remove records. As in production, no message reports that a
     /// response has stopped pinning them.
     pub(super) fn poll_pinned_records(&mut self) {
@@ -142,6 +181,18 @@ impl World {
             }
         }
     }
+}
+
+fn encode_in_pieces(machine: &MachineLane, mut events: DeferredEvents) -> Option<Bytes> {
+    let piece_bytes = events.size_bytes() / 3;
+    let mut encoded = Vec::new();
+    while let Some(piece) = events.next_piece(piece_bytes) {
+        let query = as_server(Query::Pairs(piece.previous_pairs().unwrap_or_default()));
+        let answer = machine.kv().query(&machine.reader().view().ok()?, &query);
+        let Ok(Ok(Answer::Pairs(rows))) = answer else { return None };
+        encoded.extend(piece.encode(&rows));
+    }
+    Some(encoded.into())
 }
 
 type Deferred = Option<Box<DeferredPairs>>;

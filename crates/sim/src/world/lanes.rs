@@ -422,7 +422,10 @@ impl Host for StepHost<'_> {
         self.world.on_reply(self.id, reply);
     }
 
-    fn on_watch_response(&mut self, stream: u64, response: WatchResponse) {
+    fn on_watch_response(&mut self, stream: u64, mut response: WatchResponse) {
+        if !self.world.load_events(self.id, stream, &mut response) {
+            return;
+        }
         let hash = stream ^ response.revision.cast_unsigned() << 20;
         self.world.trace_server(self.id, "watch", hash, || brief(&response));
         self.world.publish(&Notice::WatchOutput(stream, &response));
@@ -430,6 +433,10 @@ impl Host for StepHost<'_> {
     }
 
     fn on_watch_evicted(&mut self, stream: u64, cause: EvictionCause) {
+        if self.world.servers.lanes(self.id).is_some_and(|it| it.aborted_streams.contains(&stream))
+        {
+            return;
+        }
         self.world.publish(&Notice::WatchEvicted(self.id, stream, cause));
         self.world.sometimes.watches_evicted += 1;
         self.world.signal(Signal::Watch(self.id, stream, None));

@@ -82,6 +82,16 @@ impl World {
         request: ClientRequest,
         caller: Caller,
     ) {
+        self.admit_for_memory((id, ticket), (request, caller), self.now);
+    }
+
+    pub(super) fn submit_admitted(
+        &mut self,
+        id: MemberId,
+        ticket: Ticket,
+        request: ClientRequest,
+        caller: Caller,
+    ) {
         let Caller { sender, operation } = caller;
         self.sample_cause(id, Cause::QueueFull);
         if matches!(request, ClientRequest::Transfer { .. }) {
@@ -119,6 +129,11 @@ impl World {
         });
         self.sometimes.busy += u64::from(matches!(reply.outcome, Outcome::Failed(Failure::Busy)));
         self.publish(&Notice::Reply(id, &reply));
+        self.end_request(id, reply);
+    }
+
+    /// Passes a response to the client, if that still waits.
+    pub(super) fn end_request(&mut self, id: MemberId, reply: Reply) {
         if let Some(waiter) = self.server(id).tickets.remove(&reply.ticket) {
             self.record_reply_time(id);
             self.defer(|world| waiter(world, Some(reply)));

@@ -47,6 +47,9 @@ pub(crate) struct Lanes {
     pub(super) flight: Option<super::Flight>,
     pub(super) policies: Policies,
     pub(super) scheduling: Option<Scheduling>,
+    pub(super) memory: super::memory::Memory,
+    /// The watch streams that have ended because their deferred events could not be read.
+    pub(super) aborted_streams: Vec<u64>,
 }
 
 /// Receives the response to a pending request, or `None` if there will be none.
@@ -232,6 +235,8 @@ impl Server {
             flight: None,
             policies: Policies::new(self.id),
             scheduling: None,
+            memory: super::memory::Memory::new(),
+            aborted_streams: Vec::new(),
         });
         Ok(found)
     }

@@ -3,8 +3,8 @@
 use kvraft_base::Instant;
 
 use crate::{
-    ChangesRequest, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse,
-    WorkBudget,
+    Answer, ChangesRequest, Event, Query, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest,
+    WatchResponse, WorkBudget, decode_events,
     tests::harness::{Machine, put},
 };
 
@@ -72,6 +72,19 @@ impl Fixture {
             false
         });
         pages
+    }
+
+    /// Decodes a response's events. Deferred ones are read in pieces, as a server does.
+    pub(super) fn events_of(&self, response: &WatchResponse) -> Vec<Event> {
+        let mut encoded = response.events.to_vec();
+        let mut deferred = response.deferred.clone();
+        while let Some(piece) = deferred.as_mut().and_then(|it| it.next_piece(100)) {
+            let query = Query::Pairs(piece.previous_pairs().unwrap_or_default());
+            let Ok(Answer::Pairs(rows)) = self.machine.query(&query) else { panic!("no pairs") };
+            encoded.extend(piece.encode(&rows));
+        }
+        assert_eq!(encoded.len(), response.events_size_bytes());
+        decode_events(&encoded.into()).unwrap()
     }
 
     /// Reads the pending pages and passes them to the hub.

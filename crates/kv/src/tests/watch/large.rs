@@ -6,7 +6,10 @@ use bytes::Bytes;
 use kvraft_base::Instant;
 
 use super::fixture::{Fixture, watch_key};
-use crate::{WatchIn, WatchOptions, WatchRequest, tests::harness::put};
+use crate::{
+    WatchIn, WatchOptions, WatchRequest,
+    tests::{deferred::compact_all, harness::put},
+};
 
 const VALUE_SIZE_BYTES: usize = 100_000;
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -139,4 +142,27 @@ fn stalled_stream_is_evicted_only_while_others_wait() {
     store.run(vec![WatchIn::Sent { stream: 1, size_bytes: VALUE_SIZE_BYTES }]);
     store.advance(10 * STALL_TIMEOUT);
     assert_eq!((store.fixture.evicted.len(), store.fixture.hub.watcher_count()), (1, 4));
+}
+
+#[test]
+fn large_deletion_holds_no_previous_value_and_outlives_a_compaction() {
+    let mut fixture = Fixture::default();
+    let value = |number: u8| vec![number; VALUE_SIZE_BYTES];
+    for number in 10..60 {
+        fixture.machine.request(put(&format!("k{number}"), value(number)));
+    }
+    let all = WatchRequest { range_end: "l".into(), prev_kv: true, ..watch_key("k") };
+    let fragmented = WatchRequest { fragment: true, ..all.clone() };
+    fixture.step([fixture.create(0, all), fixture.create(1, fragmented)]);
+    fixture.machine.run("del k l");
+    let responses: Vec<_> = (0..60).flat_map(|_| fixture.serve(VALUE_SIZE_BYTES)).collect();
+    assert!(fixture.hub.large_buffers_size_bytes() < VALUE_SIZE_BYTES);
+
+    compact_all(&mut fixture.machine);
+    for (stream, response_count) in [(0, 1), (1, 3)] {
+        let own = responses.iter().filter(|(id, _)| *id == stream);
+        assert_eq!(own.clone().count(), response_count);
+        let events = own.flat_map(|(_, response)| fixture.events_of(response));
+        assert!(events.map(|event| event.prev_kv.unwrap().value).eq((10..60).map(value)));
+    }
 }

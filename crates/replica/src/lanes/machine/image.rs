@@ -18,6 +18,8 @@ pub(crate) struct MachineImage {
     me: MemberId,
     incarnation: u64,
     options: MachineOptions,
+    /// Determines which previous values are read while an entry is applied.
+    inline_size_bytes_max: usize,
     pub(crate) kv: Kv,
     backlog: VecDeque<Entry>,
     pending_checkpoint_at: Option<Position>,
@@ -50,6 +52,7 @@ impl MachineLane {
             me: self.me,
             incarnation: self.incarnation,
             options: self.options,
+            inline_size_bytes_max: self.options.reads.inline_size_bytes_max,
             kv: self.kv.clone(),
             backlog: self.backlog.clone(),
             pending_checkpoint_at: self.pending_checkpoint_at,
@@ -61,7 +64,9 @@ impl MachineLane {
     }
 
     /// Restores a machine from an image, without a table.
-    pub(crate) fn restore(image: MachineImage) -> Self {
+    pub(crate) fn restore(mut image: MachineImage) -> Self {
+        image.options.reads.inline_size_bytes_max = image.inline_size_bytes_max;
+        image.kv.set_read_options(image.options.reads);
         Self {
             me: image.me,
             incarnation: image.incarnation,

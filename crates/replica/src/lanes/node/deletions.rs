@@ -155,7 +155,9 @@ impl DeletionLimits {
         else {
             return Some(payload);
         };
-        let deletion_bytes_max = Some(size_bytes?);
+        // The server that received the command may have limited it for its memory.
+        let deletion_bytes_max =
+            Some(size_bytes?.min(command.deletion_bytes_max.unwrap_or(u64::MAX)));
         self.barrier = cx.raft.last().index.next();
         Some(Command { deletion_bytes_max, ..command }.encode())
     }

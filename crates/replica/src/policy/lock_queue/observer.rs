@@ -73,7 +73,10 @@ impl LeaderObserver {
         if self.auth != Some(auth) {
             return false; // Reading the key again rechecks the permission.
         }
-        for event in decode_events(&response.events).expect("this server encoded the events") {
+        // This watcher has not asked for previous values, so no row needs to be read.
+        let deferred = response.deferred.as_ref().map(|events| events.encode(&[]));
+        let events = deferred.as_ref().unwrap_or(&response.events);
+        for event in decode_events(events).expect("this server encoded the events") {
             if event.is_delete {
                 return false;
             }

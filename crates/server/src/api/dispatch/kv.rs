@@ -1,6 +1,8 @@
 //! Fast path for the most frequent `KV` methods. It bypasses tonic, whose overhead exceeds the cost
 //! of a put.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kvraft_proto::etcdserverpb::{self as pb, kv_server::Kv as _};
 use prost::Message;
@@ -9,12 +11,11 @@ use tonic::{Extensions, Request, Status, codegen::http::HeaderMap, metadata::Met
 use super::{Dispatcher, Reply, activity, txn_size};
 use crate::{
     api::{
-        errors,
         message::{PREFIX_SIZE, grpc_response, put_prefix},
-        response_budget::ResponseBudget,
         services::LargeResponse,
     },
     os::blocking::convert,
+    runtime::client_memory::Reservation,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,14 +68,14 @@ impl Dispatcher {
         request: KvRequest,
         headers: HeaderMap,
     ) -> Result<Reply, Status> {
-        let (service, budget) = (&self.service, &self.state().response_budget);
+        let service = &self.service;
         match request {
-            KvRequest::Range(range) => encode(budget, service.range(wrap(range, headers)).await?),
+            KvRequest::Range(range) => encode(service.range(wrap(range, headers)).await?),
             KvRequest::Put(put) => {
                 let change = activity::put_change(&put);
                 let response = service.put(wrap(put, headers)).await?;
                 self.record_changes(response.get_ref().header, [change]);
-                encode(budget, response)
+                encode(response)
             }
             KvRequest::DeleteRange(delete) => {
                 let change = activity::delete_change(&delete);
@@ -82,7 +83,7 @@ impl Dispatcher {
                 if response.get_ref().deleted > 0 {
                     self.record_changes(response.get_ref().header, [change]);
                 }
-                encode(budget, response)
+                encode(response)
             }
             KvRequest::Txn(txn) => {
                 let (possible, mut changes) = (activity::PossibleChanges::of(&txn), Vec::new());
@@ -91,7 +92,7 @@ impl Dispatcher {
                 if !changes.is_empty() {
                     self.record_changes(response.get_ref().header, changes);
                 }
-                encode(budget, response)
+                encode(response)
             }
         }
     }
@@ -101,24 +102,21 @@ fn wrap<T>(message: T, headers: HeaderMap) -> Request<T> {
     Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
 }
 
-fn encode(
-    budget: &ResponseBudget,
-    response: tonic::Response<impl Message>,
-) -> Result<Reply, Status> {
+fn encode(response: tonic::Response<impl Message>) -> Result<Reply, Status> {
     let (metadata, message, mut extensions) = response.into_parts();
     let head = grpc_response(metadata.into_headers(), ());
     if let Some(large) = extensions.remove::<LargeResponse>() {
         return Ok(Reply::Http(large.into_http(head)));
     }
     let size = message.encoded_len();
-    let reservation = budget.try_reserve(size).ok_or_else(errors::budget_exhausted)?;
+    let reservation = extensions.remove::<Arc<Reservation>>().and_then(Arc::into_inner);
     let mut encoded = Vec::<u8>::with_capacity(PREFIX_SIZE + size);
     put_prefix(size, &mut encoded)?;
     convert(size, || {
         message.encode(&mut encoded).expect("a vector grows as needed");
         drop(message);
     });
-    Ok(Reply::Message { head, encoded: encoded.into(), reservation })
+    Ok(Reply::Message { head, encoded: reservation.unwrap_or_default().attach(encoded.into()) })
 }
 
 #[cfg(test)]
@@ -137,7 +135,7 @@ mod tests {
         let answer = large_answer();
         assert_other_tasks_run_during(move || {
             let response = tonic::Response::new(answer.clone());
-            assert!(encode(&ResponseBudget::new(1 << 30), response).is_ok());
+            assert!(encode(response).is_ok());
         });
     }
 

@@ -35,8 +35,9 @@ impl<F> Tracked<'_, F> {
         if let Some(method) = self.method
             && self.slow_requests.is_slow(&context.timeline, now)
         {
-            let CallContext { address, user, key, timeline, .. } = &context;
-            let request = Finished { method, client: address, user, prefix: prefix_of(key), code };
+            let CallContext { account, user, key, timeline, .. } = &context;
+            let request =
+                Finished { method, client: &account.address, user, prefix: prefix_of(key), code };
             self.slow_requests.record(&request, timeline.clone(), now);
         }
         Some(context)

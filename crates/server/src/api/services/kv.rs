@@ -7,12 +7,13 @@ use kvraft_proto::{
     METADATA_ACKED, METADATA_CLIENT, METADATA_OP, METADATA_TRACE,
     etcdserverpb::{self as pb, kv_server::Kv},
 };
+use kvraft_replica::policy::client_memory::Pool;
 use prost::Message;
 use tonic::{Status, codegen::BoxStream, metadata::MetadataMap};
 
 use super::{
-    GrpcRequest, GrpcResult, Service, convert, errors, expect_reply,
-    large_response::{LargeResponse, with_large},
+    GrpcRequest, GrpcResult, Service, convert, errors, expect_reply, layout::Layout,
+    reserving::Delivery,
 };
 use crate::{
     observe::tracer::{TracedGet, TracedPut},
@@ -33,22 +34,24 @@ impl Kv for Service {
         let range = convert::range_request(range).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
         let linearizable = !range.serializable;
-        let query = Query::Range(range);
-        let answer = self.read_keys(query.clone(), linearizable).await?;
+        let (answer, mut reservation) =
+            self.read_reserved(None, Query::Range(range), linearizable).await?;
         expect_reply!(Answer::Range(mut response) = answer);
-        // Do not stream a traced read of one key, because its trace record needs the loaded value.
-        if response.deferred.is_some() && traced.is_none() {
-            return Box::pin(self.stream_answer(Answer::Range(response), query, linearizable))
-                .await;
-        }
-        self.load_range(&mut response).await?;
         let header = self.header(response.revision);
+        if let Some(size_bytes) = response.deferred.as_ref().map(|pairs| pairs.sizes().encoded) {
+            if traced.is_none() {
+                return self.stream_answer(Layout::range(&mut response, header), reservation);
+            }
+            // A traced read of one key is not streamed, because its trace record needs the value.
+            self.load_range(&mut response).await?;
+            reservation = self.account().correct(reservation, Pool::Responses, size_bytes);
+        }
         let token = traced.and_then(|(tracer, trace, traced)| {
             let value = response.kvs.first().map(|kv| kv.value.as_ref());
             tracer.on_response(trace, &traced.answered(value))
         });
         let response = convert::range_response(response, header);
-        Ok(with_token(tonic::Response::new(response), token))
+        Ok(with_token(Delivery::Whole(reservation).respond(response), token))
     }
 
     async fn range_stream(
@@ -70,15 +73,14 @@ impl Kv for Service {
             (tracer, tracer.on_request(trace_token(&metadata), &traced.received()), traced)
         });
         let put = Request::Put(convert::put_request(put));
-        let mut response = self.propose(put, size_bytes, session).await?;
-        let large = self.take_large(&mut response).await?;
+        let (response, delivery) = self.write_reserved(put, size_bytes, session).await?;
         let Response::Put(response) = response else { return Err(mismatch(&response)) };
         let header = self.header(response.revision);
         let token = traced.and_then(|(tracer, trace, traced)| {
             tracer.on_response(trace, &traced.committed(response.revision.0))
         });
         let response = convert::put_response(response, header);
-        Ok(with_token(with_large(response, large), token))
+        Ok(with_token(delivery.respond(response), token))
     }
 
     async fn delete_range(
@@ -89,11 +91,10 @@ impl Kv for Service {
         let delete = request.into_inner();
         let size_bytes = delete.encoded_len();
         let delete = Request::DeleteRange(convert::delete_request(delete));
-        let mut response = self.propose(delete, size_bytes, session).await?;
-        let large = self.take_large(&mut response).await?;
+        let (response, delivery) = self.write_reserved(delete, size_bytes, session).await?;
         let Response::DeleteRange(response) = response else { return Err(mismatch(&response)) };
         let header = self.header(response.revision);
-        Ok(with_large(convert::delete_response(response, header), large))
+        Ok(delivery.respond(convert::delete_response(response, header)))
     }
 
     async fn txn(&self, request: GrpcRequest<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
@@ -101,25 +102,25 @@ impl Kv for Service {
         let txn = request.into_inner();
         let size_bytes = txn.encoded_len();
         let txn = convert::txn_request(txn).map_err(errors::refused)?;
-        let (response, large) = if txn.is_readonly() {
+        let (response, delivery) = if txn.is_readonly() {
             self.check_limits(size_bytes, |ops_max| txn.check_within(ops_max)).await?;
             let linearizable = !txn.is_serializable();
-            let query = Query::Txn(txn);
-            let answer = self.read_keys(query.clone(), linearizable).await?;
-            expect_reply!(Answer::Txn(response) = answer);
+            let (answer, reservation) =
+                self.read_reserved(None, Query::Txn(txn), linearizable).await?;
+            expect_reply!(Answer::Txn(mut response) = answer);
             if response.has_deferred() {
-                return Box::pin(self.stream_answer(Answer::Txn(response), query, linearizable))
-                    .await;
+                let header = self.header(response.revision);
+                return self.stream_answer(Layout::txn(&mut response, header), reservation);
             }
-            (response, None)
+            (response, Delivery::Whole(reservation))
         } else {
-            let mut response = self.propose(Request::Txn(txn), size_bytes, session).await?;
-            let large = self.take_large(&mut response).await?;
+            let (response, delivery) =
+                self.write_reserved(Request::Txn(txn), size_bytes, session).await?;
             let Response::Txn(response) = response else { return Err(mismatch(&response)) };
-            (response, large)
+            (response, delivery)
         };
         let header = self.header(response.revision);
-        Ok(with_large(convert::txn_response(response, header), large))
+        Ok(delivery.respond(convert::txn_response(response, header)))
     }
 
     async fn compact(
@@ -138,17 +139,6 @@ impl Kv for Service {
         }
         let header = self.header(response.revision);
         Ok(tonic::Response::new(pb::CompactionResponse { header }))
-    }
-}
-
-impl Service {
-    /// Returns the streamed form of a write's response, if it needs one.
-    async fn take_large(&self, response: &mut Response) -> Result<Option<LargeResponse>, Status> {
-        if !response.has_deferred() {
-            return Ok(None);
-        }
-        // Boxed, so that the futures of small requests stay small.
-        Box::pin(self.large_result(response)).await.map(Some)
     }
 }
 

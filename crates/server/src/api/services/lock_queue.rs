@@ -146,7 +146,7 @@ impl Store for Service {
                 status = self.stalled() => return Err(status),
             };
             let response = response.ok_or_else(|| errors::stopped(errors::Certainty::Unknown))?;
-            if !response.events.is_empty() || response.canceled {
+            if response.events_size_bytes() > 0 || response.canceled {
                 return Ok(());
             }
         }

@@ -18,6 +18,7 @@ mod election;
 mod gate;
 mod kv;
 mod large_response;
+mod layout;
 mod lease;
 mod limits;
 mod lock;
@@ -29,6 +30,7 @@ mod permission;
 mod quotas;
 mod range_stream;
 mod reply;
+mod reserving;
 mod root_user;
 mod scheduling;
 mod session;
@@ -43,8 +45,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use kvraft_base::{ClusterId, MemberId, Revision, Ticket};
 use kvraft_kv::{
-    Answer, Command, Footprint, LostRecords, Origin, Query, RangeRequest, Request, RequestError,
-    RequestOp, Requester, Response, SessionOp,
+    Answer, Command, LostRecords, Origin, Query, RangeRequest, Request, RequestError, RequestOp,
+    Requester, Response, SessionOp,
 };
 use kvraft_proto::{
     etcdserverpb::{
@@ -59,8 +61,11 @@ use kvraft_proto::{
     v3lockpb::lock_server::LockServer,
 };
 use kvraft_replica::{
-    ClientRequest, Failure, MemoryPressure, Outcome, Stall,
-    policy::fairness::{Job, key_of_write},
+    ClientRequest, Failure, Outcome, Stall,
+    policy::{
+        WriteAdmission,
+        fairness::{Job, key_of_write},
+    },
 };
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -85,11 +90,11 @@ use crate::{
         auth::{Passwords, Tokens},
         call_context::CallContext,
         errors::{self, Certainty},
-        response_budget::ResponseBudget,
     },
     config::MemberConfig,
     observe::slow_requests::Stage,
     runtime::{
+        client_memory::Account,
         driver::{Driver, ServerStatus, TableRequest},
         edge::ServerEdge,
         request_memory::{MESSAGE_SIZE_BYTES_CEILING, Urgency},
@@ -114,7 +119,8 @@ pub(crate) struct ServiceState {
     /// replicated membership lacks.
     pub(crate) members: Vec<MemberConfig>,
     pub(crate) schemes: Schemes,
-    pub(crate) response_budget: ResponseBudget,
+    /// The account for work without a client connection.
+    pub(crate) own_account: Arc<Account>,
     pub(crate) snapshot_slots: SnapshotSlots,
     pub(crate) known_queues: lock_queue::SharedQueues,
     pub(crate) passwords: Passwords,
@@ -295,9 +301,9 @@ impl Service {
     /// Submits a command, and retries while the cluster is busy, because etcd's clients do not
     /// retry a rejected write.
     async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
-        if self.0.edge.memory.pressure() >= MemoryPressure::Critical
-            && Footprint::of_request(&command.request) == Footprint::Grows
-        {
+        let governor = self.0.edge.memory.governor();
+        governor.limit_deletion(command);
+        if governor.admit_write(&command.request, Duration::ZERO) != WriteAdmission::Propose {
             let held = self.0.driver.request_memory().hold(size_bytes);
             if held.is_none() || !Box::pin(self.0.edge.memory.admit_write(&command.request)).await {
                 return Ok(Outcome::Failed(Failure::Busy));
@@ -315,11 +321,13 @@ impl Service {
         let _turn = turn.map_err(|_| errors::timed_out(Certainty::Failed))?;
         let mut pause = BUSY_RETRY_INTERVAL;
         loop {
-            command.time_ms = crate::os::wall_ms();
-            let pending = self.0.driver.request(size_bytes, |ticket| {
-                command.origin.ticket = ticket;
-                ClientRequest::Propose(command.encode())
-            });
+            let pending =
+                self.0.driver.request_by((Urgency::Ordinary, start_by), size_bytes, |ticket| {
+                    command.time_ms = crate::os::wall_ms();
+                    command.origin.ticket = ticket;
+                    ClientRequest::Propose(command.encode())
+                });
+            let pending = pending.await;
             let outcome = outcome_by(until, pending, Certainty::Unknown).await?;
             let is_busy = matches!(outcome, Outcome::Failed(Failure::Busy));
             if !is_busy || until <= Instant::now() + pause {
@@ -388,14 +396,6 @@ impl Service {
     }
 
     /// Reads keys, and records the duration of a range.
-    fn read_keys(
-        &self,
-        query: Query,
-        linearizable: bool,
-    ) -> impl Future<Output = Result<Answer, Status>> {
-        self.read_keys_as(None, Box::new(query), linearizable)
-    }
-
     async fn read_keys_as(
         &self,
         known: Option<Requester>,

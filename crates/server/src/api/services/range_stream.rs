@@ -16,9 +16,9 @@ use prost::{
 };
 use tonic::{Status, body::Body, codegen::http::Response};
 
-use super::{Service, convert, errors, expect_reply, large_response::put_field_head};
+use super::{Service, convert, errors, expect_reply, layout::put_field_head};
 use crate::{
-    api::message::{PREFIX_SIZE, put_prefix},
+    api::message::{PREFIX_SIZE, ReservedBody, put_prefix},
     runtime::request_memory::Urgency,
 };
 
@@ -73,7 +73,8 @@ fn check_order(range: &RangeRequest) -> Result<(), Status> {
 
 impl RangeParts {
     /// Builds an HTTP response from `head`, with the parts as its body.
-    pub(crate) fn into_http(self, head: Response<Body>) -> Response<Body> {
+    pub(crate) fn into_http(self, mut head: Response<Body>) -> Response<Body> {
+        head.extensions_mut().insert(ReservedBody::Stream);
         // The state is `Ok` while parts remain, `Err` with the final status, and then `None`.
         let frames = stream::unfold(Some(Ok(self)), |state| async {
             let status = match state? {
@@ -95,18 +96,17 @@ impl RangeParts {
     async fn next(&mut self) -> Result<(Bytes, bool), Status> {
         let is_first = self.stream.is_at_start();
         let (query, linearizable) = self.stream.next_query();
-        let answer = if is_first {
-            self.service.read_keys(query, linearizable).await?
-        } else {
+        let mut by = None;
+        if !is_first {
             // The token may expire mid-stream, and the client cannot send a new one.
             let client = self.service.revalidate(self.client.clone()).await?;
-            let by = Requester { auth_revision: u64::MAX, ..client };
-            self.service.read_keys_as(Some(by), Box::new(query), linearizable).await?
-        };
+            by = Some(Requester { auth_revision: u64::MAX, ..client });
+        }
+        let (answer, mut reservation) = self.service.read_reserved(by, query, linearizable).await?;
         expect_reply!(Answer::Range(mut found) = answer);
         let mut rows: Vec<_> = found.kvs.iter().map(KeyValue::encode).collect();
         if let Some(mut pairs) = found.deferred.take() {
-            rows = self.service.load_rows(&mut pairs).await?;
+            (rows, reservation) = self.service.load_rows(&mut pairs, is_first).await?;
             found.more |= !pairs.is_empty();
         }
         if is_first {
@@ -119,7 +119,7 @@ impl RangeParts {
             before.header = self.service.header(end.revision);
             (after.more, after.count) = (end.more, end.count);
         }
-        Ok((encode(&before, &rows, &after)?, end.is_some()))
+        Ok((reservation.attach(encode(&before, &rows, &after)?), end.is_some()))
     }
 }
 

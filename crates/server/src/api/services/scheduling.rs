@@ -60,11 +60,11 @@ impl Service {
                 call.key = key.clone();
             }
             let requester = || Requester {
-                address: call.address.clone(),
+                address: call.account.address.clone(),
                 user: call.user.clone(),
                 prefix: Bytes::copy_from_slice(prefix_of(&call.key)),
             };
-            let flow = FlowId::new(&call.user, call.connection, &call.key);
+            let flow = FlowId::new(&call.user, call.account.connection, &call.key);
             // Bypass the scheduler while there is no leader. The request then waits in the core,
             // whose error names the real cause if it fails.
             let has_leader = self.status_cache().has_leader();
@@ -154,16 +154,17 @@ impl Service {
         answer_of(self.query_core(urgency, query, linearizable, Instant::now() + time_max).await?)
     }
 
-    fn query_core(
+    async fn query_core(
         &self,
         urgency: Urgency,
         query: Box<Query>,
         linearizable: bool,
         until: Instant,
-    ) -> impl Future<Output = Result<Outcome, Status>> {
+    ) -> Result<Outcome, Status> {
         let size_bytes = query.size_bytes();
         let request = |_| ClientRequest::Query { query, linearizable };
-        outcome_by(until, self.0.driver.request_of(urgency, size_bytes, request), Certainty::Failed)
+        let pending = self.0.driver.request_by((urgency, until), size_bytes, request).await;
+        outcome_by(until, pending, Certainty::Failed).await
     }
 }
 

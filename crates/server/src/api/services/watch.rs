@@ -3,13 +3,13 @@
 //! It does not use the generated code, so that events can be encoded once for all watchers of the
 //! same keys and sent unchanged.
 
-use std::{convert::Infallible, pin::Pin, task::Poll};
+use std::{convert::Infallible, pin::Pin, sync::Arc, task::Poll};
 
 use bytes::Bytes;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use kvraft_kv::{EvictionCause, WatchRequest, WatchResponse};
+use kvraft_kv::{DeferredEvents, EvictionCause, WatchRequest, WatchResponse};
 use kvraft_proto::etcdserverpb::{
     self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
 };
@@ -31,9 +31,15 @@ use super::{
     watch_permissions::WatchPermissions,
 };
 use crate::{
-    api::message::{GRPC_ENCODING, grpc_response},
+    api::{
+        call_context::CallContext,
+        message::{GRPC_ENCODING, ReservedBody, grpc_response},
+    },
     observe::metrics::WatchStreamCount,
-    runtime::watch::{StreamEnd, WatchStream},
+    runtime::{
+        client_memory::Account,
+        watch::{StreamEnd, WatchStream},
+    },
 };
 
 /// With this many unread responses, the client's requests are no longer read.
@@ -42,9 +48,8 @@ const UNREAD_COUNT_MAX: usize = 10_000;
 /// Maximum decompressed size of a compressed request. The stream keeps a buffer of that size.
 const DECOMPRESSED_SIZE_BYTES_MAX: usize = 64 << 10;
 
-/// A response, the ids of other watchers on the stream that receive the same response, and its
-/// encoded events.
-pub(super) type WatchMessage = (pb::WatchResponse, Vec<i64>, Bytes);
+/// The fields of a message, and the response that has its events and any further recipients.
+pub(super) type WatchMessage = (pb::WatchResponse, WatchResponse);
 
 /// The service for tonic's router.
 #[derive(Clone)]
@@ -85,10 +90,11 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let count = service.0.edge.metrics.watch_stream();
     let permissions = WatchPermissions::default();
     let frames = WatchFrames::new(watch.large_events());
+    let account = service.account();
     let client =
         Client { service, requests: Some(requests), watch, permissions, count, unchecked: None };
     // Boxed, since it is moved for every frame.
-    let state = Box::new(FrameSource { client, end_conditions, frames });
+    let state = Box::new(FrameSource { client, account, end_conditions, frames });
     let frames = stream::unfold(Some(state), |state| async {
         let mut state = state?;
         match state.next().await {
@@ -96,7 +102,10 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
             Err(status) => Some((errors::trailers(&status).map(Frame::trailers), None)),
         }
     });
-    Ok(grpc_response(HeaderMap::new(), Body::new(StreamBody::new(frames))))
+    let mut response = grpc_response(HeaderMap::new(), Body::new(StreamBody::new(frames)));
+    // The hub limits the queued events.
+    response.extensions_mut().insert(ReservedBody::Stream);
+    Ok(response)
 }
 
 /// Parses the compression of the client's messages.
@@ -118,6 +127,7 @@ fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding>, Status> 
 /// Produces the frames of a client's stream until it ends.
 struct FrameSource {
     client: Client,
+    account: Arc<Account>,
     /// Resolves when the stream must end. Created once, because it is polled after every frame.
     end_conditions: Pin<Box<dyn Future<Output = Status> + Send>>,
     frames: WatchFrames,
@@ -126,10 +136,15 @@ struct FrameSource {
 impl FrameSource {
     /// Returns the next frame. An error ends the stream.
     async fn next(&mut self) -> Result<Bytes, Status> {
-        let Self { client, end_conditions, frames } = self;
+        let Self { client, account, end_conditions, frames } = self;
         loop {
             if let Some(frame) = frames.take().map_err(ended)? {
                 return Ok(frame);
+            }
+            if let Some(piece) = frames.take_deferred().map_err(ended)? {
+                let call = CallContext::new(Arc::clone(account));
+                // Boxed, so that the futures of idle streams stay small.
+                return Box::pin(call.scope(encode_deferred(&client.service, piece))).await;
             }
             let message = tokio::select! {
                 message = client.next() => message?,
@@ -143,6 +158,16 @@ impl FrameSource {
             }
         }
     }
+}
+
+/// Reads the previous values of a part of a large revision, and encodes its events.
+async fn encode_deferred(service: &Service, piece: DeferredEvents) -> Result<Bytes, Status> {
+    let reservation = service.reserve_batch(piece.size_bytes(), false).await?;
+    let rows = match piece.previous_pairs() {
+        Some(batch) => service.read_batch(batch).await?,
+        None => Vec::new(),
+    };
+    Ok(reservation.attach(piece.encode(&rows)))
 }
 
 /// The server's state for one client's `Watch` call.
@@ -248,7 +273,7 @@ impl Client {
             fragment: response.fragment,
             events: Vec::new(),
         };
-        Some((message, response.also, response.events))
+        Some((message, response))
     }
 }
 

@@ -5,7 +5,7 @@
 use std::{collections::VecDeque, iter};
 
 use bytes::{Bytes, BytesMut};
-use kvraft_kv::WatchOptions;
+use kvraft_kv::{DeferredEvents, WatchOptions};
 use kvraft_proto::etcdserverpb::WatchResponse;
 use prost::Message as _;
 use tonic::Status;
@@ -23,6 +23,10 @@ const FRAME_SIZE_BYTES: usize = 16 << 10;
 /// Maximum size of a response without its events.
 const HEAD_SIZE_BYTES: usize = 64;
 
+/// The size of the deferred events that are read at once. Each piece shows the hub that the client
+/// is still reading.
+const PIECE_SIZE_BYTES: usize = 128 << 10;
+
 /// Responses that wait to be sent, in order.
 pub(super) struct WatchFrames {
     /// Complete frames, which are sent first.
@@ -32,11 +36,18 @@ pub(super) struct WatchFrames {
     /// The events of a large response, which are sent after `ready`.
     large: LargeEvents,
     is_sending_large: bool,
+    is_sending_deferred: bool,
 }
 
 impl WatchFrames {
     pub(super) fn new(large: LargeEvents) -> Self {
-        Self { ready: VecDeque::new(), written: BytesMut::new(), large, is_sending_large: false }
+        Self {
+            ready: VecDeque::new(),
+            written: BytesMut::new(),
+            large,
+            is_sending_large: false,
+            is_sending_deferred: false,
+        }
     }
 
     /// Whether another response can be added.
@@ -44,7 +55,12 @@ impl WatchFrames {
         self.ready.is_empty() && self.written.len() < FRAME_SIZE_BYTES
     }
 
-    pub(super) fn add(&mut self, (mut message, also, events): WatchMessage) -> Result<(), Status> {
+    pub(super) fn add(&mut self, (mut message, response): WatchMessage) -> Result<(), Status> {
+        let kvraft_kv::WatchResponse { also, events, deferred, .. } = response;
+        if let Some(deferred) = deferred {
+            assert!(also.is_empty(), "deferred events are returned separately for each watcher");
+            return self.add_deferred(&message, deferred);
+        }
         let is_shared = events.len() >= FRAME_SIZE_BYTES;
         // A large response never has other watchers in `also`, because `WatchStream` returns it
         // separately for each watcher.
@@ -73,6 +89,29 @@ impl WatchFrames {
             }
         }
         Ok(())
+    }
+
+    fn add_deferred(
+        &mut self,
+        message: &WatchResponse,
+        events: Box<DeferredEvents>,
+    ) -> Result<(), Status> {
+        put_prefix(message.encoded_len() + events.size_bytes(), &mut self.written)?;
+        message.encode(&mut self.written).expect("the buffer grows as needed");
+        self.ready.push_back(std::mem::take(&mut self.written).freeze());
+        self.large.start_deferred(events);
+        self.is_sending_deferred = true;
+        Ok(())
+    }
+
+    /// The next deferred events, which follow all frames of [`Self::take`].
+    pub(super) fn take_deferred(&mut self) -> Result<Option<DeferredEvents>, StreamEnd> {
+        if !self.is_sending_deferred {
+            return Ok(None);
+        }
+        let piece = self.large.next_piece(PIECE_SIZE_BYTES)?;
+        self.is_sending_deferred = piece.is_some();
+        Ok(piece)
     }
 
     /// Removes and returns the next frame, if any.
@@ -113,7 +152,7 @@ mod tests {
                 prost::encoding::bytes::encode(15, &field, &mut events);
                 let header = Some(ResponseHeader { revision, ..Default::default() });
                 let message = WatchResponse { header, watch_id: revision, ..Default::default() };
-                frames.add((message, vec![0, i64::MAX], events.into())).unwrap();
+                frames.add((message, events_for(vec![0, i64::MAX], events.into()))).unwrap();
             }
             while let Some(frame) = frames.take().unwrap() {
                 sent.extend_from_slice(&frame);
@@ -137,11 +176,15 @@ mod tests {
     fn large_events_are_sent_in_chunks_after_their_header() {
         let events = Bytes::from(vec![7; 2 * WatchOptions::LARGE_SIZE_BYTES + 1]);
         let mut frames = new_frames();
-        frames.add((WatchResponse::default(), Vec::new(), events.clone())).unwrap();
+        frames.add((WatchResponse::default(), events_for(Vec::new(), events.clone()))).unwrap();
         assert!(!frames.has_room());
         let sent: Vec<_> = iter::from_fn(|| frames.take().unwrap()).collect();
         assert_eq!(sent.len(), 4);
         assert_eq!(sent[1..].concat(), events);
+    }
+
+    fn events_for(also: Vec<i64>, events: Bytes) -> kvraft_kv::WatchResponse {
+        kvraft_kv::WatchResponse { also, events, ..Default::default() }
     }
 
     fn new_frames() -> WatchFrames {

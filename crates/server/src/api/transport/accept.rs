@@ -15,7 +15,7 @@ use std::{
 };
 
 use kvraft_authority::AuthorityRewriter;
-use kvraft_replica::MemoryPressure;
+use kvraft_replica::policy::MemoryPressure;
 use kvraft_tls::{Acceptor, Stream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{

@@ -9,7 +9,7 @@ mod http2;
 mod streamed;
 mod write_buffer;
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::{body::Incoming, rt::Timer, server::conn::http1, service::service_fn};
@@ -18,7 +18,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::JoinSet,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{io::InspectWriter, sync::CancellationToken};
 use tonic::{
     body::Body,
     codegen::http::{Method, Request, Response, StatusCode},
@@ -119,11 +119,14 @@ async fn serve_client(
     };
     endpoint.dispatcher = endpoint.dispatcher.for_client(client);
     let stream = endpoint.dispatcher.state().edge.metrics.counted(stream.into_duplex());
+    let account = Arc::clone(&endpoint.dispatcher.account);
+    let stream = InspectWriter::new(stream, |sent| account.outgoing.on_transferred(sent.len()));
     if is_http2 {
         return Ok(http2::serve(stream, endpoint, stopping).await?);
     }
     // Boxed, so that the tasks of HTTP/2 connections stay small.
-    Ok(Box::pin(serve_http1(stream, move |it| endpoint.clone().serve(it), stopping)).await?)
+    let serving = Box::pin(serve_http1(stream, move |it| endpoint.clone().serve(it), stopping));
+    Ok(account.evicted.run_until_cancelled(serving).await.unwrap_or(Ok(()))?)
 }
 
 /// Serves plain requests in any version of HTTP.

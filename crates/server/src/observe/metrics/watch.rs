@@ -43,7 +43,9 @@ impl WatchCounts {
 
     /// Counts the events of a queued response, once per watcher, until the result is dropped.
     pub(crate) fn enqueue(self: &Arc<Self>, response: &WatchResponse) -> PendingEvents {
-        let count = event_count(&response.events) * (1 + response.also.len() as u64);
+        let deferred_count = response.deferred.as_ref().map_or(0, |events| events.count() as u64);
+        let count =
+            (event_count(&response.events) + deferred_count) * (1 + response.also.len() as u64);
         self.pending_events.inc_by(count);
         PendingEvents { counts: Arc::clone(self), count }
     }

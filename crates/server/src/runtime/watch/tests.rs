@@ -27,8 +27,15 @@ fn start() -> Watchers {
                 && wanted.feed == Feed::CatchUp
             {
                 let (key, kv) = ("k".into(), vec![7; VALUE_SIZE_BYTES].into());
-                let change =
-                    KeyChange { revision: 2, key, is_delete: false, kv, prev_kv: None, lost: None };
+                let change = KeyChange {
+                    revision: 2,
+                    key,
+                    is_delete: false,
+                    kv,
+                    prev_kv: None,
+                    lost: None,
+                    prev_record: None,
+                };
                 let found = match wanted.from.revision {
                     1 => Err(ChangesError::Damaged { newest: Revision(2) }),
                     _ => Ok(ChangePage { changes: vec![change], next: Cursor::at(3) }),

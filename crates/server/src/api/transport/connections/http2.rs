@@ -33,6 +33,7 @@ use crate::{
         transport::{Endpoint, is_grpc},
     },
     config::ServerOptions,
+    runtime::request_memory::RequestMemory,
 };
 
 /// Maximum concurrent requests per client connection. It is far above the usual hundreds, because a
@@ -42,13 +43,9 @@ pub const CLIENT_STREAMS_MAX: u32 = 65_536;
 /// Maximum metadata size per request. Tokens can be long.
 const METADATA_SIZE_BYTES_MAX: u32 = 1 << 20;
 
-/// The largest flow control window of a stream. Below it, the window holds the largest permitted
-/// request, so that a distant client sends any request in one round trip.
-const WINDOW_SIZE_BYTES_MAX: u32 = 8 << 20;
-
-/// The flow control window of the connection. It exceeds the stream window, so that an unread
-/// stream does not block the others.
-const CONNECTION_WINDOW_SIZE_BYTES: u32 = 16 << 20;
+/// The flow control window of the connection, beyond the requests that wait for memory. It exceeds
+/// the stream window, so that an unread stream does not block the others.
+const CONNECTION_WINDOW_SIZE_BYTES: usize = 16 << 20;
 
 /// Memory limit for the per-frame overhead of small frames that are received but not yet read. It
 /// is large because keep-alives pile up without a leader, and thousands of them, as small as 8
@@ -81,6 +78,7 @@ impl KeepAlive {
 enum Signal {
     Stop,
     PingTimeout,
+    Evicted,
 }
 
 /// Serves until the client disconnects, or until the server stops and all requests are answered.
@@ -91,19 +89,21 @@ pub(super) async fn serve(
 ) -> Result<(), h2::Error> {
     let (socket, flusher) = buffered(socket);
     let limits = endpoint.dispatcher.state().edge.status_cache.request_limits();
-    let mut connection: Connection<_, Bytes> = settings(limits).handshake(socket).await?;
+    let handshake = settings(limits, endpoint.dispatcher.request_memory()).handshake(socket);
+    let mut connection: Connection<_, Bytes> = handshake.await?;
     let mut signals = FuturesUnordered::<BoxFuture<'_, Signal>>::new();
     if let Some(keep_alive) = endpoint.keep_alive {
         let pings = connection.ping_pong().expect("the ping handle is taken only here");
         signals.push(ping_timeout(pings, keep_alive).boxed());
     }
     signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
+    signals.push(endpoint.dispatcher.account.evicted.cancelled().map(|()| Signal::Evicted).boxed());
     let (mut calls, mut lease_streams) = (FuturesUnordered::new(), FuturesUnordered::new());
     poll_fn(|context| {
         while let Poll::Ready(Some(signal)) = signals.poll_next_unpin(context) {
             match signal {
                 Signal::Stop => connection.graceful_shutdown(),
-                Signal::PingTimeout => return Poll::Ready(Ok(())),
+                Signal::PingTimeout | Signal::Evicted => return Poll::Ready(Ok(())),
             }
         }
         loop {
@@ -137,12 +137,15 @@ pub(super) async fn serve(
     .await
 }
 
-fn settings(limits: RequestLimits) -> Builder {
-    let request_size_bytes = u32::try_from(limits.entry_size_bytes_max()).unwrap_or(u32::MAX);
+fn settings(limits: RequestLimits, memory: &RequestMemory) -> Builder {
+    let window = |size_bytes: usize| i32::try_from(size_bytes).unwrap_or(i32::MAX).unsigned_abs();
+    // With enough memory, a distant client sends any request in one round trip.
+    let stream_bytes = limits.entry_size_bytes_max().min(memory.stream_window_bytes);
+    let connection_bytes = CONNECTION_WINDOW_SIZE_BYTES + memory.waiting_size_bytes;
     let mut settings = Builder::new();
     settings
-        .initial_window_size(request_size_bytes.min(WINDOW_SIZE_BYTES_MAX))
-        .initial_connection_window_size(CONNECTION_WINDOW_SIZE_BYTES)
+        .initial_window_size(window(stream_bytes))
+        .initial_connection_window_size(window(connection_bytes))
         .max_concurrent_streams(CLIENT_STREAMS_MAX)
         .max_header_list_size(METADATA_SIZE_BYTES_MAX)
         // Allow every stream to be reset at once, because a proxy that exits cancels all of its
@@ -179,7 +182,7 @@ async fn serve_inline(
 ) {
     let reply = tokio::select! {
         biased;
-        reply = dispatcher.dispatch(request) => reply,
+        reply = dispatcher.dispatch(request, dispatcher.new_permit()) => reply,
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
     // An error means that the client has disconnected.
@@ -188,12 +191,12 @@ async fn serve_inline(
 
 fn send(mut respond: SendResponse<Bytes>, reply: Result<Reply, Status>) -> Result<(), h2::Error> {
     match reply {
-        Ok(Reply::Message { head, encoded, reservation }) => {
+        Ok(Reply::Message { head, encoded }) => {
             let mut stream = respond.send_response(head, false)?;
-            stream.send_data(reservation.attach(encoded), false)?;
+            stream.send_data(encoded, false)?;
             stream.send_trailers(ok_trailers())
         }
-        // No budget is passed: this is either a large response, which has already reserved its
+        // No account is passed: this is either a large response, which reserves its own
         // memory, or tonic's error for a malformed request.
         Ok(Reply::Http(response)) => {
             tokio::spawn(streamed::send(response, respond, false, None));

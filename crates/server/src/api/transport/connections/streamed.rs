@@ -6,6 +6,7 @@
 use std::{
     future::poll_fn,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use h2::{Reason, RecvStream, SendStream, server::SendResponse};
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::BodyExt as _;
+use kvraft_replica::policy::client_memory::Pool;
 use tokio::time::timeout;
 use tonic::{
     Status,
@@ -21,15 +23,17 @@ use tonic::{
     codegen::http::{HeaderValue, Method, Request, Response, header},
 };
 
-use crate::api::{
-    errors,
-    message::{Repeatable, is_ok},
-    response_budget::{Reservation, ResponseBudget},
-    transport::Endpoint,
+use crate::{
+    api::{
+        errors,
+        message::{Repeatable, ReservedBody, is_ok},
+        transport::Endpoint,
+    },
+    runtime::client_memory::Account,
 };
 
-/// A response that holds reserved memory is reset if its client takes longer than this to read one
-/// piece, because other responses may be waiting for that memory.
+/// A large message is reset if its client takes longer than this to read one piece. That frees the
+/// memory of a forgotten call on a connection that is not stalled as a whole.
 const STALL_TIME_MAX: Duration = Duration::from_secs(120);
 const PIECE_SIZE_BYTES: usize = 256 << 10;
 
@@ -82,8 +86,7 @@ pub(super) async fn serve(
     mut respond: SendResponse<Bytes>,
 ) {
     let is_head = request.method() == Method::HEAD;
-    let is_watch = request.uri().path() == "/etcdserverpb.Watch/Watch";
-    let budget = (!is_watch).then(|| endpoint.dispatcher.state().response_budget.clone());
+    let account = Arc::clone(&endpoint.dispatcher.account);
     let response = tokio::select! {
         biased;
         // Boxed, so that a long-lived stream does not keep the memory of this large future.
@@ -91,18 +94,19 @@ pub(super) async fn serve(
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
     // An error means that the client has disconnected.
-    drop(send(response, respond, is_head, budget).await);
+    drop(send(response, respond, is_head, Some(account)).await);
 }
 
-/// Sends a response. Charges its frames to `budget`, unless the response carries a reservation.
+/// Sends a response. Charges its frames to `account`, unless they reserve their own memory.
 pub(super) async fn send(
     response: Response<Body>,
     mut respond: SendResponse<Bytes>,
     is_head: bool,
-    budget: Option<ResponseBudget>,
+    account: Option<Arc<Account>>,
 ) -> Result<(), h2::Error> {
     let (mut head, mut body) = response.into_parts();
-    let is_reserved = head.extensions.remove::<Reservation>().is_some();
+    let reserved = head.extensions.remove::<ReservedBody>();
+    let account = if reserved.is_some() { None } else { account };
     let is_end = is_head || body.is_end_stream();
     if let Some(size) = body.size_hint().exact().filter(|_| !body.is_end_stream()) {
         head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(size));
@@ -130,14 +134,19 @@ pub(super) async fn send(
         };
         has_sent_data |= frame.is_data();
         match frame.into_data() {
-            Ok(data) if is_reserved => send_or_reset(&mut stream, data, abort).await?,
+            Ok(data) if reserved == Some(ReservedBody::Message) => {
+                send_or_reset(&mut stream, data, abort).await?
+            }
             Ok(data) => {
-                let kept = match &budget {
-                    Some(budget) => budget.keep(data),
-                    None => Some(data),
+                let kept = tokio::select! {
+                    biased;
+                    kept = charge(account.as_ref(), data) => kept,
+                    _ = poll_fn(|context| stream.poll_reset(context)) => return Ok(()),
                 };
                 let Some(data) = kept else {
-                    if is_grpc && let Ok(trailers) = errors::trailers(&errors::budget_exhausted()) {
+                    if is_grpc
+                        && let Ok(trailers) = errors::trailers(&errors::response_queue_full())
+                    {
                         return stream.send_trailers(trailers);
                     }
                     stream.send_reset(Reason::INTERNAL_ERROR);
@@ -156,6 +165,13 @@ pub(super) async fn send(
             }
         }
     }
+}
+
+/// Waits until the pool has room for `data`. Returns `None` if its queue is full.
+async fn charge(account: Option<&Arc<Account>>, data: Bytes) -> Option<Bytes> {
+    let Some(account) = account else { return Some(data) };
+    let reservation = account.reserve(Pool::Responses, data.len(), Some(data.len())).wait().await?;
+    Some(reservation.attach(data))
 }
 
 async fn send_or_reset(

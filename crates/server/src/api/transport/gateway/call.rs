@@ -24,11 +24,9 @@ use super::{
 use crate::{
     api::{
         dispatch::Dispatcher,
-        message::{hold_until_sent, put_prefix, receive, reserve},
-        response_budget::Reservation,
+        message::{BodyKind, ReservedBody, put_prefix, receive},
     },
     os::blocking::convert,
-    runtime::request_memory::MemoryPermit,
 };
 
 pub(super) async fn call(
@@ -37,23 +35,26 @@ pub(super) async fn call(
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
-    let (memory, mut permit) = (dispatcher.request_memory(), MemoryPermit::default());
+    let memory = dispatcher.request_memory();
+    let mut permit = dispatcher.new_permit();
+    let length = head.headers.get(header::CONTENT_LENGTH);
+    let kind = BodyKind::Json(length.and_then(|it| it.to_str().ok()?.parse().ok()));
     // Allow twice the message limit, because base64 and field names make JSON larger than protobuf.
     // The size of the protobuf message is checked separately.
     let size_max = 2 * memory.message_size_bytes_max();
-    let body = receive(memory, body, size_max, false, &mut permit).await?;
-    reserve(memory, parsed_size(&body), &mut permit)?;
+    let body = receive(memory, body, size_max, kind, &mut permit).await?;
+    permit.add(memory, parsed_size(&body), 0).await?;
     let messages = convert(body.len(), || encode_messages(&body, method))?;
     drop(body);
+    permit.on_converted(messages.len());
     let mut request = Request::new(Body::new(Full::new(messages)));
     *request.method_mut() = http::Method::POST;
     *request.uri_mut() = path.clone().into();
     *request.headers_mut() = metadata(&head.headers);
-    let response = dispatcher.call(request).await;
-    let responses =
-        JsonResponses::new(response, method.clone(), dispatcher.state().response_budget.clone());
+    let response = dispatcher.call(request, permit).await;
+    let responses = JsonResponses::new(response, method.clone(), dispatcher.account.clone());
     if method.is_server_streaming() {
-        return Ok(hold_until_sent(permit, respond_to_stream(responses).await));
+        return Ok(respond_to_stream(responses).await);
     }
     let mut responses = responses?;
     let first = responses.next_chunk().await?;
@@ -62,9 +63,7 @@ pub(super) async fn call(
         true => chunked(first, Some(responses)),
         false => respond(StatusCode::OK, JSON, first),
     };
-    // Each chunk has already reserved its memory. Attach an empty reservation, so that the
-    // transport does not charge the body again.
-    response.extensions_mut().insert(Reservation::default());
+    response.extensions_mut().insert(ReservedBody::Message);
     Ok(response)
 }
 
@@ -100,6 +99,7 @@ async fn respond_to_stream(responses: Result<JsonResponses, Status>) -> Response
             response
         }
     };
+    response.extensions_mut().insert(ReservedBody::Stream);
     // nginx would buffer a watch's events until it has a few kilobytes.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response

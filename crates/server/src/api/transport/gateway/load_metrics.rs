@@ -1,4 +1,4 @@
-//! The metrics of the fair scheduler and of storage quotas, which are computed per scrape.
+//! The metrics of the fair scheduler, the clients' memory and storage quotas, computed per scrape.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -25,6 +25,7 @@ pub(super) async fn collect(dispatcher: &Dispatcher) -> Registry {
     // authentication is known to be disabled.
     let shows_prefixes = edge.gate.auth_status().is_some_and(|status| !status.enabled);
     collect_scheduler(&mut r, &edge.scheduler.status(), shows_prefixes);
+    dispatcher.request_memory().clients.collect(&mut r);
     let quotas = tokio::time::timeout(QUOTAS_TIME_MAX, dispatcher.service.local_quotas()).await;
     let quotas = quotas.ok().and_then(Result::ok).unwrap_or_default();
     let series = |value: fn(&Quota) -> u64| {

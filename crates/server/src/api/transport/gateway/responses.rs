@@ -5,8 +5,11 @@
 //!   piece by piece, as fast as the client reads;
 //! - only small pieces are converted on the runtime's threads.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
+use kvraft_replica::policy::client_memory::Pool;
 use prost_reflect::MethodDescriptor;
 use tonic::{
     Code, Status,
@@ -18,10 +21,10 @@ use super::transcoder::Transcoder;
 use crate::{
     api::{
         errors,
-        message::{PREFIX_SIZE, declared_size},
-        response_budget::{Reservation, ResponseBudget},
+        message::{PREFIX_SIZE, ReservedBody, declared_size},
     },
     os::blocking::convert_in_background,
+    runtime::client_memory::{Account, Reservation, Reserving},
 };
 
 /// The number of protobuf bytes converted to JSON in one step. The JSON can be six times as large.
@@ -41,9 +44,9 @@ pub(super) struct JsonResponses {
     /// The unread rest of the body's current frame.
     data: Bytes,
     method: MethodDescriptor,
-    budget: ResponseBudget,
-    /// Set if memory is already reserved for the body and for converting it to JSON.
-    reservation: Option<Reservation>,
+    account: Arc<Account>,
+    /// Whether the body's frames have waited for their memory.
+    is_reserved: bool,
     /// The message of which only a part has been returned.
     partial: Option<Transcoder>,
 }
@@ -53,12 +56,12 @@ impl JsonResponses {
     pub(super) fn new(
         response: Response<Body>,
         method: MethodDescriptor,
-        budget: ResponseBudget,
+        account: Arc<Account>,
     ) -> Result<Self, Status> {
-        let (mut head, body) = response.into_parts();
+        let (head, body) = response.into_parts();
         check_status(&head.headers)?;
-        let reservation = head.extensions.remove();
-        Ok(Self { body, data: Bytes::new(), method, budget, reservation, partial: None })
+        let is_reserved = head.extensions.get::<ReservedBody>().is_some();
+        Ok(Self { body, data: Bytes::new(), method, account, is_reserved, partial: None })
     }
 
     /// Whether the last chunk ended in the middle of a message.
@@ -74,7 +77,7 @@ impl JsonResponses {
             Some(transcoder) => transcoder,
             None => {
                 let Some(size) = self.read_prefix().await? else { return Ok(None) };
-                whole = self.reserve_whole(size)?;
+                whole = self.reserve_whole(size).await?;
                 json.reserve(if whole.is_some() { estimated_size(size) } else { 0 });
                 json.extend_from_slice(if is_stream { b"{\"result\":" } else { b"" });
                 Transcoder::new(self.method.output(), size)
@@ -95,26 +98,26 @@ impl JsonResponses {
                 break;
             }
         }
-        let Some(estimate) = whole else {
-            return Ok(Some(self.reservation.clone().unwrap_or_default().attach(json.into())));
-        };
-        // Charge the actual size, because the estimate is too low for messages of many tiny fields.
-        drop(estimate);
+        // A piece takes the place of its frame, which has waited already.
         json.shrink_to_fit();
-        self.budget.keep(json.into()).ok_or_else(errors::budget_exhausted).map(Some)
+        let pool = if whole.is_some() { Pool::Results } else { Pool::Responses };
+        let reservation = self.account.correct(whole.unwrap_or_default(), pool, json.len());
+        Ok(Some(reservation.attach(json.into())))
     }
 
     /// Reserves memory to send a message as one chunk. Returns `None` if it must be split.
-    fn reserve_whole(&self, size: usize) -> Result<Option<Reservation>, Status> {
-        let reserve = || self.budget.try_reserve(estimated_size(size));
-        if self.method.is_server_streaming() {
-            Ok((size <= CHUNK_SIZE_BYTES_MAX).then(reserve).flatten())
-        } else if self.reservation.is_some() {
-            Ok(None)
-        } else {
-            // If the budget is exhausted, fail. Splitting would save no memory: this unary message
-            // is already in memory whole, and a slow client would keep it there.
-            reserve().ok_or_else(errors::budget_exhausted).map(Some)
+    async fn reserve_whole(&mut self, size: usize) -> Result<Option<Reservation>, Status> {
+        let is_stream = self.method.is_server_streaming();
+        let is_split = if is_stream { size > CHUNK_SIZE_BYTES_MAX } else { self.is_reserved };
+        if is_split {
+            return Ok(None);
+        }
+        // The rest of the message may still need `Pool::Responses`, so use an earlier pool.
+        match self.account.reserve(Pool::Results, estimated_size(size), Some(size)) {
+            Reserving::Granted(reservation) => Ok(Some(reservation)),
+            _ if is_stream => Ok(None),
+            // Splitting would save no memory, because this message is in memory whole.
+            queued => queued.wait().await.map(Some).ok_or_else(errors::response_queue_full),
         }
     }
 

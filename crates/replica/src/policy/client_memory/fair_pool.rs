@@ -1,0 +1,172 @@
+//! One pool of memory, with each client's part and queue.
+//!
+//! Invariant: `order` has exactly one entry for each client that has a queued caller.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug)]
+pub(super) struct Waiting<T> {
+    pub(super) size_bytes: usize,
+    pub(super) waiting_bytes: usize,
+    pub(super) waiter: T,
+}
+
+#[derive(Debug)]
+struct Client<T> {
+    held_bytes: usize,
+    waiting_bytes: usize,
+    /// The queued callers, by their number of arrival.
+    queue: BTreeMap<u64, Waiting<T>>,
+    /// The number of the client's last queued grant, which rotates clients that hold equally much.
+    turn: u64,
+}
+
+/// A waiting client's position: the memory that it holds, its turn, and its id.
+type Rank = (usize, u64, u64);
+
+impl<T> Client<T> {
+    fn rank(&self, id: u64) -> Option<Rank> {
+        let (first, _) = self.queue.first_key_value()?;
+        Some((self.held_bytes, self.turn.max(*first), id))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct FairPool<T> {
+    size_bytes: usize,
+    held_bytes: usize,
+    waiting_bytes: usize,
+    waiting_bytes_max: usize,
+    /// The clients that hold memory or wait for it.
+    clients: BTreeMap<u64, Client<T>>,
+    order: BTreeSet<Rank>,
+    number_last: u64,
+}
+
+impl<T> FairPool<T> {
+    pub(super) fn new(size_bytes: usize, waiting_bytes_max: usize) -> Self {
+        Self {
+            size_bytes,
+            held_bytes: 0,
+            waiting_bytes: 0,
+            waiting_bytes_max,
+            clients: BTreeMap::new(),
+            order: BTreeSet::new(),
+            number_last: 0,
+        }
+    }
+
+    pub(super) fn grow(&mut self, size_bytes: usize) {
+        self.size_bytes = self.size_bytes.saturating_add(size_bytes);
+    }
+
+    pub(super) fn is_oversized(&self, size_bytes: usize) -> bool {
+        size_bytes > self.size_bytes / 2
+    }
+
+    pub(super) fn held_bytes(&self, id: u64) -> usize {
+        self.clients.get(&id).map_or(0, |client| client.held_bytes)
+    }
+
+    pub(super) fn holders(&self) -> impl Iterator<Item = u64> {
+        self.clients.iter().filter(|(_, client)| client.held_bytes > 0).map(|(id, _)| *id)
+    }
+
+    pub(super) fn total_bytes(&self) -> usize {
+        self.held_bytes + self.waiting_bytes
+    }
+
+    pub(super) fn waiting_count(&self) -> usize {
+        self.clients.values().map(|client| client.queue.len()).sum()
+    }
+
+    /// Whether a new demand of this client ranks before all queued ones.
+    pub(super) fn is_next(&self, id: u64) -> bool {
+        self.order.first().is_none_or(|(held_bytes, ..)| self.held_bytes(id) < *held_bytes)
+    }
+
+    pub(super) fn has_room(&self, id: u64, size_bytes: usize) -> bool {
+        let Some(left_bytes) = self.size_bytes.checked_sub(self.held_bytes + size_bytes) else {
+            // A pool of size 0 thus serves one demand at a time.
+            return self.held_bytes == 0;
+        };
+        let own_bytes = self.held_bytes(id);
+        own_bytes == 0 || own_bytes + size_bytes <= left_bytes
+    }
+
+    /// Whether this client's callers already take as much of the queue as is left of it.
+    pub(super) fn is_queue_full(&self, id: u64) -> bool {
+        let own_bytes = self.clients.get(&id).map_or(0, |client| client.waiting_bytes);
+        own_bytes + self.waiting_bytes >= self.waiting_bytes_max
+    }
+
+    /// Whether this client holds memory while another one waits.
+    pub(super) fn is_delaying_others(&self, id: u64) -> bool {
+        self.held_bytes(id) > 0 && self.order.iter().any(|(.., other)| *other != id)
+    }
+
+    pub(super) fn has_waiting(&self, id: u64) -> bool {
+        self.clients.get(&id).is_some_and(|client| !client.queue.is_empty())
+    }
+
+    pub(super) fn change_held(&mut self, id: u64, released_bytes: usize, taken_bytes: usize) {
+        self.held_bytes = self.held_bytes - released_bytes + taken_bytes;
+        self.update(id, |client| {
+            client.held_bytes = client.held_bytes - released_bytes + taken_bytes;
+        });
+    }
+
+    /// Returns the caller's number.
+    pub(super) fn enqueue(&mut self, id: u64, waiting: Waiting<T>) -> u64 {
+        let number = self.next_number();
+        self.waiting_bytes += waiting.waiting_bytes;
+        self.update(id, |client| {
+            client.waiting_bytes += waiting.waiting_bytes;
+            client.queue.insert(number, waiting);
+        });
+        number
+    }
+
+    pub(super) fn dequeue(&mut self, id: u64, number: u64) -> Option<Waiting<T>> {
+        let waiting = self.update(id, |client| {
+            let waiting = client.queue.remove(&number)?;
+            client.waiting_bytes -= waiting.waiting_bytes;
+            Some(waiting)
+        })?;
+        self.waiting_bytes -= waiting.waiting_bytes;
+        Some(waiting)
+    }
+
+    /// Grants the first demand if it fits. Smaller ones do not overtake it, or it could starve.
+    pub(super) fn grant_next(&mut self) -> Option<(u64, Waiting<T>)> {
+        let &(.., id) = self.order.first()?;
+        let (&number, first) = self.clients[&id].queue.first_key_value()?;
+        if !self.has_room(id, first.size_bytes) {
+            return None;
+        }
+        self.change_held(id, 0, first.size_bytes);
+        let turn = self.next_number();
+        self.update(id, |client| client.turn = turn);
+        Some((id, self.dequeue(id, number)?))
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.number_last += 1;
+        self.number_last
+    }
+
+    /// Changes a client, and keeps `order` up to date.
+    fn update<R>(&mut self, id: u64, change: impl FnOnce(&mut Client<T>) -> R) -> R {
+        let new = || Client { held_bytes: 0, waiting_bytes: 0, queue: BTreeMap::new(), turn: 0 };
+        let client = self.clients.entry(id).or_insert_with(new);
+        if let Some(rank) = client.rank(id) {
+            self.order.remove(&rank);
+        }
+        let result = change(client);
+        self.order.extend(client.rank(id));
+        if client.held_bytes == 0 && client.queue.is_empty() {
+            self.clients.remove(&id);
+        }
+        result
+    }
+}

@@ -1,0 +1,110 @@
+use kvraft_base::Prng;
+
+use super::*;
+
+/// A pool of 100 bytes with a queue of 20 callers, whose handle is their client.
+fn new_memory() -> ClientMemory<u64> {
+    ClientMemory::new(20, 100)
+}
+
+fn reserve(memory: &mut ClientMemory<u64>, client: u64, size_bytes: usize) -> Reserved {
+    let demand = Demand { client, pool: Pool::Responses, size_bytes, waiting_bytes: 1 };
+    memory.reserve(demand, || client)
+}
+
+/// Reserves until the queue is full for this client. Returns its grants.
+fn flood(memory: &mut ClientMemory<u64>, client: u64, size_bytes: usize) -> Vec<Grant> {
+    let mut grants = Vec::new();
+    loop {
+        match reserve(memory, client, size_bytes) {
+            Reserved::Granted(grant) => grants.push(grant),
+            Reserved::Queued(_) => {}
+            Reserved::Rejected => return grants,
+        }
+    }
+}
+
+#[test]
+fn each_client_leaves_half_of_the_pool_and_of_the_queue() {
+    let mut memory = new_memory();
+    assert_eq!(flood(&mut memory, 1, 5).len(), 10);
+    assert_eq!(memory.waiting_count(), 10);
+    assert_eq!(flood(&mut memory, 2, 5).len(), 5);
+    assert!(matches!(reserve(&mut memory, 3, 25), Reserved::Granted(_)));
+    assert!(matches!(reserve(&mut memory, 4, 1), Reserved::Queued(_)));
+}
+
+#[test]
+fn oversized_demands_of_two_clients_take_turns_and_delay_no_small_one() {
+    let mut memory = new_memory();
+    let mut grants = flood(&mut memory, 1, 1 << 30);
+    assert!(flood(&mut memory, 2, 1 << 30).is_empty());
+    assert_eq!(flood(&mut memory, 2, 10).len(), 5);
+    for expected in [1, 2, 1, 2] {
+        assert!(memory.grant_next().is_none());
+        memory.release(grants.remove(0));
+        let (client, grant) = memory.grant_next().unwrap();
+        assert_eq!(client, expected);
+        grants.push(grant);
+    }
+}
+
+#[test]
+fn stalled_client_is_evicted_only_when_another_waits() {
+    let mut memory = new_memory();
+    let _stalled = flood(&mut memory, 1, 50);
+    let _slow = reserve(&mut memory, 2, 25);
+    let _waiting_for_the_server = reserve(&mut memory, 3, 25);
+    let mut slow_bytes = 0;
+    let mut tick = |memory: &mut ClientMemory<u64>| {
+        slow_bytes += PROGRESS_BYTES / 8;
+        let sent = BTreeMap::from([(1, 7), (2, slow_bytes)]);
+        memory.tick(|it| Traffic { sent_bytes: sent.get(&it).copied(), received_bytes: None })
+    };
+    for _ in 0..STALL_TICK_COUNT {
+        assert_eq!(tick(&mut memory), []);
+    }
+    let stalled = StalledClient { client: 1, held_bytes: 50, is_evicted: false };
+    assert_eq!(tick(&mut memory), [stalled]);
+    assert!(matches!(reserve(&mut memory, 4, 1), Reserved::Queued(_)));
+    assert_eq!(tick(&mut memory), [StalledClient { is_evicted: true, ..stalled }]);
+}
+
+#[test]
+fn client_that_waits_for_its_own_unread_response_is_evicted_later() {
+    let mut memory = new_memory();
+    let _unread = flood(&mut memory, 1, 50);
+    let traffic = Traffic { sent_bytes: Some(0), received_bytes: None };
+    let evicted_at = (0..100).find(|_| memory.tick(|_| traffic).iter().any(|it| it.is_evicted));
+    assert_eq!(evicted_at, Some(SELF_STALL_TICK_COUNT));
+}
+
+#[test]
+fn random_demands_stay_within_the_pool_and_are_all_served() {
+    for seed in 0..200 {
+        let mut prng = Prng::new(seed);
+        let mut memory = new_memory();
+        let mut grants = Vec::new();
+        let mut places = Vec::new();
+        for step in 0..200 {
+            if step < 100 && prng.chance(2, 3) {
+                match reserve(&mut memory, prng.below(5), prng.one_of(&[1, 10, 30, 50, 500])) {
+                    Reserved::Granted(grant) => grants.push(grant),
+                    Reserved::Queued(place) => places.push(place),
+                    Reserved::Rejected => {}
+                }
+            } else if let Some(grant) = grants.pop() {
+                memory.release(grant);
+            }
+            if let Some(place) = places.pop_if(|_| prng.chance(1, 10)) {
+                memory.cancel(place);
+            }
+            while let Some((_, grant)) = memory.grant_next() {
+                grants.insert(0, grant);
+            }
+            let total_bytes: usize = grants.iter().map(|it| it.size_bytes).sum();
+            assert!(matches!(total_bytes, ..=100 | 500..=600), "seed {seed}");
+        }
+        assert_eq!(memory.used_bytes(Pool::Responses), 0, "seed {seed}");
+    }
+}

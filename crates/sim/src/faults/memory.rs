@@ -1,0 +1,65 @@
+//! Memory pressure: during the faults, each server measures a changing part of a small limit.
+
+use std::time::Duration;
+
+use kvraft_base::Prng;
+
+use crate::{
+    plan::{FaultKind, Words},
+    world::{Actor, Registration, Signal, Stage, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        let line = world.plan.lines("memory-pressure").last()?;
+        let limit_bytes = parse(line).expect("the plan was validated");
+        Some(Box::new(Pressure { limit_bytes, prng: world.root.fork("memory pressure") }))
+    },
+    forms: &["memory-pressure BYTES"],
+    validate: |line| parse(line).map(drop),
+    draw: |draft, prng| {
+        if draft.allows(FaultKind::Pause) && prng.chance(1, 12) {
+            draft
+                .lines
+                .push(format!("memory-pressure {}", prng.one_of(&[4_000, 20_000, 1_000_000])));
+        }
+    },
+    ..Registration::EMPTY
+};
+
+/// The uses of the limit in percent, at and next to each threshold.
+const PERCENTS: [u64; 7] = [10, 10, 74, 75, 84, 85, 99];
+
+const INTERVAL_MAX: Duration = Duration::from_secs(3);
+
+fn parse(line: &str) -> Result<u64, String> {
+    let mut words = Words::after_keyword(line);
+    let limit_bytes = words.bounded("limit", 1 << 40)?;
+    words.end().map(|()| limit_bytes)
+}
+
+struct Pressure {
+    limit_bytes: u64,
+    prng: Prng,
+}
+
+impl Actor for Pressure {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        if let Signal::Stage(Stage::Faults) = signal {
+            self.measure(world);
+        }
+    }
+}
+
+impl Pressure {
+    fn measure(&mut self, world: &mut World) {
+        if world.stage != Stage::Faults {
+            return;
+        }
+        for id in world.server_ids() {
+            let used_bytes = self.limit_bytes / 100 * self.prng.one_of(&PERCENTS);
+            world.measure_memory(id, self.limit_bytes, used_bytes);
+        }
+        world.later(self.prng.duration(Duration::ZERO, INTERVAL_MAX), Self::measure);
+    }
+}
