@@ -136,7 +136,7 @@ enum Job {
     },
     /// Run KVRaft (Go)'s example end to end; writes logs and a page to target/seed-demo
     SeedDemo,
-    /// Check that servers stay below a memory-limit of 128 MiB under heavy loads
+    /// Check that servers stay below their memory-limit, and serve what etcd serves within it
     CheckMemory(memory::MemoryOptions),
     /// Run checked clients and faults for 30 minutes, and fail if a resource keeps growing
     Soak(soak::SoakOptions),

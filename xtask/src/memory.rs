@@ -1,99 +1,62 @@
-//! Checks that servers stay below `memory-limit` under the loads that need the most memory.
+//! Checks servers under a `memory-limit`: with fixed heavy loads, or with seeded mixes beside etcd.
 
+mod loads;
+mod mixes;
+mod peak;
+mod verdict;
+
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::Mutex;
-use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
-use crate::cluster::Cluster;
-use crate::conformance::Go;
-use crate::processes::status_number;
-use crate::run::{build_kvraft, json_output, target_folder};
-
-const LIMIT_MIB: u64 = 128;
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Loads of `conformance/bench`, and their `-duration`.
-const LOADS: [(&str, &str); 7] = [
-    ("sustained-put", "4s"),
-    ("txn", "15s"),
-    ("list", "3s"),
-    ("put-crowd", "10s"),
-    ("beside-stalled", "5s"),
-    ("stalled-streams", "15s"),
-    ("beside-deletion", "5s"),
-];
-
-/// This load writes more than the journal retains, so a new member needs a snapshot.
-const SNAPSHOT_LOAD: &str = "put-crowd";
+use crate::run::build_kvraft;
 
 /// Options for the check of `memory-limit`.
 #[derive(clap::Args, Default)]
 pub(crate) struct MemoryOptions {
     /// Run only these loads
-    #[arg(value_parser = LOADS.map(|it| it.0))]
+    #[arg(value_parser = loads::LOADS.map(|it| it.0), conflicts_with = "seeds")]
     loads: Vec<String>,
+    /// Instead of the loads, compare with etcd under the mixes of one seed or a range
+    #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
+    seeds: Option<Range<u64>>,
+    /// Mixes that run at once [default: 1]
+    #[arg(long, requires = "seeds", value_parser = clap::value_parser!(u16).range(1..))]
+    jobs: Option<u16>,
     /// Use this kvraft binary instead of building with the `release` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+    /// Use this etcd binary instead of building it; its file name must contain `etcd`
+    #[arg(long, value_name = "FILE", requires = "seeds")]
+    etcd: Option<PathBuf>,
 }
 
-/// Runs each load on a new cluster, then kills and restarts a server, and adds one.
-///
-/// # Errors
-/// When a request fails, or a server's anonymous memory reaches the limit.
+impl MemoryOptions {
+    pub(crate) fn of_seeds(seeds: Range<u64>) -> Self {
+        Self { seeds: Some(seeds), ..Self::default() }
+    }
+}
+
+fn parse_seeds(text: &str) -> Result<Range<u64>> {
+    let seeds = match text.split_once("..") {
+        Some((first, end)) => first.parse()?..end.parse()?,
+        None => {
+            let seed: u64 = text.parse()?;
+            seed..seed.checked_add(1).context("the seed is too large")?
+        }
+    };
+    ensure!(!seeds.is_empty(), "the range has no seed");
+    Ok(seeds)
+}
+
 pub(crate) fn check_memory(root: &Path, options: &MemoryOptions) -> Result<()> {
     let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
-    let client = Go::find(root)?.tool("bench", "./bench")?;
-    let (limit, mut exceeded) = (format!("memory-limit={LIMIT_MIB}MiB"), Vec::new());
-    println!("| load | operations | peak, MiB | restart and join, MiB |\n|---|--:|--:|--:|");
-    let is_chosen = |name| options.loads.is_empty() || options.loads.iter().any(|it| it == name);
-    for (name, duration) in LOADS.into_iter().filter(|it| is_chosen(it.0)) {
-        let folder = tempfile::tempdir_in(target_folder(root)?)?;
-        let mut cluster = Cluster::start(&binary, folder.path(), 1, &["--set", &limit])?;
-        let leader = cluster.leader()?;
-        cluster.known.rotate_left(leader);
-        let pids = Mutex::new(cluster.pids());
-        let mut load = Command::new(&client);
-        load.args(["-load", name, "-duration", duration, "-endpoints", &cluster.endpoints()]);
-        let (report, load_mib) = peak_mib(&pids, || json_output(&mut load))?;
-        let ((), join_mib) = peak_mib(&pids, || {
-            cluster.kvraft(&["put", "after", "the load"])?;
-            cluster.known.iter().try_for_each(|at| cluster.caught_up(*at))?;
-            let follower = cluster.known[1];
-            cluster.start_founder(follower)?;
-            cluster.join(3)?;
-            *pids.lock().expect("sampling does not panic") = cluster.pids();
-            cluster.caught_up(follower)?;
-            cluster.member(3, false)?;
-            cluster.caught_up(3)
-        })?;
-        let has_snapshot = cluster.servers[3].log.read().contains("installed a snapshot");
-        ensure!(has_snapshot || name != SNAPSHOT_LOAD, "the join after `{name}` used no snapshot");
-        println!("| `{name}` | {} | {load_mib} | {join_mib} |", report["operations"]);
-        exceeded.extend((load_mib.max(join_mib) >= LIMIT_MIB).then_some(name));
-    }
-    ensure!(exceeded.is_empty(), "a server exceeded {limit} in: {}", exceeded.join(", "));
-    Ok(())
-}
-
-/// Runs `work`, and also returns the most anonymous memory that one of the processes had meanwhile.
-fn peak_mib<T: Send>(
-    pids: &Mutex<Vec<u32>>,
-    work: impl FnOnce() -> Result<T> + Send,
-) -> Result<(T, u64)> {
-    std::thread::scope(|scope| {
-        let (worker, mut peak_kib) = (scope.spawn(work), 0);
-        while !worker.is_finished() {
-            let pids = pids.lock().expect("the work does not panic").clone();
-            let sizes = pids.into_iter().flat_map(|pid| status_number(pid, "RssAnon:"));
-            peak_kib = sizes.fold(peak_kib, u64::max);
-            std::thread::sleep(SAMPLE_INTERVAL);
+    match options.seeds.clone() {
+        None => loads::check_loads(root, &binary, &options.loads),
+        Some(seeds) => {
+            let comparison = mixes::Comparison::prepare(root, binary, options.etcd.clone())?;
+            comparison.check_seeds(seeds, options.jobs.unwrap_or(1))
         }
-        let result = worker.join().expect("the work does not panic")?;
-        ensure!(peak_kib > 0, "cannot measure memory: this check needs Linux");
-        Ok((result, peak_kib >> 10))
-    })
+    }
 }

@@ -21,6 +21,7 @@ use crate::soak::{SoakOptions, soak};
 
 const SEED_COUNT: u64 = 2000;
 const DAMAGE_CASE_COUNT: u64 = 1000;
+const MIX_COUNT: u64 = 60;
 
 /// The number of times that the tests with real servers are repeated.
 const ROUND_COUNT: u32 = 6;
@@ -66,6 +67,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             conditions(root, &ConditionsOptions::default())
         }),
         Step::new("the memory limit", || check_memory(root, &MemoryOptions::default())),
+        Step::new("new mixes under a memory limit, beside etcd", || {
+            check_memory(root, &MemoryOptions::of_seeds(first..first + MIX_COUNT))
+        }),
         Step::new("soak", || soak(root, &SoakOptions::default())),
         Step::new("determinism across build profiles", || determinism(root)),
         Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),

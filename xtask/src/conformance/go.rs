@@ -132,8 +132,8 @@ impl Go {
         command
     }
 
-    /// Checks our code with `gofmt` and `go vet`. Does not vet the packages that depend on
-    /// Kubernetes, to avoid compiling it.
+    /// Checks our code with `gofmt` and `go vet`, and runs its unit tests. Does not vet the
+    /// packages that depend on Kubernetes, to avoid compiling it.
     pub(crate) fn check(&self) -> Result<()> {
         let unformatted = output(Command::new("gofmt").arg("-l").arg(&self.module))?;
         ensure!(unformatted.is_empty(), "gofmt would change\n{unformatted}");
@@ -142,9 +142,11 @@ impl Go {
             "./certificates",
             "./client",
             "./mistakes",
+            "./mixes",
             "./options",
             "./runbooks",
-        ]))
+        ]))?;
+        run(self.command("test").arg("./mixes"))
     }
 
     /// Compiles a program that is one of the module's tools.
