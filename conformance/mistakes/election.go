@@ -31,10 +31,17 @@ func lead(client *clientv3.Client, isCorrected bool) error {
 	if err := election.Campaign(ctx, fmt.Sprint(os.Getpid())); err != nil {
 		return err
 	}
+	return publish(ctx, client, election, isCorrected)
+}
+
+// publish writes the leader's schedule until an operation fails.
+func publish(
+	ctx context.Context, client *clientv3.Client, election *concurrency.Election, isFenced bool,
+) error {
 	for count := 0; ; count++ {
 		// Mistake: without a comparison, the put succeeds after another replica has been elected.
 		var fence []clientv3.Cmp
-		if isCorrected {
+		if isFenced {
 			revision := clientv3.CreateRevision(election.Key())
 			fence = append(fence, clientv3.Compare(revision, "=", election.Rev()))
 		}

@@ -27,6 +27,11 @@ var services = map[string]func(client *clientv3.Client, isCorrected bool){
 	"usage-counter":        countUsage,
 	"unfenced-lock":        takeTurns,
 	"two-leaders":          publishAsLeader,
+	"lost-update":          assignTasks,
+	"lost-create":          batchTasks,
+	"stale-read":           serveLogins,
+	"silent-watch":         followAcrossPartition,
+	"lost-candidate":       standBy,
 }
 
 func main() {
