@@ -18,6 +18,8 @@ fn early_warnings_events_and_fatal_errors_are_json() {
         [("", ["warn", "info", "fatal"]), ("--log-format=json", ["WARN", "INFO", "ERROR"])]
     {
         let server = site.start(0, &format!("{format} --snapshot-count 5"), &[]);
+        // The server can answer requests before it has written this line.
+        server.wait_for_log(r#""msg":"serving""#);
         let lines = parse(&server.log());
         assert_eq!(lines[0]["level"], warn);
         let serving = lines.iter().find(|line| line["msg"] == "serving").unwrap();
