@@ -17,9 +17,10 @@ RUN apt-get update \
  && apt-get install --yes --no-install-recommends ca-certificates etcd-client libssl3 \
  && rm -rf /var/lib/apt/lists/*
 COPY --from=build /src/target/release/kvraft /usr/local/bin/kvraft
+# The modules of Testcontainers for Go and Java can name /data.etcd as the data directory.
 RUN ln -s kvraft /usr/local/bin/etcd \
  && useradd --no-create-home --uid 2379 --home-dir /var/lib/kvraft --shell /usr/sbin/nologin kvraft \
- && install --directory --owner kvraft --group kvraft --mode 0700 /var/lib/kvraft
+ && install --directory --owner kvraft --group kvraft --mode 0700 /var/lib/kvraft /data.etcd
 USER 2379
 WORKDIR /var/lib/kvraft
 VOLUME /var/lib/kvraft

@@ -38,7 +38,7 @@ mod messages;
 pub mod policy;
 pub mod startup;
 
-pub use budget::{MemoryBudget, MemoryPressure, MemoryShare};
+pub use budget::{DiskShare, DiskSize, MemoryBudget, MemoryPressure, MemoryShare};
 pub use identity::{
     Arbiter, Claim, ClaimError, Contact, Mismatch, Occupant, PeerIdentity, Verdict,
 };

@@ -18,6 +18,7 @@ pub(crate) mod memory;
 mod options;
 mod problems;
 mod retention;
+mod small_disk;
 mod text;
 mod tls;
 mod units;

@@ -35,6 +35,7 @@ use std::{
 };
 
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, write_zeroes};
+use kvraft_replica::DiskSize;
 use rustix::fs::{AtFlags, OFlags, renameat, unlinkat};
 
 use self::{
@@ -239,6 +240,18 @@ impl Disk for RealDisk {
 /// `u64::MAX` if the file system reports no size, as ramfs and many FUSE file systems do.
 pub(crate) fn free_bytes(directory: &Path) -> Result<u64, DiskError> {
     available_bytes(rustix::fs::statvfs(directory), directory)
+}
+
+/// The size of the file system that holds a data directory, or will once that is created.
+pub(crate) fn total_size(data_dir: &Path) -> DiskSize {
+    // The folder `member` may be a volume of its own. "." is the last ancestor of a relative path.
+    let member = Path::new(".").join(data_dir).join(layout::MEMBER);
+    let existing = member.ancestors().find(|path| path.exists());
+    let stats = existing.and_then(|path| rustix::fs::statvfs(path).ok());
+    match stats.map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize)) {
+        None | Some(0) => DiskSize::UNKNOWN,
+        Some(total_bytes) => DiskSize::new(total_bytes),
+    }
 }
 
 fn available_bytes(

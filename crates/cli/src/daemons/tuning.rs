@@ -43,7 +43,11 @@ impl Tuning {
     /// Applies the flags. Call this last, so that `--set` overrides all other flags.
     pub(super) fn apply(&self, file: &mut ConfigFile, options: &mut ServerOptions) -> Result<()> {
         overlay!(file, self; heartbeat_interval, election_timeout);
-        overlay!(file, self; tracing_server, log_format, log_level, flight_recorder);
+        overlay!(file, self; tracing_server, log_format, log_level);
+        if let Some(size_bytes) = self.flight_recorder {
+            // As an override, the size counts as explicit even if it equals the default.
+            file.set_with_options(&format!("flight-recorder='{size_bytes}'"), options)?;
+        }
         file.volatile_disk |= self.volatile_disk;
         let errors = self.set.iter().filter_map(|set| file.set_with_options(set, options).err());
         let errors: Vec<_> = errors.map(|error| format!("--set: {error}")).collect();

@@ -1,6 +1,8 @@
 //! Tests the image, Compose file and Kubernetes manifest in `packaging/` by running their commands
 //! as local processes.
 
+mod testcontainers;
+
 use std::{fs, path::Path};
 
 use serde_json::Value;
@@ -52,6 +54,7 @@ fn place(folder: &Path, containers: Vec<(String, Launch)>) -> Vec<Placed> {
         let own = [
             ("0.0.0.0:2379", address(port)),
             ("0.0.0.0:2380", address(port + 1)),
+            ("/data.etcd", volume.to_str().unwrap().to_owned()),
             ("/var/lib/kvraft", volume.to_str().unwrap().to_owned()),
         ];
         let own = own.map(|(there, here)| (there.to_owned(), here));

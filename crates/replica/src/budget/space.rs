@@ -9,6 +9,8 @@
 //!   it;
 //! - the floor of a put covers deleting every key, and reclaiming the space afterwards.
 
+pub(super) mod shares;
+
 use kvraft_kv::DiskDemand;
 use kvraft_store::Space;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use kvraft_store::{
 };
 
 use crate::{
-    budget::{MemoryBudget, MemoryShare},
+    budget::{DiskShare, DiskSize, MemoryBudget, MemoryShare},
     integrity::IntegrityOptions,
     lanes::{
         journal::JournalLane,
@@ -100,6 +100,32 @@ impl OpenOptions {
             (&mut index.memtable_count_max, MemoryShare::IndexedChanges),
         ] {
             *size = budget.size_of(share).min(*size);
+        }
+    }
+
+    /// Lowers the reserve, and the size of each file and backlog, to its share of a small disk.
+    pub fn limit_disk(&mut self, disk: DiskSize) {
+        let Self { raft, store, node, machine, .. } = self;
+        for (size, share) in [
+            (&mut store.reserve_size_bytes, DiskShare::Reserve),
+            (&mut node.reserve_size_bytes, DiskShare::Reserve),
+            (&mut store.segment_size_bytes, DiskShare::File),
+            (&mut store.record_segment_size_bytes, DiskShare::File),
+            (&mut store.retained_size_bytes, DiskShare::File),
+            (&mut store.rewrite_from_bytes, DiskShare::File),
+            (&mut machine.index.memtable_size_bytes_max, DiskShare::IndexedRecords),
+            (&mut machine.index.memtable_count_max, DiskShare::IndexedChanges),
+        ] {
+            *size = disk.cap(*size, share);
+        }
+        for (size, share) in [
+            (&mut raft.uncommitted_bytes_max, DiskShare::Batch),
+            (&mut machine.checkpoint_size_bytes, DiskShare::Batch),
+            (&mut raft.window_bytes_max, DiskShare::Backlog),
+            (&mut machine.overlay_size_bytes_max, DiskShare::Backlog),
+        ] {
+            let capped = disk.cap(*size as u64, share);
+            *size = usize::try_from(capped).expect("a share only lowers a size");
         }
     }
 }

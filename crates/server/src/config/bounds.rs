@@ -10,7 +10,9 @@ use kvraft_base::{
     limits::{ENTRY_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING},
 };
 use kvraft_kv::{RequestLimits, WatchOptions};
-use kvraft_replica::{MachineOptions, MemoryBudget, MemoryShare, NodeOptions, OpenOptions};
+use kvraft_replica::{
+    DiskSize, MachineOptions, MemoryBudget, MemoryShare, NodeOptions, OpenOptions,
+};
 use kvraft_store::Options;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +21,8 @@ use super::{ConfigError, units};
 /// The table `[limits]` of a configuration file. Sizes are bytes.
 ///
 /// A server with little memory lowers the sizes of caches and queues that are at their defaults;
-/// see the option `memory-limit`.
+/// see the option `memory-limit`. On a disk under 512 MiB, it also lowers the reserve and file
+/// sizes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Limits {
@@ -99,15 +102,16 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self::within(MemoryBudget::new(u64::MAX))
+        Self::within(MemoryBudget::new(u64::MAX), DiskSize::UNKNOWN)
     }
 }
 
 impl Limits {
-    /// The defaults under a memory limit.
-    pub(super) fn within(budget: MemoryBudget) -> Self {
+    /// The defaults under a memory limit, on a disk of the given size.
+    pub(super) fn within(budget: MemoryBudget, disk: DiskSize) -> Self {
         let mut options = OpenOptions::new(MemberId(1), ClusterId(1));
         options.limit_memory(budget);
+        options.limit_disk(disk);
         let OpenOptions { raft, store, node, machine, .. } = options;
         Self {
             journal_segment_size: store.segment_size_bytes,

@@ -585,7 +585,7 @@ fn default_leader_priority() -> u8 {
 }
 
 /// The default size of the flight recorder's ring buffer, which holds about 130,000 puts.
-fn default_flight_recorder() -> u64 {
+pub(super) fn default_flight_recorder() -> u64 {
     64 << 20
 }
 

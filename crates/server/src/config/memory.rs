@@ -1,7 +1,7 @@
 //! The setting `memory-limit`, and the limits that derive from it.
 
 use kvraft_base::limits::{PEER_INBOX_SIZE_BYTES_MAX, PEER_QUEUE_SIZE_BYTES_MAX};
-use kvraft_replica::{MemoryBudget, MemoryShare};
+use kvraft_replica::{DiskSize, MemoryBudget, MemoryShare};
 
 use super::{Limits, ServerOptions};
 use crate::os::cgroup;
@@ -12,8 +12,10 @@ pub(crate) struct MemoryLimit(pub(super) Option<u64>);
 
 type Field = fn(&mut Limits) -> &mut u64;
 
-/// The keys under `[limits]` whose defaults derive from the budget.
-const DERIVED: [(&str, Field); 10] = [
+/// The keys under `[limits]` whose defaults derive from the budget or the disk's size.
+const DERIVED: [(&str, Field); 12] = [
+    ("disk-reserve", |it| &mut it.disk_reserve),
+    ("retained-size", |it| &mut it.retained_size),
     ("journal-segment-size", |it| &mut it.journal_segment_size),
     ("table-cache-size", |it| &mut it.table_cache_size),
     ("checkpoint-size", |it| &mut it.checkpoint_size),
@@ -26,22 +28,32 @@ const DERIVED: [(&str, Field); 10] = [
     ("inflight-size", |it| &mut it.inflight_size),
 ];
 
+/// The only key outside `[limits]` with a derived default.
+const FLIGHT_RECORDER: &str = "flight-recorder";
+
 /// Which of [`DERIVED`] a file or an override names. [`Limits`] cannot show that for a limit that
 /// is set to its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NamedLimits([bool; DERIVED.len()]);
+pub(crate) struct NamedLimits {
+    derived: [bool; DERIVED.len()],
+    pub(super) has_flight_recorder: bool,
+}
 
 impl NamedLimits {
     /// A file that names all of them counts as naming none, because `--print-config` writes such
     /// files.
     pub(super) fn in_file(file: &toml::Table) -> Self {
         let named = DERIVED.map(|(key, _)| file.get("limits").and_then(|it| it.get(key)).is_some());
-        if named.contains(&false) { Self(named) } else { Self::default() }
+        if !named.contains(&false) {
+            return Self::default();
+        }
+        Self { derived: named, has_flight_recorder: file.contains_key(FLIGHT_RECORDER) }
     }
 
     /// Records the key of an override, such as `limits.unread-size`.
     pub(super) fn add(&mut self, key: &str) {
-        for (is_named, (name, _)) in self.0.iter_mut().zip(DERIVED) {
+        self.has_flight_recorder |= key == FLIGHT_RECORDER;
+        for (is_named, (name, _)) in self.derived.iter_mut().zip(DERIVED) {
             *is_named |= key.strip_prefix("limits.") == Some(name);
         }
     }
@@ -84,15 +96,15 @@ impl Limits {
         }
     }
 
-    /// Lowers the limits that are not set explicitly to their shares of the budget.
-    pub(crate) fn fit(&mut self, budget: MemoryBudget, options: &ServerOptions) {
-        let (mut defaults, mut derived) = (Self::default(), Self::within(budget));
+    /// Lowers the limits that are not set explicitly to their shares of the budget and the disk.
+    pub(super) fn fit(&mut self, budget: MemoryBudget, disk: DiskSize, options: &ServerOptions) {
+        let (mut defaults, mut derived) = (Self::default(), Self::within(budget, disk));
         // A streamed response reserves three times its largest value, and may use only three
         // quarters of `unread-size`.
         let largest_values = self.max_request_bytes.saturating_mul(4);
         derived.unread_size = largest_values.clamp(derived.unread_size, defaults.unread_size);
         let overlay_size = self.overlay_size;
-        for (is_named, (_, field)) in options.0.named_limits.0.into_iter().zip(DERIVED) {
+        for (is_named, (_, field)) in options.0.named_limits.derived.into_iter().zip(DERIVED) {
             if !is_named && field(self) == field(&mut defaults) {
                 *field(self) = *field(&mut derived);
             }
@@ -112,7 +124,7 @@ mod tests {
     fn fitted(text: &str, overrides: &[&str], limit_bytes: u64) -> Limits {
         let (mut file, mut options) = parse_file(text).unwrap();
         overrides.iter().for_each(|it| file.set_with_options(it, &mut options).unwrap());
-        file.limits.fit(MemoryBudget::new(limit_bytes), &options);
+        file.limits.fit(MemoryBudget::new(limit_bytes), DiskSize::UNKNOWN, &options);
         file.limits.validate().unwrap();
         file.limits
     }
@@ -121,7 +133,7 @@ mod tests {
     fn derived_limits_are_valid_and_reach_the_defaults() {
         let printed = parse_file(REQUIRED).unwrap().0.to_toml();
         for limit_bytes in [0, 100_000_001, 128 << 20, 1 << 30, u64::MAX] {
-            let expected = Limits::within(MemoryBudget::new(limit_bytes));
+            let expected = Limits::within(MemoryBudget::new(limit_bytes), DiskSize::UNKNOWN);
             assert_eq!(fitted(REQUIRED, &[], limit_bytes), expected);
             assert_eq!(fitted(&printed, &[], limit_bytes), expected);
         }

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use kvraft_base::{Disk, DiskErrorKind, Instant};
 use kvraft_kv::{Origin, VERSION_GUARD_FOLDER, Versions, WatchOptions};
 use kvraft_replica::{
-    BACKUP_PATH, ClientRequest, Fatal, IntegrityOptions, MachineOptions, MemoryBudget, NodeOptions,
-    Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
+    BACKUP_PATH, ClientRequest, DiskSize, Fatal, IntegrityOptions, MachineOptions, MemoryBudget,
+    NodeOptions, Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
 };
-use kvraft_store::Identity;
+use kvraft_store::{Identity, Options};
 use kvraft_tls::Acceptor;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -30,7 +30,7 @@ use crate::{
     disk::{
         FLIGHT_DIRECTORY, RealDisk,
         guard::{self, Form},
-        layout,
+        layout, total_size,
         volatile::VolatileDisk,
     },
     net::{
@@ -124,14 +124,15 @@ impl Server {
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         let budget = options.memory_budget();
-        config.limits.fit(budget, options);
+        let disk_size = fit_defaults(&mut config, budget, options);
         let tls = start_tls(&config)?;
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::bind(&config)?.with_root_hash(root_hash);
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
         let (opening, hold) = (config.clone(), options.0.version_hold);
-        let (replica, disk) = on_thread(move || open(&opening, hold, budget, incarnation)).await?;
+        let (replica, disk) =
+            on_thread(move || open(&opening, hold, budget, disk_size, incarnation)).await?;
         let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
@@ -169,6 +170,7 @@ impl Server {
             let status_cache = Arc::clone(&edge.status_cache);
             tasks.spawn(compaction_loop(retention, origin, Arc::clone(&driver), status_cache));
         }
+        tasks.spawn(log_when_ready(Arc::clone(&edge)));
         tasks.spawn(security_check::monitor(config.clone()));
         tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.status_cache)));
         CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
@@ -249,6 +251,32 @@ impl Server {
     }
 }
 
+/// Lowers the defaults in `config` to fit the memory and the disk, and returns the disk's size.
+fn fit_defaults(
+    config: &mut ServerConfig,
+    budget: MemoryBudget,
+    options: &ServerOptions,
+) -> DiskSize {
+    let disk_size = total_size(&config.data_dir);
+    config.fit(budget, disk_size, options);
+    if disk_size.is_small() {
+        tracing::info!(
+            disk_reserve_bytes = config.limits.disk_reserve,
+            journal_segment_bytes = config.limits.journal_segment_size,
+            "small disk; lowered the default reserve and file sizes"
+        );
+    }
+    disk_size
+}
+
+/// Logs the field `"status":"SERVING"`, which the etcd module of Testcontainers for Node awaits.
+async fn log_when_ready(edge: Arc<ServerEdge>) {
+    let mut gate = edge.gate.subscribe();
+    if gate.wait_for(|gate| gate.is_ready()).await.is_ok() {
+        tracing::info!(status = "SERVING", "gRPC health status changed");
+    }
+}
+
 fn log_start(config: &ServerConfig, client_address: SocketAddr, budget: MemoryBudget) {
     tracing::info!(
         member = %hex(config.member),
@@ -313,6 +341,7 @@ fn open(
     config: &ServerConfig,
     hold: VersionHold,
     budget: MemoryBudget,
+    disk_size: DiskSize,
     incarnation: u64,
 ) -> Result<(Replica, RealDisk), StartError> {
     layout::check(&config.data_dir, false)?;
@@ -349,7 +378,7 @@ fn open(
     // Pass `Instant::ZERO`, because the replica's monotonic clock starts only when the driver
     // starts.
     let now = Now { instant: Instant::ZERO, wall_ms: wall_ms() };
-    let options = open_options(config, hold, budget, incarnation);
+    let options = open_options(config, hold, budget, disk_size, incarnation);
     let replica = kvraft_replica::open(disk.as_ref(), options, now)?;
     version_hold::log(hold, replica.machine.kv().cluster_version());
     Ok((replica, real))
@@ -359,10 +388,13 @@ fn open_options(
     config: &ServerConfig,
     version_hold: VersionHold,
     budget: MemoryBudget,
+    disk_size: DiskSize,
     incarnation: u64,
 ) -> OpenOptions {
     let mut defaults = OpenOptions::new(config.member, config.cluster);
     defaults.limit_memory(budget);
+    defaults.limit_disk(disk_size);
+    let Options { record_segment_size_bytes, rewrite_from_bytes, .. } = defaults.store;
     let MachineOptions { index, reads, .. } = defaults.machine;
     OpenOptions {
         integrity: IntegrityOptions {
@@ -372,7 +404,7 @@ fn open_options(
             ..IntegrityOptions::default()
         },
         raft: config.raft(),
-        store: config.limits.store(),
+        store: Options { record_segment_size_bytes, rewrite_from_bytes, ..config.limits.store() },
         node: NodeOptions {
             // A request that waits for a leader has had no effect. Reject it before the request
             // timeout, so that the client gets a definite failure instead of an unknown outcome.

@@ -7,8 +7,16 @@ use std::{
 };
 
 use kvraft_base::{Disk, DiskErrorKind};
+use kvraft_replica::DiskSize;
 
-use super::{LOCK_FILE, RealDisk, split_write};
+use super::{LOCK_FILE, RealDisk, split_write, total_size};
+
+#[test]
+fn disk_size_is_known_before_the_directory_exists() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_ne!(total_size(&dir.path().join("new/data")), DiskSize::UNKNOWN);
+    assert_ne!(total_size(Path::new("new/data")), DiskSize::UNKNOWN);
+}
 
 #[test]
 fn writes_are_read_back() {

@@ -1,6 +1,7 @@
 //! Full disks: no committed entry ends a server, and deleting keys always makes puts resume.
 
 mod procedure;
+mod small_disk;
 
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ use crate::{
     daemons::server::start_tls,
     disk::{
         etcd::{Converted, EtcdDirectory, progress::track},
-        refusal,
+        refusal, total_size,
     },
     net::{late_address, listener::Port},
     observe::logs::hex,
@@ -124,7 +124,7 @@ impl Adopter {
     ) -> Result<Step, StartError> {
         self.report(starter, |data| data.staged = None);
         let (seed, copy_count) = (conversion.seed(), 1 + u64::from(conversion.source.is_some()));
-        let reserve_bytes = config.limits.store().reserve_size_bytes;
+        let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &starter.options);
         let written = self.write_copy(conversion, starter).await;
         let written = written.and_then(|converted| {
             self.directory.check_space(reserve_bytes).map(|()| converted).map_err(FetchError::Disk)

@@ -1,0 +1,67 @@
+//! Applies the defaults for a small disk to the settings that are not explicit.
+
+use kvraft_replica::{DiskShare, DiskSize, MemoryBudget};
+
+use super::{ServerConfig, ServerOptions, file::default_flight_recorder};
+
+impl ServerConfig {
+    /// Lowers the sizes that are not set explicitly to their shares of the memory and the disk.
+    pub(crate) fn fit(&mut self, budget: MemoryBudget, disk: DiskSize, options: &ServerOptions) {
+        self.limits.fit(budget, disk, options);
+        let is_named = options.0.named_limits.has_flight_recorder;
+        if !is_named && self.flight_recorder == default_flight_recorder() {
+            self.flight_recorder = disk.cap(self.flight_recorder, DiskShare::File);
+        }
+    }
+
+    /// The `disk-reserve` with which the server will run on `disk`.
+    pub(crate) fn reserve_on(&self, disk: DiskSize, options: &ServerOptions) -> u64 {
+        let mut limits = self.limits.clone();
+        limits.fit(MemoryBudget::new(u64::MAX), disk, options);
+        limits.disk_reserve
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::options::parse_file, *};
+
+    const REQUIRED: &str = "data-dir = 'd'\nname = 'a'\n\
+                            listen-client = '127.0.0.1:1'\nlisten-peer = '127.0.0.1:2'\n";
+
+    /// Returns the reserve, a journal segment, the retained entries and the flight recorder.
+    fn sizes_mib(text: &str, overrides: &[&str], disk_bytes: u64) -> [u64; 4] {
+        let (mut file, mut options) = parse_file(text).unwrap();
+        for setting in overrides {
+            file.set_with_options(setting, &mut options).unwrap();
+        }
+        let mut config = file.resolve_with(None).unwrap();
+        let disk = DiskSize::new(disk_bytes);
+        let reserve = config.reserve_on(disk, &options);
+        config.fit(MemoryBudget::new(u64::MAX), disk, &options);
+        config.validate().unwrap();
+        let ServerConfig { limits, flight_recorder, .. } = config;
+        assert_eq!(limits.disk_reserve, reserve);
+        let sizes = [reserve, limits.journal_segment_size, limits.retained_size, flight_recorder];
+        sizes.map(|size| size >> 20)
+    }
+
+    #[test]
+    fn defaults_follow_the_size_of_a_small_disk() {
+        let printed = parse_file(REQUIRED).unwrap().0.to_toml();
+        for text in [REQUIRED, &printed] {
+            assert_eq!(sizes_mib(text, &[], 0), [4, 1, 1, 1]);
+            assert_eq!(sizes_mib(text, &[], 64 << 20), [8, 2, 2, 2]);
+            assert_eq!(sizes_mib(text, &[], 512 << 20), [64; 4]);
+            assert_eq!(sizes_mib(text, &[], u64::MAX), [64; 4]);
+        }
+    }
+
+    #[test]
+    fn explicit_sizes_are_kept_on_a_small_disk() {
+        let text = format!("{REQUIRED}flight-recorder = '64MiB'\nlimits.retained-size = '64MiB'");
+        assert_eq!(sizes_mib(&text, &["limits.disk-reserve=0"], 64 << 20), [0, 2, 64, 64]);
+        let overrides = ["limits.disk-reserve=64MiB", "flight-recorder=64MiB"];
+        assert_eq!(sizes_mib(REQUIRED, &overrides, 64 << 20), [64, 2, 2, 64]);
+    }
+}
