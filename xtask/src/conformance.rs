@@ -6,6 +6,7 @@ mod backups;
 mod clients;
 mod commands;
 mod coordination;
+mod envtest;
 mod etcd_client_tests;
 mod etcd_robustness;
 mod etcd_runner;
@@ -18,6 +19,7 @@ mod histories;
 mod members;
 mod patroni;
 mod runbooks;
+mod small_disk;
 mod upgrade;
 
 use std::path::{Path, PathBuf};
@@ -125,6 +127,9 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         steps.push(go_suites::storage(&go, &servers, "etcd3"));
         steps.push(go_suites::storage(&go, &servers, "cacher"));
         steps.push(go_suites::api_server(&go, &servers));
+        steps.push(envtest::step(&go, &servers));
+        steps.push(envtest::under_chaos(&go, &binary));
+        steps.push(small_disk::step(&binary));
         steps.push(runbooks::chart(&go, &binary));
         steps.push(clients::node(root, &servers));
         steps.push(clients::java(root, &servers));
