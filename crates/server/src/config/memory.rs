@@ -1,4 +1,4 @@
-//! The setting `memory-limit`, and the limits that derive from it.
+//! The setting `memory-limit`, and the limits that derive from it or from the disk's size.
 
 use kvraft_base::limits::{PEER_INBOX_SIZE_BYTES_MAX, PEER_QUEUE_SIZE_BYTES_MAX};
 use kvraft_replica::{DiskSize, MemoryBudget, MemoryShare};
@@ -103,6 +103,9 @@ impl Limits {
         // next is read.
         let largest_values = self.max_request_bytes.saturating_mul(4);
         derived.unread_size = largest_values.clamp(derived.unread_size, defaults.unread_size);
+        // The reserve covers the last admitted value, in both the journal and the table.
+        let written_bytes = self.max_request_bytes.saturating_mul(5) / 2;
+        derived.disk_reserve = written_bytes.clamp(derived.disk_reserve, defaults.disk_reserve);
         let overlay_size = self.overlay_size;
         for (is_named, (_, field)) in options.0.named_limits.derived.into_iter().zip(DERIVED) {
             if !is_named && field(self) == field(&mut defaults) {

@@ -58,6 +58,12 @@ mod tests {
     }
 
     #[test]
+    fn reserve_covers_a_raised_request_limit() {
+        let overrides = ["limits.max-request-bytes=8MiB"];
+        assert_eq!(sizes_mib(REQUIRED, &overrides, 64 << 20), [20, 2, 2, 2]);
+    }
+
+    #[test]
     fn explicit_sizes_are_kept_on_a_small_disk() {
         let text = format!("{REQUIRED}flight-recorder = '64MiB'\nlimits.retained-size = '64MiB'");
         assert_eq!(sizes_mib(&text, &["limits.disk-reserve=0"], 64 << 20), [0, 2, 64, 64]);

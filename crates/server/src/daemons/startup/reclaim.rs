@@ -28,9 +28,13 @@ impl Starter {
     /// Deletes the old data that is superseded, or whose space is needed.
     pub(super) async fn reclaim_before_start(&mut self, config: &ServerConfig) {
         for old in self.old_data(config) {
+            let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &self.options);
             let is_superseded = old.is_superseded;
-            self.reclaim(old, config, || ReclaimConditions { is_superseded, ..measure(config) })
-                .await;
+            self.reclaim(old, config, || ReclaimConditions {
+                is_superseded,
+                ..measure(config, reserve_bytes)
+            })
+            .await;
         }
     }
 
@@ -44,11 +48,12 @@ impl Starter {
         if self.old_data(config).is_empty() {
             return time::sleep(pause).await;
         }
+        let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &self.options);
         let status = &server.edge().status_cache;
         let conditions = || ReclaimConditions {
             may_have_leader: status.has_leader(),
             is_current_leader: status.snapshot().is_current_leader,
-            ..measure(config)
+            ..measure(config, reserve_bytes)
         };
         let start = Instant::now();
         while start.elapsed() < pause {
@@ -94,12 +99,12 @@ impl Starter {
 }
 
 /// The conditions of a server that has not started yet.
-fn measure(config: &ServerConfig) -> ReclaimConditions {
+fn measure(config: &ServerConfig, reserve_bytes: u64) -> ReclaimConditions {
     ReclaimConditions {
         may_have_leader: true,
         is_current_leader: false,
         is_superseded: false,
         free_bytes: free_bytes(&config.data_dir),
-        reserve_bytes: config.limits.store().reserve_size_bytes,
+        reserve_bytes,
     }
 }
