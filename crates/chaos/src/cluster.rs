@@ -214,6 +214,17 @@ impl Cluster {
         self.apply(&Fault::Restart(Target::All), &self.servers()).await
     }
 
+    /// Cuts a server off from its peers, or with `None` reconnects it. This is independent of the
+    /// timed faults, whose repairs would end it too early.
+    pub(crate) fn set_cut_off(&self, server: Option<u64>) {
+        self.links.set_cut_off(server);
+        self.record_health();
+    }
+
+    pub(crate) fn has_cut_off(&self) -> bool {
+        self.links.has_cut_off()
+    }
+
     /// Records each server's term and role on the timeline, until the future is dropped.
     pub(crate) async fn record_roles(&self) -> Infallible {
         let mut known = BTreeMap::new();
@@ -259,12 +270,16 @@ impl Cluster {
             Fault::Resume(_) => targets.iter().for_each(|server| self.set_paused(*server, false)),
             _ => self.links.apply(fault, targets),
         }
+        self.record_health();
+        Ok(())
+    }
+
+    fn record_health(&self) {
         self.timeline.record(TimelineEvent::Blocked(self.links.blocked()));
-        match self.time_until_healthy() {
+        match self.time_until_healthy().filter(|_| !self.has_cut_off()) {
             Some(remaining) => self.timeline.end_disturbance(remaining),
             None => self.timeline.start_disturbance(),
         }
-        Ok(())
     }
 
     /// The time until no fault is active; `None` if a fault lasts until it is repaired.

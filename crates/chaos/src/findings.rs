@@ -1,18 +1,23 @@
-//! Detects five common mistakes of etcd clients in a [`Log`] of their requests. No IO.
+//! Detects nine common mistakes of etcd clients in a [`Log`] of their requests. No IO.
 //!
 //! Each detector finds the cases in which a client could have made its mistake, and judges each
 //! case by what that client could know and by the harm that followed. If a correct program explains
 //! the requests equally well, the case is not reported.
 
 mod abandoned;
+pub(crate) mod campaigns;
 pub(crate) mod clients;
 mod compactions;
 mod coverage;
+mod derivation;
 mod duplicates;
 pub(crate) mod keys;
 mod leases;
 pub(crate) mod locks;
 pub(crate) mod log;
+mod lost_updates;
+mod silent_watches;
+mod stale_reads;
 #[cfg(test)]
 mod tests;
 mod updates;
@@ -37,6 +42,13 @@ const COUNT_PER_MISTAKE_MAX: usize = 3;
 /// It covers the reconnect backoff of gRPC after a short outage.
 pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(4);
 
+/// How long a client may take to replace a watch or a campaign that has failed, or to read again.
+/// It exceeds the common retry delay of 5 s.
+pub(crate) const RETRY_TIME_MAX: Duration = Duration::from_secs(6);
+
+/// The guide that has a section for each mistake, under its name.
+const GUIDE_PATH: &str = "docs/guides/writing-a-client.md";
+
 /// A mistake that the program made during a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
@@ -59,6 +71,8 @@ pub struct Finding {
     pub requests: Vec<String>,
     /// The usual fix.
     pub fix: String,
+    /// The section of the documentation that shows the correct pattern.
+    pub guide: String,
     /// The arrival times of the requests in `requests`, which identify them in the request list.
     #[serde(skip)]
     pub(crate) request_times: Vec<Duration>,
@@ -71,15 +85,23 @@ enum Mistake {
     LostRegistration,
     DuplicateWrite,
     UnfencedLock,
+    LostUpdate,
+    StaleRead,
+    SilentWatch,
+    AbandonedCampaign,
 }
 
 impl Mistake {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 9] = [
         Self::WatchGap,
         Self::UnhandledCompaction,
         Self::LostRegistration,
         Self::DuplicateWrite,
         Self::UnfencedLock,
+        Self::LostUpdate,
+        Self::StaleRead,
+        Self::SilentWatch,
+        Self::AbandonedCampaign,
     ];
 
     fn name(self) -> &'static str {
@@ -89,6 +111,10 @@ impl Mistake {
             Self::LostRegistration => "lost-registration",
             Self::DuplicateWrite => "duplicate-write",
             Self::UnfencedLock => "unfenced-lock",
+            Self::LostUpdate => "lost-update",
+            Self::StaleRead => "stale-read",
+            Self::SilentWatch => "silent-watch",
+            Self::AbandonedCampaign => "abandoned-campaign",
         }
     }
 
@@ -108,6 +134,18 @@ impl Mistake {
             }
             Self::UnfencedLock => {
                 "Write in a transaction that compares the create revision of the lock's key."
+            }
+            Self::LostUpdate => {
+                "Write in a transaction that compares the mod revision that was read, and retry."
+            }
+            Self::StaleRead => {
+                "Use a linearizable read, which is the default, if the result must be current."
+            }
+            Self::SilentWatch => {
+                "Require a leader for the watch, and resume it on another server when it fails."
+            }
+            Self::AbandonedCampaign => {
+                "Cancel the campaign when its lease is lost, and campaign again with a new lease."
             }
         }
     }
@@ -254,6 +292,10 @@ fn detect(log: &Log, mistake: Mistake, ignored: Ignored<'_>) -> Cases {
         Mistake::LostRegistration => leases::judge(log, ignored),
         Mistake::DuplicateWrite => duplicates::judge(log, ignored),
         Mistake::UnfencedLock => locks::judge(log, ignored),
+        Mistake::LostUpdate => lost_updates::judge(log, ignored),
+        Mistake::StaleRead => stale_reads::judge(log, ignored),
+        Mistake::SilentWatch => silent_watches::judge(log, ignored),
+        Mistake::AbandonedCampaign => campaigns::judge(log, ignored),
     }
 }
 
@@ -270,6 +312,7 @@ fn finding(log: &Log, mistake: Mistake, offence: Offence) -> Finding {
         summary,
         requests: evidence.iter().map(line).collect(),
         fix: mistake.fix().to_owned(),
+        guide: format!("{GUIDE_PATH}#{}", mistake.name()),
         request_times: evidence.iter().map(|it| it.at).collect(),
     }
 }

@@ -69,6 +69,8 @@ type Link = (Endpoint, Endpoint);
 struct Rules {
     blocked: BTreeSet<Link>,
     disconnected: BTreeSet<Endpoint>,
+    /// A server without links to its peers. Repairs leave it to [`Links::set_cut_off`].
+    cut_off: Option<Endpoint>,
     clogged_until: BTreeMap<Link, Instant>,
     lags: BTreeMap<Link, Duration>,
     throttles: BTreeMap<Link, Throttle>,
@@ -80,7 +82,11 @@ impl Rules {
     }
 
     fn is_open(&self, link: Link) -> bool {
-        !self.blocked.contains(&link)
+        let is_between_peers = link.0.is_server() && link.1.is_server();
+        let is_cut =
+            is_between_peers && self.cut_off.is_some_and(|it| it == link.0 || it == link.1);
+        !is_cut
+            && !self.blocked.contains(&link)
             && !self.disconnected.contains(&link.0)
             && !self.disconnected.contains(&link.1)
     }
@@ -174,7 +180,7 @@ impl Links {
             Fault::Unthrottle { from, to } => rules.throttles.retain(|link, _| *link != (from, to)),
             Fault::Heal => {
                 let disconnected = std::mem::take(&mut rules.disconnected);
-                *rules = Rules { disconnected, ..Rules::default() };
+                *rules = Rules { disconnected, cut_off: rules.cut_off, ..Rules::default() };
             }
             _ => {}
         });
@@ -182,7 +188,18 @@ impl Links {
 
     /// Repairs all links, including those of disconnected servers.
     pub fn repair(&self) {
-        self.shared.rules.send_replace(Rules::default());
+        self.shared
+            .rules
+            .send_modify(|rules| *rules = Rules { cut_off: rules.cut_off, ..Rules::default() });
+    }
+
+    pub(crate) fn set_cut_off(&self, server: Option<u64>) {
+        let endpoint = server.map(|server| Endpoint::Server(MemberId(server)));
+        self.shared.rules.send_modify(|rules| rules.cut_off = endpoint);
+    }
+
+    pub(crate) fn has_cut_off(&self) -> bool {
+        self.shared.rules.borrow().cut_off.is_some()
     }
 
     /// The blocked links between servers, as (sender, receiver).

@@ -3,15 +3,11 @@
 use std::time::Duration;
 
 use super::{
-    Evidence, Ignored, Offence, Outcome,
+    Evidence, Ignored, Offence, Outcome, RETRY_TIME_MAX,
     keys::{KeyRange, directory},
     log::{Call, Change, Log, Watch, WatchEnd},
     watches::undelivered,
 };
-
-/// How long a client may take to replace a watch that has failed. It exceeds the common retry delay
-/// of 5 s.
-const RESUME_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// A client whose watch of a prefix has delivered this many revisions follows the prefix, and does
 /// not just wait for one state of it.
@@ -37,8 +33,8 @@ pub(super) fn judge(log: &Log, watch: &Watch, ignored: Ignored<'_>) -> Option<Ou
     }
     let departure = log.departure(watch.sender);
     let (since, until) = (list.map_or(ended_at, |it| it.sent_at), departure.unwrap_or(log.end));
-    if log.undisturbed(process, since..until) < RESUME_TIME_MAX {
-        let is_polling = list.is_some_and(|it| it.sent_at > ended_at + RESUME_TIME_MAX);
+    if log.undisturbed(process, since..until) < RETRY_TIME_MAX {
+        let is_polling = list.is_some_and(|it| it.sent_at > ended_at + RETRY_TIME_MAX);
         return Some(if is_polling {
             Outcome::Passed
         } else if departure.is_some() {

@@ -21,6 +21,16 @@ pub(super) enum Obstacle {
     Cancelled,
     /// A retry would look like the program's next write.
     UniformWrites,
+    /// A write-back was delayed, but no other client wrote its key.
+    NoRival,
+    /// A put overwrote an unread value, as a heartbeat does on purpose.
+    PlausibleOverwrite,
+    NoCutOff,
+    /// The server was reconnected before the client's time to leave it.
+    ShortCutOff,
+    NoCandidate,
+    /// A candidate may still take over once the leader is gone.
+    NoVacancy,
     TooShort,
     /// The client finished its work before its time to react.
     Finished,
@@ -48,6 +58,18 @@ impl Obstacle {
             Self::NoSuccessor => ("no other client took the lock over", "--replicas 2".to_owned()),
             Self::UniformWrites => {
                 ("a retry would look like the next write", "--check COMMAND".to_owned())
+            }
+            Self::NoRival => ("no other client wrote the same key", "--replicas 2".to_owned()),
+            Self::PlausibleOverwrite => {
+                ("an overwrite may be intended", "--check COMMAND".to_owned())
+            }
+            Self::NoCutOff => {
+                ("no server of a watch was cut off", "-n 3 --faults cut-off".to_owned())
+            }
+            Self::ShortCutOff => return ("the server was reconnected too early".to_owned(), None),
+            Self::NoCandidate => ("no other client joined the election", "--replicas 2".to_owned()),
+            Self::NoVacancy => {
+                ("the election kept a leader", "--faults expire-candidate".to_owned())
             }
             Self::TooShort => ("the run ended too early", UNTIL_JUDGED_FLAG.to_owned()),
             Self::NoProxy => ("requests were not inspected", "--faults requests".to_owned()),
@@ -119,7 +141,7 @@ impl Coverage {
     fn new(mistake: Mistake, is_provoked: bool, obstacle: Option<&Obstacle>) -> Self {
         let progress = match obstacle {
             Some(Obstacle::Unused(_) | Obstacle::NoProxy) => 0,
-            Some(Obstacle::NoFault(..)) => 1,
+            Some(Obstacle::NoFault(..) | Obstacle::NoCutOff) => 1,
             Some(_) => 2 + u8::from(is_provoked),
             None => 4,
         };

@@ -58,6 +58,12 @@ pub(super) fn judge(log: &Log, ignored: Ignored<'_>) -> Cases {
     Cases { outcomes, obstacle }
 }
 
+/// How long a client may take to recover once it can know that `lease` is lost.
+pub(super) fn patience(lease: &Lease) -> Duration {
+    let interval = lease.interval.unwrap_or(lease.ttl / 2).min(lease.ttl);
+    RECOVERY_TIME + interval.max(lease.ttl.min(CHECK_INTERVAL_MAX))
+}
+
 /// The expiry of a lease whose last keep-alive failed.
 struct Loss<'a> {
     log: &'a Log,
@@ -115,9 +121,7 @@ impl<'a> Loss<'a> {
         }
         let end = self.end().into_iter().chain(release.map(|it| it.sent_at)).min();
         let (until, key) = (end.unwrap_or(log.end), quoted(&last.1.key));
-        let interval = lease.interval.unwrap_or(lease.ttl / 2).min(lease.ttl);
-        let patience = RECOVERY_TIME + interval.max(lease.ttl.min(CHECK_INTERVAL_MAX));
-        if log.undisturbed(self.renewer.process, since..until) < patience {
+        if log.undisturbed(self.renewer.process, since..until) < patience(lease) {
             return Some(match (release, end) {
                 (Some(_), _) => Outcome::Passed,
                 (None, Some(_)) => Outcome::of_departure(log),

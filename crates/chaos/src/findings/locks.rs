@@ -112,6 +112,11 @@ impl<'a> Claims<'a> {
         Self { locks, lock_leases }
     }
 
+    /// Whether the client sent `call` under a lock, which it may have lost by then.
+    pub(super) fn covers(&self, log: &Log, call: &Call) -> bool {
+        self.locks.values().any(|lock| lock.claim_of(log, call).is_some())
+    }
+
     /// Whether a leased put creates a lock's key, or a key that depends on that lock. Its client is
     /// right not to restore it.
     pub(super) fn is_exclusive(&self, call: &Call, put: &Put) -> bool {
@@ -350,7 +355,7 @@ impl<'a> LostClaim<'a> {
     /// no other client writes, and the client does not keep writing that key.
     fn is_step_down(&self, stale: &Call, change: &Change) -> bool {
         let Self { log, claim, deletion, .. } = *self;
-        let puts_key = |call: &&Call| call.puts.iter().any(|put| put.key == change.key);
+        let puts_key = |call: &&Call| call.puts_key(&change.key);
         let is_late =
             |call: &&Call| call.applied().is_some_and(|it| it.revision > deletion.revision);
         let is_own =

@@ -1,7 +1,8 @@
 //! The record of a run: the program's processes and requests, and every change of the store.
 //!
 //! Invariants:
-//! - `calls` and `watches` are in order of arrival, and `changes` is in order of revision;
+//! - `calls`, `write_backs` and `watches` are in order of arrival;
+//! - `changes` is in order of revision;
 //! - `changes` may have holes, so the absence of a change is never evidence of harm.
 
 use std::{
@@ -39,6 +40,7 @@ pub(crate) struct Read {
     /// The requested revision, or 0 for the latest.
     pub(crate) revision: i64,
     pub(crate) extent: Extent,
+    pub(crate) is_serializable: bool,
     pub(crate) is_sorted_by_creation: bool,
     /// Whether the response has a key.
     pub(crate) has_found: bool,
@@ -112,6 +114,23 @@ impl Call {
         !self.comparisons.is_empty()
     }
 
+    /// Whether the call only reads the latest state of its server, which may lag.
+    pub(crate) fn is_serializable(&self) -> bool {
+        let is_read_only =
+            !self.reads.is_empty() && self.puts.is_empty() && self.deletes.is_empty();
+        is_read_only && self.reads.iter().all(|read| read.is_serializable && read.revision == 0)
+    }
+
+    /// Whether the call reads or compares a range that contains `key`.
+    pub(super) fn reveals(&self, key: &[u8]) -> bool {
+        self.reads.iter().any(|read| read.range.contains(key))
+            || self.comparisons.iter().any(|comparison| comparison.range.contains(key))
+    }
+
+    pub(crate) fn puts_key(&self, key: &[u8]) -> bool {
+        self.puts.iter().any(|put| put.key == key)
+    }
+
     pub(crate) fn deletes(&self, key: &[u8]) -> bool {
         self.deletes.iter().any(|range| range.contains(key))
     }
@@ -151,6 +170,21 @@ impl Call {
     }
 }
 
+/// A put of a key that its client has read since it last wrote that key.
+#[derive(Clone, Debug)]
+pub(crate) struct WriteBack {
+    pub(crate) key: Bytes,
+    /// The position of the read in [`Log::calls`].
+    pub(crate) read_index: usize,
+    pub(crate) read_revision: i64,
+    /// The position of the put in [`Log::calls`].
+    pub(crate) write_index: usize,
+    /// Whether the client held a lock when it sent the put.
+    pub(crate) is_locked: bool,
+    /// Whether a fault delayed the put, so that another client could write first.
+    pub(crate) is_delayed: bool,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watch {
     pub(crate) sender: Sender,
@@ -160,6 +194,9 @@ pub(crate) struct Watch {
     pub(crate) start_revision: i64,
     pub(crate) omits_puts: bool,
     pub(crate) omits_deletes: bool,
+    pub(crate) requires_leader: bool,
+    /// Whether the keys belong to a lock that the client has requested.
+    pub(crate) awaits_lock: bool,
     /// The time and revision of the response that confirmed the watch.
     pub(crate) created: Option<(Duration, i64)>,
     /// The revisions of the delivered events, each with the time of its delivery.
@@ -198,6 +235,10 @@ impl Watch {
 
     pub(super) fn has_delivered(&self, change: &Change) -> bool {
         self.selects(change) && self.delivered.contains_key(&change.revision)
+    }
+
+    pub(super) fn has_delivered_before(&self, change: &Change, time: Duration) -> bool {
+        self.selects(change) && self.delivered.get(&change.revision).is_some_and(|at| *at < time)
     }
 
     pub(crate) fn text(&self) -> String {
@@ -253,9 +294,14 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
+    /// Whether a fault or a keep-alive has found the lease expired.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.expired_at.is_some() || self.rejected.is_some()
+    }
+
     /// The time from which the client could know that the lease had expired: a keep-alive
     /// returned TTL 0, or a whole TTL had passed without a renewal.
-    pub(super) fn known_lost_at(&self) -> Duration {
+    pub(crate) fn known_lost_at(&self) -> Duration {
         let deadline = self.renewed_at + self.ttl;
         self.rejected.as_ref().map_or(deadline, |rejected| rejected.start.min(deadline))
     }
@@ -267,6 +313,26 @@ pub(crate) struct Disturbance {
     pub(crate) period: Range<Duration>,
     /// `None` if all clients are affected.
     pub(crate) process: Option<ProcessId>,
+}
+
+/// A period in which a server could reach its clients, but not its peers.
+#[derive(Clone, Debug)]
+pub(crate) struct CutOff {
+    pub(crate) server: u64,
+    /// The store's revision at the start.
+    pub(crate) revision: i64,
+    /// An open period ends at `Duration::MAX`.
+    pub(crate) period: Range<Duration>,
+}
+
+impl CutOff {
+    /// Whether the watch was open on the server meanwhile. The watches of lock recipes are exempt.
+    pub(crate) fn affects(&self, watch: &Watch) -> bool {
+        watch.sender.server == self.server
+            && !watch.awaits_lock
+            && watch.created.is_some_and(|(at, _)| at < self.period.end)
+            && watch.ended.is_none_or(|(at, _)| at > self.period.start)
+    }
 }
 
 /// The way in which the recording ended.
@@ -284,6 +350,7 @@ pub(crate) enum LogEnd {
 pub(crate) struct Log {
     pub(crate) processes: Processes,
     pub(crate) calls: Vec<Call>,
+    pub(crate) write_backs: Vec<WriteBack>,
     pub(crate) watches: Vec<Watch>,
     pub(crate) changes: Vec<Change>,
     pub(crate) leases: BTreeMap<i64, Lease>,
@@ -299,6 +366,7 @@ pub(crate) struct Log {
     pub(crate) delays: Vec<Disturbance>,
     /// The periods with a cluster fault.
     pub(crate) outages: Vec<Range<Duration>>,
+    pub(crate) cut_offs: Vec<CutOff>,
     /// Whether the cluster refused the proxy's own watch.
     pub(crate) is_blind: bool,
     pub(crate) end: Duration,
@@ -335,12 +403,17 @@ impl Log {
         watches.filter(move |watch| self.processes.is_same_client(process, watch.sender.process))
     }
 
+    /// The call that created each revision.
+    pub(super) fn writers(&self) -> BTreeMap<i64, &Call> {
+        self.calls.iter().filter_map(|call| Some((call.applied()?.revision, call))).collect()
+    }
+
     pub(crate) fn changes_from(&self, revision: i64) -> &[Change] {
         &self.changes[self.changes.partition_point(|change| change.revision < revision)..]
     }
 
     /// The time at which the client of `process` exited, if it did.
-    pub(super) fn exit(&self, process: ProcessId) -> Option<Duration> {
+    pub(crate) fn exit(&self, process: ProcessId) -> Option<Duration> {
         self.processes.get(self.processes.owner(process)).exited_at
     }
 

@@ -1,5 +1,7 @@
 //! Each test judges the requests of faulty programs, and of correct ones that resemble them.
 
+mod liveness;
+mod reads;
 mod script;
 
 use super::{Judgement, Waiver};

@@ -53,7 +53,7 @@ fn added_words(old: &[u8], new: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Splits a value at punctuation, except within numbers and times of day.
-fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     let is_inner = |byte: &u8| matches!(byte, b'.' | b':');
     let is_word = move |it: &u8| it.is_ascii_alphanumeric() || !it.is_ascii() || is_inner(it);
     let runs = value.split(move |byte| !is_word(byte) && *byte != b'-');
@@ -61,7 +61,7 @@ fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     words.filter(|word| !word.is_empty())
 }
 
-fn is_timestamp(word: &[u8]) -> bool {
+pub(super) fn is_timestamp(word: &[u8]) -> bool {
     let count = |byte| word.iter().filter(|it| **it == byte).count();
     let is_numeric = word.iter().all(|it| it.is_ascii_digit() || b".:-TZ".contains(it));
     // A number with a leading zero is a padded counter.
@@ -71,6 +71,13 @@ fn is_timestamp(word: &[u8]) -> bool {
 
 pub(super) fn is_number(word: &[u8]) -> bool {
     is_timestamp(word) || number(word).is_some()
+}
+
+/// The numbers in a value, including those after a label as in `count:7`, but not timestamps.
+pub(super) fn numbers(value: &[u8]) -> impl Iterator<Item = i128> {
+    let words = words(value).filter(|word| !is_timestamp(word));
+    let unlabelled = words.filter_map(|word| word.rsplit(|byte| *byte == b':').next());
+    unlabelled.filter(|word| !is_timestamp(word)).filter_map(number)
 }
 
 /// Parses a decimal number into a fixed-point one.

@@ -106,7 +106,7 @@ impl Base<'_> {
 }
 
 /// Whether the response to `read` shows the state of `key`.
-fn returns(read: &Read, key: &[u8]) -> bool {
+pub(crate) fn returns(read: &Read, key: &[u8]) -> bool {
     read.range.contains(key)
         && match &read.extent {
             Extent::All => true,

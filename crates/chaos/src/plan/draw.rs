@@ -3,6 +3,9 @@
 //! Random faults alone rarely hit the one request at which a program errs. So consecutive seeds
 //! also take turns at three probes, which together provoke every mistake at every site. Rounds of
 //! probes on their own alternate with rounds that add random faults.
+//!
+//! Riders are faults that join the probes which they do not disturb. A probe can still stop a
+//! program before a rider fires, so every tenth seed has only riders.
 
 use std::time::Duration;
 
@@ -11,8 +14,30 @@ use kvraft_base::Prng;
 use crate::plan::requests::{Effect, RequestFault, RequestOptions, Trigger};
 
 /// The names of the request faults that a seed can draw.
-pub(crate) const KINDS: &[&str] =
-    &["lose-response", "break-watch", "expire-lease", "list-gap", "stale-read"];
+pub(crate) const KINDS: &[&str] = &[
+    "lose-response",
+    "break-watch",
+    "expire-lease",
+    "list-gap",
+    "stale-read",
+    "write-race",
+    "cut-off",
+    "expire-candidate",
+];
+
+/// The kinds that are also drawn for random requests.
+const RANDOM_KINDS: &[&str] = KINDS.split_at(5).0;
+
+/// The kinds of the riders, each with the probes that it joins.
+const RIDERS: [(&str, &[usize]); 4] = [
+    ("write-race", &[0, 1]),
+    ("stale-read", &[1]),
+    ("cut-off", &[0]),
+    ("expire-candidate", &[1, 2]),
+];
+
+/// One in this many seeds has only riders.
+const RIDER_SEED_INTERVAL: u64 = 10;
 
 /// The kinds of faults in each probe: one for watches, and one that does not disturb it.
 const PROBES: [[&str; 2]; 3] = [
@@ -33,23 +58,57 @@ pub(crate) fn draw(
     kinds: &[&str],
     options: &RequestOptions,
 ) -> (Vec<RequestFault>, bool) {
+    let has_pure_rider = kinds.iter().any(|kind| !RANDOM_KINDS.contains(kind));
+    if has_pure_rider && seed % RIDER_SEED_INTERVAL == RIDER_SEED_INTERVAL - 1 {
+        return (riders(kinds, None), true);
+    }
     let is_selected = |probe: &usize| PROBES[*probe].iter().any(|kind| kinds.contains(kind));
     let probes: Vec<_> = (0..PROBES.len()).filter(is_selected).collect();
     let Some(round) = seed.checked_div(probes.len() as u64) else {
-        return (random(prng, kinds, options), false);
+        return ([random(prng, kinds, options), riders(kinds, None)].concat(), false);
     };
     let probe = probes[usize::try_from(seed % probes.len() as u64).unwrap_or_default()];
     let variant = usize::try_from(round % 4).unwrap_or_default();
     let selected = PROBES[probe].into_iter().filter(|kind| kinds.contains(kind));
     let steps = selected.flat_map(|kind| steps(&mut prng.fork(kind), probe, kind, variant));
-    let fault =
-        |(trigger, ordinal, effect)| RequestFault { trigger, is_per_site: true, ordinal, effect };
-    let mut faults: Vec<_> = steps.map(fault).collect();
+    let mut faults: Vec<_> = steps.map(at_each_site).collect();
+    faults.extend(riders(kinds, Some(probe)));
     let is_alone = round % 2 == 0;
     if !is_alone {
         faults.extend(random(prng, kinds, options));
     }
     (faults, is_alone)
+}
+
+fn at_each_site((trigger, ordinal, effect): (Trigger, u64, Effect)) -> RequestFault {
+    RequestFault { trigger, is_per_site: true, ordinal, effect }
+}
+
+/// The selected riders of a probe, or all selected riders.
+fn riders(kinds: &[&str], probe: Option<usize>) -> Vec<RequestFault> {
+    let selected = RIDERS.iter().filter(|(kind, _)| kinds.contains(kind));
+    let joining = selected.filter(|(_, probes)| probe.is_none_or(|it| probes.contains(&it)));
+    joining.flat_map(|(kind, _)| rider_steps(kind, probe)).map(at_each_site).collect()
+}
+
+fn rider_steps(kind: &str, probe: Option<usize>) -> Vec<(Trigger, u64, Effect)> {
+    let milliseconds = Duration::from_millis;
+    match kind {
+        // A short delay stays below the client's timeout, and a long one outlasts a slow rival.
+        "write-race" => vec![
+            (Trigger::WriteBack, 1, Effect::AwaitChange(milliseconds(1500))),
+            (Trigger::WriteBack, 3, Effect::AwaitChange(milliseconds(800))),
+            (Trigger::WriteBack, 6, Effect::AwaitChange(milliseconds(2500))),
+        ],
+        "stale-read" => vec![(Trigger::SerializableGet, 1, Effect::StaleFor(milliseconds(3000)))],
+        "cut-off" => {
+            let seconds = if probe.is_some() { 12 } else { 20 };
+            vec![(Trigger::Watch, 1, Effect::CutOff(Duration::from_secs(seconds)))]
+        }
+        // Without a failover, the candidate is still missing when the user's check runs.
+        _ if probe == Some(1) => vec![(Trigger::Campaign, 1, Effect::ExpireLease)],
+        _ => vec![(Trigger::Campaign, 1, Effect::FailOver)],
+    }
 }
 
 /// The faults of one kind in a probe. Later rounds strike later, or strike a recovery again.
@@ -101,7 +160,7 @@ fn steps(prng: &mut Prng, probe: usize, kind: &str, round: usize) -> Vec<(Trigge
 /// missed earlier.
 fn random(prng: &Prng, kinds: &[&str], options: &RequestOptions) -> Vec<RequestFault> {
     let mut faults = Vec::new();
-    for kind in kinds {
+    for kind in kinds.iter().filter(|kind| RANDOM_KINDS.contains(kind)) {
         let mut prng = prng.fork(kind);
         if kinds.len() > 1 && prng.chance(2, 5) {
             continue;
@@ -169,9 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn any_three_consecutive_seeds_probe_every_mistake() {
-        for first in [0, 1, 17, u64::MAX - 3] {
-            let faults = (first..first + 3).flat_map(|seed| of_seed(seed, KINDS, &[]));
+    fn any_six_consecutive_seeds_probe_every_mistake() {
+        for first in (0..30).chain([u64::MAX - 6]) {
+            let faults = (first..first + 6).flat_map(|seed| of_seed(seed, KINDS, &[]));
             let lines: Vec<_> = faults.map(|fault| fault.to_string()).collect();
             for (request, effect) in [
                 ("watch", "await-change"),
@@ -180,6 +239,10 @@ mod tests {
                 ("keep-alive", "expire-lease"),
                 ("locked-write", "expire-lease"),
                 ("write", "lose-response"),
+                ("write-back", "await-change"),
+                ("serializable-get", "stale"),
+                ("watch", "cut-off"),
+                ("campaign", "fail-over"),
             ] {
                 let start = format!("on each {request} ");
                 assert!(lines.iter().any(|it| it.starts_with(&start) && it.contains(effect)));

@@ -13,11 +13,12 @@ const TIME_MAX: Duration = Duration::from_secs(600);
 
 const SYNTAX: &str = "\
 expected: on put|delete|txn|write|grant|keep-alive N lose-response
-      or: on watch N break|compact TIME
-      or: on keep-alive|locked-write N expire-lease
+      or: on watch N break|compact|cut-off TIME
+      or: on keep-alive|locked-write|campaign N expire-lease
+      or: on campaign N fail-over
       or: on get|list N write
-      or: on get|list|watch N await-change TIME
-      or: on serializable-get N stale
+      or: on get|list|watch|write-back N await-change TIME
+      or: on serializable-get N stale [TIME]
       or: on REQUEST N delay TIME
       or: on REQUEST N FAULT
   REQUEST is any of the requests above, and N counts them from 1
@@ -45,12 +46,16 @@ pub(crate) enum Trigger {
     Txn,
     Write,
     LockedWrite,
+    /// A put of a key that the client has read.
+    WriteBack,
+    /// A request for a lock or for the leadership.
+    Campaign,
     Watch,
     KeepAlive,
     Grant,
 }
 
-const TRIGGERS: [(Trigger, &str); 11] = [
+const TRIGGERS: [(Trigger, &str); 13] = [
     (Trigger::Get, "get"),
     (Trigger::List, "list"),
     (Trigger::SerializableGet, "serializable-get"),
@@ -59,6 +64,8 @@ const TRIGGERS: [(Trigger, &str); 11] = [
     (Trigger::Txn, "txn"),
     (Trigger::Write, "write"),
     (Trigger::LockedWrite, "locked-write"),
+    (Trigger::WriteBack, "write-back"),
+    (Trigger::Campaign, "campaign"),
     (Trigger::Watch, "watch"),
     (Trigger::KeepAlive, "keep-alive"),
     (Trigger::Grant, "grant"),
@@ -71,11 +78,17 @@ pub(crate) enum Effect {
     Break(Duration),
     /// Like `Break`, but also compacts the store's history before the watch can resume.
     Compact(Duration),
+    /// Cuts the watch's server off from its peers for at most this time.
+    CutOff(Duration),
     ExpireLease,
+    /// Expires a candidate's lease, and unless it campaigns again, those of its rivals.
+    FailOver,
     Write,
-    /// Holds a watch, or the response to a read, for at most this time until its range changes.
+    /// Holds a watch, write-back or read response for at most this time until its keys change.
     AwaitChange(Duration),
     Stale,
+    /// Like `Stale`, but for all serializable reads during this time.
+    StaleFor(Duration),
     Delay(Duration),
     Cluster(Fault),
 }
@@ -87,11 +100,14 @@ impl Effect {
             Self::LoseResponse => {
                 matches!(trigger, Put | Delete | Txn | Trigger::Write | Grant | KeepAlive)
             }
-            Self::Break(_) | Self::Compact(_) => trigger == Trigger::Watch,
-            Self::ExpireLease => matches!(trigger, KeepAlive | LockedWrite),
+            Self::Break(_) | Self::Compact(_) | Self::CutOff(_) => trigger == Trigger::Watch,
+            Self::ExpireLease => matches!(trigger, KeepAlive | LockedWrite | Trigger::Campaign),
+            Self::FailOver => trigger == Trigger::Campaign,
             Self::Write => matches!(trigger, Get | List),
-            Self::AwaitChange(_) => matches!(trigger, Get | List | Trigger::Watch),
-            Self::Stale => trigger == Trigger::SerializableGet,
+            Self::AwaitChange(_) => {
+                matches!(trigger, Get | List | Trigger::Watch | Trigger::WriteBack)
+            }
+            Self::Stale | Self::StaleFor(_) => trigger == Trigger::SerializableGet,
             Self::Delay(_) | Self::Cluster(_) => true,
         }
     }
@@ -122,6 +138,9 @@ impl fmt::Display for RequestFault {
             Effect::Write => f.write_str("write"),
             Effect::AwaitChange(time) => write!(f, "await-change {time:?}"),
             Effect::Stale => f.write_str("stale"),
+            Effect::StaleFor(time) => write!(f, "stale {time:?}"),
+            Effect::CutOff(time) => write!(f, "cut-off {time:?}"),
+            Effect::FailOver => f.write_str("fail-over"),
             Effect::Delay(time) => write!(f, "delay {time:?}"),
             Effect::Cluster(fault) => fault.fmt(f),
         }
@@ -157,6 +176,9 @@ impl FromStr for RequestFault {
             ["write"] => Effect::Write,
             ["await-change", limit] => Effect::AwaitChange(time(limit)?),
             ["stale"] => Effect::Stale,
+            ["stale", lasts] => Effect::StaleFor(time(lasts)?),
+            ["cut-off", limit] => Effect::CutOff(time(limit)?),
+            ["fail-over"] => Effect::FailOver,
             ["delay", lasts] => Effect::Delay(time(lasts)?),
             words => {
                 let fault = words.join(" ").parse::<Fault>();

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     findings::{keys::KeyRange, log::Call},
-    plan::requests::Effect,
+    plan::requests::{Effect, Trigger},
 };
 
 /// The longest delay of a blind retry, during which another client may write its key.
@@ -105,8 +105,16 @@ pub(super) async fn relay(
             (recorder.held_lock(sender.process, &call), recorder.take_retry(&call));
         (lock, is_retry, recorder.add_call(now, sender, call.clone()))
     });
-    let due = injector.count(&request.triggers(&call, lock.is_some()), sender, call.first_key());
+    let mut triggers = request.triggers(&call, lock.is_some());
+    if injector.record(|recorder, _| recorder.write_back(index).is_some()) {
+        triggers.push(Trigger::WriteBack);
+    }
+    let due = injector.count(&triggers, sender, call.first_key());
     injector.before_request(&due, sender, &call.text).await;
+    injector.hold_rival(sender, &call).await;
+    if let Some((key, lease)) = call.claim.clone() {
+        injector.on_campaign(sender, key, lease, &call.text).await;
+    }
     if is_retry {
         let key = KeyRange::new(call.first_key(), &[]);
         injector.hold_retry(sender, &key, RETRY_DELAY_MAX).await;
@@ -115,7 +123,10 @@ pub(super) async fn relay(
     let may_revoke = lock.is_some_and(|lock| lock.is_critical);
     match lock.filter(|lock| injector.expire_lease(&admitted.due, sender, lock.lease, may_revoke)) {
         Some(lock) => admitted.outlast(connection, lock, call).await,
-        None => admitted.complete(&connection).await,
+        None => {
+            injector.hold_write_back(&admitted.due, sender, index).await;
+            admitted.complete(&connection).await
+        }
     }
 }
 
@@ -205,16 +216,26 @@ async fn read_stale(
     range: Option<&RangeRequest>,
     due: &Due,
 ) -> Option<BufferedResponse> {
-    let (injector, range) = (&connection.injector, range.filter(|it| it.revision == 0)?);
+    let (injector, range) =
+        (&connection.injector, range.filter(|it| it.serializable && it.revision == 0)?);
     let (revision, newest) =
         injector.record(|it, _| (it.shown_by(connection.sender.server), it.revision_seen()));
-    let fault = (revision < newest).then(|| injector.take(due, |it| *it == Effect::Stale))??;
+    if revision >= newest {
+        return None;
+    }
+    let keys = KeyRange::new(&range.key, &range.range_end);
+    let fault = injector.take(due, |it| *it == Effect::Stale);
+    if fault.is_none() && !injector.is_lagging(due, &keys, revision).await {
+        return None;
+    }
     let body = rpc.requests.encode(&RangeRequest { revision, ..range.clone() })?;
     // This fails if the revision is compacted. The caller then sends the original request.
     let stale = exchange(connection, head, body).await.ok().filter(BufferedResponse::is_success)?;
     let mut response: RangeResponse = rpc.responses.decode(&stale.body)?;
     response.header.as_mut()?.revision = revision;
-    let keys = KeyRange::new(&range.key, &range.range_end);
-    injector.report(&fault, &format!("reads {keys} at revision {revision} instead of {newest}"));
+    if let Some(fault) = fault {
+        injector
+            .report(&fault, &format!("reads {keys} at revision {revision} instead of {newest}"));
+    }
     Some(BufferedResponse { body: rpc.responses.encode(&response)?, ..stale })
 }

@@ -2,7 +2,11 @@
 //!
 //! The injector reaches the servers directly, so its own requests are neither delayed nor recorded.
 
+mod campaigns;
+mod cut_off;
 mod leases;
+mod reads;
+mod turns;
 mod watches;
 
 use std::{
@@ -12,6 +16,7 @@ use std::{
 };
 
 use anyhow::Result;
+use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvraft_client::{Client, Error, prefix_end};
 use parking_lot::Mutex;
@@ -23,6 +28,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use self::campaigns::RivalGate;
 use super::{
     recorder::Recorder,
     schedule::{Due, Schedule, Site},
@@ -62,13 +68,21 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks 
     }
 }
 
-/// The delays in effect: leases whose keep-alives are held back, and outages that block watches.
+/// The faults in effect.
 #[derive(Debug, Default)]
 struct Gates {
+    /// The leases whose keep-alives are delayed.
     leases: BTreeSet<i64>,
     watch_outage_count: usize,
     /// The number of watches that are about to be broken.
     doomed_watch_count: usize,
+    /// The keys of which a write-back is delayed.
+    contested_keys: BTreeSet<Bytes>,
+    /// The number of faults that make all serializable reads stale.
+    lag_count: usize,
+    rivals: Option<RivalGate>,
+    /// The number of long faults that run, or wait for their turn.
+    long_fault_count: usize,
 }
 
 /// Records a period in which a fault delays a client. Dropping it ends the period.
@@ -91,6 +105,8 @@ pub(super) struct Injector {
     /// The last fault that disturbed a watch of each range.
     disturbed: Mutex<BTreeMap<KeyRange, RequestFault>>,
     gates: watch::Sender<Gates>,
+    /// Held while a long fault runs.
+    turn: tokio::sync::Mutex<()>,
     cluster: Arc<Cluster>,
     client: Client,
     writable: Vec<KeyRange>,
@@ -118,6 +134,7 @@ impl Injector {
             senders: Mutex::default(),
             disturbed: Mutex::default(),
             gates: watch::Sender::default(),
+            turn: tokio::sync::Mutex::default(),
             cluster,
             client: client.build()?,
             writable: options.writable_prefixes.iter().map(range).collect(),
@@ -174,6 +191,10 @@ impl Injector {
         timeout(limit, found).await.ok()
     }
 
+    fn is_due(&self, due: &Due, is_wanted: fn(&Effect) -> bool) -> bool {
+        self.schedule.lock().is_due(due, is_wanted)
+    }
+
     pub(super) fn take(&self, due: &Due, is_wanted: fn(&Effect) -> bool) -> Option<RequestFault> {
         self.schedule.lock().take(due, is_wanted)
     }
@@ -225,13 +246,20 @@ impl Injector {
 
     /// The time for which no fault has been active, or `None` while one is.
     pub(super) fn calm_time(&self) -> Option<Duration> {
-        let last_fault = self.cluster.timeline().last_fault_at();
-        let is_armed = self.gates.borrow().doomed_watch_count > 0;
-        self.record(|recorder, now| {
-            let end =
-                recorder.log.delays.iter().map(|delay| delay.period.end).chain(last_fault).max();
-            now.checked_sub(end.unwrap_or_default()).filter(|_| !is_armed)
-        })
+        if self.gates.borrow().long_fault_count > 0 {
+            return None;
+        }
+        let end = self.last_fault_end().unwrap_or_default();
+        self.cluster.timeline().now().checked_sub(end)
+    }
+
+    /// The time at which the faults so far end. It is in the future while one is active.
+    fn last_fault_end(&self) -> Option<Duration> {
+        if self.gates.borrow().doomed_watch_count > 0 {
+            return Some(Duration::MAX);
+        }
+        let last_delay = self.recorder.lock().log.delays.iter().map(|it| it.period.end).max();
+        last_delay.max(self.cluster.timeline().last_fault_at())
     }
 
     /// Calls `inspect` with the log so far. Returns `None` if recording has stopped.

@@ -1,6 +1,9 @@
 //! Builds the [`Log`] of a run within a memory limit, and tracks the revisions, locks and leases
 //! that fault injection depends on. No IO.
 
+pub(super) mod candidates;
+mod write_backs;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -129,6 +132,7 @@ impl Recorder {
             log.queues.extend(queues);
             log.calls.push(Call { sender, sent_at: now, revision_seen, ..call });
         }
+        self.add_write_backs(index);
         index
     }
 
@@ -192,8 +196,9 @@ impl Recorder {
     pub(crate) fn add_watch(&mut self, watch: Watch) -> usize {
         let (index, size) =
             (self.log.watches.len(), watch.range.start.len() + watch.range.end.len());
+        let awaits_lock = self.is_lock_wait(watch.sender.process, &watch.range);
         if let Some(log) = self.reserve(watch.sent_at, size) {
-            log.watches.push(watch);
+            log.watches.push(Watch { awaits_lock, ..watch });
         }
         index
     }
@@ -295,9 +300,7 @@ impl Recorder {
 
     /// Returns the lease's TTL, unless the lease is known to have expired.
     pub(super) fn live_ttl(&mut self, id: i64) -> Option<Duration> {
-        self.lease(id)
-            .filter(|it| it.expired_at.is_none() && it.rejected.is_none())
-            .map(|it| it.ttl)
+        self.lease(id).filter(|it| !it.is_lost()).map(|it| it.ttl)
     }
 
     pub(super) fn first_key(&self, lease: i64) -> &[u8] {

@@ -50,7 +50,7 @@ pub(super) struct Schedule {
 }
 
 /// The faults that one request is eligible to trigger, as indexes into `Schedule::faults`.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Due(Vec<(usize, Scope)>);
 
 fn can_fire(fired: &BTreeSet<Scope>, scope: &Scope) -> bool {
@@ -68,9 +68,9 @@ impl Schedule {
     pub(super) fn count(&mut self, now: Duration, triggers: &[Trigger], site: &Site) -> Due {
         let mut due = Vec::new();
         for &trigger in triggers {
-            // A lock passes from client to client, so its writes are counted together.
-            let client =
-                if trigger == Trigger::LockedWrite { ProcessId::default() } else { site.client };
+            // A lock passes from client to client, so its requests are counted together.
+            let is_of_lock = matches!(trigger, Trigger::LockedWrite | Trigger::Campaign);
+            let client = if is_of_lock { ProcessId::default() } else { site.client };
             for scope in [None, Some(Site { client, pattern: site.pattern.clone() })] {
                 let key = (trigger, scope);
                 let is_full = self.counters.len() >= COUNTER_COUNT_MAX;
@@ -95,6 +95,14 @@ impl Schedule {
         }
         due.sort();
         Due(due)
+    }
+
+    /// Whether [`Self::take`] would fire a fault.
+    pub(super) fn is_due(&self, due: &Due, is_wanted: fn(&Effect) -> bool) -> bool {
+        due.0.iter().any(|(index, scope)| {
+            let entry = self.faults.get(*index);
+            entry.is_some_and(|(fault, fired)| is_wanted(&fault.effect) && can_fire(fired, scope))
+        })
     }
 
     /// Fires the first fault in `due` that can still fire and whose effect satisfies `is_wanted`.

@@ -93,7 +93,8 @@ pub(super) async fn relay(
 ) -> Result<Response<Body>> {
     let ended = CancellationToken::new();
     let guard = ended.clone().drop_guard();
-    let requires_leader = request.headers().get("hasleader").is_some_and(|it| it == "true");
+    let header = if rpc.is_grpc() { "hasleader" } else { "grpc-metadata-hasleader" };
+    let requires_leader = request.headers().get(header).is_some_and(|it| it == "true");
     let (watches, has_lost_leader) = Default::default();
     let relay =
         Arc::new(Relay { connection, rpc, watches, ended, requires_leader, has_lost_leader });
@@ -234,6 +235,9 @@ impl Relay {
             self.ended.cancel();
             return;
         }
+        if let Some(key) = injector.record(|recorder, _| recorder.polled_lock(sender.process, id)) {
+            injector.on_campaign(sender, key, id, &text).await;
+        }
         injector.expire_lease(&due, sender, id, true);
         injector.wait_for_lease(id).await;
     }
@@ -247,6 +251,7 @@ impl Relay {
             start_revision: create.start_revision.max(0),
             omits_puts: create.filters().any(|it| it == FilterType::Noput),
             omits_deletes: create.filters().any(|it| it == FilterType::Nodelete),
+            requires_leader: self.requires_leader,
             ..Watch::default()
         };
         let (index, revision) = injector.record(|recorder, sent_at| {
@@ -261,6 +266,7 @@ impl Relay {
             injector.remember_disturbed(fault, &range, has_changed);
         }
         injector.wait_for_watches().await;
+        injector.cut_off(&due, index);
         if let Some(fault) =
             injector.take(&due, |it| matches!(it, Effect::Break(_) | Effect::Compact(_)))
         {

@@ -246,6 +246,7 @@ fn read(request: &pb::RangeRequest, result: Option<&OperationResult>) -> Read {
         range: KeyRange::new(&request.key, &request.range_end),
         revision: request.revision,
         extent,
+        is_serializable: request.serializable,
         is_sorted_by_creation: request.sort_target() == SortTarget::Create,
         has_found: last.is_some(),
     }
@@ -281,7 +282,10 @@ fn requires_absence(compare: &pb::Compare, key: &[u8]) -> bool {
 
 fn describe(operation: &Operation) -> String {
     match operation {
-        Operation::RequestRange(it) => format!("get {}", KeyRange::new(&it.key, &it.range_end)),
+        Operation::RequestRange(it) => {
+            let mode = if it.serializable { " (serializable)" } else { "" };
+            format!("get {}{mode}", KeyRange::new(&it.key, &it.range_end))
+        }
         Operation::RequestPut(put) => {
             let text = format!("put {} = {}", quoted(&put.key), quoted(&put.value));
             if put.lease == 0 { text } else { format!("{text} with lease {:x}", put.lease) }

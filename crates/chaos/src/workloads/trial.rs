@@ -81,6 +81,7 @@ impl Trial<'_> {
             },
         };
         if self.has_connected() && (self.proxy.is_some() || options.check.is_some()) {
+            self.cluster.set_cut_off(None);
             self.cluster.repair().await?;
         }
         if let Some(script) = options.check.as_ref().filter(|_| self.has_connected()) {

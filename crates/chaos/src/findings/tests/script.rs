@@ -20,7 +20,7 @@ use crate::{
     findings::{
         clients::{Process, ProcessId, Role},
         keys::KeyRange,
-        log::{Log, LogEnd, Sender, Watch, WatchEnd},
+        log::{CutOff, Log, LogEnd, Sender, Watch, WatchEnd},
     },
     proxy::{
         recorder::Recorder,
@@ -117,6 +117,13 @@ impl Script {
                 self.step(&["wait", milliseconds]);
                 self.recorder.log.outages.push(now..self.now);
             }
+            ["cut-off"] => {
+                let cut_off =
+                    CutOff { server: 1, revision: self.revision, period: now..Duration::MAX };
+                self.recorder.log.cut_offs.push(cut_off);
+            }
+            ["reconnect"] => self.recorder.log.cut_offs[0].period.end = now,
+            ["require-leader"] => self.recorder.log.watches[0].requires_leader = true,
             ["stop"] => {}
             ["succeed"] => self.recorder.log.ending = LogEnd::Succeeded,
             ["fail"] => self.recorder.log.ending = LogEnd::Failed,
@@ -187,6 +194,15 @@ impl Script {
                 let end = if end == "broken" { WatchEnd::Broken } else { WatchEnd::Cancelled };
                 self.recorder.end_watch(now, index.unwrap(), end);
             }
+            ["stale", key, revision] => {
+                self.act(sender, &["get", key]);
+                let call = self.recorder.log.calls.last_mut().unwrap();
+                call.reads[0].is_serializable = true;
+                call.reply.as_mut().unwrap().revision = number(revision);
+            }
+            ["failed", ref words @ ..] => {
+                self.recorder.add_call(now, sender, request(words).summarize(None));
+            }
             [mode @ ("lost" | "stall"), ref words @ ..] => {
                 let request = request(words);
                 let index = self.recorder.add_call(now, sender, request.summarize(None));
@@ -226,7 +242,8 @@ impl Script {
     fn offer(&mut self, index: usize, event: &Event) {
         let (watch, pair) = (&self.recorder.log.watches[index], event.kv.as_ref().unwrap());
         let has_started = watch.first_revision().unwrap() <= pair.mod_revision;
-        if watch.ended.is_none() && has_started && watch.range.contains(&pair.key) {
+        let is_served = watch.ended.is_none() && self.recorder.log.cut_offs.is_empty();
+        if is_served && has_started && watch.range.contains(&pair.key) {
             self.recorder.deliver(self.now, index, std::slice::from_ref(event));
         }
     }

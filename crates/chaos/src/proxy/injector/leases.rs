@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Injector, POLL_INTERVAL};
 use crate::{
-    findings::{keys::pattern, log::Sender},
+    findings::{clients::ProcessId, keys::pattern, log::Sender},
     plan::requests::{Effect, RequestFault},
     proxy::schedule::Due,
 };
@@ -39,11 +39,29 @@ impl Injector {
         lease: i64,
         may_revoke: bool,
     ) -> bool {
-        let ttl = self.recorder.lock().live_ttl(lease);
-        let Some(ttl) = ttl.filter(|_| !self.gates.borrow().leases.contains(&lease)) else {
+        if self.expirable_ttl(lease).is_none() {
             return false;
-        };
+        }
         let Some(fault) = self.take(due, |it| *it == Effect::ExpireLease) else { return false };
+        self.start_expiry(fault, sender.process, lease, may_revoke);
+        true
+    }
+
+    /// The lease's TTL, unless it has expired or a fault is already expiring it.
+    fn expirable_ttl(&self, lease: i64) -> Option<Duration> {
+        let ttl = self.recorder.lock().live_ttl(lease);
+        ttl.filter(|_| !self.gates.borrow().leases.contains(&lease))
+    }
+
+    /// Starts to delay the keep-alives of a lease of `process` until the lease is gone.
+    pub(super) fn start_expiry(
+        self: &Arc<Self>,
+        fault: RequestFault,
+        process: ProcessId,
+        lease: i64,
+        may_revoke: bool,
+    ) {
+        let Some(ttl) = self.expirable_ttl(lease) else { return };
         let revokes = may_revoke && ttl > NATURAL_TTL_MAX;
         let end = if revokes { ", and revokes it" } else { "" };
         self.report(&fault, &format!("delays the keep-alives of lease {lease:x}{end}"));
@@ -51,11 +69,10 @@ impl Injector {
         // The program may close its stream before the lease expires, so wait in a separate task.
         let injector = Arc::clone(self);
         self.tasks.spawn(async move {
-            let _delay = injector.delay(Some(sender.process));
+            let _delay = injector.delay(Some(process));
             injector.await_expiry(&fault, lease, ttl, revokes).await;
             injector.gates.send_if_modified(|gates| gates.leases.remove(&lease));
         });
-        true
     }
 
     async fn await_expiry(&self, fault: &RequestFault, lease: i64, ttl: Duration, revokes: bool) {

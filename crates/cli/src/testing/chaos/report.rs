@@ -86,10 +86,10 @@ fn judged_share(coverage: &[Coverage]) -> String {
 }
 
 fn finding(finding: &Finding) -> String {
-    let Finding { mistake, summary, fix, .. } = finding;
+    let Finding { mistake, summary, fix, guide, .. } = finding;
     let kind = if finding.is_proven { "MISTAKE" } else { "SUSPICIOUS" };
     let requests: String = finding.requests.iter().map(|line| format!("    {line}\n")).collect();
-    format!("\n{kind} {mistake}: {summary}\n{requests}  fix: {fix}")
+    format!("\n{kind} {mistake}: {summary}\n{requests}  fix: {fix}\n  see: {guide}")
 }
 
 /// A number with its noun.
