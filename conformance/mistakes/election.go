@@ -28,7 +28,7 @@ func lead(client *clientv3.Client, isCorrected bool) error {
 	}
 	defer session.Close()
 	ctx, election := context.Background(), concurrency.NewElection(session, "elections/scheduler")
-	if err := election.Campaign(ctx, fmt.Sprint(os.Getpid())); err != nil {
+	if err := campaign(ctx, session, election); err != nil {
 		return err
 	}
 	return publish(ctx, client, election, isCorrected)

@@ -14,14 +14,16 @@ const settings = "settings/"
 // followWithoutGap lists the settings, and then follows their changes.
 func followWithoutGap(client *clientv3.Client, isCorrected bool) {
 	go changeSettings(client)
+	ctx := clientv3.WithRequireLeader(context.Background())
 	for {
 		revision := list(client)
 		if isCorrected {
-			follow(context.Background(), client, revision+1)
+			follow(ctx, client, revision+1)
 		} else {
 			// Mistake: the watch starts at the server's current revision, not at the list's.
-			follow(context.Background(), client, 0)
+			follow(ctx, client, 0)
 		}
+		time.Sleep(pace)
 	}
 }
 
@@ -45,10 +47,11 @@ func followWhileThereIsALeader(client *clientv3.Client, isCorrected bool) {
 // followAcrossCompaction follows the settings, and restarts a watch that has ended.
 func followAcrossCompaction(client *clientv3.Client, isCorrected bool) {
 	go changeSettings(client)
+	ctx := clientv3.WithRequireLeader(context.Background())
 	next := list(client) + 1
 	for {
 		// Mistake: without a new list, the next watch asks for the compacted revision again.
-		next, _ = follow(context.Background(), client, next)
+		next, _ = follow(ctx, client, next)
 		if isCorrected {
 			next = list(client) + 1
 		}

@@ -34,6 +34,7 @@ use crate::run::{
     Step, build_kvraft, need, output, run_steps, target_folder, wait_for, workspace_root,
 };
 
+pub(crate) use clients::install_python;
 pub(crate) use go::Go;
 pub(crate) use upgrade::build_last_release;
 

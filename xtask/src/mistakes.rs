@@ -8,22 +8,47 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::conformance::Go;
+use self::Certainty::{Proven, Suspected};
+use crate::conformance::{Go, install_python};
 use crate::run::{Step, build_debug, line, need, run, run_steps, target_folder};
 
 /// A faulty program must be caught within this many seeds.
 const FAULTY_SEED_COUNT: u64 = 10;
 
-/// The services of `conformance/mistakes`, each with its mistake and its number of replicas.
-const SAMPLES: [(&str, &str, u8); 8] = [
-    ("watch-gap", "watch-gap", 1),
-    ("leaderless-watch", "watch-gap", 2),
-    ("unhandled-compaction", "unhandled-compaction", 1),
-    ("lost-registration", "lost-registration", 2),
-    ("duplicate-write", "duplicate-write", 1),
-    ("usage-counter", "duplicate-write", 2),
-    ("unfenced-lock", "unfenced-lock", 1),
-    ("two-leaders", "unfenced-lock", 2),
+/// The weakest finding that counts as catching a faulty program.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Certainty {
+    Proven,
+    /// A correct program could send the same requests.
+    Suspected,
+}
+
+/// A service's name, its mistake, its number of replicas, and the expected certainty.
+type Sample = (&'static str, &'static str, u8, Certainty);
+
+/// The services of `conformance/mistakes`.
+const GO_SAMPLES: [Sample; 13] = [
+    ("watch-gap", "watch-gap", 1, Proven),
+    ("leaderless-watch", "watch-gap", 2, Proven),
+    ("unhandled-compaction", "unhandled-compaction", 1, Proven),
+    ("lost-registration", "lost-registration", 2, Proven),
+    ("duplicate-write", "duplicate-write", 1, Proven),
+    ("usage-counter", "duplicate-write", 2, Proven),
+    ("unfenced-lock", "unfenced-lock", 1, Proven),
+    ("two-leaders", "unfenced-lock", 2, Proven),
+    ("lost-update", "lost-update", 2, Proven),
+    ("lost-create", "lost-update", 2, Proven),
+    ("stale-read", "stale-read", 1, Suspected),
+    ("silent-watch", "silent-watch", 1, Suspected),
+    ("lost-candidate", "abandoned-campaign", 2, Suspected),
+];
+
+/// The services of `conformance/mistakes/python`.
+const PYTHON_SAMPLES: [Sample; 4] = [
+    ("lost-update", "lost-update", 2, Proven),
+    ("stale-read", "stale-read", 1, Suspected),
+    ("silent-watch", "silent-watch", 1, Suspected),
+    ("lost-candidate", "abandoned-campaign", 2, Proven),
 ];
 
 /// Flags for `kvraft chaos` that keep its defaults of three servers and all request faults, and
@@ -60,10 +85,10 @@ pub(crate) fn mistakes(root: &Path, options: &MistakeOptions) -> Result<()> {
     let kvraft = options.binary.clone().map_or_else(|| build_debug(root), Ok)?;
     let folder = target_folder(root)?.join("conformance/mistakes.d");
     let checker = &Checker { root, options, kvraft, folder };
-    let sample = |(name, mistake, replicas)| {
-        Step::new(name, move || checker.sample(name, mistake, replicas))
-    };
-    let mut steps = Vec::from(SAMPLES.map(sample));
+    let go = |it: Sample| Step::new(format!("{} in Go", it.0), move || checker.go(it));
+    let python = |it: Sample| Step::new(format!("{} in Python", it.0), move || checker.python(it));
+    let mut steps = Vec::from(GO_SAMPLES.map(go));
+    steps.extend(PYTHON_SAMPLES.map(python));
     steps.push(Step::new("kvraft-client", || checker.own_client()));
     steps.push(Step::new("etcd3-py 0.1.5 and 0.1.6", || checker.etcd3_py()));
     steps.push(Step::new("jetcd 0.8.2 and 0.8.7", || checker.jetcd()));
@@ -73,12 +98,23 @@ pub(crate) fn mistakes(root: &Path, options: &MistakeOptions) -> Result<()> {
 }
 
 impl Checker<'_> {
-    fn sample(&self, name: &str, mistake: &str, replicas: u8) -> Result<()> {
+    fn go(&self, sample: Sample) -> Result<()> {
         let program = Go::find(self.root)?.tool("mistakes", "./mistakes")?;
+        self.sample(sample, &[program.into()])
+    }
+
+    fn python(&self, sample: Sample) -> Result<()> {
+        let python = install_python(self.root, "python", "python3")?.join("python");
+        let script = self.root.join("conformance/mistakes/python/main.py");
+        self.sample(sample, &[python.into(), "-B".into(), script.into()])
+    }
+
+    fn sample(&self, sample: Sample, program: &[OsString]) -> Result<()> {
+        let (name, mistake, replicas, certainty) = sample;
         let flags = format!("{ALL_FAULTS} --until-judged --replicas {replicas}");
-        let command = |variant: &str| [program.clone().into(), name.into(), variant.into()];
+        let command = |variant: &str| [program, &[name.into(), variant.into()]].concat();
         let proven = self.expect_mistake(mistake, &flags, &command("faulty"))?;
-        ensure!(proven > 0, "{mistake} was only suspected");
+        ensure!(proven > 0 || certainty == Suspected, "{mistake} was only suspected");
         self.expect_nothing(self.options.seeds, &flags, &command("corrected"))
     }
 
