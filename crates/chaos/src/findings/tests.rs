@@ -1,5 +1,6 @@
 //! Each test judges the requests of faulty programs, and of correct ones that resemble them.
 
+mod guide;
 mod liveness;
 mod reads;
 mod script;
