@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::updates::{is_timestamp, numbers, words};
+use super::updates::{is_number, numbers, words};
 
 /// Minimum number of steps that show an append, a merge, or a counter with a fixed amount.
 const STEP_COUNT_MIN: usize = 4;
@@ -76,13 +76,31 @@ pub(super) fn reverts_entry(step: Step<'_>, overwritten: &[u8]) -> bool {
     drops || restores || shortens
 }
 
-fn entries(value: &[u8]) -> BTreeSet<&[u8]> {
-    words(value).collect()
+/// A word of a value. A number includes the name of its field, because other fields can equal it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Entry<'a> {
+    Text(&'a [u8]),
+    Number { field: &'a [u8], digits: &'a [u8] },
+}
+
+fn entries(value: &[u8]) -> BTreeSet<Entry<'_>> {
+    let mut entries = BTreeSet::new();
+    let mut field: &[u8] = &[];
+    for word in words(value) {
+        if is_number(word) {
+            entries.insert(Entry::Number { field, digits: word });
+        } else {
+            entries.insert(Entry::Text(word));
+            field = word;
+        }
+    }
+    entries
 }
 
 /// Tests whether the number that `select` extracts from each value behaves like a counter.
 fn as_counter(steps: &[Step<'_>], select: impl Fn(&[u8]) -> Option<i128>) -> Option<Derivation> {
     let mut amounts = BTreeSet::new();
+    let mut own_strides = BTreeSet::new();
     let mut results = BTreeSet::new();
     let mut continues_other_value = false;
     let mut follows_setback = false;
@@ -95,6 +113,7 @@ fn as_counter(steps: &[Step<'_>], select: impl Fn(&[u8]) -> Option<i128>) -> Opt
         amounts.insert(written.saturating_sub(read));
         results.insert(written);
         if let Some(previous) = step.previous.and_then(&select) {
+            own_strides.insert(written.saturating_sub(previous));
             continues_other_value |= previous != read;
             // A clock would not follow the key back behind its own previous value.
             follows_setback |= previous.cmp(&written) == written.cmp(&read);
@@ -109,7 +128,8 @@ fn as_counter(steps: &[Step<'_>], select: impl Fn(&[u8]) -> Option<i128>) -> Opt
     if is_dependent && steps.len() >= count_min {
         return Some(Derivation::Counter);
     }
-    is_monotonic.then_some(Derivation::PossibleCounter)
+    let is_own_sequence = own_strides.len() == 1 && sizes.len() > 1;
+    (is_monotonic && !is_own_sequence).then_some(Derivation::PossibleCounter)
 }
 
 /// Whether each value is longer than the one that was read, also after another client's write.
@@ -130,12 +150,13 @@ fn is_merging(steps: &[Step<'_>]) -> bool {
         let read = entries(step.read?);
         let written = entries(step.written);
         let foreign = &read - &entries(step.previous?);
-        let drops = foreign.difference(&written).any(|entry| !is_timestamp(entry));
+        let drops = foreign.difference(&written).any(|entry| matches!(entry, Entry::Text(_)));
         let is_merge = !drops && !foreign.is_disjoint(&written) && read != written;
         (!foreign.is_empty()).then_some(is_merge)
     };
     let results: Vec<_> = steps.iter().filter_map(keeps_foreign_entries).collect();
-    results.len() >= STEP_COUNT_MIN && is_usual(&results)
+    // Heartbeats that share a time or round look like merges, except for the first of each round.
+    results.len() >= STEP_COUNT_MIN && exceeds_percentage(&results, 90)
 }
 
 fn is_heartbeat(steps: &[Step<'_>]) -> bool {
@@ -147,12 +168,13 @@ fn is_heartbeat(steps: &[Step<'_>]) -> bool {
         Some(has_same_text && pairs.all(|(old, new)| old <= new))
     };
     let results: Vec<_> = steps.iter().filter_map(repeats_own_value).collect();
-    is_usual(&results)
+    // A restart changes a writer's value.
+    exceeds_percentage(&results, 75)
 }
 
-/// Whether more than three quarters are true. Restarts and removals cause exceptions.
-fn is_usual(results: &[bool]) -> bool {
-    results.iter().filter(|result| **result).count() * 4 > results.len() * 3
+/// Whether more than this percentage of the results is true.
+fn exceeds_percentage(results: &[bool], percentage: usize) -> bool {
+    results.iter().filter(|result| **result).count() * 100 > results.len() * percentage
 }
 
 #[cfg(test)]
@@ -181,6 +203,8 @@ mod tests {
             ("3|10|14|22|25|31|38|44|47|55|61|66", Derivation::PossibleCounter),
             ("a|a,b|a,b,a|a,b,a,b|a,b,a,b,a", Derivation::Collection),
             ("a,b|b,c|c,d|d,e|e,f|f,g", Derivation::Collection),
+            ("a 0 b 0|a 0 b 1|a 1 b 1|a 1 b 5|a 5 b 5|a 5 b 2", Derivation::Collection),
+            ("1|2|5|6|9|10", Derivation::Heartbeat),
             ("a 1|b 1|a 2|b 2|a 3|b 3", Derivation::Heartbeat),
             ("1|2|1|2|1|2|1|2|1|2|1|2", Derivation::Heartbeat),
             ("1700000001|1700000002|1700000003|1700000004|1700000005", Derivation::Heartbeat),

@@ -394,7 +394,7 @@ impl Log {
     }
 
     /// The watches since `time` of the client that `process` belongs to.
-    pub(super) fn watches_of(
+    pub(crate) fn watches_of(
         &self,
         process: ProcessId,
         time: Duration,

@@ -179,10 +179,12 @@ impl Race<'_> {
             Derivation::Collection => derivation::reverts_entry(step, &missed.value),
             _ => false,
         };
+        // A list also returns keys that its client has no interest in.
+        let is_incidental = step.read.is_some() && !read.fetches(&missed.key);
         let is_suspicious = match derivation {
             Derivation::PossibleCounter => step.read.is_some(),
             Derivation::Heartbeat => is_between_threads && !is_same_value,
-            _ => !is_same_value,
+            _ => !is_same_value && !is_incidental,
         };
         Some(match is_proven || is_suspicious || log.ending == LogEnd::Failed {
             true => Outcome::Failed(self.offence(is_proven)),

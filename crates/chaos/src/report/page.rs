@@ -44,8 +44,8 @@ impl Report {
         });
         let findings = self.findings.iter().map(|it| {
             let doubt = if it.is_proven { "" } else { "Suspicious: " };
-            let requests = it.requests.join("\n");
-            let text = format!("{doubt}{}\n{requests}\n{}\nSee {}", it.summary, it.fix, it.guide);
+            let evidence = it.requests.join("\n");
+            let text = format!("{doubt}{}\n{evidence}\n{}\nSee {}", it.summary, it.fix, it.guide);
             let summary = Some(format!("{doubt}{}", it.summary).into());
             let operations = it.request_times.iter().filter_map(|at| requests.get(at));
             run::Violation {

@@ -49,9 +49,13 @@ impl Chaos {
 
     /// Sends a request to the JSON gateway.
     fn post(&self, path: &str, body: &str) -> BufReader<TcpStream> {
+        self.post_with_headers(path, "", body)
+    }
+
+    fn post_with_headers(&self, path: &str, headers: &str, body: &str) -> BufReader<TcpStream> {
         let mut stream = TcpStream::connect(&self.endpoints[0]).unwrap();
         stream.set_read_timeout(Some(TEST_TIME_MAX)).unwrap();
-        let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\nConnection: close");
+        let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close");
         write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
         BufReader::new(stream)
     }
@@ -107,6 +111,72 @@ fn stale_read_shows_the_last_revision_of_its_server() {
     });
     let fault = chaos.report()["faults"][0]["text"].clone();
     assert_eq!(fault, "on serializable-get 1 stale: reads \"a\" at revision 2 instead of 3");
+}
+
+#[test]
+fn stale_period_affects_all_serializable_reads_and_no_others() {
+    let chaos = Chaos::start("request-faults-lag", "on serializable-get 1 stale 600s");
+    block_on(async {
+        let (first, second) = (chaos.client(0), chaos.client(1));
+        second.put("a", "old").await.unwrap();
+        first.put("a", "new").await.unwrap();
+        for (serializable, expected) in [(true, "old"), (true, "old"), (false, "new")] {
+            let request = RangeRequest { key: "a".into(), serializable, ..Default::default() };
+            assert_eq!(second.range(request).await.unwrap().kvs[0].value, expected);
+        }
+    });
+    assert_eq!(chaos.report()["coverage"][6]["is_judged"], true);
+}
+
+#[test]
+fn delayed_write_back_overwrites_a_later_put_and_is_reported() {
+    let plan = "set servers 1\non write-back 1 await-change 600s";
+    let chaos = Chaos::start("request-faults-race", plan);
+    block_on(async {
+        let client = chaos.client(0);
+        client.get("a").await.unwrap();
+        futures::future::try_join(client.put("a", "x"), client.put("a", "y")).await.unwrap();
+    });
+    let report = chaos.report();
+    let guide = "docs/guides/writing-a-client.md#lost-update";
+    assert_eq!(report["findings"][0]["guide"], guide, "{report}");
+}
+
+#[test]
+fn cut_off_ends_a_json_watch_that_requires_a_leader() {
+    let chaos = Chaos::start("request-faults-cut-off", "on watch 1 cut-off 600s");
+    let header = "Grpc-Metadata-hasleader: true\r\n";
+    let watch = chaos.post_with_headers("watch", header, r#"{"create_request":{"key":"Yg=="}}"#);
+    assert!(watch.lines().any(|line| line.unwrap().contains("no leader")));
+    let report = chaos.report();
+    assert_eq!(report["coverage"][7]["is_judged"], true, "{report}");
+}
+
+#[test]
+fn campaign_fault_expires_the_waiter_and_spares_the_holder() {
+    let plan = "set servers 1\non campaign 1 expire-lease";
+    let chaos = Chaos::start("request-faults-campaign", plan);
+    let await_contenders = |count: usize| {
+        let list = || {
+            let listed = chaos.call("kv/range", r#"{"key":"YQ==","range_end":"Yg=="}"#);
+            if listed.matches("lease").count() == count { Ok(listed) } else { Err(listed) }
+        };
+        retry(TEST_TIME_MAX, list).unwrap()
+    };
+    let mut holder = Command::new(KVRAFT);
+    holder.args(["lock", "a", "--ttl=3600", "--endpoints", &chaos.endpoints[0]]);
+    let _holder = spawn(&mut holder, &chaos.root.join("holder"));
+    await_contenders(1);
+    chaos.call("lease/grant", r#"{"ID":7,"TTL":3600}"#);
+    let _waiter = chaos.post("lock/lock", r#"{"name":"YQ==","lease":7}"#);
+    let expired = || {
+        let lease = chaos.call("lease/timetolive", r#"{"ID":7}"#);
+        if lease.contains(r#""TTL":"-1""#) { Ok(()) } else { Err(lease) }
+    };
+    retry(TEST_TIME_MAX, expired).unwrap();
+    await_contenders(1);
+    let fault = "on campaign 1 expire-lease: delays the keep-alives of lease 7, and revokes it";
+    assert_eq!(chaos.report()["faults"][0]["text"], fault);
 }
 
 #[test]

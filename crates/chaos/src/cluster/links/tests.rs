@@ -64,6 +64,19 @@ async fn one_way_partition_holds_one_direction_until_healed() {
 }
 
 #[tokio::test]
+async fn cut_off_spares_clients_and_outlasts_repairs() {
+    let fixture = Fixture::new(true).await;
+    let (mut client, mut served) = fixture.connect(fixture.client).await;
+    fixture.links.set_cut_off(Some(2));
+    fixture.apply("heal");
+    fixture.links.repair();
+    assert_eq!(fixture.links.blocked(), [(1, 2), (2, 1)]);
+    assert_passes(&mut client, &mut served).await;
+    fixture.links.set_cut_off(None);
+    assert_eq!(fixture.links.blocked(), []);
+}
+
+#[tokio::test]
 async fn disconnect_holds_clients_and_outlasts_heal() {
     let fixture = Fixture::new(true).await;
     let (mut client, mut served) = fixture.connect(fixture.client).await;

@@ -56,6 +56,19 @@ fn racing_creation_is_suspicious_if_the_values_differ() {
 }
 
 #[test]
+fn list_or_cache_does_not_make_a_later_put_suspicious() {
+    let race = "a stall put k/1 z; b put k/1 y; land";
+    check(
+        "b put k/1 x",
+        &[
+            (&format!("a get k/1; {race}"), "lost-update?"),
+            (&format!("a get k/; {race}"), ""),
+            (&format!("a get k/1; a watch k/1; {race}"), ""),
+        ],
+    );
+}
+
+#[test]
 fn increment_of_a_stale_value_is_proven() {
     check(
         &format!("{}; a stale k 6", take_turns(6, |it| it.to_string())),

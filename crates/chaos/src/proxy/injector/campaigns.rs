@@ -15,10 +15,7 @@ use crate::{
         log::{Call, Lease, Log, Sender},
     },
     plan::requests::{Effect, RequestFault, Trigger},
-    proxy::{
-        recorder::{Recorder, candidates::Candidate},
-        schedule::Due,
-    },
+    proxy::recorder::{Recorder, candidates::Candidate},
 };
 
 /// The longest wait for a candidate's reaction. It covers slow keep-alives.

@@ -4,9 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
-use super::{Injector, POLL_INTERVAL, turns::LongFault};
+use super::{Injector, POLL_INTERVAL, REQUEST_TIMEOUT, turns::LongFault};
 use crate::{
-    findings::log::{CutOff, Watch},
+    cluster::probe::connect,
+    findings::{
+        keys::KeyRange,
+        log::{CutOff, Watch},
+    },
     plan::requests::{Effect, RequestFault},
     proxy::{recorder::Recorder, schedule::Due},
 };
@@ -22,6 +26,16 @@ impl Injector {
     pub(in crate::proxy) fn cut_off(self: &Arc<Self>, due: &Due, index: usize) {
         if self.cluster.endpoints().len() >= SERVER_COUNT_MIN {
             self.enqueue(due, WatchedServer { index });
+        }
+    }
+
+    /// Changes a key in `range` without using `excluded`, on which the request would time out.
+    async fn rewrite_on_majority(&self, fault: &RequestFault, range: &KeyRange, excluded: u64) {
+        let mut servers = (1..).zip(self.cluster.direct_addresses());
+        let Some((_, address)) = servers.find(|(server, _)| *server != excluded) else { return };
+        match connect(address, REQUEST_TIMEOUT) {
+            Ok(client) => self.rewrite_through(&client, fault, range).await,
+            Err(error) => self.note(fault, &error),
         }
     }
 
@@ -70,7 +84,7 @@ impl LongFault for WatchedServer {
         injector.cluster.set_cut_off(Some(server));
         let outage = async {
             sleep(ELECTION_TIME).await;
-            injector.rewrite(fault, &range).await;
+            injector.rewrite_on_majority(fault, &range, server).await;
             injector.await_departures(server).await;
         };
         timeout(limit, outage).await.ok();

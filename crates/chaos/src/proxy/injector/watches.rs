@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kvraft_client::Error;
+use kvraft_client::{Client, Error};
 use kvraft_proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest,
     compare::{CompareTarget, TargetUnion},
@@ -184,8 +184,17 @@ impl Injector {
     /// Causes a watch event in `range`: puts the first key that faults are allowed to write again,
     /// with its current value and lease.
     pub(in crate::proxy) async fn rewrite(&self, fault: &RequestFault, range: &KeyRange) {
+        self.rewrite_through(&self.client, fault, range).await;
+    }
+
+    pub(super) async fn rewrite_through(
+        &self,
+        client: &Client,
+        fault: &RequestFault,
+        range: &KeyRange,
+    ) {
         for prefix in self.writable.iter().filter(|prefix| prefix.overlaps(range)) {
-            match self.try_rewrite(prefix, range).await {
+            match Self::try_rewrite(client, prefix, range).await {
                 Ok(None) => continue,
                 Ok(Some((key, revision))) => {
                     self.report(fault, &format!("writes {key} at revision {revision}"));
@@ -198,14 +207,14 @@ impl Injector {
     }
 
     async fn try_rewrite(
-        &self,
+        client: &Client,
         prefix: &KeyRange,
         range: &KeyRange,
     ) -> Result<Option<(String, i64)>, Error> {
         let (key, range_end) = (prefix.start.clone().max(range.start.clone()), prefix.end.clone());
         let first =
             RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
-        let pair = self.client.range(first).await?.kvs.pop();
+        let pair = client.range(first).await?.kvs.pop();
         let Some(pair) = pair.filter(|it| range.contains(&it.key) && prefix.contains(&it.key))
         else {
             return Ok(None);
@@ -225,7 +234,7 @@ impl Injector {
         };
         let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
         let txn = TxnRequest { compare: vec![is_same_key], success, failure: Vec::new() };
-        let response = self.client.txn(txn).await?;
+        let response = client.txn(txn).await?;
         Ok(response.header.filter(|_| response.succeeded).map(|header| (name, header.revision)))
     }
 }

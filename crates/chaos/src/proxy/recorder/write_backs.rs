@@ -43,6 +43,10 @@ impl Recorder {
                 && log.processes.is_same_client(process, call.sender.process)
         })?;
         let reply = last.reply.filter(|it| !it.is_lost && !writes(last))?;
+        // A read that a watch continues fills a cache, whose later contents are unknown.
+        if log.watches_of(process, reply.at).any(|watch| watch.range.contains(key)) {
+            return None;
+        }
         Some(WriteBack {
             key: key.clone(),
             read_index,
