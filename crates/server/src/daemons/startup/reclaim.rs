@@ -9,7 +9,10 @@ use super::Starter;
 use crate::{
     config::ServerConfig,
     daemons::server::Server,
-    disk::old_data::{OldData, delete_replaced, find_replaced, free_bytes, read_provenance},
+    disk::{
+        old_data::{OldData, delete_replaced, find_replaced, free_bytes, read_provenance},
+        total_size,
+    },
     os::blocking::on_thread,
 };
 
