@@ -24,10 +24,10 @@ impl ServerConfig {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::options::parse_file, *};
-
-    const REQUIRED: &str = "data-dir = 'd'\nname = 'a'\n\
-                            listen-client = '127.0.0.1:1'\nlisten-peer = '127.0.0.1:2'\n";
+    use super::{
+        super::{options::parse_file, tests::SMALLEST},
+        *,
+    };
 
     /// Returns the reserve, a journal segment, the retained entries and the flight recorder.
     fn sizes_mib(text: &str, overrides: &[&str], disk_bytes: u64) -> [u64; 4] {
@@ -48,8 +48,8 @@ mod tests {
 
     #[test]
     fn defaults_follow_the_size_of_a_small_disk() {
-        let printed = parse_file(REQUIRED).unwrap().0.to_toml();
-        for text in [REQUIRED, &printed] {
+        let printed = parse_file(SMALLEST).unwrap().0.to_toml();
+        for text in [SMALLEST, &printed] {
             assert_eq!(sizes_mib(text, &[], 0), [4, 1, 1, 1]);
             assert_eq!(sizes_mib(text, &[], 64 << 20), [8, 2, 2, 2]);
             assert_eq!(sizes_mib(text, &[], 512 << 20), [64; 4]);
@@ -59,9 +59,9 @@ mod tests {
 
     #[test]
     fn explicit_sizes_are_kept_on_a_small_disk() {
-        let text = format!("{REQUIRED}flight-recorder = '64MiB'\nlimits.retained-size = '64MiB'");
+        let text = format!("{SMALLEST}flight-recorder = '64MiB'\nlimits.retained-size = '64MiB'");
         assert_eq!(sizes_mib(&text, &["limits.disk-reserve=0"], 64 << 20), [0, 2, 64, 64]);
         let overrides = ["limits.disk-reserve=64MiB", "flight-recorder=64MiB"];
-        assert_eq!(sizes_mib(REQUIRED, &overrides, 64 << 20), [64, 2, 2, 64]);
+        assert_eq!(sizes_mib(SMALLEST, &overrides, 64 << 20), [64, 2, 2, 64]);
     }
 }

@@ -11,7 +11,7 @@ use super::{
     ConfigError, ConfigFile, JoinInfo, Limits, LogFormat, MemberConfig, ServerConfig, derived_id,
 };
 
-const SMALLEST: &str = r#"
+pub(super) const SMALLEST: &str = r#"
 member = 2
 data-dir = "data"
 listen-client = "127.0.0.1:2379"
