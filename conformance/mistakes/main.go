@@ -31,7 +31,7 @@ var services = map[string]func(client *clientv3.Client, isCorrected bool){
 	"lost-create":          batchTasks,
 	"stale-read":           serveLogins,
 	"silent-watch":         followAcrossPartition,
-	"lost-candidate":       standBy,
+	"abandoned-campaign":   standBy,
 }
 
 func main() {

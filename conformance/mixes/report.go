@@ -14,7 +14,7 @@ type report struct {
 	Served counts `json:"served"`
 	// Failed requests, by kind and error. An overloaded server may have some.
 	Failures map[string]counts `json:"failures"`
-	// Failures that overload does not excuse: those of probes, keep-alives, the fill and the recovery.
+	// Failures that overload does not excuse: probes, keep-alives, the fill and the recovery.
 	Outages counts `json:"outages"`
 	// Wrong responses.
 	Violations counts `json:"violations"`

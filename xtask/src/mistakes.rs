@@ -40,7 +40,7 @@ const GO_SAMPLES: [Sample; 13] = [
     ("lost-create", "lost-update", 2, Proven),
     ("stale-read", "stale-read", 1, Suspected),
     ("silent-watch", "silent-watch", 1, Suspected),
-    ("lost-candidate", "abandoned-campaign", 2, Suspected),
+    ("abandoned-campaign", "abandoned-campaign", 2, Suspected),
 ];
 
 /// The services of `conformance/mistakes/python`.
@@ -48,7 +48,7 @@ const PYTHON_SAMPLES: [Sample; 4] = [
     ("lost-update", "lost-update", 2, Proven),
     ("stale-read", "stale-read", 1, Suspected),
     ("silent-watch", "silent-watch", 1, Suspected),
-    ("lost-candidate", "abandoned-campaign", 2, Proven),
+    ("abandoned-campaign", "abandoned-campaign", 2, Proven),
 ];
 
 /// Flags for `kvraft chaos` that keep its defaults of three servers and all request faults, and

@@ -18,7 +18,7 @@ SERVICES = {
     "lost-update": report_progress,
     "stale-read": serve_logins,
     "silent-watch": follow_across_partition,
-    "lost-candidate": stand_by,
+    "abandoned-campaign": stand_by,
 }
 
 

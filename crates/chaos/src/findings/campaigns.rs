@@ -75,7 +75,7 @@ struct Election {
     was_taken: bool,
     /// Whether the candidate's key was created and deleted.
     is_dequeued: bool,
-    /// Whether another contender left without having lost its lease.
+    /// Whether another contender gave the lock up, or tried to.
     has_release: bool,
     /// The periods without a holder. An open one ends at `Duration::MAX`.
     vacancies: Vec<Range<Duration>>,
@@ -122,8 +122,9 @@ impl<'a> Candidacy<'a> {
                     if lease == self.lease_id {
                         election.is_dequeued = true;
                         election.was_taken = position > 0;
-                    } else {
-                        election.has_release |= !log.leases.get(&lease).is_some_and(Lease::is_lost);
+                    } else if !election.has_release {
+                        election.has_release = !log.leases.get(&lease).is_some_and(Lease::is_lost)
+                            || log.calls.iter().any(|call| call.releases(&change.key, lease));
                     }
                     if queue.is_empty() {
                         election.vacancies.push(change.at..Duration::MAX);
@@ -142,6 +143,13 @@ impl<'a> Candidacy<'a> {
     fn is_retrying(&self) -> bool {
         let late = self.requests.iter().filter(|call| call.sent_at > self.lost_at);
         late.filter(|call| call.reply.is_none()).count() >= RETRY_COUNT_MIN
+    }
+
+    /// Whether the retries outlast those of a client that gives up after a few attempts.
+    fn is_stuck(&self) -> bool {
+        let mut late = self.requests.iter().filter(|call| call.sent_at > self.lost_at);
+        let (Some(first), Some(last)) = (late.next(), late.next_back()) else { return false };
+        self.is_retrying() && last.sent_at.saturating_sub(first.sent_at) >= RETRY_TIME_MAX
     }
 
     /// Whether the client was waiting for the lock when it lost its lease.
@@ -177,16 +185,21 @@ impl<'a> Candidacy<'a> {
         let is_replacement = |lease: &Lease| {
             lease.renewed_at > self.lost_at && lease.users.contains(&self.first.sender.process)
         };
-        self.log.ending == LogEnd::Succeeded
-            || (election.has_release && !self.is_campaign())
-            || (!self.is_queued() && self.log.leases.values().any(is_replacement))
+        if self.log.ending == LogEnd::Succeeded {
+            return true;
+        }
+        if self.is_queued() {
+            return !self.is_campaign();
+        }
+        election.has_release || self.log.leases.values().any(is_replacement)
     }
 
     /// Returns `None` if the client was not a candidate when it lost its lease.
     fn judge(&self) -> Option<Outcome> {
         let Self { log, first, lease, comeback, .. } = *self;
         let election = self.replay();
-        if !self.was_waiting(&election) && !self.is_retrying() {
+        let was_waiting = self.was_waiting(&election);
+        if !was_waiting && !self.is_retrying() {
             return None;
         }
         if self.has_withdrawn() {
@@ -200,7 +213,7 @@ impl<'a> Candidacy<'a> {
         };
         let vacancy = election.vacancies.iter().find(|it| absence_in(it) >= takeover_time(lease));
         if vacancy.is_some() && comeback.is_none() {
-            let is_proven = self.is_retrying() || !self.may_decline(&election);
+            let is_proven = self.is_stuck() || (was_waiting && !self.may_decline(&election));
             return Some(self.failure(is_proven, vacancy, until));
         }
         let is_overdue = absence_in(&(since..until)) >= RETRY_TIME_MAX;

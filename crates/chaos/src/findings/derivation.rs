@@ -48,10 +48,15 @@ pub(super) fn infer(steps: &[Step<'_>]) -> Derivation {
     if is_appending(&updates) || is_merging(&updates) {
         return Derivation::Collection;
     }
-    let field = |index| as_counter(&updates, |value| numbers(value).nth(index));
+    // A counter's writer may have nothing to add.
+    let changes: Vec<_> =
+        updates.iter().copied().filter(|step| step.read != Some(step.written)).collect();
+    // Writers that mostly repeat the value that they read may share a clock instead.
+    let additions = if changes.len() * 4 > updates.len() * 3 { &changes } else { &updates };
+    let field = |index| as_counter(additions, |value| numbers(value).nth(index));
     let mut counters: Vec<_> = (0..FIELD_COUNT_MAX).filter_map(field).collect();
     // The sum finds a document in which each writer counts in a different field.
-    counters.extend(as_counter(&updates, |value| numbers(value).reduce(i128::saturating_add)));
+    counters.extend(as_counter(additions, |value| numbers(value).reduce(i128::saturating_add)));
     if counters.contains(&Derivation::Counter) {
         Derivation::Counter
     } else if !counters.is_empty() {
@@ -199,6 +204,8 @@ mod tests {
             ("pid=7 n:9|pid=3 n:8|pid=7 n:7|pid=3 n:6|pid=7 n:5", Derivation::Counter),
             ("1 0|1 1|2 1|2 2|3 2", Derivation::Counter),
             ("1|2|3|2|3|4|3|2|1|2|3", Derivation::Counter),
+            ("1|2|3|3|4|5|6", Derivation::Counter),
+            ("1|1|2|2|3|3|4|4|5|5", Derivation::Heartbeat),
             ("1|2|3", Derivation::PossibleCounter),
             ("3|10|14|22|25|31|38|44|47|55|61|66", Derivation::PossibleCounter),
             ("a|a,b|a,b,a|a,b,a,b|a,b,a,b,a", Derivation::Collection),

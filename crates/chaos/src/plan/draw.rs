@@ -4,8 +4,9 @@
 //! also take turns at three probes, which together provoke every mistake at every site. Rounds of
 //! probes on their own alternate with rounds that add random faults.
 //!
-//! Riders are faults that join the probes which they do not disturb. A probe can still stop a
-//! program before a rider fires, so every tenth seed has only riders.
+//! A rider is a fault without a probe of its own. It runs beside the probes that it does not
+//! disturb. A probe can still stop a program before a rider fires, so every tenth seed has only
+//! riders.
 
 use std::time::Duration;
 
@@ -62,8 +63,7 @@ pub(crate) fn draw(
     if has_pure_rider && seed % RIDER_SEED_INTERVAL == RIDER_SEED_INTERVAL - 1 {
         return (riders(kinds, None), true);
     }
-    let is_selected = |probe: &usize| PROBES[*probe].iter().any(|kind| kinds.contains(kind));
-    let probes: Vec<_> = (0..PROBES.len()).filter(is_selected).collect();
+    let probes: Vec<_> = (0..PROBES.len()).filter(|probe| is_selected(*probe, kinds)).collect();
     let Some(round) = seed.checked_div(probes.len() as u64) else {
         return ([random(prng, kinds, options), riders(kinds, None)].concat(), false);
     };
@@ -80,14 +80,22 @@ pub(crate) fn draw(
     (faults, is_alone)
 }
 
+fn is_selected(probe: usize, kinds: &[&str]) -> bool {
+    PROBES[probe].iter().any(|kind| kinds.contains(kind))
+}
+
 fn at_each_site((trigger, ordinal, effect): (Trigger, u64, Effect)) -> RequestFault {
     RequestFault { trigger, is_per_site: true, ordinal, effect }
 }
 
-/// The selected riders of a probe, or all selected riders.
+/// The selected riders of a probe, or all selected riders. A rider joins every probe if none of
+/// its own is selected.
 fn riders(kinds: &[&str], probe: Option<usize>) -> Vec<RequestFault> {
     let selected = RIDERS.iter().filter(|(kind, _)| kinds.contains(kind));
-    let joining = selected.filter(|(_, probes)| probe.is_none_or(|it| probes.contains(&it)));
+    let joining = selected.filter(|(_, probes)| {
+        let has_own_probe = probes.iter().any(|it| is_selected(*it, kinds));
+        !has_own_probe || probe.is_none_or(|it| probes.contains(&it))
+    });
     joining.flat_map(|(kind, _)| rider_steps(kind, probe)).map(at_each_site).collect()
 }
 
@@ -248,6 +256,12 @@ mod tests {
                 assert!(lines.iter().any(|it| it.starts_with(&start) && it.contains(effect)));
             }
         }
+    }
+
+    #[test]
+    fn rider_runs_without_its_own_probe() {
+        let faults = of_seed(0, &["lose-response", "cut-off"], &[]);
+        assert!(faults.iter().any(|fault| matches!(fault.effect, Effect::CutOff(_))));
     }
 
     #[test]

@@ -74,7 +74,7 @@ fn waiter_for_a_mutex_may_notice_its_loss_when_its_turn_comes() {
             ("", ""),
             ("a delete lock/1; b lock 3", ""),
             ("a delete lock/1", "abandoned-campaign?"),
-            (LEADER_LOSS, "abandoned-campaign"),
+            (LEADER_LOSS, "abandoned-campaign?"),
         ],
     );
 }
@@ -88,7 +88,9 @@ fn candidate_for_a_fixed_key_is_judged_once_the_key_is_gone() {
         &[
             (&format!("b claim leader 2; {losses}"), "abandoned-campaign"),
             (&format!("b watch leader; {losses}"), "abandoned-campaign"),
-            (&format!("{losses}; {retries}"), "abandoned-campaign"),
+            (&format!("{losses}; {retries}; wait 7000; {retries}"), "abandoned-campaign"),
+            (&format!("{losses}; {retries}; b grant 3 2"), "abandoned-campaign?"),
+            (&format!("b watch leader; {losses}; a revoke 1"), "abandoned-campaign?"),
             (&format!("b watch leader; {losses}; b grant 3 2"), "abandoned-campaign?"),
             (&format!("b watch leader; {losses}; b claim leader 3"), ""),
             (&format!("b watch leader; {CANDIDATE_LOSS}"), ""),
