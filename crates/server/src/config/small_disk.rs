@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn reserve_covers_a_raised_request_limit() {
         let overrides = ["limits.max-request-bytes=8MiB"];
-        assert_eq!(sizes_mib(REQUIRED, &overrides, 64 << 20), [20, 2, 2, 2]);
+        assert_eq!(sizes_mib(SMALLEST, &overrides, 64 << 20), [20, 2, 2, 2]);
     }
 
     #[test]
