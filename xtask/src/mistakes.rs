@@ -178,10 +178,14 @@ impl Checker<'_> {
     fn expect_mistake(&self, mistake: &str, flags: &str, command: &[OsString]) -> Result<usize> {
         let reports = self.sweep(FAULTY_SEED_COUNT, flags, command)?;
         for finding in reports.iter().flat_map(findings) {
-            ensure!(finding["mistake"] == mistake, "unexpected finding: {finding:#}");
+            // The retry of an unguarded write-back can overwrite a newer value, too.
+            let is_implied = mistake == "lost-update" && finding["mistake"] == "duplicate-write";
+            ensure!(finding["mistake"] == mistake || is_implied, "unexpected finding: {finding:#}");
         }
-        let count = reports.iter().filter(|report| !findings(report).is_empty()).count();
-        let is_proven = |it: &&Value| findings(it).iter().any(|it| it["is_proven"] == true);
+        let is_expected = |finding: &Value| finding["mistake"] == mistake;
+        let count = reports.iter().filter(|it| findings(it).iter().any(is_expected)).count();
+        let is_proof = |finding: &Value| is_expected(finding) && finding["is_proven"] == true;
+        let is_proven = |report: &&Value| findings(report).iter().any(is_proof);
         let proven = reports.iter().filter(is_proven).count();
         println!(
             "{mistake}: {count} of {FAULTY_SEED_COUNT} seeds found it, and {proven} proved it"

@@ -31,9 +31,6 @@ use crate::{
 /// The longest delay of a blind retry, during which another client may write its key.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(700);
 
-/// The shortest wait for a server that excuses a client. It is below the usual request timeouts.
-const SLOW_RESPONSE_TIME: Duration = Duration::from_millis(900);
-
 /// etcd's error for a write that it may still apply.
 const TIMEOUT_MESSAGE: &str = "etcdserver: request timed out";
 
@@ -68,25 +65,6 @@ async fn read(body: Incoming) -> Result<(Bytes, Option<HeaderMap>)> {
     let collected = collected.map_err(|error| anyhow!(error))?;
     let trailers = collected.trailers().cloned();
     Ok((collected.to_bytes(), trailers))
-}
-
-/// A wait for a server. Dropping it records a long one as a delay, because an overloaded server
-/// hinders a client as a fault does.
-struct ServerWait<'a> {
-    connection: &'a Connection,
-    started_at: Duration,
-}
-
-impl Drop for ServerWait<'_> {
-    fn drop(&mut self) {
-        let process = self.connection.sender.process;
-        self.connection.injector.record(|recorder, now| {
-            if now.saturating_sub(self.started_at) >= SLOW_RESPONSE_TIME {
-                let index = recorder.start_delay(self.started_at, Some(process));
-                recorder.end_delay(now, index);
-            }
-        });
-    }
 }
 
 async fn exchange(
@@ -193,11 +171,12 @@ impl Admitted {
         let range = request.as_range().filter(|_| rpc.method == Method::Range);
         let relayed = match read_stale(connection, &rpc, &head, range, &due).await {
             Some(stale) => stale,
-            None => {
-                let started_at = injector.record(|_, now| now);
-                let may_queue = matches!(rpc.method, Method::Lock | Method::Campaign);
-                let _wait = (!may_queue).then(|| ServerWait { connection, started_at });
+            // These calls wait for other clients by design.
+            None if matches!(rpc.method, Method::Lock | Method::Campaign) => {
                 exchange(connection, &head, body).await?
+            }
+            None => {
+                injector.await_server(sender.process, exchange(connection, &head, body)).await?
             }
         };
         let response = relayed.is_success().then(|| Response::decode(&rpc, &relayed.body));

@@ -11,6 +11,7 @@ mod watches;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
@@ -172,6 +173,23 @@ impl Injector {
 
     fn delay(&self, process: Option<ProcessId>) -> Delay<'_> {
         Delay(self, self.record(|recorder, now| recorder.start_delay(now, process)))
+    }
+
+    /// Records a long wait for `response` as a delay, because an overloaded server hinders a client
+    /// as a fault does.
+    pub(super) async fn await_server<T>(
+        &self,
+        process: ProcessId,
+        response: impl Future<Output = T>,
+    ) -> T {
+        /// This is below the usual request timeouts.
+        const SLOW_RESPONSE_TIME: Duration = Duration::from_millis(900);
+        let mut response = pin!(response);
+        if let Ok(response) = timeout(SLOW_RESPONSE_TIME, &mut response).await {
+            return response;
+        }
+        let _delay = self.delay(Some(process));
+        response.await
     }
 
     /// Waits for at most `limit` until `find` returns a value.

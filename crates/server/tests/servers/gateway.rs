@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, WatchRequest, kv_client::KvClient, lease_client::LeaseClient,
-    watch_client::WatchClient,
+    LeaseKeepAliveRequest, WatchRequest, lease_client::LeaseClient, watch_client::WatchClient,
 };
 use kvraft_server::{Server, ServerConfig};
 use serde_json::{Value, json};
@@ -18,10 +17,7 @@ use tokio::{
 };
 use tonic::codegen::http::Request;
 
-use super::{
-    apply, bounded_test, connect, free_address, range_request, read_all, send_http, start_single,
-    until,
-};
+use super::{apply, bounded_test, free_address, read_all, send_http, start_single, until};
 
 async fn start() -> (Server, TempDir) {
     start_with(|_| {}).await

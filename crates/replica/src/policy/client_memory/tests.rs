@@ -103,7 +103,7 @@ fn random_demands_stay_within_the_pool_and_are_all_served() {
                 grants.insert(0, grant);
             }
             let total_bytes: usize = grants.iter().map(|it| it.size_bytes).sum();
-            assert!(matches!(total_bytes, ..=100 | 500..=600), "seed {seed}");
+            assert!(matches!(total_bytes, 0..=100 | 500..=600), "seed {seed}");
         }
         assert_eq!(memory.used_bytes(Pool::Responses), 0, "seed {seed}");
     }
