@@ -180,7 +180,8 @@ impl Checker<'_> {
         for finding in reports.iter().flat_map(findings) {
             // The retry of an unguarded write-back can overwrite a newer value, too.
             let is_implied = mistake == "lost-update" && finding["mistake"] == "duplicate-write";
-            ensure!(finding["mistake"] == mistake || is_implied, "unexpected finding: {finding:#}");
+            let is_allowed = is_implied || is_intended_overwrite(finding);
+            ensure!(finding["mistake"] == mistake || is_allowed, "unexpected finding: {finding:#}");
         }
         let is_expected = |finding: &Value| finding["mistake"] == mistake;
         let count = reports.iter().filter(|it| findings(it).iter().any(is_expected)).count();
@@ -197,8 +198,10 @@ impl Checker<'_> {
     fn expect_nothing(&self, seed_count: u64, flags: &str, command: &[OsString]) -> Result<()> {
         let reports = self.sweep(seed_count, flags, command)?;
         for report in &reports {
+            let is_allowed = report["verdict"] == "suspicious"
+                && findings(report).iter().all(is_intended_overwrite);
             ensure!(
-                report["verdict"] == "clean",
+                report["verdict"] == "clean" || is_allowed,
                 "false positive for a correct program: {report:#}"
             );
         }
@@ -227,6 +230,14 @@ impl Checker<'_> {
         ensure!(u64::try_from(reports.len())? == seed_count, "not all seeds ran: {errors}");
         Ok(reports)
     }
+}
+
+/// The threads of `Publish.java` read and overwrite each other's value on purpose. Requests cannot
+/// show that, so a lost update may be suspected, but not proven.
+fn is_intended_overwrite(finding: &Value) -> bool {
+    finding["mistake"] == "lost-update"
+        && finding["key"] == "latest"
+        && finding["is_proven"] == false
 }
 
 fn findings(report: &Value) -> &[Value] {

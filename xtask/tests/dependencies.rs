@@ -124,7 +124,7 @@ const LAYERS: [(&str, &str); 8] = [
     ),
     ("kv", "types api index state read machine watch"),
     ("server", "os config disk observe net peers runtime api daemons"),
-    ("cli", "output common keys access admin data testing prompt daemons arguments"),
+    ("cli", "allocator output common keys access admin data testing prompt daemons arguments"),
     ("store", "error note options directory journal table space recovery offline"),
     ("replica", "messages budget identity integrity lanes policy startup flight"),
     ("client", "error diagnosis connection api recipes"),

@@ -113,12 +113,13 @@ fn command_reference_matches_help() {
 }
 
 /// The meaning of each label.
-const LABELS: [(&str, &str); 21] = [
+const LABELS: [(&str, &str); 22] = [
     ("alarm_type", "`NOSPACE` or `CORRUPT`"),
     ("class", "the queue: `write`, `linearizable_read` or `local_read`"),
     ("client", "the address of a client's connection"),
     ("client_api_version", "the version that the client reports, or `unknown`"),
     ("cluster_version", "the major and minor version of the etcd API"),
+    ("connection", "`open`, or `closed` if the server has disconnected the client"),
     ("From", "the sending peer's member id"),
     ("grpc_code", "the status code, such as `OK` or `Unavailable`"),
     ("grpc_method", "the method, such as `Put`"),
@@ -137,12 +138,14 @@ const LABELS: [(&str, &str); 21] = [
     ("type", "`unary` or `stream`"),
 ];
 
-/// Metrics that have series only with TLS or while requests are queued, and their label.
-const CONDITIONAL_LABELS: [(&str, &str); 4] = [
+/// Metrics that have series only with TLS, queued requests or stalled clients, and their labels.
+const CONDITIONAL_LABELS: [(&str, &str); 6] = [
     ("kvraft_certificate_expiring", "setting"),
     ("kvraft_certificate_expiry_timestamp_seconds", "setting"),
     ("kvraft_client_queued_requests", "client"),
     ("kvraft_prefix_queued_requests", "prefix"),
+    ("kvraft_stalled_client_bytes", "client"),
+    ("kvraft_stalled_client_bytes", "connection"),
 ];
 
 #[derive(Default)]
@@ -185,8 +188,8 @@ fn scrape_cluster() -> BTreeMap<String, Metric> {
     nodes[0].wait(&["quota", "set", "k", "1MiB"], |_| true);
     let mut metrics = BTreeMap::new();
     for (name, label) in CONDITIONAL_LABELS {
-        let labels = Some(BTreeSet::from([label.to_owned()]));
-        metrics.insert(name.to_owned(), Metric { labels, ..Metric::default() });
+        let metric: &mut Metric = metrics.entry(name.to_owned()).or_default();
+        metric.labels.get_or_insert_default().insert(label.to_owned());
     }
     nodes[0].wait_for(|| {
         for node in &nodes {

@@ -37,7 +37,7 @@ async fn recording_continues_after_its_folder_is_deleted() {
     fs::remove_dir_all(&flight).unwrap();
     // Continue until the ring has also evicted the deleted file.
     until(async || {
-        drop(kv.put(put_request("k", vec![7; 100 << 10])).await);
+        drop(kv.put(put_request("k", vec![7; 1000])).await);
         newest(&flight) > Some(first + 5)
     })
     .await;

@@ -264,7 +264,7 @@ async fn parallel_reads_and_deletions_wait_for_memory() {
     };
     join_all(fixture.pairs.iter().cycle().take(64).map(read)).await;
     // This pair is not deferred, so its reads are repeated after their wait.
-    join_all([&fixture.pairs[4]; 200].map(read)).await;
+    join_all(std::iter::repeat_n(&fixture.pairs[4], 200).map(read)).await;
     let delete = async |pair: &KeyValue| {
         let key = pair.key.clone();
         let delete = pb::DeleteRangeRequest { key, prev_kv: true, ..Default::default() };
