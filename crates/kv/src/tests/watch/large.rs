@@ -149,7 +149,7 @@ fn large_deletion_holds_no_previous_value_and_outlives_a_compaction() {
     let mut fixture = Fixture::default();
     let value = |number: u8| vec![number; VALUE_SIZE_BYTES];
     for number in 10..60 {
-        fixture.machine.request(put(&format!("k{number}"), value(number)));
+        fixture.machine.request(put(format!("k{number}"), value(number)));
     }
     let all = WatchRequest { range_end: "l".into(), prev_kv: true, ..watch_key("k") };
     let fragmented = WatchRequest { fragment: true, ..all.clone() };
