@@ -40,15 +40,19 @@ impl Service {
             return Ok(());
         }
         // These streams have their own timeout for a missing leader, and wait at each message.
-        if ends_without_leader(path) && !self.status_cache().has_leader() {
+        let is_stream = ends_without_leader(path);
+        if is_stream && !self.status_cache().has_leader() {
             return Ok(());
         }
-        let Some(_memory) = self.0.driver.request_memory().hold(size_bytes) else {
-            return Err(match gate.is_following() {
-                true => errors::use_another_server(),
-                false => errors::failed(Failure::Busy),
-            });
-        };
+        let reservation = self.0.driver.request_memory().hold(size_bytes);
+        if reservation.is_none() && gate.is_following() {
+            return Err(errors::use_another_server());
+        }
+        // A full queue must not cost a client its lease or watch. A stream needs no more memory
+        // while it waits than once it is open.
+        if reservation.is_none() && !is_stream {
+            return Err(errors::failed(Failure::Busy));
+        }
         // Boxed, because few requests need this future, and it would enlarge all of them.
         match Box::pin(self.wait_for_permissions()).await {
             Err(status) if path == "/etcdserverpb.Auth/Authenticate" => {
