@@ -382,9 +382,13 @@ async fn peers_are_verified_in_both_directions() {
         let tls = ours.issue(name, serial, YEAR_FAR);
         let incoming = ask_members(&address, &tls).await.unwrap_err();
         assert!(incoming.contains(alert), "{name} connects: {incoming}");
-        let (stream, _) = third.accept().await.unwrap();
-        let outgoing = Acceptor::new(&tls, &[]).unwrap().accept(stream).await.unwrap_err();
-        assert!(outgoing.to_string().contains(alert), "{name} is dialled: {outgoing}");
+        // The backlog can hold connections whose handshake has already timed out.
+        until(async || {
+            let (stream, _) = third.accept().await.unwrap();
+            let outgoing = Acceptor::new(&tls, &[]).unwrap().accept(stream).await.unwrap_err();
+            outgoing.to_string().contains(alert)
+        })
+        .await;
     }
     drop(third);
     ask_members(&address, &configs[1].peer_tls).await.unwrap();
