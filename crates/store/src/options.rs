@@ -55,7 +55,7 @@ impl Options {
     /// so any sustained load fills it. The system's page cache holds the same pages.
     #[must_use]
     pub fn page_cache_bytes(&self) -> usize {
-        const UNDIVIDED_BYTES_MAX: usize = 16 << 20;
-        (self.cache_size_bytes / 4).max(self.cache_size_bytes.min(UNDIVIDED_BYTES_MAX))
+        const UNDIVIDED_BYTES_MAX: usize = 8 << 20;
+        (self.cache_size_bytes / 8).max(self.cache_size_bytes.min(UNDIVIDED_BYTES_MAX))
     }
 }

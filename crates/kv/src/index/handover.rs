@@ -23,8 +23,11 @@ use crate::{
 /// Scaling to fewer keys would save little memory, and cause more merges.
 const SCALED_KEY_COUNT_MIN: u64 = 1 << 17;
 
-/// Enough for about three entries of each live key.
-const CACHE_BYTES_PER_KEY: u64 = 64;
+/// Enough for about two entries of each live key.
+const CACHE_BYTES_PER_KEY: u64 = 48;
+
+/// The number of changes at which an index moves to the disk. The move briefly doubles its memory.
+const IN_MEMORY_COUNT_MAX: u64 = 1 << 17;
 
 /// The sizes of the key index's parts. They are local to a member and never affect a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,7 +210,8 @@ impl Index {
         let options = self.manifest().map_or(self.options, |it| self.options.scaled_to(it));
         let is_full = self.active.is_full(&options, 1);
         let Some(disk) = &mut self.disk else {
-            if is_full && meta.cluster_version >= VERSION_STORAGE && !self.is_disk_requested {
+            let is_large = is_full || self.active.totals.change_count >= IN_MEMORY_COUNT_MAX;
+            if is_large && meta.cluster_version >= VERSION_STORAGE && !self.is_disk_requested {
                 self.is_disk_requested = true;
                 self.requests
                     .push(RequestKind::Create { size_bytes: self.active.run_size_bytes() });

@@ -90,6 +90,13 @@ const READING_TIME_MAX: Duration = Duration::from_millis(50);
 /// `step` may have another cause than reads.
 const SLICE_PARTS: usize = 8;
 
+/// Writing a small entry takes several times its size in memory, so the number of entries also
+/// starts a checkpoint: one entry for this much of `checkpoint_size_bytes`.
+const CHECKPOINT_BYTES_PER_ENTRY: u64 = 2 << 10;
+
+/// A checkpoint of fewer entries would save little memory, and cost as many syncs.
+const CHECKPOINT_ENTRY_COUNT_MIN: u64 = 4096;
+
 /// Applies committed entries in order to the key-value state.
 ///
 /// Invariants:
@@ -574,6 +581,14 @@ impl MachineLane {
         self.readings.iter().map(|(_, reading)| reading.size_bytes()).sum()
     }
 
+    fn has_full_checkpoint(&self) -> bool {
+        let size_bytes_max = self.options.checkpoint_size_bytes;
+        let count_max = size_bytes_max as u64 / CHECKPOINT_BYTES_PER_ENTRY;
+        let count = self.kv.applied().index.0 - self.checkpointed_upto.index.0;
+        self.kv.overlay_size_bytes() >= size_bytes_max
+            || count >= count_max.max(CHECKPOINT_ENTRY_COUNT_MIN)
+    }
+
     fn checkpoint(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
         if self.pending_checkpoint_at.is_some() {
             return;
@@ -583,8 +598,7 @@ impl MachineLane {
             return;
         }
         let due = *self.checkpoint_due.get_or_insert(now + self.options.checkpoint_interval);
-        let full = self.options.checkpoint_size_bytes <= self.kv.overlay_size_bytes();
-        if now < due && !full {
+        if now < due && !self.has_full_checkpoint() {
             return;
         }
         self.checkpoint_due = None;
