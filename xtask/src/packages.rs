@@ -36,7 +36,12 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     system.dpkg(&["--install"], &package)?;
     let users = fs::read_to_string(system.path("/etc/passwd"))?;
     ensure!(users.starts_with("kvraft:"), "the package did not create its user: {users}");
-    for file in ["man/man1/kvraft-member-add.1.gz", "bash-completion/completions/kvraft"] {
+    for file in [
+        "man/man1/kvraft-member-add.1.gz",
+        "bash-completion/completions/kvraft",
+        "doc/kvraft/docs/guides/operations.md",
+        "doc/kvraft/docs/images/dashboard.png",
+    ] {
         ensure!(system.path("/usr/share").join(file).is_file(), "the package lacks {file}");
     }
     let unit = system.path("/usr/lib/systemd/system/kvraft.service");
