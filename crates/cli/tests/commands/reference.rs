@@ -10,8 +10,8 @@ use std::{
 use expect_test::expect_file;
 
 use crate::{
-    nodes::{KVRAFT, found, nodes, success},
-    shell::repository_path,
+    nodes::{KVRAFT, cluster, folder, found, nodes, success},
+    shell::{code_blocks, repository_path, run_script},
 };
 
 fn assert_page(name: &str, text: &str) {
@@ -24,7 +24,17 @@ fn help_items(command: &[&str]) -> Vec<String> {
     // variables, and wraps at `COLUMNS`.
     let output = Command::new(KVRAFT).args(command).arg("--help").env_clear().output().unwrap();
     let mut items: Vec<String> = Vec::new();
-    for line in success(&output).lines().map(str::trim_end).filter(|line| !line.is_empty()) {
+    let mut is_in_here_document = false;
+    for line in success(&output).lines().map(str::trim_end) {
+        if line.ends_with("<<'END'") {
+            is_in_here_document = true;
+        } else if line.trim_start() == "END" {
+            is_in_here_document = false;
+        }
+        // The empty lines of an example's input have a meaning.
+        if line.is_empty() && !is_in_here_document {
+            continue;
+        }
         match items.last_mut() {
             Some(item) if is_flag(item) && line.starts_with("       ") => {
                 *item += &format!("\n{line}");
@@ -110,6 +120,19 @@ fn command_reference_matches_help() {
         page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", items.join("\n")));
     }
     assert_page("commands.md", &page);
+}
+
+#[test]
+fn transaction_example_runs() {
+    let blocks = code_blocks("docs/reference/commands.md", "text");
+    let help = blocks.iter().find(|block| block.contains("kvraft txn <<")).unwrap();
+    let (_, example) = help.split_once("Example:").unwrap();
+    let example = example.replace("\n  ", "\n");
+    let nodes = cluster("reference-txn", 1);
+    nodes[0].put("color", "blue");
+    let script = format!("export KVRAFT_ENDPOINTS={}{example}", nodes[0].client);
+    let output = run_script(&folder("reference-txn-shell"), &script);
+    assert!(output.starts_with("SUCCESS") && output.contains("green"), "{output}");
 }
 
 /// The meaning of each label.

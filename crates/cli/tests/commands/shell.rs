@@ -17,7 +17,8 @@ mkdir -p bin
 cat >bin/kvraft <<'END'
 #!/bin/sh
 case $1 in
-put | get | client | status | move-leader | user | role | auth) set -- --command-timeout 4m "$@" ;;
+put | get | txn | client | status | move-leader | user | role | auth)
+    set -- --command-timeout 4m "$@" ;;
 esac
 exec "$PROGRAM" "$@"
 END
