@@ -2,6 +2,7 @@
 # A continuous backup has the job name "kvraft-backup".
 #
 # The label "finding" names the matching finding of `kvraft status`, which prints the next command.
+# The annotation "runbook" is the procedure's path in the repository, or in /usr/share/doc/kvraft.
 # Test a change with: promtool test rules alerts.test.yml
 groups:
   - name: kvraft
@@ -11,6 +12,7 @@ groups:
         for: 1m
         labels: {severity: critical, finding: no-quorum}
         annotations:
+          runbook: docs/guides/operations.md#failures
           summary: "No server of {{ $labels.cluster }} knows a leader."
 
       - alert: KvraftServerDown
@@ -18,6 +20,7 @@ groups:
         for: 3m
         labels: {severity: warning, finding: member-down}
         annotations:
+          runbook: docs/guides/operations.md#failures
           summary: "{{ $labels.instance }} is down."
 
       - alert: KvraftNoLeader
@@ -27,6 +30,7 @@ groups:
         for: 1m
         labels: {severity: warning, finding: cut-off}
         annotations:
+          runbook: docs/guides/operations.md#failures
           summary: "{{ $labels.instance }} has no contact with the leader."
 
       # A server that is down counts as the voter or learner that it last was.
@@ -44,12 +48,14 @@ groups:
         for: 5m
         labels: {severity: warning, finding: no-fault-tolerance}
         annotations:
+          runbook: docs/guides/operations.md#failures
           summary: "{{ $labels.cluster }} cannot tolerate another failure."
 
       - alert: KvraftFrequentElections
         expr: increase(etcd_server_leader_changes_seen_total{job="etcd"}[15m]) > 3
         labels: {severity: warning}
         annotations:
+          runbook: docs/guides/operations.md#slow-servers
           summary: "{{ $labels.instance }} has seen frequent elections. Check disks and links."
 
       - alert: KvraftStalled
@@ -57,6 +63,7 @@ groups:
         for: 1m
         labels: {severity: critical, finding: stalled}
         annotations:
+          runbook: docs/guides/operations.md#stalled-servers
           summary: "{{ $labels.instance }} is stalled."
 
       # The percentile adds a disk that is slow only at times.
@@ -68,6 +75,7 @@ groups:
         for: 10m
         labels: {severity: warning, finding: slow-disk}
         annotations:
+          runbook: docs/guides/operations.md#slow-servers
           summary: "Syncs on {{ $labels.instance }} take {{ $value | humanizeDuration }}."
 
       - alert: KvraftSlowLink
@@ -77,6 +85,7 @@ groups:
         for: 10m
         labels: {severity: warning, finding: slow-link}
         annotations:
+          runbook: docs/guides/operations.md#slow-servers
           summary: "Round trips from {{ $labels.instance }} to member {{ $labels.To }} are slow."
 
       # Servers are scraped at different times, so the offset must exceed the scrape interval.
@@ -87,6 +96,7 @@ groups:
         for: 3m
         labels: {severity: warning, finding: lagging}
         annotations:
+          runbook: docs/guides/operations.md#slow-servers
           summary: "{{ $labels.instance }} is more than a minute behind."
 
       - alert: KvraftLowSpace
@@ -97,12 +107,14 @@ groups:
           )
         labels: {severity: warning, finding: disk-space}
         annotations:
+          runbook: docs/guides/operations.md#low-disk-space
           summary: "The disk of {{ $labels.instance }} is nearly full."
 
       - alert: KvraftOutOfSpace
         expr: kvraft_disk_nearly_full == 1
         labels: {severity: critical, finding: disk-space}
         annotations:
+          runbook: docs/guides/operations.md#low-disk-space
           summary: "{{ $labels.instance }} has reached its disk reserve or its quota."
 
       # The quota's metric includes the free pages, which do not count towards it.
@@ -115,6 +127,7 @@ groups:
         for: 1m
         labels: {severity: warning, finding: quota}
         annotations:
+          runbook: docs/guides/operations.md#quota
           summary: "The database of {{ $labels.instance }} is near its size limit."
 
       - alert: KvraftPrefixQuotaNearlyFull
@@ -122,6 +135,7 @@ groups:
         for: 1m
         labels: {severity: warning, finding: quota}
         annotations:
+          runbook: docs/guides/overload.md#quotas
           summary: "The keys under {{ $labels.prefix }} are near their quota."
 
       - alert: KvraftUncompactedHistory
@@ -135,12 +149,14 @@ groups:
         for: 1h
         labels: {severity: warning, finding: uncompacted-history}
         annotations:
+          runbook: docs/guides/space.md#finding-what-uses-the-space
           summary: "The history of {{ $labels.cluster }} is not being compacted."
 
       - alert: KvraftRootPasswordIgnored
         expr: kvraft_root_password_ignored == 1
         labels: {severity: critical, finding: authentication}
         annotations:
+          runbook: docs/guides/security.md#users-and-roles
           summary: "{{ $labels.instance }} has a root password, but authentication is disabled."
 
       - alert: KvraftDamagedData
@@ -149,12 +165,14 @@ groups:
           or sum without (part) (kvraft_damaged_pieces) > 0
         labels: {severity: warning, finding: damage}
         annotations:
+          runbook: docs/guides/operations.md#damaged-data
           summary: "{{ $labels.instance }} has found damaged data."
 
       - alert: KvraftLostData
         expr: kvraft_lost_records > 0
         labels: {severity: critical, finding: damage}
         annotations:
+          runbook: docs/guides/operations.md#damaged-data
           summary: "No peer has supplied the damaged records of {{ $labels.instance }}."
 
       - alert: KvraftDiverged
@@ -162,12 +180,14 @@ groups:
           max by (cluster, server_id) (etcd_debugging_server_alarms{alarm_type="CORRUPT"}) == 1
         labels: {severity: critical, finding: damage}
         annotations:
+          runbook: docs/guides/operations.md#damaged-data
           summary: "Member {{ $labels.server_id }} has diverged, and writes are stopped."
 
       - alert: KvraftCertificateExpiring
         expr: kvraft_certificate_expiring == 1
         labels: {severity: warning, finding: certificate}
         annotations:
+          runbook: docs/guides/security.md#renewing-and-revoking-certificates
           summary: "The {{ $labels.setting }} of {{ $labels.instance }} expires soon."
 
       - alert: KvraftClocksDiffer
@@ -178,6 +198,7 @@ groups:
         for: 5m
         labels: {severity: warning, finding: clock}
         annotations:
+          runbook: docs/guides/operations.md#finding-what-is-wrong
           summary: "The clocks of {{ $labels.cluster }} differ by over half a token's lifetime."
 
       - alert: KvraftLowMemory
@@ -185,6 +206,7 @@ groups:
         for: 5m
         labels: {severity: warning, finding: low-memory}
         annotations:
+          runbook: docs/guides/operations.md#finding-what-is-wrong
           summary: "{{ $labels.instance }} is near its memory limit."
 
       # The ranges keep these two alerts pending while a failing backup restarts.
@@ -193,6 +215,7 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
+          runbook: docs/guides/production.md#backup-alerts
           summary: "The backup of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old."
 
       - alert: KvraftBackupNotRestorable
@@ -200,6 +223,7 @@ groups:
         for: 30m
         labels: {severity: critical}
         annotations:
+          runbook: docs/guides/production.md#backup-alerts
           summary: "The backup of {{ $labels.cluster }} has no base for its newest changes."
 
       - alert: KvraftBackupDown
@@ -209,4 +233,5 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
+          runbook: docs/guides/production.md#backup-alerts
           summary: "The backup of {{ $labels.cluster }} is down, or cannot start."

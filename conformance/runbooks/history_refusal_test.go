@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	guidePath    = "../../docs/guides/replacing-etcd.md"
+	guidePath    = "../../docs/guides/etcd-troubleshooting.md"
 	guideHeading = "## If a server does not start\n"
 	// endlessWait is the time after which servers that log the same causes count as refusing.
 	endlessWait = 12 * time.Second

@@ -1,6 +1,7 @@
-//! Checks that links between documents point to existing files and headings.
+//! Checks that links between documents point to existing files and headings, and that quoted code
+//! and commands match their sources.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 #[test]
@@ -50,5 +51,53 @@ fn a_link_needs_its_heading() {
     assert!(leads_somewhere(&readme, "docs/guides/replacing-etcd.md#with-etcds-flags"));
     for link in ["#no-such-heading", "docs/guides/operations.md#first-steps", "docs/nothing.md"] {
         assert!(!leads_somewhere(&readme, link), "{link}");
+    }
+}
+
+fn repository_path(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(repository_path(path)).expect(path)
+}
+
+#[test]
+fn every_alert_links_to_a_procedure() {
+    let rules = read("packaging/alerts.yml");
+    let (_, alerts) = rules.split_once("- alert: ").expect("the file has alerts");
+    for alert in alerts.split("- alert: ") {
+        let link = alert.lines().find_map(|line| line.trim().strip_prefix("runbook: "));
+        let exists = link.is_some_and(|link| leads_somewhere(&repository_path("README.md"), link));
+        assert!(exists, "the annotation `runbook` is missing or broken in {alert}");
+    }
+}
+
+/// `cargo xtask check-vm` follows the guide.
+#[test]
+fn readme_replaces_etcd_with_the_commands_of_the_guide() {
+    let readme = read("README.md");
+    let section = readme.split("\n## ").find(|it| it.starts_with("Replace etcd"));
+    let commands: Vec<_> = section.expect("the section").split('`').skip(1).step_by(2).collect();
+    assert!(!commands.is_empty());
+    let guide = read("docs/guides/replacing-etcd.md");
+    let mut lines = guide.lines();
+    for command in commands {
+        assert!(lines.any(|line| line.trim() == command), "not the guide's next step: {command}");
+    }
+}
+
+/// Each excerpt must be in a file that its step links to.
+#[test]
+fn raft_excerpts_match_the_code() {
+    let without_spaces = |text: &str| text.split_whitespace().collect::<String>();
+    let page = read("docs/internals/raft.md");
+    let parts: Vec<_> = page.split("```").collect();
+    assert!(parts.len() > 1, "the page has no excerpt");
+    for pair in parts.chunks_exact(2) {
+        let step = pair[0].trim_end().lines().next_back().expect("text precedes an excerpt");
+        let excerpt = without_spaces(pair[1].trim_start_matches("rust"));
+        let mut files = step.split("](../../").skip(1).filter_map(|rest| rest.split(')').next());
+        assert!(files.any(|file| without_spaces(&read(file)).contains(&excerpt)), "{}", pair[1]);
     }
 }

@@ -4,6 +4,7 @@
 
 mod backup;
 mod bad_input;
+mod ca_replacement;
 #[cfg(target_os = "linux")]
 mod chaos;
 mod continuous;
