@@ -275,6 +275,8 @@ pub struct Restored {
     pub has_auth: bool,
     /// CRC-32C over all records, computed like etcd's `Hash`.
     pub(super) sum: u32,
+    /// The total size of the records' keys.
+    pub(super) keys_size_bytes: u64,
 }
 
 /// Restores a file into an empty directory, as the data directory of a new cluster.
@@ -328,6 +330,7 @@ fn fill(
         without_lease: BTreeMap::new(),
         last: (0, 0),
         record_count: 0,
+keys_size_bytes: 0,
         sum: checksum(KEY.as_bytes()),
         lease_sum: 0,
     };
@@ -365,6 +368,7 @@ fn fill(
         role_count,
         has_auth: accounts.status.enabled,
         sum: copy.sum,
+keys_size_bytes: copy.keys_size_bytes,
     })
 }
 
@@ -395,6 +399,7 @@ struct RestoreState {
     /// The revision and sub-revision of the last record.
     last: (i64, u32),
     record_count: u64,
+keys_size_bytes: u64,
     sum: u32,
     lease_sum: u32,
 }
@@ -474,6 +479,7 @@ impl RestoreState {
             self.without_lease.remove(record.key);
         }
         self.record_count += 1;
+self.keys_size_bytes += record.key.len() as u64;
         self.sum = checksum_append(checksum_append(self.sum, key), row);
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(row));
         Ok(self.filling.add(TableOp::Put { table: TableId::Records, key, value })?)
