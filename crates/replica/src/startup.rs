@@ -23,6 +23,7 @@ mod reclaim;
 mod rejoin;
 mod responses;
 mod root_password;
+mod start_revision;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +46,7 @@ pub use self::{
         is_quorum_responding,
     },
     root_password::{RootConditions, RootFile, RootStep},
+    start_revision::{START_REVISION_MAX, start_revision_at},
 };
 
 /// A server changes its derived ids at most this often: before its first start, and once after it.
