@@ -7,7 +7,8 @@ use std::ops::ControlFlow;
 
 use kvraft_base::{Disk, Index, Instant, Records, Revision, TableId, checksum, checksum_append};
 use kvraft_kv::{
-    Answer, HashKvResponse, IndexContext, IndexOptions, Indexer, Kv, Query, Requester, Versions,
+    Answer, HashKvResponse, IndexContext, IndexOptions, Indexer, Kv, Query, Requester,
+    VERSION_STORAGE, Versions,
 };
 use kvraft_store::{Options, Table};
 
@@ -32,7 +33,19 @@ const SLICE_SIZE_BYTES: usize = 2 << 20;
 /// # Panics
 /// If the state machine's response does not match the query.
 pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, BackupError> {
-    let (kv, table) = read_back(disk, restored, &mut |_| true)?;
+    verify_with_progress(disk, restored, &mut |_| true)
+}
+
+/// As [`verify`], with the `progress` of [`verify_without_hash`].
+///
+/// # Errors
+/// As [`verify`], and if `progress` cancels.
+pub fn verify_with_progress(
+    disk: &dyn Disk,
+    restored: &Restored,
+    progress: &mut Progress<'_>,
+) -> Result<HashKvResponse, BackupError> {
+    let (kv, table) = read_back(disk, restored, progress)?;
     newest_hash(&kv, &table.reader().view()?)
 }
 
@@ -58,12 +71,12 @@ fn read_back(
     let mut table = kvraft_store::open(disk, &options, None)?.table;
     let is_large = restored.record_count >= MEMTABLE_COUNT_MAX
         || restored.keys_size_bytes >= MEMTABLE_KEYS_SIZE_BYTES_MAX;
-    if is_large {
+    if is_large && restored.cluster_version >= VERSION_STORAGE {
         build_index(disk, &mut table, index_options(restored), progress)?;
     }
     let reader = table.reader();
     let mut kv = Kv::load(&reader, Versions::OF_BUILD)?;
-kv.set_index_options(index_options(restored));
+    kv.set_index_options(index_options(restored));
     // Checksum the table's rows directly. The state machine's hash skips compacted records, which
     // the backup file may still contain.
     let (mut found, mut is_cancelled) = (checksum(KEY.as_bytes()), false);
@@ -95,7 +108,7 @@ fn index_options(restored: &Restored) -> IndexOptions {
 fn build_index(
     disk: &dyn Disk,
     table: &mut Table,
-options: IndexOptions,
+    options: IndexOptions,
     progress: &mut Progress<'_>,
 ) -> Result<(), BackupError> {
     let reader = table.reader();
