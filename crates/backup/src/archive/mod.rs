@@ -19,6 +19,7 @@ mod item;
 mod marks;
 mod sequencer;
 mod timeline;
+mod window;
 mod writer;
 
 use std::fmt;
