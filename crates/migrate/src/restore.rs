@@ -7,6 +7,8 @@
 pub(crate) mod point;
 pub(crate) mod source;
 mod target;
+#[cfg(test)]
+mod tests;
 
 use std::path::Path;
 
