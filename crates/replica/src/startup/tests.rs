@@ -127,6 +127,25 @@ fn server_that_has_found_etcds_data_never_founds_a_cluster() {
 }
 
 #[test]
+fn no_empty_cluster_is_founded_while_a_member_has_restore_from() {
+    let restoring = vec![(address(2), RestoreReport::default())];
+    let beside = Responses { restoring, ..Responses::default() };
+    for disk in [DiskState::Empty, DiskState::Unused(ClusterId(8), MemberId(81))] {
+        for (has_restore, responses) in [(true, &Responses::default()), (false, &beside)] {
+            let outcome = decide(Settings { has_restore, ..rejoining() }, disk.clone(), responses);
+            assert!(outcome == Outcome::Refuse(Refusal::Restoring) && outcome.stops_server());
+        }
+    }
+}
+
+#[test]
+fn joining_or_forced_server_ignores_restore_from() {
+    for settings in [forcing(), Settings { role: Role::Joiner, ..settings() }] {
+        assert!(Restore::reason_to_ignore(&settings, true).is_some());
+    }
+}
+
+#[test]
 fn empty_server_with_etcds_flags_waits_beside_etcd() {
     let responses = Responses { etcd: vec![address(2)], ..Responses::default() };
     assert_eq!(decide(settings(), DiskState::Empty, &responses), Outcome::Wait(Missing::EtcdData));

@@ -298,12 +298,12 @@ fn open_all(folder: &Path, suffix: &str) -> Result<Vec<Box<dyn DiskFile>>, DiskE
     disk.list("")?.iter().filter(|name| name.ends_with(suffix)).map(|it| disk.open(it)).collect()
 }
 
-/// Whether an adoption has passed its commit point, but is not complete.
+/// Whether an adoption or a restore has passed its commit point, but is not complete.
 pub(super) fn is_committing(member: &Path) -> bool {
     exists(&member.join(ADOPTED)) && !guard::has_etcd_snap(member)
 }
 
-/// Completes an adoption that has passed its commit point. The caller holds the lock in `member`.
+/// Completes an adoption or a restore after its commit point. The caller holds the lock in `member`.
 pub(super) fn complete_adoption(data_dir: &Path, member: &Path) -> Result<(), DiskError> {
     let adopted = member.join(ADOPTED);
     if exists(&adopted.join(COLLECTED)) {
