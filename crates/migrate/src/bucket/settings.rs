@@ -4,11 +4,13 @@ use std::{collections::BTreeMap, env, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 use object_store::{
-    Certificate, ClientOptions, RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder},
+    ClientOptions, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder, Checksum},
     path::Path as Key,
 };
 use reqwest::Url;
+
+use super::connector::Connector;
 
 /// S3 allows keys of 1,024 bytes. An object's own name takes at most 75.
 const PREFIX_SIZE_BYTES_MAX: usize = 900;
@@ -65,12 +67,16 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
         ensure!(is_valid, "{name} must be a URL such as https://s3.example.com, not {url:?}");
         options = options.with_allow_http(is_http);
     }
-    if let Some(path) = variables.get("AWS_CA_BUNDLE") {
-        let roots = read_roots(Path::new(path)).with_context(|| format!("AWS_CA_BUNDLE {path}"))?;
-        options = options.with_no_system_certificates(true);
-        options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
+    let ca_file = variables.get("AWS_CA_BUNDLE").map(Path::new);
+    let tls = kvraft_tls::https_config(ca_file).context("AWS_CA_BUNDLE")?;
+    let options = options.with_no_system_certificates(ca_file.is_some());
+    let mut builder =
+        AmazonS3Builder::new().with_client_options(options).with_http_connector(Connector(tls));
+    // A bucket with Object Lock rejects uploads without a checksum.
+    let checksums = variables.get("AWS_REQUEST_CHECKSUM_CALCULATION");
+    if !checksums.is_some_and(|it| it.eq_ignore_ascii_case("when_required")) {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
-    let mut builder = AmazonS3Builder::new().with_client_options(options);
     for (name, value) in variables {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
             builder = builder.with_config(key, value);
@@ -82,12 +88,6 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
     let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     let built = builder.with_bucket_name(bucket).with_retry(retry).build();
     built.map_err(|error| anyhow::anyhow!(super::store::root_cause(&error))).context("S3 settings")
-}
-
-fn read_roots(path: &Path) -> Result<Vec<Certificate>> {
-    let roots = Certificate::from_pem_bundle(&kvraft_input::Limit::CREDENTIALS.read_file(path)?)?;
-    ensure!(!roots.is_empty(), "the file has no certificate in PEM format");
-    Ok(roots)
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Saves new bases (full backups) in the background, and deletes expired ones.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant, SystemTime},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use indicatif::HumanBytes;
@@ -8,7 +11,7 @@ use kvraft_backup::{
     EtcdFile,
     archive::{Archive, base_name},
 };
-use kvraft_base::{DiskFile, Revision};
+use kvraft_base::{DiskErrorKind, DiskFile, Revision};
 use kvraft_client::Error;
 use kvraft_kv::Metadata;
 use tokio::task::JoinSet;
@@ -106,6 +109,8 @@ pub(super) struct Bases {
     /// The size of the changes saved since the newest full backup.
     changes_size_bytes: u64,
     is_disk_full: bool,
+    /// Whether a file was lost since the last base was saved.
+    is_replacement_due: bool,
 }
 
 impl Bases {
@@ -114,6 +119,7 @@ impl Bases {
     pub(super) fn new(backup: Backup, policy: Policy) -> Self {
         backup.destination.discard(PARTIAL_FILE);
         backup.destination.discard(ACCOUNTS_FILE);
+        backup.metrics.set_base_interval(policy.base_every);
         Self {
             backup,
             policy,
@@ -124,6 +130,7 @@ impl Bases {
             failure_count: 0,
             changes_size_bytes: 0,
             is_disk_full: false,
+            is_replacement_due: false,
         }
     }
 
@@ -132,13 +139,43 @@ impl Bases {
         let destination = &self.backup.destination;
         let archive = Archive::open(destination.disk())?;
         let newest = archive.bases().last().copied();
+        self.newest = None;
         if let Some(name) = newest.map(base_name) {
             let (file, saved) = (destination.disk().open(&name)?, destination.saved_at(&name)?);
             self.newest = Some(Base::read(&*file, saved).context(name)?);
         }
-        self.unbroken_after = archive.unbroken_after(newest.unwrap_or_default())?;
+        let intact_after = destination.intact_after().unwrap_or(Revision(i64::MAX));
+        self.unbroken_after = archive.unbroken_after(newest.unwrap_or_default())?.max(intact_after);
         self.changes_size_bytes = archive.size_bytes_after(newest.unwrap_or_default())?;
         self.remove_expired()
+    }
+
+    /// Whether a loss is not reported yet.
+    pub(super) fn has_losses(&self) -> bool {
+        self.backup.destination.has_losses() || self.lost_base().is_some()
+    }
+
+    /// Reports lost files, and schedules a new base if there are any. Call [`Self::scan`] next.
+    pub(super) fn report_losses(&mut self) {
+        let Backup { destination, metrics, reporter, .. } = &self.backup;
+        let losses: BTreeSet<_> =
+            self.lost_base().into_iter().chain(destination.take_losses()).collect();
+        for file in losses {
+            self.is_replacement_due = true;
+            metrics.on_loss();
+            reporter.warn(&format!(
+                "{}: {file} is lost or damaged; saving a new base. Check for lifecycle rules and \
+                 cleanup jobs, and run 'kvraft backup --verify'",
+                destination.describe()
+            ));
+        }
+    }
+
+    /// The name of the newest base, if its file is gone.
+    fn lost_base(&self) -> Option<String> {
+        let name = base_name(self.newest.as_ref()?.revision);
+        let error = self.backup.destination.disk().open(&name).err()?;
+        (error.kind == DiskErrorKind::NotFound).then_some(name)
     }
 
     pub(super) fn on_changes_written(&mut self, size_bytes: u64) {
@@ -165,7 +202,8 @@ impl Bases {
         // without the later changes.
         let auth = metadata.map(Metadata::auth_status).transpose()?;
         let is_outdated = |base: &Base| {
-            auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
+            self.is_replacement_due
+                || auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
                 || base.saved.elapsed().unwrap_or_default() >= self.policy.base_every
                 || self.changes_size_bytes >= base.size_bytes.max(CHANGES_SIZE_BYTES_MIN)
         };
@@ -190,6 +228,7 @@ impl Bases {
             Ok((base, message)) => {
                 self.backup.reporter.info(&message)?;
                 (self.newest, self.failure_count) = (Some(base), 0);
+                self.is_replacement_due = false;
                 return self.remove_expired();
             }
             Err(error) => error,
