@@ -101,8 +101,8 @@ func podIP(name string) string {
 	return fmt.Sprint("127.0.1.", 2+slices.Index(serverPods, name))
 }
 
-func (n *node) writeFile(name, text string) {
-	n.check(os.WriteFile(filepath.Join(n.dir, name), []byte(text), 0o600))
+func (s *site) writeFile(name, text string) {
+	s.check(os.WriteFile(filepath.Join(s.dir, name), []byte(text), 0o600))
 }
 
 // reconcile stops deleted pods, starts new and exited ones, and updates their status.

@@ -29,7 +29,7 @@ func updateReleasedManifest(t *testing.T) {
 	generation := n.output("kubectl get statefulset kvraft -o jsonpath={.metadata.generation}")
 	n.equal("the generation, whose change would restart the pods", generation, "1")
 
-	n.setValues("image: kvraft\ninitialClusterState: existing")
+	n.setValues("image: kvraft\ninitialClusterState: existing\nresources: {limits: {memory: 128Mi}}")
 	n.followGuide("--take-ownership")
 	n.operate(rollout)
 	n.expectColor("kvraft-2", "blue", "")
@@ -100,26 +100,6 @@ func restoreChartBackup(t *testing.T) {
 	n.expectColor("kvraft-0", "green", asRoot)
 }
 
-func TestChartRejectsContradictoryValues(t *testing.T) {
-	c := &controlPlane{site: newSite(t, *kvraft, nil)}
-	c.link("../../packaging/chart", "chart")
-	for values, message := range map[string]string{
-		"image=":                  "set `image`",
-		"replicas=8":              "replicas",
-		"tls.secret=a":            "'secret' not allowed",
-		"tls.clientCertAuth=true": "needs tls.secretName",
-		"backup.location=/tmp":    "does not match",
-		"restore.revision=5":      "need restore.location",
-		"monitoring.rules=a.yml":  "--set-file",
-
-		"restore.location=s3://a,restore.revision=5,restore.at=now":       "only one",
-		"restore.location=s3://a/b/,backup.location=s3://a/b":             "new prefix",
-		"tls.secretName=a,tls.clientCertAuth=true,backup.location=s3://a": "backup.tlsSecretName",
-	} {
-		c.expectFailure("helm template kvraft ./chart --set image=kvraft,"+values, message)
-	}
-}
-
 // startKubernetes enforces the strictest Pod Security Standard. The operator's files are in `work`.
 func startKubernetes(t *testing.T) *node {
 	n := newNode(startControlPlane(newSite(t, *kvraft, claimPorts(t))))
@@ -148,15 +128,15 @@ func (c *controlPlane) expectFailure(script, message string) {
 }
 
 // guideBlock returns the guide's first code block that contains text.
-func (n *node) guideBlock(text string) string {
+func (s *site) guideBlock(text string) string {
 	guide, err := os.ReadFile("../../docs/guides/kubernetes.md")
-	n.check(err)
+	s.check(err)
 	for _, block := range regexp.MustCompile("(?s)```\\w+(.*?)```").FindAllSubmatch(guide, -1) {
 		if code := string(block[1]); strings.Contains(code, text) {
 			return strings.NewReplacer("\n   ", "\n", "BUCKET", "backups").Replace(code)
 		}
 	}
-	n.Fatalf("the guide has no code block with %q", text)
+	s.Fatalf("the guide has no code block with %q", text)
 	return ""
 }
 

@@ -1,4 +1,8 @@
-# The guide is docs/guides/kubernetes.md. Objects are named after the release, called NAME below.
+# The guide is docs/guides/kubernetes.md.
+
+# The name of the objects, called NAME below. The default is the release's name. Do not change it
+# after the installation: the volumes are named after it.
+fullnameOverride: ""
 
 # Required: the image that you have pushed, with its tag.
 image: ""
@@ -17,6 +21,7 @@ holdClusterVersion: 0
 extraArgs: []
 extraEnv: []
 
+# A request above its limit is lowered to the limit, also for the backup.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
 # Kubernetes rejects a later change of these.
@@ -31,6 +36,10 @@ affinity: {}
 disruptionBudget: true
 # An existing service account for all pods, such as one that has access to the bucket.
 serviceAccountName: ""
+priorityClassName: ""
+podAnnotations: {}
+# Omits the user and group 2379, for a platform that assigns a user and an fsGroup itself.
+omitUserIds: false
 
 tls:
   # A Secret with tls.crt, tls.key and ca.crt. Enables TLS for clients and peers.

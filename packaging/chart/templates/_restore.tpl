@@ -1,8 +1,8 @@
 {{/* The init container that restores an empty volume. */}}
 {{- define "kvraft.restore" -}}
-{{- $point := list .Values.restore.location }}
-{{- with .Values.restore.at }}{{ $point = append $point (print "--at=" .) }}{{ end }}
-{{- with int64 .Values.restore.revision }}{{ $point = append $point (print "--revision=" .) }}{{ end -}}
+{{- $point := list (.Values.restore).location }}
+{{- with (.Values.restore).at }}{{ $point = append $point (print "--at=" .) }}{{ end }}
+{{- with int64 (.Values.restore).revision }}{{ $point = append $point (print "--revision=" .) }}{{ end -}}
 - name: restore
   {{- include "kvraft.container" . | nindent 2 }}
   command:
@@ -23,14 +23,14 @@
     - name: PROBE_ADDRESSES
       value: >-
         {{- range until (int .Values.replicas) }}
-        {{ $.Release.Name }}-{{ . }}.{{ include "kvraft.domain" $ }}:{{ if $.Values.tls.secretName }}2381{{ else }}2379{{ end }}
+        {{ include "kvraft.name" $ }}-{{ . }}.{{ include "kvraft.domain" $ }}:{{ if ($.Values.tls).secretName }}2381{{ else }}2379{{ end }}
         {{- end }}
-  {{- with .Values.s3.secretName }}
+  {{- with (.Values.s3).secretName }}
   envFrom:
     - secretRef: {name: {{ quote . }}}
   {{- end }}
   resources:
-    {{- toYaml .Values.resources | nindent 4 }}
+    {{- include "kvraft.resources" .Values.resources | nindent 4 }}
   volumeMounts:
     - {name: data, mountPath: /var/lib/kvraft}
     - {name: tmp, mountPath: /tmp}

@@ -1,8 +1,11 @@
 {{- include "kvraft.validate" . }}
-{{- $name := .Release.Name }}
-{{- $tls := .Values.tls.secretName }}
+{{- $name := include "kvraft.name" . }}
+{{- $tls := (.Values.tls).secretName }}
 {{- $scheme := include "kvraft.scheme" . }}
 {{- $url := printf "%s://$(POD_NAME).%s" $scheme (include "kvraft.domain" .) }}
+{{- $retention := .Values.autoCompactionRetention }}
+{{- /* Helm reads a file's numbers as floats, and would print a million as 1e+06. */}}
+{{- if kindIs "float64" $retention }}{{ $retention = int64 $retention }}{{ end }}
 {{- $metricsPort := include "kvraft.metricsPort" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -20,8 +23,7 @@ spec:
     metadata:
       labels: {app: {{ $name }}}
       annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "{{ if $tls }}2381{{ else }}2379{{ end }}"
+        {{- include "kvraft.annotations" (dict "values" .Values "port" (ternary "2379" "2381" (not $tls))) | nindent 8 }}
     spec:
       {{- include "kvraft.pod" . | nindent 6 }}
       affinity:
@@ -36,7 +38,7 @@ spec:
                 labelSelector:
                   matchLabels: {app: {{ $name }}}
         {{- end }}
-      {{- if .Values.restore.location }}
+      {{- if (.Values.restore).location }}
       initContainers:
         {{- include "kvraft.restore" . | nindent 8 }}
       {{- end }}
@@ -60,7 +62,7 @@ spec:
             - --initial-cluster={{ include "kvraft.initialCluster" . }}
             - --initial-cluster-token=kubernetes
             # Without this, old revisions fill the volume.
-            - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            - --auto-compaction-retention={{ $retention }}
             {{- if gt (int .Values.replicas) 1 }}
             # A pod with an empty or damaged volume replaces its old member.
             - --auto-rejoin
@@ -75,9 +77,9 @@ spec:
             - --peer-cert-file=/etc/kvraft/tls/tls.crt
             - --peer-key-file=/etc/kvraft/tls/tls.key
             - --peer-trusted-ca-file=/etc/kvraft/tls/ca.crt
-            - {{ print "--peer-cert-allowed-cn=" (default $name .Values.tls.commonName) | quote }}
+            - {{ print "--peer-cert-allowed-cn=" (default $name (.Values.tls).commonName) | quote }}
             {{- end }}
-            {{- if .Values.tls.clientCertAuth }}
+            {{- if (.Values.tls).clientCertAuth }}
             - --trusted-ca-file=/etc/kvraft/tls/ca.crt
             - --client-cert-auth
             {{- end }}
@@ -86,7 +88,7 @@ spec:
             {{- end }}
           env:
             {{- include "kvraft.podVariables" . | nindent 12 }}
-            {{- with .Values.rootPassword.secretName }}
+            {{- with (.Values.rootPassword).secretName }}
             - name: ETCD_ROOT_PASSWORD
               valueFrom:
                 secretKeyRef: {name: {{ quote . }}, key: password}
@@ -124,19 +126,19 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 10
           resources:
-            {{- toYaml .Values.resources | nindent 12 }}
+            {{- include "kvraft.resources" .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvraft}
             {{- if $tls }}
             - {name: tls, mountPath: /etc/kvraft/tls, readOnly: true}
             {{- end }}
-      {{- if or $tls .Values.restore.location }}
+      {{- if or $tls (.Values.restore).location }}
       volumes:
         {{- if $tls }}
         - name: tls
           secret: {secretName: {{ quote $tls }}, defaultMode: 0440}
         {{- end }}
-        {{- if .Values.restore.location }}
+        {{- if (.Values.restore).location }}
         - {name: tmp, emptyDir: {}}
         {{- end }}
       {{- end }}
