@@ -43,8 +43,7 @@ func updateReleasedManifest(t *testing.T) {
 	n.expectColor("kvraft-0", "blue", "")
 	n.operate("kubectl delete pvc data-kvraft-2")
 	for _, name := range []string{"kvraft-1", "kvraft-2"} {
-		peer := name + ".kvraft-peers.default.svc:2380"
-		n.output(n.inPod("kvraft-0", "member add "+name+" --peer "+peer))
+		n.output(n.inPod("kvraft-0", addMember(name)))
 	}
 	n.setValues("replicas: 3")
 	n.followGuide(helmUpgrade)
@@ -53,7 +52,8 @@ func updateReleasedManifest(t *testing.T) {
 	n.output("kubectl apply --dry-run=server -f work/packaging/simulation-job.yml")
 }
 
-// The guide's cluster loses all its volumes, and is restored from its bucket.
+// The guide's cluster loses all its volumes, and is restored from its bucket. Then it loses its
+// quorum.
 func TestChartRestoresItsBackup(t *testing.T) { inOwnNetwork(t, restoreChartBackup) }
 
 func restoreChartBackup(t *testing.T) {
@@ -98,7 +98,32 @@ func restoreChartBackup(t *testing.T) {
 	n.followGuide(helmUpgrade)
 	n.replacePod("kvraft-0", "pvc/data-kvraft-0")
 	n.expectColor("kvraft-0", "green", asRoot)
+	n.loseAndRecoverQuorum()
+	n.expectColor("kvraft-2", "green", asRoot)
+	n.putAndAwaitBackup("red")
 }
+
+func (n *node) loseAndRecoverQuorum() {
+	n.Log("a permanent loss of quorum")
+	n.output("kubectl delete pvc/data-kvraft-0 pvc/data-kvraft-2 pod/kvraft-0 pod/kvraft-2")
+	n.runPodsUntil("the loss of quorum", func() bool { return !n.isReady("kvraft-1") })
+	n.output(n.inPod("kvraft-1", "log /var/lib/kvraft/data | tail -n 1 | grep Term="))
+	n.followGuide("--replicas=0")
+	n.followGuide("ETCD_FORCE_NEW_CLUSTER=true")
+	n.runPodsUntil("the survivor", func() bool { return n.isReady("kvraft-1") })
+	for _, name := range []string{"kvraft-0", "kvraft-2"} {
+		n.output(n.inPod("kvraft-1", addMember(name)+asRoot))
+	}
+	n.followGuide("ETCD_FORCE_NEW_CLUSTER-")
+	n.setValues("backup: {location: 's3://backups/prod-3', tlsSecretName: kvraft-tls}")
+	n.followGuide(helmUpgrade)
+}
+
+func addMember(name string) string {
+	return "member add " + name + " --peer " + name + ".kvraft-peers.default.svc:2380"
+}
+
+func (n *node) isReady(name string) bool { return n.pods[name] != nil && n.pods[name].isReady }
 
 // startKubernetes enforces the strictest Pod Security Standard. The operator's files are in `work`.
 func startKubernetes(t *testing.T) *node {
@@ -165,7 +190,7 @@ func (n *node) replacePod(name, others string) {
 		n.output("kubectl delete " + others)
 	}
 	n.operate("kubectl delete pod " + name)
-	n.runPodsUntil(name, func() bool { return n.pods[name] != nil && n.pods[name].isReady })
+	n.runPodsUntil(name, func() bool { return n.isReady(name) })
 }
 
 func (n *node) putAndAwaitBackup(color string) {
