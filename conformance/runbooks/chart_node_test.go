@@ -196,7 +196,7 @@ func (n *node) variables(p pod, c container) (variables []string, expand *string
 		}
 	}
 	// Without an endpoint and keys, the program would contact a cloud.
-	if strings.Contains(strings.Join(c.Command, " "), "s3://") && len(variables) == 0 {
+	if strings.Contains(fmt.Sprint(c.Command, c.Env), "s3://") && len(variables) == 0 {
 		n.Fatalf("%s lacks the bucket's variables", p.Metadata.Name)
 	}
 	fields := map[string]string{

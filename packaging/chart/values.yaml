@@ -50,8 +50,8 @@ tls:
   clientCertAuth: false
 
 rootPassword:
-  # A Secret with the key `password`. A new cluster enables authentication with it, and the backup
-  # logs in with it.
+  # A Secret with the key `password`. A new or restored cluster without authentication enables it
+  # with this password, and the backup logs in with it.
   secretName: ""
 
 s3:
@@ -69,7 +69,7 @@ backup:
     requests: {cpu: 50m, memory: 128Mi}
 
 restore:
-  # s3://BUCKET/PREFIX or s3://BUCKET/FILE. Restores empty volumes, unless a server is ready.
+  # s3://BUCKET/PREFIX or s3://BUCKET/FILE. It is restored only if all volumes are empty.
   location: ""
   # A time such as "2026-12-20T14:05:00Z", or a revision. The default is the newest state.
   at: ""

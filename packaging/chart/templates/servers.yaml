@@ -1,6 +1,7 @@
 {{- include "kvraft.validate" . }}
 {{- $name := include "kvraft.name" . }}
 {{- $tls := (.Values.tls).secretName }}
+{{- $restore := (.Values.restore).location }}
 {{- $scheme := include "kvraft.scheme" . }}
 {{- $url := printf "%s://$(POD_NAME).%s" $scheme (include "kvraft.domain" .) }}
 {{- $retention := .Values.autoCompactionRetention }}
@@ -38,10 +39,6 @@ spec:
                 labelSelector:
                   matchLabels: {app: {{ $name }}}
         {{- end }}
-      {{- if (.Values.restore).location }}
-      initContainers:
-        {{- include "kvraft.restore" . | nindent 8 }}
-      {{- end }}
       containers:
         - name: kvraft
           {{- include "kvraft.container" . | nindent 10 }}
@@ -67,7 +64,8 @@ spec:
             # A pod with an empty or damaged volume replaces its old member.
             - --auto-rejoin
             {{- end }}
-            {{- if eq .Values.initialClusterState "existing" }}
+            {{- /* An image that cannot restore must not create an empty cluster instead. */}}
+            {{- if or $restore (eq .Values.initialClusterState "existing") }}
             - --initial-cluster-state=existing
             {{- end }}
             {{- if $tls }}
@@ -93,6 +91,16 @@ spec:
               valueFrom:
                 secretKeyRef: {name: {{ quote . }}, key: password}
             {{- end }}
+            {{- if $restore }}
+            # Unlike flags, these do not keep an older image from starting on its data.
+            - {name: ETCD_RESTORE_FROM, value: {{ quote $restore }}}
+            {{- with .Values.restore.at }}
+            - {name: ETCD_RESTORE_AT, value: {{ quote . }}}
+            {{- end }}
+            {{- with int64 .Values.restore.revision }}
+            - {name: ETCD_RESTORE_REVISION, value: {{ quote . }}}
+            {{- end }}
+            {{- end }}
             {{- with int .Values.holdClusterVersion }}
             - {name: KVRAFT_HOLD_CLUSTER_VERSION, value: {{ quote . }}}
             {{- end }}
@@ -106,6 +114,10 @@ spec:
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
+          {{- if and $restore (.Values.s3).secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote .Values.s3.secretName }}}
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -132,13 +144,16 @@ spec:
             {{- if $tls }}
             - {name: tls, mountPath: /etc/kvraft/tls, readOnly: true}
             {{- end }}
-      {{- if or $tls (.Values.restore).location }}
+            {{- if $restore }}
+            - {name: tmp, mountPath: /tmp}
+            {{- end }}
+      {{- if or $tls $restore }}
       volumes:
         {{- if $tls }}
         - name: tls
           secret: {secretName: {{ quote $tls }}, defaultMode: 0440}
         {{- end }}
-        {{- if (.Values.restore).location }}
+        {{- if $restore }}
         - {name: tmp, emptyDir: {}}
         {{- end }}
       {{- end }}
