@@ -58,7 +58,7 @@ func TestChartRestoresItsBackup(t *testing.T) { inOwnNetwork(t, restoreChartBack
 
 func restoreChartBackup(t *testing.T) {
 	n := startKubernetes(t)
-	n.startBucket()
+	n.writeFile("work/s3.env", n.startBucket())
 	for _, secret := range []string{"tls", "root", "s3"} {
 		n.followGuide("secret generic kvraft-" + secret)
 	}
@@ -119,8 +119,6 @@ func (n *node) loseAndRecoverQuorum() {
 func addMember(name string) string {
 	return "member add " + name + " --peer " + name + ".kvraft-peers.default.svc:2380"
 }
-
-func (n *node) isReady(name string) bool { return n.pods[name] != nil && n.pods[name].isReady }
 
 // startKubernetes enforces the strictest Pod Security Standard. The operator's files are in `work`.
 func startKubernetes(t *testing.T) *node {
@@ -194,11 +192,7 @@ func (n *node) putAndAwaitBackup(color string) {
 	var response struct{ Header struct{ Revision int64 } }
 	output := n.output(n.inPod("kvraft-0", "put -w json --command-timeout 1m color "+color+asRoot))
 	n.check(json.Unmarshal([]byte(output), &response))
-	sample := fmt.Sprintf("\nkvraft_backup_revision %d\n", response.Header.Revision)
-	n.runPodsUntil("the backup", func() bool {
-		metrics, _ := n.fetch("http://" + podIP("kvraft-backup") + ":2382/metrics")
-		return strings.Contains(string(metrics), sample)
-	})
+	n.runPodsUntil("the backup", func() bool { return n.hasBackedUp(response.Header.Revision) })
 }
 
 // checkMonitoring scrapes the ports that the PodMonitors name, and compares their job names with
@@ -227,23 +221,23 @@ func (n *node) checkMonitoring() {
 	}
 }
 
-// startBucket starts SeaweedFS with the bucket `backups`, and writes its variables to s3.env.
-func (n *node) startBucket() {
-	n.writeFile("s3.json", `{"identities": [{"name": "test", "actions": ["Admin"],
+// startBucket starts SeaweedFS with the bucket `backups`, and returns its variables as lines.
+func (c *controlPlane) startBucket() string {
+	c.writeFile("s3.json", `{"identities": [{"name": "test", "actions": ["Admin"],
 		"credentials": [{"accessKey": "key", "secretKey": "secret"}]}]}`)
-	n.shell("mkdir bucket")
+	c.shell("mkdir bucket")
 	flags := strings.Fields(`server -dir=bucket -ip=127.0.0.1 -master.telemetry=false
 		-master.volumeSizeLimitMB=16 -volume.max=100 -filer.localSocket=filer.sock
 		-s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock`)
 	ports := map[string]int{}
 	for _, part := range []string{"master", "volume", "filer", "s3"} {
-		ports[part] = n.nextPort()
+		ports[part] = c.nextPort()
 		flags = append(flags, fmt.Sprintf("-%s.port=%d", part, ports[part]),
-			fmt.Sprintf("-%s.port.grpc=%d", part, n.nextPort()))
+			fmt.Sprintf("-%s.port.grpc=%d", part, c.nextPort()))
 	}
-	n.spawn("weed", "weed", flags...)
+	c.spawn("weed", "weed", flags...)
 	url := fmt.Sprint("http://127.0.0.1:", ports["s3"])
-	n.until("curl -fsS -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user key:secret " + url + "/backups")
-	n.writeFile("work/s3.env", "AWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY=secret\n"+
-		"AWS_REGION=us-east-1\nAWS_ENDPOINT_URL="+url)
+	c.until("curl -fsS -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user key:secret " + url + "/backups")
+	return "AWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY=secret\n" +
+		"AWS_REGION=us-east-1\nAWS_ENDPOINT_URL=" + url
 }
