@@ -40,7 +40,7 @@ impl<'a> Location<'a> {
                 None => BucketDisk::inspect_copy(&store)?,
             },
         };
-        let spool = Spool::new(&disk);
+        let spool = Spool::new(&disk)?;
         let archive = Archive::open(&spool)?;
         ensure!(!archive.is_empty(), "{}: no backup has this name or prefix", path.display());
         Ok(Self { path, kind: Kind::Prefix { store, disk, spool }, archive: Some(archive) })

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
+use kvraft_backup::archive::{Archive, base_name};
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile};
 use parking_lot::Mutex;
 
@@ -30,10 +31,10 @@ struct Copies {
 }
 
 impl Spool {
-    /// Uses up to a quarter of the free temporary space, because a base needs the rest.
-    pub(crate) fn new(remote: &dyn Disk) -> Self {
-        let size_bytes_max = file::temporary_free_bytes().unwrap_or(0) / 4;
-        Self::with_file(remote, file::temporary().ok(), size_bytes_max)
+    /// Wraps the files of a continuous backup.
+    pub(crate) fn new(remote: &dyn Disk) -> Result<Self> {
+        let size_bytes_max = share_of(file::temporary_free_bytes().unwrap_or(0), remote)?;
+        Ok(Self::with_file(remote, file::temporary().ok(), size_bytes_max))
     }
 
     fn with_file(remote: &dyn Disk, file: Option<Box<dyn DiskFile>>, size_bytes_max: u64) -> Self {
@@ -45,6 +46,16 @@ impl Spool {
     pub(crate) fn stop(&self) {
         self.copies.lock().size_bytes_max = 0;
     }
+}
+
+/// The part of the free space that a spool may use. It leaves room for a downloaded base and the
+/// restored data, which may be on the same disk.
+fn share_of(free_bytes: u64, remote: &dyn Disk) -> Result<u64> {
+    let mut base_bytes = 0;
+    for base in Archive::open(remote)?.bases() {
+        base_bytes = remote.open(&base_name(*base))?.size()?.max(base_bytes);
+    }
+    Ok(free_bytes.saturating_sub(base_bytes.saturating_mul(2)) / 4)
 }
 
 impl Copies {
@@ -156,10 +167,18 @@ impl DiskFile for SpooledFile {
 
 #[cfg(test)]
 mod tests {
-    use kvraft_base::Prng;
+    use kvraft_base::{Prng, Revision};
     use kvraft_simdisk::SimDisk;
 
     use super::*;
+
+    #[test]
+    fn largest_base_keeps_its_space() {
+        let remote = SimDisk::default();
+        remote.set_contents(&base_name(Revision(1)), &[0; 1000]);
+        remote.set_contents(&base_name(Revision(2)), &[0; 10]);
+        assert_eq!([1200, 2400].map(|free| share_of(free, &remote).unwrap()), [0, 100]);
+    }
 
     #[test]
     fn reads_equal_the_remote_files_even_if_the_copy_is_full_or_fails() {

@@ -22,7 +22,7 @@ use crate::{Reporter, file};
 const CHUNK_SIZE_BYTES: u64 = 256 << 10;
 /// A database is followed by its checksum, or by unused pages, which etcd adds in steps of 16 MiB.
 const TAIL_SIZE_BYTES_MAX: u64 = 64 << 20;
-const DAMAGED: &str = "the compressed file is damaged or truncated";
+const FAILED: &str = "cannot unpack the file";
 
 /// The name of each format, and the offset and bytes of its signature.
 const FORMATS: [(&str, usize, &[u8]); 6] = [
@@ -61,9 +61,9 @@ pub(crate) fn unpack(
 fn unzip(input: &Input<'_>, reporter: &dyn Reporter) -> Result<Box<dyn DiskFile>> {
     let mut buffer = vec![0; rawzip::RECOMMENDED_BUFFER_SIZE];
     let archive = ZipLocator::new().locate_in_reader(input, &mut buffer, input.size_bytes);
-    let archive = archive.map_err(|(_, error)| error).context(DAMAGED)?;
+    let archive = archive.map_err(|(_, error)| error).context(FAILED)?;
     let (mut entries, mut found) = (archive.entries(&mut buffer), None);
-    while let Some(entry) = entries.next_entry().context(DAMAGED)? {
+    while let Some(entry) = entries.next_entry().context(FAILED)? {
         if entry.is_dir() {
             continue;
         }
@@ -72,7 +72,7 @@ fn unzip(input: &Input<'_>, reporter: &dyn Reporter) -> Result<Box<dyn DiskFile>
         found = Some((entry.wayfinder(), entry.compression_method()));
     }
     let (place, method) = found.context("the zip archive has no file")?;
-    let entry = archive.get_entry(place).context(DAMAGED)?;
+    let entry = archive.get_entry(place).context(FAILED)?;
     let content: Box<dyn Read> = match method {
         CompressionMethod::STORE => Box::new(entry.reader()),
         CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.reader())),
@@ -119,7 +119,7 @@ fn copy_database(content: &mut dyn Read, reporter: &dyn Reporter) -> Result<Box<
 
 fn read_chunk(content: &mut dyn Read) -> Result<Vec<u8>> {
     let mut chunk = Vec::new();
-    content.take(CHUNK_SIZE_BYTES).read_to_end(&mut chunk).context(DAMAGED)?;
+    content.take(CHUNK_SIZE_BYTES).read_to_end(&mut chunk).context(FAILED)?;
     Ok(chunk)
 }
 

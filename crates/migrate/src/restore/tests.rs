@@ -1,4 +1,4 @@
-//! Tests the memory and the reads that a restore of a continuous backup needs.
+//! Tests the memory and the reads that a restore needs.
 
 use kvraft_backup::{
     archive::{Archive, ArchiveWriter, base_name},
@@ -12,6 +12,16 @@ use kvraft_simdisk::SimDisk;
 
 use super::*;
 use crate::spool::Spool;
+
+const HEAP_SIZE_BYTES_MAX: u64 = 40 << 20;
+const OPTIONS: Options = Options {
+    point: None,
+    approximate_auth: false,
+    revisions: RestoreOptions { bump_revision: 1, mark_compacted: true },
+    skip_wal: false,
+    skip_v2: false,
+    skip_hash_check: false,
+};
 
 /// Saves puts of new keys after an empty base, in the largest batches. Returns their `HashKV`.
 fn save(disk: &dyn Disk, count: i64, key_size_bytes: usize, value_size_bytes: usize) -> u32 {
@@ -47,15 +57,6 @@ fn save(disk: &dyn Disk, count: i64, key_size_bytes: usize, value_size_bytes: us
 
 #[test]
 fn memory_is_bounded_with_many_keys_long_keys_and_large_values() {
-    const HEAP_SIZE_BYTES_MAX: u64 = 40 << 20;
-    let options = Options {
-        point: None,
-        approximate_auth: false,
-        revisions: RestoreOptions { bump_revision: 1, mark_compacted: true },
-        skip_wal: false,
-        skip_v2: false,
-        skip_hash_check: false,
-    };
     for (count, key_size_bytes, value_size_bytes) in
         [(200_000, 16, 0), (25_000, 2000, 0), (50, 8, 1 << 20)]
     {
@@ -67,10 +68,33 @@ fn memory_is_bounded_with_many_keys_long_keys_and_large_values() {
             let hash = save(&disk, count, key_size_bytes, value_size_bytes);
             ArchiveWriter::resume(&disk).unwrap().unwrap();
             crate::verify::run(&backup, &()).unwrap();
-            assert_eq!(run(&backup, &data, &cluster, &options, &()).unwrap().hash, hash);
+            assert_eq!(run(&backup, &data, &cluster, &OPTIONS, &()).unwrap().hash, hash);
         });
         assert!(used.bytes_max < HEAP_SIZE_BYTES_MAX, "{count} keys: {used:?}");
     }
+}
+
+#[test]
+fn memory_is_bounded_with_a_large_snapshot() {
+    let root = tempfile::tempdir().unwrap();
+    let [backup, data] = ["backup.db", "data"].map(|name| root.path().join(name));
+    let file = kvraft_server::create_file(&backup).unwrap();
+    let mut bolt = BoltWriter::new(&*file);
+    bolt.bucket("key").unwrap();
+    let mut pair = KeyValue { value: vec![7; 10_000].into(), version: 1, ..KeyValue::default() };
+    for revision in (2..5000).map(Revision) {
+        pair.key = revision.to_string().into();
+        (pair.create_revision, pair.mod_revision) = (revision, revision);
+        bolt.put(&record_key(revision, 0, false), &pair.encode()).unwrap();
+    }
+    assert!(bolt.finish().unwrap() > HEAP_SIZE_BYTES_MAX);
+    let cluster = new_cluster(&data, None, None, &[], "test").unwrap();
+    // Unoptimized, SHA-256 would take most of the time.
+    let options = Options { skip_hash_check: true, ..OPTIONS };
+    let used = allocation_counter::measure(|| {
+        run(&backup, &data, &cluster, &options, &()).unwrap();
+    });
+    assert!(used.bytes_max < HEAP_SIZE_BYTES_MAX, "{used:?}");
 }
 
 #[test]
@@ -79,7 +103,7 @@ fn remote_changes_are_read_once() {
     save(&remote, 10, 8, 1 << 20);
     let base = SimDisk::default().set_contents("base", &remote.contents(&base_name(Revision(1))));
     let before = remote.stats().read_bytes;
-    let archive = Archive::open(&Spool::new(&remote)).unwrap();
+    let archive = Archive::open(&Spool::new(&remote).unwrap()).unwrap();
     let chosen = archive.choose_at(100).unwrap().chosen;
     assert_eq!(chosen.revision(), Revision(11));
     let file = EtcdFile::open(&*base).unwrap().with_changes(&chosen).unwrap();

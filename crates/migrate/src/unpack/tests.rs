@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use flate2::{Compression, read::GzEncoder, write::DeflateEncoder};
 use kvraft_bolt::BoltWriter;
-use kvraft_fuzzing::read_mutated;
+use kvraft_fuzzing::{read_bounded, read_mutated};
 use kvraft_simdisk::SimDisk;
 
 use super::*;
@@ -82,8 +82,8 @@ fn rejection_names_the_cause() {
     let plain = database(1);
     let [gzipped, zipped, _] = all_formats(&plain);
     for (packed, cause) in [
-        (&gzipped[..gzipped.len() - 1], DAMAGED),
-        (&zipped[..zipped.len() - 1], DAMAGED),
+        (&gzipped[..gzipped.len() - 1], FAILED),
+        (&zipped[..zipped.len() - 1], FAILED),
         (&gzip(b"text"), "not an etcd database"),
         (&gzip(&gzipped), "content is in gzip format"),
         (&gzip(&[&[0; 257][..], b"ustar"].concat()), "content is in tar format"),
@@ -98,14 +98,14 @@ fn rejection_names_the_cause() {
 }
 
 #[test]
-fn unpacked_size_is_bounded() {
+fn unpacked_size_and_memory_are_bounded() {
     let refusal = |start: &[u8]| {
         let mut content = start.chain(io::repeat(0)).take(2 * TAIL_SIZE_BYTES_MAX);
         format!("{:#}", copy_database(&mut content, &()).unwrap_err())
     };
     let mut plain = database(1);
     assert!(refusal(&[]).contains("not an etcd database"));
-    assert!(refusal(&plain).contains("far larger"));
+    read_bounded(&plain, |plain| assert!(refusal(plain).contains("far larger")));
     // Raise the page count in the first meta page, and update its FNV-1a checksum.
     plain[56..64].copy_from_slice(&(1_u64 << 50).to_le_bytes());
     let mix = |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
