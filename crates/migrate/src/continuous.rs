@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use kvraft_backup::{
     BackupError,
-    archive::{ArchiveError, ArchiveWriter, Place, Sequencer},
+    archive::{Archive, ArchiveError, ArchiveWriter, Place, Sequencer},
 };
 use kvraft_base::{Index, LeaseId, Revision};
 use kvraft_client::{
@@ -148,8 +148,9 @@ async fn save(
     let mut bases = Bases::new(backup.clone(), policy);
     let mut writer = resume(backup).await.with_context(name)?;
     loop {
-        bases.report_losses();
-        if backup.destination.intact_after().is_none() {
+        let file = writer.file_name();
+        bases.report_losses(&file);
+        if backup.destination.intact_after().is_none() || backup.destination.lacks(&file) {
             writer = start_after_damage(backup, writer.place()).await.with_context(name)?;
         }
         let scan = tokio::task::spawn_blocking(move || bases.scan().map(|()| bases));
@@ -166,7 +167,7 @@ async fn save(
             End::Stopped { has_caught_up } => {
                 backup.destination.clone().stop().await?;
                 let stopped = format!("{}: stopped after revision {newest}", name());
-                let is_restorable = !bases.is_missing() && !bases.has_losses();
+                let is_restorable = !bases.is_missing() && !bases.has_losses(&writer.file_name());
                 ensure!(is_restorable, "{stopped}, without a base for it: start the backup again");
                 ensure!(has_caught_up, "{stopped}, but the cluster may have later changes");
                 return backup.reporter.info(&stopped);
@@ -179,15 +180,18 @@ async fn save(
 async fn resume(backup: &Backup) -> Result<ArchiveWriter> {
     let resumed = backup.destination.clone().update(|disk| match ArchiveWriter::resume(disk) {
         Err(BackupError::Archive(ArchiveError::Damaged { broken, reached })) => {
-            Ok(Err((broken, reached)))
+            Ok(Err((broken, reached, Archive::open(disk)?.last_readable_change()?)))
         }
         resumed => Ok(Ok(resumed?)),
     });
     let writer = match resumed.await? {
         Ok(Some(writer)) => writer,
         Ok(None) => return start(backup, None).await,
-        Err((broken, revision)) => {
+        Err((broken, revision, last_change)) => {
             backup.destination.mark_damaged(&broken)?;
+            if let Some(place) = last_change {
+                history::check(backup, &place).await?;
+            }
             // Opening a bucket has already compared the cluster's id.
             let cluster = read_header(&backup.client).await?.cluster_id;
             return start_after_damage(backup, &Place { cluster, revision, newest: None }).await;
@@ -233,7 +237,7 @@ async fn save_changes(
     let mut samples = std::pin::pin!(samples);
     let mut watch = KeyWatch::open(connect, &backup.client, sequencer.received())?;
     let mut lag = LagReport::new(&writer);
-    let mut durable = writer.place().clone();
+    let (mut durable, mut file) = (writer.place().clone(), writer.file_name());
     let mut idle_writer = Some(writer);
     let mut writing = JoinSet::<Result<(ArchiveWriter, u64)>>::new();
     let (mut next_write, mut is_write_due) = (Instant::now(), true);
@@ -265,7 +269,7 @@ async fn save_changes(
                 let (writer, size_bytes) = written??;
                 bases.on_changes_written(size_bytes);
                 lag.on_written(&writer);
-                durable = writer.place().clone();
+                (durable, file) = (writer.place().clone(), writer.file_name());
                 idle_writer = Some(writer);
             }
             Some(saved) = bases.join_saving() => bases.on_saved(saved)?,
@@ -273,7 +277,7 @@ async fn save_changes(
             _ = ticks.tick() => {
                 watch.check_progress(&sequencer, &*backup.reporter);
                 lag.report(backup, bases.is_missing())?;
-                end = end.or_else(|| bases.has_losses().then_some(End::Loss));
+                end = end.or_else(|| bases.has_losses(&file).then_some(End::Loss));
             }
         }
         backup.metrics.set(lag.durable(), bases.usable_since());

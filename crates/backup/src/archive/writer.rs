@@ -204,6 +204,12 @@ impl ArchiveWriter {
         &self.place
     }
 
+    /// The name of the file that receives the next batch.
+    #[must_use]
+    pub fn file_name(&self) -> String {
+        log_name(self.log.after)
+    }
+
     /// The newest durable mark.
     #[must_use]
     pub fn mark(&self) -> Mark {

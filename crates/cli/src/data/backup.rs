@@ -3,9 +3,16 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{
+    Router,
+    extract::{RawQuery, State},
+    http::StatusCode,
+    response::{IntoResponse as _, Response},
+    routing::get,
+};
 use kvraft_client::Client;
 use kvraft_migrate::{
+    Progress, Reporter,
     continuous::{self, Metrics},
     read_header, snapshot, verify,
 };
@@ -87,8 +94,9 @@ async fn run_continuously(args: &BackupArgs) -> Result<()> {
     connection.ask(async |client| Ok(read_header(client).await?)).await?;
     let policy = continuous::Policy { keep: args.keep, base_every: args.base_every };
     let connect = |endpoints: &[String]| connection.client_of(endpoints);
-    let (client, terminal) = (connection.client()?, Arc::new(Terminal));
+    let client = connection.client()?;
     let (mut signals, stop) = (Stop::listen().and_hangup(), CancellationToken::new());
+    let terminal = Arc::new(StoppingTerminal(stop.clone()));
     let saving = continuous::run_until(client, &connect, file, policy, terminal, metrics, &stop);
     let second_signal = async {
         let signal = signals.recv().await;
@@ -102,21 +110,46 @@ async fn run_continuously(args: &BackupArgs) -> Result<()> {
     }
 }
 
+/// Ignores a closed output during a stop, because Ctrl-C also ends the reader of a pipe.
+struct StoppingTerminal(CancellationToken);
+
+impl Reporter for StoppingTerminal {
+    fn info(&self, message: &str) -> Result<()> {
+        let printed = Terminal.info(message);
+        if self.0.is_cancelled() { Ok(()) } else { printed }
+    }
+
+    fn warn(&self, message: &str) {
+        Terminal.warn(message);
+    }
+
+    fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
+        Terminal.step(name, size_bytes)
+    }
+}
+
 /// Serves `/metrics` and `/readyz` in the background.
 async fn serve_metrics(address: SocketAddr, metrics: Metrics) -> Result<()> {
     let listener = TcpListener::bind(address).await;
     let listener =
         listener.with_context(|| format!("--listen-metrics: cannot listen on {address}"))?;
-    let progress = metrics.clone();
-    let readiness = move || async move {
-        match progress.check_ready() {
-            Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-        }
-    };
-    let page =
-        move || async move { ([("content-type", "text/plain; version=0.0.4")], metrics.encode()) };
-    let router = Router::new().route("/metrics", get(page)).route("/readyz", get(readiness));
-    tokio::spawn(axum::serve(listener, router).into_future());
+    let router =
+        Router::new().route("/metrics", get(metrics_page)).route("/readyz", get(readiness));
+    tokio::spawn(axum::serve(listener, router.with_state(metrics)).into_future());
     Ok(())
+}
+
+async fn metrics_page(metrics: State<Metrics>, RawQuery(query): RawQuery) -> Response {
+    // The chart probes `/metrics?ready`, which also succeeds with an image that lacks `/readyz`.
+    if query.as_deref() == Some("ready") {
+        return readiness(metrics).await;
+    }
+    ([("content-type", "text/plain; version=0.0.4")], metrics.encode()).into_response()
+}
+
+async fn readiness(metrics: State<Metrics>) -> Response {
+    match metrics.check_ready() {
+        Ok(()) => "ok\n".into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+    }
 }

@@ -206,13 +206,15 @@ async fn any_saved_revision_can_be_restored() {
 }
 
 #[test]
-fn deleted_base_is_replaced_and_sigterm_saves_the_last_write() {
+fn deleted_files_are_replaced_and_sigterm_saves_the_last_write() {
     let server = cluster("continuous-stop", 1).remove(0);
     let folder = server.data.with_extension("backups");
     let mut backup = Backup::start(&folder, &server);
     server.wait_for_text("saved from", || backup.log());
     fs::remove_file(folder.join(base_name(Revision(2)))).unwrap();
     server.wait_for_text("is lost or damaged", || backup.log());
+    backup.wait_for_revision(&server, 2);
+    fs::remove_file(folder.join(format!("changes-{:020}.log", 2))).unwrap();
     backup.wait_for_revision(&server, 2);
     // The paused process receives the write and the signal together.
     backup.running.signal("STOP").unwrap();

@@ -1,10 +1,11 @@
 //! Checks that the objects of a writer's files still exist, and have their size.
 //!
-//! A lost base is removed, so that a restore uses the one before it. A changes file is only marked
-//! as damaged, because the changes before its first lost object can still be restored.
+//! A damaged file stays in the manifest until it expires, because an operator may recover its
+//! objects, and the changes before the first lost object can still be restored.
 
 use std::{mem, sync::Arc};
 
+use kvraft_backup::archive::base_name;
 use kvraft_base::Revision;
 
 use super::{
@@ -60,16 +61,25 @@ impl BucketDisk {
         mem::take(&mut self.directory.lock().losses)
     }
 
-    /// The revision after which no changes file is known to be damaged, or `None` if the newest is.
+    /// The lowest revision of a base from which a restore of the newest state avoids all known
+    /// damage, or `None` if the newest changes file is damaged.
     pub(crate) fn intact_after(&self) -> Option<Revision> {
-        let mut successor = None;
-        for (revision, name, _) in self.newest_first(CHANGES) {
-            if self.directory.lock().damaged.contains(&name) {
-                return successor;
-            }
-            successor = Some(revision);
+        let directory = self.directory.lock();
+        let lost = directory.lost_bases.keys().filter_map(|name| revision_of(name, BASES)).max();
+        let lost = lost.unwrap_or_default();
+        let Some(damaged) = directory.damaged.last() else { return Some(lost) };
+        let mut later = directory.files.keys().filter(|name| *name > damaged);
+        let successor = later.find_map(|name| revision_of(name, CHANGES))?;
+        Some(successor.max(lost))
+    }
+
+    pub(crate) fn remove_lost_bases_before(&self, revision: Revision) {
+        let mut directory = self.directory.lock();
+        let expired = directory.lost_bases.range(..base_name(revision));
+        let names: Vec<_> = expired.map(|(name, _)| name.clone()).collect();
+        for name in names {
+            directory.remove(&name);
         }
-        Some(Revision(0))
     }
 
     /// Removes the changes file that starts after `revision`, if it is damaged.
@@ -92,13 +102,13 @@ impl BucketDisk {
         if !directory.files.get(name).is_some_and(|current| Arc::ptr_eq(current, entry)) {
             return;
         }
-        let is_new = match name.starts_with(BASES) {
-            true => directory.remove(name),
-            false => directory.damaged.insert(name.to_owned()),
-        };
-        if is_new {
-            directory.losses.push(name.to_owned());
+        if name.starts_with(BASES) {
+            directory.files.remove(name);
+            directory.lost_bases.insert(name.to_owned(), Arc::clone(entry));
+        } else if !directory.damaged.insert(name.to_owned()) {
+            return;
         }
+        directory.losses.push(name.to_owned());
     }
 }
 

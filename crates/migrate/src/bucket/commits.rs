@@ -263,7 +263,8 @@ pub(super) async fn revoke_tokens(store: &Store, epoch: u64) -> store::Result<()
 #[derive(Debug)]
 pub(super) struct Pruner {
     epoch: u64,
-    has_revoked_tokens: bool,
+    /// Whether the tokens and manifests that earlier writers have left are deleted.
+    has_swept: bool,
     /// The lowest number that this writer has yet to delete.
     next: u64,
 }
@@ -272,21 +273,23 @@ impl Pruner {
     /// `first` is the manifest with which the writer took over.
     pub(super) fn new(first: &Manifest) -> Self {
         let next = (first.number + 1).saturating_sub(KEPT_COUNT);
-        Self { epoch: first.epoch, has_revoked_tokens: false, next }
+        Self { epoch: first.epoch, has_swept: false, next }
     }
 
-    /// Keeps the `KEPT_COUNT` manifests up to `confirmed`. The first call also lists and deletes
-    /// those that earlier writers have left.
+    /// Keeps the `KEPT_COUNT` manifests up to `confirmed`.
     pub(super) async fn prune(&mut self, store: &Store, confirmed: u64) -> Result<()> {
-        if !self.has_revoked_tokens {
+        if !self.has_swept {
             revoke_tokens(store, self.epoch).await?;
-            self.has_revoked_tokens = true;
-            let is_left = |name: &str| parse_manifest_name(name).is_some_and(|it| it < self.next);
-            store.delete_if(MANIFESTS, is_left).await?;
         }
         let end = (confirmed + 1).saturating_sub(KEPT_COUNT);
         store.delete((self.next..end).map(manifest_name)).await?;
         self.next = end;
+        // This comes last, because listing many delete markers can time out.
+        if !self.has_swept {
+            let is_left = |name: &str| parse_manifest_name(name).is_some_and(|it| it < end);
+            store.delete_if(MANIFESTS, is_left).await?;
+            self.has_swept = true;
+        }
         Ok(())
     }
 }

@@ -1,19 +1,20 @@
 //! Builds the HTTP clients for the store and its credentials. The library's own client rejects
 //! common certificates of private stores, such as those from `openssl req -x509`.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use object_store::{
     ClientConfigKey, ClientOptions, Error,
     client::{HttpClient, HttpConnector, ReqwestConnector},
 };
 use reqwest::{NoProxy, Proxy};
-use tokio_rustls::rustls::ClientConfig;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Connector(pub(super) ClientConfig);
+pub(super) struct Connector {
+    pub(super) ca_file: Option<PathBuf>,
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -29,10 +30,10 @@ impl HttpConnector for Connector {
 }
 
 impl Connector {
-    fn build(&self, options: &ClientOptions) -> reqwest::Result<reqwest::Client> {
+    fn build(&self, options: &ClientOptions) -> anyhow::Result<reqwest::Client> {
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("kvraft/", env!("CARGO_PKG_VERSION")))
-            .tls_backend_preconfigured(self.0.clone())
+            .tls_backend_preconfigured(kvraft_tls::https_config(self.ca_file.as_deref())?)
             .https_only(!is_on(options, ClientConfigKey::AllowHttp))
             .connect_timeout(CONNECT_TIMEOUT)
             .http1_only();
@@ -41,7 +42,7 @@ impl Connector {
             let excluded = excluded.as_deref().and_then(NoProxy::from_string);
             builder = builder.proxy(Proxy::all(url)?.no_proxy(excluded));
         }
-        builder.build()
+        Ok(builder.build()?)
     }
 }
 

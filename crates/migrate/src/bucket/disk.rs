@@ -33,6 +33,8 @@ pub(super) struct Directory {
     pub(super) files: BTreeMap<String, SharedEntry>,
     /// The files that were removed since the last commit.
     pub(super) removed: Vec<(String, SharedEntry)>,
+    /// Bases without their object. They are committed like `files`, but hidden from the archive.
+    pub(super) lost_bases: BTreeMap<String, SharedEntry>,
     /// The changes files that are known to be damaged.
     pub(super) damaged: BTreeSet<String>,
     /// The lost or damaged files that are not reported yet.
@@ -49,7 +51,8 @@ impl Directory {
 
     /// Returns whether the file existed.
     pub(super) fn remove(&mut self, name: &str) -> bool {
-        let Some(removed) = self.files.remove_entry(name) else { return false };
+        let removed = self.files.remove_entry(name).or_else(|| self.lost_bases.remove_entry(name));
+        let Some(removed) = removed else { return false };
         self.removed.push(removed);
         self.damaged.remove(name);
         true

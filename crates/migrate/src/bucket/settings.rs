@@ -1,10 +1,14 @@
 //! Parses `s3://` locations and the `AWS_*` variables. Sends no requests.
 
-use std::{collections::BTreeMap, env, path::Path};
+use std::{
+    collections::BTreeMap,
+    env,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use object_store::{
-    ClientOptions, RetryConfig,
+    Certificate, ClientOptions, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, Checksum},
     path::Path as Key,
 };
@@ -67,11 +71,15 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
         ensure!(is_valid, "{name} must be a URL such as https://s3.example.com, not {url:?}");
         options = options.with_allow_http(is_http);
     }
-    let ca_file = variables.get("AWS_CA_BUNDLE").map(Path::new);
-    let tls = kvraft_tls::https_config(ca_file).context("AWS_CA_BUNDLE")?;
-    let options = options.with_no_system_certificates(ca_file.is_some());
+    let ca_file = variables.get("AWS_CA_BUNDLE");
+    if let Some(path) = ca_file {
+        let roots = read_roots(Path::new(path)).with_context(|| format!("AWS_CA_BUNDLE {path}"))?;
+        options = options.with_no_system_certificates(true);
+        options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
+    }
+    let connector = Connector { ca_file: ca_file.map(PathBuf::from) };
     let mut builder =
-        AmazonS3Builder::new().with_client_options(options).with_http_connector(Connector(tls));
+        AmazonS3Builder::new().with_client_options(options).with_http_connector(connector);
     // A bucket with Object Lock rejects uploads without a checksum.
     let checksums = variables.get("AWS_REQUEST_CHECKSUM_CALCULATION");
     if !checksums.is_some_and(|it| it.eq_ignore_ascii_case("when_required")) {
@@ -88,6 +96,12 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
     let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     let built = builder.with_bucket_name(bucket).with_retry(retry).build();
     built.map_err(|error| anyhow::anyhow!(super::store::root_cause(&error))).context("S3 settings")
+}
+
+fn read_roots(path: &Path) -> Result<Vec<Certificate>> {
+    let roots = Certificate::from_pem_bundle(&kvraft_input::Limit::CREDENTIALS.read_file(path)?)?;
+    ensure!(!roots.is_empty(), "the file has no certificate in PEM format");
+    Ok(roots)
 }
 
 #[cfg(test)]

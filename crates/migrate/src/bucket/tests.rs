@@ -4,7 +4,7 @@ mod faulty;
 mod interleavings;
 mod legacy;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use anyhow::Result;
 use futures::{FutureExt as _, TryStreamExt as _};
@@ -21,6 +21,7 @@ use super::{
     commits::{KEPT_COUNT, Newest, manifest_name, revoke_tokens},
     manifest::Manifest,
     transfer::PART_SIZE_BYTES_MIN,
+    writer::IDLE_COMMIT_INTERVAL,
 };
 
 const CLUSTER: u64 = 7;
@@ -205,7 +206,7 @@ fn reader_keeps_its_files_for_the_grace_period_even_across_a_restart() {
 }
 
 #[test]
-fn audit_finds_the_loss_of_any_object_once() {
+fn audit_finds_the_loss_of_any_object_once_and_the_object_can_be_put_back() {
     for index in 0.. {
         let (_, store) = bucket();
         let mut process = Process::start(store.clone()).unwrap();
@@ -217,7 +218,8 @@ fn audit_finds_the_loss_of_any_object_once() {
         let mut all =
             files.iter().flat_map(|(name, it)| it.objects(name).map(move |it| (name, it)));
         let Some((file, object)) = all.nth(index) else { return assert_eq!(index, 6) };
-        block_on(store.delete([object, MANIFEST.into()])).unwrap();
+        let (bytes, _) = block_on(store.get(&object, 0, usize::MAX)).unwrap();
+        block_on(store.delete([object.clone(), MANIFEST.into()])).unwrap();
         let (disk, is_needed) = (process.bucket.disk(), file.contains("2."));
         for (scope, is_found) in [(Scope::Newest, is_needed), (Scope::All, !is_needed)] {
             process.bucket.audit(&store, scope).unwrap();
@@ -225,42 +227,66 @@ fn audit_finds_the_loss_of_any_object_once() {
         }
         let is_base = file.starts_with("base");
         assert_eq!(disk.open(file).is_err(), is_base);
-        let intact_after = if is_base { Some(0) } else { (!is_needed).then_some(2) };
+        let intact_after =
+            if is_base { Some(1 + i64::from(is_needed)) } else { (!is_needed).then_some(2) };
         assert_eq!(disk.intact_after(), intact_after.map(Revision));
         assert!(block_on(store.size(MANIFEST)).unwrap().is_some());
+
+        process.append(1).unwrap();
+        block_on(store.put(&object, bytes, PutMode::Create)).unwrap();
+        process.bucket.delete_retired(&store, u64::MAX).unwrap();
+        check(&inspect(&store), Revision(1), Revision(4));
+        process.bucket.disk().remove_lost_bases_before(Revision(2));
+        process.append(1).unwrap();
+        assert_eq!(newest(&store).files.contains_key(file), is_needed || !is_base);
     }
 }
 
 #[test]
-fn idle_writer_commits_only_for_a_second_process_or_a_stop() {
-    let (_, store) = bucket();
+fn idle_writer_commits_only_when_needed() {
+    let ((_, store), now) = (bucket(), Instant::now());
     let writer = Process::start(store.clone()).unwrap().bucket;
+    let has_file = || newest(&store).files.contains_key("f");
+    writer.update_or_defer(|| Ok(writer.disk().create("f")?), |_| true).unwrap();
+    writer.heartbeat(now).unwrap();
+    assert!(!has_file());
+    writer.heartbeat(Instant::now() + IDLE_COMMIT_INTERVAL).unwrap();
+    assert!(has_file());
+    writer.update_or_defer(|| Ok(writer.disk().remove("f")?), |()| true).unwrap();
+    assert!(!has_file());
     let number = newest(&store).number;
-    writer.update_or_defer(|| Ok(()), |()| true).unwrap();
-    writer.heartbeat().unwrap();
-    assert_eq!(newest(&store).number, number);
     block_on(revoke_tokens(&store, u64::MAX)).unwrap();
-    (0..2).for_each(|_| writer.heartbeat().unwrap());
+    (0..2).for_each(|_| writer.heartbeat(now).unwrap());
     assert_eq!(newest(&store).number, number + 1);
     let take_over = || BucketWriter::take_over(&store, CLUSTER, |_| anyhow::bail!("must wait"));
     assert!(take_over().is_err());
     writer.stop().unwrap();
-    assert!(writer.heartbeat().is_err());
+    assert!(writer.heartbeat(now).is_err());
     assert!(take_over().is_ok());
     assert!(take_over().is_err());
 }
 
 #[test]
-fn format_1_is_converted_and_continued_on_stores_with_quirks() {
+fn released_bucket_is_converted_and_continued_on_stores_with_quirks() {
+    let folder = tempfile::tempdir().unwrap();
+    let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released/526a2295.tar.gz");
+    let mut tar = std::process::Command::new("tar");
+    tar.args(["-xzf", released, "526a2295/bucket"]).current_dir(&folder);
+    assert!(tar.status().unwrap().success());
     for quirk in [None, Some(Quirk::MatchesUnquotedETags), Some(Quirk::ListsInReverse)] {
         let store = connect(&Faulty::reliable(&bucket().0, quirk));
-        Process::start(store.clone()).unwrap().add_base().unwrap();
-        block_on(legacy::commit(&store, &mut newest(&store), PutMode::Overwrite)).unwrap();
-        block_on(store.delete_if("manifests/", |_| true)).unwrap();
-        assert!(newest(&store).is_legacy());
-        let mut process = Process::start(store.clone()).unwrap();
-        (0..20).for_each(|_| process.append(1).unwrap());
-        check(&inspect(&store), Revision(1), Revision(21));
+        for file in folder.path().join("526a2295/bucket").read_dir().unwrap().map(Result::unwrap) {
+            let (name, bytes) = (file.file_name(), std::fs::read(file.path()).unwrap());
+            block_on(store.put(name.to_str().unwrap(), bytes.into(), PutMode::Create)).unwrap();
+        }
+        let cluster = block_on(legacy::read(&store)).unwrap().unwrap().0.cluster;
+        let bucket = BucketWriter::take_over(&store, cluster, |_| Ok(())).unwrap();
+        let archive = bucket.update(|| Ok(ArchiveWriter::resume(bucket.disk())?)).unwrap().unwrap();
+        let mut process = Process { store: store.clone(), bucket, archive };
+        (0..20).for_each(|_| process.append(4000).unwrap());
+        process.bucket.delete_orphans(&store).unwrap();
+        let archive = Archive::open(&inspect(&store)).unwrap();
+        assert_eq!(archive.choose(None).unwrap().revision(), Revision(390));
         assert!(block_on(legacy::read(&store)).is_err());
     }
 }
@@ -322,6 +348,7 @@ fn missing_object_is_named_and_earlier_revisions_stay_restorable() {
     assert!(archive.choose(None).unwrap_err().to_string().ends_with("use --revision 2"));
     assert_eq!(disk.describe(), format!("s3://bucket/{last} is missing"));
     archive.choose(Some(Revision(2))).unwrap();
+    assert_eq!(archive.last_readable_change().unwrap().unwrap().revision, Revision(2));
     assert!(Process::start(store).err().unwrap().to_string().contains("is damaged"));
 }
 

@@ -4,7 +4,11 @@
 //! process therefore deletes the token, and takes over only if no commit follows. Safety does not
 //! depend on that wait or on clocks.
 
-use std::{sync::Arc, thread, time::Duration};
+use std::{
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use tokio_util::sync::CancellationToken;
@@ -44,7 +48,9 @@ impl BucketWriter {
         let (shared, stopped) = (Arc::clone(&writer), stop.clone());
         // The next update reports a failed heartbeat.
         thread::Builder::new().spawn(move || {
-            while (0..POLL_TICKS).all(|_| tick(&stopped)) && shared.heartbeat().is_ok() {}
+            while (0..POLL_TICKS).all(|_| tick(&stopped))
+                && shared.heartbeat(Instant::now()).is_ok()
+            {}
         })?;
         let shared = Arc::clone(&writer);
         thread::Builder::new().spawn(move || shared.run_rounds(&store, &*reporter, &stop))?;
@@ -85,6 +91,12 @@ fn wait_for_writer(
         ensure!(tick(stop), "the backup was cancelled");
         let found = block_on(Newest::read(store))?;
         ensure!(found.is_some_and(|it| it.manifest == newest.manifest), other_writer(store));
+    }
+    if newest.manifest.is_legacy() {
+        reporter.warn(&format!(
+            "{url}: converting the backup to format 2, which an older kvraft can neither restore \
+             nor continue"
+        ));
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ use super::{
 use crate::{Reporter, wall_ms};
 
 /// Deferred writes are committed at this interval.
-const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(300);
+pub(super) const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(300);
 /// Changes stay in the manifest up to this size, so that a quiet cluster creates few objects.
 const TAIL_SIZE_BYTES_MAX: usize = 32 << 10;
 
@@ -52,7 +52,7 @@ struct Committed {
 }
 
 impl BucketWriter {
-    /// Commits a manifest with the next epoch. If another writer may be running, calls `wait` first.
+    /// Commits a manifest with the next epoch. Calls `wait` first if a writer may be running.
     pub(super) fn take_over(
         store: &Store,
         cluster: u64,
@@ -123,9 +123,9 @@ impl BucketWriter {
     }
 
     /// Commits if deferred writes are due, or if a second process has deleted the token.
-    pub(super) fn heartbeat(&self) -> Result<()> {
+    pub(super) fn heartbeat(&self, now: Instant) -> Result<()> {
         self.exclusively(|committed| {
-            let is_due = committed.at.elapsed() >= IDLE_COMMIT_INTERVAL;
+            let is_due = now >= committed.at + IDLE_COMMIT_INTERVAL;
             if is_due || !block_on(committed.committer.has_token(&self.disk.store))? {
                 self.commit(committed, Status::Running)?;
             }
@@ -182,7 +182,9 @@ impl BucketWriter {
     fn commit(&self, committed: &mut Committed, status: Status) -> Result<()> {
         let (entries, removed) = {
             let mut directory = self.disk.directory.lock();
-            (directory.files.clone(), mem::take(&mut directory.removed))
+            let mut entries = directory.files.clone();
+            entries.extend(directory.lost_bases.clone());
+            (entries, mem::take(&mut directory.removed))
         };
         let mut manifest = Manifest { cluster: self.first.cluster, status, ..Manifest::default() };
         for (index, (name, entry)) in entries.iter().rev().enumerate() {

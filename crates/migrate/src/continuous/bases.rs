@@ -11,7 +11,7 @@ use kvraft_backup::{
     EtcdFile,
     archive::{Archive, base_name},
 };
-use kvraft_base::{DiskErrorKind, DiskFile, Revision};
+use kvraft_base::{DiskFile, Revision};
 use kvraft_client::Error;
 use kvraft_kv::Metadata;
 use tokio::task::JoinSet;
@@ -139,27 +139,28 @@ impl Bases {
         let destination = &self.backup.destination;
         let archive = Archive::open(destination.disk())?;
         let newest = archive.bases().last().copied();
+        let intact_after = destination.intact_after().unwrap_or(Revision(i64::MAX));
         self.newest = None;
-        if let Some(name) = newest.map(base_name) {
+        // A base before a loss is of no use, and may be lost too.
+        if let Some(name) = newest.filter(|base| *base >= intact_after).map(base_name) {
             let (file, saved) = (destination.disk().open(&name)?, destination.saved_at(&name)?);
             self.newest = Some(Base::read(&*file, saved).context(name)?);
         }
-        let intact_after = destination.intact_after().unwrap_or(Revision(i64::MAX));
         self.unbroken_after = archive.unbroken_after(newest.unwrap_or_default())?.max(intact_after);
         self.changes_size_bytes = archive.size_bytes_after(newest.unwrap_or_default())?;
         self.remove_expired()
     }
 
-    /// Whether a loss is not reported yet.
-    pub(super) fn has_losses(&self) -> bool {
-        self.backup.destination.has_losses() || self.lost_base().is_some()
+    /// Whether a loss is not reported yet. `changes` is the file that is being written.
+    pub(super) fn has_losses(&self, changes: &str) -> bool {
+        self.backup.destination.has_losses() || !self.lost_files(changes).is_empty()
     }
 
     /// Reports lost files, and schedules a new base if there are any. Call [`Self::scan`] next.
-    pub(super) fn report_losses(&mut self) {
+    pub(super) fn report_losses(&mut self, changes: &str) {
         let Backup { destination, metrics, reporter, .. } = &self.backup;
-        let losses: BTreeSet<_> =
-            self.lost_base().into_iter().chain(destination.take_losses()).collect();
+        let mut losses = self.lost_files(changes);
+        losses.extend(destination.take_losses());
         for file in losses {
             self.is_replacement_due = true;
             metrics.on_loss();
@@ -171,11 +172,11 @@ impl Bases {
         }
     }
 
-    /// The name of the newest base, if its file is gone.
-    fn lost_base(&self) -> Option<String> {
-        let name = base_name(self.newest.as_ref()?.revision);
-        let error = self.backup.destination.disk().open(&name).err()?;
-        (error.kind == DiskErrorKind::NotFound).then_some(name)
+    /// Those of `changes` and the newest base that are gone.
+    fn lost_files(&self, changes: &str) -> BTreeSet<String> {
+        let base = self.newest.as_ref().map(|base| base_name(base.revision));
+        let names = base.into_iter().chain([changes.to_owned()]);
+        names.filter(|name| self.backup.destination.lacks(name)).collect()
     }
 
     pub(super) fn on_changes_written(&mut self, size_bytes: u64) {
@@ -272,10 +273,9 @@ impl Bases {
             let age = self.backup.destination.saved_at(&base_name(**base)).map(|at| at.elapsed());
             age.is_ok_and(|age| age.is_ok_and(|age| age >= self.policy.keep))
         };
-        match archive.bases().iter().rfind(is_expired).copied() {
-            Some(needed) => Ok(archive.remove_before(needed)?),
-            None => Ok(()),
-        }
+        let Some(&needed) = archive.bases().iter().rfind(is_expired) else { return Ok(()) };
+        self.backup.destination.remove_lost_bases_before(needed);
+        Ok(archive.remove_before(needed)?)
     }
 }
 

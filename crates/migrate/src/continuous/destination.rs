@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Result, bail};
 use kvraft_backup::archive::{ArchiveWriter, Batch, Broken};
-use kvraft_base::{Disk, DiskFile, Revision};
+use kvraft_base::{Disk, DiskErrorKind, DiskFile, Revision};
 use kvraft_client::Client;
 use kvraft_server::RealDisk;
 use tokio_util::sync::CancellationToken;
@@ -129,12 +129,25 @@ impl Destination {
         }
     }
 
-    /// The revision after which no changes file is known to be damaged, or `None` if the newest is.
+    /// The lowest revision of a base that follows all known damage, or `None` if the newest changes
+    /// file is damaged.
     pub(super) fn intact_after(&self) -> Option<Revision> {
         match self {
             Self::Folder(_) => Some(Revision(0)),
             Self::Bucket(writer) => writer.disk().intact_after(),
         }
+    }
+
+    /// Expires the lost bases that a bucket still lists.
+    pub(super) fn remove_lost_bases_before(&self, revision: Revision) {
+        if let Self::Bucket(writer) = self {
+            writer.disk().remove_lost_bases_before(revision);
+        }
+    }
+
+    /// Whether a file of the archive is gone.
+    pub(super) fn lacks(&self, name: &str) -> bool {
+        self.disk().open(name).is_err_and(|error| error.kind == DiskErrorKind::NotFound)
     }
 
     /// Frees the name of a damaged changes file that starts after `revision`.
