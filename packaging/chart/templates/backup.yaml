@@ -57,6 +57,11 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
+          readinessProbe:
+            # The same as /readyz, except that an image without that route passes.
+            httpGet: {path: "/metrics?ready", port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 10
           resources:
             {{- include "kvraft.resources" .Values.backup.resources | nindent 12 }}
           volumeMounts:
