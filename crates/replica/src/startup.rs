@@ -288,7 +288,19 @@ impl Startup {
             assert!(self.disk == DiskState::Empty, "founding a cluster discards no data");
             assert!(!self.has_found_etcd_data, "an empty cluster never replaces etcd's data");
         }
+        if outcome == Outcome::Wait(Missing::Cluster) && self.is_needed_to_restore(responses) {
+            return Outcome::Refuse(Refusal::RestoreBegan);
+        }
         self.settings.expected.check(outcome, responses)
+    }
+
+    /// Whether peers wait to restore a backup with this server, which had found a cluster earlier.
+    fn is_needed_to_restore(&self, responses: &Responses) -> bool {
+        let is_empty = matches!(
+            self.disk,
+            DiskState::Empty | DiskState::Rejected(Provenance { has_data: false, .. })
+        );
+        is_empty && self.settings.has_restore && !responses.restoring.is_empty()
     }
 
     /// Whether a new data directory gets the layout of `member-directory`. A cluster that may still

@@ -10,11 +10,12 @@ use crate::{
 /// The flags of the Helm chart.
 const CHART: &str = "--restore-from old.db --auto-rejoin --initial-cluster-state existing";
 
-/// Creates a site with the backup `old.db`, in which `color` is `old`.
+/// Creates a site with the backup `old.db`, in which `color` is `old`, and `root` has no password.
 fn site_with_backup(name: &str, size: u16) -> Site {
     let (site, original) = (Site::new(name, size), Site::new(&format!("{name}-original"), 1));
     let server = original.start(0, "", &[]);
     server.wait_for(|| original.run(0, "put color old"));
+    server.wait_for(|| original.run(0, "user add root --no-password"));
     let backup = format!("backup {}", site.folder.join("old.db").display());
     server.wait_for(|| original.run(0, &backup));
     site
@@ -111,12 +112,12 @@ fn single_server_retries_with_the_root_password_of_a_failed_attempt_and_obeys_a_
     let log = site.refusal("--restore-from missing.db", &[("ETCD_ROOT_PASSWORD", "s3cret")]);
     assert!(log.contains("restore-from failed: missing.db"), "{log}");
     let flags = "--initial-cluster-state existing --hold-cluster-version 9 \
-                 --restore-start-revision 5000";
+                 --restore-start-revision 4000000000000000";
     let server = site.start(0, flags, &[("ETCD_RESTORE_FROM", "old.db")]);
     site.run(0, "put anonymous write").unwrap_err();
     let as_root =
         |command| server.wait_for(|| site.run(0, &format!("{command} --user root:s3cret")));
-    assert_eq!(as_root("get color --rev 5000 --print-value-only"), "old\n");
+    assert_eq!(as_root("get color --rev 4000000000000000 --print-value-only"), "old\n");
     assert!(as_root("status -w table").contains("cluster version is 9."));
     assert!(site.folder.join("m0.etcd/member").is_file());
 }

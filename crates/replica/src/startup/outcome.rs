@@ -131,6 +131,9 @@ pub enum Refusal {
          cluster, remove it from all members"
     )]
     Restoring,
+    /// The cluster that this server was about to rejoin has lost its data too.
+    #[error("the other members now wait to restore a backup; start this server again to take part")]
+    RestoreBegan,
     /// `force-new-cluster` is set, but the directory is empty.
     #[error(
         "force-new-cluster is set, but there is no data to continue from. Mount or restore the \

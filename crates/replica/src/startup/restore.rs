@@ -31,8 +31,10 @@ use super::{
 
 /// The greatest difference between two clocks that count as agreeing.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
-/// Twice the longest pause between a running server's attempts to connect to a peer.
-const QUIET_TIME_MIN: Duration = Duration::from_secs(2);
+/// Exceeds the time between a running server's attempts to connect to a host that was unreachable.
+const LISTEN_TIME: Duration = Duration::from_secs(10);
+/// The same on loopback, where an attempt fails at once.
+const LOCAL_LISTEN_TIME: Duration = Duration::from_secs(2);
 
 /// The settings of an initial member that has `restore-from` and an empty data directory.
 #[derive(Clone, Debug)]
@@ -41,21 +43,31 @@ pub struct Restore {
     pub cluster: ClusterId,
     /// The initial members, with their configured ids.
     pub members: Members,
-    /// The derived ids, or `None` if the settings state ids, which the restore must then keep.
+    /// The derived ids, or `None` if the settings state ids, which prevents a restore.
     pub derived: Option<DerivedIds>,
     /// The setting `restore-start-revision`.
     pub start_revision: Option<Revision>,
-    /// The setting `election-timeout`.
-    pub election_timeout: Duration,
+    /// Whether other machines can reach the peer port.
+    pub accepts_remote_peers: bool,
 }
 
 /// The attempts of running servers to connect. They reveal members that the settings do not list.
 #[derive(Clone, Debug, Default)]
 pub struct Callers {
-    /// The time since the last attempt, or else since this server began to listen.
-    pub quiet_time: Duration,
-    /// The addresses of the last caller.
-    pub last: Option<String>,
+    /// The time for which the peer port has been open.
+    pub listen_time: Duration,
+    /// The addresses of an unlisted caller. It is never forgotten, because it may only be down.
+    unlisted: Option<String>,
+}
+
+impl Callers {
+    /// Records an attempt by the server with these addresses. `members` are the initial ones.
+    pub fn record(&mut self, members: &Members, addresses: &[String]) {
+        let is_caller = |member: &ListedMember| addresses.iter().any(|it| member.is_at(it));
+        if !ListedMember::all(members).iter().any(is_caller) {
+            self.unlisted = Some(addresses.join(","));
+        }
+    }
 }
 
 /// The next step of a restore. The caller decides again after each, except `Commit` and `Skip`.
@@ -103,8 +115,7 @@ impl Restore {
     /// A new cluster id. It differs only by its salt, so the same settings restart the server.
     #[must_use]
     pub fn new_cluster_id(&self, random: u64) -> ClusterId {
-        let salt = if self.derived.is_some() { random & SALT_MASK } else { 0 };
-        ClusterId(self.cluster.0 ^ salt)
+        ClusterId(self.cluster.0 ^ (random & SALT_MASK))
     }
 
     /// The id that a configured member has in the restored `cluster`.
@@ -154,6 +165,9 @@ impl Restore {
         responses: &Responses,
     ) -> Result<RestoreStep, RestoreWait> {
         let all = self.participants(own, responses)?;
+        if self.derived.is_none() {
+            return Err(RestoreWait::StatedIds);
+        }
         self.check_unlisted(&all, callers, responses)?;
         let attempt = all.iter().fold(own.settings, |hash, it| mix(hash ^ it.report.directory));
         if own.attempt != attempt {
@@ -211,26 +225,24 @@ impl Restore {
     ) -> Result<(), RestoreWait> {
         let unknown = responses.silent.iter().chain(&responses.unidentified);
         let unknown = unknown.filter(|address| !all.iter().any(|it| it.member.is_at(address)));
-        if let Some(address) = addresses_with_data(responses).chain(unknown).next() {
+        let mut suspects = addresses_with_data(responses).chain(unknown).chain(&callers.unlisted);
+        if let Some(address) = suspects.next() {
             return Err(RestoreWait::Unlisted(address.clone()));
         }
-        if callers.quiet_time < QUIET_TIME_MIN.max(self.election_timeout.saturating_mul(2)) {
-            return Err(callers.last.clone().map_or(RestoreWait::Listening, RestoreWait::Unlisted));
-        }
-        Ok(())
+        let needed = if self.accepts_remote_peers { LISTEN_TIME } else { LOCAL_LISTEN_TIME };
+        if callers.listen_time < needed { Err(RestoreWait::Listening) } else { Ok(()) }
     }
 
     /// Uses the median clock, so that a minority of wrong ones has no effect.
     fn choose_revision(&self, all: &[Participant<'_>]) -> Result<Revision, RestoreWait> {
-        if let Some(stated) = self.start_revision {
-            return Ok(stated);
-        }
         let mut clocks: Vec<u64> = all.iter().map(|it| it.report.wall_ms).collect();
         clocks.sort_unstable();
         let median = clocks[clocks.len() / 2];
         let agreeing = clocks.iter().filter(|clock| clock.abs_diff(median) <= CLOCK_SKEW_MS_MAX);
         let is_agreed = agreeing.count() >= majority(clocks.len());
-        start_revision_at(median).filter(|_| is_agreed).ok_or(RestoreWait::Clocks)
+        let by_clock = start_revision_at(median).filter(|_| is_agreed);
+        // A stated revision may be left from an earlier restore.
+        by_clock.max(self.start_revision).ok_or(RestoreWait::Clocks)
     }
 }
 

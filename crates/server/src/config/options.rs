@@ -247,8 +247,8 @@ declare_options! {
         key: "restore-start-revision",
         default: "0",
         etcd_flag: Some("restore-start-revision"),
-        help: "the first revision of the restored cluster, which must exceed all that clients have \
-               seen; 0 derives it from the time",
+        help: "the lowest first revision of the restored cluster, if the clocks cannot be trusted. \
+               It must exceed all that clients have seen, so it is valid for one restore",
     }
     root_password_file: String {
         key: "root-password-file",

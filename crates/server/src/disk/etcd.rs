@@ -303,11 +303,14 @@ pub(super) fn is_committing(member: &Path) -> bool {
     exists(&member.join(ADOPTED)) && !guard::has_etcd_snap(member)
 }
 
-/// Completes an adoption or a restore after its commit point. The caller holds the lock in `member`.
+/// Completes a committed adoption or restore. The caller holds the lock in `member`.
 pub(super) fn complete_adoption(data_dir: &Path, member: &Path) -> Result<(), DiskError> {
     let adopted = member.join(ADOPTED);
     if exists(&adopted.join(COLLECTED)) {
         move_etcd_files(data_dir, member)?;
+    }
+    if !exists(&member.join(WAL)) && exists(&adopted.join(WAL)) {
+        rename(&adopted.join(WAL), &member.join(WAL))?;
     }
     let names = RealDisk::inspect_folder(&adopted)?.list("")?;
     for name in names.iter().filter(|name| ![RECORD, LOCK_FILE, WAL].contains(&name.as_str())) {

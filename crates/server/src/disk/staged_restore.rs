@@ -56,6 +56,8 @@ impl StagedRestore {
         if copy.is_none() {
             make_directory(&staged.folder)?;
             staged.discard_copy()?;
+        } else {
+            tracing::info!(folder = %staged.folder.display(), "resuming a restore; to read the backup again, restart without this folder");
         }
         // The earlier process may have been killed before it synced the record's name.
         sync_directory(&staged.folder)?;

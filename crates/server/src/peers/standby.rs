@@ -3,10 +3,10 @@
 //! A waiting server reports its state in place of a member list, and sends its files to a voter
 //! that asks for them. It refuses every other greeting.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use kvraft_base::{Disk as _, MemberId, Members};
-use kvraft_replica::startup::{EtcdData, RestoreReport};
+use kvraft_replica::startup::{Callers, EtcdData, RestoreReport};
 use tokio::{sync::watch, task::JoinSet};
 
 use super::{
@@ -19,6 +19,7 @@ use super::{
 use crate::{
     disk::{RealDisk, etcd::EtcdDirectory},
     net::listener::{self, Listener, Port},
+    observe::logs::hex,
     os::wall_ms,
 };
 
@@ -39,10 +40,7 @@ pub(crate) struct RestoreState {
     pub(crate) members: Members,
     /// The folder of the reported copy. A handle never leads to the files of a later copy.
     pub(crate) files: Option<RealDisk>,
-    /// The addresses of the last running server that has tried to connect.
-    pub(crate) caller: Option<String>,
-    /// The time of that attempt, or else the time since which the port is open.
-    pub(crate) quiet_since: Instant,
+    pub(crate) callers: Callers,
 }
 
 impl RestoreState {
@@ -82,8 +80,7 @@ impl Standby {
             Self::Restoring(state) => {
                 if hello.to != MemberId::ZERO {
                     state.send_modify(|state| {
-                        state.caller = Some(hello.addresses.join(","));
-                        state.quiet_since = Instant::now();
+                        state.callers.record(&state.members, &hello.addresses);
                     });
                 }
                 let state = state.borrow().clone();
@@ -125,6 +122,7 @@ async fn respond_restoring(
     let response = match (hello.to, hello.features, copy.zip(state.files.as_ref())) {
         (MemberId::ZERO, 0, _) => HelloResponse::Restoring(state.current_report()),
         (MemberId::ZERO, FEATURE_FETCH, Some((copy, disk))) => {
+            tracing::info!(member = %hex(hello.from), "sending the restored data");
             let mut files = Vec::new();
             for path in kvraft_store::state_files(disk)? {
                 let size = disk.open(&path)?.size()?;

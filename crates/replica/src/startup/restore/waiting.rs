@@ -18,6 +18,12 @@ pub enum RestoreWait {
          restart this one"
     )]
     Unlisted(String),
+    /// The restored cluster would have the id of the lost one, and so continue its backup.
+    #[error(
+        "a restored cluster needs new ids, but the settings state them. On all members, remove \
+         `cluster` or --cluster-id, and any member id that was derived from the token"
+    )]
+    StatedIds,
     /// No majority of the clocks agrees on a plausible time.
     #[error(
         "the new revision is derived from the time, but the members' clocks are implausible or \
@@ -45,7 +51,7 @@ pub enum RestoreAbsence {
     /// It would restore something else.
     #[error(
         "has other settings: all members need the same release, member list, token, \
-         hold-cluster-version and restore settings"
+         hold-cluster-version and restore settings, and all or none a root password"
     )]
     OtherSettings,
     /// It has not acknowledged the attempt.
@@ -69,7 +75,7 @@ impl RestoreWait {
                 all.iter().all(|it| matches!(it.1, Checking | Reading | Fetching))
             }
             Self::Listening => true,
-            Self::Unlisted(_) | Self::Clocks => false,
+            Self::Unlisted(_) | Self::StatedIds | Self::Clocks => false,
         }
     }
 }

@@ -25,6 +25,7 @@ use crate::{
         guard::Form,
         layout::holds_etcd_data,
         old_data::{Fingerprint, read_provenance},
+        pending_root::PendingRoot,
         refusal,
         staged_restore::StagedRestore,
     },
@@ -70,7 +71,7 @@ impl Starter {
         let agreed = restorer.run(self, config, volume, read).await;
         restorer.tasks.shutdown().await;
         let Some(copy) = agreed? else {
-            tracing::info!("restore-from is ignored, because the cluster is running");
+            tracing::warn!("restore-from is ignored, because the cluster is running");
             return Ok(false);
         };
         restorer.commit(copy, config, &self.options)?;
@@ -106,7 +107,7 @@ impl Restorer {
             members: config.first_members()?,
             derived: starter.startup.settings.derived.clone().filter(|_| may_change_ids),
             start_revision: starter.options.0.restore_start_revision,
-            election_timeout: config.election_timeout,
+            accepts_remote_peers: config.accepts_remote_peers(),
         };
         let staged = run_blocking(|| StagedRestore::open(&config.data_dir))?;
         let (tls, ports) = (start_tls(config)?, Ports::bind(config)?);
@@ -114,14 +115,13 @@ impl Restorer {
         let state = watch::Sender::new(RestoreState {
             report: RestoreReport {
                 member: config.member,
-                settings: hash_settings(&restore, &starter.options),
+                settings: hash_settings(&restore, config, &starter.options),
                 directory: staged.directory,
                 ..RestoreReport::default()
             },
             members: restore.members.clone(),
             files: None,
-            caller: None,
-            quiet_since: Instant::now(),
+            callers: Callers::default(),
         });
         let mut restorer = Self { restore, staged, state, tasks: JoinSet::new() };
         restorer.report_copy(restorer.staged.copy)?;
@@ -141,14 +141,15 @@ impl Restorer {
         volume: Fingerprint,
         read: BackupReader,
     ) -> Result<Option<RestoredCopy>, StartError> {
-        let mut log = WaitLog::default();
+        let (mut log, listening_since) = (WaitLog::default(), Instant::now());
         loop {
             let responses = starter.queries.run(Query::Full, None).await;
             volume.check(&config.data_dir)?;
             self.staged.check_location()?;
             let state = self.state.borrow().clone();
             let own = state.current_report();
-            let callers = Callers { quiet_time: state.quiet_since.elapsed(), last: state.caller };
+            let mut callers = state.callers;
+            callers.listen_time = listening_since.elapsed();
             match self.restore.decide(&own, &callers, &responses) {
                 RestoreStep::Commit(copy) => return Ok(Some(copy)),
                 RestoreStep::Skip => return Ok(None),
@@ -186,6 +187,11 @@ impl Restorer {
     ) -> Result<u64, DiskError> {
         self.discard_copy()?;
         tracing::info!(revision = start_revision.0, "restoring the backup");
+        if options.0.restore_start_revision == Some(start_revision) {
+            tracing::warn!(
+                "restore-start-revision is valid for one restore; raise it before another"
+            );
+        }
         let (options, data_dir) = (options.clone(), self.staged.copy_path());
         let notes = run_cancellable(move |cancelled| {
             read(&RestoreJob {
@@ -276,12 +282,13 @@ impl Restorer {
 }
 
 /// Hashes everything that determines the restored data and the members' ids.
-fn hash_settings(restore: &Restore, options: &ServerOptions) -> u64 {
+fn hash_settings(restore: &Restore, config: &ServerConfig, options: &ServerOptions) -> u64 {
     let keys = ServerOptions::all().iter().map(|option| option.key);
     let keys = keys.filter(|key| key.starts_with("restore-"));
     let mut parts: Vec<String> = keys.filter_map(|key| options.get(key)).collect();
     let version = options.0.version_hold.version().unwrap_or(Versions::OF_BUILD.newest);
-    parts.push(format!("{version} {:x} {}", restore.cluster, restore.derived.is_some()));
+    let has_password = PendingRoot::of(&config.data_dir).path().exists();
+    parts.push(format!("{version} {:x} {has_password}", restore.cluster));
     parts.extend(restore.members.voters().iter().map(|id| format!("{id:x}")));
     derived_id(&parts.join("\n"), "")
 }

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{config::ServerOptions, disk::etcd::progress::track};
 
-/// Carries out a [`RestoreJob`] on a thread that may block. Returns notes for the log, one per line.
+/// Carries out a [`RestoreJob`] on a thread that may block. Returns lines for the log.
 pub type BackupReader = fn(&RestoreJob) -> Result<String, Box<dyn Error + Send + Sync>>;
 
 /// A request to restore a backup as a cluster of one, with a random founding id.

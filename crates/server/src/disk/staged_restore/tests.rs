@@ -51,6 +51,7 @@ fn staged_copy_survives_a_restart_and_counts_as_empty_until_the_commit() {
         assert_eq!((staged.directory, staged.copy), (directory, Some(RESTORED)));
         assert_eq!(clean_up(data_dir).unwrap_err().kind, DiskErrorKind::Locked);
         staged.commit(wants_member, Form::Folder).unwrap();
+        assert_eq!(member.join(layout::WAL).is_dir(), wants_member);
         assert_restored(data_dir, if wants_member { &member } else { data_dir });
     }
 }

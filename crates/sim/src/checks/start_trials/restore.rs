@@ -27,8 +27,9 @@ use crate::world::CLUSTER;
 
 /// The number of steps of each member with faults, and the number that suffices afterwards.
 const ROUND_COUNTS: (u64, u64) = (80, 20);
+const LATER_ADDRESS: &str = "later:2380";
 const DAY_MS: u64 = 86_400_000;
-const STEP_MS: u64 = 500;
+const STEP_MS: u64 = 1000;
 /// The revisions that a running cluster serves during one step.
 const STEP_REVISION_COUNT: i64 = 50_000;
 /// The data of a cluster that was restored with a bump of 10^9.
@@ -42,19 +43,39 @@ struct Machine {
     data: Option<RestoredCopy>,
     /// The founding ids of all copies that this volume has held.
     held: BTreeSet<u64>,
-    /// The time since which the process runs without a caller, or `None` if it is down.
-    quiet_since_ms: Option<u64>,
+    /// The time since which the process runs, or `None` if it is down.
+    started_at_ms: Option<u64>,
     /// The step that is decided, but not carried out yet.
     pending: Option<RestoreStep>,
     clock_error_ms: i64,
+    callers: Callers,
+}
+
+impl Machine {
+    fn crash(&mut self) {
+        (self.started_at_ms, self.pending) = (None, None);
+        (self.report.attempt, self.callers) = (0, Callers::default());
+    }
+}
+
+/// A member with data that is not an initial one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LaterMember {
+    /// It connects once to each process, after this time.
+    CallsOnce(Duration),
+    /// It is down, and `join-peers` has its address.
+    Silent,
 }
 
 #[derive(Debug)]
 struct Trial {
     restore: Restore,
     machines: Vec<Machine>,
-    /// Whether a member with data runs that the settings do not list.
-    has_later_member: bool,
+    later: Option<LaterMember>,
+    /// The settings that a process gets when it starts.
+    settings: u64,
+    /// The settings with which each copy was read.
+    read_with: BTreeMap<u64, u64>,
     now_ms: u64,
     served: Revision,
     /// The machines that have ever held each copy, and those that have started on it.
@@ -74,7 +95,7 @@ impl Trial {
     fn draw(prng: &mut Prng) -> Self {
         let count = prng.one_of(&[1, 2, 3, 3, 3, 5]);
         let members = with_infos(&Members::new((1..=count).map(MemberId)).expect("it has a voter"));
-        let derived = prng.chance(3, 4).then(|| DerivedIds {
+        let derived = Some(DerivedIds {
             cluster: CLUSTER,
             unsalted_cluster: CLUSTER,
             member: MemberId(1),
@@ -94,17 +115,22 @@ impl Trial {
             }
         };
         let machines = members.ids().into_iter().map(draw_machine).collect();
-        let election_timeout = Duration::from_secs(1);
+        let calls = LaterMember::CallsOnce(Duration::from_secs(prng.between(1, 9)));
+        let later = prng.one_of(&[calls, LaterMember::Silent]);
+        // With two members, a wrong clock would leave only the stated revision.
+        let is_stated = count != 2 && prng.chance(1, 4);
         Self {
             restore: Restore {
                 cluster: CLUSTER,
                 members,
                 derived,
-                start_revision: None,
-                election_timeout,
+                start_revision: is_stated.then_some(Revision(2_000_000_000)),
+                accepts_remote_peers: true,
             },
             machines,
-            has_later_member: prng.chance(1, 10),
+            later: prng.chance(1, 8).then_some(later),
+            settings: 0,
+            read_with: BTreeMap::new(),
             now_ms: prng.between(20_500, 50_000) * DAY_MS,
             served: ORIGINAL.revision,
             holders: BTreeMap::new(),
@@ -125,8 +151,13 @@ impl Trial {
                 }
             }
         }
-        self.has_later_member = false;
-        self.machines.iter_mut().for_each(|machine| machine.clock_error_ms = 0);
+        let had_later_member = self.later.take().is_some();
+        for machine in &mut self.machines {
+            machine.clock_error_ms = 0;
+            if had_later_member || machine.report.settings != self.settings {
+                machine.crash();
+            }
+        }
         for _ in 0..ROUND_COUNTS.1 {
             (0..count).try_for_each(|at| self.step(at, prng, false))?;
         }
@@ -150,7 +181,10 @@ impl Trial {
             machine.held.clear();
         }
         if loses_volume || prng.chance(1, 50) {
-            (machine.quiet_since_ms, machine.pending, machine.report.attempt) = (None, None, 0);
+            machine.crash();
+        }
+        if prng.chance(1, 300) {
+            self.settings = prng.next_u64();
         }
     }
 
@@ -174,7 +208,7 @@ impl Trial {
         for (_, machine) in self.machines.iter().enumerate().filter(|(at, _)| *at != own) {
             let address = address_of(machine.report.member);
             match machine.data {
-                _ if machine.quiet_since_ms.is_none() || fails() => responses.silent.push(address),
+                _ if machine.started_at_ms.is_none() || fails() => responses.silent.push(address),
                 _ if fails() => responses.unidentified.push(address),
                 None => responses.restoring.push((address, self.report(machine))),
                 Some(RestoredCopy { cluster, founding, .. }) => {
@@ -188,6 +222,9 @@ impl Trial {
                 }
             }
         }
+        if self.later == Some(LaterMember::Silent) {
+            responses.silent.push(LATER_ADDRESS.to_owned());
+        }
         responses
     }
 
@@ -197,9 +234,10 @@ impl Trial {
         if self.data().is_some() {
             self.served.0 += STEP_REVISION_COUNT;
         }
-        let Some(since_ms) = self.machines[at].quiet_since_ms else {
+        let Some(since_ms) = self.machines[at].started_at_ms else {
+            self.machines[at].report.settings = self.settings;
             let is_late = has_faults && prng.chance(2, 3);
-            self.machines[at].quiet_since_ms = (!is_late).then_some(self.now_ms);
+            self.machines[at].started_at_ms = (!is_late).then_some(self.now_ms);
             return Ok(());
         };
         if let Some(step) = self.machines[at].pending.take() {
@@ -209,14 +247,23 @@ impl Trial {
         if Restore::reason_to_ignore(&settings, self.machines[at].data.is_none()).is_some() {
             return Ok(());
         }
-        let mut callers =
-            Callers { quiet_time: Duration::from_millis(self.now_ms - since_ms), last: None };
-        if self.has_later_member && callers.quiet_time > Duration::from_secs(1) {
-            callers = Callers { quiet_time: Duration::from_secs(1), last: Some("later".into()) };
+        let callers = &mut self.machines[at].callers;
+        let (earlier, listen_time) =
+            (callers.listen_time, Duration::from_millis(self.now_ms - since_ms));
+        callers.listen_time = listen_time;
+        callers.record(&self.restore.members, &[address_of(MemberId(1))]);
+        if matches!(self.later, Some(LaterMember::CallsOnce(after)) if earlier < after && after <= listen_time)
+        {
+            callers.record(&self.restore.members, &[LATER_ADDRESS.to_owned()]);
         }
+        self.decide(at, prng, has_faults)
+    }
+
+    fn decide(&mut self, at: usize, prng: &mut Prng, has_faults: bool) -> Result<(), String> {
+        let machine = &self.machines[at];
         let responses = self.query(at, || has_faults && prng.chance(1, 30));
-        match self.restore.decide(&self.report(&self.machines[at]), &callers, &responses) {
-            RestoreStep::Read(_) if self.data().is_some() || self.has_later_member => {
+        match self.restore.decide(&self.report(machine), &machine.callers, &responses) {
+            RestoreStep::Read(_) if self.data().is_some() || self.later.is_some() => {
                 return Err("the backup is read although a server has data".to_owned());
             }
             RestoreStep::Skip if self.data_count() < majority(self.machines.len()) => {
@@ -225,7 +272,11 @@ impl Trial {
             RestoreStep::Skip => self.machines[at].data = self.data(),
             RestoreStep::Wait(wait) => {
                 let is_named = |address: &String| wait.to_string().contains(address);
-                if !responses.silent.iter().all(|it| is_named(it) && !wait.is_routine()) {
+                if responses
+                    .silent
+                    .first()
+                    .is_some_and(|it| it != LATER_ADDRESS && (!is_named(it) || wait.is_routine()))
+                {
                     return Err(format!("the log omits a silent member: {wait}"));
                 }
             }
@@ -239,6 +290,7 @@ impl Trial {
             RestoreStep::Acknowledge(attempt) => self.machines[at].report.attempt = attempt,
             RestoreStep::Read(revision) => {
                 let (attempt, founding) = (self.machines[at].report.attempt, prng.next_u64());
+                self.read_with.insert(founding, self.machines[at].report.settings);
                 let cluster = self.restore.new_cluster_id(prng.next_u64());
                 self.store(at, Some(RestoredCopy { attempt, cluster, founding, revision }));
             }
@@ -246,7 +298,7 @@ impl Trial {
                 let offers = |it: &Machine| {
                     address_of(it.report.member) == address
                         && it.report.copy == Some(copy)
-                        && it.quiet_since_ms.is_some()
+                        && it.started_at_ms.is_some()
                         && it.data.is_none()
                 };
                 self.store(at, self.machines.iter().any(offers).then_some(copy));
@@ -280,8 +332,11 @@ impl Trial {
             if copy.revision <= self.served || copy.revision.0 >= 1 << 53 {
                 return Err("a restore reuses revisions, or exceeds 2^53");
             }
-            if self.cluster_ids.insert(copy.cluster) != self.restore.derived.is_some() {
-                return Err("a restore reuses a derived cluster id, or changes a stated one");
+            if !self.cluster_ids.insert(copy.cluster) {
+                return Err("a restore reuses a cluster id");
+            }
+            if self.read_with[&copy.founding] != self.machines[at].report.settings {
+                return Err("a cluster starts on a copy that was read with other settings");
             }
             self.served = copy.revision;
         }
