@@ -3,7 +3,13 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{
+    Router,
+    extract::{RawQuery, State},
+    http::StatusCode,
+    response::{IntoResponse as _, Response},
+    routing::get,
+};
 use kvraft_client::Client;
 use kvraft_migrate::{
     continuous::{self, Metrics},
@@ -107,16 +113,23 @@ async fn serve_metrics(address: SocketAddr, metrics: Metrics) -> Result<()> {
     let listener = TcpListener::bind(address).await;
     let listener =
         listener.with_context(|| format!("--listen-metrics: cannot listen on {address}"))?;
-    let progress = metrics.clone();
-    let readiness = move || async move {
-        match progress.check_ready() {
-            Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-            Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-        }
-    };
-    let page =
-        move || async move { ([("content-type", "text/plain; version=0.0.4")], metrics.encode()) };
-    let router = Router::new().route("/metrics", get(page)).route("/readyz", get(readiness));
-    tokio::spawn(axum::serve(listener, router).into_future());
+    let router =
+        Router::new().route("/metrics", get(metrics_page)).route("/readyz", get(readiness));
+    tokio::spawn(axum::serve(listener, router.with_state(metrics)).into_future());
     Ok(())
+}
+
+async fn metrics_page(metrics: State<Metrics>, RawQuery(query): RawQuery) -> Response {
+    // The chart probes `/metrics?ready`, which also succeeds with an image that lacks `/readyz`.
+    if query.as_deref() == Some("ready") {
+        return readiness(metrics).await;
+    }
+    ([("content-type", "text/plain; version=0.0.4")], metrics.encode()).into_response()
+}
+
+async fn readiness(metrics: State<Metrics>) -> Response {
+    match metrics.check_ready() {
+        Ok(()) => "ok\n".into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+    }
 }

@@ -196,7 +196,9 @@ fn one_writer_outlasts_an_outage_and_is_fenced_after_a_takeover() {
     assert_fails(&output, &["another cluster"]);
     assert_fails(&site.run(&format!("backup {PREFIX}")), &["is a prefix"]);
 
-    http::get(first.port, "/readyz").unwrap();
+    for path in ["/readyz", "/metrics?ready"] {
+        assert_eq!(http::get(first.port, path).unwrap(), b"ok\n");
+    }
     site.proxy.state.lock().is_down = true;
     let revision = site.put("large".into(), 1_200_000);
     first.wait_for("age_seconds", 20);

@@ -52,7 +52,7 @@ struct Committed {
 }
 
 impl BucketWriter {
-    /// Commits a manifest with the next epoch. If another writer may be running, calls `wait` first.
+    /// Commits a manifest with the next epoch. Calls `wait` first if a writer may be running.
     pub(super) fn take_over(
         store: &Store,
         cluster: u64,
