@@ -15,6 +15,8 @@ type sample struct {
 	clusterID string
 	revision  int64
 	keys      []string
+	// isOpen is set if the read needed no login.
+	isOpen bool
 }
 
 // A lifetime lasts from a cluster's founding, restore or recovery until the next one.
@@ -32,6 +34,7 @@ type chartModel struct {
 	*lifetime
 	// isUnavailable is set while no pod may be ready.
 	isUnavailable bool
+	hasPassword   bool
 	clusterIDs    []string
 	revisionMax   int64
 }
@@ -47,6 +50,8 @@ func (m *chartModel) judge(s sample, acknowledged int) error {
 	switch {
 	case m.isUnavailable:
 		return errors.New("no pod may be ready")
+	case s.isOpen && m.hasPassword:
+		return errors.New("the password is not enforced")
 	case len(s.keys) > len(m.keys) || !slices.Equal(s.keys, m.keys[:len(s.keys)]):
 		return fmt.Errorf("the keys are not a prefix of %v", m.keys)
 	case len(s.keys) < acknowledged:
@@ -70,15 +75,16 @@ func (m *chartModel) judge(s sample, acknowledged int) error {
 
 func TestChartModelRejectsWrongRestores(t *testing.T) {
 	for name, s := range map[string]sample{
-		"valid":        {"new", 10, []string{"a"}},
-		"older data":   {"new", 10, nil},
-		"newer data":   {"new", 10, []string{"a", "b", "c"}},
-		"other data":   {"new", 10, []string{"b"}},
-		"old id":       {"old", 10, []string{"a"}},
-		"old revision": {"new", 9, []string{"a"}},
-		"too high":     {"new", 1 << 53, []string{"a"}},
+		"valid":        {"new", 10, []string{"a"}, false},
+		"older data":   {"new", 10, nil, false},
+		"newer data":   {"new", 10, []string{"a", "b", "c"}, false},
+		"other data":   {"new", 10, []string{"b"}, false},
+		"old id":       {"old", 10, []string{"a"}, false},
+		"old revision": {"new", 9, []string{"a"}, false},
+		"no login":     {"new", 10, []string{"a"}, true},
+		"too high":     {"new", 1 << 53, []string{"a"}, false},
 	} {
-		m := chartModel{clusterIDs: []string{"old"}, revisionMax: 9}
+		m := chartModel{clusterIDs: []string{"old"}, revisionMax: 9, hasPassword: true}
 		m.begin([]string{"a", "b"}, 1, true)
 		if err := m.judge(s, 1); (err == nil) != (name == "valid") {
 			t.Errorf("%s: %v", name, err)

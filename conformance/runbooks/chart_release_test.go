@@ -14,9 +14,10 @@ import (
 )
 
 const (
-	backupPod     = "kvraft-backup"
-	currentImage  = "current"
-	releasedImage = "released"
+	backupPod        = "kvraft-backup"
+	sequencePassword = "secret"
+	currentImage     = "current"
+	releasedImage    = "released"
 	// releasedVersion is the newest cluster version of the released image.
 	releasedVersion = 11
 )
@@ -26,6 +27,7 @@ type chartRevision struct {
 	chart, image, state, backup string
 	replicas, hold              int
 	restore                     *restorePoint
+	hasPassword                 bool
 }
 
 // A restorePoint is a value of `restore`, and the writes that it must yield.
@@ -38,13 +40,17 @@ type restorePoint struct {
 }
 
 func (r chartRevision) values() string {
-	restore := ""
+	restore, password := "", ""
+	if r.hasPassword {
+		password = "root"
+	}
 	if r.restore != nil {
 		restore = r.restore.values
 	}
 	return fmt.Sprintf("{image: %s, replicas: %d, initialClusterState: %s, holdClusterVersion: %d, "+
-		"s3: {secretName: s3}, backup: {location: %q}, restore: {%s}}",
-		r.image, r.replicas, r.state, r.hold, r.backup, restore)
+		"s3: {secretName: s3}, backup: {location: %q}, restore: {%s}, "+
+		"rootPassword: {secretName: %q}, extraArgs: [--bcrypt-cost=4]}",
+		r.image, r.replicas, r.state, r.hold, r.backup, restore, password)
 }
 
 func (r chartRevision) servers() []string { return serverPods[:r.replicas] }
@@ -54,7 +60,10 @@ func (r chartRevision) hasInitContainer() bool {
 	return r.chart == releasedChart && r.restore != nil
 }
 
-func (s *sequence) secret(string) map[string][]byte {
+func (s *sequence) secret(name string) map[string][]byte {
+	if name == "root" {
+		return map[string][]byte{"password": []byte(sequencePassword)}
+	}
 	data := map[string][]byte{}
 	for variable := range strings.FieldsSeq(s.bucketVariables) {
 		name, value, _ := strings.Cut(variable, "=")
@@ -75,6 +84,9 @@ func (s *sequence) loseVolumes(names ...string) {
 func (s *sequence) record(r chartRevision) {
 	s.Log("  ", r.chart, r.values())
 	s.current, s.revisions = r, append(s.revisions, r)
+	if r.image == currentImage {
+		s.isConverted[r.backup] = true
+	}
 	if s.templates[r] != nil {
 		return
 	}

@@ -13,6 +13,8 @@ import (
 	"net/http"
 	"os"
 	"slices"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -30,6 +32,7 @@ type sequence struct {
 	random          *rand.Rand
 	model           chartModel
 	client          *http.Client
+	token           atomic.Value
 	bucketVariables string
 	// serial numbers keys and backups.
 	serial    int
@@ -42,6 +45,8 @@ type sequence struct {
 	points     []*restorePoint
 	// backupOwners holds the cluster that each prefix was created for.
 	backupOwners map[string]*lifetime
+	// isConverted holds the prefixes that the released image cannot continue.
+	isConverted map[string]bool
 }
 
 type pendingProbe struct {
@@ -91,6 +96,7 @@ func newSequence(t *testing.T, seed uint64, subnet string) *sequence {
 		lossCounts:   map[string]int{},
 		probes:       map[string]*pendingProbe{},
 		backupOwners: map[string]*lifetime{},
+		isConverted:  map[string]bool{},
 	}
 	s.podRunner = newPodRunner(newChartSite(t), subnet, s)
 	s.link(*kvraft, "kvraft")
@@ -116,15 +122,21 @@ func except(names []string, excluded ...string) []string {
 	return slices.DeleteFunc(slices.Clone(names), isExcluded)
 }
 
-// send posts a request as JSON, or sends a GET if it is nil.
-func (s *sequence) send(url string, request map[string]any) ([]byte, error) {
-	var response *http.Response
-	body, err := json.Marshal(request)
-	if request == nil {
-		response, err = s.client.Get(url)
-	} else if err == nil {
-		response, err = s.client.Post(url, "application/json", bytes.NewReader(body))
+// send posts fields as JSON, or sends a GET if they are nil.
+func (s *sequence) send(url, token string, fields map[string]any) ([]byte, error) {
+	method, body := "GET", []byte(nil)
+	if fields != nil {
+		method = "POST"
+		body, _ = json.Marshal(fields)
 	}
+	request, err := http.NewRequest(method, url, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	if token != "" {
+		request.Header.Set("Authorization", token)
+	}
+	response, err := s.client.Do(request)
 	if err != nil {
 		return nil, err
 	}
@@ -134,6 +146,25 @@ func (s *sequence) send(url string, request map[string]any) ([]byte, error) {
 		return nil, fmt.Errorf("%s: %s: %s", url, response.Status, body)
 	}
 	return body, err
+}
+
+// request calls a server anonymously, and then as root if it requires a login.
+func (s *sequence) request(name, path string, fields map[string]any) ([]byte, bool, error) {
+	url := "http://" + s.podIP(name) + ":2379/v3/"
+	body, err := s.send(url+path, "", fields)
+	if err == nil || !strings.Contains(err.Error(), "user name is empty") {
+		return body, true, err
+	}
+	token, _ := s.token.Load().(string)
+	if body, err = s.send(url+path, token, fields); err != nil {
+		// The caller retries with the new token.
+		var login struct{ Token string }
+		root := map[string]any{"name": "root", "password": sequencePassword}
+		if text, _ := s.send(url+"auth/authenticate", "", root); json.Unmarshal(text, &login) == nil {
+			s.token.Store(login.Token)
+		}
+	}
+	return body, false, err
 }
 
 // readLocally returns nil if the read fails.
@@ -146,11 +177,11 @@ func (s *sequence) readLocally(name string) *sample {
 		Kvs []struct{ Key []byte }
 	}
 	request := map[string]any{"key": []byte{0}, "range_end": []byte{0}, "serializable": true}
-	body, err := s.send("http://"+s.podIP(name)+":2379/v3/kv/range", request)
+	body, isOpen, err := s.request(name, "kv/range", request)
 	if err != nil || json.Unmarshal(body, &response) != nil {
 		return nil
 	}
-	result := &sample{clusterID: response.Header.ClusterID, revision: response.Header.Revision}
+	result := &sample{response.Header.ClusterID, response.Header.Revision, nil, isOpen}
 	for _, pair := range response.Kvs {
 		result.keys = append(result.keys, string(pair.Key))
 	}
@@ -177,7 +208,7 @@ func (s *sequence) probe(name string, p *runningPod) {
 	url := s.portURL(p.pod, target.Port) + target.Path
 	go func() {
 		var found *sample
-		if errorOf(s.send(url, nil)) == nil {
+		if errorOf(s.send(url, "", nil)) == nil {
 			found = s.readLocally(name)
 		}
 		next.result <- found
@@ -234,14 +265,26 @@ func (s *sequence) write(name string) {
 		"success": []any{map[string]any{"request_put": map[string]any{"key": key}}},
 	}
 	s.judgeUntil("a write on "+name, func() error {
-		return errorOf(s.send("http://"+s.podIP(name)+":2379/v3/kv/txn", request))
+		_, _, err := s.request(name, "kv/txn", request)
+		return err
 	})
 	s.model.acknowledged = len(s.model.keys)
 }
 
-// settle checks that a write reaches all servers.
+// settle checks that a write reaches all servers and the backup, and that a hold is obeyed.
 func (s *sequence) settle() {
 	s.awaitReady(s.current.servers()...)
 	s.write(draw(s, s.current.servers()...))
 	s.awaitReady(s.current.servers()...)
+	if s.current.backup != "" {
+		s.provideBackup()
+		s.awaitBackup()
+	}
+	if hold := s.current.hold; hold > 0 {
+		s.judgeUntil("the held version", func() error {
+			metrics, _ := s.fetch("http://" + s.podIP("kvraft-0") + ":2379/metrics")
+			line := fmt.Appendf(nil, "\nkvraft_cluster_version %d\n", hold)
+			return pendingUnless(bytes.Contains(metrics, line))
+		})
+	}
 }

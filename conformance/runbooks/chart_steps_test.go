@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 )
 
 // A step returns false, without a change, if it does not apply. Repetitions are weights.
@@ -26,6 +25,8 @@ func (s *sequence) installEmpty() {
 	s.Log("step: install")
 	r := chartRevision{chart: currentChart, image: currentImage, state: "new"}
 	r.replicas = draw(s, 1, 3, 3, 3, 5)
+	r.hold = draw(s, 0, 0, releasedVersion-1)
+	r.hasPassword = s.drawPassword()
 	if draw(s, true, false) {
 		r.chart, r.image, r.hold = releasedChart, releasedImage, releasedVersion
 	}
@@ -46,11 +47,34 @@ func (s *sequence) startEmptyPods() {
 			s.expectUnavailable()
 		}
 		s.createPods(late...)
-		time.Sleep(time.Duration(s.random.IntN(3000)) * time.Millisecond)
+		s.awaitLogLine(draw(s, "", "restoring the backup", "fetching the restored", "restored the"))
 		s.deletePods(syscall.SIGKILL, crashed...)
 	}
 	s.createPods(servers...)
 	s.createPods(backupPod)
+}
+
+// awaitLogLine waits until any server has logged a text, or is ready.
+func (s *sequence) awaitLogLine(text string) {
+	hasLogged := func(name string) bool {
+		return s.isReady(name) || strings.Contains(s.pods[name].process.log(), text)
+	}
+	s.judgeUntil(text, func() error {
+		return pendingUnless(slices.ContainsFunc(s.current.servers(), hasLogged))
+	})
+}
+
+// drawPassword may enable authentication. It stays enabled, because later backups contain it.
+func (s *sequence) drawPassword() bool {
+	s.model.hasPassword = s.model.hasPassword || s.random.IntN(4) == 0
+	return s.model.hasPassword
+}
+
+func (s *sequence) loginFlag() string {
+	if s.current.hasPassword {
+		return " --user root:" + sequencePassword
+	}
+	return ""
 }
 
 func (s *sequence) upgrade() bool {
@@ -73,10 +97,6 @@ func (s *sequence) rollBack() bool {
 		return false
 	}
 	s.Log("step: roll back")
-	if r.image != s.current.image {
-		// The released program cannot continue a backup of the current one.
-		clear(s.backupOwners)
-	}
 	s.apply(r)
 	return true
 }
@@ -111,7 +131,7 @@ func (s *sequence) scale() bool {
 // changeMembers retries a command. An error with the text `done` means that it has taken effect.
 func (s *sequence) changeMembers(name, command, done string) {
 	s.judgeUntil(command, func() error {
-		output, err := s.execute(s.inPod(name, command) + " 2>&1")
+		output, err := s.execute(s.inPod(name, command+s.loginFlag()) + " 2>&1")
 		if strings.Contains(output, done) {
 			return nil
 		}
@@ -139,18 +159,26 @@ func (s *sequence) addPoint(location, more string, isNewest bool) {
 func (s *sequence) takeSnapshot() {
 	location := s.newLocation() + ".db"
 	s.until(fmt.Sprint(strings.ReplaceAll(s.bucketVariables, "\n", " "),
-		" kvraft backup --overwrite ", location, " --endpoints ", s.podIP("kvraft-0"), ":2379"))
+		" kvraft backup --overwrite ", location, s.loginFlag(),
+		" --endpoints ", s.podIP("kvraft-0"), ":2379"))
 	s.addPoint(location, "", false)
 	s.settle()
 }
 
-func (s *sequence) backUpContinuously() bool {
-	s.Log("step: back up")
-	if r := s.current; s.backupOwners[r.backup] != s.model.lifetime {
+// provideBackup sets a new prefix if there is none, or if the guide requires one.
+func (s *sequence) provideBackup() {
+	r := s.current
+	isTooNew := r.image == releasedImage && s.isConverted[r.backup]
+	if isTooNew || s.backupOwners[r.backup] != s.model.lifetime {
 		r.backup = s.newLocation()
 		s.backupOwners[r.backup] = s.model.lifetime
 		s.apply(r)
 	}
+}
+
+func (s *sequence) backUpContinuously() bool {
+	s.Log("step: back up")
+	s.provideBackup()
 	revision := s.awaitBackup()
 	s.addPoint(s.current.backup, fmt.Sprint(", revision: ", revision), false)
 	s.write("kvraft-0")
@@ -163,6 +191,12 @@ func (s *sequence) awaitBackup() int64 {
 	s.awaitReady("kvraft-0")
 	var found *sample
 	s.judgeUntil("the backup", func() error {
+		p := s.pods[backupPod].pod
+		if probe := p.Spec.Containers[0].ReadinessProbe; probe != nil {
+			if _, err := s.send(s.portURL(p, probe.HTTPGet.Port)+probe.HTTPGet.Path, "", nil); err != nil {
+				return err
+			}
+		}
 		found = s.readLocally("kvraft-0")
 		return pendingUnless(found != nil && s.hasBackedUp(found.revision))
 	})
@@ -175,6 +209,7 @@ func (s *sequence) restoreBackup() bool {
 	// The released chart restores correctly only once, and only its own program's formats.
 	if r.chart != releasedChart || len(s.model.clusterIDs) > 1 || len(s.points) > 1 {
 		r.chart, r.image = currentChart, currentImage
+		r.hasPassword = s.drawPassword()
 	}
 	r.restore, r.backup, r.replicas = draw(s, s.points...), "", draw(s, r.replicas, 3)
 	s.uninstall()
@@ -208,7 +243,7 @@ func (s *sequence) failMinority() bool {
 	return true
 }
 
-// failAll kills all servers. Any of them may lose their volumes, and any may return late.
+// failAll kills all servers. Any of them may lag, lose their volumes, or return late.
 func (s *sequence) failAll() bool {
 	if s.current.hasInitContainer() {
 		return false
@@ -217,6 +252,10 @@ func (s *sequence) failAll() bool {
 	lost, late := s.drawServers(len(servers)), s.drawServers(len(servers)-1)
 	intact := except(servers, lost...)
 	s.forgetInitContainers()
+	lagging := s.drawServers((len(servers) - 1) / 2)
+	s.deletePods(syscall.SIGKILL, lagging...)
+	s.write(except(servers, lagging...)[0])
+	s.awaitReady(except(servers, lagging...)...)
 	s.deletePods(syscall.SIGKILL, servers...)
 	if len(intact) == 0 {
 		s.loseAllVolumes()
@@ -226,7 +265,7 @@ func (s *sequence) failAll() bool {
 		// The worst order: empty pods find only each other.
 		late = draw(s, late, intact)
 	}
-	s.Log("step: outage: lost", lost, "late", late)
+	s.Log("step: outage: lost", lost, "late", late, "lagging", lagging)
 	s.loseVolumes(lost...)
 	s.createPods(except(servers, late...)...)
 	if early := except(intact, late...); len(early) > len(servers)/2 {
@@ -237,7 +276,11 @@ func (s *sequence) failAll() bool {
 	s.createPods(late...)
 	if len(intact) <= len(servers)/2 {
 		s.expectUnavailable()
-		s.recoverQuorum(draw(s, intact...))
+		if newest := except(intact, lagging...); len(newest) > 0 {
+			s.recoverQuorum(draw(s, newest...), s.model.keys)
+		} else {
+			s.recoverQuorum(draw(s, intact...), s.model.keys[:len(s.model.keys)-1])
+		}
 	}
 	return true
 }
@@ -259,12 +302,12 @@ func (s *sequence) loseAllVolumes() {
 	}
 }
 
-func (s *sequence) recoverQuorum(survivor string) {
+func (s *sequence) recoverQuorum(survivor string, keys []string) {
 	s.Log("step: recover the quorum:", survivor)
 	servers := s.current.servers()
 	s.deletePods(syscall.SIGTERM, servers...)
 	s.loseVolumes(except(serverPods, survivor)...)
-	s.model.begin(s.model.keys, len(s.model.keys), false)
+	s.model.begin(keys, len(keys), false)
 	for _, name := range servers {
 		p := s.desiredPod(name)
 		c := p.Spec.Containers[0]

@@ -104,6 +104,7 @@ func (n *node) loseAndRecoverQuorum() {
 	n.Log("a permanent loss of quorum")
 	n.output("kubectl delete pvc/data-kvraft-0 pvc/data-kvraft-2 pod/kvraft-0 pod/kvraft-2")
 	n.runPodsUntil("the loss of quorum", func() bool { return !n.isReady("kvraft-1") })
+	n.until(n.inPod("kvraft-1", "backup /var/lib/kvraft/saved.db"+asRoot))
 	n.output(n.inPod("kvraft-1", "log /var/lib/kvraft/data | tail -n 1 | grep Term="))
 	n.followGuide("--replicas=0")
 	n.followGuide("ETCD_FORCE_NEW_CLUSTER=true")

@@ -41,6 +41,7 @@ func TestChartRejectsContradictoryValues(t *testing.T) {
 	for values, message := range map[string]string{
 		"image=":                  "set `image`",
 		"fullnameOverride=a.b":    "must start with a letter",
+		"storage=null":            "set storage.size",
 		"replicas=8":              "replicas",
 		"tls.secret=a":            "'secret' not allowed",
 		"tls.clientCertAuth=true": "needs tls.secretName",
