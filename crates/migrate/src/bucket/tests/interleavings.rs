@@ -139,7 +139,9 @@ async fn run(seed: u64, refusals: &mut BTreeSet<&str>) {
             }
         }
     }
-    // A writer can always continue, and leaves its manifests, its token and the marker.
+    // A writer can always continue. It may leave the token of a failed takeover with its own epoch,
+    // but the next one leaves only its manifests, its token and the marker.
+    write(store.clone(), &judge).await.unwrap();
     write(store, &judge).await.unwrap();
     assert_eq!(keys(&objects).len() as u64, KEPT_COUNT + 2, "{:?}", keys(&objects));
 }
