@@ -23,7 +23,7 @@ var older = flag.String("older", "", "the last release of kvraft, for the chart'
 
 const (
 	sequenceStepCount = 8
-	// lateness exceeds the two election timeouts for which empty servers wait, plus an election.
+	// lateness exceeds the 2 s for which empty servers on loopback wait for others, plus an election.
 	lateness = 6 * time.Second
 )
 
