@@ -30,8 +30,8 @@ use super::Terminal;
     args_override_self = true,
     after_help = "Examples:
   kvraft restore monday.db --data-dir ./new --start-revision now
-  kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new
-  kvraft restore s3://backups/prod --data-dir ./new
+  kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new --start-revision now
+  kvraft restore s3://backups/prod --data-dir ./new --start-revision now
   kvraft import /var/lib/etcd --data-dir ./new
   kvraft restore monday.db --data-dir ./a --name a \\
       --initial-cluster a=10.0.0.1:2380,b=10.0.0.2:2380,c=10.0.0.3:2380"
