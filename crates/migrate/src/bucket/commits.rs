@@ -64,9 +64,9 @@ enum Root {
     Unused,
     /// The only manifest, in format 1.
     Legacy(UpdateVersion),
-    /// The state before the first numbered manifest, or lost.
+    /// Not a marker: the object is missing, or still holds the prefix's initial manifest.
     Unmarked,
-    /// Only the format. Without files, it cannot hide the loss of all numbered manifests.
+    /// States only the format, so a reader fails if all numbered manifests are lost.
     Marker,
 }
 
