@@ -65,6 +65,10 @@ fn forgotten_setting_restores_again_only_after_the_loss_of_all_volumes() {
         get(&site.client(server), "/livez").unwrap();
         assert!(get(&site.client(server), "/readyz").unwrap_err().contains("restoring a backup"));
     }
+    second.wait_for(|| {
+        let error = site.run(1, "get color --command-timeout 1s").unwrap_err();
+        if error.contains("not ready: restoring a backup") { Ok(()) } else { Err(error) }
+    });
     drop(survivor);
 
     lose_volume(&site, 0);

@@ -309,8 +309,12 @@ pub(super) fn complete_adoption(data_dir: &Path, member: &Path) -> Result<(), Di
     if exists(&adopted.join(COLLECTED)) {
         move_etcd_files(data_dir, member)?;
     }
-    if !exists(&member.join(WAL)) && exists(&adopted.join(WAL)) {
-        rename(&adopted.join(WAL), &member.join(WAL))?;
+    // The guard must be durable before the identity.
+    for name in [SNAP, WAL] {
+        let (from, to) = (adopted.join(name), member.join(name));
+        if exists(&from) && !exists(&to) {
+            move_durably(&from, &to).map_err(|error| failure("move", &from, &error))?;
+        }
     }
     let names = RealDisk::inspect_folder(&adopted)?.list("")?;
     for name in names.iter().filter(|name| ![RECORD, LOCK_FILE, WAL].contains(&name.as_str())) {

@@ -66,9 +66,12 @@ pub(in crate::api) async fn serve_unready(
     spawn_each(connections.map(serve), &never).await;
 }
 
-/// Passes liveness probes, so that a supervisor does not end a long adoption or restore. gRPC
-/// clients treat the status 503 as `UNAVAILABLE`.
+/// Passes liveness probes, so that a supervisor does not end a long adoption or restore.
 fn respond_unready(request: &Request<Body>, reason: &str) -> Response<Body> {
+    let content_type = request.headers().get("content-type");
+    if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+        return tonic::Status::unavailable(format!("not ready: {reason}")).into_http();
+    }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
     let (status, text) = match path {
         _ if path.starts_with("/livez") => (StatusCode::OK, "ok\n".to_owned()),
