@@ -46,7 +46,7 @@ impl Bootstrap {
         }
     }
 
-    /// A list of one only holds a joining server's own addresses.
+    /// Whether `members` lists this server and another. A joining server lists only itself.
     fn is_listed_with_others(&self) -> bool {
         let ConfigFile { name, member, members, .. } = &self.file;
         let is_own = |it: &MemberEntry| {

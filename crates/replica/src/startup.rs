@@ -47,7 +47,8 @@ pub use self::{
         is_quorum_responding,
     },
     restore::{
-        Callers, Restore, RestoreAbsence, RestoreReport, RestoreStep, RestoreWait, RestoredCopy,
+        InboundPeers, MemberWaitReason, Restore, RestoreReport, RestoreStep, RestoreWait,
+        RestoredCopy,
     },
     root_password::{RootConditions, RootFile, RootStep},
     start_revision::{START_REVISION_MAX, start_revision_at},

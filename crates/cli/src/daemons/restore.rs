@@ -16,7 +16,8 @@ const AT: &str = "restore-at";
 const REVISION: &str = "restore-revision";
 const APPROXIMATE_AUTH: &str = "restore-approximate-auth";
 
-/// Rejects an invalid point, and one without a backup, with which the cluster would start empty.
+/// Validates `restore-at` and `restore-revision`. Both require `restore-from`, without which the
+/// cluster would start empty.
 pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
     for key in [AT, REVISION] {
         let is_unused = given(options, key).is_some() && given(options, FROM).is_none();

@@ -22,7 +22,7 @@ use kvraft_base::{ClusterId, MemberId, Members, Revision, majority, mix};
 
 pub use self::{
     report::{RestoreReport, RestoredCopy},
-    waiting::{RestoreAbsence, RestoreWait},
+    waiting::{MemberWaitReason, RestoreWait},
 };
 use super::{
     DerivedIds, ListedMember, Responses, Role, RunningPeer, SALT_MASK, Settings,
@@ -53,14 +53,14 @@ pub struct Restore {
 
 /// The attempts of running servers to connect. They reveal members that the settings do not list.
 #[derive(Clone, Debug, Default)]
-pub struct Callers {
+pub struct InboundPeers {
     /// The time for which the peer port has been open.
     pub listen_time: Duration,
     /// The addresses of an unlisted caller. It is never forgotten, because it may only be down.
     unlisted: Option<String>,
 }
 
-impl Callers {
+impl InboundPeers {
     /// Records an attempt by the server with these addresses. `members` are the initial ones.
     pub fn record(&mut self, members: &Members, addresses: &[String]) {
         let is_caller = |member: &ListedMember| addresses.iter().any(|it| member.is_at(it));
@@ -129,7 +129,7 @@ impl Restore {
     pub fn decide(
         &self,
         own: &RestoreReport,
-        callers: &Callers,
+        inbound: &InboundPeers,
         responses: &Responses,
     ) -> RestoreStep {
         if let Some(copy) = own.copy.filter(|copy| self.is_awaited(own.member, copy, responses)) {
@@ -141,10 +141,10 @@ impl Restore {
         if is_quorum_responding(&with_log) {
             return RestoreStep::Skip;
         }
-        self.advance(own, callers, responses).unwrap_or_else(RestoreStep::Wait)
+        self.advance(own, inbound, responses).unwrap_or_else(RestoreStep::Wait)
     }
 
-    /// Whether peers have started on `copy`, and list `member` without having met it.
+    /// Whether peers have started on `copy`, list `member`, and know no directory id for it.
     fn is_awaited(&self, member: MemberId, copy: &RestoredCopy, responses: &Responses) -> bool {
         let member = self.member_in(copy.cluster, member);
         let has_copy = |peer: &&RunningPeer| {
@@ -161,30 +161,30 @@ impl Restore {
     fn advance(
         &self,
         own: &RestoreReport,
-        callers: &Callers,
+        inbound: &InboundPeers,
         responses: &Responses,
     ) -> Result<RestoreStep, RestoreWait> {
         let all = self.participants(own, responses)?;
         if self.derived.is_none() {
-            return Err(RestoreWait::StatedIds);
+            return Err(RestoreWait::ExplicitIds);
         }
-        self.check_unlisted(&all, callers, responses)?;
+        self.check_unlisted(&all, inbound, responses)?;
         let attempt = all.iter().fold(own.settings, |hash, it| mix(hash ^ it.report.directory));
         if own.attempt != attempt {
             return Ok(RestoreStep::Acknowledge(attempt));
         }
-        require(&all, RestoreAbsence::Checking, |report| report.attempt == attempt)?;
+        require(&all, MemberWaitReason::Checking, |report| report.attempt == attempt)?;
         let source = all.first().expect("a cluster has a member");
         match (source.report.copy.filter(|copy| copy.attempt == attempt), source.address) {
             (None, None) => self.choose_revision(&all).map(RestoreStep::Read),
             (None, Some(_)) => {
-                Err(RestoreWait::Members(vec![(source.member.clone(), RestoreAbsence::Reading)]))
+                Err(RestoreWait::Members(vec![(source.member.clone(), MemberWaitReason::Reading)]))
             }
             (Some(copy), Some(address)) if own.copy != Some(copy) => {
                 Ok(RestoreStep::Fetch(address.to_owned(), copy))
             }
             (Some(copy), _) => {
-                require(&all, RestoreAbsence::Fetching, |report| report.copy == Some(copy))?;
+                require(&all, MemberWaitReason::Fetching, |report| report.copy == Some(copy))?;
                 Ok(RestoreStep::Commit(copy))
             }
         }
@@ -206,10 +206,10 @@ impl Restore {
                 Some((address, report)) if (report.member, report.settings) == expected => {
                     all.push(Participant { member, address: Some(address), report });
                 }
-                Some(_) => absent.push((member, RestoreAbsence::OtherSettings)),
+                Some(_) => absent.push((member, MemberWaitReason::OtherSettings)),
                 None => {
-                    let absence = absence_of(&member, responses);
-                    absent.push((member, absence));
+                    let reason = wait_reason(&member, responses);
+                    absent.push((member, reason));
                 }
             }
         }
@@ -220,17 +220,17 @@ impl Restore {
     fn check_unlisted(
         &self,
         all: &[Participant<'_>],
-        callers: &Callers,
+        inbound: &InboundPeers,
         responses: &Responses,
     ) -> Result<(), RestoreWait> {
         let unknown = responses.silent.iter().chain(&responses.unidentified);
         let unknown = unknown.filter(|address| !all.iter().any(|it| it.member.is_at(address)));
-        let mut suspects = addresses_with_data(responses).chain(unknown).chain(&callers.unlisted);
+        let mut suspects = addresses_with_data(responses).chain(unknown).chain(&inbound.unlisted);
         if let Some(address) = suspects.next() {
             return Err(RestoreWait::Unlisted(address.clone()));
         }
         let needed = if self.accepts_remote_peers { LISTEN_TIME } else { LOCAL_LISTEN_TIME };
-        if callers.listen_time < needed { Err(RestoreWait::Listening) } else { Ok(()) }
+        if inbound.listen_time < needed { Err(RestoreWait::Listening) } else { Ok(()) }
     }
 
     /// Uses the median clock, so that a minority of wrong ones has no effect.
@@ -249,11 +249,11 @@ impl Restore {
 /// Waits for the members whose reports are not `is_done`.
 fn require(
     all: &[Participant<'_>],
-    absence: RestoreAbsence,
+    reason: MemberWaitReason,
     is_done: impl Fn(&RestoreReport) -> bool,
 ) -> Result<(), RestoreWait> {
     let pending = all.iter().filter(|it| !is_done(it.report));
-    let pending: Vec<_> = pending.map(|it| (it.member.clone(), absence)).collect();
+    let pending: Vec<_> = pending.map(|it| (it.member.clone(), reason)).collect();
     if pending.is_empty() { Ok(()) } else { Err(RestoreWait::Members(pending)) }
 }
 
@@ -263,12 +263,12 @@ fn addresses_with_data(responses: &Responses) -> impl Iterator<Item = &String> {
     running.chain(adopting).chain(&responses.etcd)
 }
 
-fn absence_of(member: &ListedMember, responses: &Responses) -> RestoreAbsence {
+fn wait_reason(member: &ListedMember, responses: &Responses) -> MemberWaitReason {
     if addresses_with_data(responses).any(|address| member.is_at(address)) {
-        RestoreAbsence::HasData
+        MemberWaitReason::HasData
     } else if responses.unidentified.iter().any(|address| member.is_at(address)) {
-        RestoreAbsence::Unidentified
+        MemberWaitReason::Unidentified
     } else {
-        RestoreAbsence::Silent
+        MemberWaitReason::Silent
     }
 }

@@ -160,7 +160,7 @@ fn restore_step(members: Members, responses: &Responses) -> RestoreStep {
     };
     let copy = RestoredCopy { attempt: 1, cluster: CLUSTER, founding: 70, revision: Revision(9) };
     let own = RestoreReport { member: MemberId(1), copy: Some(copy), ..RestoreReport::default() };
-    restore.decide(&own, &Callers::default(), responses)
+    restore.decide(&own, &InboundPeers::default(), responses)
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn restored_copy_is_committed_only_if_the_started_peers_have_not_met_its_member(
 #[test]
 fn stated_cluster_id_prevents_a_restore() {
     let step = restore_step(Members::new([MemberId(1)]).unwrap(), &Responses::default());
-    assert_eq!(step, RestoreStep::Wait(RestoreWait::StatedIds));
+    assert_eq!(step, RestoreStep::Wait(RestoreWait::ExplicitIds));
 }
 
 #[test]

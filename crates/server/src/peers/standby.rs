@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use kvraft_base::{Disk as _, MemberId, Members};
-use kvraft_replica::startup::{Callers, EtcdData, RestoreReport};
+use kvraft_replica::startup::{EtcdData, InboundPeers, RestoreReport};
 use tokio::{sync::watch, task::JoinSet};
 
 use super::{
@@ -40,7 +40,7 @@ pub(crate) struct RestoreState {
     pub(crate) members: Members,
     /// The folder of the reported copy. A handle never leads to the files of a later copy.
     pub(crate) files: Option<RealDisk>,
-    pub(crate) callers: Callers,
+    pub(crate) inbound: InboundPeers,
 }
 
 impl RestoreState {
@@ -80,7 +80,7 @@ impl Standby {
             Self::Restoring(state) => {
                 if hello.to != MemberId::ZERO {
                     state.send_modify(|state| {
-                        state.callers.record(&state.members, &hello.addresses);
+                        state.inbound.record(&state.members, &hello.addresses);
                     });
                 }
                 let state = state.borrow().clone();

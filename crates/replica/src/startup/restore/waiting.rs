@@ -7,23 +7,23 @@ use crate::startup::ListedMember;
 pub enum RestoreWait {
     /// These initial members are not ready for the next step.
     #[error("{}", describe(.0))]
-    Members(Vec<(ListedMember, RestoreAbsence)>),
+    Members(Vec<(ListedMember, MemberWaitReason)>),
     /// Members that joined later have not had time to connect.
     #[error("checking that no server with data connects")]
     Listening,
     /// The server at this address has connected, or is known as a member, and may have data.
     #[error(
-        "the server at {0} may have this cluster's data. To keep that data, remove restore-from, \
-         and join its cluster. To restore, stop that server, remove it from join-peers, and \
-         restart this one"
+        "the server at {0} may have this cluster's data. To keep that data, remove restore-from \
+         here, and join that server's cluster. To restore, stop that server, remove it from \
+         join-peers, and restart this one"
     )]
     Unlisted(String),
     /// The restored cluster would have the id of the lost one, and so continue its backup.
     #[error(
-        "a restored cluster needs new ids, but the settings state them. On all members, remove \
-         `cluster` or --cluster-id, and any member id that was derived from the token"
+        "a restored cluster needs new ids, but the settings contain fixed ones. On all members, \
+         remove `cluster` or --cluster-id, and any member id that was derived from the token"
     )]
-    StatedIds,
+    ExplicitIds,
     /// No majority of the clocks agrees on a plausible time.
     #[error(
         "the new revision is derived from the time, but the members' clocks are implausible or \
@@ -35,7 +35,7 @@ pub enum RestoreWait {
 
 /// The reason why a restore waits for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RestoreAbsence {
+pub enum MemberWaitReason {
     /// Nothing responds at its address.
     #[error("does not respond, and may have data: start it, or follow the error in its log")]
     Silent,
@@ -51,7 +51,7 @@ pub enum RestoreAbsence {
     /// It would restore something else.
     #[error(
         "has other settings: all members need the same release, member list, token, \
-         hold-cluster-version and restore settings, and all or none a root password"
+         hold-cluster-version and restore settings. Set a root password on all members or on none"
     )]
     OtherSettings,
     /// It has not acknowledged the attempt.
@@ -69,20 +69,20 @@ impl RestoreWait {
     /// Whether every restore passes through this state.
     #[must_use]
     pub fn is_routine(&self) -> bool {
-        use RestoreAbsence::{Checking, Fetching, Reading};
+        use MemberWaitReason::{Checking, Fetching, Reading};
         match self {
             Self::Members(all) => {
                 all.iter().all(|it| matches!(it.1, Checking | Reading | Fetching))
             }
             Self::Listening => true,
-            Self::Unlisted(_) | Self::StatedIds | Self::Clocks => false,
+            Self::Unlisted(_) | Self::ExplicitIds | Self::Clocks => false,
         }
     }
 }
 
-fn describe(members: &[(ListedMember, RestoreAbsence)]) -> String {
-    let describe_one = |(member, absence): &(ListedMember, RestoreAbsence)| {
-        format!("member {} at {} {absence}", member.label(), member.info.peer_addresses.join(","))
+fn describe(members: &[(ListedMember, MemberWaitReason)]) -> String {
+    let describe_one = |(member, reason): &(ListedMember, MemberWaitReason)| {
+        format!("member {} at {} {reason}", member.label(), member.info.peer_addresses.join(","))
     };
     members.iter().map(describe_one).collect::<Vec<_>>().join(". ")
 }

@@ -27,7 +27,7 @@ pub struct Founder {
     /// This server's addresses in the member list, which may differ from the advertised ones.
     listed_addresses: Vec<String>,
     /// Whether the settings state a derived id, and so would not match data with another salt.
-    pub(super) has_stated_ids: bool,
+    pub(super) has_explicit_ids: bool,
 }
 
 impl Founder {
@@ -47,12 +47,12 @@ impl Founder {
             let derived = normalized_id(token.as_deref().unwrap_or_default(), &member.name);
             member.id.or(file.member).is_some_and(|id| IdSalt::between(id, derived).is_some())
         };
-        let has_stated_ids = file.cluster.is_some() || file.members.iter().any(states_derived_id);
+        let has_explicit_ids = file.cluster.is_some() || file.members.iter().any(states_derived_id);
         file.cluster.is_none_or(is_derived).then_some(Self {
             token,
             unsalted_cluster,
             listed_addresses,
-            has_stated_ids,
+            has_explicit_ids,
         })
     }
 

@@ -4,7 +4,9 @@ use std::time::Instant;
 
 use kvraft_base::{DiskError, Revision};
 use kvraft_kv::{VERSION_GUARD_FOLDER, VERSION_MEMBER_DIRECTORY, Versions};
-use kvraft_replica::startup::{Callers, Query, Restore, RestoreReport, RestoreStep, RestoredCopy};
+use kvraft_replica::startup::{
+    InboundPeers, Query, Restore, RestoreReport, RestoreStep, RestoredCopy,
+};
 use kvraft_store::Identity;
 use tokio::{sync::watch, task::JoinSet, time};
 use tokio_util::sync::CancellationToken;
@@ -101,7 +103,7 @@ struct Restorer {
 
 impl Restorer {
     fn start(starter: &Starter, config: &ServerConfig) -> Result<Self, StartError> {
-        let may_change_ids = starter.founder.as_ref().is_some_and(|it| !it.has_stated_ids);
+        let may_change_ids = starter.founder.as_ref().is_some_and(|it| !it.has_explicit_ids);
         let restore = Restore {
             cluster: config.cluster,
             members: config.first_members()?,
@@ -121,7 +123,7 @@ impl Restorer {
             },
             members: restore.members.clone(),
             files: None,
-            callers: Callers::default(),
+            inbound: InboundPeers::default(),
         });
         let mut restorer = Self { restore, staged, state, tasks: JoinSet::new() };
         restorer.report_copy(restorer.staged.copy)?;
@@ -148,9 +150,9 @@ impl Restorer {
             self.staged.check_location()?;
             let state = self.state.borrow().clone();
             let own = state.current_report();
-            let mut callers = state.callers;
-            callers.listen_time = listening_since.elapsed();
-            match self.restore.decide(&own, &callers, &responses) {
+            let mut inbound = state.inbound;
+            inbound.listen_time = listening_since.elapsed();
+            match self.restore.decide(&own, &inbound, &responses) {
                 RestoreStep::Commit(copy) => return Ok(Some(copy)),
                 RestoreStep::Skip => return Ok(None),
                 RestoreStep::Acknowledge(attempt) => {

@@ -17,7 +17,7 @@ use kvraft_base::{ClusterId, MemberId, Members, Prng, Reader, Revision, Writer, 
 use kvraft_replica::{
     PeerIdentity,
     startup::{
-        Callers, DerivedIds, ListedMember, Responses, Restore, RestoreReport, RestoreStep,
+        DerivedIds, InboundPeers, ListedMember, Responses, Restore, RestoreReport, RestoreStep,
         RestoredCopy, RunningPeer,
     },
 };
@@ -48,13 +48,13 @@ struct Machine {
     /// The step that is decided, but not carried out yet.
     pending: Option<RestoreStep>,
     clock_error_ms: i64,
-    callers: Callers,
+    inbound: InboundPeers,
 }
 
 impl Machine {
     fn crash(&mut self) {
         (self.started_at_ms, self.pending) = (None, None);
-        (self.report.attempt, self.callers) = (0, Callers::default());
+        (self.report.attempt, self.inbound) = (0, InboundPeers::default());
     }
 }
 
@@ -247,14 +247,14 @@ impl Trial {
         if Restore::reason_to_ignore(&settings, self.machines[at].data.is_none()).is_some() {
             return Ok(());
         }
-        let callers = &mut self.machines[at].callers;
+        let inbound = &mut self.machines[at].inbound;
         let (earlier, listen_time) =
-            (callers.listen_time, Duration::from_millis(self.now_ms - since_ms));
-        callers.listen_time = listen_time;
-        callers.record(&self.restore.members, &[address_of(MemberId(1))]);
+            (inbound.listen_time, Duration::from_millis(self.now_ms - since_ms));
+        inbound.listen_time = listen_time;
+        inbound.record(&self.restore.members, &[address_of(MemberId(1))]);
         if matches!(self.later, Some(LaterMember::CallsOnce(after)) if earlier < after && after <= listen_time)
         {
-            callers.record(&self.restore.members, &[LATER_ADDRESS.to_owned()]);
+            inbound.record(&self.restore.members, &[LATER_ADDRESS.to_owned()]);
         }
         self.decide(at, prng, has_faults)
     }
@@ -262,7 +262,7 @@ impl Trial {
     fn decide(&mut self, at: usize, prng: &mut Prng, has_faults: bool) -> Result<(), String> {
         let machine = &self.machines[at];
         let responses = self.query(at, || has_faults && prng.chance(1, 30));
-        match self.restore.decide(&self.report(machine), &machine.callers, &responses) {
+        match self.restore.decide(&self.report(machine), &machine.inbound, &responses) {
             RestoreStep::Read(_) if self.data().is_some() || self.later.is_some() => {
                 return Err("the backup is read although a server has data".to_owned());
             }
