@@ -28,7 +28,6 @@ mod founding;
 mod identity;
 mod join;
 mod members;
-mod restore;
 mod settings;
 
 pub use advertise::is_local_address;

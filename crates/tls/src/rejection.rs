@@ -73,7 +73,7 @@ impl Reason {
 pub struct Rejection {
     /// The kind of problem.
     pub reason: Reason,
-    pub(crate) description: String,
+    description: String,
 }
 
 impl Rejection {

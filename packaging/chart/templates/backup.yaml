@@ -1,6 +1,6 @@
-{{- if (.Values.backup).location }}
-{{- $name := print (include "kvraft.name" .) "-backup" }}
-{{- $tls := default (dict) .Values.tls -}}
+{{- if .Values.backup.location }}
+{{- $name := print .Release.Name "-backup" }}
+{{- $tls := .Values.tls -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -16,7 +16,8 @@ spec:
     metadata:
       labels: {app: {{ $name }}}
       annotations:
-        {{- include "kvraft.annotations" (dict "values" .Values "port" "2382") | nindent 8 }}
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "2382"
     spec:
       {{- include "kvraft.pod" . | nindent 6 }}
       containers:
@@ -40,13 +41,13 @@ spec:
             - {name: KVRAFT_CERT, value: /etc/kvraft/tls/tls.crt}
             - {name: KVRAFT_KEY, value: /etc/kvraft/tls/tls.key}
             {{- end }}
-            {{- with (.Values.rootPassword).secretName }}
+            {{- with .Values.rootPassword.secretName }}
             - {name: KVRAFT_USER, value: root}
             - name: KVRAFT_PASSWORD
               valueFrom:
                 secretKeyRef: {name: {{ quote . }}, key: password}
             {{- end }}
-          {{- with (.Values.s3).secretName }}
+          {{- with .Values.s3.secretName }}
           envFrom:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
@@ -57,13 +58,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          readinessProbe:
-            # The same as /readyz, except that an image without that route passes.
-            httpGet: {path: "/metrics?ready", port: metrics}
-            periodSeconds: 5
-            timeoutSeconds: 10
           resources:
-            {{- include "kvraft.resources" .Values.backup.resources | nindent 12 }}
+            {{- toYaml .Values.backup.resources | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             {{- if $tls.secretName }}

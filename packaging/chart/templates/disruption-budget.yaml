@@ -3,9 +3,9 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "kvraft.name" . }}
+  name: {{ .Release.Name }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: {{ include "kvraft.name" . }}}
+    matchLabels: {app: {{ .Release.Name }}}
 {{- end }}

@@ -1,11 +1,10 @@
-{{- $name := include "kvraft.name" . -}}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}
-  labels: {app: {{ $name }}}
+  name: {{ .Release.Name }}
+  labels: {app: {{ .Release.Name }}}
 spec:
-  selector: {app: {{ $name }}}
+  selector: {app: {{ .Release.Name }}}
   ports:
     - {name: client, port: 2379}
 ---
@@ -13,12 +12,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}-peers
-  labels: {app: {{ $name }}}
+  name: {{ .Release.Name }}-peers
+  labels: {app: {{ .Release.Name }}}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {app: {{ $name }}}
+  selector: {app: {{ .Release.Name }}}
   ports:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}

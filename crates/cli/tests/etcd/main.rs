@@ -15,7 +15,6 @@ mod manifests;
 mod metrics;
 mod network;
 mod rejoin;
-mod restore;
 mod root_password;
 mod site;
 mod start_scripts;

@@ -3,13 +3,12 @@
 //!
 //! A trial receives the responses of the run's servers that its machine can reach during the
 //! faults. It does not carry out the decision, so it never changes the run. The adoption of etcd's
-//! data, a restore and the root password precede a cluster, so their trials have their own faults.
+//! data and the root password precede a cluster, so their trials have their own crashes.
 
 mod adoption;
 mod etcd_cluster;
 mod founders;
 mod joiners;
-mod restore;
 mod root_password;
 mod scene;
 
@@ -27,9 +26,8 @@ use crate::{
 type Trial = fn(&Scene<'_>, &mut Prng) -> Result<(), String>;
 
 const ADOPTED: &str = "trial adoption of etcd's data completed";
-const RESTORED: &str = "trial restore completed";
 const TRIED: &str = "trial start";
-pub(super) const COUNTERS: &[&str] = &[TRIED, ADOPTED, RESTORED];
+pub(super) const COUNTERS: &[&str] = &[TRIED, ADOPTED];
 
 const TRIALS: [Trial; 6] = [
     founders::try_empty,
@@ -75,9 +73,7 @@ impl Observer for StartTrials {
             }
             Notice::Stage(Stage::Quorum) => root_password::try_starts(&mut self.prng)
                 .and_then(|()| adoption::try_adoption(&mut self.prng))
-                .map(|is_adopted| out.counts.add(ADOPTED, is_adopted.into()))
-                .and_then(|()| restore::try_restores(&mut self.prng))
-                .map(|count| out.counts.add(RESTORED, count)),
+                .map(|is_adopted| out.counts.add(ADOPTED, is_adopted.into())),
             _ => return,
         };
         if let Err(detail) = result {

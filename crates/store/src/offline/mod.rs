@@ -1,6 +1,5 @@
 //! Operations on a data directory that no server is using.
 
-pub(crate) mod copy;
 pub(crate) mod dump;
 pub(crate) mod format;
 pub(crate) mod new_cluster;

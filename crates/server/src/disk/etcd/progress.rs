@@ -14,8 +14,7 @@ pub(crate) fn track(
     task: &'static str,
     total_bytes: u64,
     cancelled: &CancellationToken,
-) -> impl FnMut(u64) -> bool + use<> {
-    let cancelled = cancelled.clone();
+) -> impl FnMut(u64) -> bool {
     let (mut bytes, mut next_check, mut logged_at) = (0, 0, Instant::now());
     move |more| {
         bytes += more;
