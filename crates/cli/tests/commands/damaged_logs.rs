@@ -34,7 +34,8 @@ fn blocked_cluster(name: &str, third_count: usize, damaged: [usize; 2]) -> Vec<N
     let mut nodes = nodes(name, 3);
     // Damage is harmless once a checkpoint covers it.
     found(&mut nodes, &["--set=limits.checkpoint-interval=1h"]);
-    nodes[0].wait(&["member", "list"], |list| list.matches(", started, ").count() == 3);
+    // `status` finds the other servers through the addresses in the third one's log.
+    nodes[2].wait(&["member", "list"], |list| nodes.iter().all(|it| list.contains(&it.client)));
     for at in 1..=WRITE_COUNT {
         nodes[0].put(&format!("key{at}"), &value(at));
         // Each running server thus stores each write in a batch of its own.
