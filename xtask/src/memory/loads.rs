@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::process::Command;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
 use super::peak::peak_mib;
 use crate::cluster::Cluster;
 use crate::conformance::Go;
-use crate::run::{json_output, target_folder};
+use crate::run::{json_output, target_folder, wait_for};
 
 const LIMIT_MIB: u64 = 128;
 
@@ -26,6 +27,9 @@ pub(super) const LOADS: [(&str, &str); 7] = [
 
 /// This load writes more than the journal retains, so a new member needs a snapshot.
 const SNAPSHOT_LOAD: &str = "put-crowd";
+
+/// That snapshot can have several GB, and `snapshot-rate` limits its transfer.
+const JOIN_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Runs each load on a new cluster, then kills and restarts a server, and adds one.
 ///
@@ -53,7 +57,7 @@ pub(super) fn check_loads(root: &Path, binary: &Path, chosen: &[String]) -> Resu
             cluster.join(3)?;
             *pids.lock().expect("sampling does not panic") = cluster.pids();
             cluster.caught_up(follower)?;
-            cluster.member(3, false)?;
+            wait_for("the new member's promotion", JOIN_TIME_MAX, || cluster.member(3, false))?;
             cluster.caught_up(3)
         })?;
         let has_snapshot = cluster.servers[3].log.read().contains("installed a snapshot");
