@@ -192,6 +192,22 @@ tests:
           - {labels: '{alertname="KvraftBackupDown", instance="starting"}', value: 1}
           - {labels: '{alertname="KvraftBackupNotRestorable", instance="baseless"}', value: 1}
 
+  - name: a base is overdue, or a file was lost recently
+    interval: 1m
+    input_series:
+      - {series: 'kvraft_backup_base_age_seconds{instance="daily"}', values: 200000+60x40}
+      - {series: 'kvraft_backup_base_interval_seconds{instance="daily"}', values: 86400x40}
+      - {series: 'kvraft_backup_base_age_seconds{instance="weekly"}', values: 200000+60x40}
+      - {series: 'kvraft_backup_base_interval_seconds{instance="weekly"}', values: 604800x40}
+      - {series: 'kvraft_backup_loss_age_seconds{instance="restarted"}', values: 5 stale}
+      - {series: 'kvraft_backup_loss_age_seconds{instance="yesterday"}', values: 86400+60x40}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 31m
+        exp_samples:
+          - {labels: '{alertname="KvraftBackupBaseOld", instance="daily"}', value: 1}
+          - {labels: '{alertname="KvraftBackupLostData", instance="restarted"}', value: 1}
+
   - name: the target of a backup disappears, or is replaced
     interval: 1m
     input_series:

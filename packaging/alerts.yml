@@ -235,3 +235,19 @@ groups:
         annotations:
           runbook: docs/guides/production.md#backup-alerts
           summary: "The backup of {{ $labels.cluster }} is down, or cannot start."
+
+      - alert: KvraftBackupBaseOld
+        expr: kvraft_backup_base_age_seconds > 2 * kvraft_backup_base_interval_seconds
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/guides/object-storage.md#alerts
+          summary: "The newest base of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old."
+
+      # The range keeps this alert firing after a restart of the backup.
+      - alert: KvraftBackupLostData
+        expr: last_over_time(kvraft_backup_loss_age_seconds[6h]) < 6 * 3600
+        labels: {severity: warning}
+        annotations:
+          runbook: docs/guides/object-storage.md#alerts
+          summary: "Files of the backup of {{ $labels.cluster }} were deleted or damaged."

@@ -55,8 +55,8 @@ spec:
     metadata:
       labels: {app: kvraft}
       annotations:
-        prometheus.io/scrape: "true"
         prometheus.io/port: "2379"
+        prometheus.io/scrape: "true"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false

@@ -29,7 +29,7 @@ func updateReleasedManifest(t *testing.T) {
 	generation := n.output("kubectl get statefulset kvraft -o jsonpath={.metadata.generation}")
 	n.equal("the generation, whose change would restart the pods", generation, "1")
 
-	n.setValues("image: kvraft\ninitialClusterState: existing")
+	n.setValues("image: kvraft\ninitialClusterState: existing\nresources: {limits: {memory: 128Mi}}")
 	n.followGuide("--take-ownership")
 	n.operate(rollout)
 	n.expectColor("kvraft-2", "blue", "")
@@ -43,8 +43,7 @@ func updateReleasedManifest(t *testing.T) {
 	n.expectColor("kvraft-0", "blue", "")
 	n.operate("kubectl delete pvc data-kvraft-2")
 	for _, name := range []string{"kvraft-1", "kvraft-2"} {
-		peer := name + ".kvraft-peers.default.svc:2380"
-		n.output(n.inPod("kvraft-0", "member add "+name+" --peer "+peer))
+		n.output(n.inPod("kvraft-0", addMember(name)))
 	}
 	n.setValues("replicas: 3")
 	n.followGuide(helmUpgrade)
@@ -53,12 +52,13 @@ func updateReleasedManifest(t *testing.T) {
 	n.output("kubectl apply --dry-run=server -f work/packaging/simulation-job.yml")
 }
 
-// The guide's cluster loses all its volumes, and is restored from its bucket.
+// The guide's cluster loses all its volumes, and is restored from its bucket. Then it loses its
+// quorum.
 func TestChartRestoresItsBackup(t *testing.T) { inOwnNetwork(t, restoreChartBackup) }
 
 func restoreChartBackup(t *testing.T) {
 	n := startKubernetes(t)
-	n.startBucket()
+	n.writeFile("work/s3.env", n.startBucket())
 	for _, secret := range []string{"tls", "root", "s3"} {
 		n.followGuide("secret generic kvraft-" + secret)
 	}
@@ -72,20 +72,17 @@ func restoreChartBackup(t *testing.T) {
 	n.checkMonitoring()
 
 	n.Log("a restore leaves other data alone")
-	n.followGuide("helm uninstall")
 	n.setValues(n.guideBlock("restore: "))
-	n.operate("cd work; helm install kvraft packaging/chart --values values.yaml")
-	n.runPodsUntil("the refusal", func() bool {
-		p := n.pods["kvraft-0"]
-		return p != nil && p.process.hasExited() && strings.Contains(p.process.log(), "not restored")
-	})
+	n.operate("cd work; helm upgrade kvraft packaging/chart --values values.yaml --wait " +
+		"--set backup.location=")
+	n.expectCount(n.pods["kvraft-0"].process.log(), "restore-from is ignored", 1)
 
 	n.Log("a restore, into a cluster that requires client certificates")
-	n.followGuide("helm uninstall")
 	n.followGuide("delete pvc --selector")
 	n.setValues("tls: {secretName: kvraft-tls, clientCertAuth: true}\n" +
 		"backup: {location: 's3://backups/prod-2', tlsSecretName: kvraft-tls}")
 	n.followGuide(helmInstall)
+	n.expectCount(n.pods["kvraft-0"].process.log(), "restored the backup", 1)
 	n.expectColor("kvraft-1", "blue", asRoot)
 	n.putAndAwaitBackup("green")
 
@@ -98,26 +95,30 @@ func restoreChartBackup(t *testing.T) {
 	n.followGuide(helmUpgrade)
 	n.replacePod("kvraft-0", "pvc/data-kvraft-0")
 	n.expectColor("kvraft-0", "green", asRoot)
+	n.loseAndRecoverQuorum()
+	n.expectColor("kvraft-2", "green", asRoot)
+	n.putAndAwaitBackup("red")
 }
 
-func TestChartRejectsContradictoryValues(t *testing.T) {
-	c := &controlPlane{site: newSite(t, *kvraft, nil)}
-	c.link("../../packaging/chart", "chart")
-	for values, message := range map[string]string{
-		"image=":                  "set `image`",
-		"replicas=8":              "replicas",
-		"tls.secret=a":            "'secret' not allowed",
-		"tls.clientCertAuth=true": "needs tls.secretName",
-		"backup.location=/tmp":    "does not match",
-		"restore.revision=5":      "need restore.location",
-		"monitoring.rules=a.yml":  "--set-file",
-
-		"restore.location=s3://a,restore.revision=5,restore.at=now":       "only one",
-		"restore.location=s3://a/b/,backup.location=s3://a/b":             "new prefix",
-		"tls.secretName=a,tls.clientCertAuth=true,backup.location=s3://a": "backup.tlsSecretName",
-	} {
-		c.expectFailure("helm template kvraft ./chart --set image=kvraft,"+values, message)
+func (n *node) loseAndRecoverQuorum() {
+	n.Log("a permanent loss of quorum")
+	n.output("kubectl delete pvc/data-kvraft-0 pvc/data-kvraft-2 pod/kvraft-0 pod/kvraft-2")
+	n.runPodsUntil("the loss of quorum", func() bool { return !n.isReady("kvraft-1") })
+	n.until(n.inPod("kvraft-1", "backup /var/lib/kvraft/saved.db"+asRoot))
+	n.output(n.inPod("kvraft-1", "log /var/lib/kvraft/data | tail -n 1 | grep Term="))
+	n.followGuide("--replicas=0")
+	n.followGuide("ETCD_FORCE_NEW_CLUSTER=true")
+	n.runPodsUntil("the survivor", func() bool { return n.isReady("kvraft-1") })
+	for _, name := range []string{"kvraft-0", "kvraft-2"} {
+		n.output(n.inPod("kvraft-1", addMember(name)+asRoot))
 	}
+	n.followGuide("ETCD_FORCE_NEW_CLUSTER-")
+	n.setValues("backup: {location: 's3://backups/prod-3', tlsSecretName: kvraft-tls}")
+	n.followGuide(helmUpgrade)
+}
+
+func addMember(name string) string {
+	return "member add " + name + " --peer " + name + ".kvraft-peers.default.svc:2380"
 }
 
 // startKubernetes enforces the strictest Pod Security Standard. The operator's files are in `work`.
@@ -148,15 +149,15 @@ func (c *controlPlane) expectFailure(script, message string) {
 }
 
 // guideBlock returns the guide's first code block that contains text.
-func (n *node) guideBlock(text string) string {
+func (s *site) guideBlock(text string) string {
 	guide, err := os.ReadFile("../../docs/guides/kubernetes.md")
-	n.check(err)
+	s.check(err)
 	for _, block := range regexp.MustCompile("(?s)```\\w+(.*?)```").FindAllSubmatch(guide, -1) {
 		if code := string(block[1]); strings.Contains(code, text) {
 			return strings.NewReplacer("\n   ", "\n", "BUCKET", "backups").Replace(code)
 		}
 	}
-	n.Fatalf("the guide has no code block with %q", text)
+	s.Fatalf("the guide has no code block with %q", text)
 	return ""
 }
 
@@ -185,18 +186,14 @@ func (n *node) replacePod(name, others string) {
 		n.output("kubectl delete " + others)
 	}
 	n.operate("kubectl delete pod " + name)
-	n.runPodsUntil(name, func() bool { return n.pods[name] != nil && n.pods[name].isReady })
+	n.runPodsUntil(name, func() bool { return n.isReady(name) })
 }
 
 func (n *node) putAndAwaitBackup(color string) {
 	var response struct{ Header struct{ Revision int64 } }
 	output := n.output(n.inPod("kvraft-0", "put -w json --command-timeout 1m color "+color+asRoot))
 	n.check(json.Unmarshal([]byte(output), &response))
-	sample := fmt.Sprintf("\nkvraft_backup_revision %d\n", response.Header.Revision)
-	n.runPodsUntil("the backup", func() bool {
-		metrics, _ := n.fetch("http://" + podIP("kvraft-backup") + ":2382/metrics")
-		return strings.Contains(string(metrics), sample)
-	})
+	n.runPodsUntil("the backup", func() bool { return n.hasBackedUp(response.Header.Revision) })
 }
 
 // checkMonitoring scrapes the ports that the PodMonitors name, and compares their job names with
@@ -225,23 +222,23 @@ func (n *node) checkMonitoring() {
 	}
 }
 
-// startBucket starts SeaweedFS with the bucket `backups`, and writes its variables to s3.env.
-func (n *node) startBucket() {
-	n.writeFile("s3.json", `{"identities": [{"name": "test", "actions": ["Admin"],
+// startBucket starts SeaweedFS with the bucket `backups`, and returns its variables as lines.
+func (c *controlPlane) startBucket() string {
+	c.writeFile("s3.json", `{"identities": [{"name": "test", "actions": ["Admin"],
 		"credentials": [{"accessKey": "key", "secretKey": "secret"}]}]}`)
-	n.shell("mkdir bucket")
+	c.shell("mkdir bucket")
 	flags := strings.Fields(`server -dir=bucket -ip=127.0.0.1 -master.telemetry=false
 		-master.volumeSizeLimitMB=16 -volume.max=100 -filer.localSocket=filer.sock
 		-s3 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock`)
 	ports := map[string]int{}
 	for _, part := range []string{"master", "volume", "filer", "s3"} {
-		ports[part] = n.nextPort()
+		ports[part] = c.nextPort()
 		flags = append(flags, fmt.Sprintf("-%s.port=%d", part, ports[part]),
-			fmt.Sprintf("-%s.port.grpc=%d", part, n.nextPort()))
+			fmt.Sprintf("-%s.port.grpc=%d", part, c.nextPort()))
 	}
-	n.spawn("weed", "weed", flags...)
+	c.spawn("weed", "weed", flags...)
 	url := fmt.Sprint("http://127.0.0.1:", ports["s3"])
-	n.until("curl -fsS -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user key:secret " + url + "/backups")
-	n.writeFile("work/s3.env", "AWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY=secret\n"+
-		"AWS_REGION=us-east-1\nAWS_ENDPOINT_URL="+url)
+	c.until("curl -fsS -X PUT --aws-sigv4 aws:amz:us-east-1:s3 --user key:secret " + url + "/backups")
+	return "AWS_ACCESS_KEY_ID=key\nAWS_SECRET_ACCESS_KEY=secret\n" +
+		"AWS_REGION=us-east-1\nAWS_ENDPOINT_URL=" + url
 }

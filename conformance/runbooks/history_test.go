@@ -19,7 +19,7 @@ import (
 )
 
 var (
-	seedList    = flag.String("seeds", "", "the histories to run, such as 7,100..200")
+	seedList    = flag.String("seeds", "", "the histories or chart sequences to run, such as 7,100..200")
 	releasesDir = flag.String("releases", "", "the directory with a folder for each etcd release")
 	keepDir     = flag.String("keep", os.TempDir(), "where histories that do not pass stay")
 	showsSteps  = flag.Bool("steps", false, "also print the steps of histories that pass")

@@ -1,4 +1,8 @@
-# The guide is docs/guides/kubernetes.md. Objects are named after the release, called NAME below.
+# The guide is docs/guides/kubernetes.md.
+
+# The name of the objects, called NAME below. The default is the release's name. Do not change it
+# after the installation: the volumes are named after it.
+fullnameOverride: ""
 
 # Required: the image that you have pushed, with its tag.
 image: ""
@@ -17,6 +21,7 @@ holdClusterVersion: 0
 extraArgs: []
 extraEnv: []
 
+# A request above its limit is lowered to the limit, also for the backup.
 resources:
   requests: {cpu: 250m, memory: 512Mi}
 # Kubernetes rejects a later change of these.
@@ -31,6 +36,10 @@ affinity: {}
 disruptionBudget: true
 # An existing service account for all pods, such as one that has access to the bucket.
 serviceAccountName: ""
+priorityClassName: ""
+podAnnotations: {}
+# Omits the user and group 2379, for a platform that assigns a user and an fsGroup itself.
+omitUserIds: false
 
 tls:
   # A Secret with tls.crt, tls.key and ca.crt. Enables TLS for clients and peers.
@@ -41,8 +50,8 @@ tls:
   clientCertAuth: false
 
 rootPassword:
-  # A Secret with the key `password`. A new cluster enables authentication with it, and the backup
-  # logs in with it.
+  # A Secret with the key `password`. A new or restored cluster without authentication enables it
+  # with this password, and the backup logs in with it.
   secretName: ""
 
 s3:
@@ -60,7 +69,7 @@ backup:
     requests: {cpu: 50m, memory: 128Mi}
 
 restore:
-  # s3://BUCKET/PREFIX or s3://BUCKET/FILE. Restores empty volumes, unless a server is ready.
+  # s3://BUCKET/PREFIX or s3://BUCKET/FILE. It is restored only if all volumes are empty.
   location: ""
   # A time such as "2026-12-20T14:05:00Z", or a revision. The default is the newest state.
   at: ""

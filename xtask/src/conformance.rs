@@ -71,7 +71,7 @@ pub(crate) struct ConformanceOptions {
     /// Additional etcdctl binaries to test with
     #[arg(long, value_name = "PROGRAM")]
     etcdctl: Vec<PathBuf>,
-    /// The generated histories of etcd to run, such as 7,100..200 [default: new ones each day]
+    /// The etcd histories or chart sequences to run, such as 7,100..200 [default: new each day]
     #[arg(long)]
     seeds: Option<String>,
     /// Skip the upgrades, most runbooks and histories, etcd's own tests, Kubernetes, Patroni, and
@@ -132,6 +132,8 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         steps.push(envtest::under_chaos(&go, &binary));
         steps.push(small_disk::step(&binary));
         steps.push(runbooks::chart(&go, &binary));
+        let (older, seeds) = (options.older.as_deref(), options.seeds.as_deref());
+        steps.push(runbooks::chart_sequences(root, &go, &binary, older, seeds));
         steps.push(clients::node(root, &servers));
         steps.push(clients::java(root, &servers));
         steps.push(patroni::step(root, &servers));

@@ -43,11 +43,8 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             let (names, suites) = (Vec::new(), Vec::new());
             repeat(root, &RepeatOptions { names, suites, rounds: ROUND_COUNT })
         }),
-        Step::new("backups in a real object store", || {
-            let mut test = cargo(root);
-            test.args(["test", "--workspace", "--test", "bucket"]);
-            run(test.env("PROPTEST_RNG_SEED", seed.to_string()))
-        }),
+        Step::new("backups in SeaweedFS", || test_bucket(root, "seaweedfs", seed)),
+        Step::new("backups in MinIO, with versioning", || test_bucket(root, "minio", seed)),
         Step::new("simulation of new seeds", || {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
             run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
@@ -74,4 +71,10 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
         Step::new("determinism across build profiles", || determinism(root)),
         Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),
     ])
+}
+
+fn test_bucket(root: &Path, store: &str, seed: u64) -> Result<()> {
+    let mut test = cargo(root);
+    test.args(["test", "--workspace", "--test", "bucket"]).env("KVRAFT_TEST_STORE", store);
+    run(test.env("PROPTEST_RNG_SEED", seed.to_string()))
 }

@@ -35,15 +35,18 @@ pub use etcd::{
     Digest, MemberSummary, Missing, WalDamage, missing_in_wal, summarize_member, v2_keys,
 };
 pub use force_new_cluster::{RecoverError, Survey, force_new_cluster, survey};
-pub use restore::{EtcdFile, NewCluster, RestoreOptions, Restored, adopt, restore};
+pub use restore::{
+    EtcdFile, NewCluster, Overrides, RestoreOptions, Restored, adopt, restore,
+    restore_with_overrides,
+};
 pub use salvage::{LostChange, SalvageReport, salvage};
 pub use stopped::{Exported, export, stored_version};
-pub use verify::{verify, verify_without_hash};
+pub use verify::{verify, verify_with_progress, verify_without_hash};
 pub use write::{BackupMembers, member_url, stream_backup, write_backup};
 
 use kvraft_base::{Damage, DecodeError, DiskError, DiskErrorKind};
 use kvraft_bolt::BoltError;
-use kvraft_kv::StateError;
+use kvraft_kv::{StateError, Versions};
 use kvraft_store::{OpenError, TableError};
 
 use archive::ArchiveError;
@@ -136,6 +139,31 @@ pub enum BackupError {
         revision: i64,
         /// The requested increment.
         by: u64,
+    },
+    /// The requested first revision is already in use.
+    #[error(
+        "the start revision {start} is not above the backup's revision {revision}. If it was \
+         derived from the time, the clock is behind, or was ahead at an earlier restore: correct \
+         it, or set a higher --start-revision or restore-start-revision"
+    )]
+    StartTooLow {
+        /// The requested revision.
+        start: i64,
+        /// The newest revision in the backup.
+        revision: i64,
+    },
+    /// A restore cannot create a cluster of the held version.
+    #[error(
+        "hold-cluster-version is {version}, but this build restores to cluster versions {} to {}: \
+         change that setting or KVRAFT_HOLD_CLUSTER_VERSION",
+        known.oldest,
+        known.newest
+    )]
+    Hold {
+        /// The held version.
+        version: u32,
+        /// The versions that a restore can create.
+        known: Versions,
     },
     /// The caller cancelled the operation.
     #[error("the operation was cancelled")]

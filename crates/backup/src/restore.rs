@@ -19,7 +19,7 @@ use kvraft_base::{
 use kvraft_bolt::Bolt;
 use kvraft_kv::{
     Accounts, Alarm, AlarmKind, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, StateHeader,
-    Versions, alarms_row, lease_row,
+    VERSION_AUTH, VERSION_STORAGE, Versions, alarms_row, lease_row,
 };
 use kvraft_store::{Identity, RestoreWriter};
 
@@ -251,11 +251,65 @@ pub struct RestoreOptions {
     pub mark_compacted: bool,
 }
 
+/// Replaces the revision and the cluster version at which a restored cluster starts.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Overrides {
+    /// The cluster's first revision, which must exceed that of the backup with any bump. All
+    /// history is marked as compacted.
+    pub start_revision: Option<Revision>,
+    /// The cluster version, instead of this build's newest. Builds that support it can serve the
+    /// restored directory.
+    pub version_hold: Option<u32>,
+}
+
+impl Overrides {
+    /// The version of the restored cluster.
+    ///
+    /// # Errors
+    /// If the held version is unknown, or too old for the leases and users of a backup.
+    pub fn cluster_version(self) -> Result<u32, BackupError> {
+        let known = Versions { oldest: VERSION_AUTH, ..Versions::OF_BUILD };
+        let version = self.version_hold.unwrap_or(known.newest);
+        known.supports(version).then_some(version).ok_or(BackupError::Hold { version, known })
+    }
+}
+
+/// The parts of the new state that do not come from the file's records.
+#[derive(Default)]
+struct Start {
+    options: RestoreOptions,
+    overrides: Overrides,
+    position: Position,
+    alarms: BTreeSet<Alarm>,
+}
+
+impl Start {
+    /// The header for data that has these revisions.
+    fn header(&self, revision: i64, compacted: Revision) -> Result<StateHeader, BackupError> {
+        let mut by = self.options.bump_revision;
+        if let Some(start) = self.overrides.start_revision {
+            let revision = revision.saturating_add_unsigned(by);
+            if start.0 <= revision {
+                return Err(BackupError::StartTooLow { start: start.0, revision });
+            }
+            by += start.0.abs_diff(revision);
+        }
+        let bumped = revision.checked_add_unsigned(by).filter(|bumped| *bumped < i64::MAX / 2);
+        let revision = Revision(bumped.ok_or(BackupError::NoRoom { revision, by })?);
+        let compacts_all = self.options.mark_compacted || by > 0;
+        let compacted = if compacts_all { revision } else { compacted };
+        Ok(StateHeader { applied: self.position, revision, compacted })
+    }
+}
+
 /// A summary of a restored data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Restored {
     /// The id of the new cluster.
     pub cluster: ClusterId,
+    /// The version of the new cluster.
+    pub cluster_version: u32,
     /// The store's revision.
     pub revision: Revision,
     /// The compaction revision, or -1 if the history is complete.
@@ -275,6 +329,8 @@ pub struct Restored {
     pub has_auth: bool,
     /// CRC-32C over all records, computed like etcd's `Hash`.
     pub(super) sum: u32,
+    /// The total size of the records' keys.
+    pub(super) keys_size_bytes: u64,
 }
 
 /// Restores a file into an empty directory, as the data directory of a new cluster.
@@ -288,8 +344,25 @@ pub fn restore(
     options: RestoreOptions,
     progress: &mut Progress<'_>,
 ) -> Result<Restored, BackupError> {
-    fill(disk, file, options, POSITION, BTreeSet::new(), progress, |values, sums| {
-        let cluster = cluster_id(new, values, sums);
+    restore_with_overrides(disk, file, new, options, Overrides::default(), progress)
+}
+
+/// As [`restore`], at another revision or cluster version.
+///
+/// # Errors
+/// [`BackupError`]. No valid data directory exists afterwards.
+pub fn restore_with_overrides(
+    disk: &dyn Disk,
+    file: &EtcdFile<'_>,
+    new: &NewCluster,
+    options: RestoreOptions,
+    overrides: Overrides,
+    progress: &mut Progress<'_>,
+) -> Result<Restored, BackupError> {
+    let version = overrides.cluster_version()?;
+    let start = Start { options, overrides, position: POSITION, alarms: BTreeSet::new() };
+    fill(disk, file, start, progress, |values, sums| {
+        let cluster = cluster_id(new, version, values, sums);
         let (member, members) = (new.member, new.members.clone());
         (Identity { cluster, member, members, directory: new.directory }, cluster.0)
     })
@@ -308,26 +381,30 @@ pub fn adopt(
     seed: u64,
     progress: &mut Progress<'_>,
 ) -> Result<Restored, BackupError> {
-    let (options, alarms) = (RestoreOptions::default(), file.alarms()?);
-    fill(disk, file, options, position, alarms, progress, |_, _| (identity.clone(), seed))
+    let start = Start { position, alarms: file.alarms()?, ..Start::default() };
+    fill(disk, file, start, progress, |_, _| (identity.clone(), seed))
 }
 
 /// `identify` receives a summary of the state, and returns the identity and the founding id's seed.
 fn fill(
     disk: &dyn Disk,
     file: &EtcdFile<'_>,
-    options: RestoreOptions,
-    position: Position,
-    alarms: BTreeSet<Alarm>,
+    start: Start,
     progress: &mut Progress<'_>,
     identify: impl FnOnce(StateHeader, [u32; 3]) -> (Identity, u64),
 ) -> Result<Restored, BackupError> {
+    let cluster_version = start.overrides.cluster_version()?;
+    let filling = match cluster_version {
+        ..VERSION_STORAGE => RestoreWriter::begin_without_segments(disk)?,
+        VERSION_STORAGE.. => RestoreWriter::begin(disk)?,
+    };
     let mut copy = RestoreState {
-        filling: RestoreWriter::begin(disk)?,
+        filling,
         leases: BTreeSet::new(),
         without_lease: BTreeMap::new(),
         last: (0, 0),
         record_count: 0,
+        keys_size_bytes: 0,
         sum: checksum(KEY.as_bytes()),
         lease_sum: 0,
     };
@@ -340,24 +417,19 @@ fn fill(
     file.changes.map_or(Ok(()), |changes| changes.records(&mut take))?;
     let lost = copy.restore_leases(file.changes)?;
     let revision = copy.last.0.max(file.compacted.0).max(1);
-    let by = options.bump_revision;
-    let bumped = i64::try_from(by).ok().and_then(|by| revision.checked_add(by));
-    let bumped = bumped.filter(|bumped| *bumped < i64::MAX / 2);
-    let revision = Revision(bumped.ok_or(BackupError::NoRoom { revision, by })?);
-    let compacts_all = options.mark_compacted || by > 0;
-    let compacted = if compacts_all { revision } else { file.compacted };
-    let values = StateHeader { applied: position, revision, compacted };
+    let values = start.header(revision, file.compacted)?;
     let (user_count, role_count) = (accounts.users.len(), accounts.roles.len());
     let accounts_sum = copy.accounts(&accounts)?;
     let (identity, seed) = identify(values, [copy.sum, accounts_sum, copy.lease_sum]);
-    for row in values.rows(seed).into_iter().chain(alarms_row(alarms)) {
+    for row in values.rows_at(seed, cluster_version).into_iter().chain(alarms_row(start.alarms)) {
         copy.filling.add(row)?;
     }
-    copy.filling.finish(&identity, position)?;
+    copy.filling.finish(&identity, start.position)?;
     Ok(Restored {
         cluster: identity.cluster,
-        revision,
-        compacted,
+        cluster_version,
+        revision: values.revision,
+        compacted: values.compacted,
         record_count: copy.record_count,
         lease_count: copy.leases.len(),
         lost_lease_count: lost,
@@ -365,20 +437,20 @@ fn fill(
         role_count,
         has_auth: accounts.status.enabled,
         sum: copy.sum,
+        keys_size_bytes: copy.keys_size_bytes,
     })
 }
 
 /// Derives the cluster id from the data, members and options. It is below 2^63, like the ids in
 /// settings.
-fn cluster_id(new: &NewCluster, values: StateHeader, sums: [u32; 3]) -> ClusterId {
+fn cluster_id(new: &NewCluster, version: u32, values: StateHeader, sums: [u32; 3]) -> ClusterId {
     let mut writer = Writer::new();
     writer.bytes(new.token.as_bytes()).i64(values.revision.0).i64(values.compacted.0);
     for sum in sums {
         writer.u32(sum);
     }
-    // Include the build's cluster version, because builds with different versions restore different
-    // tables from the same file.
-    writer.u32(Versions::OF_BUILD.newest).count(new.members.voters().len());
+    // Different cluster versions give different tables from the same file.
+    writer.u32(version).count(new.members.voters().len());
     for id in new.members.voters() {
         writer.u64(id.0);
     }
@@ -395,6 +467,7 @@ struct RestoreState {
     /// The revision and sub-revision of the last record.
     last: (i64, u32),
     record_count: u64,
+    keys_size_bytes: u64,
     sum: u32,
     lease_sum: u32,
 }
@@ -474,6 +547,7 @@ impl RestoreState {
             self.without_lease.remove(record.key);
         }
         self.record_count += 1;
+        self.keys_size_bytes += record.key.len() as u64;
         self.sum = checksum_append(checksum_append(self.sum, key), row);
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(row));
         Ok(self.filling.add(TableOp::Put { table: TableId::Records, key, value })?)

@@ -1,14 +1,27 @@
 //! Verifies that a restored data directory matches its backup and can be served.
+//!
+//! The sizes are fixed, and fit a small memory limit. Most reads are sequential, and the system's
+//! page cache serves the others.
 
 use std::ops::ControlFlow;
 
 use kvraft_base::{Disk, Index, Instant, Records, Revision, TableId, checksum, checksum_append};
 use kvraft_kv::{
-    Answer, HashKvResponse, IndexContext, IndexOptions, Indexer, Kv, Query, Requester, Versions,
+    Answer, HashKvResponse, IndexContext, IndexOptions, Indexer, Kv, Query, Requester,
+    VERSION_STORAGE, Versions,
 };
 use kvraft_store::{Options, Table};
 
 use super::{BackupError, KEY, Progress, Restored};
+
+/// With this many records, or keys of this total size, the index is built on disk, in runs of about
+/// that size.
+const MEMTABLE_COUNT_MAX: u64 = 50_000;
+const MEMTABLE_KEYS_SIZE_BYTES_MAX: u64 = 4 << 20;
+const TABLE_CACHE_SIZE_BYTES: usize = 4 << 20;
+const INDEX_CACHE_SIZE_BYTES: usize = 16 << 20;
+/// The work of one step of the indexer, which bounds one write.
+const SLICE_SIZE_BYTES: usize = 2 << 20;
 
 /// Opens the directory as a server would, reads all of it back, and returns its `HashKV`. etcd
 /// computes the same hash for the same records. A large store first gets its key index, so that
@@ -20,8 +33,20 @@ use super::{BackupError, KEY, Progress, Restored};
 /// # Panics
 /// If the state machine's response does not match the query.
 pub fn verify(disk: &dyn Disk, restored: &Restored) -> Result<HashKvResponse, BackupError> {
-    let (kv, table) = read_back(disk, restored, &mut |_| true)?;
-    newest_hash(&kv, &table.reader())
+    verify_with_progress(disk, restored, &mut |_| true)
+}
+
+/// As [`verify`], with the `progress` of [`verify_without_hash`].
+///
+/// # Errors
+/// As [`verify`], and if `progress` cancels.
+pub fn verify_with_progress(
+    disk: &dyn Disk,
+    restored: &Restored,
+    progress: &mut Progress<'_>,
+) -> Result<HashKvResponse, BackupError> {
+    let (kv, table) = read_back(disk, restored, progress)?;
+    newest_hash(&kv, &table.reader().view()?)
 }
 
 /// As [`verify`], without the further pass that computes the hash. `progress` receives the size of
@@ -42,13 +67,16 @@ fn read_back(
     restored: &Restored,
     progress: &mut Progress<'_>,
 ) -> Result<(Kv, Table), BackupError> {
-    let mut table = kvraft_store::open(disk, &Options::default(), None)?.table;
-    // The indexer would read the records only to count them.
-    if restored.record_count >= IndexOptions::default().memtable_count_max {
-        build_index(disk, &mut table, progress)?;
+    let options = Options { cache_size_bytes: TABLE_CACHE_SIZE_BYTES, ..Options::default() };
+    let mut table = kvraft_store::open(disk, &options, None)?.table;
+    let is_large = restored.record_count >= MEMTABLE_COUNT_MAX
+        || restored.keys_size_bytes >= MEMTABLE_KEYS_SIZE_BYTES_MAX;
+    if is_large && restored.cluster_version >= VERSION_STORAGE {
+        build_index(disk, &mut table, index_options(restored), progress)?;
     }
     let reader = table.reader();
-    let kv = Kv::load(&reader, Versions::OF_BUILD)?;
+    let mut kv = Kv::load(&reader, Versions::OF_BUILD)?;
+    kv.set_index_options(index_options(restored));
     // Checksum the table's rows directly. The state machine's hash skips compacted records, which
     // the backup file may still contain.
     let (mut found, mut is_cancelled) = (checksum(KEY.as_bytes()), false);
@@ -66,14 +94,25 @@ fn read_back(
     Ok((kv, table))
 }
 
+fn index_options(restored: &Restored) -> IndexOptions {
+    IndexOptions {
+        // The indexer skips a table with fewer records than this, even if their keys are long.
+        memtable_count_max: restored.record_count.clamp(1, MEMTABLE_COUNT_MAX),
+        // Keys may take an eighth of this size.
+        memtable_size_bytes_max: 8 * MEMTABLE_KEYS_SIZE_BYTES_MAX,
+        cache_size_bytes: INDEX_CACHE_SIZE_BYTES,
+        ..IndexOptions::default()
+    }
+}
+
 fn build_index(
     disk: &dyn Disk,
     table: &mut Table,
+    options: IndexOptions,
     progress: &mut Progress<'_>,
 ) -> Result<(), BackupError> {
-    const SLICE_SIZE_BYTES: usize = 32 << 20;
     let reader = table.reader();
-    let Some(mut indexer) = Indexer::for_restored(&reader, IndexOptions::default())? else {
+    let Some(mut indexer) = Indexer::for_restored(&reader, options)? else {
         return Ok(());
     };
     let room_bytes = &|_| disk.free_bytes().unwrap_or(u64::MAX);

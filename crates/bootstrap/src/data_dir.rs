@@ -65,6 +65,9 @@ fn search(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
         if path.file_stem().is_some_and(|name| name == kvraft_server::REPLACED_DIRECTORY) {
             continue;
         }
+        if path.ends_with(kvraft_server::RESTORE_DIRECTORY) {
+            continue;
+        }
         // The root of a file system has this directory, which only root can read.
         if path.ends_with("lost+found") {
             continue;

@@ -297,6 +297,14 @@ impl Translation {
             }
             ("existing", Some(members)) => {
                 let others = self.others(&members, "")?;
+                if self.has("restore-from") {
+                    // The server restores as an initial member, and joins only a running cluster.
+                    self.add("initial-cluster-token", token);
+                    self.add("set", setting(&grouped_members(&members)?));
+                    if others.is_empty() {
+                        return Ok(());
+                    }
+                }
                 if others.is_empty() {
                     bail!("{} lists no other member to join", members.label);
                 }

@@ -5,7 +5,7 @@ use std::pin::pin;
 use kvraft_server::{ConfigFile, IdSalt, Server, ServerConfig, Starter};
 use kvraft_store::Identity;
 
-use crate::{Bootstrap, Error, Flags, Origin, join};
+use crate::{Bootstrap, Error, Flags, Origin, identity, join};
 
 /// Returns the salt that is mixed into cluster and member ids, so that clusters with the same token
 /// and names get different ids. An existing server recovers it from `stored`, the identity in its
@@ -64,7 +64,7 @@ impl Bootstrap {
     pub(crate) fn starter(&self) -> Starter {
         let mut starter = Starter::new(&self.file, &self.config);
         starter.options.clone_from(&self.options);
-        if self.checks_cluster_at_restart {
+        if identity::checks_cluster_at_restart(&self.file, &self.flags) {
             starter.require_configured_cluster(&self.file);
         }
         starter

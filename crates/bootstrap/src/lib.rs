@@ -28,6 +28,7 @@ mod founding;
 mod identity;
 mod join;
 mod members;
+mod restore;
 mod settings;
 
 pub use advertise::is_local_address;

@@ -62,8 +62,7 @@ pub struct Bootstrap {
     pub(crate) origin: Origin,
     /// The unresolved settings, kept because `config` lacks `join`, `join-peers` and `learner`.
     pub(crate) file: ConfigFile,
-    /// Whether a start with data compares the stored cluster id with the configured id or token.
-    pub(crate) checks_cluster_at_restart: bool,
+    pub(crate) flags: Flags,
     /// Credentials for joining a cluster.
     pub login: Login,
     /// The settings that a [`ConfigFile`] lacks. Initially they have their defaults.
@@ -116,9 +115,8 @@ impl Bootstrap {
             return Err(error);
         }
         config.validate()?;
-        let checks_cluster_at_restart = identity::checks_cluster_at_restart(&file, flags);
         let (login, options) = (Login::default(), ServerOptions::default());
-        let bootstrap = Self { config, origin, file, checks_cluster_at_restart, login, options };
+        let bootstrap = Self { config, origin, file, flags: flags.clone(), login, options };
         check_rejoin(&bootstrap).map(|()| bootstrap)
     }
 

@@ -28,6 +28,7 @@ use self::arguments::{Arguments, Command, CompletionArgs};
 
 fn main() -> ExitCode {
     kvraft_server::set_memory_release_hook(allocator::release_free_pages);
+    common::signals::exit_on_signals_as_init();
     let code = run(arguments::parse().command).unwrap_or_else(|error| {
         if error.is::<output::OutputClosed>() {
             return ExitCode::SUCCESS;

@@ -37,6 +37,7 @@ use crate::{
     common::{
         connection::{Common, Connection, TRACING_NAME, parse_service},
         diagnosis::{STATUS_TIME_MAX, describe_rejection, explain, probe_endpoints},
+        signals::ctrl_c,
         usage::brief,
     },
     keys::kv::{
@@ -287,7 +288,7 @@ impl Prompt {
             Command::Del(options) => {
                 tokio::select! {
                     () = warn_of_range(&options) => {}
-                    _ = tokio::signal::ctrl_c(), if self.is_terminal => {
+                    _ = ctrl_c(), if self.is_terminal => {
                         bail!(Interrupted("nothing was deleted"));
                     }
                 }
@@ -330,7 +331,7 @@ impl Prompt {
         loop {
             tokio::select! {
                 reply = &mut reply => return reply,
-                _ = tokio::signal::ctrl_c(), if self.is_terminal => {
+                _ = ctrl_c(), if self.is_terminal => {
                     bail!(Interrupted("cancelled; a write that was already sent may still be \
                                        applied"));
                 }

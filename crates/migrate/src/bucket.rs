@@ -6,24 +6,31 @@
 //!
 //! | object | contents |
 //! |---|---|
-//! | `manifest` | the files, the objects of each, and the newest few changes |
+//! | `manifest` | the format; in format 1, the only manifest |
+//! | `manifests/NUMBER` | one commit: the files, the objects of each, and the newest few changes |
+//! | `tokens/EPOCH-writer-NONCE` | proof that no later writer has pruned manifests |
 //! | `FILE.EPOCH.NUMBER` | a whole base, or a piece of a changes file |
 //!
 //! Invariants:
-//! - the manifest is replaced only by a conditional write, which commits a change atomically and
-//!   fences all earlier writers;
-//! - an object is complete before a manifest lists it, and is deleted only after a manifest without
-//!   it is committed;
+//! - a [commit](commits) is atomic, and fences all earlier writers;
+//! - an object is complete before a manifest lists it, and is deleted only an hour after the
+//!   removal of its file is committed;
 //! - each writer has its own epoch and never reuses a number, so a delayed or repeated request
 //!   cannot change a listed object.
 
+mod audit;
+mod commits;
+mod connector;
 mod disk;
+mod listing;
 mod manifest;
+mod pieces;
 mod settings;
 mod store;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod upkeep;
 mod writer;
 
 use std::sync::LazyLock;

@@ -11,15 +11,16 @@ mod history;
 mod lag;
 mod metrics;
 mod poll;
+mod shutdown;
 mod watch;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use kvraft_backup::{
     BackupError,
-    archive::{ArchiveError, ArchiveWriter, Sequencer},
+    archive::{Archive, ArchiveError, ArchiveWriter, Place, Sequencer},
 };
 use kvraft_base::{Index, LeaseId, Revision};
 use kvraft_client::{
@@ -37,11 +38,16 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 pub use self::metrics::Metrics;
-use self::{bases::Bases, destination::Destination, lag::LagReport, poll::Poller, watch::KeyWatch};
-use crate::{Reporter, wall_ms};
+use self::{
+    bases::Bases, destination::Destination, lag::LagReport, poll::Poller, shutdown::Shutdown,
+    watch::KeyWatch,
+};
+use crate::{Reporter, read_header, wall_ms};
 
 /// The interval for checking progress, and the pause before a retry.
 const TICK: Duration = Duration::from_secs(1);
+/// The limit for an orderly stop. Kubernetes kills a pod after 30 s by default.
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The retention and frequency of full backups, which are called bases.
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +70,18 @@ struct Backup {
     reporter: Arc<dyn Reporter>,
 }
 
+/// The reason why [`save_changes`] has returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    /// The cluster has compacted a revision that is not saved yet.
+    Compacted,
+    /// A saved file is lost.
+    Loss,
+    Stopped {
+        has_caught_up: bool,
+    },
+}
+
 /// Saves all changes to the directory or `s3://` prefix `path`. Runs until it fails.
 pub async fn run(
     client: Client,
@@ -84,82 +102,159 @@ pub async fn run_with_metrics(
     reporter: Arc<dyn Reporter>,
     metrics: Metrics,
 ) -> Result<()> {
-    let stop = CancellationToken::new();
-    let _stop_on_drop = stop.clone().drop_guard();
-    let destination = Destination::open(path, &client, Arc::clone(&reporter), stop).await?;
-    let backup = Backup { client, destination, metrics, reporter: Arc::clone(&reporter) };
-    let name = || backup.destination.describe();
-    let info = |message: String| reporter.info(&format!("{}: {message}", name()));
-    let mut bases = Bases::new(backup.clone(), policy);
-    let advice = backup.destination.repair_advice();
-    let resumed = backup.destination.clone().update(move |disk| {
-        ArchiveWriter::resume(disk).map_err(|error| match error {
-            BackupError::Archive(ArchiveError::Damaged { broken, .. }) => {
-                anyhow!("{broken}. {advice}")
-            }
-            error => error.into(),
-        })
-    });
-    let mut writer = match resumed.await.with_context(name)? {
-        Some(writer) => {
-            history::check(&backup, writer.place()).await.with_context(name)?;
-            if let Some(broken) = writer.repaired() {
-                reporter.warn(&format!("{}: {broken}; fetching the missing changes again", name()));
-            }
-            info(format!("resuming after revision {}", writer.place().revision))?;
-            writer
-        }
-        None => start(&backup, None).await.with_context(name)?,
+    run_until(client, connect, path, policy, reporter, metrics, &CancellationToken::new()).await
+}
+
+/// As [`run_with_metrics`], until `stop` is cancelled. Then succeeds once every change that the
+/// cluster had acknowledged can be restored, or fails within 25 s.
+pub async fn run_until(
+    client: Client,
+    connect: Connect<'_>,
+    path: &Path,
+    policy: Policy,
+    reporter: Arc<dyn Reporter>,
+    metrics: Metrics,
+    stop: &CancellationToken,
+) -> Result<()> {
+    let ended = CancellationToken::new();
+    let _end_on_drop = ended.clone().drop_guard();
+    let saving = async {
+        let destination = Destination::open(path, &client, Arc::clone(&reporter), ended).await?;
+        let backup = Backup { client, destination, metrics, reporter };
+        save(&backup, connect, policy, stop).await
     };
+    let timeout = async {
+        stop.cancelled().await;
+        tokio::time::sleep(STOP_TIMEOUT).await;
+    };
+    tokio::select! {
+        saved = saving => saved,
+        () = timeout => bail!(
+            "{}: the backup did not finish within {STOP_TIMEOUT:?}, and may lack the newest \
+             changes: start it again to save them",
+            path.display()
+        ),
+    }
+}
+
+async fn save(
+    backup: &Backup,
+    connect: Connect<'_>,
+    policy: Policy,
+    stop: &CancellationToken,
+) -> Result<()> {
+    let name = || backup.destination.describe();
+    let info = |message: String| backup.reporter.info(&format!("{}: {message}", name()));
+    let mut bases = Bases::new(backup.clone(), policy);
+    let mut writer = resume(backup).await.with_context(name)?;
     loop {
+        let file = writer.file_name();
+        bases.report_losses(&file);
+        if backup.destination.intact_after().is_none() || backup.destination.lacks(&file) {
+            writer = start_after_damage(backup, writer.place()).await.with_context(name)?;
+        }
         let scan = tokio::task::spawn_blocking(move || bases.scan().map(|()| bases));
         bases = scan.await?.with_context(name)?;
-        writer = save_changes(&backup, connect, writer, &mut bases).await?;
+        let end;
+        (writer, end) = save_changes(backup, connect, writer, &mut bases, stop).await?;
         let newest = writer.place().revision;
-        info(format!("history after revision {newest} was compacted before it was saved"))?;
-        writer = start(&backup, Some(writer)).await.with_context(name)?;
+        match end {
+            End::Loss => {}
+            End::Compacted => {
+                info(format!("history after revision {newest} was compacted before it was saved"))?;
+                writer = start(backup, Some(writer)).await.with_context(name)?;
+            }
+            End::Stopped { has_caught_up } => {
+                backup.destination.clone().stop().await?;
+                let stopped = format!("{}: stopped after revision {newest}", name());
+                let is_restorable = !bases.is_missing() && !bases.has_losses(&writer.file_name());
+                ensure!(is_restorable, "{stopped}, without a base for it: start the backup again");
+                ensure!(has_caught_up, "{stopped}, but the cluster may have later changes");
+                return backup.reporter.info(&stopped);
+            }
+        }
     }
+}
+
+/// Continues after the saved changes, if there are any.
+async fn resume(backup: &Backup) -> Result<ArchiveWriter> {
+    let resumed = backup.destination.clone().update(|disk| match ArchiveWriter::resume(disk) {
+        Err(BackupError::Archive(ArchiveError::Damaged { broken, reached })) => {
+            Ok(Err((broken, reached, Archive::open(disk)?.last_readable_change()?)))
+        }
+        resumed => Ok(Ok(resumed?)),
+    });
+    let writer = match resumed.await? {
+        Ok(Some(writer)) => writer,
+        Ok(None) => return start(backup, None).await,
+        Err((broken, revision, last_change)) => {
+            backup.destination.mark_damaged(&broken)?;
+            if let Some(place) = last_change {
+                history::check(backup, &place).await?;
+            }
+            // Opening a bucket has already compared the cluster's id.
+            let cluster = read_header(&backup.client).await?.cluster_id;
+            return start_after_damage(backup, &Place { cluster, revision, newest: None }).await;
+        }
+    };
+    history::check(backup, writer.place()).await?;
+    let (name, revision) = (backup.destination.describe(), writer.place().revision);
+    if let Some(broken) = writer.repaired() {
+        backup.reporter.warn(&format!("{name}: {broken}; fetching the missing changes again"));
+    }
+    backup.reporter.info(&format!("{name}: resuming after revision {revision}"))?;
+    Ok(writer)
+}
+
+/// Starts a new changes file, because the newest one cannot be read to its end.
+async fn start_after_damage(backup: &Backup, known: &Place) -> Result<ArchiveWriter> {
+    history::check(backup, known).await?;
+    start(backup, None).await
 }
 
 /// Starts saving changes from the cluster's current revision, at first use or after a gap.
 async fn start(backup: &Backup, previous: Option<ArchiveWriter>) -> Result<ArchiveWriter> {
     let sample = Poller::new(backup, Index::ZERO, Metadata::default()).next().await?;
+    let destination = backup.destination.clone();
     let started = backup.destination.clone().update(move |disk| {
+        destination.remove_damaged(sample.update.revision);
         Ok(ArchiveWriter::start(disk, previous, sample.cluster, sample.update, sample.wall_ms)?)
     });
     started.await
 }
 
-/// Saves changes continuously. Returns the writer if the cluster has compacted a revision that is
-/// not saved yet.
+/// Saves changes continuously. Writes everything that is ready before it returns.
 async fn save_changes(
     backup: &Backup,
     connect: Connect<'_>,
     writer: ArchiveWriter,
     bases: &mut Bases,
-) -> Result<ArchiveWriter> {
+    stop: &CancellationToken,
+) -> Result<(ArchiveWriter, End)> {
     let (cluster, mut sequencer) = (writer.place().cluster, writer.sequencer());
     let known = sequencer.metadata().cloned().unwrap_or_default();
     let samples = Poller::new(backup, sequencer.cursor(), known).into_stream();
     let mut samples = std::pin::pin!(samples);
     let mut watch = KeyWatch::open(connect, &backup.client, sequencer.received())?;
     let mut lag = LagReport::new(&writer);
-    let mut durable = writer.place().clone();
+    let (mut durable, mut file) = (writer.place().clone(), writer.file_name());
     let mut idle_writer = Some(writer);
     let mut writing = JoinSet::<Result<(ArchiveWriter, u64)>>::new();
     let (mut next_write, mut is_write_due) = (Instant::now(), true);
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut is_compacted = false;
+    let (mut shutdown, mut end) = (Shutdown::new(stop), None);
     loop {
+        let is_polling = shutdown.needs_samples() && matches!(end, None | Some(End::Compacted));
         tokio::select! {
-            response = watch.next(), if sequencer.accepts_changes() && !is_compacted => {
-                is_compacted = match response? {
-                    Some(response) => !add_events(&mut sequencer, cluster, response)?,
-                    None => true,
+            response = watch.next(), if sequencer.accepts_changes() && end.is_none() => {
+                let is_contiguous = match response? {
+                    Some(response) => add_events(&mut sequencer, cluster, response)?,
+                    None => false,
                 };
+                end = (!is_contiguous).then_some(End::Compacted);
             }
-            Some(sample) = samples.next(), if sequencer.accepts_updates() => {
+            Some(sample) = samples.next(), if sequencer.accepts_updates() && is_polling => {
                 let sample = sample?;
                 ensure!(sample.cluster == cluster, ArchiveError::OtherCluster);
                 if let Err(error) = sequencer.add_update(sample.update, sample.wall_ms) {
@@ -168,12 +263,13 @@ async fn save_changes(
                     return Err(error.into());
                 }
                 bases.start_if_due(sequencer.metadata())?;
+                shutdown.on_sample(bases.is_missing());
             }
             Some(written) = writing.join_next() => {
                 let (writer, size_bytes) = written??;
                 bases.on_changes_written(size_bytes);
                 lag.on_written(&writer);
-                durable = writer.place().clone();
+                (durable, file) = (writer.place().clone(), writer.file_name());
                 idle_writer = Some(writer);
             }
             Some(saved) = bases.join_saving() => bases.on_saved(saved)?,
@@ -181,23 +277,22 @@ async fn save_changes(
             _ = ticks.tick() => {
                 watch.check_progress(&sequencer, &*backup.reporter);
                 lag.report(backup, bases.is_missing())?;
+                end = end.or_else(|| bases.has_losses(&file).then_some(End::Loss));
             }
         }
         backup.metrics.set(lag.durable(), bases.usable_since());
-        is_write_due = Instant::now() >= next_write || !sequencer.accepts_changes();
-        let Some(mut writer) = idle_writer.take_if(|_| is_write_due) else { continue };
-        match sequencer.take_batch() {
-            Some(batch) => {
+        let stopped = shutdown.outcome(sequencer.is_watch_behind(), Instant::now().into_std());
+        end = end.or_else(|| stopped.map(|has_caught_up| End::Stopped { has_caught_up }));
+        let is_urgent = end.is_some() || !sequencer.accepts_changes();
+        is_write_due = is_urgent || Instant::now() >= next_write;
+        let Some(writer) = idle_writer.take_if(|_| is_write_due) else { continue };
+        match (sequencer.take_batch(), end) {
+            (Some(batch), _) => {
                 next_write = Instant::now() + backup.destination.write_interval();
-                writing.spawn(
-                    backup
-                        .destination
-                        .clone()
-                        .update(move |_| Ok(writer.append(batch).map(|size| (writer, size))?)),
-                );
+                writing.spawn(backup.destination.clone().append(writer, batch));
             }
-            None if is_compacted => return Ok(writer),
-            None => idle_writer = Some(writer),
+            (None, Some(end)) => return Ok((writer, end)),
+            (None, None) => idle_writer = Some(writer),
         }
     }
 }

@@ -75,6 +75,12 @@ pub(crate) fn temporary() -> Result<Box<dyn DiskFile>> {
     kvraft_server::create_file(named.path()).context(TEMPORARY_FAILED)
 }
 
+/// The free space for [`temporary`] files.
+pub(crate) fn temporary_free_bytes() -> Result<u64> {
+    let disk = RealDisk::inspect_folder(&std::env::temp_dir());
+    disk.and_then(|disk| disk.free_bytes()).context(TEMPORARY_FAILED)
+}
+
 /// Adds advice if writing to a [`temporary`] file has failed on the disk.
 pub(crate) fn explain_temporary(error: impl Into<anyhow::Error>) -> anyhow::Error {
     let error = error.into();

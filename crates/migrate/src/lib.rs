@@ -18,6 +18,8 @@ mod records;
 pub mod restore;
 pub mod revert;
 pub mod snapshot;
+mod spool;
+mod unpack;
 pub mod usage;
 pub mod verify;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::archive::Archive;
 use kvraft_server::RealDisk;
 
@@ -10,6 +10,8 @@ use crate::{
     Reporter,
     bucket::{BucketDisk, MANIFEST, Store, block_on},
     restore::source::Source,
+    spool::Spool,
+    unpack::unpack,
 };
 
 pub(crate) struct Location<'a> {
@@ -22,7 +24,7 @@ pub(crate) struct Location<'a> {
 enum Kind {
     Local,
     Object { store: Store, size_bytes: u64 },
-    Prefix { store: Store, disk: BucketDisk },
+    Prefix { store: Store, disk: BucketDisk, spool: Spool },
 }
 
 impl<'a> Location<'a> {
@@ -38,9 +40,10 @@ impl<'a> Location<'a> {
                 None => BucketDisk::inspect_copy(&store)?,
             },
         };
-        let archive = Archive::open(&disk)?;
+        let spool = Spool::new(&disk)?;
+        let archive = Archive::open(&spool)?;
         ensure!(!archive.is_empty(), "{}: no backup has this name or prefix", path.display());
-        Ok(Self { path, kind: Kind::Prefix { store, disk }, archive: Some(archive) })
+        Ok(Self { path, kind: Kind::Prefix { store, disk, spool }, archive: Some(archive) })
     }
 
     fn open_local(path: &'a Path) -> Result<Self> {
@@ -63,13 +66,28 @@ impl<'a> Location<'a> {
         }
     }
 
-    /// Opens this base of a continuous backup, or else the backup itself. An object is downloaded.
+    /// Keeps no copy of further changes from a bucket, because the caller will read them only once.
+    pub(crate) fn stop_spooling(&self) {
+        if let Kind::Prefix { spool, .. } = &self.kind {
+            spool.stop();
+        }
+    }
+
+    /// Opens this base of a continuous backup, or else the backup itself. An object is downloaded,
+    /// and a compressed file is unpacked.
     pub(crate) fn source(&self, base: Option<String>, reporter: &dyn Reporter) -> Result<Source> {
+        let mut source = self.fetch(base, reporter)?;
+        let unpacked = unpack(source.file, reporter);
+        source.file = unpacked.with_context(|| source.path.display().to_string())?;
+        Ok(source)
+    }
+
+    fn fetch(&self, base: Option<String>, reporter: &dyn Reporter) -> Result<Source> {
         let (store, (name, size_bytes)) = match (&self.kind, base) {
             (Kind::Local, Some(base)) => return Source::open(&self.path.join(base)),
             (Kind::Local, None) => return Source::open(self.path),
             (Kind::Object { store, size_bytes }, _) => (store, (String::new(), *size_bytes)),
-            (Kind::Prefix { store, disk }, base) => {
+            (Kind::Prefix { store, disk, .. }, base) => {
                 (store, disk.object_of(&base.unwrap_or_default())?)
             }
         };

@@ -7,11 +7,14 @@
 pub(crate) mod point;
 pub(crate) mod source;
 mod target;
+#[cfg(test)]
+mod tests;
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, Restored};
+pub use kvraft_backup::Overrides;
+use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, Restored, restore_with_overrides};
 use kvraft_bootstrap::group_members;
 use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
 
@@ -55,6 +58,20 @@ pub fn run(
     options: &Options,
     reporter: &dyn Reporter,
 ) -> Result<RestoreReport> {
+    run_with_overrides(path, data_dir, cluster, options, Overrides::default(), reporter)
+}
+
+/// As [`run`], at another revision or cluster version.
+pub fn run_with_overrides(
+    path: &Path,
+    data_dir: &Path,
+    cluster: &NewCluster,
+    options: &Options,
+    overrides: Overrides,
+    reporter: &dyn Reporter,
+) -> Result<RestoreReport> {
+    // Reject an unusable hold before anything is downloaded.
+    overrides.cluster_version()?;
     // Lock and mark the data directory first, because reading the source can take minutes.
     let target = Target::claim(data_dir)?;
     let location = Location::open(path)?;
@@ -85,12 +102,13 @@ pub fn run(
     }
     let (disk, size) = (&target.disk, file.size_bytes());
     let mut progress = reporter.step("copying", size);
-    let restored = kvraft_backup::restore(disk, &file, cluster, options.revisions, &mut progress);
+    let restored =
+        restore_with_overrides(disk, &file, cluster, options.revisions, overrides, &mut progress);
     let restored = restored.with_context(source_name)?;
-    // Verification reports no progress, so it is shown as a full bar.
+    // The amount of verification work is unknown, so it is shown as a full bar.
     progress = reporter.step("verifying the copy", size);
     ensure!(progress(size), "the restore was cancelled");
-    let hash = kvraft_backup::verify(disk, &restored)?.hash;
+    let hash = kvraft_backup::verify_with_progress(disk, &restored, &mut |_| progress(0))?.hash;
     target.keep();
     Ok(RestoreReport { restored, hash, notes })
 }

@@ -36,6 +36,7 @@ fn check_archive(
 ) -> Result<String> {
     // This comes first, because the list of a running backup's files becomes outdated.
     let newest = point::choose(archive, None, false);
+    location.stop_spooling();
     let size_bytes = archive.size_bytes_after(Revision(0))?;
     let coverage = archive.check_changes(&mut reporter.step("reading changes", size_bytes));
     let coverage = coverage.with_context(|| location.describe())?;

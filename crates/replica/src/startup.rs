@@ -22,7 +22,9 @@ mod provenance;
 mod reclaim;
 mod rejoin;
 mod responses;
+mod restore;
 mod root_password;
+mod start_revision;
 #[cfg(test)]
 mod tests;
 
@@ -44,7 +46,12 @@ pub use self::{
         ListedMember, PeerReport, Responses, RunningPeer, identifying_addresses,
         is_quorum_responding,
     },
+    restore::{
+        InboundPeers, MemberWaitReason, Restore, RestoreReport, RestoreStep, RestoreWait,
+        RestoredCopy,
+    },
     root_password::{RootConditions, RootFile, RootStep},
+    start_revision::{START_REVISION_MAX, start_revision_at},
 };
 
 /// A server changes its derived ids at most this often: before its first start, and once after it.
@@ -78,6 +85,8 @@ pub struct Settings {
     pub force_new_cluster: bool,
     /// The setting `member-directory`, which also allows adopting etcd's data.
     pub member_directory: bool,
+    /// Whether `restore-from` is set. A [`Restore`] then precedes these decisions.
+    pub has_restore: bool,
 }
 
 impl Settings {
@@ -243,7 +252,8 @@ impl Startup {
             DiskState::Forceable(_) | DiskState::Etcd(_) => Query::Full,
             DiskState::Empty if *auto_rejoin || self.settings.role == Role::Joiner => Query::Full,
             DiskState::Empty | DiskState::Unused(..) => {
-                if_needed(*auto_rejoin || derived.is_some(), Query::Brief)
+                let is_needed = *auto_rejoin || derived.is_some() || self.settings.has_restore;
+                if_needed(is_needed, Query::Brief)
             }
             // If all peers have new ids, they refuse this server's connections, and so cannot
             // report that it was replaced.
@@ -279,7 +289,19 @@ impl Startup {
             assert!(self.disk == DiskState::Empty, "founding a cluster discards no data");
             assert!(!self.has_found_etcd_data, "an empty cluster never replaces etcd's data");
         }
+        if outcome == Outcome::Wait(Missing::Cluster) && self.is_needed_to_restore(responses) {
+            return Outcome::Refuse(Refusal::RestoreBegan);
+        }
         self.settings.expected.check(outcome, responses)
+    }
+
+    /// Whether peers wait to restore a backup with this server, which had found a cluster earlier.
+    fn is_needed_to_restore(&self, responses: &Responses) -> bool {
+        let is_empty = matches!(
+            self.disk,
+            DiskState::Empty | DiskState::Rejected(Provenance { has_data: false, .. })
+        );
+        is_empty && self.settings.has_restore && !responses.restoring.is_empty()
     }
 
     /// Whether a new data directory gets the layout of `member-directory`. A cluster that may still
@@ -323,10 +345,13 @@ impl Startup {
             None => Outcome::Start,
         };
         let is_late = reports.iter().any(|it| !it.is_new_founder && it.cluster == settings.ids.0);
+        let is_founding = if is_empty { !is_late } else { !self.has_found_cluster };
+        let is_restoring = settings.has_restore || !responses.restoring.is_empty();
         match outcome {
             Outcome::Start | Outcome::Wait(Missing::Cluster) if self.has_found_etcd_data => {
                 Outcome::Wait(Missing::EtcdData)
             }
+            Outcome::Start if is_founding && is_restoring => Outcome::Refuse(Refusal::Restoring),
             Outcome::Start if is_empty && is_late => Outcome::Found(Founding::Late),
             Outcome::Start if is_empty => Outcome::Found(Founding::New),
             outcome => outcome,

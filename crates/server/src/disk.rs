@@ -21,6 +21,7 @@ pub(crate) mod old_data;
 pub(crate) mod page_cache;
 pub(crate) mod pending_root;
 mod root;
+pub(crate) mod staged_restore;
 mod uncached;
 pub(crate) mod volatile;
 mod write_back;
@@ -96,7 +97,7 @@ impl RealDisk {
             if layout::is_moving(directory) {
                 // If the move is undone, the server reports why when it tries again.
                 drop(layout::complete_move(directory)?);
-            } else if folder != directory && etcd::is_committing(&folder) {
+            } else if etcd::is_committing(&folder) {
                 etcd::complete_adoption(directory, &folder)?;
             }
             // The files may have moved, here or in the process that held the lock before.

@@ -39,10 +39,13 @@ pub use daemons::root_password::check_root_password;
 pub use daemons::server::{
     Server, check_layout, check_ports, check_socket_paths, check_tls, check_tokens, read_identity,
 };
-pub use daemons::startup::{DataLoss, FOUNDING_WARNING, Founder, Rejoiner, Restart, Starter};
+pub use daemons::startup::{
+    BackupReader, DataLoss, FOUNDING_WARNING, Founder, Rejoiner, Restart, RestoreJob, Starter,
+};
 pub use disk::etcd::ETCD_DIRECTORY;
 pub use disk::layout::holds_etcd_data;
 pub use disk::old_data::REPLACED_DIRECTORY;
+pub use disk::staged_restore::RESTORE_DIRECTORY;
 pub use disk::volatile::VolatileDisk;
 pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
 /// Certificates and keys of a port.

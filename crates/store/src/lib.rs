@@ -57,6 +57,7 @@ pub use error::{ImportError, OpenError, TableError};
 pub use journal::{Journal, JournalFindings, LAGGING_RETENTION_FACTOR, LostTail, RetentionBounds};
 pub use note::Note;
 pub use offline::{
+    copy::{claim_state, is_state_file, state_files},
     dump::{DumpItem, dump},
     format::{format, reformat},
     new_cluster::form_new_cluster,

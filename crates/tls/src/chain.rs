@@ -106,7 +106,7 @@ fn validate(chain: &[&Certificate]) -> Result<(), Rejection> {
     Err(Rejection::new(Reason::Constraint, chain[0], &predicate))
 }
 
-fn has_constraints(certificate: &Certificate) -> bool {
+pub(crate) fn has_constraints(certificate: &Certificate) -> bool {
     let constraints = [OID_X509_EXT_NAME_CONSTRAINTS, OID_X509_EXT_POLICY_CONSTRAINTS];
     certificate.fields().extensions().iter().any(|extension| constraints.contains(&extension.oid))
 }

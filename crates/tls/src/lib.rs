@@ -16,6 +16,7 @@ mod chain;
 mod credentials;
 mod expiry;
 mod files;
+mod https;
 mod profile;
 mod rejection;
 mod reload;
@@ -44,6 +45,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, rustls::pki_types::ServerName};
 use self::{certificate::Certificate, credentials::Credentials, verifier::Verifier};
 pub use self::{
     expiry::{EXPIRY_NOTICE, Expiry},
+    https::https_config,
     profile::Purpose,
     rejection::{Reason, Rejection},
     reload::LOOK_INTERVAL,

@@ -73,7 +73,7 @@ impl Reason {
 pub struct Rejection {
     /// The kind of problem.
     pub reason: Reason,
-    description: String,
+    pub(crate) description: String,
 }
 
 impl Rejection {

@@ -1,5 +1,6 @@
 //! Handshakes over in-memory streams. `conformance/certificates` compares many more chains with Go.
 
+mod https;
 mod revocation;
 
 use std::{fs, path::PathBuf};

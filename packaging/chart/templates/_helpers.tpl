@@ -1,15 +1,24 @@
+{{/*
+Helm removes a section that is set to null, so the templates write `(.Values.section).key`.
+With --reuse-values, a value that the previous chart lacked is missing, so its default must be empty.
+*/}}
+
+{{- define "kvraft.name" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
 {{- define "kvraft.scheme" -}}
-{{ if .Values.tls.secretName }}https{{ else }}http{{ end }}
+{{ if (.Values.tls).secretName }}https{{ else }}http{{ end }}
 {{- end }}
 
 {{/* The domain of the servers' pods. Kubernetes expands the variable. */}}
 {{- define "kvraft.domain" -}}
-{{ .Release.Name }}-peers.$(POD_NAMESPACE).svc
+{{ include "kvraft.name" . }}-peers.$(POD_NAMESPACE).svc
 {{- end }}
 
 {{- define "kvraft.initialCluster" -}}
 {{- range $index := until (int .Values.replicas) }}
-{{- $pod := printf "%s-%d" $.Release.Name $index }}
+{{- $pod := printf "%s-%d" (include "kvraft.name" $) $index }}
 {{- if $index }},{{ end }}
 {{- $pod }}={{ include "kvraft.scheme" $ }}://{{ $pod }}.{{ include "kvraft.domain" $ }}:2380
 {{- end }}
@@ -18,13 +27,13 @@
 {{- define "kvraft.endpoints" -}}
 {{- range $index := until (int .Values.replicas) }}
 {{- if $index }},{{ end }}
-{{- include "kvraft.scheme" $ }}://{{ $.Release.Name }}-{{ $index }}.{{ include "kvraft.domain" $ }}:2379
+{{- include "kvraft.scheme" $ }}://{{ include "kvraft.name" $ }}-{{ $index }}.{{ include "kvraft.domain" $ }}:2379
 {{- end }}
 {{- end }}
 
 {{/* The port for probes and metrics, which never has TLS. */}}
 {{- define "kvraft.metricsPort" -}}
-{{ if .Values.tls.secretName }}metrics{{ else }}client{{ end }}
+{{ if (.Values.tls).secretName }}metrics{{ else }}client{{ end }}
 {{- end }}
 
 {{- define "kvraft.podVariables" -}}
@@ -43,11 +52,13 @@ enableServiceLinks: false
 terminationGracePeriodSeconds: 60
 securityContext:
   runAsNonRoot: true
+  {{- if not .Values.omitUserIds }}
   runAsUser: 2379
   runAsGroup: 2379
   fsGroup: 2379
+  {{- end }}
   seccompProfile: {type: RuntimeDefault}
-{{- range $key := list "imagePullSecrets" "nodeSelector" "serviceAccountName" "tolerations" }}
+{{- range $key := list "imagePullSecrets" "nodeSelector" "priorityClassName" "serviceAccountName" "tolerations" }}
 {{- with get $.Values $key }}
 {{ $key }}: {{ toJson . }}
 {{- end }}
@@ -63,25 +74,52 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
+{{/* A pod's annotations. Takes the chart's values and the port of the metrics. */}}
+{{- define "kvraft.annotations" -}}
+{{- $defaults := dict "prometheus.io/scrape" "true" "prometheus.io/port" .port }}
+{{- merge (dict) (default (dict) .values.podAnnotations) $defaults | toYaml }}
+{{- end }}
+
+{{/* Converts a Kubernetes quantity to a number. */}}
+{{- define "kvraft.quantity" -}}
+{{- $units := dict "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18 }}
+{{- $units = merge $units (dict "Ki" 0x1p10 "Mi" 0x1p20 "Gi" 0x1p30 "Ti" 0x1p40 "Pi" 0x1p50 "Ei" 0x1p60) }}
+{{- $unit := regexFind "[a-zA-Z]*$" (toString .) }}
+{{- mulf (trimSuffix $unit (toString .)) (get $units $unit | default 1) }}
+{{- end }}
+
+{{/* Lowers each request to its limit. Helm adds the default requests to the user's limits. */}}
+{{- define "kvraft.resources" -}}
+{{- $resources := deepCopy (default (dict) .) }}
+{{- $requests := default (dict) $resources.requests }}
+{{- range $key, $limit := $resources.limits }}
+{{- $request := get $requests $key }}
+{{- if and $limit $request (gt (include "kvraft.quantity" $request | float64) (include "kvraft.quantity" $limit | float64)) }}
+{{- $_ := set $requests $key $limit }}
+{{- end }}
+{{- end }}
+{{- toYaml $resources }}
+{{- end }}
+
 {{/* Rejects the combinations of values that the schema cannot explain well. */}}
 {{- define "kvraft.validate" -}}
-{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" .Release.Name) }}
-{{- fail "the release's name must start with a letter, and have no dot and at most 52 characters" }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" (include "kvraft.name" .)) }}
+{{- fail "the release's name, or fullnameOverride, must start with a letter, and have no dot and at most 52 characters" }}
 {{- end }}
 {{- with .Values }}
-{{- if and .tls.clientCertAuth (not .tls.secretName) }}
+{{- if and (.tls).clientCertAuth (not (.tls).secretName) }}
 {{- fail "tls.clientCertAuth needs tls.secretName" }}
 {{- end }}
-{{- if and .tls.clientCertAuth .backup.location (not .backup.tlsSecretName) }}
+{{- if and (.tls).clientCertAuth (.backup).location (not (.backup).tlsSecretName) }}
 {{- fail "with tls.clientCertAuth, the backup needs a certificate: set backup.tlsSecretName" }}
 {{- end }}
-{{- if and .restore.at (int64 .restore.revision) }}
+{{- if and (.restore).at (int64 (.restore).revision) }}
 {{- fail "set only one of restore.at and restore.revision" }}
 {{- end }}
-{{- if and (or .restore.at (int64 .restore.revision)) (not .restore.location) }}
+{{- if and (or (.restore).at (int64 (.restore).revision)) (not (.restore).location) }}
 {{- fail "restore.at and restore.revision need restore.location" }}
 {{- end }}
-{{- if and .restore.location (eq (trimSuffix "/" .restore.location) (trimSuffix "/" .backup.location)) }}
+{{- if and (.restore).location (eq (trimSuffix "/" (.restore).location) (trimSuffix "/" (default "" (.backup).location))) }}
 {{- fail "a restored cluster cannot continue the old backup: give backup.location a new prefix" }}
 {{- end }}
 {{- end }}

@@ -1,6 +1,6 @@
-{{- if .Values.backup.location }}
-{{- $name := print .Release.Name "-backup" }}
-{{- $tls := .Values.tls -}}
+{{- if (.Values.backup).location }}
+{{- $name := print (include "kvraft.name" .) "-backup" }}
+{{- $tls := default (dict) .Values.tls -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -16,8 +16,7 @@ spec:
     metadata:
       labels: {app: {{ $name }}}
       annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "2382"
+        {{- include "kvraft.annotations" (dict "values" .Values "port" "2382") | nindent 8 }}
     spec:
       {{- include "kvraft.pod" . | nindent 6 }}
       containers:
@@ -41,13 +40,13 @@ spec:
             - {name: KVRAFT_CERT, value: /etc/kvraft/tls/tls.crt}
             - {name: KVRAFT_KEY, value: /etc/kvraft/tls/tls.key}
             {{- end }}
-            {{- with .Values.rootPassword.secretName }}
+            {{- with (.Values.rootPassword).secretName }}
             - {name: KVRAFT_USER, value: root}
             - name: KVRAFT_PASSWORD
               valueFrom:
                 secretKeyRef: {name: {{ quote . }}, key: password}
             {{- end }}
-          {{- with .Values.s3.secretName }}
+          {{- with (.Values.s3).secretName }}
           envFrom:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
@@ -58,8 +57,13 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
+          readinessProbe:
+            # The same as /readyz, except that an image without that route passes.
+            httpGet: {path: "/metrics?ready", port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 10
           resources:
-            {{- toYaml .Values.backup.resources | nindent 12 }}
+            {{- include "kvraft.resources" .Values.backup.resources | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             {{- if $tls.secretName }}

@@ -1,8 +1,8 @@
-{{- $name := .Release.Name }}
-{{- if .Values.monitoring.podMonitor }}
+{{- $name := include "kvraft.name" . }}
+{{- if (.Values.monitoring).podMonitor }}
 {{- /* The alert rules expect these job names, and the label `cluster`. */}}
 {{- $targets := list (dict "app" $name "job" "etcd" "port" (include "kvraft.metricsPort" .)) }}
-{{- if .Values.backup.location }}
+{{- if (.Values.backup).location }}
 {{- $targets = append $targets (dict "app" (print $name "-backup") "job" "kvraft-backup" "port" "metrics") }}
 {{- end }}
 {{- range $targets }}
@@ -11,7 +11,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
   name: {{ .app }}
-  labels: {{ toJson $.Values.monitoring.labels }}
+  labels: {{ toJson ($.Values.monitoring).labels }}
 spec:
   selector:
     matchLabels: {app: {{ .app }}}
@@ -24,13 +24,13 @@ spec:
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}
 {{- end }}
-{{- with .Values.monitoring.rules }}
+{{- with (.Values.monitoring).rules }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
-  labels: {{ toJson $.Values.monitoring.labels }}
+  labels: {{ toJson ($.Values.monitoring).labels }}
 spec:
   groups:
     {{- required "monitoring.rules must be the contents of alerts.yml: use --set-file" (fromYaml .).groups | toYaml | nindent 4 }}

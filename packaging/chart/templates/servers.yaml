@@ -1,8 +1,12 @@
 {{- include "kvraft.validate" . }}
-{{- $name := .Release.Name }}
-{{- $tls := .Values.tls.secretName }}
+{{- $name := include "kvraft.name" . }}
+{{- $tls := (.Values.tls).secretName }}
+{{- $restore := (.Values.restore).location }}
 {{- $scheme := include "kvraft.scheme" . }}
 {{- $url := printf "%s://$(POD_NAME).%s" $scheme (include "kvraft.domain" .) }}
+{{- $retention := .Values.autoCompactionRetention }}
+{{- /* Helm reads a file's numbers as floats, and would print a million as 1e+06. */}}
+{{- if kindIs "float64" $retention }}{{ $retention = int64 $retention }}{{ end }}
 {{- $metricsPort := include "kvraft.metricsPort" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -20,8 +24,7 @@ spec:
     metadata:
       labels: {app: {{ $name }}}
       annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "{{ if $tls }}2381{{ else }}2379{{ end }}"
+        {{- include "kvraft.annotations" (dict "values" .Values "port" (ternary "2379" "2381" (not $tls))) | nindent 8 }}
     spec:
       {{- include "kvraft.pod" . | nindent 6 }}
       affinity:
@@ -36,10 +39,6 @@ spec:
                 labelSelector:
                   matchLabels: {app: {{ $name }}}
         {{- end }}
-      {{- if .Values.restore.location }}
-      initContainers:
-        {{- include "kvraft.restore" . | nindent 8 }}
-      {{- end }}
       containers:
         - name: kvraft
           {{- include "kvraft.container" . | nindent 10 }}
@@ -60,12 +59,13 @@ spec:
             - --initial-cluster={{ include "kvraft.initialCluster" . }}
             - --initial-cluster-token=kubernetes
             # Without this, old revisions fill the volume.
-            - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            - --auto-compaction-retention={{ $retention }}
             {{- if gt (int .Values.replicas) 1 }}
             # A pod with an empty or damaged volume replaces its old member.
             - --auto-rejoin
             {{- end }}
-            {{- if eq .Values.initialClusterState "existing" }}
+            {{- /* An image that cannot restore must not create an empty cluster instead. */}}
+            {{- if or $restore (eq .Values.initialClusterState "existing") }}
             - --initial-cluster-state=existing
             {{- end }}
             {{- if $tls }}
@@ -75,9 +75,9 @@ spec:
             - --peer-cert-file=/etc/kvraft/tls/tls.crt
             - --peer-key-file=/etc/kvraft/tls/tls.key
             - --peer-trusted-ca-file=/etc/kvraft/tls/ca.crt
-            - {{ print "--peer-cert-allowed-cn=" (default $name .Values.tls.commonName) | quote }}
+            - {{ print "--peer-cert-allowed-cn=" (default $name (.Values.tls).commonName) | quote }}
             {{- end }}
-            {{- if .Values.tls.clientCertAuth }}
+            {{- if (.Values.tls).clientCertAuth }}
             - --trusted-ca-file=/etc/kvraft/tls/ca.crt
             - --client-cert-auth
             {{- end }}
@@ -86,10 +86,20 @@ spec:
             {{- end }}
           env:
             {{- include "kvraft.podVariables" . | nindent 12 }}
-            {{- with .Values.rootPassword.secretName }}
+            {{- with (.Values.rootPassword).secretName }}
             - name: ETCD_ROOT_PASSWORD
               valueFrom:
                 secretKeyRef: {name: {{ quote . }}, key: password}
+            {{- end }}
+            {{- if $restore }}
+            # Unlike flags, these do not keep an older image from starting on its data.
+            - {name: ETCD_RESTORE_FROM, value: {{ quote $restore }}}
+            {{- with .Values.restore.at }}
+            - {name: ETCD_RESTORE_AT, value: {{ quote . }}}
+            {{- end }}
+            {{- with int64 .Values.restore.revision }}
+            - {name: ETCD_RESTORE_REVISION, value: {{ quote . }}}
+            {{- end }}
             {{- end }}
             {{- with int .Values.holdClusterVersion }}
             - {name: KVRAFT_HOLD_CLUSTER_VERSION, value: {{ quote . }}}
@@ -104,6 +114,10 @@ spec:
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
+          {{- if and $restore (.Values.s3).secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote .Values.s3.secretName }}}
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -124,19 +138,22 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 10
           resources:
-            {{- toYaml .Values.resources | nindent 12 }}
+            {{- include "kvraft.resources" .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvraft}
             {{- if $tls }}
             - {name: tls, mountPath: /etc/kvraft/tls, readOnly: true}
             {{- end }}
-      {{- if or $tls .Values.restore.location }}
+            {{- if $restore }}
+            - {name: tmp, mountPath: /tmp}
+            {{- end }}
+      {{- if or $tls $restore }}
       volumes:
         {{- if $tls }}
         - name: tls
           secret: {secretName: {{ quote $tls }}, defaultMode: 0440}
         {{- end }}
-        {{- if .Values.restore.location }}
+        {{- if $restore }}
         - {name: tmp, emptyDir: {}}
         {{- end }}
       {{- end }}
@@ -145,8 +162,8 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
+        {{- with (.Values.storage).className }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.storage.size }}}
+          requests: {storage: {{ required "set storage.size" (.Values.storage).size }}}

@@ -1,10 +1,11 @@
+{{- $name := include "kvraft.name" . -}}
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
-  labels: {app: {{ .Release.Name }}}
+  name: {{ $name }}
+  labels: {app: {{ $name }}}
 spec:
-  selector: {app: {{ .Release.Name }}}
+  selector: {app: {{ $name }}}
   ports:
     - {name: client, port: 2379}
 ---
@@ -12,12 +13,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-peers
-  labels: {app: {{ .Release.Name }}}
+  name: {{ $name }}-peers
+  labels: {app: {{ $name }}}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector: {app: {{ .Release.Name }}}
+  selector: {app: {{ $name }}}
   ports:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}

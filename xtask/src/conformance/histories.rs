@@ -41,10 +41,10 @@ pub(super) fn step<'a>(
         let seeds = match seeds {
             Some(seeds) => seeds.to_owned(),
             None if is_quick => QUICK_SEEDS.to_owned(),
-            None => daily_seeds()?,
+            None => daily_seeds(DAILY_SEED_COUNT)?,
         };
         println!("to repeat this run: cargo xtask conformance etcd-histories --seeds {seeds}");
-        let mut command = runbooks::command(go, kvraft, &format!("-test.run={TEST}"))?;
+        let mut command = runbooks::command(go, kvraft, &["-test.run", TEST])?;
         command.args(["-test.parallel=8", "-seeds", &seeds]);
         command.arg(format!("-checkpoints={}", !is_quick));
         command.arg("-releases").arg(releases).arg("-keep").arg(kept);
@@ -62,9 +62,9 @@ pub(super) fn step<'a>(
     })
 }
 
-fn daily_seeds() -> Result<String> {
+pub(super) fn daily_seeds(count: u64) -> Result<String> {
     let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
-    Ok(format!("{}..{}", day * DAILY_SEED_COUNT, (day + 1) * DAILY_SEED_COUNT))
+    Ok(format!("{}..{}", day * count, (day + 1) * count))
 }
 
 /// Puts the programs of each release into a folder of `releases`.

@@ -32,7 +32,7 @@ impl Archive {
             let name = log_name(*log);
             let mut frames = Frames::open(&*self.disk, &name)?;
             let (mut last, mut is_continuation) = (*log, false);
-            for item in frames.by_ref().flatten() {
+            while let Some(item) = frames.next_item()? {
                 match item {
                     Item::Begin(place) => is_continuation = place.newest.is_some(),
                     Item::Change { revision, .. } if last.0.checked_add(1) == Some(revision.0) => {
@@ -47,7 +47,7 @@ impl Archive {
             if is_continuation && *log > reached && !was_broken {
                 coverage.problems.push(format!("the changes file before {name} is missing"));
             }
-            let broken = frames.broken().filter(|it| it.kind != BrokenKind::TornOrTruncated);
+            let broken = frames.broken()?.filter(|it| it.kind != BrokenKind::TornOrTruncated);
             (reached, was_broken) = (reached.max(last), broken.is_some());
             coverage.problems.extend(broken.map(|broken| broken.to_string()));
             merge(&mut spans, *log..=last);

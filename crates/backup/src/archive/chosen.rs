@@ -162,7 +162,7 @@ impl Archive {
         for log in &self.logs[self.first_log(base)..] {
             let file = log_name(*log);
             let mut frames = Frames::open(&*self.disk, &file)?;
-            for item in frames.by_ref().flatten() {
+            while let Some(item) = frames.next_item()? {
                 let reached = walked.reached;
                 match item {
                     Item::Change { revision, rows }
@@ -190,7 +190,7 @@ impl Archive {
             let is_last = self.logs.last() == Some(log);
             let missing = Broken { file, at: frames.at(), kind: BrokenKind::SuccessorMissing };
             let missing = Some(missing).filter(|_| has_successor && is_last);
-            walked.broken = frames.broken().or(missing).or(walked.broken);
+            walked.broken = frames.broken()?.or(missing).or(walked.broken);
         }
         Ok(walked)
     }
@@ -210,7 +210,8 @@ impl Archive {
         let logs = &self.logs[self.first_log_at(revision)..];
         for log in logs.iter().take_while(|log| **log <= revision) {
             let mut timeline = Timeline::default();
-            for item in Frames::open(&*self.disk, &log_name(*log))?.flatten() {
+            let mut frames = Frames::open(&*self.disk, &log_name(*log))?;
+            while let Some(item) = frames.next_item()? {
                 if matches!(item, Item::Change { revision: next, .. } if next > revision) {
                     break;
                 }

@@ -17,15 +17,16 @@
 //! The header is rewritten after each sync. It distinguishes a torn write, which loses nothing that
 //! was durable, from a truncated file. Legacy files have no header.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use kvraft_base::{Disk, DiskError, DiskFile, Reader, Writer, checksum, checksum_seeded};
 
-use super::{Broken, BrokenKind, item::Item};
+use super::{Broken, BrokenKind, item::Item, window::Window};
 
 /// One sector, which disks write atomically.
 pub(super) const HEADER_SIZE_BYTES: u64 = 512;
 const MAGIC: u64 = u64::from_le_bytes(*b"kvraftCH");
 const FRAME_HEAD_SIZE_BYTES: usize = 12;
+const READ_AHEAD_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Header {
@@ -72,51 +73,35 @@ pub(super) fn encode(items: &[Item], offset: u64) -> Bytes {
     frame.finish()
 }
 
-/// Iterates over the frames of a file, up to the first invalid one.
+/// Reads the items of a file up to its first invalid frame, with one frame in memory.
 #[derive(Debug)]
 pub(super) struct Frames {
     name: String,
     header: Option<Header>,
-    bytes: Bytes,
-    first: usize,
-    at: usize,
+    window: Window,
+    /// The unread items of the frame that ends at `at`.
+    items: std::vec::IntoIter<Item>,
+    at: u64,
 }
 
 impl Frames {
-    /// Reads the whole file.
     pub(super) fn open(disk: &dyn Disk, name: &str) -> Result<Self, DiskError> {
-        Self::read(&*disk.open(name)?, name, |_| Ok(u64::MAX))
+        Self::with_read_ahead(disk, name, READ_AHEAD_BYTES)
     }
 
     /// Reads only the first frame of a file.
     pub(super) fn first(disk: &dyn Disk, name: &str) -> Result<Option<Vec<Item>>, DiskError> {
-        let file = disk.open(name)?;
-        let end = |first: u64| {
-            let body = first + FRAME_HEAD_SIZE_BYTES as u64;
-            let mut size = [0; 4];
-            if file.size()? >= body {
-                file.read_at(first, &mut size)?;
-            }
-            Ok(body + u64::from(u32::from_le_bytes(size)))
-        };
-        Ok(Self::read(&*file, name, end)?.next())
+        Self::with_read_ahead(disk, name, 0)?.next_frame()
     }
 
-    /// Reads the file from its start up to the offset that the callback `end` returns. The callback
-    /// receives the offset of the first frame.
-    fn read(
-        file: &dyn DiskFile,
-        name: &str,
-        end: impl FnOnce(u64) -> Result<u64, DiskError>,
-    ) -> Result<Self, DiskError> {
-        // Read the header before the frames. If a running backup appends in between, a header read
-        // later could state a size beyond the bytes read, and the file would appear truncated.
-        let header = Header::read(file)?;
-        let first = header.map_or(0, |_| HEADER_SIZE_BYTES);
-        let to_usize = |size| usize::try_from(size).unwrap_or(usize::MAX);
-        let bytes = file.read_vec(0, to_usize(end(first)?.min(file.size()?)))?.into();
-        let first = to_usize(first);
-        Ok(Self { name: name.to_owned(), header, bytes, first, at: first })
+    fn with_read_ahead(disk: &dyn Disk, name: &str, size_bytes: usize) -> Result<Self, DiskError> {
+        let file = disk.open(name)?;
+        // Read the header before the file's size. If a running backup appends in between, a header
+        // read later could state a larger size, and the file would appear truncated.
+        let header = Header::read(&*file)?;
+        let window = Window::new(file, size_bytes)?;
+        let at = header.map_or(0, |_| HEADER_SIZE_BYTES);
+        Ok(Self { name: name.to_owned(), header, window, items: Default::default(), at })
     }
 
     pub(super) fn header(&self) -> Option<Header> {
@@ -125,51 +110,65 @@ impl Frames {
 
     /// The offset of the next frame.
     pub(super) fn at(&self) -> u64 {
-        self.at as u64
+        self.at
     }
 
-    /// Reports why iteration ended early, if it did.
-    pub(super) fn broken(&self) -> Option<Broken> {
-        let size = self.bytes.len() as u64;
+    /// Returns the next item. Its rows keep their whole frame in memory.
+    pub(super) fn next_item(&mut self) -> Result<Option<Item>, DiskError> {
+        while self.items.as_slice().is_empty() {
+            drop(std::mem::take(&mut self.items));
+            let Some(items) = self.next_frame()? else { break };
+            self.items = items.into_iter();
+        }
+        Ok(self.items.next())
+    }
+
+    fn next_frame(&mut self) -> Result<Option<Vec<Item>>, DiskError> {
+        let Some(body) = self.body(self.at)? else { return Ok(None) };
+        let size_bytes = FRAME_HEAD_SIZE_BYTES + body.len();
+        let Ok(items) = Item::decode_all(body) else { return Ok(None) };
+        self.at += size_bytes as u64;
+        Ok(Some(items))
+    }
+
+    /// Reports why the items ended early, if they did.
+    pub(super) fn broken(&mut self) -> Result<Option<Broken>, DiskError> {
+        let size = self.window.file_size_bytes();
         // Any frame with valid checksums in the unread rest means damage, not a torn write. That
         // includes one at the current offset, which must have failed to decode.
-        let has_frames = (self.at..self.bytes.len()).any(|at| self.body(at).is_some());
+        let has_frames = self.has_unread_frame()?;
         let kind = match self.header {
             _ if has_frames => BrokenKind::Damaged,
             Some(header) if size < header.durable_size_bytes => BrokenKind::Truncated,
-            Some(header) if self.at() < header.durable_size_bytes => BrokenKind::Damaged,
-            Some(_) => return None,
-            None if self.at == self.first => BrokenKind::Truncated,
-            None if self.at() < size => BrokenKind::TornOrTruncated,
-            None => return None,
+            Some(header) if self.at < header.durable_size_bytes => BrokenKind::Damaged,
+            Some(_) => return Ok(None),
+            None if self.at == 0 => BrokenKind::Truncated,
+            None if self.at < size => BrokenKind::TornOrTruncated,
+            None => return Ok(None),
         };
-        Some(Broken { file: self.name.clone(), at: self.at().min(size), kind })
+        Ok(Some(Broken { file: self.name.clone(), at: self.at.min(size), kind }))
+    }
+
+    fn has_unread_frame(&mut self) -> Result<bool, DiskError> {
+        for at in self.at..self.window.file_size_bytes() {
+            if self.body(at)?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The body of the frame at an offset, if its checksums match.
-    fn body(&self, at: usize) -> Option<Bytes> {
-        let head = self.bytes.get(at..at.checked_add(FRAME_HEAD_SIZE_BYTES)?)?;
-        let (size, sums) = head.split_at(4);
-        let field = |bytes: &[u8]| bytes.try_into().map(u32::from_le_bytes).ok();
-        if field(&sums[..4])? != checksum_seeded(at as u64, size) {
-            return None;
+    fn body(&mut self, at: u64) -> Result<Option<Bytes>, DiskError> {
+        let Some(mut head) = self.window.read(at, FRAME_HEAD_SIZE_BYTES)? else { return Ok(None) };
+        let [size, size_sum, body_sum] = std::array::from_fn(|_| head.get_u32_le());
+        // The head would keep the previous frame in memory.
+        drop(head);
+        if size_sum != checksum_seeded(at, &size.to_le_bytes()) {
+            return Ok(None);
         }
-        let begin = at + FRAME_HEAD_SIZE_BYTES;
-        let end = begin.checked_add(usize::try_from(field(size)?).ok()?)?;
-        let body = self.bytes.get(begin..end)?;
-        let is_valid = field(&sums[4..])? == checksum_seeded(at as u64, body);
-        is_valid.then(|| self.bytes.slice(begin..end))
-    }
-}
-
-impl Iterator for Frames {
-    type Item = Vec<Item>;
-
-    fn next(&mut self) -> Option<Vec<Item>> {
-        let body = self.body(self.at)?;
-        let size = body.len();
-        let items = Item::decode_all(body).ok()?;
-        self.at += FRAME_HEAD_SIZE_BYTES + size;
-        Some(items)
+        let frame = self.window.read(at, FRAME_HEAD_SIZE_BYTES.saturating_add(size as usize))?;
+        let body = frame.map(|frame| frame.slice(FRAME_HEAD_SIZE_BYTES..));
+        Ok(body.filter(|body| body_sum == checksum_seeded(at, body)))
     }
 }

@@ -74,6 +74,11 @@ pub struct Row {
 }
 
 impl Row {
+    /// A copy that does not keep the row's frame in memory.
+    pub(super) fn detached(&self) -> Self {
+        Self { is_tombstone: self.is_tombstone, bytes: Bytes::copy_from_slice(&self.bytes) }
+    }
+
     fn encode(&self, body: &mut Writer) {
         body.bool(self.is_tombstone).bytes(&self.bytes);
     }

@@ -64,7 +64,7 @@ impl Archive {
             let mut before = Some(*first).filter(|_| place > 0);
             let mut frames = Frames::open(&*self.disk, &log_name(**log))?;
             let mut is_resumed = false;
-            for item in frames.by_ref().flatten() {
+            while let Some(item) = frames.next_item()? {
                 is_resumed |= matches!(item, Item::Resumed);
                 let Some(mark) = mark_of(&item) else { continue };
                 // Reject a time that falls within a short outage of the backup. `select` detects
@@ -83,7 +83,7 @@ impl Archive {
             }
             if passes(&[before, next]) {
                 if let Some(broken) =
-                    frames.broken().filter(|it| it.kind != BrokenKind::TornOrTruncated)
+                    frames.broken()?.filter(|it| it.kind != BrokenKind::TornOrTruncated)
                 {
                     let reached = before.unwrap_or(*first).revision;
                     return Err(ArchiveError::Damaged { broken, reached });

@@ -19,6 +19,7 @@ mod item;
 mod marks;
 mod sequencer;
 mod timeline;
+mod window;
 mod writer;
 
 use std::fmt;
@@ -248,6 +249,29 @@ impl Archive {
             }
         }
         Ok(Revision(0))
+    }
+
+    /// The newest key change that can be read despite damaged files.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn last_readable_change(&self) -> Result<Option<Place>, DiskError> {
+        for log in self.logs.iter().rev() {
+            let (mut frames, mut last) = (Frames::open(&*self.disk, &log_name(*log))?, None);
+            while let Some(item) = frames.next_item()? {
+                match (item, &mut last) {
+                    (Item::Begin(begin), _) => last = Some(begin),
+                    (Item::Change { revision, rows }, Some(place)) => {
+                        (place.revision, place.newest) = (revision, rows.last().map(Row::detached));
+                    }
+                    _ => {}
+                }
+            }
+            if last.as_ref().is_some_and(|place| place.newest.is_some()) {
+                return Ok(last);
+            }
+        }
+        Ok(None)
     }
 
     /// Removes the files that are needed only for revisions before `base`.

@@ -17,8 +17,8 @@ use super::{
 };
 
 /// The size at which the queue of key changes or the metadata queue applies backpressure. A single
-/// revision may exceed it.
-const QUEUE_SIZE_BYTES_MAX: usize = 32 << 20;
+/// revision may exceed it. It also bounds a batch, of which a write holds several copies.
+const QUEUE_SIZE_BYTES_MAX: usize = 8 << 20;
 /// The interval between time marks while the cluster does not change.
 const IDLE_MARK_INTERVAL_MS: u64 = 1000;
 

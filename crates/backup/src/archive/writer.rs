@@ -6,7 +6,7 @@ use kvraft_base::{Disk, DiskFile, Index, Revision};
 use kvraft_kv::{Metadata, MetadataContent, MetadataUpdate};
 
 use super::{
-    Archive, ArchiveError, Batch, Broken, BrokenKind, Mark, Place, Sequencer, base_name,
+    Archive, ArchiveError, Batch, Broken, BrokenKind, Mark, Place, Row, Sequencer, base_name,
     frame::{Frames, HEADER_SIZE_BYTES, Header, encode},
     item::Item,
     log_name,
@@ -97,12 +97,18 @@ impl ArchiveWriter {
             return Err(ArchiveError::IncompleteMetadata);
         };
         let is_other = |it: &Self| it.place.cluster != cluster || it.place.revision >= revision;
+        let archive = Archive::open(disk)?;
         if previous.as_ref().is_some_and(is_other)
-            || Archive::open(disk)?.bases.last().is_some_and(|base| *base > revision)
+            || archive.bases.last().is_some_and(|base| *base > revision)
         {
             return Err(ArchiveError::OtherCluster);
         }
-        let version = previous.as_ref().map_or(0, |it| it.timeline.version.wrapping_add(1));
+        let version = match &previous {
+            Some(previous) => previous.timeline.version.wrapping_add(1),
+            None if archive.logs.is_empty() => 0,
+            // The last version is unknown, and reusing one could select an earlier file's metadata.
+            None => wall_ms << 16,
+        };
         let timeline = Timeline { revision, metadata: Some(metadata), version, cursor, gap: None };
         let place = Place { cluster, revision, newest: None };
         let mark = Mark { revision, wall_ms, metadata_version: Some(version) };
@@ -142,25 +148,27 @@ impl ArchiveWriter {
         let name = log_name(after);
         let mut frames = Frames::open(disk, &name)?;
         let (mut place, mut mark, mut timeline) = (None, None, Timeline::default());
-        let first = frames.next().unwrap_or_default();
-        let start_bytes = frames.at();
-        for item in first.into_iter().chain(frames.by_ref().flatten()) {
+        let mut start_bytes = None;
+        while let Some(item) = frames.next_item()? {
+            start_bytes.get_or_insert_with(|| frames.at());
             timeline.apply(&item);
             match (item, &mut place) {
                 (Item::Begin(begin), _) => place = Some(begin),
-                (Item::Change { revision, mut rows }, Some(place)) => {
-                    (place.revision, place.newest) = (revision, rows.pop());
+                (Item::Change { revision, rows }, Some(place)) => {
+                    (place.revision, place.newest) = (revision, rows.last().map(Row::detached));
                 }
                 (Item::Mark(newest), _) => mark = Some(newest),
                 _ => {}
             }
         }
-        let mut repaired = frames.broken();
+        let mut repaired = frames.broken()?;
         if let Some(broken) = repaired.take_if(|broken| broken.kind == BrokenKind::Damaged) {
             let reached = place.map_or(after, |place| place.revision);
             return Err(ArchiveError::Damaged { broken, reached });
         }
-        let (Some(place), Some(mark)) = (place, mark) else { return Ok(None) };
+        let (Some(place), Some(mark), Some(start_bytes)) = (place, mark, start_bytes) else {
+            return Ok(None);
+        };
         let (size_bytes, is_legacy) = (frames.at(), frames.header().is_none());
         let log = LogFile { file: disk.open(&name)?, after, start_bytes, size_bytes, is_legacy };
         log.file.set_len(size_bytes)?;
@@ -194,6 +202,12 @@ impl ArchiveWriter {
     #[must_use]
     pub fn place(&self) -> &Place {
         &self.place
+    }
+
+    /// The name of the file that receives the next batch.
+    #[must_use]
+    pub fn file_name(&self) -> String {
+        log_name(self.log.after)
     }
 
     /// The newest durable mark.

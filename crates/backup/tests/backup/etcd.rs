@@ -4,15 +4,16 @@ use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_backup::{
-    BackupError, Checksum, Digest, EtcdFile, Missing, NewCluster, RestoreOptions, Restored, export,
-    missing_in_wal, restore, sha256, summarize_member, verify, verify_checksum,
+    BackupError, Checksum, Digest, EtcdFile, Missing, NewCluster, Overrides, RestoreOptions,
+    Restored, export, missing_in_wal, restore, restore_with_overrides, sha256, stored_version,
+    summarize_member, verify, verify_checksum,
 };
 use kvraft_base::{
     ClusterId, Disk, DiskFile, HardState, Index, LeaseId, MemberId, Members, Prng, Revision, Term,
 };
 use kvraft_bolt::{Bolt, BoltWriter};
 use kvraft_fuzzing::mutated;
-use kvraft_kv::KeyValue;
+use kvraft_kv::{KeyValue, Versions};
 use kvraft_raft::RoleName;
 use kvraft_replica::Replica;
 use kvraft_simdisk::SimDisk;
@@ -127,6 +128,66 @@ fn revision_bump_marks_history_as_compacted() {
     let error =
         restore_with(&SimDisk::default(), &*sample(), options).expect_err("the revision overflows");
     assert!(matches!(error, BackupError::NoRoom { .. }), "{error}");
+}
+
+fn restore_at(
+    disk: &SimDisk,
+    file: &dyn DiskFile,
+    start: Option<i64>,
+    hold: Option<u32>,
+) -> Result<Restored, BackupError> {
+    let (options, mut overrides) = (RestoreOptions::default(), Overrides::default());
+    (overrides.start_revision, overrides.version_hold) = (start.map(Revision), hold);
+    restore_with_overrides(
+        disk,
+        &EtcdFile::open(file)?,
+        &new_cluster(),
+        options,
+        overrides,
+        &mut |_| true,
+    )
+}
+
+#[test]
+fn start_revision_must_exceed_that_of_the_backup() {
+    let file = sample();
+    let start_at = |start| restore_at(&SimDisk::default(), &*file, Some(start), None);
+    for start in [18, 1 << 52] {
+        let restored = start_at(start).expect("restored");
+        assert_eq!((restored.revision.0, restored.compacted.0), (start, start));
+    }
+    for start in [i64::MIN, 17] {
+        assert!(matches!(start_at(start), Err(BackupError::StartTooLow { .. })));
+    }
+    assert!(matches!(start_at(i64::MAX), Err(BackupError::NoRoom { .. })));
+}
+
+#[test]
+fn held_restore_has_the_version_and_formats_of_the_hold() {
+    // These keys are long enough for an index on disk.
+    let row = |number: u8| {
+        let (key, revision) = (vec![number; 30_000].into(), Revision(number.into()));
+        let (create_revision, mod_revision) = (revision, revision);
+        let pair =
+            KeyValue { key, create_revision, mod_revision, version: 1, ..KeyValue::default() };
+        (kvraft_kv::record_key(revision, 0, false).to_vec(), pair.encode().to_vec())
+    };
+    let file = write_buckets(&[("key", (2..150).map(row).collect())].into());
+    let (newest, mut clusters) = (Versions::OF_BUILD.newest, Vec::new());
+    for version in [5, 7, 8, newest] {
+        let disk = SimDisk::default();
+        let restored = restore_at(&disk, &*file, None, Some(version)).expect("restored");
+        verify(&disk, &restored).expect("the copy matches");
+        assert_eq!(stored_version(&disk).expect("it can be read"), version);
+        assert_eq!(disk.paths().iter().any(|it| it.starts_with("records/")), version >= 8);
+        assert_eq!(run(&disk, &restored).machine.kv().is_index_on_disk(), version >= 8);
+        assert!(!clusters.contains(&restored.cluster), "different versions must not mix");
+        clusters.push(restored.cluster);
+    }
+    for version in [4, newest + 1] {
+        let refused = restore_at(&SimDisk::default(), &*file, None, Some(version));
+        assert!(matches!(refused, Err(BackupError::Hold { .. })));
+    }
 }
 
 /// A crash leaves either a complete directory or one on which no server starts.

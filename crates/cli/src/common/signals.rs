@@ -4,7 +4,9 @@ use std::{
     fmt::{self, Display, Formatter},
     fs,
     future::pending,
-    process::Command,
+    process::{self, Command},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
     time::Duration,
 };
 
@@ -17,6 +19,10 @@ use tokio::{
 /// A signal repeated within this time counts once, because `timeout` sends it to both the process
 /// and its group.
 const DEBOUNCE_TIME: Duration = Duration::from_millis(200);
+
+/// Whether the command has installed its own handler, which stays until the process exits.
+static HANDLES_INTERRUPT: AtomicBool = AtomicBool::new(false);
+static HANDLES_TERMINATE: AtomicBool = AtomicBool::new(false);
 
 /// A listener for SIGINT (Ctrl-C), SIGTERM and optionally SIGHUP.
 pub(crate) struct Stop {
@@ -47,9 +53,39 @@ pub(crate) fn ignore_file_size_signal() {
     drop(signal(SignalKind::from_raw(Signal::XFSZ.as_raw())));
 }
 
+/// Makes SIGINT and SIGTERM end process 1 of a container, unless the command handles them. The
+/// kernel discards signals for which process 1 has no handler.
+pub(crate) fn exit_on_signals_as_init() {
+    if process::id() != 1 {
+        return;
+    }
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return;
+    };
+    let mut stop = runtime.block_on(async { Stop::install() });
+    drop(thread::Builder::new().spawn(move || {
+        loop {
+            let Received(signal) = runtime.block_on(stop.recv());
+            let handles =
+                if signal == Signal::INT { &HANDLES_INTERRUPT } else { &HANDLES_TERMINATE };
+            if !handles.load(Ordering::SeqCst) {
+                // Shells report this code for a process that the signal has killed.
+                process::exit(128 + signal.as_raw());
+            }
+        }
+    }));
+}
+
 impl Stop {
     /// Installs the handlers, so that the signals no longer terminate the process.
     pub(crate) fn listen() -> Self {
+        let stop = Self::install();
+        HANDLES_INTERRUPT.store(true, Ordering::SeqCst);
+        HANDLES_TERMINATE.store(true, Ordering::SeqCst);
+        stop
+    }
+
+    fn install() -> Self {
         // Ignore errors: without a handler, the signal still ends the process.
         Self {
             interrupt: signal(SignalKind::interrupt()).ok(),
@@ -111,6 +147,13 @@ async fn next(signal: &mut Option<unix::Signal>) {
         }
         None => pending().await,
     }
+}
+
+/// Resolves at the next SIGINT.
+pub(crate) async fn ctrl_c() {
+    let mut interrupt = signal(SignalKind::interrupt()).ok();
+    HANDLES_INTERRUPT.store(true, Ordering::SeqCst);
+    next(&mut interrupt).await;
 }
 
 /// Resolves at the first SIGINT or SIGTERM.

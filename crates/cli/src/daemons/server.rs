@@ -18,7 +18,7 @@ use kvraft_server::{
 use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt as _;
 
-use super::{root_password, tuning::Tuning};
+use super::{restore, root_password, tuning::Tuning};
 use crate::{
     common::{
         config_file::overlay,
@@ -187,16 +187,18 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     kvraft_server::use_small_pages();
     let mut stop = Stop::listen();
     let is_adopting = kvraft_server::holds_etcd_data(&bootstrap.config().data_dir);
+    let awaits_members = is_adopting || bootstrap.may_restore();
     let start = async {
+        bootstrap.restore(restore::read_backup).await?;
         bootstrap.join().await?;
         drop(reserved_ports);
         bootstrap.start().await
     };
     let running = tokio::select! {
         running = start => running?,
-        never = extend_start_timeout(), if is_adopting => match never {},
+        never = extend_start_timeout(), if awaits_members => match never {},
         _ = stop.recv() => {
-            ensure!(is_adopting, "stopped while starting");
+            ensure!(awaits_members, "stopped while starting");
             return Ok(ExitCode::SUCCESS);
         }
     };
@@ -287,6 +289,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     }
     args.tuning.apply(&mut file, &mut options)?;
     root_password::apply_variables(&mut options)?;
+    restore::check_options(&options)?;
     let flags = Flags {
         uses_defaults: args.config.is_none(),
         config_path: args.config.clone(),

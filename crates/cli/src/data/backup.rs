@@ -3,13 +3,21 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
-use axum::{Router, routing::get};
+use axum::{
+    Router,
+    extract::{RawQuery, State},
+    http::StatusCode,
+    response::{IntoResponse as _, Response},
+    routing::get,
+};
 use kvraft_client::Client;
 use kvraft_migrate::{
+    Progress, Reporter,
     continuous::{self, Metrics},
     read_header, snapshot, verify,
 };
 use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
 
 use super::Terminal;
 use crate::common::{
@@ -45,7 +53,7 @@ pub(crate) struct BackupArgs {
     /// Interval between full backups, which reduce the changes that a restore must replay
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration, requires = "continuous")]
     base_every: Duration,
-    /// Serve the backup's Prometheus metrics at /metrics on this IP address and port
+    /// Serve the backup's /metrics and /readyz on this IP address and port
     #[arg(long, value_name = "ADDRESS", requires = "continuous")]
     listen_metrics: Option<SocketAddr>,
     /// Save nothing, but check all of an existing backup for damage; needs no cluster
@@ -60,21 +68,12 @@ pub(crate) struct BackupArgs {
 }
 
 pub(crate) async fn run(args: BackupArgs) -> Result<()> {
-    let BackupArgs { file, keep, base_every, overwrite, connection, .. } = &args;
+    let BackupArgs { file, overwrite, connection, .. } = &args;
     if args.verify {
         return tokio::task::block_in_place(|| verify::run(file, &Terminal));
     }
     if args.continuous {
-        let metrics = Metrics::default();
-        if let Some(address) = args.listen_metrics {
-            serve_metrics(address, metrics.clone()).await?;
-        }
-        connection.ask(async |client| Ok(read_header(client).await?)).await?;
-        let policy = continuous::Policy { keep: *keep, base_every: *base_every };
-        let connect = |endpoints: &[String]| connection.client_of(endpoints);
-        let (client, terminal) = (connection.client()?, Arc::new(Terminal));
-        return continuous::run_with_metrics(client, &connect, file, policy, terminal, metrics)
-            .await;
+        return run_continuously(&args).await;
     }
     // Prompt for the password before installing signal handlers, so that Ctrl-C still exits.
     connection.user.login()?;
@@ -86,13 +85,71 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     }
 }
 
-/// Serves `/metrics` in the background.
+async fn run_continuously(args: &BackupArgs) -> Result<()> {
+    let BackupArgs { file, connection, .. } = args;
+    let metrics = Metrics::default();
+    if let Some(address) = args.listen_metrics {
+        serve_metrics(address, metrics.clone()).await?;
+    }
+    connection.ask(async |client| Ok(read_header(client).await?)).await?;
+    let policy = continuous::Policy { keep: args.keep, base_every: args.base_every };
+    let connect = |endpoints: &[String]| connection.client_of(endpoints);
+    let client = connection.client()?;
+    let (mut signals, stop) = (Stop::listen().and_hangup(), CancellationToken::new());
+    let terminal = Arc::new(StoppingTerminal(stop.clone()));
+    let saving = continuous::run_until(client, &connect, file, policy, terminal, metrics, &stop);
+    let second_signal = async {
+        let signal = signals.recv().await;
+        eprintln!("{signal}: saving the last changes; repeat the signal to exit at once");
+        stop.cancel();
+        signals.recv().await
+    };
+    tokio::select! {
+        saved = saving => saved,
+        signal = second_signal => bail!("{signal}: the backup may lack the newest changes"),
+    }
+}
+
+/// Ignores a closed output during a stop, because Ctrl-C also ends the reader of a pipe.
+struct StoppingTerminal(CancellationToken);
+
+impl Reporter for StoppingTerminal {
+    fn info(&self, message: &str) -> Result<()> {
+        let printed = Terminal.info(message);
+        if self.0.is_cancelled() { Ok(()) } else { printed }
+    }
+
+    fn warn(&self, message: &str) {
+        Terminal.warn(message);
+    }
+
+    fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
+        Terminal.step(name, size_bytes)
+    }
+}
+
+/// Serves `/metrics` and `/readyz` in the background.
 async fn serve_metrics(address: SocketAddr, metrics: Metrics) -> Result<()> {
     let listener = TcpListener::bind(address).await;
     let listener =
         listener.with_context(|| format!("--listen-metrics: cannot listen on {address}"))?;
-    let page =
-        move || async move { ([("content-type", "text/plain; version=0.0.4")], metrics.encode()) };
-    tokio::spawn(axum::serve(listener, Router::new().route("/metrics", get(page))).into_future());
+    let router =
+        Router::new().route("/metrics", get(metrics_page)).route("/readyz", get(readiness));
+    tokio::spawn(axum::serve(listener, router.with_state(metrics)).into_future());
     Ok(())
+}
+
+async fn metrics_page(metrics: State<Metrics>, RawQuery(query): RawQuery) -> Response {
+    // The chart probes `/metrics?ready`, which also succeeds with an image that lacks `/readyz`.
+    if query.as_deref() == Some("ready") {
+        return readiness(metrics).await;
+    }
+    ([("content-type", "text/plain; version=0.0.4")], metrics.encode()).into_response()
+}
+
+async fn readiness(metrics: State<Metrics>) -> Response {
+    match metrics.check_ready() {
+        Ok(()) => "ok\n".into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+    }
 }

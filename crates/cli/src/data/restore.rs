@@ -2,13 +2,17 @@
 
 mod members;
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::UNIX_EPOCH,
+};
 
 use anyhow::Result;
 use clap::{ArgAction, builder::BoolishValueParser};
 use kvraft_backup::{NewCluster, RestoreOptions};
 use kvraft_base::{Revision, id_text};
-use kvraft_migrate::restore::{self, Options, RestorePoint, RestoreReport, parse_time};
+use kvraft_migrate::restore::{self, Options, Overrides, RestorePoint, RestoreReport, parse_time};
+use kvraft_replica::startup::{START_REVISION_MAX, start_revision_at};
 
 use self::members::MemberArgs;
 use super::Terminal;
@@ -25,9 +29,9 @@ use super::Terminal;
 #[command(
     args_override_self = true,
     after_help = "Examples:
-  kvraft restore monday.db --data-dir ./new
-  kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new
-  kvraft restore s3://backups/prod --data-dir ./new
+  kvraft restore monday.db --data-dir ./new --start-revision now
+  kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new --start-revision now
+  kvraft restore s3://backups/prod --data-dir ./new --start-revision now
   kvraft import /var/lib/etcd --data-dir ./new
   kvraft restore monday.db --data-dir ./a --name a \\
       --initial-cluster a=10.0.0.1:2380,b=10.0.0.2:2380,c=10.0.0.3:2380"
@@ -50,8 +54,13 @@ pub(crate) struct RestoreArgs {
     data_dir: Option<PathBuf>,
     #[command(flatten)]
     members: MemberArgs,
-    /// Increase the revision by this amount, so that no revision that clients have seen is reused.
-    /// All history then counts as compacted
+    /// Start at this revision, and mark all history as compacted. `now` derives it from the clock,
+    /// above the revisions that clients have seen, even after an earlier restore
+    #[arg(long, value_name = "now|REVISION", value_parser = parse_start)]
+    #[arg(conflicts_with = "bump_revision")]
+    start_revision: Option<Revision>,
+    /// Increase the revision by this amount, and mark all history as compacted. A second restore
+    /// reuses the revisions of the first, so prefer --start-revision
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     bump_revision: u64,
     /// Mark all history as compacted, so that watchers and caches start over
@@ -72,6 +81,11 @@ pub(crate) struct RestoreArgs {
     #[arg(require_equals = true, value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
     skip_hash_check: bool,
+    /// Create the cluster at this cluster version, so that an older release can serve it; 0 is the
+    /// newest
+    #[arg(long, env = "KVRAFT_HOLD_CLUSTER_VERSION", value_name = "VERSION")]
+    #[arg(value_parser = parse_hold)]
+    hold_cluster_version: Option<u32>,
     #[command(flatten)]
     unused: UnusedArgs,
 }
@@ -91,6 +105,25 @@ struct UnusedArgs {
     write_out: Option<String>,
 }
 
+fn parse_start(text: &str) -> Result<Revision, String> {
+    if text == "now" {
+        let wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let revision = u64::try_from(wall_ms).ok().and_then(start_revision_at);
+        return revision.ok_or_else(|| "the clock is wrong: correct it, or give a number".into());
+    }
+    let revision = text.parse().ok().map(Revision);
+    let revision = revision.filter(|it| (Revision(2)..=START_REVISION_MAX).contains(it));
+    revision.ok_or_else(|| format!("expected now, or a number from 2 to {START_REVISION_MAX}"))
+}
+
+/// As for a server, an empty variable is no hold.
+fn parse_hold(text: &str) -> Result<u32, &'static str> {
+    match text.trim() {
+        "" => Ok(0),
+        number => number.parse().map_err(|_| "expected a cluster version, or 0 for no hold"),
+    }
+}
+
 pub(crate) fn run(args: RestoreArgs) -> Result<()> {
     let default_dir = || format!("{}.etcd", args.members.name_or_default()).into();
     let data_dir = args.data_dir.clone().unwrap_or_else(default_dir);
@@ -108,13 +141,23 @@ pub(crate) fn run(args: RestoreArgs) -> Result<()> {
         skip_v2: args.skip_v2,
         skip_hash_check: args.skip_hash_check,
     };
-    let outcome = restore::run(&args.source, &data_dir, &cluster, &options, &Terminal)?;
-    print_report(&args.members, &data_dir, &cluster, &outcome);
+    let mut overrides = Overrides::default();
+    overrides.start_revision = args.start_revision;
+    overrides.version_hold = args.hold_cluster_version.filter(|version| *version > 0);
+    let outcome = restore::run_with_overrides(
+        &args.source,
+        &data_dir,
+        &cluster,
+        &options,
+        overrides,
+        &Terminal,
+    )?;
+    print_report(&args, &data_dir, &cluster, &outcome);
     Ok(())
 }
 
 /// Prints a summary of the restored data, and the next steps.
-fn print_report(args: &MemberArgs, data_dir: &Path, new: &NewCluster, outcome: &RestoreReport) {
+fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: &RestoreReport) {
     let (directory, RestoreReport { restored, hash, notes }) = (data_dir.display(), outcome);
     println!(
         "{directory}: revision {}, records: {}, leases: {}, hash {hash} (HashKV)",
@@ -133,6 +176,9 @@ fn print_report(args: &MemberArgs, data_dir: &Path, new: &NewCluster, outcome: &
         let state = if restored.has_auth { "on" } else { "off" };
         println!("Users: {users}, roles: {}; authentication is {state}.", restored.role_count);
     }
+    if let Some(version @ 1..) = args.hold_cluster_version {
+        println!("The cluster version is {version}. It rises unless the servers hold it, too.");
+    }
     let (member, cluster) = (id_text(new.member.0), id_text(restored.cluster.0));
     println!(
         "This server is member {member} of the new cluster {cluster}.\n\
@@ -142,11 +188,14 @@ fn print_report(args: &MemberArgs, data_dir: &Path, new: &NewCluster, outcome: &
         restored.cluster.0
     );
     if new.members.voters().len() > 1 {
-        let flag = if args.member.is_some() { "--member" } else { "--name" };
+        let flag = if args.members.member.is_some() { "--member" } else { "--name" };
         println!(
             "Run this for each other member, too, with its own {flag}. All must print the same \
              cluster id."
         );
+        if let Some(revision) = args.start_revision {
+            println!("Pass --start-revision {revision} for the other members.");
+        }
     }
     print!("{notes}");
 }

@@ -13,6 +13,7 @@ use crate::{
         cancel::cancel_on,
         connection::{addresses, parse_duration},
         progress,
+        signals::ctrl_c,
         tls_args::ClientTls,
         user_args::ClientUser,
     },
@@ -200,7 +201,7 @@ pub(crate) async fn run(args: BenchArgs) -> Result<()> {
     let bar = progress::bar(args.key_space.get(), "preparing [{bar:40}] {pos}/{len} keys");
     benchmark.prepare(move |keys| bar.inc(keys)).await?;
     // Ctrl-C ends the run early, with a report.
-    let stop = cancel_on(tokio::signal::ctrl_c());
+    let stop = cancel_on(ctrl_c());
     let report = benchmark.run(progress_bar(args.duration), &stop).await?;
     match args.output.write_out {
         WriteOut::Json => print(&json_line(&report)?)?,

@@ -6,11 +6,9 @@ use std::{
 };
 
 /// Returns the body of a successful response.
-pub(crate) fn request(port: u16, method: &str, path: &str, body: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn get(port: u16, path: &str) -> io::Result<Vec<u8>> {
     let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-    let headers = format!("Accept: application/json\r\nContent-Length: {}", body.len());
-    let head = format!("{method} {path} HTTP/1.0\r\n{headers}\r\n\r\n");
-    socket.write_all(&[head.as_bytes(), body].concat())?;
+    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     let (head, body) = read_message(&socket, true)?;
     if head.starts_with("HTTP/1.0 2") { Ok(body) } else { Err(io::Error::other(head)) }
 }

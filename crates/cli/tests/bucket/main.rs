@@ -1,18 +1,19 @@
 //! Tests backups in a real S3 server, with faults between it and the program.
 //!
-//! These tests take minutes and need SeaweedFS's `weed` on the `PATH`, so they run only with `cargo
-//! test -p kvraft --test bucket`. `PROPTEST_RNG_SEED` selects another history.
+//! These tests take minutes, so they run only with `cargo test -p kvraft --test bucket`.
+//! `KVRAFT_TEST_STORE` selects the server, and `PROPTEST_RNG_SEED` another history.
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 #[path = "../support/evidence.rs"]
 mod evidence;
 mod http;
+mod lifecycle;
 #[expect(dead_code, reason = "the other suite uses the rest")]
 #[path = "../commands/nodes.rs"]
 mod nodes;
 mod proxy;
-mod seaweed;
+mod store;
 
 use std::{
     fs,
@@ -30,7 +31,7 @@ use tokio::runtime::Runtime;
 use self::{
     nodes::{KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, combined, success},
     proxy::{FAULTS, Proxy},
-    seaweed::{KEYS, Seaweed},
+    store::{KEYS, Store},
 };
 
 const PREFIX: &str = "s3://backups/prod";
@@ -41,7 +42,7 @@ struct Site {
     server: Node,
     client: Client,
     runtime: Runtime,
-    store: Seaweed,
+    store: Store,
     proxy: Proxy,
     prng: Prng,
 }
@@ -51,8 +52,8 @@ impl Site {
         let seed = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap());
         println!("seed {seed}");
         let (folder, prng) = (nodes::folder("bucket"), Prng::new(seed));
-        let store = Seaweed::start(&folder.join("store"));
-        let proxy = Proxy::start(store.s3_port, prng.fork("proxy"));
+        let store = Store::start(&folder.join("store"));
+        let proxy = Proxy::start(store.port, prng.fork("proxy"));
         let server = nodes::cluster("bucket-cluster", 1).remove(0);
         let builder = Client::builder().endpoints([&server.client]).request_timeout(TEST_TIME_MAX);
         let runtime = Runtime::new().unwrap();
@@ -62,6 +63,7 @@ impl Site {
 
     /// Every command gets keys and an endpoint, because it would otherwise contact a cloud.
     fn command(&self, line: &str) -> Command {
+        let line = line.replace("s3://backups", &format!("s3://{}", self.store.bucket));
         let mut command = Command::new(KVRAFT);
         command.args(line.split_whitespace()).current_dir(&self.folder).env_clear().envs(KEYS);
         command.env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{}", self.proxy.port));
@@ -126,13 +128,16 @@ impl Backup {
         fs::read_to_string(&self.log).unwrap()
     }
 
+    fn stop(&mut self) {
+        self.running.signal("TERM").unwrap();
+        assert!(self.running.wait_for_end(TEST_TIME_MAX).unwrap().success(), "{}", self.log());
+    }
+
     /// Waits until a metric reaches `least`, and returns its value.
     fn wait_for(&mut self, metric: &str, least: i64) -> i64 {
         let reached = kvraft_wait::retry(TEST_TIME_MAX, || {
             assert!(self.running.child.try_wait().unwrap().is_none(), "exited: {}", self.log());
-            let page = String::from_utf8(
-                http::request(self.port, "GET", "/metrics", b"").unwrap_or_default(),
-            );
+            let page = String::from_utf8(http::get(self.port, "/metrics").unwrap_or_default());
             let value = number_after(&format!("\nkvraft_backup_{metric} "), &page.unwrap());
             value.filter(|value| *value >= least).ok_or_else(|| self.log())
         });
@@ -154,6 +159,8 @@ fn generated_history_restores_despite_kills_and_faults() {
         let count = site.prng.between(20, 100);
         site.change(count);
         let durable = backup.wait_for("revision", missed);
+        assert!(site.restore(PREFIX) >= durable);
+        success(&site.run(&format!("backup --verify {PREFIX}")));
         drop(backup);
         // A delayed commit of the killed process would look like another writer.
         site.proxy.drain();
@@ -189,6 +196,9 @@ fn one_writer_outlasts_an_outage_and_is_fenced_after_a_takeover() {
     assert_fails(&output, &["another cluster"]);
     assert_fails(&site.run(&format!("backup {PREFIX}")), &["is a prefix"]);
 
+    for path in ["/readyz", "/metrics?ready"] {
+        assert_eq!(http::get(first.port, path).unwrap(), b"ok\n");
+    }
     site.proxy.state.lock().is_down = true;
     let revision = site.put("large".into(), 1_200_000);
     first.wait_for("age_seconds", 20);
@@ -197,15 +207,21 @@ fn one_writer_outlasts_an_outage_and_is_fenced_after_a_takeover() {
     first.wait_for("revision", revision);
 
     first.running.signal("STOP").unwrap();
-    for number in 1000..2100 {
-        site.store.request("PUT", &format!("prod/base-{:020}.db.1.{number}", 1), b"").unwrap();
-    }
+    site.store.request("PUT", &format!("prod/base-{:020}.db.1.[1000-2099]", 1), b"").unwrap();
     let mut second = site.back_up(PREFIX);
     second.wait_for("revision", site.change(5));
+    // The next writer prunes the manifest that the first one will try to create.
+    for _ in 0..12 {
+        second.wait_for("revision", site.change(1));
+    }
+    second.stop();
+    second = site.back_up(PREFIX);
+    let manifests = || site.store.list("prod/manifests/").len();
+    site.server.wait_for_text("true", || (manifests() <= 14).to_string());
     first.running.signal("CONT").unwrap();
     assert!(!first.running.wait_for_end(TEST_TIME_MAX).unwrap().success());
     assert!(first.log().contains("another process is writing"), "{}", first.log());
-    let bases = || site.store.list("prod").iter().filter(|key| key.contains("base")).count();
+    let bases = || site.store.list("prod/base-").len();
     site.server.wait_for_text("[1]", || format!("[{}]", bases()));
     let newest = second.wait_for("revision", site.change(5));
     assert_eq!(site.restore(&format!("{PREFIX} --at 2100-01-01T00:00:00Z")), newest);
@@ -214,7 +230,7 @@ fn one_writer_outlasts_an_outage_and_is_fenced_after_a_takeover() {
     assert_succeeds(&site.run("get large --keys-only"), &["large"]);
     drop(second);
 
-    let piece = site.store.list("prod").into_iter().rfind(|key| key.contains("changes")).unwrap();
+    let piece = site.store.list("prod/changes-").pop().unwrap();
     site.store.request("DELETE", &piece, b"").unwrap();
     assert_fails(
         &site.run(&format!("backup --verify {PREFIX}")),
@@ -237,8 +253,8 @@ fn snapshot_and_uploaded_folder_are_restored() {
         let key = format!("copy/{}", file.file_name().display());
         site.store.request("PUT", &key, &fs::read(file.path()).unwrap()).unwrap();
     }
-    // These put the changes on a later page of the listing than the base.
-    (0..1100).for_each(|it| drop(site.store.request("PUT", &format!("copy/c{it}"), b"").unwrap()));
+    // These put the changes on a later page of the listing.
+    site.store.request("PUT", "copy/changes--[1-1100]", b"").unwrap();
     assert_eq!(site.restore("s3://backups/copy/"), revision);
     assert_fails(&site.run("backup --continuous s3://backups/copy"), &["cannot be continued"]);
 

@@ -41,6 +41,8 @@ pub(crate) struct State {
     pub(crate) percent: u64,
     pub(crate) is_down: bool,
     pub(crate) injected: Vec<Fault>,
+    /// The request line and headers of each request.
+    pub(crate) heads: Vec<String>,
     requests: Vec<thread::JoinHandle<()>>,
 }
 
@@ -56,6 +58,7 @@ impl Proxy {
         let state = Arc::clone(&proxy.state);
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
+                let shared = Arc::clone(&state);
                 let mut state = state.lock();
                 let fault = match state.is_down {
                     true => Some(Fault::Unavailable),
@@ -63,7 +66,8 @@ impl Proxy {
                 };
                 state.injected.extend(fault);
                 state.requests.retain(|request| !request.is_finished());
-                state.requests.push(thread::spawn(move || drop(serve(client, target, fault))));
+                let request = move || drop(serve(client, target, fault, &shared));
+                state.requests.push(thread::spawn(request));
             }
         });
         proxy
@@ -77,8 +81,14 @@ impl Proxy {
 }
 
 /// Serves one request, and closes the connection.
-fn serve(mut client: TcpStream, target: u16, fault: Option<Fault>) -> io::Result<()> {
+fn serve(
+    mut client: TcpStream,
+    target: u16,
+    fault: Option<Fault>,
+    state: &Mutex<State>,
+) -> io::Result<()> {
     let (head, body) = read_message(&client, true)?;
+    state.lock().heads.push(head.clone());
     let forward = || {
         let mut server = TcpStream::connect(("127.0.0.1", target))?;
         write!(server, "{}\r\nconnection: close\r\n\r\n", head.trim_end())?;

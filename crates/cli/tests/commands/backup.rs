@@ -186,6 +186,39 @@ fn restore_accepts_the_flags_and_defaults_of_etcdutl() {
     assert!(!success(&output).contains("not verified"));
 }
 
+const GZIPPED: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/etcd-3.7/snapshot.db.gz");
+
+#[test]
+fn compressed_snapshot_is_verified_and_restored_under_a_hold() {
+    assert_succeeds(&run(&["backup", "--verify", GZIPPED]), &["verified; revision 17"]);
+    let mut node = nodes("restore-held", 1).remove(0);
+    node.environment.push(("KVRAFT_HOLD_CLUSTER_VERSION".to_owned(), "7".to_owned()));
+    let mut restore = Command::new(KVRAFT);
+    restore.args(["restore", GZIPPED, "--data-dir", text(&node.data), "--name", "s0"]);
+    let output = restore.envs(node.environment.clone()).output().unwrap();
+    assert_succeeds(&output, &["hash 3779582133"]);
+    node.start(&[]);
+    node.put("key", "value");
+    node.wait(&["status", "-w", "table"], |status| status.contains("cluster version is 7."));
+}
+
+#[test]
+fn printed_start_revision_gives_the_same_cluster_and_a_later_restore_does_not() {
+    let folder = crate::nodes::folder("restore-start");
+    let restore = |name: &str, start: &str| {
+        let members = "--initial-cluster=a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3";
+        let flags = [members, "--name", name, "--start-revision", start];
+        let printed = success(&load("restore", GZIPPED.as_ref(), &folder.join(name), &flags));
+        let after = |text| printed.split_once(text).unwrap().1.split_whitespace().next().unwrap();
+        (after("Pass --start-revision").parse::<i64>().unwrap(), after("new cluster").to_owned())
+    };
+    let first = restore("a", "now");
+    assert_eq!(restore("b", &first.0.to_string()), first);
+    let later = restore("c", "now");
+    assert!(later.0 > first.0 && later.1 != first.1);
+}
+
 /// The sample is from etcd 3.4.23. Its snapshot file has five v2 keys; its log then deletes three
 /// and adds one.
 #[test]

@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use kvraft_backup::archive::Archive;
+use kvraft_backup::archive::{Archive, base_name};
 use kvraft_base::{Prng, Revision};
 use kvraft_client::{
     Client,
@@ -21,7 +21,8 @@ use kvraft_launcher::Guard;
 use kvraft_server::RealDisk;
 
 use crate::nodes::{
-    KVRAFT, Node, assert_fails, assert_succeeds, combined, found, nodes, run, spawn, text,
+    KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, cluster, combined, found, nodes,
+    run, spawn, text,
 };
 
 struct Backup {
@@ -202,6 +203,26 @@ async fn any_saved_revision_can_be_restored() {
     drop(backup);
     let mut backup = Backup::start_with(&folder, server, &["--keep", "1ms"]);
     backup.wait(server, |archive| archive.bases().len() == 1);
+}
+
+#[test]
+fn deleted_files_are_replaced_and_sigterm_saves_the_last_write() {
+    let server = cluster("continuous-stop", 1).remove(0);
+    let folder = server.data.with_extension("backups");
+    let mut backup = Backup::start(&folder, &server);
+    server.wait_for_text("saved from", || backup.log());
+    fs::remove_file(folder.join(base_name(Revision(2)))).unwrap();
+    server.wait_for_text("is lost or damaged", || backup.log());
+    backup.wait_for_revision(&server, 2);
+    fs::remove_file(folder.join(format!("changes-{:020}.log", 2))).unwrap();
+    backup.wait_for_revision(&server, 2);
+    // The paused process receives the write and the signal together.
+    backup.running.signal("STOP").unwrap();
+    server.put("last", "1");
+    backup.running.signal("TERM").unwrap();
+    backup.running.signal("CONT").unwrap();
+    assert!(backup.running.wait_for_end(TEST_TIME_MAX).unwrap().success(), "{}", backup.log());
+    assert_succeeds(&run(&["backup", "--verify", text(&folder)]), &["revisions 2 to 3"]);
 }
 
 /// Changes to authentication and leases do not increase the revision, but must still be backed up.

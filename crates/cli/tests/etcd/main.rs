@@ -15,6 +15,7 @@ mod manifests;
 mod metrics;
 mod network;
 mod rejoin;
+mod restore;
 mod root_password;
 mod site;
 mod start_scripts;

@@ -39,10 +39,13 @@ impl Site {
         Launch::new(&line, variables)
     }
 
+    pub(crate) fn spawn(&self, server: u16, flags: &str, variables: Variables<'_>) -> Process {
+        self.launch(server, flags, variables).start(&self.folder, &format!("m{server}"))
+    }
+
     /// Starts a server, and waits until it listens.
     pub(crate) fn start(&self, server: u16, flags: &str, variables: Variables<'_>) -> Process {
-        let name = format!("m{server}");
-        let process = self.launch(server, flags, variables).start(&self.folder, &name);
+        let process = self.spawn(server, flags, variables);
         process.wait_for_log("serving");
         process
     }

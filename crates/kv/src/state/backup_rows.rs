@@ -64,11 +64,17 @@ impl StateHeader {
     /// and must be the same on all servers of the cluster.
     #[must_use]
     pub fn rows(self, seed: u64) -> [TableOp; 2] {
+        self.rows_at(seed, Versions::OF_BUILD.newest)
+    }
+
+    /// As [`Self::rows`], at this cluster version.
+    #[must_use]
+    pub fn rows_at(self, seed: u64, cluster_version: u32) -> [TableOp; 2] {
         let meta = Meta {
             applied: self.applied,
             revision: self.revision.0,
             compacted: self.compacted.0,
-            cluster_version: Versions::OF_BUILD.newest,
+            cluster_version,
             founding: Self::founding_id(seed),
             ..Meta::FRESH
         };

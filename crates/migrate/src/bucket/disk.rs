@@ -3,22 +3,27 @@
 //! Changes stay in memory, and a sync does nothing: they become durable together when
 //! [`BucketWriter::update`](super::BucketWriter::update) returns.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use anyhow::ensure;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use kvraft_backup::archive::is_archive_file;
 use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile};
 use parking_lot::Mutex;
 
 use super::{
     Store, block_on,
-    manifest::{FileEntry, HEAD_SIZE_BYTES_MAX, MANIFEST, Manifest, Run, parse_object},
-    store::{Result, if_found},
+    commits::{Newest, manifests_missing},
+    manifest::{FileEntry, HEAD_SIZE_BYTES_MAX, Run, parse_object},
+    pieces::Cursor,
+    store::Result,
 };
 
-/// The largest object of a changes file.
-pub(super) const PIECE_SIZE_BYTES_MAX: usize = 1 << 20;
-pub(super) const PIECES_IN_FLIGHT: usize = 16;
+/// The names of an archive's files start with one of these.
+pub(super) const BASES: &str = "base-";
+pub(super) const CHANGES: &str = "changes-";
 
 /// A file, which outlives its name while it is open.
 pub(super) type SharedEntry = Arc<Mutex<FileEntry>>;
@@ -28,14 +33,29 @@ pub(super) struct Directory {
     pub(super) files: BTreeMap<String, SharedEntry>,
     /// The files that were removed since the last commit.
     pub(super) removed: Vec<(String, SharedEntry)>,
+    /// Bases without their object. They are committed like `files`, but hidden from the archive.
+    pub(super) lost_bases: BTreeMap<String, SharedEntry>,
+    /// The changes files that are known to be damaged.
+    pub(super) damaged: BTreeSet<String>,
+    /// The lost or damaged files that are not reported yet.
+    pub(super) losses: Vec<String>,
     /// The first object that a read has not found.
     missing: Option<String>,
 }
 
 impl Directory {
     pub(super) fn insert(&mut self, name: &str, entry: SharedEntry) {
-        let replaced = self.files.insert(name.to_owned(), entry);
-        self.removed.extend(replaced.map(|entry| (name.to_owned(), entry)));
+        self.remove(name);
+        self.files.insert(name.to_owned(), entry);
+    }
+
+    /// Returns whether the file existed.
+    pub(super) fn remove(&mut self, name: &str) -> bool {
+        let removed = self.files.remove_entry(name).or_else(|| self.lost_bases.remove_entry(name));
+        let Some(removed) = removed else { return false };
+        self.removed.push(removed);
+        self.damaged.remove(name);
+        true
     }
 }
 
@@ -54,27 +74,24 @@ impl BucketDisk {
 
     /// Opens the last commit for reading. Returns `None` if the prefix has no manifest.
     pub(crate) fn inspect(store: &Store) -> anyhow::Result<Option<Self>> {
-        Ok(block_on(Manifest::read(store))?.map(|(it, _)| Self::new(store.clone(), it.files)))
+        Ok(block_on(Newest::read(store))?.map(|it| Self::new(store.clone(), it.manifest.files)))
     }
 
     /// Opens a prefix without a manifest for reading, as the copy of a backup's folder.
     pub(crate) fn inspect_copy(store: &Store) -> anyhow::Result<Self> {
-        let (mut files, mut has_pieces) = (BTreeMap::<_, FileEntry>::new(), false);
-        block_on(store.list(async |page| {
-            for (name, size_bytes) in page {
-                let run = Run { epoch: 0, first: 0, count: 1 };
-                match parse_object(&name) {
-                    Some(_) => has_pieces = true,
-                    None => files.entry(name).or_default().extend(run, size_bytes),
+        let mut files = BTreeMap::<_, FileEntry>::new();
+        for kind in [BASES, CHANGES] {
+            let mut listing = store.list(kind);
+            while let Some(page) = block_on(listing.next_page())? {
+                for (name, size_bytes) in page {
+                    ensure!(parse_object(&name).is_none(), manifests_missing(store));
+                    if is_archive_file(&name) {
+                        let run = Run { epoch: 0, first: 0, count: 1 };
+                        files.entry(name).or_default().extend(run, size_bytes);
+                    }
                 }
             }
-            Ok(())
-        }))?;
-        ensure!(
-            !has_pieces,
-            "{} is missing. A `base-` object can still be restored by its full name",
-            store.url(MANIFEST)
-        );
+        }
         Ok(Self::new(store.clone(), files))
     }
 
@@ -99,7 +116,7 @@ impl BucketDisk {
         }
     }
 
-    fn entry(&self, name: &str) -> Result<SharedEntry> {
+    pub(super) fn entry(&self, name: &str) -> Result<SharedEntry> {
         self.directory.lock().files.get(name).cloned().ok_or_else(|| self.not_found(name))
     }
 
@@ -120,7 +137,8 @@ impl Disk for BucketDisk {
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn DiskFile>> {
-        Ok(Box::new(BucketFile { disk: self.clone(), name: name.into(), entry: self.entry(name)? }))
+        let (entry, cursor) = (self.entry(name)?, Mutex::default());
+        Ok(Box::new(BucketFile { disk: self.clone(), name: name.into(), entry, cursor }))
     }
 
     fn create(&self, name: &str) -> Result<Box<dyn DiskFile>> {
@@ -143,10 +161,7 @@ impl Disk for BucketDisk {
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        let mut directory = self.directory.lock();
-        let removed = directory.files.remove_entry(name).ok_or_else(|| self.not_found(name))?;
-        directory.removed.push(removed);
-        Ok(())
+        self.directory.lock().remove(name).then_some(()).ok_or_else(|| self.not_found(name))
     }
 
     fn list(&self, _: &str) -> Result<Vec<String>> {
@@ -163,50 +178,14 @@ struct BucketFile {
     disk: BucketDisk,
     name: String,
     entry: SharedEntry,
-}
-
-impl BucketFile {
-    /// Passes pieces of the body that cover `range` to `take`, each with its offset in the body.
-    /// Stops at a missing object.
-    async fn read_body(
-        &self,
-        entry: &FileEntry,
-        range: Range<u64>,
-        mut take: impl FnMut(u64, &[u8]),
-    ) -> Result<()> {
-        let (store, range, size) = (&self.disk.store, &range, PIECE_SIZE_BYTES_MAX);
-        // The sizes of pieces are not recorded, so reading starts at the first one. An archive
-        // reads changes files from their start anyway.
-        let is_one_object = matches!(entry.runs[..], [Run { count: 1, .. }]);
-        let get = |object: String| async move {
-            let bytes = match is_one_object {
-                true => store.get_range(&object, range.clone()).await,
-                false => store.get(&object, size, size).await.map(|(bytes, _)| bytes),
-            };
-            Result::Ok((if_found(bytes)?, object))
-        };
-        let in_flight = if range.end == entry.body_size_bytes { PIECES_IN_FLIGHT } else { 1 };
-        let mut pieces = stream::iter(entry.objects(&self.name)).map(get).buffered(in_flight);
-        let mut offset = if is_one_object { range.start } else { 0 };
-        while offset < range.end
-            && let Some((bytes, object)) = pieces.try_next().await?
-        {
-            let Some(bytes) = bytes else {
-                self.disk.directory.lock().missing.get_or_insert(object);
-                break;
-            };
-            take(offset, &bytes);
-            offset += bytes.len() as u64;
-        }
-        Ok(())
-    }
+    cursor: Mutex<Cursor>,
 }
 
 impl DiskFile for BucketFile {
     /// From a missing object on, the body reads as zeroes. These fail the archive's checksums, and
     /// the changes before them can still be restored.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
-        let (entry, end) = (self.entry.lock().clone(), offset.saturating_add(buffer.len() as u64));
+        let (entry, end) = (self.entry.lock(), offset.saturating_add(buffer.len() as u64));
         if end > entry.size_bytes() {
             return Err(self.disk.store.error("read", &self.name, "the file is too short"));
         }
@@ -222,10 +201,18 @@ impl DiskFile for BucketFile {
         let in_body = |at: u64| at.saturating_sub(body_offset).min(entry.body_size_bytes);
         let range = in_body(offset)..in_body(end);
         copy(0, &entry.head);
-        if !range.is_empty() {
-            block_on(self.read_body(&entry, range, |at, bytes| copy(body_offset + at, bytes)))?;
-        }
         copy(body_offset + entry.body_size_bytes, &entry.tail);
+        if range.is_empty() {
+            return Ok(());
+        }
+        let body = entry.body();
+        drop(entry);
+        let mut cursor = self.cursor.lock();
+        let take = |at, bytes: &[u8]| copy(body_offset + at, bytes);
+        let missing = block_on(cursor.read(&self.disk.store, &self.name, &body, range, take))?;
+        if let Some(object) = missing {
+            self.disk.directory.lock().missing.get_or_insert(object);
+        }
         Ok(())
     }
 

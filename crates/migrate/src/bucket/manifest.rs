@@ -1,7 +1,9 @@
 //! The manifest, which describes all files of a continuous backup in a bucket.
 //!
 //! ```text
-//! manifest  magic, version, cluster, epoch, nonce, closed, list of files, checksum of the above
+//! manifest  magic, version, cluster, epoch, nonce, status, list of files,
+//!           since version 2: number and list of retired files, checksum of the above
+//! marker    magic, version, checksum of the above
 //! file      name, time saved, size of head, head without trailing zeroes, size of body,
 //!           list of runs, tail
 //! run       epoch, first number, count
@@ -9,38 +11,50 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use kvraft_backup::archive::is_archive_file;
 use kvraft_base::{Reader, Writer, checksum};
-use object_store::UpdateVersion;
-
-use super::{Store, store::if_found};
 
 pub(crate) const MANIFEST: &str = "manifest";
-const MANIFEST_SIZE_BYTES_USUAL: usize = 128 << 10;
+pub(super) const NUMBER_MAX: u64 = 999_999_999_999_999_999;
 pub(super) const MANIFEST_SIZE_BYTES_MAX: usize = 64 << 20;
 /// The part of a file that can be rewritten: the header sector of a changes file.
 pub(super) const HEAD_SIZE_BYTES_MAX: usize = 512;
 const MAGIC: u64 = u64::from_le_bytes(*b"kvraftMF");
-const VERSION: u32 = 1;
+const LEGACY_VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Manifest {
     pub(super) cluster: u64,
     /// Counts the processes that have written this backup.
     pub(super) epoch: u64,
-    /// A random number. It gives each commit its own ETag, and lets a writer recognize its commit
-    /// after a lost response.
+    /// A random number, by which a writer recognizes its commit after a lost response.
     pub(super) nonce: u64,
-    /// Whether the backup may only be read, because its cluster has lost the saved history.
-    pub(super) is_closed: bool,
+    pub(super) status: Status,
     pub(super) files: BTreeMap<String, FileEntry>,
+    /// The position among the commits, or 0 in format 1.
+    pub(super) number: u64,
+    /// Removed files, whose objects a reader of an earlier manifest may still need.
+    pub(super) retired: Vec<(String, FileEntry)>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Status {
+    /// The writer may still be running.
+    #[default]
+    Running = 0,
+    /// The backup may only be read, because its cluster has lost the saved history.
+    Closed = 1,
+    /// The writer has made its last commit.
+    Stopped = 2,
 }
 
 /// A file, whose bytes are `head`, then the body in the objects of `runs`, then `tail`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FileEntry {
-    /// For a base, the time of its upload in milliseconds since 1970.
+    /// The time of a base's upload or a retired file's removal, in milliseconds since 1970.
     pub(super) saved_ms: u64,
     pub(super) head: Vec<u8>,
     pub(super) body_size_bytes: u64,
@@ -59,17 +73,21 @@ pub(super) struct Run {
 
 impl Run {
     pub(super) fn objects(self, file: &str) -> impl Iterator<Item = String> {
-        (self.first..self.first + self.count).map(move |number| match self.epoch {
+        (self.first..self.first + self.count).map(move |number| self.object(file, number))
+    }
+
+    pub(super) fn object(self, file: &str, number: u64) -> String {
+        match self.epoch {
             0 => file.to_owned(),
             epoch => format!("{file}.{epoch}.{number}"),
-        })
+        }
     }
 }
 
-/// Splits an object's name into its file, epoch and number.
+/// Splits an object's name into its file, epoch and number. Returns `None` for foreign objects.
 pub(super) fn parse_object(name: &str) -> Option<(&str, u64, u64)> {
     let (rest, number) = name.rsplit_once('.')?;
-    let (file, epoch) = rest.rsplit_once('.')?;
+    let (file, epoch) = rest.rsplit_once('.').filter(|(file, _)| is_archive_file(file))?;
     Some((file, epoch.parse().ok()?, number.parse().ok()?))
 }
 
@@ -80,6 +98,17 @@ impl FileEntry {
 
     pub(super) fn objects(&self, file: &str) -> impl Iterator<Item = String> {
         self.runs.iter().flat_map(move |run| run.objects(file))
+    }
+
+    /// Whether this object is part of the body.
+    pub(super) fn has(&self, epoch: u64, number: u64) -> bool {
+        let mut runs = self.runs.iter().filter(|run| run.epoch == epoch);
+        runs.any(|run| (run.first..run.first + run.count).contains(&number))
+    }
+
+    /// A copy with only the body.
+    pub(super) fn body(&self) -> Self {
+        Self { body_size_bytes: self.body_size_bytes, runs: self.runs.clone(), ..Self::default() }
     }
 
     /// Appends objects to the body.
@@ -122,36 +151,61 @@ fn number(reader: &mut Reader, what: &'static str) -> Result<u64> {
     Some(reader.u64(what)?).filter(|it| *it < 1 << 48).with_context(|| format!("invalid {what}"))
 }
 
+fn decode_files(reader: &mut Reader) -> Result<Vec<(String, FileEntry)>> {
+    let mut files = Vec::new();
+    for _ in 0..reader.count("files", 36)? {
+        let name = String::from_utf8(reader.bytes("name")?.to_vec())?;
+        files.push((name, FileEntry::decode(reader)?));
+    }
+    Ok(files)
+}
+
+/// Encodes an object whose fields `write` adds.
+fn seal(write: impl FnOnce(&mut Writer)) -> Bytes {
+    let mut writer = Writer::new();
+    write(writer.u64(MAGIC).u32(VERSION));
+    let sum = checksum(writer.as_slice());
+    writer.u32(sum);
+    writer.finish()
+}
+
 impl Manifest {
-    pub(super) async fn read(store: &Store) -> Result<Option<(Self, UpdateVersion)>> {
-        let found = if_found(
-            store.get(MANIFEST, MANIFEST_SIZE_BYTES_USUAL, MANIFEST_SIZE_BYTES_MAX).await,
-        )?;
-        let Some((bytes, version)) = found else { return Ok(None) };
-        Ok(Some((Self::decode(&bytes).with_context(|| store.url(MANIFEST))?, version)))
+    /// The object that states only the format.
+    pub(super) fn marker() -> Bytes {
+        seal(|_| {})
+    }
+
+    pub(super) fn is_legacy(&self) -> bool {
+        self.number == 0
     }
 
     /// Whether an earlier writer left this object behind, so that no later manifest can list it.
     pub(super) fn is_orphan(&self, object: &str) -> bool {
         let Some((file, epoch, number)) = parse_object(object) else { return false };
-        let has_it =
-            |it: &Run| it.epoch == epoch && (it.first..it.first + it.count).contains(&number);
-        epoch < self.epoch && !self.files.get(file).is_some_and(|it| it.runs.iter().any(has_it))
+        let retired = self.retired.iter().filter(|(name, _)| name == file).map(|(_, it)| it);
+        let mut entries = self.files.get(file).into_iter().chain(retired);
+        epoch < self.epoch && !entries.any(|entry| entry.has(epoch, number))
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new();
-        writer.u64(MAGIC).u32(VERSION).u64(self.cluster).u64(self.epoch).u64(self.nonce);
-        writer.bool(self.is_closed).count(self.files.len());
-        for (name, file) in &self.files {
-            file.encode(writer.bytes(name.as_bytes()));
-        }
-        let sum = checksum(writer.as_slice());
-        writer.u32(sum);
-        writer.finish()
+        seal(|writer| {
+            writer.u64(self.cluster).u64(self.epoch).u64(self.nonce);
+            writer.u8(self.status as u8).count(self.files.len());
+            for (name, file) in &self.files {
+                file.encode(writer.bytes(name.as_bytes()));
+            }
+            writer.u64(self.number).count(self.retired.len());
+            for (name, file) in &self.retired {
+                file.encode(writer.bytes(name.as_bytes()));
+            }
+        })
     }
 
-    fn decode(bytes: &Bytes) -> Result<Self> {
+    /// Returns `None` for the [marker](Self::marker).
+    pub(super) fn decode(bytes: &Bytes) -> Result<Option<Self>> {
+        if *bytes == Self::marker() {
+            return Ok(None);
+        }
         let is_intact = |(body, sum): &(&[u8], &[u8; 4])| {
             body.starts_with(&MAGIC.to_le_bytes()) && checksum(body).to_le_bytes() == **sum
         };
@@ -161,16 +215,27 @@ impl Manifest {
         )?;
         let mut reader = Reader::new(bytes.slice(size_of_val(&MAGIC)..body.len()));
         let version = reader.u32("version")?;
-        ensure!(version == VERSION, "format {version} needs a newer kvraft");
+        ensure!(
+            matches!(version, LEGACY_VERSION | VERSION),
+            "format {version} needs a newer kvraft"
+        );
         let (cluster, epoch) = (reader.u64("cluster")?, number(&mut reader, "epoch")?);
-        let (nonce, is_closed) = (reader.u64("nonce")?, reader.bool("closed")?);
-        let mut files = BTreeMap::new();
-        for _ in 0..reader.count("files", 36)? {
-            let name = String::from_utf8(reader.bytes("name")?.to_vec())?;
-            files.insert(name, FileEntry::decode(&mut reader)?);
+        let nonce = reader.u64("nonce")?;
+        let status = match reader.u8("status")? {
+            0 => Status::Running,
+            1 => Status::Closed,
+            2 => Status::Stopped,
+            _ => bail!("invalid status"),
+        };
+        let files = decode_files(&mut reader)?.into_iter().collect();
+        let mut manifest = Self { cluster, epoch, nonce, status, files, ..Self::default() };
+        if version == VERSION {
+            manifest.number = reader.u64("number")?;
+            ensure!((1..NUMBER_MAX).contains(&manifest.number), "invalid number");
+            manifest.retired = decode_files(&mut reader)?;
         }
         reader.finish()?;
-        Ok(Self { cluster, epoch, nonce, is_closed, files })
+        Ok(Some(manifest))
     }
 }
 
@@ -182,17 +247,25 @@ mod tests {
     fn format_is_stable_and_mutations_never_panic() {
         let (head, runs) = (vec![1, 0], vec![Run { epoch: 2, first: 5, count: 3 }]);
         let file = FileEntry { saved_ms: 4, head, body_size_bytes: 9, runs, tail: vec![6] };
-        let files = [("f".into(), file)].into();
-        let manifest = Manifest { cluster: 7, epoch: 3, nonce: 8, is_closed: true, files };
+        let (files, status) = ([("f".into(), file.clone())].into(), Status::Closed);
+        let legacy =
+            Manifest { cluster: 7, epoch: 3, nonce: 8, status, files, ..Manifest::default() };
+        let manifest = Manifest { number: 5, retired: vec![("f".into(), file)], ..legacy.clone() };
         let body = b"kvraftMF\x01\0\0\0\x07\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\
             \x01\x01\0\0\0\x01\0\0\0f\x04\0\0\0\0\0\0\0\x02\0\0\0\x01\0\0\0\x01\x09\0\0\0\0\0\0\0\
             \x01\0\0\0\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0\x06";
         let seal = |body: &[u8]| Bytes::from([body, &checksum(body).to_le_bytes()].concat());
-        assert_eq!(manifest.encode(), seal(body));
-        assert_eq!(Manifest::decode(&seal(body)).unwrap(), manifest);
+        assert_eq!(Manifest::decode(&seal(body)).unwrap(), Some(legacy));
+        let (start, fields, list) = (b"kvraftMF\x02\0\0\0", &body[12..], &body[37..]);
+        let current = [&start[..], fields, b"\x05\0\0\0\0\0\0\0", list].concat();
+        assert_eq!(manifest.encode(), seal(&current));
+        assert_eq!(Manifest::decode(&seal(&current)).unwrap(), Some(manifest));
+        assert_eq!(Manifest::decode(&seal(start)).unwrap(), None);
         assert!(Manifest::decode(&[&body[..], &[0; 4]].concat().into()).is_err());
-        kvraft_fuzzing::read_mutated(&[body], 2000, |body| {
-            drop(Manifest::decode(&seal(body)).map(|it| it.is_orphan("f.2.6")));
+        kvraft_fuzzing::read_mutated(&[&body[..], &current[..]], 2000, |body| {
+            if let Ok(Some(manifest)) = Manifest::decode(&seal(body)) {
+                std::hint::black_box(manifest.files.values().any(|file| file.has(2, 6)));
+            }
         });
     }
 }

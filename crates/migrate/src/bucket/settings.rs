@@ -1,14 +1,20 @@
 //! Parses `s3://` locations and the `AWS_*` variables. Sends no requests.
 
-use std::{collections::BTreeMap, env, path::Path};
+use std::{
+    collections::BTreeMap,
+    env,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use object_store::{
     Certificate, ClientOptions, RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder},
+    aws::{AmazonS3, AmazonS3Builder, Checksum},
     path::Path as Key,
 };
 use reqwest::Url;
+
+use super::connector::Connector;
 
 /// S3 allows keys of 1,024 bytes. An object's own name takes at most 75.
 const PREFIX_SIZE_BYTES_MAX: usize = 900;
@@ -65,12 +71,20 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
         ensure!(is_valid, "{name} must be a URL such as https://s3.example.com, not {url:?}");
         options = options.with_allow_http(is_http);
     }
-    if let Some(path) = variables.get("AWS_CA_BUNDLE") {
+    let ca_file = variables.get("AWS_CA_BUNDLE");
+    if let Some(path) = ca_file {
         let roots = read_roots(Path::new(path)).with_context(|| format!("AWS_CA_BUNDLE {path}"))?;
         options = options.with_no_system_certificates(true);
         options = roots.into_iter().fold(options, ClientOptions::with_root_certificate);
     }
-    let mut builder = AmazonS3Builder::new().with_client_options(options);
+    let connector = Connector { ca_file: ca_file.map(PathBuf::from) };
+    let mut builder =
+        AmazonS3Builder::new().with_client_options(options).with_http_connector(connector);
+    // A bucket with Object Lock rejects uploads without a checksum.
+    let checksums = variables.get("AWS_REQUEST_CHECKSUM_CALCULATION");
+    if !checksums.is_some_and(|it| it.eq_ignore_ascii_case("when_required")) {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
     for (name, value) in variables {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
             builder = builder.with_config(key, value);

@@ -7,17 +7,16 @@ use std::{error::Error as StdError, fmt, iter, ops::Range, path::Path, sync::Arc
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kvraft_backup::archive::is_archive_file;
+use futures::{StreamExt as _, stream};
 use kvraft_base::{DiskError, DiskErrorKind};
 use object_store::{
     Error, ObjectStore, ObjectStoreExt as _, PutMode, RetryError, UpdateVersion,
-    multipart::MultipartStore, path::Path as Key,
+    list::PaginatedListStore, multipart::MultipartStore, path::Path as Key,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    manifest::{Manifest, parse_object},
+    manifest::{MANIFEST, MANIFEST_SIZE_BYTES_MAX},
     settings,
 };
 use crate::Reporter;
@@ -28,17 +27,17 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(4);
 const BYTES_PER_S_MIN: u64 = 64 << 10;
 const TIMEOUT_COUNT_MAX: u32 = 3;
 const ATTEMPT_COUNT_MAX: u32 = 10;
-const PAUSE_MIN: Duration = Duration::from_millis(if cfg!(test) { 0 } else { 125 });
+const PAUSE_MIN: Duration = Duration::from_millis(125);
 /// S3 lists and deletes at most this many objects in one request.
 pub(super) const PAGE_COUNT_MAX: usize = 1000;
-/// The usual size of a page of a listing.
-const PAGE_SIZE_BYTES: u64 = 256 << 10;
+/// A deletion gets the timeout of a transfer of this size.
+const DELETION_SIZE_BYTES: u64 = 1 << 20;
 
 pub(super) type Result<T> = std::result::Result<T, DiskError>;
 
-pub(super) trait Backend: ObjectStore + MultipartStore {}
+pub(super) trait Backend: ObjectStore + MultipartStore + PaginatedListStore {}
 
-impl<T: ObjectStore + MultipartStore> Backend for T {}
+impl<T: ObjectStore + MultipartStore + PaginatedListStore> Backend for T {}
 
 /// A prefix of a bucket. Names are relative to it, and the empty name is the prefix itself.
 #[derive(Clone)]
@@ -76,13 +75,26 @@ impl Store {
         Self { supervisor: Some((reporter, stop)), ..self }
     }
 
-    /// Whether the location is a whole bucket or a continuous backup.
+    /// Whether the location is a whole bucket or a continuous backup. With a key that may only
+    /// upload, the latter goes undetected.
     pub(crate) async fn is_prefix(&self) -> anyhow::Result<bool> {
-        Ok(self.prefix.as_ref().is_empty() || Manifest::read(self).await?.is_some())
+        if self.prefix.as_ref().is_empty() {
+            return Ok(true);
+        }
+        match if_found(self.get(MANIFEST, 0, MANIFEST_SIZE_BYTES_MAX).await) {
+            Err(error) if error.kind == DiskErrorKind::Denied => Ok(false),
+            found => Ok(found?.is_some()),
+        }
+    }
+
+    /// Whether the location is known to be one object. A policy for a prefix may deny reading the
+    /// object with the prefix's own name.
+    pub(super) async fn is_object(&self) -> bool {
+        matches!(self.size("").await, Ok(Some(_)))
     }
 
     pub(super) fn key(&self, name: &str) -> Key {
-        if name.is_empty() { self.prefix.clone() } else { self.prefix.clone().join(name) }
+        name.split_terminator('/').fold(self.prefix.clone(), Key::join)
     }
 
     pub(crate) fn url(&self, name: &str) -> String {
@@ -132,7 +144,10 @@ impl Store {
                 None if attempt_count < ATTEMPT_COUNT_MAX && timeout_count < TIMEOUT_COUNT_MAX => {}
                 _ => return Err(error),
             }
-            tokio::time::sleep(PAUSE_MIN * (1 << (attempt_count - 1).min(4))).await;
+            // Even an empty pause would make the order of a test's requests depend on a timer.
+            if !cfg!(test) {
+                tokio::time::sleep(PAUSE_MIN * (1 << (attempt_count - 1).min(4))).await;
+            }
         }
     }
 
@@ -186,9 +201,16 @@ impl Store {
         Ok(self.request("write", name, body.len() as u64, put).await?.into())
     }
 
-    /// Deletes at most [`PAGE_COUNT_MAX`] objects, which need not exist.
-    pub(super) async fn delete(&self, names: &[String]) -> Result<()> {
-        let Some(first) = names.first() else { return Ok(()) };
+    /// Deletes objects, which need not exist.
+    pub(super) async fn delete(&self, names: impl IntoIterator<Item = String>) -> Result<()> {
+        let mut pages = stream::iter(names).chunks(PAGE_COUNT_MAX);
+        while let Some(page) = pages.next().await {
+            self.delete_page(&page).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_page(&self, names: &[String]) -> Result<()> {
         let delete = || async {
             let keys: Vec<_> = names.iter().map(|name| Ok(self.key(name))).collect();
             let mut outcomes = self.backend.delete_stream(stream::iter(keys).boxed());
@@ -199,31 +221,7 @@ impl Store {
             }
             Ok(())
         };
-        self.request("delete", first, 4 * PAGE_SIZE_BYTES, delete).await
-    }
-
-    /// Passes the names and sizes of the objects of bases and changes to `visit`, page by page.
-    pub(super) async fn list(
-        &self,
-        mut visit: impl AsyncFnMut(Vec<(String, u64)>) -> Result<()>,
-    ) -> Result<()> {
-        let (mut after, end) = (self.key("base-"), self.key("changes."));
-        while after < end {
-            let list = || {
-                let objects = self.backend.list_with_offset(Some(&self.prefix), &after);
-                objects.take(PAGE_COUNT_MAX).try_collect::<Vec<_>>()
-            };
-            let page = self.request("list", "", PAGE_SIZE_BYTES, list).await?;
-            let Some(last) = page.last().filter(|last| last.location > after) else { break };
-            after = last.location.clone();
-            let ours = page.iter().filter_map(|object| {
-                let name = object.location.filename()?;
-                let is_ours = is_archive_file(parse_object(name).map_or(name, |(file, ..)| file));
-                (is_ours && object.location == self.key(name)).then(|| (name.into(), object.size))
-            });
-            visit(ours.collect()).await?;
-        }
-        Ok(())
+        self.request("delete", &names[0], DELETION_SIZE_BYTES, delete).await
     }
 }
 
@@ -254,7 +252,9 @@ fn classify(error: &Error) -> (Option<DiskErrorKind>, String) {
         (Error::AlreadyExists { .. } | Error::Precondition { .. }, ..) => {
             Some(DiskErrorKind::Locked)
         }
-        (_, Some(401 | 403), _) => Some(DiskErrorKind::Denied),
+        (Error::PermissionDenied { .. }, ..) | (_, Some(401 | 403), _) => {
+            Some(DiskErrorKind::Denied)
+        }
         _ => Some(DiskErrorKind::Failed),
     };
     let summary = status.map_or_else(|| root_cause(error), |status| status.to_string());

@@ -1,20 +1,27 @@
 //! Runs archives in a bucket in memory. `crates/cli/tests/bucket` uses a real store and cluster.
 
 mod faulty;
+mod interleavings;
+mod legacy;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use anyhow::Result;
-use futures::TryStreamExt as _;
+use futures::{FutureExt as _, TryStreamExt as _};
 use kvraft_backup::archive::{Archive, ArchiveWriter, base_name};
 use kvraft_base::{Disk as _, DiskFile, Index, Prng, Revision};
 use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate};
 use object_store::{ObjectStore as _, PutMode, memory::InMemory};
 
-use self::faulty::Faulty;
+use self::faulty::{Faulty, Quirk};
 use super::{
-    BucketDisk, BucketWriter, MANIFEST, Store, block_on, manifest::Manifest,
+    BucketDisk, BucketWriter, MANIFEST, Store,
+    audit::Scope,
+    block_on,
+    commits::{KEPT_COUNT, Newest, manifest_name, revoke_tokens},
+    manifest::Manifest,
     transfer::PART_SIZE_BYTES_MIN,
+    writer::IDLE_COMMIT_INTERVAL,
 };
 
 const CLUSTER: u64 = 7;
@@ -26,11 +33,20 @@ fn connect(link: &Faulty) -> Store {
 /// Returns an empty bucket, and a connection to it without faults.
 fn bucket() -> (Arc<InMemory>, Store) {
     let objects = Arc::new(InMemory::new());
-    (Arc::clone(&objects), Store::new(objects, "bucket", "prod".into()))
+    (Arc::clone(&objects), connect(&Faulty::reliable(&objects, None)))
 }
 
 fn keys(objects: &InMemory) -> BTreeSet<String> {
-    block_on(objects.list(None).map_ok(|it| it.location.to_string()).try_collect()).unwrap()
+    let keys = objects.list(None).map_ok(|it| it.location.to_string());
+    keys.try_collect().now_or_never().unwrap().unwrap()
+}
+
+fn newest(store: &Store) -> Manifest {
+    block_on(Newest::read(store)).unwrap().unwrap().manifest
+}
+
+fn inspect(store: &Store) -> BucketDisk {
+    BucketDisk::inspect(store).unwrap().unwrap()
 }
 
 fn file_with(bytes: &[u8]) -> Box<dyn DiskFile> {
@@ -85,16 +101,19 @@ impl Process {
 
     /// Takes one random step. Returns whether it was a commit.
     fn step(&mut self, prng: &mut Prng, kept: &mut Revision) -> Result<bool> {
-        match prng.below(10) {
+        match prng.below(12) {
             0 | 1 => return self.add_base().map(|()| true),
             2 => {
                 let mut archive = Archive::open(self.bucket.disk())?;
-                let base = *prng.pick(archive.bases()).unwrap();
+                // A fenced writer may have found all its bases deleted.
+                let Some(&base) = prng.pick(archive.bases()) else { return Ok(false) };
                 *kept = base.max(*kept);
                 archive.remove_before(base)?;
             }
             3 => self.bucket.delete_orphans(&self.store)?,
-            4 => self.bucket.delete_garbage(&self.store)?,
+            4 => self.bucket.delete_retired(&self.store, u64::MAX)?,
+            5 => self.bucket.prune_manifests(&self.store)?,
+            6 => self.bucket.audit(&self.store, Scope::All)?,
             _ if prng.chance(1, 40) => return self.append(2_200_000).map(|()| true),
             _ => return self.append(prng.one_of(&[10, 20_000, 40_000])).map(|()| true),
         }
@@ -103,9 +122,8 @@ impl Process {
 }
 
 /// Asserts that all files are intact, and hold every revision from `kept` to `durable`.
-fn check(store: &Store, kept: Revision, durable: Revision) {
-    let disk = BucketDisk::inspect(store).unwrap().unwrap();
-    let archive = Archive::open(&disk).unwrap();
+fn check(disk: &BucketDisk, kept: Revision, durable: Revision) {
+    let archive = Archive::open(disk).unwrap();
     let coverage = archive.check_changes(&mut |_| true).unwrap();
     assert!(coverage.problems.is_empty() && coverage.revisions.len() == 1, "{coverage:?}");
     assert!(*coverage.revisions[0].start() <= kept, "{kept}: {coverage:?}");
@@ -127,7 +145,10 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
         for _ in 0..60 {
             if let Some(process) = current.as_mut().filter(|_| !prng.chance(1, 10)) {
                 match process.step(&mut prng, &mut kept) {
-                    Ok(_) => durable = durable.max(process.revision()),
+                    Ok(_) => {
+                        assert!(!process.bucket.disk().has_losses());
+                        durable = durable.max(process.revision());
+                    }
                     Err(error) => {
                         assert!(error.to_string().contains("injected failure"), "{error:#}");
                         current = None;
@@ -135,7 +156,7 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
                 }
             } else {
                 let link = Faulty::new(&objects, prng.next_u64());
-                link.faults.lock().request_count_max = prng.between(1, 60);
+                link.faults.lock().request_count_max = prng.between(1, 120);
                 let previous = std::mem::replace(&mut current, Process::start(connect(&link)).ok());
                 replaced = previous.filter(|_| current.is_some());
                 links.push(link);
@@ -145,13 +166,173 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
             }
             let delayed = prng.pick(&links).unwrap().faults.lock().delayed.pop();
             delayed.into_iter().for_each(block_on);
-            check(&store, kept, durable);
+            check(&inspect(&store), kept, durable);
         }
-        Process::start(store.clone()).unwrap().bucket.delete_orphans(&store).unwrap();
-        let files = block_on(Manifest::read(&store)).unwrap().unwrap().0.files;
+        let last = Process::start(store.clone()).unwrap().bucket;
+        last.delete_orphans(&store).unwrap();
+        last.delete_retired(&store, u64::MAX).unwrap();
+        last.prune_manifests(&store).unwrap();
+        let Manifest { files, number, .. } = newest(&store);
         let names = files.iter().flat_map(|(name, it)| it.objects(name)).chain([MANIFEST.into()]);
-        assert_eq!(keys(&objects), names.map(|name| format!("prod/{name}")).collect());
+        let names = names.chain((0..KEPT_COUNT).map(|age| manifest_name(number - age)));
+        let mut found = keys(&objects);
+        found.retain(|key| !key.contains("tokens/"));
+        assert_eq!(found, names.map(|name| format!("prod/{name}")).collect());
     }
+}
+
+#[test]
+fn reader_keeps_its_files_for_the_grace_period_even_across_a_restart() {
+    let ((_, store), opened_ms) = (bucket(), crate::wall_ms());
+    let mut process = Process::start(store.clone()).unwrap();
+    process.add_base().unwrap();
+    process.append(120_000).unwrap();
+    let reader = inspect(&store);
+    process.append(120_000).unwrap();
+    process.add_base().unwrap();
+    Archive::open(process.bucket.disk()).unwrap().remove_before(Revision(3)).unwrap();
+    process.append(1).unwrap();
+    for _ in 0..2 {
+        process.bucket.delete_orphans(&store).unwrap();
+        process.bucket.prune_manifests(&store).unwrap();
+        process.bucket.delete_retired(&store, opened_ms).unwrap();
+        check(&reader, Revision(1), Revision(2));
+        process = Process::start(store.clone()).unwrap();
+    }
+    process.bucket.delete_retired(&store, u64::MAX).unwrap();
+    assert!(Archive::open(&reader).unwrap().choose(None).is_err());
+    process.append(1).unwrap();
+    assert_eq!(newest(&store).retired, []);
+}
+
+#[test]
+fn audit_finds_the_loss_of_any_object_once_and_the_object_can_be_put_back() {
+    for index in 0.. {
+        let (_, store) = bucket();
+        let mut process = Process::start(store.clone()).unwrap();
+        for size_bytes in [120_000, 40_000] {
+            process.add_base().unwrap();
+            process.append(size_bytes).unwrap();
+        }
+        let files = newest(&store).files;
+        let mut all =
+            files.iter().flat_map(|(name, it)| it.objects(name).map(move |it| (name, it)));
+        let Some((file, object)) = all.nth(index) else { return assert_eq!(index, 6) };
+        let (bytes, _) = block_on(store.get(&object, 0, usize::MAX)).unwrap();
+        block_on(store.delete([object.clone(), MANIFEST.into()])).unwrap();
+        let (disk, is_needed) = (process.bucket.disk(), file.contains("2."));
+        for (scope, is_found) in [(Scope::Newest, is_needed), (Scope::All, !is_needed)] {
+            process.bucket.audit(&store, scope).unwrap();
+            assert_eq!(disk.take_losses(), Vec::from_iter(is_found.then(|| file.clone())));
+        }
+        let is_base = file.starts_with("base");
+        assert_eq!(disk.open(file).is_err(), is_base);
+        let intact_after =
+            if is_base { Some(1 + i64::from(is_needed)) } else { (!is_needed).then_some(2) };
+        assert_eq!(disk.intact_after(), intact_after.map(Revision));
+        assert!(block_on(store.size(MANIFEST)).unwrap().is_some());
+
+        process.append(1).unwrap();
+        block_on(store.put(&object, bytes, PutMode::Create)).unwrap();
+        process.bucket.delete_retired(&store, u64::MAX).unwrap();
+        check(&inspect(&store), Revision(1), Revision(4));
+        process.bucket.disk().remove_lost_bases_before(Revision(2));
+        process.append(1).unwrap();
+        assert_eq!(newest(&store).files.contains_key(file), is_needed || !is_base);
+    }
+}
+
+#[test]
+fn idle_writer_commits_only_when_needed() {
+    let ((_, store), now) = (bucket(), Instant::now());
+    let writer = Process::start(store.clone()).unwrap().bucket;
+    let has_file = || newest(&store).files.contains_key("f");
+    writer.update_or_defer(|| Ok(writer.disk().create("f")?), |_| true).unwrap();
+    writer.heartbeat(now).unwrap();
+    assert!(!has_file());
+    writer.heartbeat(Instant::now() + IDLE_COMMIT_INTERVAL).unwrap();
+    assert!(has_file());
+    writer.update_or_defer(|| Ok(writer.disk().remove("f")?), |()| true).unwrap();
+    assert!(!has_file());
+    let number = newest(&store).number;
+    block_on(revoke_tokens(&store, u64::MAX)).unwrap();
+    (0..2).for_each(|_| writer.heartbeat(now).unwrap());
+    assert_eq!(newest(&store).number, number + 1);
+    let take_over = || BucketWriter::take_over(&store, CLUSTER, |_| anyhow::bail!("must wait"));
+    assert!(take_over().is_err());
+    writer.stop().unwrap();
+    assert!(writer.heartbeat(now).is_err());
+    assert!(take_over().is_ok());
+    assert!(take_over().is_err());
+}
+
+#[test]
+fn released_bucket_is_converted_and_continued_on_stores_with_quirks() {
+    let folder = tempfile::tempdir().unwrap();
+    let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released/526a2295.tar.gz");
+    let mut tar = std::process::Command::new("tar");
+    tar.args(["-xzf", released, "526a2295/bucket"]).current_dir(&folder);
+    assert!(tar.status().unwrap().success());
+    for quirk in [None, Some(Quirk::MatchesUnquotedETags), Some(Quirk::ListsInReverse)] {
+        let store = connect(&Faulty::reliable(&bucket().0, quirk));
+        for file in folder.path().join("526a2295/bucket").read_dir().unwrap().map(Result::unwrap) {
+            let (name, bytes) = (file.file_name(), std::fs::read(file.path()).unwrap());
+            block_on(store.put(name.to_str().unwrap(), bytes.into(), PutMode::Create)).unwrap();
+        }
+        let cluster = block_on(legacy::read(&store)).unwrap().unwrap().0.cluster;
+        let bucket = BucketWriter::take_over(&store, cluster, |_| Ok(())).unwrap();
+        let archive = bucket.update(|| Ok(ArchiveWriter::resume(bucket.disk())?)).unwrap().unwrap();
+        let mut process = Process { store: store.clone(), bucket, archive };
+        (0..20).for_each(|_| process.append(4000).unwrap());
+        process.bucket.delete_orphans(&store).unwrap();
+        let archive = Archive::open(&inspect(&store)).unwrap();
+        assert_eq!(archive.choose(None).unwrap().revision(), Revision(390));
+        assert!(block_on(legacy::read(&store)).is_err());
+    }
+}
+
+#[test]
+fn writer_of_a_deleted_backup_cannot_replace_its_successor() {
+    let (_, store) = bucket();
+    let mut paused = Process::start(store.clone()).unwrap();
+    (0..5).for_each(|_| paused.append(1).unwrap());
+    block_on(store.delete_if("", |_| true)).unwrap();
+    // The first number derives from the clock's milliseconds.
+    std::thread::sleep(std::time::Duration::from_millis(2));
+    BucketWriter::take_over(&store, CLUSTER + 1, |_| Ok(())).unwrap();
+    assert!(paused.append(1).unwrap_err().to_string().contains("another process"));
+    assert_eq!(newest(&store).cluster, CLUSTER + 1);
+}
+
+#[test]
+fn any_range_is_read_correctly_and_ascending_reads_fetch_each_object_once() {
+    let (link, mut prng) = (Faulty::reliable(&bucket().0, None), Prng::new(1));
+    let writer = BucketWriter::take_over(&connect(&link), CLUSTER, |_| Ok(())).unwrap();
+    let (file, mut bytes) = (writer.disk().create("f").unwrap(), vec![0; 512 + 30 * 40_000 + 99]);
+    prng.fill(&mut bytes);
+    for chunk in [&bytes[..512]].into_iter().chain(bytes[512..].chunks(40_000)) {
+        writer.update(|| Ok(file.write_at(file.size()?, chunk)?)).unwrap();
+    }
+    link.faults.lock().request_count_max = 30;
+    for (index, chunk) in (0..).zip(bytes.chunks(7001)) {
+        assert!(file.read_vec(index * 7001, chunk.len()).unwrap() == chunk);
+    }
+    link.faults.lock().request_count_max = u64::MAX;
+    for _ in 0..50 {
+        let mut ends = [(); 2].map(|()| usize::try_from(prng.below(bytes.len() as u64)).unwrap());
+        ends.sort_unstable();
+        let [start, end] = ends;
+        assert!(file.read_vec(start as u64, end - start).unwrap() == bytes[start..end]);
+    }
+}
+
+#[test]
+fn key_without_reads_uploads_only_with_overwrite() {
+    let store = connect(&Faulty::reliable(&bucket().0, Some(Quirk::DeniesReads)));
+    assert!(!block_on(store.is_prefix()).unwrap());
+    let upload = |overwrite| block_on(store.upload("", &*file_with(b"new"), overwrite, &()));
+    assert!(upload(false).unwrap_err().to_string().ends_with("add --overwrite"));
+    upload(true).unwrap();
 }
 
 #[test]
@@ -161,12 +342,13 @@ fn missing_object_is_named_and_earlier_revisions_stay_restorable() {
     process.add_base().unwrap();
     (0..2).for_each(|_| process.append(40_000).unwrap());
     let last = keys(&objects).into_iter().rfind(|key| key.contains("changes")).unwrap();
-    block_on(store.delete(&[last.replace("prod/", "")])).unwrap();
+    block_on(store.delete([last.replace("prod/", "")])).unwrap();
     let disk = BucketDisk::inspect(&store).unwrap().unwrap();
     let archive = Archive::open(&disk).unwrap();
     assert!(archive.choose(None).unwrap_err().to_string().ends_with("use --revision 2"));
     assert_eq!(disk.describe(), format!("s3://bucket/{last} is missing"));
     archive.choose(Some(Revision(2))).unwrap();
+    assert_eq!(archive.last_readable_change().unwrap().unwrap().revision, Revision(2));
     assert!(Process::start(store).err().unwrap().to_string().contains("is damaged"));
 }
 
@@ -182,12 +364,14 @@ fn unsafe_prefix_or_store_is_refused() {
     assert!(second.err().unwrap().to_string().contains("another process"));
     process.append(1).unwrap();
 
-    let link = Faulty::new(&objects, 0);
-    link.faults.lock().ignores_conditions = true;
+    let link = Faulty::reliable(&objects, Some(Quirk::IgnoresConditions));
     assert!(refusal(&connect(&link), CLUSTER).contains("ignores conditional writes"));
-    block_on(store.delete(&[MANIFEST.into()])).unwrap();
-    assert!(refusal(&store, CLUSTER).contains("manifest is missing"));
-    assert!(process.append(1).unwrap_err().to_string().contains("manifest was deleted"));
+    block_on(store.delete([MANIFEST.into()])).unwrap();
+    assert_eq!(Process::start(store.clone()).unwrap().revision(), Revision(3));
+    for lost in ["manifests/", MANIFEST] {
+        block_on(store.delete_if(lost, |_| true)).unwrap();
+        assert!(refusal(&store, CLUSTER).contains("manifest is missing"));
+    }
 }
 
 #[test]
@@ -198,15 +382,15 @@ fn closed_backup_is_restorable_but_never_continued_or_pruned() {
     process.append(10).unwrap();
     process.add_base().unwrap();
     process.bucket.close().unwrap();
-    let state = || (keys(&objects), block_on(Manifest::read(&store)).unwrap());
+    let state = || (keys(&objects), newest(&store));
     let closed = state();
 
     Archive::open(process.bucket.disk()).unwrap().remove_before(Revision(2)).unwrap();
     assert!(process.append(10).unwrap_err().to_string().contains("is closed"));
-    process.bucket.delete_garbage(&store).unwrap();
+    process.bucket.delete_retired(&store, u64::MAX).unwrap();
     assert!(Process::start(store.clone()).err().unwrap().to_string().contains("use a new prefix"));
     assert_eq!(state(), closed);
-    check(&store, Revision(1), Revision(2));
+    check(&inspect(&store), Revision(1), Revision(2));
 }
 
 #[test]
@@ -221,9 +405,10 @@ fn only_orphans_are_deleted_from_a_long_listing() {
     put("prod/between", &orphan(0));
     put("prod2", &orphan(0));
     ["base-0.tar", "base-0.9.1.2", "build.1.2"].iter().for_each(|name| put("prod", name));
+    let next = Process::start(store.clone()).unwrap();
     let wanted = keys(&objects);
     (0..2100).for_each(|number| put("prod", &orphan(number)));
-    Process::start(store.clone()).unwrap().bucket.delete_orphans(&store).unwrap();
+    next.bucket.delete_orphans(&store).unwrap();
     assert_eq!(keys(&objects), wanted);
 }
 

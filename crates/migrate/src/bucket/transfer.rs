@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kvraft_base::DiskFile;
+use kvraft_base::{DiskErrorKind, DiskFile};
 use object_store::{MultipartId, PutMode};
 
 use super::Store;
@@ -15,13 +15,22 @@ use crate::{Progress, Reporter, file};
 pub(super) const PART_SIZE_BYTES_MIN: u64 = 8 << 20;
 const PART_COUNT_MAX: u64 = 10_000;
 const OBJECT_SIZE_BYTES_MAX: u64 = 5 << 40;
-const PARTS_IN_FLIGHT: usize = 4;
+/// The memory of one transfer, unless a single part is larger.
+const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
+const DOWNLOAD_RANGE_SIZE_BYTES: u64 = 4 << 20;
 /// A snapshot ends with its SHA-256.
 const SUM_SIZE_BYTES: u64 = 32;
 
-fn parts(size_bytes: u64) -> Vec<Range<u64>> {
-    let part = PART_SIZE_BYTES_MIN.max(size_bytes.div_ceil(PART_COUNT_MAX));
-    (0..size_bytes.div_ceil(part)).map(|at| at * part..size_bytes.min((at + 1) * part)).collect()
+fn part_size(size_bytes: u64) -> u64 {
+    PART_SIZE_BYTES_MIN.max(size_bytes.div_ceil(PART_COUNT_MAX))
+}
+
+fn split(size_bytes: u64, part: u64) -> impl Iterator<Item = Range<u64>> {
+    (0..size_bytes.div_ceil(part)).map(move |at| at * part..size_bytes.min((at + 1) * part))
+}
+
+fn in_flight_count(part_size_bytes: u64) -> usize {
+    usize::try_from(IN_FLIGHT_BYTES_MAX / part_size_bytes).unwrap_or(1).max(1)
 }
 
 fn read(file: &dyn DiskFile, range: Range<u64>) -> Result<Bytes> {
@@ -31,7 +40,13 @@ fn read(file: &dyn DiskFile, range: Range<u64>) -> Result<Bytes> {
 impl Store {
     /// Fails if the object exists.
     pub(crate) async fn reject_existing(&self, name: &str) -> Result<()> {
-        let (is_free, url) = (self.size(name).await?.is_none(), self.url(name));
+        let url = self.url(name);
+        let is_free = match self.size(name).await {
+            Err(error) if error.kind == DiskErrorKind::Denied => {
+                bail!("{error}. If the key may only upload, add --overwrite")
+            }
+            size => size?.is_none(),
+        };
         ensure!(is_free, "{url} already exists: choose another name, or add --overwrite");
         Ok(())
     }
@@ -77,8 +92,11 @@ impl Store {
             let size = body.len() as u64;
             anyhow::Ok((self.request("write", name, size, put).await?, size))
         };
-        let uploads = stream::iter(parts(file.size()?)).enumerate().map(upload);
-        let (mut uploads, mut uploaded) = (uploads.buffered(PARTS_IN_FLIGHT), Vec::new());
+        let size_bytes = file.size()?;
+        let part_size_bytes = part_size(size_bytes);
+        let uploads = stream::iter(split(size_bytes, part_size_bytes)).enumerate().map(upload);
+        let mut uploads = uploads.buffered(in_flight_count(part_size_bytes));
+        let mut uploaded = Vec::new();
         while let Some((part, size)) = uploads.try_next().await? {
             uploaded.push(part);
             ensure!(progress(size), "the backup was cancelled");
@@ -113,8 +131,10 @@ impl Store {
     ) -> Result<Box<dyn DiskFile>> {
         ensure!(size_bytes <= OBJECT_SIZE_BYTES_MAX, "{} exceeds 5 TiB", self.url(name));
         let (file, mut progress) = (file::temporary()?, reporter.step("downloading", size_bytes));
-        let downloads = stream::iter(parts(size_bytes)).map(|range| self.get_range(name, range));
-        let (mut downloads, mut offset) = (downloads.buffered(PARTS_IN_FLIGHT), 0);
+        let ranges = split(size_bytes, DOWNLOAD_RANGE_SIZE_BYTES);
+        let downloads = stream::iter(ranges).map(|range| self.get_range(name, range));
+        let mut downloads = downloads.buffered(in_flight_count(DOWNLOAD_RANGE_SIZE_BYTES));
+        let mut offset = 0;
         while let Some(part) = downloads.try_next().await? {
             file.write_at(offset, &part).map_err(file::explain_temporary)?;
             offset += part.len() as u64;
@@ -132,7 +152,7 @@ mod tests {
     fn parts_stay_within_the_limits_of_s3() {
         let full = PART_SIZE_BYTES_MIN * PART_COUNT_MAX;
         for size in [1, PART_SIZE_BYTES_MIN + 1, full, full + 1, OBJECT_SIZE_BYTES_MAX] {
-            let parts = parts(size);
+            let parts: Vec<_> = split(size, part_size(size)).collect();
             assert!(parts.len() <= 10_000);
             assert_eq!((parts[0].start, parts[parts.len() - 1].end), (0, size));
             for pair in parts.windows(2) {

@@ -1,130 +1,93 @@
 //! The one process that writes a continuous backup in a bucket.
-//!
-//! A writer commits every few seconds, so a second one takes over only if the manifest stays
-//! unchanged. Safety does not depend on that wait or on clocks: after a takeover, every commit of
-//! the old writer fails.
 
 use std::{
     mem,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvraft_backup::archive::ArchiveError;
-use kvraft_base::{Disk as _, DiskErrorKind, DiskFile};
-use object_store::{PutMode, UpdateVersion};
+use kvraft_base::{Disk as _, DiskFile};
+use object_store::PutMode;
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 
 use super::{
-    BucketDisk, Store, block_on,
-    disk::{PIECE_SIZE_BYTES_MAX, PIECES_IN_FLIGHT, SharedEntry},
-    manifest::{FileEntry, MANIFEST, MANIFEST_SIZE_BYTES_MAX, Manifest, Run},
-    store::PAGE_COUNT_MAX,
+    BucketDisk, Store,
+    audit::Scope,
+    block_on,
+    commits::{Committer, Newest, Pruner, create_marker},
+    disk::{BASES, CHANGES, SharedEntry},
+    manifest::{FileEntry, MANIFEST, Manifest, Run, Status},
+    pieces::{PIECE_SIZE_BYTES_MAX, PIECES_IN_FLIGHT},
 };
 use crate::{Reporter, wall_ms};
 
-/// A writer without changes still commits at this interval.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
-const TICK: Duration = Duration::from_secs(1);
-/// The ticks for which the manifest must stay unchanged before a takeover.
-const TAKEOVER_TICKS: u32 = 10;
+/// Deferred writes are committed at this interval.
+pub(super) const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(300);
 /// Changes stay in the manifest up to this size, so that a quiet cluster creates few objects.
 const TAIL_SIZE_BYTES_MAX: usize = 32 << 10;
 
 pub(crate) struct BucketWriter {
-    disk: BucketDisk,
+    pub(super) disk: BucketDisk,
     /// The manifest with which this writer took over.
     first: Manifest,
     next_number: AtomicU64,
-    /// The version and time of the last commit, or the failure that ended this writer. Held for a
-    /// whole update.
-    committed: Mutex<Result<(UpdateVersion, Instant), String>>,
+    /// The last commit, or the reason why this writer has ended. Held for a whole update.
+    committed: Mutex<Result<Committed, String>>,
     /// Files whose removal is committed, and whose objects are not deleted yet.
-    garbage: Mutex<Vec<(String, SharedEntry)>>,
+    retired: Mutex<Vec<(String, FileEntry)>>,
+    pruner: Mutex<Pruner>,
+    has_lost_token: AtomicBool,
+}
+
+struct Committed {
+    committer: Committer,
+    at: Instant,
 }
 
 impl BucketWriter {
-    /// Becomes the only writer of the prefix. Sends heartbeats and deletes unused objects until
-    /// `stop` is cancelled.
-    pub(crate) fn start(
-        store: Store,
-        cluster: u64,
-        reporter: Arc<dyn Reporter>,
-        stop: CancellationToken,
-    ) -> Result<Arc<Self>> {
-        let wait = |version: &UpdateVersion| {
-            let url = store.url("");
-            reporter.info(&format!("{url}: checking for another writer for {TAKEOVER_TICKS} s"))?;
-            (0..TAKEOVER_TICKS).try_for_each(|_| {
-                ensure!(tick(&stop), "the backup was cancelled");
-                let found = block_on(Manifest::read(&store))?;
-                ensure!(found.is_some_and(|(_, now)| now == *version), other_writer(&store));
-                Ok(())
-            })
-        };
-        let mut writer = Self::take_over(&store, cluster, wait)?;
-        writer.disk.store = store.clone().retry_until(stop.clone(), Arc::clone(&reporter));
-        let writer = Arc::new(writer);
-        let (shared, stopped) = (Arc::clone(&writer), stop.clone());
-        // The next update reports a failed heartbeat.
-        thread::Builder::new()
-            .spawn(move || while tick(&stopped) && shared.heartbeat().is_ok() {})?;
-        let shared = Arc::clone(&writer);
-        thread::Builder::new().spawn(move || {
-            let warn = |error| {
-                reporter.warn(&format!("unused objects remain until the next start: {error:#}"));
-            };
-            shared.delete_orphans(&store).unwrap_or_else(warn);
-            while tick(&stop) {
-                shared.delete_garbage(&store).unwrap_or_else(warn);
-            }
-        })?;
-        Ok(writer)
-    }
-
-    /// Commits a manifest with the next epoch. If there is a manifest, calls `wait` first.
+    /// Commits a manifest with the next epoch. Calls `wait` first if a writer may be running.
     pub(super) fn take_over(
         store: &Store,
         cluster: u64,
-        wait: impl FnOnce(&UpdateVersion) -> Result<()>,
+        wait: impl FnOnce(&Newest) -> Result<()>,
     ) -> Result<Self> {
         let url = store.url("");
-        let (previous, mode) = match block_on(Manifest::read(store))? {
-            Some((manifest, version)) => {
+        let newest = match block_on(Newest::read(store))? {
+            Some(newest) => {
+                let manifest = &newest.manifest;
                 ensure!(manifest.cluster == cluster, "{url}: {}", ArchiveError::OtherCluster);
-                ensure!(!manifest.is_closed, closed(store));
-                wait(&version)?;
-                (manifest, PutMode::Update(version))
+                ensure!(manifest.status != Status::Closed, closed(store));
+                if manifest.status == Status::Running {
+                    wait(&newest)?;
+                }
+                newest
             }
             None => {
-                // A policy for the prefix may deny reading the object with the prefix's own name.
-                let is_unused = !matches!(block_on(store.size("")), Ok(Some(_)))
+                let is_unused = !block_on(store.is_object())
                     && BucketDisk::inspect_copy(store)?.list("")?.is_empty();
                 ensure!(
                     is_unused,
                     "{url} has a backup that cannot be continued: use another prefix"
                 );
-                (Manifest { cluster, ..Manifest::default() }, PutMode::Create)
+                Newest::unused(cluster)
             }
         };
-        let (epoch, nonce) = (previous.epoch + 1, kvraft_server::random_u64());
-        let first = Manifest { epoch, nonce, ..previous };
-        let version = block_on(replace(store, &first, mode))?;
-        block_on(check_conditions(store, &first))?;
+        let (committer, first) = block_on(Committer::take_over(store, newest))?;
         Ok(Self {
             disk: BucketDisk::new(store.clone(), first.files.clone()),
-            first,
             next_number: AtomicU64::new(0),
-            committed: Mutex::new(Ok((version, Instant::now()))),
-            garbage: Mutex::default(),
+            committed: Mutex::new(Ok(Committed { committer, at: Instant::now() })),
+            retired: Mutex::new(first.retired.clone()),
+            pruner: Mutex::new(Pruner::new(&first)),
+            has_lost_token: AtomicBool::new(false),
+            first,
         })
     }
 
@@ -134,22 +97,50 @@ impl BucketWriter {
         &self.disk
     }
 
+    pub(crate) fn url(&self) -> String {
+        self.disk.store.url("")
+    }
+
     /// Runs `change`, and makes its writes durable atomically. After a failure, all updates fail.
     pub(crate) fn update<T>(&self, change: impl FnOnce() -> Result<T>) -> Result<T> {
-        let mut committed = self.committed.lock();
-        let (version, _) = committed.clone().map_err(anyhow::Error::msg)?;
-        let outcome = change().and_then(|value| Ok((value, self.commit(version, false)?)));
-        let (value, version) = outcome.inspect_err(|it| *committed = Err(format!("{it:#}")))?;
-        *committed = Ok((version, Instant::now()));
-        Ok(value)
+        self.update_or_defer(change, |_| false)
+    }
+
+    /// As [`Self::update`], but leaves the writes to a later commit if `can_wait` holds.
+    pub(crate) fn update_or_defer<T>(
+        &self,
+        change: impl FnOnce() -> Result<T>,
+        can_wait: impl FnOnce(&T) -> bool,
+    ) -> Result<T> {
+        self.exclusively(|committed| {
+            let value = change()?;
+            let has_removals = !self.disk.directory.lock().removed.is_empty();
+            if has_removals || !can_wait(&value) {
+                self.commit(committed, Status::Running)?;
+            }
+            Ok(value)
+        })
+    }
+
+    /// Commits if deferred writes are due, or if a second process has deleted the token.
+    pub(super) fn heartbeat(&self, now: Instant) -> Result<()> {
+        self.exclusively(|committed| {
+            let is_due = now >= committed.at + IDLE_COMMIT_INTERVAL;
+            if is_due || !block_on(committed.committer.has_token(&self.disk.store))? {
+                self.commit(committed, Status::Running)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Makes this writer's last commit. The next writer takes over without waiting.
+    pub(crate) fn stop(&self) -> Result<()> {
+        self.finish(Status::Stopped, format!("{}: the backup has stopped", self.url()))
     }
 
     /// Makes the last commit: no writer can change the backup afterwards.
     pub(crate) fn close(&self) -> Result<()> {
-        let mut committed = self.committed.lock();
-        let last = mem::replace(&mut *committed, Err(closed(&self.disk.store)));
-        let (version, _) = last.map_err(anyhow::Error::msg)?;
-        self.commit(version, true).map(drop)
+        self.finish(Status::Closed, closed(&self.disk.store))
     }
 
     /// Uploads and commits a base, and returns the URL of its object. Updates continue meanwhile.
@@ -160,7 +151,7 @@ impl BucketWriter {
         reporter: &dyn Reporter,
     ) -> Result<String> {
         let run = self.allocate(1);
-        let object = run.objects(name).next().expect("the run has one object");
+        let object = run.object(name, run.first);
         block_on(self.disk.store.upload(&object, file, true, reporter))?;
         let mut entry = FileEntry { saved_ms: wall_ms(), ..FileEntry::default() };
         entry.extend(run, file.size()?);
@@ -170,9 +161,17 @@ impl BucketWriter {
         })
     }
 
-    fn heartbeat(&self) -> Result<()> {
-        let age = self.committed.lock().as_ref().map_or(Duration::MAX, |(_, at)| at.elapsed());
-        if age >= HEARTBEAT_INTERVAL { self.update(|| Ok(())) } else { Ok(()) }
+    /// Runs `action` unless this writer has ended, and ends it after a failure.
+    fn exclusively<T>(&self, action: impl FnOnce(&mut Committed) -> Result<T>) -> Result<T> {
+        let mut state = self.committed.lock();
+        let committed = state.as_mut().map_err(|reason| anyhow!("{reason}"))?;
+        action(committed).inspect_err(|error| *state = Err(format!("{error:#}")))
+    }
+
+    fn finish(&self, status: Status, reason: String) -> Result<()> {
+        let mut state = self.committed.lock();
+        let mut committed = mem::replace(&mut *state, Err(reason)).map_err(anyhow::Error::msg)?;
+        self.commit(&mut committed, status)
     }
 
     fn allocate(&self, count: u64) -> Run {
@@ -180,68 +179,93 @@ impl BucketWriter {
         Run { epoch: self.first.epoch, first, count }
     }
 
-    fn commit(&self, version: UpdateVersion, is_closed: bool) -> Result<UpdateVersion> {
+    fn commit(&self, committed: &mut Committed, status: Status) -> Result<()> {
         let (entries, removed) = {
             let mut directory = self.disk.directory.lock();
-            (directory.files.clone(), mem::take(&mut directory.removed))
+            let mut entries = directory.files.clone();
+            entries.extend(directory.lost_bases.clone());
+            (entries, mem::take(&mut directory.removed))
         };
-        let Manifest { cluster, epoch, .. } = self.first;
-        let nonce = kvraft_server::random_u64();
-        let mut manifest = Manifest { cluster, epoch, nonce, is_closed, ..Manifest::default() };
+        let mut manifest = Manifest { cluster: self.first.cluster, status, ..Manifest::default() };
         for (index, (name, entry)) in entries.iter().rev().enumerate() {
-            let mut file = entry.lock().clone();
             // Only the last file still grows. A file's first frame gets its own object, because a
             // search by time reads only that.
-            if index > 0 || file.runs.is_empty() || file.tail.len() > TAIL_SIZE_BYTES_MAX {
-                block_on(self.upload_tail(name, &mut file))?;
-                *entry.lock() = file.clone();
+            let needs_object = {
+                let file = entry.lock();
+                index > 0 || file.runs.is_empty() || file.tail.len() > TAIL_SIZE_BYTES_MAX
+            };
+            if needs_object {
+                block_on(self.upload_tail(name, entry))?;
             }
-            manifest.files.insert(name.clone(), file);
+            manifest.files.insert(name.clone(), entry.lock().clone());
         }
-        let version = block_on(replace(&self.disk.store, &manifest, PutMode::Update(version)))?;
-        self.garbage.lock().extend(removed);
-        Ok(version)
+        let retire = |entry: &SharedEntry| FileEntry { saved_ms: wall_ms(), ..entry.lock().body() };
+        let removed: Vec<_> = removed.into_iter().map(|(name, it)| (name, retire(&it))).collect();
+        manifest.retired = self.retired.lock().iter().chain(&removed).cloned().collect();
+        let token = committed.committer.token.clone();
+        block_on(committed.committer.commit(&self.disk.store, &mut manifest))?;
+        committed.at = Instant::now();
+        self.has_lost_token.fetch_or(committed.committer.token != token, Ordering::Relaxed);
+        self.retired.lock().extend(removed);
+        Ok(())
     }
 
-    async fn upload_tail(&self, name: &str, file: &mut FileEntry) -> Result<()> {
-        let tail = Bytes::from(mem::take(&mut file.tail));
-        if tail.is_empty() {
+    /// Moves a file's tail into objects. The file stays readable meanwhile.
+    async fn upload_tail(&self, name: &str, entry: &SharedEntry) -> Result<()> {
+        let size = entry.lock().tail.len();
+        if size == 0 {
             return Ok(());
         }
-        let pieces = tail.chunks(PIECE_SIZE_BYTES_MAX).map(|piece| tail.slice_ref(piece));
-        let run = self.allocate(pieces.len() as u64);
-        let uploads =
-            stream::iter(run.objects(name).zip(pieces)).map(|(object, piece)| async move {
-                self.disk.store.put(&object, piece, PutMode::Overwrite).await.map(drop)
-            });
+        let starts = (0..size).step_by(PIECE_SIZE_BYTES_MAX);
+        let run = self.allocate(starts.len() as u64);
+        let upload = |(object, start): (String, usize)| async move {
+            let end = size.min(start + PIECE_SIZE_BYTES_MAX);
+            let piece = Bytes::copy_from_slice(&entry.lock().tail[start..end]);
+            self.disk.store.put(&object, piece, PutMode::Overwrite).await.map(drop)
+        };
+        let uploads = stream::iter(run.objects(name).zip(starts)).map(upload);
         uploads.buffer_unordered(PIECES_IN_FLIGHT).try_collect::<()>().await?;
-        file.extend(run, tail.len() as u64);
+        let mut file = entry.lock();
+        file.tail = Vec::new();
+        file.extend(run, size as u64);
         Ok(())
+    }
+
+    /// Whether the token was replaced since the last call.
+    pub(super) fn take_token_loss(&self) -> bool {
+        self.has_lost_token.swap(false, Ordering::Relaxed)
+    }
+
+    /// Records lost files in the disk, and replaces a lost marker.
+    pub(super) fn audit(&self, store: &Store, scope: Scope) -> Result<()> {
+        if block_on(store.size(MANIFEST))?.is_none() {
+            block_on(create_marker(store))?;
+        }
+        Ok(block_on(self.disk.audit(store, scope))?)
+    }
+
+    pub(super) fn prune_manifests(&self, store: &Store) -> Result<()> {
+        let confirmed = self.committed.lock().as_ref().ok().map(|it| it.committer.number);
+        let Some(confirmed) = confirmed else { return Ok(()) };
+        block_on(self.pruner.lock().prune(store, confirmed))
     }
 
     /// Deletes the objects that earlier writers did not commit, or did not finish deleting.
     pub(super) fn delete_orphans(&self, store: &Store) -> Result<()> {
-        Ok(block_on(store.list(async |page| {
-            let names = page.into_iter().map(|(name, _)| name);
-            store.delete(&names.filter(|name| self.first.is_orphan(name)).collect::<Vec<_>>()).await
-        }))?)
-    }
-
-    /// Deletes the objects of removed files.
-    pub(super) fn delete_garbage(&self, store: &Store) -> Result<()> {
-        let garbage = mem::take(&mut *self.garbage.lock());
-        for (name, entry) in garbage {
-            let objects: Vec<_> = entry.lock().objects(&name).collect();
-            objects.chunks(PAGE_COUNT_MAX).try_for_each(|page| block_on(store.delete(page)))?;
+        for kind in [BASES, CHANGES] {
+            block_on(store.delete_if(kind, |name| self.first.is_orphan(name)))?;
         }
         Ok(())
     }
-}
 
-/// Sleeps for a tick. Returns false if the writer must stop.
-fn tick(stop: &CancellationToken) -> bool {
-    thread::sleep(TICK);
-    !stop.is_cancelled()
+    /// Deletes the objects of the files that were removed before a time.
+    pub(super) fn delete_retired(&self, store: &Store, before_ms: u64) -> Result<()> {
+        let mut due = self.retired.lock().clone();
+        due.retain(|(_, file)| file.saved_ms < before_ms);
+        block_on(store.delete(due.iter().flat_map(|(name, file)| file.objects(name))))?;
+        self.retired.lock().retain(|retired| !due.contains(retired));
+        Ok(())
+    }
 }
 
 fn closed(store: &Store) -> String {
@@ -250,43 +274,4 @@ fn closed(store: &Store) -> String {
          history. It can still be restored. To back up this cluster, use a new prefix",
         store.url("")
     )
-}
-
-fn other_writer(store: &Store) -> String {
-    format!(
-        "{}: another process is writing this backup: stop it, or use another prefix",
-        store.url("")
-    )
-}
-
-/// Writes the manifest if the condition of `mode` holds.
-async fn replace(store: &Store, manifest: &Manifest, mode: PutMode) -> Result<UpdateVersion> {
-    let bytes = manifest.encode();
-    ensure!(bytes.len() <= MANIFEST_SIZE_BYTES_MAX, "the backup has too many files: lower --keep");
-    match store.put(MANIFEST, bytes, mode).await {
-        // After a lost response, the retry conflicts with the first attempt.
-        Err(error) if error.kind == DiskErrorKind::Locked => match Manifest::read(store).await? {
-            Some((found, version)) if found == *manifest => Ok(version),
-            Some(_) => bail!(other_writer(store)),
-            None => bail!("{} was deleted: use another prefix", store.url(MANIFEST)),
-        },
-        outcome => Ok(outcome?),
-    }
-}
-
-/// Checks that the store rejects writes with false conditions. Some stores ignore conditions.
-async fn check_conditions(store: &Store, current: &Manifest) -> Result<()> {
-    let wrong = UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None };
-    for mode in [PutMode::Create, PutMode::Update(wrong)] {
-        match store.put(MANIFEST, current.encode(), mode).await {
-            Err(error) if error.kind == DiskErrorKind::Locked => {}
-            Err(error) => return Err(error.into()),
-            Ok(_) => bail!(
-                "{}: the store ignores conditional writes, so a second writer could damage the \
-                 backup. Upgrade the store, or take backups without --continuous",
-                store.url("")
-            ),
-        }
-    }
-    Ok(())
 }

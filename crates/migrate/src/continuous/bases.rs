@@ -1,6 +1,9 @@
 //! Saves new bases (full backups) in the background, and deletes expired ones.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant, SystemTime},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use indicatif::HumanBytes;
@@ -106,6 +109,8 @@ pub(super) struct Bases {
     /// The size of the changes saved since the newest full backup.
     changes_size_bytes: u64,
     is_disk_full: bool,
+    /// Whether a file was lost since the last base was saved.
+    is_replacement_due: bool,
 }
 
 impl Bases {
@@ -114,6 +119,7 @@ impl Bases {
     pub(super) fn new(backup: Backup, policy: Policy) -> Self {
         backup.destination.discard(PARTIAL_FILE);
         backup.destination.discard(ACCOUNTS_FILE);
+        backup.metrics.set_base_interval(policy.base_every);
         Self {
             backup,
             policy,
@@ -124,6 +130,7 @@ impl Bases {
             failure_count: 0,
             changes_size_bytes: 0,
             is_disk_full: false,
+            is_replacement_due: false,
         }
     }
 
@@ -132,13 +139,44 @@ impl Bases {
         let destination = &self.backup.destination;
         let archive = Archive::open(destination.disk())?;
         let newest = archive.bases().last().copied();
-        if let Some(name) = newest.map(base_name) {
+        let intact_after = destination.intact_after().unwrap_or(Revision(i64::MAX));
+        self.newest = None;
+        // A base before a loss is of no use, and may be lost too.
+        if let Some(name) = newest.filter(|base| *base >= intact_after).map(base_name) {
             let (file, saved) = (destination.disk().open(&name)?, destination.saved_at(&name)?);
             self.newest = Some(Base::read(&*file, saved).context(name)?);
         }
-        self.unbroken_after = archive.unbroken_after(newest.unwrap_or_default())?;
+        self.unbroken_after = archive.unbroken_after(newest.unwrap_or_default())?.max(intact_after);
         self.changes_size_bytes = archive.size_bytes_after(newest.unwrap_or_default())?;
         self.remove_expired()
+    }
+
+    /// Whether a loss is not reported yet. `changes` is the file that is being written.
+    pub(super) fn has_losses(&self, changes: &str) -> bool {
+        self.backup.destination.has_losses() || !self.lost_files(changes).is_empty()
+    }
+
+    /// Reports lost files, and schedules a new base if there are any. Call [`Self::scan`] next.
+    pub(super) fn report_losses(&mut self, changes: &str) {
+        let Backup { destination, metrics, reporter, .. } = &self.backup;
+        let mut losses = self.lost_files(changes);
+        losses.extend(destination.take_losses());
+        for file in losses {
+            self.is_replacement_due = true;
+            metrics.on_loss();
+            reporter.warn(&format!(
+                "{}: {file} is lost or damaged; saving a new base. Check for lifecycle rules and \
+                 cleanup jobs, and run 'kvraft backup --verify'",
+                destination.describe()
+            ));
+        }
+    }
+
+    /// Those of `changes` and the newest base that are gone.
+    fn lost_files(&self, changes: &str) -> BTreeSet<String> {
+        let base = self.newest.as_ref().map(|base| base_name(base.revision));
+        let names = base.into_iter().chain([changes.to_owned()]);
+        names.filter(|name| self.backup.destination.lacks(name)).collect()
     }
 
     pub(super) fn on_changes_written(&mut self, size_bytes: u64) {
@@ -165,7 +203,8 @@ impl Bases {
         // without the later changes.
         let auth = metadata.map(Metadata::auth_status).transpose()?;
         let is_outdated = |base: &Base| {
-            auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
+            self.is_replacement_due
+                || auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
                 || base.saved.elapsed().unwrap_or_default() >= self.policy.base_every
                 || self.changes_size_bytes >= base.size_bytes.max(CHANGES_SIZE_BYTES_MIN)
         };
@@ -190,6 +229,7 @@ impl Bases {
             Ok((base, message)) => {
                 self.backup.reporter.info(&message)?;
                 (self.newest, self.failure_count) = (Some(base), 0);
+                self.is_replacement_due = false;
                 return self.remove_expired();
             }
             Err(error) => error,
@@ -233,10 +273,9 @@ impl Bases {
             let age = self.backup.destination.saved_at(&base_name(**base)).map(|at| at.elapsed());
             age.is_ok_and(|age| age.is_ok_and(|age| age >= self.policy.keep))
         };
-        match archive.bases().iter().rfind(is_expired).copied() {
-            Some(needed) => Ok(archive.remove_before(needed)?),
-            None => Ok(()),
-        }
+        let Some(&needed) = archive.bases().iter().rfind(is_expired) else { return Ok(()) };
+        self.backup.destination.remove_lost_bases_before(needed);
+        Ok(archive.remove_before(needed)?)
     }
 }
 

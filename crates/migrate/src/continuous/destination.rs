@@ -7,8 +7,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::Result;
-use kvraft_base::{Disk, DiskFile};
+use anyhow::{Result, bail};
+use kvraft_backup::archive::{ArchiveWriter, Batch, Broken};
+use kvraft_base::{Disk, DiskErrorKind, DiskFile, Revision};
 use kvraft_client::Client;
 use kvraft_server::RealDisk;
 use tokio_util::sync::CancellationToken;
@@ -61,6 +62,36 @@ impl Destination {
         tokio::task::spawn_blocking(update).await?
     }
 
+    /// Appends a batch on a blocking thread, and returns its size. The cluster's state in it is
+    /// durable afterwards. A bucket defers a batch that only records the passing of time.
+    pub(super) async fn append(
+        self,
+        mut archive: ArchiveWriter,
+        batch: Batch,
+    ) -> Result<(ArchiveWriter, u64)> {
+        let state = |it: &ArchiveWriter| {
+            (it.place().revision, it.mark().revision, it.mark().metadata_version)
+        };
+        let before = state(&archive);
+        let append = move || {
+            let size_bytes = archive.append(batch)?;
+            anyhow::Ok((archive, size_bytes))
+        };
+        let update = move || match &self {
+            Self::Folder(_) => append(),
+            Self::Bucket(writer) => writer.update_or_defer(append, |(it, _)| state(it) == before),
+        };
+        tokio::task::spawn_blocking(update).await?
+    }
+
+    /// Makes all writes durable, and lets the next process start at once.
+    pub(super) async fn stop(self) -> Result<()> {
+        match self {
+            Self::Folder(_) => Ok(()),
+            Self::Bucket(writer) => tokio::task::spawn_blocking(move || writer.stop()).await?,
+        }
+    }
+
     /// Ends a backup in a bucket permanently. A folder has no such mark.
     pub(super) async fn close(self) -> Result<()> {
         match self {
@@ -73,15 +104,56 @@ impl Destination {
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Folder(disk) => disk.path().display().to_string(),
-            Self::Bucket(writer) => writer.disk().describe(),
+            Self::Bucket(writer) => writer.url(),
         }
     }
 
-    /// The advice for a backup whose newest files are damaged.
-    pub(super) fn repair_advice(&self) -> &'static str {
+    /// Records damage in the newest changes file. Fails if the operator must repair it.
+    pub(super) fn mark_damaged(&self, broken: &Broken) -> Result<()> {
         match self {
-            Self::Folder(_) => "Move the damaged file away to continue",
-            Self::Bucket(_) => "Continue with another prefix",
+            Self::Folder(_) => bail!("{broken}. Move the damaged file away to continue"),
+            Self::Bucket(writer) => Ok(writer.disk().mark_damaged(&broken.file)?),
+        }
+    }
+
+    /// Whether [`Self::take_losses`] would return a file.
+    pub(super) fn has_losses(&self) -> bool {
+        matches!(self, Self::Bucket(writer) if writer.disk().has_losses())
+    }
+
+    /// Returns the files of a bucket that were found lost or damaged since the last call.
+    pub(super) fn take_losses(&self) -> Vec<String> {
+        match self {
+            Self::Folder(_) => Vec::new(),
+            Self::Bucket(writer) => writer.disk().take_losses(),
+        }
+    }
+
+    /// The lowest revision of a base that follows all known damage, or `None` if the newest changes
+    /// file is damaged.
+    pub(super) fn intact_after(&self) -> Option<Revision> {
+        match self {
+            Self::Folder(_) => Some(Revision(0)),
+            Self::Bucket(writer) => writer.disk().intact_after(),
+        }
+    }
+
+    /// Expires the lost bases that a bucket still lists.
+    pub(super) fn remove_lost_bases_before(&self, revision: Revision) {
+        if let Self::Bucket(writer) = self {
+            writer.disk().remove_lost_bases_before(revision);
+        }
+    }
+
+    /// Whether a file of the archive is gone.
+    pub(super) fn lacks(&self, name: &str) -> bool {
+        self.disk().open(name).is_err_and(|error| error.kind == DiskErrorKind::NotFound)
+    }
+
+    /// Frees the name of a damaged changes file that starts after `revision`.
+    pub(super) fn remove_damaged(&self, revision: Revision) {
+        if let Self::Bucket(writer) = self {
+            writer.disk().remove_damaged(revision);
         }
     }
 

@@ -124,6 +124,16 @@ pub enum Refusal {
         /// Its peer addresses.
         addresses: String,
     },
+    /// This server would found an empty cluster, although it or a peer has `restore-from`.
+    #[error(
+        "it would found an empty cluster, but restore-from is set here or on a peer. To restore, \
+         start all members with that setting and with empty data directories. To create an empty \
+         cluster, remove it from all members"
+    )]
+    Restoring,
+    /// The cluster that this server was about to rejoin has lost its data too.
+    #[error("the other members now wait to restore a backup; start this server again to take part")]
+    RestoreBegan,
     /// `force-new-cluster` is set, but the directory is empty.
     #[error(
         "force-new-cluster is set, but there is no data to continue from. Mount or restore the \
@@ -231,7 +241,9 @@ impl Outcome {
     pub fn stops_server(&self) -> bool {
         matches!(
             self,
-            Self::Found(_) | Self::Wait(Missing::EtcdData) | Self::Refuse(Refusal::Started(_))
+            Self::Found(_)
+                | Self::Wait(Missing::EtcdData)
+                | Self::Refuse(Refusal::Started(_) | Refusal::Restoring)
         )
     }
 }

@@ -7,7 +7,7 @@ use kvraft_base::{
 };
 use kvraft_store::Directories;
 
-use super::{EtcdData, Settings};
+use super::{EtcdData, RestoreReport, Settings};
 use crate::{identity::PeerIdentity, policy::share_address};
 
 /// The result of querying peer addresses. A peer with several addresses responds several times.
@@ -19,6 +19,8 @@ pub struct Responses {
     pub callers: Vec<RunningPeer>,
     /// The servers that wait to adopt etcd's data, by address.
     pub adopting: Vec<(String, EtcdData)>,
+    /// The empty servers that wait to restore a backup, by address.
+    pub restoring: Vec<(String, RestoreReport)>,
     /// The addresses at which etcd runs.
     pub etcd: Vec<String>,
     /// The addresses that accepted the connection, but did not complete the handshake.

@@ -1,4 +1,6 @@
-use kvraft_base::{Index, MemberInfo, Members, MembersDraft, Position, Reader, Term, Writer};
+use kvraft_base::{
+    Index, MemberInfo, Members, MembersDraft, Position, Reader, Revision, Term, Writer,
+};
 use kvraft_kv::StateHeader;
 
 use super::*;
@@ -123,6 +125,65 @@ fn server_that_has_found_etcds_data_never_founds_a_cluster() {
                 assert!(outcome == Outcome::Wait(Missing::EtcdData) && outcome.stops_server());
             }
         }
+    }
+}
+
+#[test]
+fn no_empty_cluster_is_founded_while_a_member_has_restore_from() {
+    let restoring = vec![(address(2), RestoreReport::default())];
+    let beside = Responses { restoring, ..Responses::default() };
+    for disk in [DiskState::Empty, DiskState::Unused(ClusterId(8), MemberId(81))] {
+        for (has_restore, responses) in [(true, &Responses::default()), (false, &beside)] {
+            let outcome = decide(Settings { has_restore, ..rejoining() }, disk.clone(), responses);
+            assert!(outcome == Outcome::Refuse(Refusal::Restoring) && outcome.stops_server());
+        }
+    }
+}
+
+#[test]
+fn rejoining_server_exits_if_its_peers_begin_a_restore() {
+    let mut startup = Startup::new(Settings { has_restore: true, ..rejoining() }, DiskState::Empty);
+    assert!(matches!(startup.decide(&running([peer(2, 70)])), Outcome::Replace(_)));
+    let restoring = vec![(address(2), RestoreReport::default())];
+    let outcome = startup.decide(&Responses { restoring, ..Responses::default() });
+    assert_eq!(outcome, Outcome::Refuse(Refusal::RestoreBegan));
+}
+
+/// The step of member 1, which has a copy with the founding id 70, and settings that state its ids.
+fn restore_step(members: Members, responses: &Responses) -> RestoreStep {
+    let restore = Restore {
+        cluster: CLUSTER,
+        members,
+        derived: None,
+        start_revision: None,
+        accepts_remote_peers: false,
+    };
+    let copy = RestoredCopy { attempt: 1, cluster: CLUSTER, founding: 70, revision: Revision(9) };
+    let own = RestoreReport { member: MemberId(1), copy: Some(copy), ..RestoreReport::default() };
+    restore.decide(&own, &InboundPeers::default(), responses)
+}
+
+#[test]
+fn restored_copy_is_committed_only_if_the_started_peers_have_not_met_its_member() {
+    let step = |peers: [RunningPeer; 2]| restore_step(members(), &running(peers));
+    assert!(matches!(step([peer(2, 70), peer(3, 70)]), RestoreStep::Commit(_)));
+    assert!(matches!(step([peer(2, 0), peer(3, 0)]), RestoreStep::Wait(_)));
+    assert_eq!(step([peer(2, 71), peer(3, 71)]), RestoreStep::Skip);
+    let mut witness = peer(3, 70);
+    witness.identity.directories.insert(MemberId(1), 10);
+    assert_eq!(step([peer(2, 70), witness]), RestoreStep::Skip);
+}
+
+#[test]
+fn stated_cluster_id_prevents_a_restore() {
+    let step = restore_step(Members::new([MemberId(1)]).unwrap(), &Responses::default());
+    assert_eq!(step, RestoreStep::Wait(RestoreWait::ExplicitIds));
+}
+
+#[test]
+fn joining_or_forced_server_ignores_restore_from() {
+    for settings in [forcing(), Settings { role: Role::Joiner, ..settings() }] {
+        assert!(Restore::reason_to_ignore(&settings, true).is_some());
     }
 }
 

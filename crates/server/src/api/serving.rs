@@ -69,7 +69,12 @@ impl Ports {
     }
 
     /// Responds to probes as a server that is alive but not ready, until the future is dropped.
-    pub(crate) async fn serve_unready(self, tls: Option<Acceptor>, client_cert_auth: bool) {
+    pub(crate) async fn serve_unready(
+        self,
+        tls: Option<Acceptor>,
+        client_cert_auth: bool,
+        reason: &'static str,
+    ) {
         let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, client_cert_auth)));
         let accept = |ports: Vec<(Port, TlsMode)>, permits: ConnectionPermits| {
             let accept = |(port, mode)| accept::clients(port, mode, gate.clone(), &permits).boxed();
@@ -77,7 +82,8 @@ impl Ports {
         };
         let clients = accept(self.clients, ConnectionPermits::new());
         let metrics = accept(self.metrics, ConnectionPermits::of_probes());
-        connections::serve_unready(stream::select_all(clients.into_iter().chain(metrics))).await;
+        let accepted = stream::select_all(clients.into_iter().chain(metrics));
+        connections::serve_unready(accepted, reason).await;
     }
 
     /// Serves until the server stops.

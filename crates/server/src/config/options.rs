@@ -12,6 +12,7 @@ mod value;
 
 use std::time::Duration;
 
+use kvraft_base::Revision;
 use kvraft_replica::VersionHold;
 use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
@@ -214,6 +215,40 @@ declare_options! {
         help: "at startup, if this server's member was removed and its peer address was added \
                again, set the data aside and join as the new member; set by \
                `--initial-cluster-state=existing`",
+    }
+    restore_from: String {
+        key: "restore-from",
+        default: "",
+        etcd_flag: Some("restore-from"),
+        help: "a backup, as a path or `s3://BUCKET/NAME`, that the initial members restore once \
+               all of them are empty. The restore flags are additions to etcd's",
+    }
+    restore_at: String {
+        key: "restore-at",
+        default: "",
+        etcd_flag: Some("restore-at"),
+        help: "for a continuous backup: restore the last revision before this time, such as \
+               `2026-12-20T14:05:00Z`",
+    }
+    restore_revision: Option<Revision> {
+        key: "restore-revision",
+        default: "0",
+        etcd_flag: Some("restore-revision"),
+        help: "for a continuous backup: restore this revision; 0 is the latest",
+    }
+    restore_approximate_auth: bool {
+        key: "restore-approximate-auth",
+        default: "false",
+        etcd_flag: Some("restore-approximate-auth"),
+        help: "for a continuous backup: use the nearest known users and roles if the exact ones \
+               are unknown",
+    }
+    restore_start_revision: Option<Revision> {
+        key: "restore-start-revision",
+        default: "0",
+        etcd_flag: Some("restore-start-revision"),
+        help: "the lowest first revision of the restored cluster, if the clocks cannot be trusted. \
+               It must exceed all that clients have seen, so it is valid for one restore",
     }
     root_password_file: String {
         key: "root-password-file",

@@ -79,6 +79,7 @@ pub(super) fn size_text(size: u64) -> String {
 pub(super) fn text_of(value: toml::Value) -> String {
     match value {
         toml::Value::String(text) => text,
+        toml::Value::Datetime(time) => time.to_string(),
         other => other.to_string(),
     }
 }

@@ -9,6 +9,8 @@ mod queries;
 mod reclaim;
 mod rejoiner;
 mod replace;
+mod restore;
+mod restore_job;
 mod waiting;
 
 use std::{
@@ -36,6 +38,7 @@ pub use self::{
     founder::Founder,
     monitor::Restart,
     rejoiner::{DataLoss, Rejoiner},
+    restore_job::{BackupReader, RestoreJob},
 };
 use super::{
     root_password,
@@ -242,6 +245,7 @@ impl Starter {
         settings.force_new_cluster = self.options.0.force_new_cluster;
         settings.member_directory = self.options.0.member_directory;
         settings.rejoin_if_added = self.options.0.rejoin_if_added;
+        settings.has_restore = !self.options.0.restore_from.is_empty();
         let founder = self.founder.as_ref().filter(|_| settings.role != Role::Joiner);
         settings.derived = founder.and_then(|founder| founder.derived_ids(config));
         self.queries.configure(config, settings.may_rejoin())

@@ -298,16 +298,23 @@ fn open_all(folder: &Path, suffix: &str) -> Result<Vec<Box<dyn DiskFile>>, DiskE
     disk.list("")?.iter().filter(|name| name.ends_with(suffix)).map(|it| disk.open(it)).collect()
 }
 
-/// Whether an adoption has passed its commit point, but is not complete.
+/// Whether an adoption or a restore has passed its commit point, but is not complete.
 pub(super) fn is_committing(member: &Path) -> bool {
     exists(&member.join(ADOPTED)) && !guard::has_etcd_snap(member)
 }
 
-/// Completes an adoption that has passed its commit point. The caller holds the lock in `member`.
+/// Completes a committed adoption or restore. The caller holds the lock in `member`.
 pub(super) fn complete_adoption(data_dir: &Path, member: &Path) -> Result<(), DiskError> {
     let adopted = member.join(ADOPTED);
     if exists(&adopted.join(COLLECTED)) {
         move_etcd_files(data_dir, member)?;
+    }
+    // The guard must be durable before the identity.
+    for name in [SNAP, WAL] {
+        let (from, to) = (adopted.join(name), member.join(name));
+        if exists(&from) && !exists(&to) {
+            move_durably(&from, &to).map_err(|error| failure("move", &from, &error))?;
+        }
     }
     let names = RealDisk::inspect_folder(&adopted)?.list("")?;
     for name in names.iter().filter(|name| ![RECORD, LOCK_FILE, WAL].contains(&name.as_str())) {

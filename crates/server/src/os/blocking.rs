@@ -7,6 +7,7 @@ use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::Semaphore,
 };
+use tokio_util::sync::CancellationToken;
 
 /// The size from which a response is converted off the async runtime. Smaller responses take only
 /// milliseconds.
@@ -28,6 +29,15 @@ pub(crate) fn run_blocking<R>(work: impl FnOnce() -> R) -> R {
 pub(crate) async fn on_thread<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
     let result = tokio::task::spawn_blocking(work).await;
     result.expect("file operations return an error instead of panicking")
+}
+
+/// Runs blocking file I/O on its own thread. If the future is dropped, the token is cancelled.
+pub(crate) async fn run_cancellable<T: Send + 'static>(
+    work: impl FnOnce(&CancellationToken) -> T + Send + 'static,
+) -> T {
+    let cancelled = CancellationToken::new();
+    let _cancel_on_drop = cancelled.clone().drop_guard();
+    on_thread(move || work(&cancelled)).await
 }
 
 /// Encodes or converts a response, off the runtime if it is large.

@@ -266,6 +266,8 @@ async fn handshake(
         HelloResponse::Members(..)
         | HelloResponse::Replaced(_)
         | HelloResponse::Adopting(_)
+        | HelloResponse::Restoring(_)
+        | HelloResponse::Restored(..)
         | HelloResponse::Database(_) => {
             Err(DecodeError::Unknown { what: "answer", value: answer.encode()[0].into() }.into())
         }

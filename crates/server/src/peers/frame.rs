@@ -26,6 +26,9 @@
 //!          u8 16 | `EtcdData`       in place of 5, from a server that waits to adopt etcd's data
 //!          u8 17 | u64 size         only to a request for etcd's database, which follows in frames
 //!          u8 18                    the acceptor has forced a new cluster without the dialer
+//!          u8 19 | `RestoreReport`  in place of 5, from a server that waits to restore a backup
+//!          u8 20 | `RestoredCopy` | u32 count | count times: u32 length | path | u64 size
+//!                                   only to a request for restored files, which follow in frames
 //! ```
 //! All numbers are little-endian. A greeting to member 0 requests the member list, for joining.
 //! Earlier builds reject it.
@@ -39,7 +42,10 @@ use kvraft_base::{
 };
 use kvraft_proto::etcdserverpb::MemberListResponse;
 pub use kvraft_replica::ConnectionKind;
-use kvraft_replica::{PeerIdentity, startup::EtcdData};
+use kvraft_replica::{
+    PeerIdentity,
+    startup::{EtcdData, RestoreReport, RestoredCopy},
+};
 use prost::Message as _;
 
 use super::{Introduction, Replaced};
@@ -58,7 +64,7 @@ const PROTOCOL_IDENTITY: u32 = 4;
 pub(super) const FEATURES: u64 = 0;
 /// In a greeting to member 0: requests that the sending member be replaced.
 pub(super) const FEATURE_REPLACE: u64 = 1;
-/// In a greeting to member 0: requests etcd's database from a server that waits to adopt it.
+/// In a greeting to member 0: requests etcd's database or the restored files of a waiting server.
 pub(super) const FEATURE_FETCH: u64 = 2;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"kvrp");
@@ -277,6 +283,8 @@ pub(super) enum HelloResponse {
     Adopting(Box<EtcdData>),
     Database(u64),
     Abandoned,
+    Restoring(RestoreReport),
+    Restored(RestoredCopy, Vec<(String, u64)>),
 }
 
 impl HelloResponse {
@@ -313,6 +321,14 @@ impl HelloResponse {
                 encode_introduction(writer.u8(6).u64(member.0), introduction);
             }
             Self::Adopting(data) => data.encode(writer.u8(16)),
+            Self::Restoring(report) => report.encode(writer.u8(19)),
+            Self::Restored(copy, files) => {
+                copy.encode(writer.u8(20));
+                writer.count(files.len());
+                for (path, size) in files {
+                    writer.bytes(path.as_bytes()).u64(*size);
+                }
+            }
             Self::Abandoned => {
                 writer.u8(18);
             }
@@ -350,6 +366,10 @@ impl HelloResponse {
             16 => Ok(Self::Adopting(Box::new(EtcdData::decode(&mut reader)?))),
             17 => Ok(Self::Database(reader.u64("database size")?)),
             18 => Ok(Self::Abandoned),
+            19 => Ok(Self::Restoring(RestoreReport::decode(&mut reader)?)),
+            20 => {
+                Ok(Self::Restored(RestoredCopy::decode(&mut reader)?, decode_files(&mut reader)?))
+            }
             other => Err(DecodeError::Unknown { what: "answer", value: u64::from(other) }),
         }
     }
@@ -363,6 +383,18 @@ fn decode_introduction(reader: &mut Reader) -> Result<Introduction, DecodeError>
     let (index, list) = (Index(reader.u64("index")?), reader.bytes("members")?);
     let malformed = |_| DecodeError::Unknown { what: "members", value: 5 };
     Ok(Introduction { index, list: MemberListResponse::decode(list).map_err(malformed)? })
+}
+
+/// Decodes paths and sizes. The receiver creates these files, so any other path is an error.
+fn decode_files(reader: &mut Reader) -> Result<Vec<(String, u64)>, DecodeError> {
+    let mut files = Vec::new();
+    for _ in 0..reader.count("files", 12)? {
+        let bytes = reader.bytes("path")?;
+        let path = str::from_utf8(&bytes).ok().filter(|path| kvraft_store::is_state_file(path));
+        let unknown = DecodeError::Unknown { what: "path", value: bytes.len() as u64 };
+        files.push((path.ok_or(unknown)?.to_owned(), reader.u64("file size")?));
+    }
+    Ok(files)
 }
 
 fn decode_reason(reader: &mut Reader) -> Result<String, DecodeError> {

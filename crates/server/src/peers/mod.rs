@@ -57,6 +57,7 @@ mod queue;
 mod replace;
 mod roster;
 mod standby;
+mod transfer;
 
 pub use frame::{ConnectionKind, LeaseTerms};
 pub(crate) use identity::Description;
@@ -65,7 +66,8 @@ pub use probe::{ask_directories, ask_members, probe_peer};
 pub(crate) use replace::{Replaced, request_replacement};
 use roster::Roster;
 pub use roster::{Introduction, Peers};
-pub(crate) use standby::{FetchError, Standby, fetch_database};
+pub(crate) use standby::{RestoreState, Standby};
+pub(crate) use transfer::{FetchError, fetch_database, fetch_restored};
 
 use crate::{
     net::listener::{Port, tcp},

@@ -15,7 +15,7 @@
 use std::{io::ErrorKind, time::Duration};
 
 use kvraft_base::{ClusterId, Index, MemberId};
-use kvraft_replica::startup::EtcdData;
+use kvraft_replica::startup::{EtcdData, RestoreReport};
 use kvraft_tls::TlsSettings;
 use tokio::time;
 use tokio_tungstenite::tungstenite::{self, http::StatusCode};
@@ -61,6 +61,7 @@ pub async fn probe_peer(
 pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Introduction>, String> {
     match request_members(address, tls).await? {
         HelloResponse::Members(introduction, _) => Ok(Some(introduction)),
+        HelloResponse::Restoring(_) => Err("it has no data, and waits to restore a backup".into()),
         _ => Ok(None),
     }
 }
@@ -85,6 +86,7 @@ async fn request_members(address: &str, tls: &TlsSettings) -> Result<HelloRespon
 pub(crate) enum Responder {
     Running(Box<Description>),
     Adopting(Box<EtcdData>),
+    Restoring(RestoreReport),
     Etcd,
     /// A server that is paused, has other TLS settings, or is too old to serve a member list.
     Unidentified,
@@ -98,6 +100,7 @@ pub(crate) async fn identify(address: &str, member: MemberId, tls: Option<&PeerT
             Responder::Running(Box::new(description(member, introduction, identity)))
         }
         Ok(HelloResponse::Adopting(data)) => Responder::Adopting(data),
+        Ok(HelloResponse::Restoring(report)) => Responder::Restoring(report),
         Err(DialError::Socket(tungstenite::Error::Http(response)))
             if response.status() == StatusCode::NOT_FOUND =>
         {

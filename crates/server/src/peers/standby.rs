@@ -1,45 +1,58 @@
-//! The peer port of a server that waits to adopt etcd's data.
+//! The peer port of a server that waits to adopt etcd's data or to restore a backup.
 //!
-//! A waiting server reports its [`EtcdData`] in place of a member list, and sends its database to a
-//! voter that asks for it. It refuses every other greeting.
+//! A waiting server reports its state in place of a member list, and sends its files to a voter
+//! that asks for them. It refuses every other greeting.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use futures::{SinkExt as _, StreamExt as _};
-use kvraft_base::{ClusterId, DiskError, DiskFile, MemberId};
-use kvraft_replica::startup::EtcdData;
+use kvraft_base::{Disk as _, MemberId, Members};
+use kvraft_replica::startup::{EtcdData, InboundPeers, RestoreReport};
 use tokio::{sync::watch, task::JoinSet};
-use tokio_tungstenite::tungstenite::Message;
 
 use super::{
     PeerTls,
     accept::{read_hello, send_answer},
-    connect::{STEP_TIMEOUT_MIN, Timeouts, exchange_hello},
-    frame::{FEATURE_FETCH, Hello, HelloResponse, seal, unseal},
-    timeout_without_progress,
+    dial::Socket,
+    frame::{FEATURE_FETCH, Hello, HelloResponse},
+    transfer::Transfer,
 };
 use crate::{
-    disk::etcd::EtcdDirectory,
-    net::listener::{Listener, Port, Socket},
-    os::blocking::run_blocking,
+    disk::{RealDisk, etcd::EtcdDirectory},
+    net::listener::{self, Listener, Port},
+    observe::logs::hex,
+    os::wall_ms,
 };
 
 const CONNECTION_COUNT_MAX: usize = 64;
-const CHUNK_SIZE_BYTES: u64 = 256 << 10;
-/// A transfer fails if no byte moves for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state that a waiting server offers to its peers.
 #[derive(Clone)]
-pub(crate) struct Standby {
-    pub(crate) directory: Arc<EtcdDirectory>,
-    pub(crate) data: watch::Receiver<EtcdData>,
-    pub(crate) tls: Option<Arc<PeerTls>>,
+pub(crate) enum Standby {
+    Adopting(Arc<EtcdDirectory>, watch::Receiver<EtcdData>),
+    Restoring(watch::Sender<RestoreState>),
+}
+
+/// The state that a restoring server shares with its peer port.
+#[derive(Clone)]
+pub(crate) struct RestoreState {
+    pub(crate) report: RestoreReport,
+    /// The members that may fetch the copy.
+    pub(crate) members: Members,
+    /// The folder of the reported copy. A handle never leads to the files of a later copy.
+    pub(crate) files: Option<RealDisk>,
+    pub(crate) inbound: InboundPeers,
+}
+
+impl RestoreState {
+    /// The report, with the current time.
+    pub(crate) fn current_report(&self) -> RestoreReport {
+        RestoreReport { wall_ms: wall_ms(), ..self.report }
+    }
 }
 
 impl Standby {
     /// Serves until the future is dropped.
-    pub(crate) async fn serve(self, ports: Vec<Port>) {
+    pub(crate) async fn serve(self, ports: Vec<Port>, tls: Option<Arc<PeerTls>>) {
         let (mut listener, mut connections) = (Listener::new(ports, "peers"), JoinSet::new());
         loop {
             tokio::select! {
@@ -47,73 +60,85 @@ impl Standby {
                     tracing::debug!("peer connection failed: {error:#}");
                 },
                 (stream, _) = listener.accept(), if connections.len() < CONNECTION_COUNT_MAX => {
-                    connections.spawn(self.clone().respond(stream));
+                    connections.spawn(self.clone().respond(stream, tls.clone()));
                 }
             }
         }
     }
 
-    async fn respond(self, stream: Socket) -> anyhow::Result<()> {
-        let (mut socket, hello) = read_hello(self.tls.as_deref(), stream).await?;
-        let data = self.data.borrow().clone();
-        let is_voter = data.ids.is_some_and(|(cluster, _)| cluster == hello.cluster)
-            && data.members.as_ref().is_some_and(|members| members.is_voter(hello.from));
-        let database = self.directory.database();
-        let response = match (hello.to, hello.features) {
-            (MemberId::ZERO, 0) => HelloResponse::Adopting(Box::new(data)),
-            (MemberId::ZERO, FEATURE_FETCH) if is_voter => {
-                HelloResponse::Database(database.size()?)
+    async fn respond(
+        self,
+        stream: listener::Socket,
+        tls: Option<Arc<PeerTls>>,
+    ) -> anyhow::Result<()> {
+        let (socket, hello) = read_hello(tls.as_deref(), stream).await?;
+        match self {
+            Self::Adopting(directory, data) => {
+                let data = data.borrow().clone();
+                respond_adopting(socket, &hello, &directory, data).await
             }
-            _ => HelloResponse::Refused { reason: "it has not adopted etcd's data yet".to_owned() },
-        };
-        send_answer(&mut socket, &response).await?;
-        if let HelloResponse::Database(size) = response {
-            let moved = socket.get_ref().moved();
-            for number in 0..size.div_ceil(CHUNK_SIZE_BYTES) {
-                let offset = number * CHUNK_SIZE_BYTES;
-                let length = usize::try_from(CHUNK_SIZE_BYTES.min(size - offset))?;
-                let frame = seal(number + 1, &database.read_vec(offset, length)?);
-                let send = socket.send(Message::Binary(frame));
-                timeout_without_progress(&moved, STALL_TIMEOUT, send).await??;
+            Self::Restoring(state) => {
+                if hello.to != MemberId::ZERO {
+                    state.send_modify(|state| {
+                        state.inbound.record(&state.members, &hello.addresses);
+                    });
+                }
+                let state = state.borrow().clone();
+                respond_restoring(socket, &hello, state).await
             }
         }
-        Ok(tokio::time::timeout(STALL_TIMEOUT, socket.close(None)).await??)
     }
 }
 
-/// The reason why a database was not fetched.
-pub(crate) enum FetchError {
-    /// A retry may succeed.
-    Peer(String),
-    Disk(DiskError),
-}
-
-/// Copies the etcd database of the server at `address` into `file`. `progress` receives the size of
-/// each chunk.
-pub(crate) async fn fetch_database(
-    address: &str,
-    tls: Option<&PeerTls>,
-    (cluster, member): (ClusterId, MemberId),
-    file: &dyn DiskFile,
-    mut progress: impl FnMut(u64),
-) -> Result<(), FetchError> {
-    let failed = |error: &dyn ToString| FetchError::Peer(error.to_string());
-    let hello = Hello { features: FEATURE_FETCH, ..Hello::new(cluster, member, MemberId::ZERO) };
-    let exchange = exchange_hello(address, tls, &hello, Timeouts::each(STEP_TIMEOUT_MIN)).await;
-    let (mut socket, HelloResponse::Database(size)) = exchange.map_err(|it| failed(&it))? else {
-        return Err(failed(&"it no longer offers etcd's database"));
+async fn respond_adopting(
+    mut socket: Socket,
+    hello: &Hello,
+    directory: &EtcdDirectory,
+    data: EtcdData,
+) -> anyhow::Result<()> {
+    let is_voter = data.ids.is_some_and(|(cluster, _)| cluster == hello.cluster)
+        && data.members.as_ref().is_some_and(|members| members.is_voter(hello.from));
+    let database = directory.database();
+    let response = match (hello.to, hello.features) {
+        (MemberId::ZERO, 0) => HelloResponse::Adopting(Box::new(data)),
+        (MemberId::ZERO, FEATURE_FETCH) if is_voter => HelloResponse::Database(database.size()?),
+        _ => HelloResponse::Refused { reason: "it has not adopted etcd's data yet".to_owned() },
     };
-    let (moved, mut offset, mut number) = (socket.get_ref().moved(), 0, 0);
-    while offset < size {
-        let message = timeout_without_progress(&moved, STALL_TIMEOUT, socket.next()).await;
-        let Ok(Some(Ok(Message::Binary(frame)))) = message else {
-            return Err(failed(&"the transfer was interrupted"));
-        };
-        number += 1;
-        let chunk = unseal(number, frame).map_err(|error| failed(&error))?;
-        run_blocking(|| file.write_at(offset, &chunk)).map_err(FetchError::Disk)?;
-        offset += chunk.len() as u64;
-        progress(chunk.len() as u64);
+    send_answer(&mut socket, &response).await?;
+    let mut transfer = Transfer::new(socket);
+    if let HelloResponse::Database(size) = response {
+        transfer.send(database, size).await?;
     }
-    Ok(())
+    transfer.close().await
+}
+
+async fn respond_restoring(
+    mut socket: Socket,
+    hello: &Hello,
+    state: RestoreState,
+) -> anyhow::Result<()> {
+    let is_voter = state.members.is_voter(hello.from);
+    let copy = state.report.copy.filter(|copy| is_voter && copy.cluster == hello.cluster);
+    let response = match (hello.to, hello.features, copy.zip(state.files.as_ref())) {
+        (MemberId::ZERO, 0, _) => HelloResponse::Restoring(state.current_report()),
+        (MemberId::ZERO, FEATURE_FETCH, Some((copy, disk))) => {
+            tracing::info!(member = %hex(hello.from), "sending the restored data");
+            let mut files = Vec::new();
+            for path in kvraft_store::state_files(disk)? {
+                let size = disk.open(&path)?.size()?;
+                files.push((path, size));
+            }
+            HelloResponse::Restored(copy, files)
+        }
+        _ => HelloResponse::Refused { reason: "it has no data yet; see its log".to_owned() },
+    };
+    send_answer(&mut socket, &response).await?;
+    let mut transfer = Transfer::new(socket);
+    if let (HelloResponse::Restored(_, files), Some(disk)) = (response, state.files) {
+        for (path, size) in files {
+            let file = disk.open(&path)?;
+            transfer.send(&*file, size).await?;
+        }
+    }
+    transfer.close().await
 }

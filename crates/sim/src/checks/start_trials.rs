@@ -3,12 +3,13 @@
 //!
 //! A trial receives the responses of the run's servers that its machine can reach during the
 //! faults. It does not carry out the decision, so it never changes the run. The adoption of etcd's
-//! data and the root password precede a cluster, so their trials have their own crashes.
+//! data, a restore and the root password precede a cluster, so their trials have their own faults.
 
 mod adoption;
 mod etcd_cluster;
 mod founders;
 mod joiners;
+mod restore;
 mod root_password;
 mod scene;
 
@@ -26,8 +27,9 @@ use crate::{
 type Trial = fn(&Scene<'_>, &mut Prng) -> Result<(), String>;
 
 const ADOPTED: &str = "trial adoption of etcd's data completed";
+const RESTORED: &str = "trial restore completed";
 const TRIED: &str = "trial start";
-pub(super) const COUNTERS: &[&str] = &[TRIED, ADOPTED];
+pub(super) const COUNTERS: &[&str] = &[TRIED, ADOPTED, RESTORED];
 
 const TRIALS: [Trial; 6] = [
     founders::try_empty,
@@ -73,7 +75,9 @@ impl Observer for StartTrials {
             }
             Notice::Stage(Stage::Quorum) => root_password::try_starts(&mut self.prng)
                 .and_then(|()| adoption::try_adoption(&mut self.prng))
-                .map(|is_adopted| out.counts.add(ADOPTED, is_adopted.into())),
+                .map(|is_adopted| out.counts.add(ADOPTED, is_adopted.into()))
+                .and_then(|()| restore::try_restores(&mut self.prng))
+                .map(|count| out.counts.add(RESTORED, count)),
             _ => return,
         };
         if let Err(detail) = result {

@@ -1,5 +1,6 @@
 //! Operations on a data directory that no server is using.
 
+pub(crate) mod copy;
 pub(crate) mod dump;
 pub(crate) mod format;
 pub(crate) mod new_cluster;

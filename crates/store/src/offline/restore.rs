@@ -36,6 +36,16 @@ impl RestoreWriter {
     /// # Errors
     /// The same as [`crate::format`].
     pub fn begin(disk: &dyn Disk) -> Result<Self, OpenError> {
+        let mut writer = Self::begin_without_segments(disk)?;
+        writer.fill.enable_segments()?;
+        Ok(writer)
+    }
+
+    /// As [`Self::begin`], for a cluster version whose builds cannot read record segments.
+    ///
+    /// # Errors
+    /// The same as [`crate::format`].
+    pub fn begin_without_segments(disk: &dyn Disk) -> Result<Self, OpenError> {
         if disk.list("")?.iter().any(|name| name != RESTORE_MARKER_PATH && name != LOST_AND_FOUND) {
             prepare(disk)?;
         }
@@ -45,9 +55,7 @@ impl RestoreWriter {
         disk.sync_dir("")?;
         disk.create_dir(journal::DIR)?;
         disk.sync_dir("")?;
-        let mut fill = TableBuilder::begin(disk, TABLE_TEMP_PATH, &Options::default())?;
-        // Record segments can be used, because restored data always has the newest cluster version.
-        fill.enable_segments()?;
+        let fill = TableBuilder::begin(disk, TABLE_TEMP_PATH, &Options::default())?;
         Ok(Self { disk: disk.handle(), fill })
     }
 

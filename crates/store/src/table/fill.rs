@@ -112,4 +112,4 @@ impl Leftovers {
 }
 
 /// Bytes of rows written per transaction. Bounds memory use.
-const BATCH_BYTES: usize = 32 * 1024 * 1024;
+const BATCH_BYTES: usize = 4 * 1024 * 1024;

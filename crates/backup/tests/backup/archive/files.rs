@@ -2,7 +2,7 @@
 
 use kvraft_backup::{
     BackupError,
-    archive::{Accuracy, Archive, ArchiveError, base_name},
+    archive::{Accuracy, Archive, ArchiveError, ArchiveWriter, base_name},
 };
 use kvraft_base::{Disk, LeaseId, Prng, Revision, Writer, checksum_seeded};
 use kvraft_kv::{CompactRequest, Request};
@@ -103,6 +103,23 @@ fn resumed_backup_fetches_truncated_changes_again() {
     file.set_len(file.size().unwrap() - 30).unwrap();
     Backup::open(&mut cluster, &folder).unwrap().catch_up(&mut cluster);
     assert_eq!(&restored(&folder, None).unwrap(), cluster.state_at(cluster.now_ms));
+}
+
+/// A resumed backup would otherwise cut off the rest of the file.
+#[test]
+fn failed_read_is_not_taken_for_the_end_of_the_changes() {
+    let (_, folder, _) = sample();
+    for read_count in 1.. {
+        let copy = folder.copy();
+        copy.arm_read_failure(read_count);
+        let chosen = Archive::open(&copy).unwrap().choose(None).map(drop);
+        let outcome = chosen.and_then(|()| ArchiveWriter::resume(&copy));
+        assert!(logs(&folder).iter().all(|name| copy.peek_size(name) == folder.peek_size(name)));
+        assert_eq!(outcome.is_err(), copy.take_read_failure(), "read {read_count}");
+        if outcome.is_ok() {
+            break;
+        }
+    }
 }
 
 #[test]

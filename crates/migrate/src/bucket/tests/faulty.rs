@@ -1,19 +1,24 @@
-//! One process's connection to a bucket in memory, with seeded faults.
+//! One process's connection to a bucket in memory, with seeded faults. A request yields before
+//! and after it takes effect.
 
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
-use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::BoxStream};
+use futures::{
+    FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream::BoxStream,
+};
 use kvraft_base::Prng;
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartId, MultipartUpload,
-    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMultipartOptions, PutOptions, PutPayload,
-    PutResult, Result,
+    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions,
+    PutPayload, PutResult, Result,
+    list::{PaginatedListOptions, PaginatedListResult, PaginatedListStore},
     memory::InMemory,
     multipart::{MultipartStore, PartId},
     path::Path,
 };
 use parking_lot::Mutex;
+use tokio::task::yield_now;
 
 #[derive(Clone)]
 pub(super) struct Faulty {
@@ -22,20 +27,38 @@ pub(super) struct Faulty {
 }
 
 pub(super) struct Faults {
-    prng: Prng,
+    /// `None` for a connection that loses no request.
+    prng: Option<Prng>,
     /// The number of requests after which the process counts as killed.
     pub(super) request_count_max: u64,
-    pub(super) ignores_conditions: bool,
+    pub(super) quirk: Option<Quirk>,
     /// Requests that have failed for their sender, and may still arrive.
     pub(super) delayed: Vec<BoxFuture<'static, ()>>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Quirk {
+    IgnoresConditions,
+    /// Sends ETags in quotes, but matches them only without.
+    MatchesUnquotedETags,
+    ListsInReverse,
+    DeniesReads,
+}
+
 impl Faulty {
     pub(super) fn new(objects: &Arc<InMemory>, seed: u64) -> Self {
-        let (prng, delayed) = (Prng::new(seed), Vec::new());
-        let faults =
-            Faults { prng, request_count_max: u64::MAX, ignores_conditions: false, delayed };
+        let link = Self::reliable(objects, None);
+        link.faults.lock().prng = Some(Prng::new(seed));
+        link
+    }
+
+    pub(super) fn reliable(objects: &Arc<InMemory>, quirk: Option<Quirk>) -> Self {
+        let faults = Faults { prng: None, request_count_max: u64::MAX, quirk, delayed: Vec::new() };
         Self { objects: Arc::clone(objects), faults: Arc::new(faults.into()) }
+    }
+
+    fn has(&self, quirk: Quirk) -> bool {
+        self.faults.lock().quirk == Some(quirk)
     }
 
     async fn send<T: 'static, F: Future<Output = Result<T>> + Send + 'static>(
@@ -50,15 +73,18 @@ impl Faulty {
             faults.request_count_max =
                 faults.request_count_max.checked_sub(1).ok_or_else(failure)?;
             let bound = if faults.request_count_max == 0 { 3 } else { 16 };
-            faults.prng.below(bound)
+            faults.prng.as_mut().map(|prng| prng.below(bound))
         };
+        yield_now().await;
+        let mut response = Err(failure());
         match fault {
-            0 => {}
-            1 => drop(request.await),
-            2 => self.faults.lock().delayed.push(request.map(drop).boxed()),
-            _ => return request.await,
+            Some(0) => {}
+            Some(1) => drop(request.await),
+            Some(2) => self.faults.lock().delayed.push(request.map(drop).boxed()),
+            _ => response = request.await,
         }
-        Err(failure())
+        yield_now().await;
+        response
     }
 }
 
@@ -77,11 +103,20 @@ impl fmt::Display for Faulty {
 #[async_trait]
 impl ObjectStore for Faulty {
     async fn put_opts(&self, path: &Path, body: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        let opts = if self.faults.lock().ignores_conditions { PutOptions::default() } else { opts };
+        let mut opts =
+            if self.has(Quirk::IgnoresConditions) { PutOptions::default() } else { opts };
+        if let PutMode::Update(version) = &mut opts.mode
+            && self.has(Quirk::MatchesUnquotedETags)
+        {
+            version.e_tag = version.e_tag.take().map(|it| format!("\"{it}\""));
+        }
         self.send(path, |it, path| async move { it.put_opts(&path, body, opts).await }).await
     }
 
     async fn get_opts(&self, path: &Path, opts: GetOptions) -> Result<GetResult> {
+        if self.has(Quirk::DeniesReads) {
+            return Err(Error::PermissionDenied { path: path.to_string(), source: "403".into() });
+        }
         self.send(path, |it, path| async move { it.get_opts(&path, opts).await }).await
     }
 
@@ -99,8 +134,8 @@ impl ObjectStore for Faulty {
         async move { this.send(&Path::default(), delete).await }.into_stream().boxed()
     }
 
-    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.objects.list(prefix)
+    fn list(&self, _: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        unreachable!("listings are read in pages")
     }
 
     async fn put_multipart_opts(
@@ -117,6 +152,33 @@ impl ObjectStore for Faulty {
 
     async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
         unreachable!("objects are never copied")
+    }
+}
+
+#[async_trait]
+impl PaginatedListStore for Faulty {
+    async fn list_paginated(
+        &self,
+        start: Option<&str>,
+        options: PaginatedListOptions,
+    ) -> Result<PaginatedListResult> {
+        let list = |it: Arc<InMemory>, _| it.list(None).try_collect::<Vec<_>>();
+        let mut objects = self.send(&Path::default(), list).await?;
+        let is_reversed = self.has(Quirk::ListsInReverse);
+        objects.retain(|object| {
+            let key = object.location.as_ref();
+            let follows = |last: &str| if is_reversed { key < last } else { key > last };
+            key.starts_with(start.unwrap()) && options.page_token.as_deref().is_none_or(follows)
+        });
+        if is_reversed {
+            objects.reverse();
+        }
+        let count = options.max_keys.unwrap_or(1000);
+        let page_token = (objects.len() > count).then(|| objects[count - 1].location.to_string());
+        objects.truncate(count);
+        let result =
+            ListResult { objects, common_prefixes: Vec::new(), extensions: options.extensions };
+        Ok(PaginatedListResult { result, page_token })
     }
 }
 

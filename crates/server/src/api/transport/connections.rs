@@ -56,34 +56,40 @@ pub(in crate::api) async fn serve_probes(
 }
 
 /// Serves a port of a server that has no replica yet, until the future is dropped.
-pub(in crate::api) async fn serve_unready(connections: impl Stream<Item = Connection>) {
+pub(in crate::api) async fn serve_unready(
+    connections: impl Stream<Item = Connection>,
+    reason: &'static str,
+) {
     let never = CancellationToken::new();
-    let probe = |request| std::future::ready(respond_unready(&request));
+    let probe = move |request| std::future::ready(respond_unready(&request, reason));
     let serve = |connection| serve_http(connection, probe, never.clone());
     spawn_each(connections.map(serve), &never).await;
 }
 
-/// Passes liveness probes, so that a supervisor does not end a long adoption. gRPC clients treat
-/// the status 503 as `UNAVAILABLE`.
-fn respond_unready(request: &Request<Body>) -> Response<Body> {
+/// Passes liveness probes, so that a supervisor does not end a long adoption or restore.
+fn respond_unready(request: &Request<Body>, reason: &str) -> Response<Body> {
+    let content_type = request.headers().get("content-type");
+    if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+        return tonic::Status::unavailable(format!("not ready: {reason}")).into_http();
+    }
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
     let (status, text) = match path {
-        _ if path.starts_with("/livez") => (StatusCode::OK, "ok\n"),
+        _ if path.starts_with("/livez") => (StatusCode::OK, "ok\n".to_owned()),
         "/health" if query.contains("serializable=true") => {
-            (StatusCode::OK, r#"{"health":"true","reason":""}"#)
+            (StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned())
         }
         "/health" => (
             StatusCode::SERVICE_UNAVAILABLE,
-            r#"{"health":"false","reason":"adopting etcd's data"}"#,
+            format!(r#"{{"health":"false","reason":"{reason}"}}"#),
         ),
         // Patroni retries only a JSON error with gRPC's code for `UNAVAILABLE`.
         _ if path.starts_with("/v3") => (
             StatusCode::SERVICE_UNAVAILABLE,
-            r#"{"error":"adopting etcd's data","code":14,"message":"adopting etcd's data"}"#,
+            format!(r#"{{"error":"{reason}","code":14,"message":"{reason}"}}"#),
         ),
-        _ => (StatusCode::SERVICE_UNAVAILABLE, "not ready: adopting etcd's data\n"),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     };
-    let mut response = Response::new(Body::new(text.to_owned()));
+    let mut response = Response::new(Body::new(text));
     *response.status_mut() = status;
     response
 }

@@ -41,6 +41,7 @@ fn values_of_every_type_round_trip() {
     check(&[Duration::ZERO, Duration::from_millis(1500), Duration::from_millis(u64::MAX)]);
     check(&[0, 4096, u64::MAX]);
     check(&[false, true]);
+    check(&[None, Some(Revision(1 << 52))]);
 }
 
 #[test]

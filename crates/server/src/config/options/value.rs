@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use kvraft_base::Revision;
 use kvraft_kv::Versions;
-use kvraft_replica::{MemoryBudget, VersionHold};
+use kvraft_replica::{MemoryBudget, VersionHold, startup::START_REVISION_MAX};
 use serde::Deserializer;
 
 use crate::config::{memory::MemoryLimit, units};
@@ -83,6 +84,24 @@ impl Value for bool {
 
     fn to_toml(&self) -> toml::Value {
         (*self).into()
+    }
+}
+
+impl Value for Option<Revision> {
+    const KIND: OptionKind = OptionKind::Number;
+
+    fn parse(text: &str) -> Result<Self, String> {
+        match text.trim().parse() {
+            Ok(0) => Ok(None),
+            Ok(number @ 1..) if Revision(number) <= START_REVISION_MAX => {
+                Ok(Some(Revision(number)))
+            }
+            _ => Err(format!("{text:?} is not a revision from 1 to {START_REVISION_MAX}, or 0")),
+        }
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        self.map_or(0, |revision| revision.0).into()
     }
 }
 

@@ -19,7 +19,10 @@ use crate::{
     },
     net::{late_address, listener::Port},
     observe::logs::hex,
-    os::{blocking::on_thread, random_u64},
+    os::{
+        blocking::{on_thread, run_cancellable},
+        random_u64,
+    },
     peers::{FetchError, Standby, fetch_database},
     runtime::start_error::StartError,
 };
@@ -42,16 +45,16 @@ impl Adopter {
         let directory = Arc::new(EtcdDirectory::open(&config.data_dir)?);
         let (tls, mut tasks) = (start_tls(config)?, JoinSet::new());
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
-        tasks.spawn(Ports::bind(config)?.serve_unready(tls.clients, config.client_cert_auth));
+        let (ports, reason) = (Ports::bind(config)?, "adopting etcd's data");
+        tasks.spawn(ports.serve_unready(tls.clients, config.client_cert_auth, reason));
         tracing::info!(data = %config.data_dir.display(), "found etcd's data; checking it");
         let (reader, wal_dir) = (Arc::clone(&directory), starter.options.0.etcd_wal_dir.clone());
         let data = run_cancellable(move |cancelled| {
             reader.read(Some(Path::new(&wal_dir)).filter(|_| !wal_dir.is_empty()), cancelled)
         });
         let data = watch::Sender::new(data.await?);
-        let standby =
-            Standby { directory: Arc::clone(&directory), data: data.subscribe(), tls: tls.peers };
-        tasks.spawn(standby.serve(Port::bind_peers(config)?));
+        let standby = Standby::Adopting(Arc::clone(&directory), data.subscribe());
+        tasks.spawn(standby.serve(Port::bind_peers(config)?, tls.peers));
         let own = data.borrow().clone();
         let (cluster, member) = own.ids.unwrap_or_default();
         tracing::info!(
@@ -171,8 +174,8 @@ impl Adopter {
             let size = directory.database().size().map_err(FetchError::Disk)?;
             // Dropping this future cancels the transfer.
             let never = CancellationToken::new();
-            let mut progress = track("fetching etcd's database", size, &never);
-            fetch_database(source, tls, ids, file, |bytes| _ = progress(bytes)).await?;
+            let progress = track("fetching etcd's database", size, &never);
+            fetch_database(source, tls, ids, file, progress).await?;
         }
         tracing::info!(index, "converting etcd's data");
         let own = self.data.borrow().clone();
@@ -187,13 +190,4 @@ impl Adopter {
         self.data.send_modify(change);
         starter.startup.on_disk(DiskState::Etcd(Box::new(self.data.borrow().clone())));
     }
-}
-
-/// Runs blocking file I/O on its own thread. If the future is dropped, the token is cancelled.
-async fn run_cancellable<T: Send + 'static>(
-    work: impl FnOnce(&CancellationToken) -> T + Send + 'static,
-) -> T {
-    let cancelled = CancellationToken::new();
-    let _cancel_on_drop = cancelled.clone().drop_guard();
-    on_thread(move || work(&cancelled)).await
 }

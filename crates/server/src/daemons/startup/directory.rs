@@ -12,7 +12,7 @@ use super::Starter;
 use crate::{
     config::ServerConfig,
     daemons::server::read_identity,
-    disk::{RealDisk, layout, old_data::read_provenance, refusal},
+    disk::{RealDisk, layout, old_data::read_provenance, refusal, staged_restore},
     observe::logs::hex,
     os::{blocking::on_thread, random_u64},
     runtime::start_error::StartError,
@@ -59,6 +59,7 @@ impl Starter {
         let (wants_member_directory, is_forced) =
             (settings.member_directory, settings.force_new_cluster);
         on_thread(move || {
+            staged_restore::clean_up(&data_dir)?;
             if is_created && matches!(read_identity(&data_dir), Ok(None)) {
                 layout::create_member_directory(&data_dir)?;
             }

@@ -12,7 +12,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::{Cause, Starter};
 use crate::{
-    config::{ConfigFile, IdSalt, ServerConfig, normalized_id, unsalted_cluster_id},
+    config::{ConfigFile, IdSalt, MemberEntry, ServerConfig, normalized_id, unsalted_cluster_id},
     daemons::server::{Server, read_identity},
     disk::{FLIGHT_DIRECTORY, RealDisk},
     runtime::start_error::StartError,
@@ -26,6 +26,8 @@ pub struct Founder {
     unsalted_cluster: u64,
     /// This server's addresses in the member list, which may differ from the advertised ones.
     listed_addresses: Vec<String>,
+    /// Whether the settings state a derived id, and so would not match data with another salt.
+    pub(super) has_explicit_ids: bool,
 }
 
 impl Founder {
@@ -41,10 +43,16 @@ impl Founder {
         });
         let listed = own.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
         let listed_addresses = listed.collect();
+        let states_derived_id = |member: &MemberEntry| {
+            let derived = normalized_id(token.as_deref().unwrap_or_default(), &member.name);
+            member.id.or(file.member).is_some_and(|id| IdSalt::between(id, derived).is_some())
+        };
+        let has_explicit_ids = file.cluster.is_some() || file.members.iter().any(states_derived_id);
         file.cluster.is_none_or(is_derived).then_some(Self {
             token,
             unsalted_cluster,
             listed_addresses,
+            has_explicit_ids,
         })
     }
 

@@ -136,6 +136,7 @@ fn record(responses: &mut Responses, (address, contact, responder): (String, Con
         (Contact::Inbound, Responder::Running(it)) => responses.callers.push(running(address, *it)),
         (Contact::Inbound, _) => {}
         (_, Responder::Adopting(data)) => responses.adopting.push((address, *data)),
+        (_, Responder::Restoring(report)) => responses.restoring.push((address, report)),
         (_, Responder::Etcd) => responses.etcd.push(address),
         (_, Responder::Unidentified) => responses.unidentified.push(address),
         (_, Responder::Silent) => responses.silent.push(address),

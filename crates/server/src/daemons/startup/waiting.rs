@@ -43,12 +43,28 @@ impl WaitLog {
             }
             _ => ("cannot rejoin the cluster yet", waiting.to_string()),
         };
-        let is_repeated =
-            |(last, at): &(String, Instant)| *last == reason && at.elapsed() < REMINDER_INTERVAL;
-        if !self.0.as_ref().is_some_and(is_repeated) {
+        if self.is_due(&reason) {
             tracing::warn!(%reason, "{event}; retrying");
-            self.0 = Some((reason, Instant::now()));
         }
+    }
+
+    pub(super) fn log_restore(&mut self, reason: &str, is_routine: bool) {
+        match self.is_due(reason) {
+            true if is_routine => tracing::info!(%reason, "the restore is in progress"),
+            true => tracing::warn!(%reason, "cannot restore the backup yet; retrying"),
+            false => {}
+        }
+    }
+
+    /// Whether to log `reason` now. If so, records it as logged.
+    fn is_due(&mut self, reason: &str) -> bool {
+        let is_repeated =
+            |(last, at): &(String, Instant)| last == reason && at.elapsed() < REMINDER_INTERVAL;
+        let is_due = !self.0.as_ref().is_some_and(is_repeated);
+        if is_due {
+            self.0 = Some((reason.to_owned(), Instant::now()));
+        }
+        is_due
     }
 }
 

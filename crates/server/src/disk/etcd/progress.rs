@@ -14,7 +14,8 @@ pub(crate) fn track(
     task: &'static str,
     total_bytes: u64,
     cancelled: &CancellationToken,
-) -> impl FnMut(u64) -> bool {
+) -> impl FnMut(u64) -> bool + use<> {
+    let cancelled = cancelled.clone();
     let (mut bytes, mut next_check, mut logged_at) = (0, 0, Instant::now());
     move |more| {
         bytes += more;

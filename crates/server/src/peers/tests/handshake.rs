@@ -4,10 +4,13 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use kvraft_base::{ClusterId, Index, MemberId, limits::FRAME_SIZE_BYTES_CEILING};
+use kvraft_base::{ClusterId, Index, MemberId, Revision, limits::FRAME_SIZE_BYTES_CEILING};
 use kvraft_fuzzing::read_mutated;
 use kvraft_proto::etcdserverpb::{Member, MemberListResponse, ResponseHeader};
-use kvraft_replica::PeerIdentity;
+use kvraft_replica::{
+    PeerIdentity,
+    startup::{RestoreReport, RestoredCopy},
+};
 use kvraft_tls::TlsSettings;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -24,6 +27,9 @@ use crate::peers::{
     connect::{Timeouts, exchange_hello},
     frame::{Hello, HelloError, HelloResponse, LeaseTerms, seal, unseal},
 };
+
+const COPY: RestoredCopy =
+    RestoredCopy { attempt: 1, cluster: CLUSTER, founding: 2, revision: Revision(3) };
 
 pub(super) type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
@@ -243,6 +249,8 @@ fn mutated_handshakes_are_rejected_or_round_trip() {
         HelloResponse::Welcome { protocol: 3, incarnation: 1, features: 0 },
         HelloResponse::Refused { reason: "another cluster".into() },
         HelloResponse::Removed { index: Index(9) },
+        HelloResponse::Restoring(RestoreReport { copy: Some(COPY), ..RestoreReport::default() }),
+        HelloResponse::Restored(COPY, vec![("table".into(), 9)]),
     ];
     read_mutated(&answers.each_ref().map(HelloResponse::encode), 10_000, |bytes| {
         drop(unseal(1, Bytes::copy_from_slice(bytes)));
@@ -250,4 +258,15 @@ fn mutated_handshakes_are_rejected_or_round_trip() {
             assert_eq!(HelloResponse::decode(answer.encode()), Ok(answer));
         }
     });
+}
+
+#[test]
+fn list_of_restored_files_names_only_the_table_and_its_segments() {
+    let decode = |path: &str| {
+        HelloResponse::decode(HelloResponse::Restored(COPY, vec![(path.into(), 1)]).encode())
+    };
+    decode("records/0000000000000001.rec").unwrap();
+    for path in ["", "identity", "/table", "../table", "records/", "records/..", "records/a/b"] {
+        assert!(decode(path).is_err(), "{path}");
+    }
 }

@@ -1,0 +1,101 @@
+//! Reads the backup that a server's option `restore-from` names.
+
+use std::{error::Error, path::Path};
+
+use anyhow::{Result, anyhow, ensure};
+use kvraft_backup::RestoreOptions;
+use kvraft_base::Revision;
+use kvraft_migrate::{
+    Progress, Reporter,
+    restore::{Options, Overrides, RestorePoint, new_cluster, parse_time, run_with_overrides},
+};
+use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
+
+const FROM: &str = "restore-from";
+const AT: &str = "restore-at";
+const REVISION: &str = "restore-revision";
+const APPROXIMATE_AUTH: &str = "restore-approximate-auth";
+
+/// Validates `restore-at` and `restore-revision`. Both require `restore-from`, without which the
+/// cluster would start empty.
+pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
+    for key in [AT, REVISION] {
+        let is_unused = given(options, key).is_some() && given(options, FROM).is_none();
+        ensure!(!is_unused, "{key} needs {FROM}: set that too, or remove {key}");
+    }
+    point(options).map(drop)
+}
+
+/// A [`BackupReader`](kvraft_server::BackupReader).
+pub(super) fn read_backup(job: &RestoreJob) -> Result<String, Box<dyn Error + Send + Sync>> {
+    restore(job).map_err(|error| {
+        // The messages name the flags of `kvraft restore`.
+        let rename = |text: String, key: &str| text.replace(&key.replace("restore-", "--"), key);
+        [AT, REVISION, APPROXIMATE_AUTH].into_iter().fold(format!("{error:#}"), rename).into()
+    })
+}
+
+fn restore(job: &RestoreJob) -> Result<String> {
+    let options = Options {
+        point: point(&job.options)?,
+        approximate_auth: given(&job.options, APPROXIMATE_AUTH).is_some(),
+        revisions: RestoreOptions::default(),
+        skip_wal: false,
+        skip_v2: false,
+        skip_hash_check: false,
+    };
+    let mut overrides = Overrides::default();
+    overrides.start_revision = Some(job.start_revision);
+    overrides.version_hold = job.version_hold;
+    // Without members, the cluster gets a random founding id.
+    let cluster = new_cluster(&job.data_dir, None, None, &[], FROM)?;
+    let source = given(&job.options, FROM).unwrap_or_default();
+    let source = Path::new(&source);
+    let report =
+        run_with_overrides(source, &job.data_dir, &cluster, &options, overrides, &Log(job))?;
+    let restored = report.restored;
+    Ok(format!(
+        "read {} records, {} leases and {} users from {}\n{}",
+        restored.record_count,
+        restored.lease_count,
+        restored.user_count,
+        source.display(),
+        report.notes
+    ))
+}
+
+fn point(options: &ServerOptions) -> Result<Option<RestorePoint>> {
+    match (given(options, AT), given(options, REVISION)) {
+        (None, None) => Ok(None),
+        (Some(time), None) => {
+            let wall_ms = parse_time(&time).map_err(|why| anyhow!("{AT}: {why}"))?;
+            Ok(Some(RestorePoint::Time(wall_ms)))
+        }
+        (None, Some(number)) => Ok(Some(RestorePoint::Revision(Revision(number.parse()?)))),
+        (Some(_), Some(_)) => Err(anyhow!("set {AT} or {REVISION}, not both")),
+    }
+}
+
+/// An option's value, unless it is the default.
+fn given(options: &ServerOptions, key: &str) -> Option<String> {
+    let default = ServerOptions::default().get(key);
+    options.get(key).filter(|value| Some(value) != default.as_ref())
+}
+
+/// Writes a restore's messages to the server's log.
+struct Log<'a>(&'a RestoreJob);
+
+impl Reporter for Log<'_> {
+    fn info(&self, message: &str) -> Result<()> {
+        self.warn(message);
+        Ok(())
+    }
+
+    fn warn(&self, message: &str) {
+        log_unfiltered(Severity::Warning, message);
+    }
+
+    fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
+        self.0.track(name, size_bytes)
+    }
+}

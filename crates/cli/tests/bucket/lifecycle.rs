@@ -1,0 +1,96 @@
+//! A continuous backup that is idle, is stopped, or loses objects.
+
+use std::{fs, process::Command};
+
+use crate::{
+    PREFIX, Site,
+    nodes::{self, KVRAFT, TEST_TIME_MAX, success},
+};
+
+#[test]
+fn idle_backup_writes_nothing_and_a_stop_saves_everything() {
+    let mut site = Site::start();
+    let mut backup = site.back_up(PREFIX);
+    backup.wait_for("restorable", 1);
+    backup.wait_for("revision", site.change(1));
+    site.proxy.state.lock().heads.clear();
+    let count = |method: &str, part: &str| {
+        let state = site.proxy.state.lock();
+        state.heads.iter().filter(|it| it.starts_with(method) && it.contains(part)).count()
+    };
+    site.server.wait_for_text("true", || (count("HEAD", "/tokens/") >= 4).to_string());
+    assert_eq!(count("PUT", ""), 0);
+
+    // A lease changes no revision.
+    success(&site.run("lease grant 5000"));
+    site.server.wait_for_text("true", || (count("PUT", "/manifests/") > 0).to_string());
+    assert_eq!(count("PUT", "x-amz-checksum-sha256"), count("PUT", ""));
+
+    for _ in 0..2 {
+        let revision = site.change(3);
+        backup.stop();
+        assert_eq!(site.restore(PREFIX), revision);
+        backup = site.back_up(PREFIX);
+        backup.wait_for("restorable", 1);
+        assert!(!backup.log().contains("another writer"), "{}", backup.log());
+    }
+}
+
+#[test]
+fn lost_objects_are_reported_and_replaced() {
+    let mut site = Site::start();
+    let cases = [
+        ("changes-", false, true),
+        ("changes-", false, false),
+        ("base-", true, false),
+        ("base-", true, true),
+        ("changes-", true, false),
+        ("changes-", true, true),
+        ("", true, true),
+    ];
+    for (number, (lost, has_changes, is_running)) in cases.into_iter().enumerate() {
+        let url = format!("s3://backups/{number}");
+        let mut backup = site.back_up(&url);
+        backup.wait_for("restorable", 1);
+        if has_changes {
+            backup.wait_for("revision", site.put("before".into(), 50_000));
+        }
+        if !is_running {
+            backup.stop();
+        }
+        // Without its token, a running backup checks its objects at once.
+        for start in [lost, "tokens/"] {
+            for key in site.store.list(&format!("{number}/{start}")) {
+                site.store.request("DELETE", &key, b"").unwrap();
+            }
+        }
+        if !is_running {
+            backup = site.back_up(&url);
+        }
+        backup.wait_for("loss_age_seconds", 0);
+        backup.wait_for("restorable", 1);
+        let revision = site.change(2);
+        backup.stop();
+        assert!(backup.log().contains("is lost or damaged"), "{}", backup.log());
+        assert_eq!(site.restore(&url), revision);
+        assert_eq!(site.restore(&format!("{url} --at 2100-01-01T00:00:00Z")), revision);
+    }
+}
+
+#[test]
+fn commands_with_and_without_a_handler_stop_as_process_1() {
+    let (server, folder) = (nodes::cluster("init", 1).remove(0), nodes::folder("init-logs"));
+    for (line, started, code) in
+        [("backup --continuous saved", "saved from", 0), ("watch first --rev 1", "PUT", 143)]
+    {
+        let mut command = Command::new("unshare");
+        command.args(["-rpf", "--kill-child", KVRAFT]).args(line.split(' '));
+        command.args(["--endpoints", &server.client]).current_dir(&folder);
+        let log = folder.join(format!("{code}.log"));
+        let mut running = nodes::spawn(&mut command, &log);
+        server.wait_for_text(started, || fs::read_to_string(&log).unwrap());
+        let child = fs::read_to_string(format!("/proc/{0}/task/{0}/children", running.pid()));
+        kvraft_launcher::signal(child.unwrap().trim().parse().unwrap(), "TERM").unwrap();
+        assert_eq!(running.wait_for_end(TEST_TIME_MAX).unwrap().code(), Some(code), "{line}");
+    }
+}

@@ -1,0 +1,112 @@
+//! Tests the memory and the reads that a restore needs.
+
+use kvraft_backup::{
+    archive::{Archive, ArchiveWriter, base_name},
+    sha256,
+};
+use kvraft_base::{Disk, Index, Revision, checksum, checksum_append};
+use kvraft_bolt::BoltWriter;
+use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate, record_key};
+use kvraft_server::RealDisk;
+use kvraft_simdisk::SimDisk;
+
+use super::*;
+use crate::spool::Spool;
+
+const HEAP_SIZE_BYTES_MAX: u64 = 40 << 20;
+const OPTIONS: Options = Options {
+    point: None,
+    approximate_auth: false,
+    revisions: RestoreOptions { bump_revision: 1, mark_compacted: true },
+    skip_wal: false,
+    skip_v2: false,
+    skip_hash_check: false,
+};
+
+/// Saves puts of new keys after an empty base, in the largest batches. Returns their `HashKV`.
+fn save(disk: &dyn Disk, count: i64, key_size_bytes: usize, value_size_bytes: usize) -> u32 {
+    let base = disk.create(&base_name(Revision(1))).unwrap();
+    let mut bolt = BoltWriter::new(&*base);
+    bolt.bucket("key").unwrap();
+    let size = bolt.finish().unwrap();
+    base.write_at(size, &sha256(&*base, size, &mut |_| true).unwrap()).unwrap();
+
+    let update = |revision| MetadataUpdate {
+        index: Index(1),
+        revision,
+        content: MetadataContent::Full(Metadata::default()),
+    };
+    let mut writer = ArchiveWriter::start(disk, None, 7, update(Revision(1)), 0).unwrap();
+    let (mut sequencer, mut hash) = (writer.sequencer(), checksum(b"key"));
+    let mut pair =
+        KeyValue { value: vec![7; value_size_bytes].into(), version: 1, ..KeyValue::default() };
+    for revision in (2..count + 2).map(Revision) {
+        let mut key = vec![0; key_size_bytes];
+        key[..8].copy_from_slice(&revision.0.to_le_bytes());
+        (pair.key, pair.create_revision, pair.mod_revision) = (key.into(), revision, revision);
+        assert!(sequencer.add_change(&pair, false));
+        hash = checksum_append(hash, &record_key(revision, 0, false));
+        hash = checksum_append(hash, &pair.encode());
+        if !sequencer.accepts_changes() || revision.0 > count {
+            sequencer.add_update(update(revision), revision.0.unsigned_abs()).unwrap();
+            writer.append(sequencer.take_batch().unwrap()).unwrap();
+        }
+    }
+    hash
+}
+
+#[test]
+fn memory_is_bounded_with_many_keys_long_keys_and_large_values() {
+    for (count, key_size_bytes, value_size_bytes) in
+        [(200_000, 16, 0), (25_000, 2000, 0), (50, 8, 1 << 20)]
+    {
+        let root = tempfile::tempdir().unwrap();
+        let [backup, data] = ["backup", "data"].map(|name| root.path().join(name));
+        let disk = RealDisk::open(&backup).unwrap();
+        let cluster = new_cluster(&data, None, None, &[], "test").unwrap();
+        let used = allocation_counter::measure(|| {
+            let hash = save(&disk, count, key_size_bytes, value_size_bytes);
+            ArchiveWriter::resume(&disk).unwrap().unwrap();
+            crate::verify::run(&backup, &()).unwrap();
+            assert_eq!(run(&backup, &data, &cluster, &OPTIONS, &()).unwrap().hash, hash);
+        });
+        assert!(used.bytes_max < HEAP_SIZE_BYTES_MAX, "{count} keys: {used:?}");
+    }
+}
+
+#[test]
+fn memory_is_bounded_with_a_large_snapshot() {
+    let root = tempfile::tempdir().unwrap();
+    let [backup, data] = ["backup.db", "data"].map(|name| root.path().join(name));
+    let file = kvraft_server::create_file(&backup).unwrap();
+    let mut bolt = BoltWriter::new(&*file);
+    bolt.bucket("key").unwrap();
+    let mut pair = KeyValue { value: vec![7; 10_000].into(), version: 1, ..KeyValue::default() };
+    for revision in (2..5000).map(Revision) {
+        pair.key = revision.to_string().into();
+        (pair.create_revision, pair.mod_revision) = (revision, revision);
+        bolt.put(&record_key(revision, 0, false), &pair.encode()).unwrap();
+    }
+    assert!(bolt.finish().unwrap() > HEAP_SIZE_BYTES_MAX);
+    let cluster = new_cluster(&data, None, None, &[], "test").unwrap();
+    // Unoptimized, SHA-256 would take most of the time.
+    let options = Options { skip_hash_check: true, ..OPTIONS };
+    let used = allocation_counter::measure(|| {
+        run(&backup, &data, &cluster, &options, &()).unwrap();
+    });
+    assert!(used.bytes_max < HEAP_SIZE_BYTES_MAX, "{used:?}");
+}
+
+#[test]
+fn remote_changes_are_read_once() {
+    let remote = SimDisk::default();
+    save(&remote, 10, 8, 1 << 20);
+    let base = SimDisk::default().set_contents("base", &remote.contents(&base_name(Revision(1))));
+    let before = remote.stats().read_bytes;
+    let archive = Archive::open(&Spool::new(&remote).unwrap()).unwrap();
+    let chosen = archive.choose_at(100).unwrap().chosen;
+    assert_eq!(chosen.revision(), Revision(11));
+    let file = EtcdFile::open(&*base).unwrap().with_changes(&chosen).unwrap();
+    file.records(&mut |_, _| Ok(())).unwrap();
+    assert!(remote.stats().read_bytes - before <= archive.size_bytes_after(Revision(1)).unwrap());
+}

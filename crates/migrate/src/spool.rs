@@ -1,0 +1,205 @@
+//! Keeps the bytes read from a remote disk in a temporary file. A restore reads its changes up to
+//! four times: for the time, the last revision, the metadata and the records.
+//!
+//! The remote files must not change. Bytes that cannot be kept are downloaded again.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use kvraft_backup::archive::{Archive, base_name};
+use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile};
+use parking_lot::Mutex;
+
+use crate::file;
+
+type Result<T> = std::result::Result<T, DiskError>;
+
+/// A read-only view of a remote disk.
+#[derive(Debug)]
+pub(crate) struct Spool {
+    remote: Box<dyn Disk>,
+    copies: Arc<Mutex<Copies>>,
+}
+
+#[derive(Debug, Default)]
+struct Copies {
+    /// `None` if no temporary file can be created.
+    file: Option<Box<dyn DiskFile>>,
+    size_bytes: u64,
+    size_bytes_max: u64,
+    /// The ranges of `file`, by remote name and offset. Sequential reads share one range.
+    extents: BTreeMap<String, BTreeMap<u64, Range<u64>>>,
+}
+
+impl Spool {
+    /// Wraps the files of a continuous backup.
+    pub(crate) fn new(remote: &dyn Disk) -> Result<Self> {
+        let size_bytes_max = share_of(file::temporary_free_bytes().unwrap_or(0), remote)?;
+        Ok(Self::with_file(remote, file::temporary().ok(), size_bytes_max))
+    }
+
+    fn with_file(remote: &dyn Disk, file: Option<Box<dyn DiskFile>>, size_bytes_max: u64) -> Self {
+        let copies = Copies { file, size_bytes_max, ..Copies::default() };
+        Self { remote: remote.handle(), copies: Arc::new(copies.into()) }
+    }
+
+    /// Keeps no further bytes.
+    pub(crate) fn stop(&self) {
+        self.copies.lock().size_bytes_max = 0;
+    }
+}
+
+/// The part of the free space that a spool may use. It leaves room for a downloaded base and the
+/// restored data, which may be on the same disk.
+fn share_of(free_bytes: u64, remote: &dyn Disk) -> Result<u64> {
+    let mut base_bytes = 0;
+    for base in Archive::open(remote)?.bases() {
+        base_bytes = remote.open(&base_name(*base))?.size()?.max(base_bytes);
+    }
+    Ok(free_bytes.saturating_sub(base_bytes.saturating_mul(2)) / 4)
+}
+
+impl Copies {
+    /// Fills the start of `buffer`, and returns that size. Returns `None` if no byte is kept there.
+    fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Option<usize> {
+        let (first, extent) = self.extents.get(name)?.range(..=offset).next_back()?;
+        let start = extent.start.saturating_add(offset - first);
+        let size = extent.end.saturating_sub(start).min(buffer.len() as u64);
+        let size = usize::try_from(size).ok().filter(|size| *size > 0)?;
+        self.file.as_ref()?.read_at(start, &mut buffer[..size]).ok()?;
+        Some(size)
+    }
+
+    fn keep(&mut self, name: &str, offset: u64, bytes: &[u8]) {
+        let (start, end) = (self.size_bytes, self.size_bytes + bytes.len() as u64);
+        let file = self.file.as_ref().filter(|_| end <= self.size_bytes_max);
+        if file.is_none_or(|file| file.write_at(start, bytes).is_err()) {
+            self.size_bytes_max = 0;
+            return;
+        }
+        self.size_bytes = end;
+        let extents = self.extents.entry(name.to_owned()).or_default();
+        match extents.range_mut(..offset).next_back() {
+            Some((first, last)) if last.end == start && offset - first == start - last.start => {
+                last.end = end;
+            }
+            _ => _ = extents.insert(offset, start..end),
+        }
+    }
+}
+
+fn read_only<T>(operation: &'static str, name: &str) -> Result<T> {
+    let (path, detail) = (name.to_owned(), "the backup is open only for reading".to_owned());
+    Err(DiskError { kind: DiskErrorKind::Denied, operation, path, detail })
+}
+
+impl Disk for Spool {
+    fn handle(&self) -> Box<dyn Disk> {
+        Box::new(Self { remote: self.remote.handle(), copies: Arc::clone(&self.copies) })
+    }
+
+    fn open(&self, name: &str) -> Result<Box<dyn DiskFile>> {
+        let (remote, copies) = (self.remote.open(name)?, Arc::clone(&self.copies));
+        Ok(Box::new(SpooledFile { name: name.to_owned(), remote, copies }))
+    }
+
+    fn list(&self, name: &str) -> Result<Vec<String>> {
+        self.remote.list(name)
+    }
+
+    fn create(&self, name: &str) -> Result<Box<dyn DiskFile>> {
+        read_only("create", name)
+    }
+
+    fn create_dir(&self, name: &str) -> Result<()> {
+        read_only("create directory", name)
+    }
+
+    fn rename(&self, name: &str, _: &str) -> Result<()> {
+        read_only("rename", name)
+    }
+
+    fn remove(&self, name: &str) -> Result<()> {
+        read_only("remove", name)
+    }
+
+    fn sync_dir(&self, name: &str) -> Result<()> {
+        read_only("sync", name)
+    }
+}
+
+#[derive(Debug)]
+struct SpooledFile {
+    name: String,
+    remote: Box<dyn DiskFile>,
+    copies: Arc<Mutex<Copies>>,
+}
+
+impl DiskFile for SpooledFile {
+    fn read_at(&self, mut offset: u64, mut buffer: &mut [u8]) -> Result<()> {
+        let mut copies = self.copies.lock();
+        while let Some(size) = copies.read(&self.name, offset, buffer) {
+            offset += size as u64;
+            buffer = &mut buffer[size..];
+        }
+        if !buffer.is_empty() {
+            self.remote.read_at(offset, buffer)?;
+            copies.keep(&self.name, offset, buffer);
+        }
+        Ok(())
+    }
+
+    fn size(&self) -> Result<u64> {
+        self.remote.size()
+    }
+
+    fn write_at(&self, _: u64, _: &[u8]) -> Result<()> {
+        read_only("write", &self.name)
+    }
+
+    fn set_len(&self, _: u64) -> Result<()> {
+        read_only("resize", &self.name)
+    }
+
+    fn sync(&self) -> Result<()> {
+        read_only("sync", &self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::{Prng, Revision};
+    use kvraft_simdisk::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn largest_base_keeps_its_space() {
+        let remote = SimDisk::default();
+        remote.set_contents(&base_name(Revision(1)), &[0; 1000]);
+        remote.set_contents(&base_name(Revision(2)), &[0; 10]);
+        assert_eq!([1200, 2400].map(|free| share_of(free, &remote).unwrap()), [0, 100]);
+    }
+
+    #[test]
+    fn reads_equal_the_remote_files_even_if_the_copy_is_full_or_fails() {
+        let remote = SimDisk::default();
+        let files = [("a", Vec::from_iter(0..40)), ("b", Vec::from_iter(100..140))];
+        for (name, bytes) in &files {
+            remote.set_contents(name, bytes);
+        }
+        for seed in 0..500 {
+            let (mut prng, local) = (Prng::new(seed), SimDisk::default());
+            let size_bytes_max = prng.between(0, 150);
+            let spool = Spool::with_file(&remote, local.create("copy").ok(), size_bytes_max);
+            local.arm_write_failure(prng.between(1, 60));
+            local.arm_read_failure(prng.between(1, 60));
+            for _ in 0..60 {
+                let (name, bytes) = prng.pick(&files).unwrap();
+                let [at, size] = [32, 8].map(|max| usize::try_from(prng.between(0, max)).unwrap());
+                let found = spool.open(name).unwrap().read_vec(at as u64, size).unwrap();
+                assert_eq!(found, bytes[at..at + size], "seed {seed}");
+            }
+            assert!(local.peek_size("copy").unwrap() <= size_bytes_max, "seed {seed}");
+        }
+    }
+}

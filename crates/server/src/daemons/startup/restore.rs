@@ -1,0 +1,296 @@
+//! Carries out the steps of a [`Restore`], and keeps the server's ports alive meanwhile.
+
+use std::time::Instant;
+
+use kvraft_base::{DiskError, Revision};
+use kvraft_kv::{VERSION_GUARD_FOLDER, VERSION_MEMBER_DIRECTORY, Versions};
+use kvraft_replica::startup::{
+    InboundPeers, Query, Restore, RestoreReport, RestoreStep, RestoredCopy,
+};
+use kvraft_store::Identity;
+use tokio::{sync::watch, task::JoinSet, time};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    BackupReader, RETRY_INTERVAL, RestoreJob, Starter, directory::provenance, waiting::WaitLog,
+};
+use crate::{
+    api::serving::Ports,
+    config::{ServerConfig, ServerOptions, derived_id},
+    daemons::{
+        root_password,
+        server::{check_layout, check_start, read_identity, start_tls},
+    },
+    disk::{
+        RealDisk,
+        etcd::progress::track,
+        guard::Form,
+        layout::holds_etcd_data,
+        old_data::{Fingerprint, read_provenance},
+        pending_root::PendingRoot,
+        refusal,
+        staged_restore::StagedRestore,
+    },
+    net::listener::Port,
+    observe::logs::hex,
+    os::{
+        blocking::{run_blocking, run_cancellable},
+        random_u64,
+    },
+    peers::{FetchError, RestoreState, Standby, fetch_restored},
+    runtime::start_error::StartError,
+};
+
+impl Starter {
+    /// Carries out the option `restore-from`, before [`Self::start`]. This waits until all initial
+    /// members have restored the backup, and then updates the ids in `config` and returns true. It
+    /// returns false if the server has data or must join a cluster. It is safe to cancel.
+    ///
+    /// # Errors
+    /// [`StartError`] if the settings, the backup or the data directory cannot be used.
+    pub async fn restore(
+        &mut self,
+        config: &mut ServerConfig,
+        read: BackupReader,
+    ) -> Result<bool, StartError> {
+        if self.options.0.restore_from.is_empty() {
+            return Ok(false);
+        }
+        self.configure(config)?;
+        check_layout(&config.data_dir, &self.options)?;
+        let volume = Fingerprint::of(&config.data_dir);
+        if let Some(reason) = self.reason_not_to_restore(config).await? {
+            tracing::warn!("restore-from is ignored, because {reason}");
+            return Ok(false);
+        }
+        if root_password::prepare(config, &self.options).await?.is_some() {
+            // The start uses the stored hash: a password in a pipe cannot be read twice.
+            self.options.0.root_password_file.clear();
+            self.options.0.root_password_variable.clear();
+        }
+        check_start(config).await?;
+        let mut restorer = Restorer::start(self, config)?;
+        let agreed = restorer.run(self, config, volume, read).await;
+        restorer.tasks.shutdown().await;
+        let Some(copy) = agreed? else {
+            tracing::warn!("restore-from is ignored, because the cluster is running");
+            return Ok(false);
+        };
+        restorer.commit(copy, config, &self.options)?;
+        Ok(true)
+    }
+
+    async fn reason_not_to_restore(
+        &self,
+        config: &ServerConfig,
+    ) -> Result<Option<&'static str>, DiskError> {
+        let is_unformatted = matches!(read_identity(&config.data_dir), Ok(None));
+        let is_empty = is_unformatted
+            && !holds_etcd_data(&config.data_dir)
+            && !provenance(config).await?.has_data;
+        Ok(Restore::reason_to_ignore(&self.startup.settings, is_empty))
+    }
+}
+
+/// A server that waits to restore a backup. It is alive for probes, but not ready.
+struct Restorer {
+    restore: Restore,
+    staged: StagedRestore,
+    state: watch::Sender<RestoreState>,
+    /// The tasks that hold the ports.
+    tasks: JoinSet<()>,
+}
+
+impl Restorer {
+    fn start(starter: &Starter, config: &ServerConfig) -> Result<Self, StartError> {
+        let may_change_ids = starter.founder.as_ref().is_some_and(|it| !it.has_explicit_ids);
+        let restore = Restore {
+            cluster: config.cluster,
+            members: config.first_members()?,
+            derived: starter.startup.settings.derived.clone().filter(|_| may_change_ids),
+            start_revision: starter.options.0.restore_start_revision,
+            accepts_remote_peers: config.accepts_remote_peers(),
+        };
+        let staged = run_blocking(|| StagedRestore::open(&config.data_dir))?;
+        let (tls, ports) = (start_tls(config)?, Ports::bind(config)?);
+        let peer_ports = Port::bind_peers(config)?;
+        let state = watch::Sender::new(RestoreState {
+            report: RestoreReport {
+                member: config.member,
+                settings: hash_settings(&restore, config, &starter.options),
+                directory: staged.directory,
+                ..RestoreReport::default()
+            },
+            members: restore.members.clone(),
+            files: None,
+            inbound: InboundPeers::default(),
+        });
+        let mut restorer = Self { restore, staged, state, tasks: JoinSet::new() };
+        restorer.report_copy(restorer.staged.copy)?;
+        let probes =
+            ports.serve_unready(tls.clients, config.client_cert_auth, "restoring a backup");
+        restorer.tasks.spawn(probes);
+        let standby = Standby::Restoring(restorer.state.clone());
+        restorer.tasks.spawn(standby.serve(peer_ports, tls.peers));
+        Ok(restorer)
+    }
+
+    /// Returns the copy to commit, or `None` if a cluster is running.
+    async fn run(
+        &mut self,
+        starter: &mut Starter,
+        config: &ServerConfig,
+        volume: Fingerprint,
+        read: BackupReader,
+    ) -> Result<Option<RestoredCopy>, StartError> {
+        let (mut log, listening_since) = (WaitLog::default(), Instant::now());
+        loop {
+            let responses = starter.queries.run(Query::Full, None).await;
+            volume.check(&config.data_dir)?;
+            self.staged.check_location()?;
+            let state = self.state.borrow().clone();
+            let own = state.current_report();
+            let mut inbound = state.inbound;
+            inbound.listen_time = listening_since.elapsed();
+            match self.restore.decide(&own, &inbound, &responses) {
+                RestoreStep::Commit(copy) => return Ok(Some(copy)),
+                RestoreStep::Skip => return Ok(None),
+                RestoreStep::Acknowledge(attempt) => {
+                    self.state.send_modify(|state| state.report.attempt = attempt);
+                }
+                RestoreStep::Read(revision) => {
+                    let founding = self.read(revision, &starter.options, config, read).await?;
+                    let cluster = self.restore.new_cluster_id(random_u64());
+                    let copy = RestoredCopy { attempt: own.attempt, cluster, founding, revision };
+                    self.finish_copy(copy, config)?;
+                }
+                RestoreStep::Fetch(source, copy) => {
+                    match self.fetch(&source, copy, starter, config).await {
+                        Ok(()) => self.finish_copy(copy, config)?,
+                        Err(FetchError::Disk(error)) => return Err(error.into()),
+                        Err(FetchError::Peer(reason)) => {
+                            log.log_restore(&format!("fetching from {source}: {reason}"), false);
+                        }
+                    }
+                }
+                RestoreStep::Wait(wait) => log.log_restore(&wait.to_string(), wait.is_routine()),
+            }
+            time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Reads the backup into a new copy, and returns its founding id.
+    async fn read(
+        &mut self,
+        start_revision: Revision,
+        options: &ServerOptions,
+        config: &ServerConfig,
+        read: BackupReader,
+    ) -> Result<u64, DiskError> {
+        self.discard_copy()?;
+        tracing::info!(revision = start_revision.0, "restoring the backup");
+        if options.0.restore_start_revision == Some(start_revision) {
+            tracing::warn!(
+                "restore-start-revision is valid for one restore; raise it before another"
+            );
+        }
+        let (options, data_dir) = (options.clone(), self.staged.copy_path());
+        let notes = run_cancellable(move |cancelled| {
+            read(&RestoreJob {
+                version_hold: options.0.version_hold.version(),
+                options,
+                data_dir,
+                start_revision,
+                cancelled: cancelled.clone(),
+            })
+        });
+        let failed = |error| refusal(&config.data_dir, &format!("restore-from failed: {error}"));
+        for note in notes.await.map_err(failed)?.lines() {
+            match note.strip_prefix("Warning: ") {
+                Some(warning) => tracing::warn!("{warning}"),
+                None => tracing::info!("{note}"),
+            }
+        }
+        Ok(run_blocking(|| read_provenance(&self.staged.copy_path()))?.founding)
+    }
+
+    async fn fetch(
+        &mut self,
+        source: &str,
+        copy: RestoredCopy,
+        starter: &Starter,
+        config: &ServerConfig,
+    ) -> Result<(), FetchError> {
+        self.discard_copy()?;
+        tracing::info!(source, "fetching the restored data");
+        let disk = RealDisk::open(&self.staged.copy_path())?;
+        // Dropping this future cancels the transfer.
+        let track = |size| track("fetching the restored data", size, &CancellationToken::new());
+        let tls = starter.queries.tls.as_deref();
+        fetch_restored(source, tls, (copy, config.member), &disk, track).await
+    }
+
+    fn discard_copy(&mut self) -> Result<(), DiskError> {
+        self.report_copy(None)?;
+        run_blocking(|| self.staged.discard_copy())
+    }
+
+    fn finish_copy(&mut self, copy: RestoredCopy, config: &ServerConfig) -> Result<(), StartError> {
+        let mut restored = config.clone();
+        self.set_ids(&mut restored, copy);
+        let identity = Identity {
+            cluster: restored.cluster,
+            member: restored.member,
+            members: restored.first_members()?,
+            directory: self.staged.directory,
+        };
+        run_blocking(|| self.staged.finish_copy(copy, &identity))?;
+        Ok(self.report_copy(Some(copy))?)
+    }
+
+    fn report_copy(&self, copy: Option<RestoredCopy>) -> Result<(), DiskError> {
+        let files = copy.map(|_| RealDisk::inspect_folder(&self.staged.copy_path())).transpose()?;
+        self.state.send_modify(|state| (state.report.copy, state.files) = (copy, files));
+        Ok(())
+    }
+
+    fn set_ids(&self, config: &mut ServerConfig, copy: RestoredCopy) {
+        config.cluster = copy.cluster;
+        config.member = self.restore.member_in(copy.cluster, config.member);
+        for listed in &mut config.members {
+            listed.id = self.restore.member_in(copy.cluster, listed.id);
+        }
+    }
+
+    fn commit(
+        self,
+        copy: RestoredCopy,
+        config: &mut ServerConfig,
+        options: &ServerOptions,
+    ) -> Result<(), DiskError> {
+        self.set_ids(config, copy);
+        let hold = options.0.version_hold;
+        let has_member = options.0.member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
+        let form = if hold.allows(VERSION_GUARD_FOLDER) { Form::Folder } else { Form::File };
+        run_blocking(|| self.staged.commit(has_member, form))?;
+        tracing::info!(
+            cluster = format_args!("{:x}", copy.cluster),
+            member = %hex(config.member),
+            revision = copy.revision.0,
+            "restored the backup"
+        );
+        Ok(())
+    }
+}
+
+/// Hashes everything that determines the restored data and the members' ids.
+fn hash_settings(restore: &Restore, config: &ServerConfig, options: &ServerOptions) -> u64 {
+    let keys = ServerOptions::all().iter().map(|option| option.key);
+    let keys = keys.filter(|key| key.starts_with("restore-"));
+    let mut parts: Vec<String> = keys.filter_map(|key| options.get(key)).collect();
+    let version = options.0.version_hold.version().unwrap_or(Versions::OF_BUILD.newest);
+    let has_password = PendingRoot::of(&config.data_dir).path().exists();
+    parts.push(format!("{version} {:x} {has_password}", restore.cluster));
+    parts.extend(restore.members.voters().iter().map(|id| format!("{id:x}")));
+    derived_id(&parts.join("\n"), "")
+}

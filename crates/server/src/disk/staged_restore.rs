@@ -1,0 +1,178 @@
+//! The files of a restore that has not been committed, in the folder [`RESTORE_DIRECTORY`].
+//!
+//! The commit renames the copy to [`ADOPTED`], from where [`RealDisk::open`] moves its files into
+//! place, as after an adoption. Until that rename, the data directory counts as empty.
+//!
+//! Invariants:
+//! - [`RECORD`] names a copy only while that is complete and durable;
+//! - the folder is durably deleted before a server starts, so its directory id is never reported
+//!   after its member may have voted.
+
+use std::path::{Path, PathBuf};
+
+use kvraft_base::{DiskError, DiskErrorKind, DiskFile as _, Reader, Writer, checksum};
+use kvraft_replica::startup::RestoredCopy;
+use kvraft_store::{Identity, OpenError};
+
+use super::{
+    LOCK_FILE, RealDisk, RealFile,
+    etcd::ADOPTED,
+    guard::{self, Form},
+    layout::{MEMBER, exists, member_files, remove_guard},
+    make_directory, remove_durably, rename, sync_directory,
+};
+use crate::os::random_u64;
+
+/// The folder in a data directory that holds the files of `restore-from` until they are complete.
+pub const RESTORE_DIRECTORY: &str = "kvraft.restore";
+
+/// The folder of the restored data.
+const COPY: &str = "copy";
+/// `u32 checksum | u8 version | u64 directory id | RestoredCopy, if there is one`
+const RECORD: &str = "record";
+const RECORD_VERSION: u8 = 1;
+const RECORD_SIZE_BYTES_MAX: u64 = 1 << 10;
+
+/// An empty data directory that is locked for a restore.
+#[derive(Debug)]
+pub(crate) struct StagedRestore {
+    data_dir: PathBuf,
+    disk: RealDisk,
+    folder: PathBuf,
+    /// The random id of the data directory.
+    pub(crate) directory: u64,
+    /// The complete copy.
+    pub(crate) copy: Option<RestoredCopy>,
+}
+
+impl StagedRestore {
+    /// Resumes an earlier process's restore, or begins one.
+    pub(crate) fn open(data_dir: &Path) -> Result<Self, DiskError> {
+        let disk = RealDisk::open(data_dir)?;
+        let folder = folder_in(data_dir);
+        let (directory, copy) = read_record(&folder)?.unwrap_or_else(|| (random_u64() | 1, None));
+        let copy = copy.filter(|_| exists(&folder.join(COPY)));
+        let mut staged = Self { data_dir: data_dir.to_owned(), disk, folder, directory, copy };
+        if copy.is_none() {
+            make_directory(&staged.folder)?;
+            staged.discard_copy()?;
+        } else {
+            tracing::info!(folder = %staged.folder.display(), "resuming a restore; to read the backup again, restart without this folder");
+        }
+        // The earlier process may have been killed before it synced the record's name.
+        sync_directory(&staged.folder)?;
+        Ok(staged)
+    }
+
+    /// Fails if another volume was mounted at the data directory.
+    pub(crate) fn check_location(&self) -> Result<(), DiskError> {
+        self.disk.check_location()
+    }
+
+    pub(crate) fn copy_path(&self) -> PathBuf {
+        self.folder.join(COPY)
+    }
+
+    pub(crate) fn discard_copy(&mut self) -> Result<(), DiskError> {
+        if self.copy.is_some() {
+            self.write_record(None)?;
+        }
+        // Before any write, because an incomplete copy may have filled the disk.
+        remove_durably(&self.copy_path())?;
+        self.write_record(None)
+    }
+
+    /// Gives the durable table in [`Self::copy_path`] this server's identity, and records the copy.
+    pub(crate) fn finish_copy(
+        &mut self,
+        copy: RestoredCopy,
+        identity: &Identity,
+    ) -> Result<(), OpenError> {
+        let disk = RealDisk::open(&self.copy_path())?;
+        // The reader of a backup creates these with placeholder ids.
+        remove_durably(&disk.path().join("identity"))?;
+        remove_durably(&disk.path().join("journal"))?;
+        kvraft_store::claim_state(&disk, identity)?;
+        Ok(self.write_record(Some(copy))?)
+    }
+
+    /// Makes the copy the server's data. `form` is the guard's, if the layout has the folder
+    /// `member`.
+    pub(crate) fn commit(self, wants_member_directory: bool, form: Form) -> Result<(), DiskError> {
+        self.check_location()?;
+        let (copy, Self { data_dir, disk, folder, .. }) = (self.copy_path(), self);
+        let member = data_dir.join(MEMBER);
+        let is_flat = !wants_member_directory && !member.is_dir();
+        // An interrupted format leaves files without data.
+        remove_guard(&data_dir, disk.path())?;
+        member_files(disk.path()).try_for_each(|name| remove_durably(&disk.path().join(name)))?;
+        if !is_flat {
+            guard::write(&copy, form)?;
+            make_directory(&member)?;
+        }
+        let target = if is_flat { &data_dir } else { &member };
+        rename(&copy, &target.join(ADOPTED))?;
+        sync_directory(target)?;
+        sync_directory(&folder)?;
+        if !is_flat {
+            remove_durably(&data_dir.join(LOCK_FILE))?;
+        }
+        drop(disk);
+        clean_up(&data_dir)
+    }
+
+    fn write_record(&mut self, copy: Option<RestoredCopy>) -> Result<(), DiskError> {
+        let mut body = Writer::new();
+        body.u8(RECORD_VERSION).u64(self.directory);
+        if let Some(copy) = copy {
+            copy.encode(&mut body);
+        }
+        let mut record = Writer::new();
+        record.u32(checksum(body.as_slice())).raw(body.as_slice());
+        let file = RealFile::create(self.folder.join(RECORD).with_extension("new"))?;
+        file.write_at(0, record.as_slice())?;
+        file.sync()?;
+        rename(file.path(), &self.folder.join(RECORD))?;
+        self.copy = copy;
+        sync_directory(&self.folder)
+    }
+}
+
+/// Completes a committed restore, or deletes one that was abandoned.
+pub(crate) fn clean_up(data_dir: &Path) -> Result<(), DiskError> {
+    let folder = folder_in(data_dir);
+    if !exists(&folder) {
+        return Ok(());
+    }
+    let _lock = RealDisk::open(data_dir)?;
+    remove_durably(&folder.join(RECORD))?;
+    remove_durably(&folder)
+}
+
+/// The copy must be on the file system of `member`, which may be a volume of its own.
+fn folder_in(data_dir: &Path) -> PathBuf {
+    let (outer, member) = (data_dir.join(RESTORE_DIRECTORY), data_dir.join(MEMBER));
+    if member.is_dir() && !exists(&outer) { member.join(RESTORE_DIRECTORY) } else { outer }
+}
+
+/// A damaged record counts as missing, so the restore starts over.
+fn read_record(folder: &Path) -> Result<Option<(u64, Option<RestoredCopy>)>, DiskError> {
+    let file = match RealFile::open(folder.join(RECORD)) {
+        Err(error) if error.kind == DiskErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let size = usize::try_from(file.size()?.min(RECORD_SIZE_BYTES_MAX)).expect("it is bounded");
+    Ok(decode_record(&file.read_vec(0, size)?))
+}
+
+fn decode_record(bytes: &[u8]) -> Option<(u64, Option<RestoredCopy>)> {
+    let (sum, body) = bytes.split_first_chunk()?;
+    let mut reader = Reader::new(body.to_vec().into());
+    if u32::from_le_bytes(*sum) != checksum(body) || reader.u8("version").ok()? != RECORD_VERSION {
+        return None;
+    }
+    Some((reader.u64("directory").ok()?, RestoredCopy::decode(&mut reader).ok()))
+}
+
+#[cfg(test)]
+mod tests;
