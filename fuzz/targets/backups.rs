@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
+use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, bolt::BoltWriter, restore, verify};
 use kvraft_base::{DecodeError, Disk, MemberId, Members, Reader};
-use kvraft_bolt::BoltWriter;
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use libfuzzer_sys::fuzz_target;
 

@@ -13,9 +13,8 @@ use std::{
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
 /// The core crates and the workspace crates that each may depend on. Other crates are unrestricted.
-const CORES: [(&str, &[&str]); 13] = [
+const CORES: [(&str, &[&str]); 12] = [
     ("base", &[]),
-    ("bolt", &["base"]),
     ("simdisk", &["base"]),
     ("history", &["base"]),
     ("raft", &["base"]),
@@ -24,13 +23,13 @@ const CORES: [(&str, &[&str]); 13] = [
     ("session", &["base"]),
     ("trace", &["base"]),
     ("coord", &["base"]),
-    ("backup", &["base", "bolt", "kv", "store"]),
+    ("backup", &["base", "kv", "store"]),
     ("replica", &["base", "raft", "kv", "store"]),
     (
         "sim",
         &[
-            "base", "bolt", "raft", "kv", "store", "replica", "session", "trace", "coord",
-            "simdisk", "history", "backup",
+            "base", "raft", "kv", "store", "replica", "session", "trace", "coord", "simdisk",
+            "history", "backup",
         ],
     ),
 ];

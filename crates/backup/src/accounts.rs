@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, DiskError, Records};
-use kvraft_bolt::BoltWriter;
 use kvraft_kv::{Accounts, AuthStatus, Password, Permission, PermissionKind};
 
 use super::{
@@ -14,6 +13,7 @@ use super::{
     protobuf::{Field, fields, put_bytes, put_number},
     row_error,
 };
+use crate::bolt::BoltWriter;
 
 pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";

@@ -3,10 +3,10 @@
 //! The database's own header gives its size, so the checksum is found even if the file was padded.
 
 use kvraft_base::DiskFile;
-use kvraft_bolt::Bolt;
 use sha2::{Digest as _, Sha256};
 
 use super::{BackupError, Progress};
+use crate::bolt::Bolt;
 
 const SUM_SIZE_BYTES: usize = 32;
 const READ_SIZE_BYTES: u64 = 1 << 20;

@@ -20,6 +20,7 @@
 
 mod accounts;
 pub mod archive;
+pub mod bolt;
 mod checksum;
 mod etcd;
 mod force_new_cluster;
@@ -45,11 +46,11 @@ pub use verify::{verify, verify_with_progress, verify_without_hash};
 pub use write::{BackupMembers, member_url, stream_backup, write_backup};
 
 use kvraft_base::{Damage, DecodeError, DiskError, DiskErrorKind};
-use kvraft_bolt::BoltError;
 use kvraft_kv::{StateError, Versions};
 use kvraft_store::{OpenError, TableError};
 
 use archive::ArchiveError;
+use bolt::BoltError;
 
 /// The storage version of etcd 3.6's backend. Later versions can read it, and 3.5 ignores the
 /// field.

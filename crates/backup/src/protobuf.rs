@@ -1,6 +1,6 @@
 //! The subset of protobuf needed for etcd's leases and log entries.
 
-use kvraft_base::DecodeError;
+use kvraft_base::{DecodeError, take_varint};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Field<'a> {
@@ -14,11 +14,11 @@ pub(super) fn fields<'a>(
     mut take: impl FnMut(u64, Field<'a>),
 ) -> Result<(), DecodeError> {
     while !bytes.is_empty() {
-        let tag = varint(&mut bytes)?;
+        let tag = take_varint(&mut bytes)?;
         let field = match tag & 7 {
-            0 => Field::Number(varint(&mut bytes)?),
+            0 => Field::Number(take_varint(&mut bytes)?),
             2 => {
-                let size = varint(&mut bytes)?;
+                let size = take_varint(&mut bytes)?;
                 let size = usize::try_from(size).unwrap_or(usize::MAX);
                 Field::Bytes(part(&mut bytes, size)?)
             }
@@ -65,18 +65,6 @@ fn part<'a>(bytes: &mut &'a [u8], size: usize) -> Result<&'a [u8], DecodeError> 
     let (part, rest) = parts.ok_or(DecodeError::Short { what: "protobuf field", missing })?;
     *bytes = rest;
     Ok(part)
-}
-
-pub(super) fn varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
-    let mut value = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = part(bytes, 1)?[0];
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Ok(value);
-        }
-    }
-    Err(DecodeError::Unknown { what: "varint", value })
 }
 
 /// Appends a varint field, unless the value is 0.

@@ -16,7 +16,6 @@ use kvraft_base::{
     ClusterId, DecodeError, Disk, DiskFile, Index, LeaseId, MemberId, Members, Position, Revision,
     TableId, TableOp, Term, Writer, checksum, checksum_append, checksum_seeded, limits,
 };
-use kvraft_bolt::Bolt;
 use kvraft_kv::{
     Accounts, Alarm, AlarmKind, LEASE_TTL_S_MAX, LeaseTime, Metadata, Record, StateHeader,
     VERSION_AUTH, VERSION_STORAGE, Versions, alarms_row, lease_row,
@@ -32,6 +31,7 @@ use super::{
     row_error,
     write::LEASE_REMAINING_FIELD,
 };
+use crate::bolt::Bolt;
 
 /// The applied position of a restored table, as if a single entry had written all data.
 const POSITION: Position = Position { term: Term(1), index: Index(1) };

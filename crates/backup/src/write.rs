@@ -3,7 +3,6 @@
 use std::{cell::Cell, ops::ControlFlow};
 
 use kvraft_base::{Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, Members, Records, TableId};
-use kvraft_bolt::{BoltWriter, META_SIZE_BYTES};
 use kvraft_kv::{LeaseTime, StateHeader, read_lease_row};
 use serde::Serialize;
 
@@ -12,6 +11,7 @@ use super::{
     SCHEDULED_COMPACTION, STORAGE_VERSION, accounts::write_accounts, protobuf::put_number,
     row_error,
 };
+use crate::bolt::{BoltWriter, META_SIZE_BYTES};
 
 /// The cluster membership, recorded for operators who inspect the file.
 #[derive(Clone, Debug)]

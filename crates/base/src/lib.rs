@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - nothing here reads a clock, uses unseeded randomness, starts a thread or touches a file;
-//! - every encoding is fixed-width, little-endian and bounded, and decoding never panics.
+//! - every encoding is little-endian and bounded, and decoding never panics.
 //!
 //! The crate deliberately contains no protocol and no file format.
 
@@ -22,6 +22,8 @@ mod members;
 mod prng;
 mod table;
 mod time;
+pub mod units;
+mod varint;
 
 pub use checksum::{checksum, checksum_append, checksum_seeded, find_flipped_bit};
 pub use codec::{DecodeError, Reader, Writer};
@@ -39,3 +41,4 @@ pub use table::{
     Records, RowVisitor, TableId, TableOp,
 };
 pub use time::Instant;
+pub use varint::{put_varint, take_varint};

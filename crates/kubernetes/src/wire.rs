@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use kvraft_base::take_varint;
+
 /// One occurrence of a field.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
@@ -46,28 +48,16 @@ pub(crate) fn first_bytes(mut bytes: &[u8]) -> Option<&[u8]> {
 }
 
 fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
-    let tag = take_varint(bytes)?;
+    let tag = take_varint(bytes).ok()?;
     let value = match tag & 7 {
-        0 => Value::Number(take_varint(bytes)?),
+        0 => Value::Number(take_varint(bytes).ok()?),
         1 => Value::Number(u64::from_le_bytes(bytes.split_off(..8)?.try_into().ok()?)),
         2 => {
-            let size = usize::try_from(take_varint(bytes)?).ok()?;
+            let size = usize::try_from(take_varint(bytes).ok()?).ok()?;
             Value::Bytes(bytes.split_off(..size)?)
         }
         5 => Value::Number(u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?).into()),
         _ => return None,
     };
     (tag >> 3 > 0).then_some((tag >> 3, value))
-}
-
-fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = bytes.split_off_first()?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
-        }
-    }
-    None
 }

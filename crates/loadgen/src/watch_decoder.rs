@@ -4,9 +4,8 @@
 //! decoded in place, field by field. Values are skipped, as is everything after an event's
 //! revision.
 
+use kvraft_client::proto::GRPC_PREFIX_SIZE;
 use prost::encoding::decode_varint;
-
-use crate::wire::PREFIX_SIZE;
 
 /// Decodes a stream of `WatchResponse`s, and collects the fields that the benchmark needs.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -58,7 +57,9 @@ impl WatchDecoder {
         let mut rest = bytes;
         loop {
             if self.message_size == 0 {
-                let Some((prefix, after)) = rest.split_first_chunk::<PREFIX_SIZE>() else { break };
+                let Some((prefix, after)) = rest.split_first_chunk::<GRPC_PREFIX_SIZE>() else {
+                    break;
+                };
                 let [0, size @ ..] = *prefix else { return None };
                 (self.message_size, rest) = (u32::from_be_bytes(size) as usize, after);
                 continue;

@@ -21,6 +21,7 @@ use h2::{
     RecvStream, SendStream,
     client::{Builder, Connection, SendRequest},
 };
+use kvraft_client::proto::GRPC_PREFIX_SIZE;
 use kvraft_tls::Stream;
 use parking_lot::Mutex;
 use prost::Message;
@@ -35,8 +36,6 @@ use tonic::{
 
 use crate::Server;
 
-/// Size of the gRPC message prefix: a compression flag and the length.
-pub(crate) const PREFIX_SIZE: usize = 5;
 /// Delay after an error, to avoid flooding a dead server.
 pub(crate) const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(10);
 /// An HTTP/2 window large enough to disable flow control. Responses are consumed immediately.
@@ -198,7 +197,7 @@ impl Call {
         let mut bytes = Vec::new();
         loop {
             bytes.extend_from_slice(&self.next().await?.ok_or("the stream has ended")?);
-            if let Some(([_, size @ ..], message)) = bytes.split_first_chunk::<PREFIX_SIZE>()
+            if let Some(([_, size @ ..], message)) = bytes.split_first_chunk::<GRPC_PREFIX_SIZE>()
                 && message.len() >= u32::from_be_bytes(*size) as usize
             {
                 return R::decode(message).map_err(text);
@@ -221,7 +220,7 @@ fn text(error: impl ToString) -> String {
 
 pub(crate) fn framed(message: &impl Message) -> Bytes {
     let size = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(PREFIX_SIZE + size);
+    let mut bytes = BytesMut::with_capacity(GRPC_PREFIX_SIZE + size);
     // Not compressed.
     bytes.put_u8(0);
     // Saturating is harmless: a message too large for `u32` is rejected by the HTTP/2 library

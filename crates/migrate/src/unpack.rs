@@ -11,9 +11,8 @@ use std::io::{self, Read};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use flate2::read::{DeflateDecoder, MultiGzDecoder};
-use indicatif::HumanBytes;
-use kvraft_base::DiskFile;
-use kvraft_bolt::{Bolt, BoltError};
+use kvraft_backup::bolt::{Bolt, BoltError};
+use kvraft_base::{DiskFile, units::format_size};
 use rawzip::{CompressionMethod, RangeReader, ReaderAt, ZipLocator};
 
 use crate::{Reporter, file};
@@ -95,11 +94,11 @@ fn copy_database(content: &mut dyn Read, reporter: &dyn Reporter) -> Result<Box<
         Err(BoltError::Short { wanted, .. }) => wanted,
         Err(error) => return Err(error).context("after unpacking"),
     };
-    let stated = HumanBytes(stated_bytes);
+    let stated = format_size(stated_bytes);
     ensure!(
         stated_bytes <= free_bytes,
         "unpacking needs {stated}, but only {} are free: set TMPDIR to a directory with space",
-        HumanBytes(free_bytes)
+        format_size(free_bytes)
     );
     let mut progress = reporter.step("unpacking", stated_bytes);
     let (mut offset, mut chunk) = (0, first);

@@ -56,6 +56,9 @@ pub use generated::{authpb, etcdserverpb, kvraft, mvccpb, v3electionpb, v3lockpb
 /// name, such as the etcd JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// The bytes before each gRPC message: a compression flag, then its size as a big-endian `u32`.
+pub const GRPC_PREFIX_SIZE: usize = 5;
+
 /// Metadata key of a KV request: the client id of its session, in decimal.
 pub const METADATA_CLIENT: &str = "kvraft-client";
 /// Metadata key of a KV request: the number of the operation, in decimal, from 1.

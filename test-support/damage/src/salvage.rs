@@ -2,8 +2,9 @@
 
 use std::{fs, ops::ControlFlow, path::Path};
 
-use anyhow::{Context as _, Result, bail};
-use kvraft_bolt::Bolt;
+use anyhow::{Context as _, Result};
+use kvraft_backup::bolt::Bolt;
+use kvraft_base::take_varint;
 use kvraft_simdisk::SimDisk;
 
 use crate::{cluster::Cluster, files::Files, history::Record};
@@ -54,16 +55,4 @@ fn decode(row_key: &[u8], mut message: &[u8]) -> Result<Record> {
     let is_deletion = row_key.get(17) == Some(&b't');
     let key = String::from_utf8_lossy(key).into_owned();
     Ok(Record { key, revision, value: (!is_deletion).then(|| value.to_vec()) })
-}
-
-fn take_varint(bytes: &mut &[u8]) -> Result<u64> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = bytes.split_off_first().context("an integer is too short")?;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Ok(number);
-        }
-    }
-    bail!("an integer is too long")
 }

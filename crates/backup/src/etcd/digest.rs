@@ -3,12 +3,11 @@
 use std::{cmp::Ordering, collections::BTreeMap};
 
 use kvraft_base::{Revision, checksum, checksum_append, mix};
-use kvraft_bolt::Cursor;
 use kvraft_kv::Record;
 
 use crate::{
     ALARM, AUTH, AUTH_ROLES, AUTH_USERS, BackupError, EtcdFile, KEY, LEASE, Progress,
-    accounts::read_accounts, row_error,
+    accounts::read_accounts, bolt::Cursor, row_error,
 };
 
 /// A summary of a database's state.

@@ -6,12 +6,9 @@
 //! Invariant: only an incomplete write at the end of the last segment is ignored. etcd also ignores
 //! everything after a zeroed sector or an oversized length, which can hide acknowledged requests.
 
-use kvraft_base::{DiskError, DiskFile, checksum_append};
+use kvraft_base::{DiskError, DiskFile, checksum_append, take_varint};
 
-use crate::{
-    BackupError,
-    protobuf::{numbers_and_bytes, varint},
-};
+use crate::{BackupError, protobuf::numbers_and_bytes};
 
 /// The type of a segment's first record, which holds the CRC of all earlier segments.
 const TYPE_CRC: u64 = 4;
@@ -135,6 +132,6 @@ impl Segment<'_> {
 /// The size of a record according to its header, which is three pairs of a tag and a number.
 fn stated_size(header: &[u8]) -> Option<u64> {
     let mut rest = header;
-    let data_size = (0..6).try_fold(0, |_, _| varint(&mut rest)).ok()?;
+    let data_size = (0..6).try_fold(0, |_, _| take_varint(&mut rest)).ok()?;
     data_size.checked_add((header.len() - rest.len()) as u64)
 }

@@ -1,12 +1,14 @@
 //! Tests with synthetic files. `conformance/runbooks` has the tests with real releases of etcd.
 
 use kvraft_base::{Prng, checksum, checksum_append};
-use kvraft_bolt::BoltWriter;
 use kvraft_simdisk::SimDisk;
 use serde_json::json;
 
 use super::*;
-use crate::protobuf::{put_bytes, put_number};
+use crate::{
+    bolt::BoltWriter,
+    protobuf::{put_bytes, put_number},
+};
 
 /// The type and the data of a WAL record.
 type Record = (u64, Vec<u8>);

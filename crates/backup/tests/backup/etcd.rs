@@ -5,13 +5,14 @@ use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow};
 use bytes::Bytes;
 use kvraft_backup::{
     BackupError, Checksum, Digest, EtcdFile, Missing, NewCluster, Overrides, RestoreOptions,
-    Restored, export, missing_in_wal, restore, restore_with_overrides, sha256, stored_version,
+    Restored,
+    bolt::{Bolt, BoltWriter},
+    export, missing_in_wal, restore, restore_with_overrides, sha256, stored_version,
     summarize_member, verify, verify_checksum,
 };
 use kvraft_base::{
     ClusterId, Disk, DiskFile, HardState, Index, LeaseId, MemberId, Members, Prng, Revision, Term,
 };
-use kvraft_bolt::{Bolt, BoltWriter};
 use kvraft_fuzzing::mutated;
 use kvraft_kv::{KeyValue, Versions};
 use kvraft_raft::RoleName;

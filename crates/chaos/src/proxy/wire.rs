@@ -4,6 +4,7 @@ use std::{io::Read as _, sync::LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use hyper::{Request, header};
+use kvraft_proto::GRPC_PREFIX_SIZE;
 use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions,
@@ -13,9 +14,6 @@ use serde_json::Value;
 
 /// The largest message that the proxy holds in memory.
 pub(super) const MESSAGE_SIZE_BYTES_MAX: usize = 256 << 20;
-
-/// A gRPC message starts with a compression flag and its length.
-const PREFIX_SIZE: usize = 5;
 
 /// The methods that the proxy inspects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,8 +114,8 @@ impl Codec {
     pub(super) fn split(&self, buffer: &mut BytesMut) -> Option<Bytes> {
         let size = match self.format {
             Format::Grpc => {
-                let length = u32::from_be_bytes(buffer.get(1..PREFIX_SIZE)?.try_into().ok()?);
-                usize::try_from(length).ok()?.checked_add(PREFIX_SIZE)?
+                let length = u32::from_be_bytes(buffer.get(1..GRPC_PREFIX_SIZE)?.try_into().ok()?);
+                usize::try_from(length).ok()?.checked_add(GRPC_PREFIX_SIZE)?
             }
             Format::JsonLines => buffer.iter().position(|byte| *byte == b'\n')? + 1,
             Format::Json => {
@@ -137,7 +135,7 @@ impl Codec {
     /// Decodes the result of [`Self::split`]. Returns `None` if it is malformed or an error.
     pub(super) fn decode<M: Message + Default>(&self, message: &Bytes) -> Option<M> {
         if self.format == Format::Grpc {
-            let payload = message.get(PREFIX_SIZE..)?;
+            let payload = message.get(GRPC_PREFIX_SIZE..)?;
             if message[0] == 0 {
                 return M::decode(message.slice_ref(payload)).ok();
             }

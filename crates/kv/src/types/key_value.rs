@@ -7,7 +7,7 @@
 //! protobuf requires.
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, LeaseId, Revision, Writer};
+use kvraft_base::{DecodeError, LeaseId, Revision, Writer, put_varint, take_varint};
 
 use crate::types::rev_key::RevKey;
 
@@ -175,37 +175,6 @@ fn put_number(writer: &mut Writer, field: u64, value: i64) {
     put_varint(writer, value.cast_unsigned());
 }
 
-pub(crate) fn put_varint(writer: &mut Writer, mut value: u64) {
-    for _ in 0..VARINT_BYTES_MAX {
-        let low = u8::try_from(value & 0x7f).expect("seven bits fit in a byte");
-        value >>= 7;
-        if value == 0 {
-            writer.u8(low);
-            return;
-        }
-        writer.u8(low | 0x80);
-    }
-}
-
-pub(crate) fn take_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
-    let mut value = 0_u64;
-    for place in 0..VARINT_BYTES_MAX {
-        let Some((byte, rest)) = bytes.split_first() else {
-            return Err(DecodeError::Short { what: "varint", missing: 1 });
-        };
-        *bytes = rest;
-        let low = u64::from(byte & 0x7f);
-        if place == VARINT_BYTES_MAX - 1 && *byte > 1 {
-            break;
-        }
-        value |= low << (7 * place);
-        if byte & 0x80 == 0 {
-            return Ok(value);
-        }
-    }
-    Err(DecodeError::Unknown { what: "varint", value })
-}
-
 fn take_number(bytes: &mut &[u8]) -> Result<i64, DecodeError> {
     take_varint(bytes).map(u64::cast_signed)
 }
@@ -249,7 +218,6 @@ const FIELD_VALUE: u64 = 5;
 const FIELD_LEASE: u64 = 6;
 const WIRE_VARINT: u64 = 0;
 const WIRE_BYTES: u64 = 2;
-const VARINT_BYTES_MAX: u32 = 10;
 /// The bytes reserved in an encoded record, in addition to its key and value, for protobuf tags,
 /// lengths and numeric fields.
 const OVERHEAD_BYTES: usize = 64;

@@ -1,12 +1,12 @@
 //! Protobuf encoding of events, done once for all watchers that receive the same events.
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, Writer};
+use kvraft_base::{DecodeError, Writer, put_varint, take_varint};
 
 use super::WatchOptions;
 use crate::{
     api::changes::KeyChange,
-    types::key_value::{KeyValue, put_bytes, put_varint, take_bytes, take_varint},
+    types::key_value::{KeyValue, put_bytes, take_bytes},
 };
 
 /// Field numbers of `WatchResponse` and of `Event`.

@@ -2,10 +2,10 @@
 
 use kvraft_backup::{
     archive::{Archive, ArchiveWriter, base_name},
+    bolt::BoltWriter,
     sha256,
 };
 use kvraft_base::{Disk, Index, Revision, checksum, checksum_append};
-use kvraft_bolt::BoltWriter;
 use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate, record_key};
 use kvraft_server::RealDisk;
 use kvraft_simdisk::SimDisk;

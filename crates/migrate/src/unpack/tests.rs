@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use flate2::{Compression, read::GzEncoder, write::DeflateEncoder};
-use kvraft_bolt::BoltWriter;
+use kvraft_backup::bolt::BoltWriter;
 use kvraft_fuzzing::{read_bounded, read_mutated};
 use kvraft_simdisk::SimDisk;
 
@@ -111,5 +111,5 @@ fn unpacked_size_and_memory_are_bounded() {
     let mix = |sum: u64, byte: &u8| (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let sum = plain[16..72].iter().fold(0xcbf2_9ce4_8422_2325, mix);
     plain[72..80].copy_from_slice(&sum.to_le_bytes());
-    assert!(refusal(&plain[..80]).contains("unpacking needs 4.00 EiB"));
+    assert!(refusal(&plain[..80]).contains("unpacking needs 4 EiB"));
 }

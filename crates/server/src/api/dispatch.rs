@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures::stream;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{Full, StreamBody};
-use kvraft_proto::METADATA_IDENTITY;
+use kvraft_proto::{GRPC_PREFIX_SIZE, METADATA_IDENTITY};
 use kvraft_replica::Failure;
 use tonic::{
     Code, Status,
@@ -43,7 +43,7 @@ use crate::{
         auth::{Caller, ClientIdentity},
         call_context::CallContext,
         errors::{self, Certainty},
-        message::{self, BodyKind, PREFIX_SIZE, ReservedBody},
+        message::{self, BodyKind, ReservedBody},
         request_permit::RequestPermit,
         services::{
             RangeParts, Service, ServiceState, ends_without_leader, needs_leader,
@@ -209,7 +209,7 @@ impl Dispatcher {
         let payload = if has_one_message {
             let method = KvMethod::of(head.uri.path());
             let kind = if method.is_some() { BodyKind::Kv } else { BodyKind::Grpc };
-            let size_max = PREFIX_SIZE + memory.message_size_bytes_max();
+            let size_max = GRPC_PREFIX_SIZE + memory.message_size_bytes_max();
             let bytes = message::receive(memory, body, size_max, kind, &mut permit).await?;
             self.decode(method, bytes, &head.headers, &mut permit).await?
         } else {
@@ -252,7 +252,7 @@ impl Dispatcher {
         {
             permit.add(memory, method.decoded_size(&content), 0).await?;
             if let Some(request) = method.decode(content) {
-                self.count_request(&request, body.len() - PREFIX_SIZE);
+                self.count_request(&request, body.len() - GRPC_PREFIX_SIZE);
                 return Ok(Payload::Kv(request, body.len()));
             }
         }

@@ -16,6 +16,7 @@ use flate2::read::GzDecoder;
 use futures::stream;
 use http_body::Body as HttpBody;
 use http_body_util::{BodyExt as _, StreamBody};
+use kvraft_proto::GRPC_PREFIX_SIZE;
 use tonic::{
     Status,
     body::Body,
@@ -31,9 +32,6 @@ use crate::{
 // Static, so that the header names are not parsed on every call.
 pub(crate) static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-
-/// Size of the gRPC message prefix: the compression flag and the length.
-pub(crate) const PREFIX_SIZE: usize = 5;
 
 /// Memory overhead of each header, in addition to its text.
 const HEADER_OVERHEAD_BYTES: usize = 100;
@@ -71,7 +69,7 @@ pub(crate) fn find_header<'h>(
 }
 
 /// Returns the message size declared in `prefix`.
-pub(crate) fn declared_size(prefix: &[u8; PREFIX_SIZE]) -> usize {
+pub(crate) fn declared_size(prefix: &[u8; GRPC_PREFIX_SIZE]) -> usize {
     let [_, size @ ..] = *prefix;
     u32::from_be_bytes(size) as usize
 }
@@ -104,7 +102,7 @@ pub(crate) fn is_ok(trailers: &HeaderMap) -> bool {
 
 /// Returns the first message of `body`. Like tonic, ignores later ones unless one is incomplete.
 pub(crate) fn first_message(mut body: Bytes) -> Result<Bytes, Status> {
-    let size = PREFIX_SIZE.saturating_add(body.first_chunk().map_or(0, declared_size));
+    let size = GRPC_PREFIX_SIZE.saturating_add(body.first_chunk().map_or(0, declared_size));
     let mut rest = MessageCounter::default();
     rest.count(body.get(size..).unwrap_or_default());
     if rest.incomplete_size() > 0 {
@@ -117,11 +115,11 @@ pub(crate) fn first_message(mut body: Bytes) -> Result<Bytes, Status> {
 /// Returns the content of a complete, uncompressed message, unless its call declares an
 /// unsupported encoding.
 pub(crate) fn plain_content(message: &Bytes, headers: &HeaderMap) -> Option<Bytes> {
-    let (prefix, content) = message.split_first_chunk::<PREFIX_SIZE>()?;
+    let (prefix, content) = message.split_first_chunk::<GRPC_PREFIX_SIZE>()?;
     let is_plain = prefix[0] == 0
         && declared_size(prefix) == content.len()
         && find_header(headers, &GRPC_ENCODING).is_none_or(|it| it == "identity" || it == "gzip");
-    is_plain.then(|| message.slice(PREFIX_SIZE..))
+    is_plain.then(|| message.slice(GRPC_PREFIX_SIZE..))
 }
 
 /// Estimates the memory used by a request's headers.
@@ -161,7 +159,7 @@ pub(crate) async fn receive(
         }
         if is_first && !matches!(kind, BodyKind::Json(_)) {
             declared_bytes =
-                part.first_chunk().map(|it| declared_size(it).saturating_add(PREFIX_SIZE));
+                part.first_chunk().map(|it| declared_size(it).saturating_add(GRPC_PREFIX_SIZE));
         }
         // Without a declared size, doubling keeps the number of waits small.
         let total_bytes =
@@ -188,18 +186,18 @@ pub(crate) fn decompress(
     headers: &HeaderMap,
 ) -> Result<Bytes, Status> {
     let is_gzip = find_header(headers, &GRPC_ENCODING).is_some_and(|encoding| encoding == "gzip");
-    let Some((prefix, compressed)) = message.split_first_chunk::<PREFIX_SIZE>() else {
+    let Some((prefix, compressed)) = message.split_first_chunk::<GRPC_PREFIX_SIZE>() else {
         return Ok(message);
     };
     if !is_gzip || prefix[0] != 1 || declared_size(prefix) != compressed.len() {
         return Ok(message);
     }
-    let mut plain = vec![0; PREFIX_SIZE];
+    let mut plain = vec![0; GRPC_PREFIX_SIZE];
     let size_bytes_max = memory.message_size_bytes_max() as u64;
     let mut decoder = GzDecoder::new(compressed).take(size_bytes_max + 1);
     let Ok(size) = decoder.read_to_end(&mut plain) else { return Ok(message) };
     let size = u32::try_from(size).ok().filter(|size| u64::from(*size) <= size_bytes_max);
-    plain[1..PREFIX_SIZE].copy_from_slice(&size.ok_or_else(message_too_large)?.to_be_bytes());
+    plain[1..GRPC_PREFIX_SIZE].copy_from_slice(&size.ok_or_else(message_too_large)?.to_be_bytes());
     Ok(plain.into())
 }
 
@@ -313,7 +311,7 @@ mod tests {
         let first = |rest: &[u8]| first_message([&message(3)[..], rest].concat().into());
         assert_eq!(first(&[]).unwrap(), message(3));
         assert_eq!(first(&message(9)).unwrap(), message(3));
-        for size in [1, PREFIX_SIZE, PREFIX_SIZE + 8] {
+        for size in [1, GRPC_PREFIX_SIZE, GRPC_PREFIX_SIZE + 8] {
             assert_eq!(first(&message(9)[..size]).unwrap_err().code(), tonic::Code::Internal);
         }
     }
@@ -326,11 +324,11 @@ mod tests {
         let decompress = |message| decompress(&memory, message, &headers);
         let compressed = |size: usize| {
             let content = vec![7; size];
-            let mut compressed = vec![1; PREFIX_SIZE];
+            let mut compressed = vec![1; GRPC_PREFIX_SIZE];
             let size =
                 GzEncoder::new(&content[..], Compression::fast()).read_to_end(&mut compressed);
             let size = u32::try_from(size.unwrap()).unwrap();
-            compressed[1..PREFIX_SIZE].copy_from_slice(&size.to_be_bytes());
+            compressed[1..GRPC_PREFIX_SIZE].copy_from_slice(&size.to_be_bytes());
             Bytes::from(compressed)
         };
         assert_eq!(decompress(compressed(9000)).unwrap(), message(9000));

@@ -14,12 +14,9 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use kvraft_base::Writer;
+use kvraft_base::{Writer, put_varint, take_varint};
 
-use crate::types::{
-    key_value::{put_varint, take_varint},
-    rev_key::RevKey,
-};
+use crate::types::rev_key::RevKey;
 
 const RESTART_INTERVAL: usize = 16;
 const OFFSET_SIZE_BYTES: usize = size_of::<u32>();

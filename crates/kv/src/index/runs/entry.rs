@@ -6,16 +6,12 @@
 //! inner: block number, newest superseding revision, has lease
 //! ```
 
-use kvraft_base::{DecodeError, LeaseId, Writer, checksum};
+use kvraft_base::{DecodeError, LeaseId, Writer, checksum, put_varint};
 
 use super::block::{Malformed, put_revision, put_signed, take, take_revision, take_signed};
 use crate::{
     index::Generation,
-    types::{
-        indexed_change::IndexedChange,
-        key_value::{Fields, put_varint},
-        rev_key::RevKey,
-    },
+    types::{indexed_change::IndexedChange, key_value::Fields, rev_key::RevKey},
 };
 
 /// Everything that the index knows about one record, except its key.

@@ -4,14 +4,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvraft_proto::etcdserverpb::{self as pb, kv_server::Kv as _};
+use kvraft_proto::{
+    GRPC_PREFIX_SIZE,
+    etcdserverpb::{self as pb, kv_server::Kv as _},
+};
 use prost::Message;
 use tonic::{Extensions, Request, Status, codegen::http::HeaderMap, metadata::MetadataMap};
 
 use super::{Dispatcher, Reply, activity, txn_size};
 use crate::{
     api::{
-        message::{PREFIX_SIZE, grpc_response, put_prefix},
+        message::{grpc_response, put_prefix},
         services::LargeResponse,
     },
     os::blocking::convert,
@@ -110,7 +113,7 @@ fn encode(response: tonic::Response<impl Message>) -> Result<Reply, Status> {
     }
     let size = message.encoded_len();
     let reservation = extensions.remove::<Arc<Reservation>>().and_then(Arc::into_inner);
-    let mut encoded = Vec::<u8>::with_capacity(PREFIX_SIZE + size);
+    let mut encoded = Vec::<u8>::with_capacity(GRPC_PREFIX_SIZE + size);
     put_prefix(size, &mut encoded)?;
     convert(size, || {
         message.encode(&mut encoded).expect("a vector grows as needed");

@@ -9,7 +9,7 @@ use http_body_util::StreamBody;
 use kvraft_kv::{
     Answer, KeyValue, PART_SIZE_BYTES, RangeRequest, RangeStream, Requester, SortOrder, SortTarget,
 };
-use kvraft_proto::etcdserverpb as pb;
+use kvraft_proto::{GRPC_PREFIX_SIZE, etcdserverpb as pb};
 use prost::{
     Message as _,
     encoding::{encoded_len_varint, key_len},
@@ -18,7 +18,7 @@ use tonic::{Status, body::Body, codegen::http::Response};
 
 use super::{Service, convert, errors, expect_reply, layout::put_field_head};
 use crate::{
-    api::message::{PREFIX_SIZE, ReservedBody, put_prefix},
+    api::message::{ReservedBody, put_prefix},
     runtime::request_memory::Urgency,
 };
 
@@ -138,7 +138,7 @@ fn encode(
     after: &pb::RangeResponse,
 ) -> Result<Bytes, Status> {
     let size = before.encoded_len() + encoded_size(rows) + after.encoded_len();
-    let mut message = BytesMut::with_capacity(PREFIX_SIZE + field_size(FIELD_RESPONSE, size));
+    let mut message = BytesMut::with_capacity(GRPC_PREFIX_SIZE + field_size(FIELD_RESPONSE, size));
     put_prefix(field_size(FIELD_RESPONSE, size), &mut message)?;
     put_field_head(FIELD_RESPONSE, size, &mut message);
     message.extend_from_slice(&before.encode_to_vec());

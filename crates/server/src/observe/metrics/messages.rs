@@ -1,12 +1,11 @@
 //! Counts the messages in a gRPC stream.
 
-/// A compression flag, then the big-endian message size.
-const PREFIX_SIZE: usize = 5;
+use kvraft_proto::GRPC_PREFIX_SIZE;
 
 /// Finds message boundaries in the data frames of one direction of a stream.
 #[derive(Default)]
 pub(crate) struct MessageCounter {
-    prefix: [u8; PREFIX_SIZE],
+    prefix: [u8; GRPC_PREFIX_SIZE],
     prefix_len: usize,
     /// Bytes of the current message that have not been seen yet.
     remaining: usize,
@@ -18,7 +17,7 @@ impl MessageCounter {
         if self.remaining == 0 {
             return self.prefix_len;
         }
-        PREFIX_SIZE + self.declared_size() - self.remaining
+        GRPC_PREFIX_SIZE + self.declared_size() - self.remaining
     }
 
     fn declared_size(&self) -> usize {
@@ -35,7 +34,7 @@ impl MessageCounter {
             let Some((byte, rest)) = data[skipped..].split_first() else { return count };
             (self.prefix[self.prefix_len], data) = (*byte, rest);
             self.prefix_len += 1;
-            if self.prefix_len == PREFIX_SIZE {
+            if self.prefix_len == GRPC_PREFIX_SIZE {
                 (self.prefix_len, self.remaining) = (0, self.declared_size());
                 count += 1;
             }
@@ -49,7 +48,7 @@ mod tests {
 
     #[test]
     fn count_does_not_depend_on_frame_boundaries() {
-        let stream = [&[0, 0, 0, 0, 3, 7, 7, 7][..], &[0; PREFIX_SIZE]].concat().repeat(10);
+        let stream = [&[0, 0, 0, 0, 3, 7, 7, 7][..], &[0; GRPC_PREFIX_SIZE]].concat().repeat(10);
         for frame_size in 1..=stream.len() {
             let mut counter = MessageCounter::default();
             let count: u64 = stream.chunks(frame_size).map(|frame| counter.count(frame)).sum();

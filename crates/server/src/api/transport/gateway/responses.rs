@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
+use kvraft_proto::GRPC_PREFIX_SIZE;
 use kvraft_replica::policy::client_memory::Pool;
 use prost_reflect::MethodDescriptor;
 use tonic::{
@@ -21,7 +22,7 @@ use super::transcoder::Transcoder;
 use crate::{
     api::{
         errors,
-        message::{PREFIX_SIZE, ReservedBody, declared_size},
+        message::{ReservedBody, declared_size},
     },
     os::blocking::convert_in_background,
     runtime::client_memory::{Account, Reservation, Reserving},
@@ -126,9 +127,9 @@ impl JsonResponses {
         if !self.fill().await? {
             return Ok(None);
         }
-        let (mut prefix, mut filled) = ([0; PREFIX_SIZE], 0);
-        while filled < PREFIX_SIZE {
-            let piece = self.read(PREFIX_SIZE - filled).await?;
+        let (mut prefix, mut filled) = ([0; GRPC_PREFIX_SIZE], 0);
+        while filled < GRPC_PREFIX_SIZE {
+            let piece = self.read(GRPC_PREFIX_SIZE - filled).await?;
             prefix[filled..][..piece.len()].copy_from_slice(&piece);
             filled += piece.len();
         }

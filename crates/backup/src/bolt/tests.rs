@@ -6,7 +6,7 @@ use kvraft_base::{DiskFile, Prng};
 use kvraft_simdisk::SimDisk;
 use proptest::prelude::*;
 
-use crate::{Bolt, BoltError, BoltWriter};
+use super::{Bolt, BoltError, BoltWriter};
 
 fn file_of(bytes: &[u8]) -> Box<dyn DiskFile> {
     SimDisk::default().set_contents("file", bytes)
@@ -42,7 +42,7 @@ fn rows(bolt: &Bolt<'_>, name: &str) -> Result<Rows, BoltError> {
 }
 
 fn sample() -> Box<dyn DiskFile> {
-    let packed = include_bytes!("../../../testdata/etcd-3.7/snapshot.db.gz");
+    let packed = include_bytes!("../../../../testdata/etcd-3.7/snapshot.db.gz");
     let mut bytes = Vec::new();
     flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut bytes).unwrap();
     file_of(&bytes)

@@ -6,7 +6,7 @@
 
 use kvraft_base::{DiskError, DiskFile};
 
-use crate::layout::{
+use super::layout::{
     BUCKET_SIZE, ELEMENT_IS_BUCKET, ELEMENT_SIZE, FLAG_BRANCH, FLAG_FREE_LIST, FLAG_LEAF,
     FLAG_META, HEADER_SIZE, Header, Meta,
 };

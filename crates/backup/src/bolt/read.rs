@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::ControlFlow};
 
 use kvraft_base::DiskFile;
 
-use crate::{
+use super::{
     BoltError,
     layout::{
         BUCKET_SIZE, ELEMENT_IS_BUCKET, ELEMENT_SIZE, FLAG_BRANCH, FLAG_LEAF, FLAG_META,
@@ -115,7 +115,7 @@ impl<'f> Bolt<'f> {
         self.page_size
     }
 
-    /// Whether [`BoltWriter`](crate::BoltWriter) wrote the file and bbolt has not modified it. Such
+    /// Whether [`BoltWriter`](super::BoltWriter) wrote the file and bbolt has not modified it. Such
     /// a file has transaction id 0 or 1, which bbolt itself uses only for a file without buckets.
     #[must_use]
     pub fn is_from_writer(&self) -> bool {

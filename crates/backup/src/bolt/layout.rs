@@ -10,17 +10,17 @@
 //! ```
 //! A position is relative to the start of its element.
 
-pub(crate) const HEADER_SIZE: usize = 16;
-pub(crate) const ELEMENT_SIZE: usize = 16;
-pub(crate) const BUCKET_SIZE: usize = 16;
-pub(crate) const META_SIZE: usize = 64;
+pub(super) const HEADER_SIZE: usize = 16;
+pub(super) const ELEMENT_SIZE: usize = 16;
+pub(super) const BUCKET_SIZE: usize = 16;
+pub(super) const META_SIZE: usize = 64;
 
-pub(crate) const FLAG_BRANCH: u16 = 1;
-pub(crate) const FLAG_LEAF: u16 = 2;
-pub(crate) const FLAG_META: u16 = 4;
-pub(crate) const FLAG_FREE_LIST: u16 = 16;
+pub(super) const FLAG_BRANCH: u16 = 1;
+pub(super) const FLAG_LEAF: u16 = 2;
+pub(super) const FLAG_META: u16 = 4;
+pub(super) const FLAG_FREE_LIST: u16 = 16;
 /// Flag of a leaf element whose value is a bucket.
-pub(crate) const ELEMENT_IS_BUCKET: u32 = 1;
+pub(super) const ELEMENT_IS_BUCKET: u32 = 1;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
@@ -29,16 +29,16 @@ const VERSION: u32 = 2;
 pub const VALUE_SIZE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) id: u64,
-    pub(crate) flags: u16,
-    pub(crate) count: u16,
+pub(super) struct Header {
+    pub(super) id: u64,
+    pub(super) flags: u16,
+    pub(super) count: u16,
     /// Number of overflow pages after the first page.
-    pub(crate) overflow: u32,
+    pub(super) overflow: u32,
 }
 
 impl Header {
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         Some(Self {
             id: u64_at(bytes, 0)?,
             flags: u16_at(bytes, 8)?,
@@ -47,7 +47,7 @@ impl Header {
         })
     }
 
-    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
         out.extend(self.id.to_le_bytes());
         out.extend(self.flags.to_le_bytes());
         out.extend(self.count.to_le_bytes());
@@ -56,18 +56,18 @@ impl Header {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Meta {
-    pub(crate) page_size: u32,
-    pub(crate) root: u64,
-    pub(crate) free_list: u64,
+pub(super) struct Meta {
+    pub(super) page_size: u32,
+    pub(super) root: u64,
+    pub(super) free_list: u64,
     /// The first page that was never used.
-    pub(crate) end: u64,
-    pub(crate) transaction: u64,
+    pub(super) end: u64,
+    pub(super) transaction: u64,
 }
 
 impl Meta {
     /// Decodes the meta data that follows a page header.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let meta = bytes.get(..META_SIZE).ok_or("the meta page is too short")?;
         let (body, sum) = meta.split_at(META_SIZE - 8);
         let number = |at| u32_at(body, at).ok_or("the meta page is too short");
@@ -90,7 +90,7 @@ impl Meta {
         })
     }
 
-    pub(crate) fn encode(self, out: &mut Vec<u8>) {
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
         let begin = out.len();
         for number in [MAGIC, VERSION, self.page_size, 0] {
             out.extend(number.to_le_bytes());
@@ -109,14 +109,14 @@ fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix)
 }
 
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }

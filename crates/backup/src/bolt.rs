@@ -11,10 +11,8 @@
 //! - for any input, reading terminates, uses bounded memory, and reports the damaged page;
 //! - writing needs memory for only a few pages, regardless of the file size.
 //!
-//! The crate cannot modify an existing file and does not support nested buckets. Data has no
+//! The module cannot modify an existing file and does not support nested buckets. Data has no
 //! checksums, because the format has none.
-
-#![warn(missing_docs)]
 
 mod error;
 mod layout;
