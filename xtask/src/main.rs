@@ -21,6 +21,7 @@ mod mistakes;
 mod model;
 mod mutants;
 mod nightly;
+mod outline;
 mod packages;
 mod planted;
 mod platforms;
@@ -72,6 +73,8 @@ enum Job {
     },
     /// Build the tour, the simulator for browsers and the manual in target/site
     Site(site::SiteOptions),
+    /// Check the tour's recordings against their planted bugs, or record them again
+    Recordings(site::recordings::RecordingOptions),
     /// Test with etcd's clients and Kubernetes while servers are killed, added and removed
     Conformance(ConformanceOptions),
     /// Compare kvraft with etcd on slow disks, full disks and bad networks
@@ -171,6 +174,7 @@ fn main() -> Result<()> {
             browser_tests::browser_tests(&root, &binary, &arguments)
         }
         Job::Site(options) => site::site(&root, &options),
+        Job::Recordings(options) => site::recordings::recordings(&root, &options),
         Job::Conformance(options) => conformance::conformance(&root, &options),
         Job::Conditions(options) => conditions::conditions(&root, &options),
         Job::Damage(options) => damage::damage(&root, &options),

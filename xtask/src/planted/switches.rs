@@ -2,7 +2,7 @@
 //!
 //! Each function body that a patch changes becomes
 //! `if is_planted!("NAME") { patched body } else { original body }`, and an environment variable
-//! selects the bug. The sources are formatted by rustfmt, so indentation delimits the bodies.
+//! selects the bug.
 //!
 //! A patch that changes anything outside function bodies is rejected.
 
@@ -14,6 +14,7 @@ use std::path::Path;
 use anyhow::{Context, Error, Result, ensure};
 
 use super::{Bug, Sources};
+use crate::outline::Outline;
 
 /// The environment variable that names the enabled bug.
 pub(crate) const VARIABLE: &str = "KVRAFT_PLANTED_BUG";
@@ -91,7 +92,7 @@ impl<'a> Switches<'a> {
     pub(crate) fn sources(&self) -> Result<Sources> {
         let mut sources = Sources::new();
         for (path, variants) in &self.variants {
-            let mut text = with_switches(&read(self.root, path)?, variants);
+            let mut text = with_switches(&read(self.root, path)?, variants)?;
             if path == SWITCH_PATH {
                 text.push_str(&switch_source());
             }
@@ -139,7 +140,8 @@ fn read(folder: &Path, path: &str) -> Result<String> {
 }
 
 fn changed_bodies<'a>(bug: &'a str, original: &str, patched: &str) -> Result<Vec<Variant<'a>>> {
-    let (old, new) = (functions(original), functions(patched));
+    let old = functions(original)?;
+    let new = functions(patched)?;
     ensure!(
         outside_bodies(original, &old) == outside_bodies(patched, &new),
         "the patch changes code outside function bodies; move the change into a body"
@@ -150,10 +152,9 @@ fn changed_bodies<'a>(bug: &'a str, original: &str, patched: &str) -> Result<Vec
         if original[old.body.clone()] == *body {
             continue;
         }
-        let signature = old.signature.trim();
-        let is_opaque = signature.split_once("->").is_some_and(|(_, rest)| rest.contains("impl "));
+        let signature = old.signature;
         ensure!(
-            !is_opaque && !signature.contains("const fn "),
+            old.can_switch,
             "a `const fn` or a function that returns `impl Trait` cannot have a switch; \
              change its caller instead: {signature}"
         );
@@ -165,38 +166,30 @@ fn changed_bodies<'a>(bug: &'a str, original: &str, patched: &str) -> Result<Vec
 /// A function that is not nested in another.
 struct Function<'a> {
     signature: &'a str,
+    /// False if the body is evaluated at compile time, or determines the return type.
+    can_switch: bool,
     /// The bytes of the lines between the braces.
     body: Range<usize>,
 }
 
-fn functions(text: &str) -> Vec<Function<'_>> {
-    let mut lines = text.split_inclusive('\n').scan(0, |end, line| {
-        *end += line.len();
-        Some((*end - line.len()..*end, line.trim_end()))
-    });
+/// Omits functions on a single line, because a switch consists of whole lines.
+fn functions(text: &str) -> Result<Vec<Function<'_>>> {
     let mut functions = Vec::new();
-    while let Some((start, line)) = lines.find(|(_, line)| starts_function(line)) {
-        let closing = format!("{}}}", &line[..line.len() - line.trim_start().len()]);
-        let mut signature = std::iter::once((start.clone(), line)).chain(&mut lines);
-        // A signature that ends in `;` or `{}` has no body lines.
-        if let Some((opening, last)) = signature.find(|(_, line)| line.ends_with(['{', ';', '}']))
-            && last.ends_with('{')
-            && let Some((end, _)) = lines.find(|(_, line)| *line == closing)
+    for function in Outline::parse(text)?.functions {
+        let block = &text[function.block.clone()];
+        if !function.is_nested
+            && let Some(first) = block.find('\n')
+            && let Some(last) = block.rfind('\n')
         {
-            let signature = &text[start.start..opening.end];
-            functions.push(Function { signature, body: opening.end..end.start });
+            let start = function.block.start;
+            functions.push(Function {
+                signature: &text[function.signature],
+                can_switch: !function.is_const && !function.returns_impl_trait,
+                body: start + first + 1..start + last + 1,
+            });
         }
     }
-    functions
-}
-
-fn starts_function(line: &str) -> bool {
-    let line = line.trim_start();
-    let line = line
-        .strip_prefix("pub(")
-        .and_then(|rest| rest.split_once(')'))
-        .map_or(line, |(_, rest)| rest);
-    line.split_whitespace().find(|word| !["pub", "const", "async"].contains(word)) == Some("fn")
+    Ok(functions)
 }
 
 /// Returns the text before, between and after the bodies.
@@ -206,10 +199,10 @@ fn outside_bodies<'a>(text: &'a str, functions: &[Function<'_>]) -> Vec<&'a str>
     starts.zip(ends).map(|(start, end)| &text[start..end]).collect()
 }
 
-fn with_switches(original: &str, variants: &[Variant<'_>]) -> String {
+fn with_switches(original: &str, variants: &[Variant<'_>]) -> Result<String> {
     let mut text = original.to_owned();
     // Replace from the end, so that the remaining ranges stay valid.
-    for (index, function) in functions(original).into_iter().enumerate().rev() {
+    for (index, function) in functions(original)?.into_iter().enumerate().rev() {
         let branches: String = variants
             .iter()
             .filter(|variant| variant.function == index)
@@ -223,7 +216,7 @@ fn with_switches(original: &str, variants: &[Variant<'_>]) -> String {
             text.replace_range(function.body, &switch);
         }
     }
-    text
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -236,6 +229,8 @@ const LIMIT: u8 = 1;
 trait T {
     fn declared(&self);
     fn empty() {}
+}
+impl S {
     pub(in crate::a) fn long(
         a: u8,
     ) -> u8 {
@@ -281,7 +276,10 @@ fn opaque() -> impl Copy {
             body("six"),
             body("one"),
         );
-        assert_eq!(with_switches(SOURCE, &variants), SOURCE.replace(&body("one"), &switch));
+        assert_eq!(
+            with_switches(SOURCE, &variants).unwrap(),
+            SOURCE.replace(&body("one"), &switch)
+        );
         let owner = |call| switch_at(&switch, switch.lines().position(|it| it.contains(call))? + 1);
         assert_eq!(["two", "six", "one"].map(owner), [Some("x"), Some("y"), None]);
     }
