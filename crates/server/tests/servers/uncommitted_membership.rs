@@ -11,12 +11,12 @@ use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
 
 use super::{
-    TEST_TIME_MAX, channel, cluster_configs,
+    TEST_TIME_MAX, channel, cluster_configs, http_get,
     proxy::{Cut, make_cuttable},
     put_request, run, run_all, soon, stop_all, until,
 };
 
-/// Long enough for a test to send a request to a partitioned leader before that leader steps down.
+/// Usually long enough for a request to reach a partitioned leader. If not, the setup starts over.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Transfers leadership to the running server `wanted`.
@@ -46,25 +46,47 @@ async fn configure(directory: &TempDir, cut: &Cut) -> Vec<ServerConfig> {
     configs
 }
 
-/// Makes the first server the leader and has it append the removal of member 3 to its own log only.
-/// The links stay cut.
-async fn append_uncommitted_removal(
-    servers: &[Option<Server>],
-    configs: &[ServerConfig],
-    cut: &Cut,
-) -> tokio::task::JoinHandle<Result<(), tonic::Status>> {
+/// A cluster with cut links, whose first server has the removal of member 3 in its own log only,
+/// and has stepped down.
+struct Partitioned {
+    directory: TempDir,
+    cut: Cut,
+    configs: Vec<ServerConfig>,
+    servers: Vec<Option<Server>>,
+    removal: tokio::task::JoinHandle<Result<(), tonic::Status>>,
+}
+
+/// Starts a new cluster. Returns `None` if its leader stepped down before the request arrived.
+async fn append_uncommitted_removal(request_timeout: Option<Duration>) -> Option<Partitioned> {
+    let directory = tempfile::tempdir().unwrap();
+    let cut = Cut::new(false);
+    let mut configs = configure(&directory, &cut).await;
+    configs[0].request_timeout = request_timeout;
+    let servers: Vec<_> = run_all(&configs).await.into_iter().map(Some).collect();
     // Server 1 accepts the removal of server 3 only if it is in contact with server 2. A leadership
     // transfer from 2 to 1 ensures that contact.
-    make_leader(servers, configs, 1).await;
-    make_leader(servers, configs, 0).await;
+    make_leader(&servers, &configs, 1).await;
+    make_leader(&servers, &configs, 0).await;
+    let first = servers[0].as_ref().unwrap();
+    assert!(has_third_member(first).await);
     cut.send_replace(true);
     let mut cluster = ClusterClient::new(channel(&configs[0]));
     let removal = tokio::spawn(async move {
         cluster.member_remove(MemberRemoveRequest { id: 3 }).await.map(drop)
     });
-    // The leader appends the entry long before it detects the partition and steps down.
-    until(async || !servers[0].as_ref().unwrap().is_leader()).await;
-    removal
+    until(async || !first.is_leader()).await;
+    if has_third_member(first).await {
+        removal.abort();
+        stop_all(servers.into_iter().flatten()).await;
+        return None;
+    }
+    Some(Partitioned { directory, cut, configs, servers, removal })
+}
+
+/// Unlike the member list, this metric follows the newest configuration, even an uncommitted one.
+async fn has_third_member(server: &Server) -> bool {
+    let metrics = http_get(server.local_addr(), "/metrics").await;
+    metrics.contains(r#"etcd_network_disconnected_peers_total{Local="1",Remote="3"}"#)
 }
 
 /// When a new leader overwrites a membership change, the request fails at once with an unknown
@@ -72,12 +94,8 @@ async fn append_uncommitted_removal(
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn overwritten_change_fails_before_its_timeout() {
     let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let cut = Cut::new(false);
-        let mut configs = configure(&directory, &cut).await;
-        configs[0].request_timeout = Some(TEST_TIME_MAX * 10);
-        let mut servers: Vec<_> = run_all(&configs).await.into_iter().map(Some).collect();
-        let removal = append_uncommitted_removal(&servers, &configs, &cut).await;
+        let Partitioned { directory: _directory, cut, mut configs, mut servers, removal } =
+            soon(async || append_uncommitted_removal(Some(TEST_TIME_MAX * 10)).await).await;
         // Connect the other two directly, so that they elect a leader.
         for at in [1, 2] {
             servers[at].take().unwrap().stop().await;
@@ -106,11 +124,8 @@ async fn overwritten_change_fails_before_its_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn leader_reaches_server_whose_configuration_excludes_it() {
     let test = async {
-        let directory = tempfile::tempdir().unwrap();
-        let cut = Cut::new(false);
-        let configs = configure(&directory, &cut).await;
-        let mut servers: Vec<_> = run_all(&configs).await.into_iter().map(Some).collect();
-        let removal = append_uncommitted_removal(&servers, &configs, &cut).await;
+        let Partitioned { directory: _directory, cut, configs, mut servers, removal } =
+            soon(async || append_uncommitted_removal(None).await).await;
         servers[0].take().unwrap().stop().await;
         assert!(removal.await.unwrap().is_err(), "the removal cannot have reached a quorum");
         cut.send_replace(false);

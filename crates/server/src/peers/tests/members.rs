@@ -9,9 +9,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::{SinkExt, StreamExt};
 use kvraft_base::Index;
 use kvraft_proto::etcdserverpb::{Member, MemberListResponse};
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::{
+    net::TcpListener,
+    sync::mpsc::{UnboundedSender, unbounded_channel},
+};
+use tokio_tungstenite::tungstenite::Message;
 
 use super::{
     A, B, C, ConnectionKind, PeerConfig, PeerEvent, PeerNet, Peers, Server, TEST_TIME_MAX,
@@ -21,7 +26,7 @@ use super::{
 };
 use crate::peers::{
     Introduction, PeerListener, SendError,
-    frame::{Hello, HelloResponse},
+    frame::{Hello, HelloResponse, seal, unseal},
 };
 
 /// Short, but long enough to reach a removed peer on a busy machine.
@@ -134,20 +139,32 @@ async fn removed_founder_is_notified_immediately() {
     }
 }
 
+/// Answers the next greeting with the dialer's removal. Returns `None` if the dialer has given up.
+async fn claim_removal(listener: &TcpListener) -> Option<ConnectionKind> {
+    let accepted = tokio::time::timeout(TEST_TIME_MAX, listener.accept()).await;
+    let (stream, _) = accepted.expect("the peer keeps dialing").ok()?;
+    let mut socket = tokio_tungstenite::accept_async(stream).await.ok()?;
+    let Ok(Message::Binary(first)) = socket.next().await? else { return None };
+    let hello = Hello::decode(unseal(0, first).unwrap()).unwrap();
+    let claim = HelloResponse::Removed { index: Index(5) };
+    socket.send(Message::Binary(seal(0, &claim.encode()))).await.ok()?;
+    Some(hello.kind)
+}
+
 /// A peer's claim that this server was removed may be stale. If the peer accepts the server again
 /// soon afterwards, the server keeps running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_removal_claim_is_ignored() {
     let ((a, a_at), (b, b_at)) = (listener(), listener());
-    let mut a = start(a, impatient(config(A, &[(A, a_at)])));
-    a.net.set_peers(Peers { settled: Some(Index(5)), id_max: B, ..peers_at(&[(A, a_at)]) });
-    let patient =
-        PeerConfig { linger: TEST_TIME_MAX, ..impatient(config(B, &[(A, a_at), (B, b_at)])) };
-    let mut b = start(b, patient);
-    // Give A time to report that B was removed. B emits no event for that until its long `linger`
-    // has passed.
-    tokio::time::sleep(LINGER).await;
-    a.net.set_peers(peers_at(&[(A, a_at), (B, b_at)]));
+    let both = [(A, a_at), (B, b_at)];
+    let mut b = start(b, PeerConfig { linger: TEST_TIME_MAX, ..impatient(config(B, &both)) });
+    a.set_nonblocking(true).unwrap();
+    let a = TcpListener::from_std(a).unwrap();
+    // B emits no event for a claim, but dials again only after it has handled the previous one.
+    for _ in 0..2 {
+        until(async || claim_removal(&a).await == Some(ConnectionKind::Control)).await;
+    }
+    let mut a = start(a.into_std().unwrap(), impatient(config(A, &both)));
     a.connected(B).await;
     assert_eq!(b.event().await, PeerEvent::Connected { peer: A });
 }
