@@ -56,6 +56,8 @@ impl Raft {
         if let Role::Leader(leader) = &mut self.role {
             leader.notify_removed(&self.core, from, last);
         }
+        // Apply the rules of a real vote, but change neither term nor vote. Rejecting while the
+        // leader is live keeps a rejoining server from deposing it (Ongaro 2014, §9.6).
         let granted = self.core.term < campaign
             && self.core.log.last() <= last
             && self.core.installing.is_none()
@@ -71,12 +73,17 @@ impl Raft {
     }
 
     pub(crate) fn on_vote_request(&mut self, from: MemberId, last: Position, transfer: bool) {
+        // The leader's read lease relies on this server not voting. A transfer is exempt, because
+        // the leader itself has started it.
         if self.core.is_bound_by_read_lease() && !transfer {
             return self.core.ignore(from, "VoteRequest", IgnoreReason::HasLeader);
         }
+        // A log that has lost acknowledged entries could make an outdated candidate look current.
         if self.core.awaits_repair() {
             return self.core.ignore(from, "VoteRequest", IgnoreReason::LogIncomplete);
         }
+        // One vote per term (§5.2), for a log that is at least as up to date (§5.4.1). A repeated
+        // request is granted again, because the first response may be lost.
         let free = self.core.vote.is_none() && self.leader().is_none();
         let granted = (free || self.core.vote == Some(from))
             && self.core.log.last() <= last
@@ -86,6 +93,7 @@ impl Raft {
             self.core.set_vote(from);
             self.restart_timer();
         }
+        // The response waits until the vote is durable, so that a restart cannot allow a second.
         self.core.promise(from, Body::VoteAnswer { granted }, Index::ZERO);
     }
 

@@ -191,6 +191,7 @@ impl Change {
         is_caught_up: impl Fn(MemberId) -> bool,
     ) -> Result<(), ChangeError> {
         let id = self.id();
+        // Validate against the current configuration, not against earlier changes in the draft.
         match self {
             Self::AddVoter { .. } | Self::AddLearner { .. } if before.id_max().0 == u64::MAX => {
                 return Err(MembersError::NoIdLeft.into());
@@ -238,6 +239,7 @@ impl Change {
             }
             Self::Update { info, .. } => info.apply(draft.infos.entry(id).or_default()),
         }
+        // The highest id outlives its member, so that ids are never reused.
         draft.id_max = draft.id_max.max(id);
         Ok(())
     }

@@ -168,8 +168,5 @@ fn optional<T>(
     reader: &mut Reader,
     decode: fn(&mut Reader) -> Result<T, DecodeError>,
 ) -> Result<Option<T>, DecodeError> {
-    match reader.bool("present")? {
-        true => decode(reader).map(Some),
-        false => Ok(None),
-    }
+    if reader.bool("present")? { decode(reader).map(Some) } else { Ok(None) }
 }

@@ -98,6 +98,7 @@ impl Config {
         if self.heartbeat_interval.is_zero() || self.election_timeout > TIMEOUT_MAX {
             return Err(ConfigError::Timing(self.heartbeat_interval, self.election_timeout));
         }
+        // One lost heartbeat must not start an election.
         if self.election_timeout < self.heartbeat_interval * 3 {
             return Err(ConfigError::Timing(self.heartbeat_interval, self.election_timeout));
         }
@@ -107,6 +108,7 @@ impl Config {
         if self.append_size_bytes_max > limits::ENTRY_SIZE_BYTES_MAX {
             return Err(ConfigError::AppendTooLarge(self.append_size_bytes_max));
         }
+        // Heartbeats renew the lease, so it must outlast the gap between them.
         if let Some(lease) = self.lease
             && self.read_lease_duration().is_none_or(|length| length < self.heartbeat_interval * 2)
         {
@@ -210,6 +212,7 @@ impl Start {
         if self.last.index < self.applied.index {
             return Err(StartError::AppliedPastLog { applied: self.applied, last: self.last });
         }
+        // With peers, a snapshot can close this gap.
         if self.applied.index < self.released.index && self.is_certainly_alone(id) {
             return Err(StartError::Gap { released: self.released, applied: self.applied });
         }
@@ -235,6 +238,7 @@ impl Start {
         let base = self.base();
         let end = self.tail.last().map_or(base, Entry::position);
         let first = self.tail.first().map_or_else(|| base.index.next(), |entry| entry.index);
+        // The tail must hold every entry after `base`. It may also start earlier.
         if end != self.last || base.index.next() < first || first <= self.released.index {
             return Err(StartError::TailElsewhere { first, last: end });
         }

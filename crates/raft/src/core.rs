@@ -443,7 +443,8 @@ impl Core {
 
     /// Ends the log repair once the lost entries are durable again.
     pub(crate) fn check_repair(&mut self) {
-        let (durable, was_incomplete) = (self.disk_progress.durable(), self.is_log_incomplete());
+        let durable = self.disk_progress.durable();
+        let was_incomplete = self.is_log_incomplete();
         self.repair_until.take_if(|until| *until <= durable);
         self.lost_tail.take_if(|lost| self.log.term_at(durable) > Some(lost.term_max));
         if was_incomplete && !self.is_log_incomplete() {
@@ -476,6 +477,7 @@ impl Core {
 
     /// Resumes applying after `position`. `before` is the configuration before the installation.
     fn finish_install(&mut self, position: Position, before: &Members) {
+        // A snapshot holds only committed entries, but a kept log may be committed further.
         self.commit = self.commit.max(position.index);
         self.applied = position.index;
         self.delivered = position.index;
@@ -532,6 +534,8 @@ impl Core {
         if self.state_missing {
             return;
         }
+        // A quorum of other servers can commit an entry before it is durable here. Applying it then
+        // could leave the table ahead of the journal after a crash.
         let end = self.commit.min(self.disk_progress.durable());
         while self.delivered < end && self.unapplied_size_bytes < self.config.apply_bytes_max {
             let index = self.delivered.next();

@@ -145,11 +145,14 @@ impl DiskProgress {
     /// Truncates the log at `first`. Returns the number of delayed acknowledgements that this
     /// drops.
     pub(crate) fn truncate(&mut self, first: Index) -> usize {
+        // The journal needs a truncation only if it has been given some of these entries.
         if first < self.unwritten_from {
             self.truncate_from = Some(self.truncate_from.map_or(first, |from| from.min(first)));
             self.unwritten_from = first;
         }
         self.durable = self.durable.min(first.prev());
+        // A write in flight holds the old entries, so its completion must not mark their
+        // replacements as durable.
         for write in &mut self.outstanding {
             write.last = write.last.min(first.prev());
         }
@@ -161,7 +164,9 @@ impl DiskProgress {
     /// Records that a snapshot has durably replaced the log, which now ends at `last`. The hard
     /// state is written again, so that it is certain to be in the new journal.
     pub(crate) fn restart(&mut self, last: Index) {
+        // Messages that depend only on the hard state, such as votes, remain valid.
         self.held.retain(|promise| promise.last == Index::ZERO);
+        // These writes belong to the old log, and prove nothing about the new one.
         for write in &mut self.outstanding {
             write.last = Index::ZERO;
         }

@@ -114,6 +114,7 @@ impl Raft {
         if self.core.transfer.as_ref().is_some_and(|transfer| transfer.to == peer) {
             self.fail_transfer();
         }
+        // All followers notice a crash at once, so the jitter prevents a split vote.
         let jitter = self.core.draw_jitter();
         if let Role::Follower(follower) = &self.role
             && follower.leader == Some(peer)
@@ -188,10 +189,13 @@ impl Raft {
         if let Some(reason) = self.check_append(prev, &entries) {
             return self.core.ignore(from, "Append", reason);
         }
+        // The leader has every committed entry (§5.4), so these match even if their terms are no
+        // longer known here.
         let matches = prev.index <= self.core.commit || self.core.log.contains(prev);
         if !matches {
             return self.answer_conflict(from, prev);
         }
+        // This Append proves a match only up to its own end. Later local entries may still differ.
         let end = entries.last().map_or(prev, Entry::position);
         self.append_entries(entries);
         self.answer_accepted(from, end, commit);
@@ -240,6 +244,8 @@ impl Raft {
         let core = &mut self.core;
         for entry in entries {
             let have = entry.index <= core.log.last().index;
+            // Only a conflict truncates the log (§5.3). A delayed or repeated Append must not
+            // remove later entries, which may be acknowledged already.
             if entry.index <= core.commit || (have && core.log.contains(entry.position())) {
                 continue;
             }
@@ -318,7 +324,9 @@ impl Raft {
         core.send(from, Body::HeartbeatAnswer { round, received, last, matched });
         // The lost entries may extend past the leader's log, which does not grow while idle. That
         // log ends in the current term, so an earlier match leaves entries to replicate.
-        if let Some(last) = core.repair_until.filter(|_| matched.term == core.term) {
+        if let Some(last) = core.repair_until
+            && matched.term == core.term
+        {
             core.send(from, Body::HeartbeatAnswer { round: 0, received, last, matched });
         }
     }

@@ -164,6 +164,7 @@ impl Leader {
 
     /// Commits the last entry that is durable on a majority, if it is of this term (Raft §5.4.2).
     pub(crate) fn advance_commit(&mut self, core: &mut Core) {
+        // The leader writes in parallel with its followers, so it counts only what it has synced.
         let durable = core.disk_progress.durable();
         let reached = self.reached(core, durable, |progress| progress.matched.index);
         if reached <= core.commit || core.log.term_at(reached) != Some(core.term) {
@@ -226,6 +227,7 @@ impl Leader {
     fn broadcast_heartbeat(&mut self, core: &mut Core) {
         self.round += 1;
         let round = self.round;
+        // Until it commits an entry of its own term, a leader's commit index may be stale (§8).
         if self.has_committed(core) {
             self.reads.start_round(round, core.commit);
         }
@@ -233,6 +235,7 @@ impl Leader {
             self.read_lease.start_round(round, core.now);
         }
         for (peer, progress) in &mut self.progress {
+            // A heartbeat has no consistency check, so it may commit only entries known to match.
             let commit = core.commit.min(progress.matched.index);
             progress.sent_commit = commit;
             core.send(*peer, Body::Heartbeat { round, commit });
@@ -276,6 +279,7 @@ impl Leader {
             State::Replicate { fetch, .. } => fetch == Some(id),
             _ => false,
         };
+        // The follower's state may have changed during the read, which makes the result obsolete.
         let Some((peer, progress)) = self.progress.iter_mut().find(|(_, p)| asked(p)) else {
             return;
         };
@@ -289,6 +293,7 @@ impl Leader {
         }
         let known = |entry: &Entry| core.log.term_at(entry.index).is_none_or(|t| t == entry.term);
         let whole = entries_are_valid(prev, &entries, core.term) && entries.iter().all(known);
+        // The journal cannot supply these entries, so only a snapshot can close the gap.
         if entries.is_empty() || !whole {
             return request_snapshot(core, *peer, progress);
         }
@@ -396,6 +401,7 @@ impl Leader {
     fn pad_log(&mut self, core: &mut Core, peer: MemberId, until: Index) {
         const NOOP_COUNT_MAX: u64 = 1024;
         let before = core.log.last().index;
+        // `until` comes from a peer, so bound the work that one message can cause.
         let until = until.min(Index(before.0 + NOOP_COUNT_MAX));
         while core.log.last().index < until && self.check_can_append(core).is_ok() {
             self.append(core, EntryKind::Noop, Bytes::new());
@@ -471,7 +477,8 @@ impl Leader {
                 progress.become_probing();
             }
             Delivery::NeedsCheck => {
-                let (prev, commit) = (progress.sent, core.commit);
+                let prev = progress.sent;
+                let commit = core.commit;
                 core.send(from, Body::Append { prev, commit, entries: Vec::new() });
             }
         }

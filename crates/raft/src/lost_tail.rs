@@ -55,7 +55,8 @@ impl Core {
         if self.lost_tail.is_none() || self.awaits_repair() {
             return;
         }
-        let (campaign, last) = (self.term.next(), self.log.last());
+        let campaign = self.term.next();
+        let last = self.log.last();
         for peer in self.witnesses() {
             self.promise(peer, Body::PreVoteRequest { campaign, last }, Index::ZERO);
         }
@@ -88,7 +89,9 @@ impl Raft {
             _ => return,
         };
         let is_witness = core.witnesses().contains(&from);
-        if let Some(lost) = core.lost_tail.as_mut().filter(|_| is_witness) {
+        if let Some(lost) = &mut core.lost_tail
+            && is_witness
+        {
             lost.reports.insert(from, report);
         }
         if matches!(self.role, Role::PreCandidate(_)) && core.eligibility() == Eligibility::Never {

@@ -307,9 +307,10 @@ impl Body {
             10 => Self::ReadRequest { context: reader.u64("context")? },
             11 => Self::ReadAnswer {
                 context: reader.u64("context")?,
-                index: match reader.bool("read index present")? {
-                    true => Some(Index(reader.u64("read index")?)),
-                    false => None,
+                index: if reader.bool("read index present")? {
+                    Some(Index(reader.u64("read index")?))
+                } else {
+                    None
                 },
             },
             12 => Self::SnapshotNotice { position: Position::decode(reader)? },

@@ -211,20 +211,22 @@ impl Search {
         self.waiting_since = None;
         self.conflict_count += 1;
         self.high = self.high.min(rejected).min(bound.next()).max(matched.next());
+        // The follower has lost entries that matched earlier. Only `matched` is known to be
+        // durable.
         if self.high <= self.low {
             self.low = matched;
         }
         self.low = self.low.max(commit.min(self.high.prev()));
         assert!(self.low < self.high, "the search range is empty");
+        // Step back by 0, 1, 3, 7, … entries, because most conflicts are near the end of the log.
         let step = 1u64.checked_shl(self.conflict_count - 1).unwrap_or(u64::MAX) - 1;
         let target = Index(self.high.prev().0.saturating_sub(step));
         // Switch to binary search if the next step back would reach `low`, which is known to match.
         self.bracketed |= target <= self.low;
-        match self.bracketed {
-            true if self.is_narrow() => self.low,
-            true => self.middle(),
-            false => target,
+        if !self.bracketed {
+            return target;
         }
+        if self.is_narrow() { self.low } else { self.middle() }
     }
 
     /// Records that the follower's log matches at `index`, and returns the next step.
@@ -352,7 +354,8 @@ impl Inflight {
     /// Makes the next heartbeat response trigger a check of overdue Appends on the bulk connection.
     pub(crate) fn check_soon(&mut self) {
         if let Some(bulk) = &mut self.bulk {
-            (bulk.since, bulk.is_checked) = (Instant::ZERO, false);
+            bulk.since = Instant::ZERO;
+            bulk.is_checked = false;
         }
     }
 
@@ -396,7 +399,8 @@ impl Inflight {
         if !is_overdue || now.since(bulk.since) < wait {
             return Delivery::OnTime;
         }
-        (bulk.since, bulk.is_checked) = (now, true);
+        bulk.since = now;
+        bulk.is_checked = true;
         Delivery::NeedsCheck
     }
 }

@@ -61,7 +61,8 @@ pub(crate) fn tally(members: &Members, answer: impl Fn(MemberId) -> Option<bool>
 
 fn tally_half(voters: &[MemberId], answer: impl Fn(MemberId) -> Option<bool>) -> Tally {
     let count = |wanted| voters.iter().filter(|id| answer(**id) == wanted).count();
-    let (granted, open) = (count(Some(true)), count(None));
+    let granted = count(Some(true));
+    let open = count(None);
     let needed = majority(voters.len());
     if needed <= granted {
         Tally::Won

@@ -20,9 +20,11 @@ impl Raft {
         if !self.accepts_sender(from, &body, self.core.term < term) {
             return self.core.ignore(from, body.name(), IgnoreReason::UnknownMember);
         }
+        // No real cluster reaches such a term, and adopting it could overflow in later elections.
         if term > TERM_MAX {
             return self.core.ignore(from, body.name(), IgnoreReason::Absurd);
         }
+        // Even a message from an old term proves that its sender is running.
         self.core.down.remove(&from);
         self.record_log_report(from, term, &body);
         if self.core.term < term && !self.follow_term(from, term, &body) {

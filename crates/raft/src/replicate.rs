@@ -26,6 +26,7 @@ pub(crate) fn on_conflict(
         }
         State::Snapshot { .. } => false,
     };
+    // The logs match up to both of these indexes, so a rejection there is outdated.
     if !expected || rejected.index <= progress.matched.index || rejected.index <= commit {
         return core.ignore(from, "AppendAnswer", IgnoreReason::StaleAnswer);
     }
@@ -33,6 +34,8 @@ pub(crate) fn on_conflict(
     if was_replicating {
         progress.state = State::Probe(Search::new(progress.matched.index, rejected.index));
     }
+    // Terms never decrease along a log, so the follower has no term above `hint.term` up to
+    // `hint.index`. The leader's entries with such terms need no probe.
     let bound = core.log.index_not_above(hint.index.min(rejected.index.prev()), hint.term);
     let State::Probe(search) = &mut progress.state else { return };
     let matched = progress.matched.index;
@@ -54,6 +57,7 @@ pub(crate) fn move_probe(core: &mut Core, peer: MemberId, progress: &mut Progres
     }
     let known = core.log.known_at_or_before(target.max(released));
     let position = known.expect("the term at the journal's start is known");
+    // The logs are known to match here, so a probe would only cost a round trip.
     if position.index <= progress.matched.index && released <= progress.matched.index {
         progress.become_replicating(progress.matched);
     } else {
@@ -124,6 +128,7 @@ fn send_pipelined(core: &mut Core, peer: MemberId, progress: &mut Progress, roun
             entries.last().map(Entry::position).expect("the entries to send must be in memory");
         let size_bytes = entries.iter().map(Entry::size_bytes).sum();
         inflight.add(end.index, size_bytes, round);
+        // Advance without an acknowledgement, so that the next Append can follow at once.
         progress.sent = end;
         progress.sent_commit = core.commit;
         core.send(peer, Body::Append { prev, commit: core.commit, entries });
@@ -144,11 +149,13 @@ pub(crate) fn send_fetched(
     while inflight.has_room(&core.config)
         && let Some(first) = fetched.next()
     {
-        let (mut end, mut size_bytes) = (first.position(), first.size_bytes());
+        let mut end = first.position();
+        let mut size_bytes = first.size_bytes();
         let mut entries = vec![first];
         while let Some(entry) = fetched.next_if(|it| size_bytes + it.size_bytes() <= size_bytes_max)
         {
-            (end, size_bytes) = (entry.position(), size_bytes + entry.size_bytes());
+            end = entry.position();
+            size_bytes += entry.size_bytes();
             entries.push(entry);
         }
         inflight.add(end.index, size_bytes, round);

@@ -106,6 +106,8 @@ impl Leader {
         let has_all = self.progress.get(&to).is_some_and(|progress| progress.matched == last);
         if has_all && (again || !transfer.timeout_now_sent) {
             transfer.timeout_now_sent = true;
+            // Voters accept this campaign despite the lease, and the message may arrive arbitrarily
+            // late.
             self.read_lease.disable();
             core.send(to, Body::TimeoutNow);
         }
@@ -161,6 +163,8 @@ impl Raft {
         if !leader.is_dismissed(&self.core) || self.core.transfer.is_some() {
             return;
         }
+        // A transfer saves an election timeout. Try only one, so that an unreachable successor
+        // cannot keep a non-voter in the leader's role.
         let first = !std::mem::replace(&mut leader.handover_tried, true);
         if first && self.try_transfer(None) {
             return;

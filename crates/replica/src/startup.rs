@@ -163,12 +163,15 @@ impl DiskState {
     /// The state of a directory that has no identity file, and has not been assigned a member.
     #[must_use]
     pub fn without_identity(settings: &Settings, found: Provenance) -> Self {
-        match found.has_data {
-            _ if settings.role == Role::Joiner => Self::Rejected(found),
-            true if settings.auto_rejoin => Self::Damaged(found),
+        if settings.role == Role::Joiner {
+            Self::Rejected(found)
+        } else if !found.has_data {
+            Self::Empty
+        } else if settings.auto_rejoin {
+            Self::Damaged(found)
+        } else {
             // Opening the directory reports that its identity is missing.
-            true => Self::Stored,
-            false => Self::Empty,
+            Self::Stored
         }
     }
 
@@ -214,8 +217,10 @@ impl Startup {
     /// Creates the state machine of a new process.
     #[must_use]
     pub fn new(settings: Settings, disk: DiskState) -> Self {
-        let (has_found_cluster, has_found_etcd_data) = (false, false);
-        let (id_change_count, decision_count) = (0, 0);
+        let has_found_cluster = false;
+        let has_found_etcd_data = false;
+        let id_change_count = 0;
+        let decision_count = 0;
         Self {
             settings,
             disk,
@@ -235,7 +240,8 @@ impl Startup {
     /// Records the state of the data directory, after the caller has read or changed it.
     pub fn on_disk(&mut self, disk: DiskState) {
         if disk == DiskState::Assigned {
-            (self.settings.role, self.settings.derived) = (Role::Joiner, None);
+            self.settings.role = Role::Joiner;
+            self.settings.derived = None;
         }
         self.disk = disk;
         self.decision_count = 0;
@@ -267,6 +273,7 @@ impl Startup {
     /// Decides on the next step. For a running server, [`Outcome::Start`] means no change.
     pub fn decide(&mut self, responses: &Responses) -> Outcome {
         let reports = responses.reports(&self.settings);
+        // These findings persist, because a peer that stops responding still has its data.
         if !matches!(self.disk, DiskState::InUse(_) | DiskState::Removed(_)) {
             self.has_found_cluster |= reports.iter().any(|report| !report.is_new_founder);
             self.has_found_etcd_data |= responses.has_etcd_data_of(&self.settings);
@@ -328,7 +335,8 @@ impl Startup {
 
     /// Decides for an initial member that has stored no entry.
     fn decide_unused(&mut self, responses: &Responses, reports: &[PeerReport]) -> Outcome {
-        let (settings, is_empty) = (&self.settings, self.disk == DiskState::Empty);
+        let settings = &self.settings;
+        let is_empty = self.disk == DiskState::Empty;
         if is_empty && settings.force_new_cluster && !settings.auto_rejoin {
             return Outcome::Refuse(Refusal::NothingToForce);
         }
@@ -348,6 +356,7 @@ impl Startup {
         let is_founding = if is_empty { !is_late } else { !self.has_found_cluster };
         let is_restoring = settings.has_restore || !responses.restoring.is_empty();
         match outcome {
+            // An empty cluster would take the place of the data that a peer is about to adopt.
             Outcome::Start | Outcome::Wait(Missing::Cluster) if self.has_found_etcd_data => {
                 Outcome::Wait(Missing::EtcdData)
             }

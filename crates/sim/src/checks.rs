@@ -3,79 +3,50 @@
 //! To add one, implement [`Observer`] in a new file, and list it in [`all`]. A check that needs an
 //! actor's knowledge defines a report type, which the actor passes to [`World::report`].
 
-mod acknowledgements;
-mod backups;
-mod change_requests;
-mod commitment;
-mod configurations;
-mod contents;
-mod copies;
-mod crash_trials;
-mod damage_trials;
-mod decisions;
-mod delivery;
-mod discards;
-mod durability;
-mod elections;
+mod api;
+mod auth;
+mod consensus;
 pub(crate) mod exemptions;
-mod exits;
-mod failures;
-mod fair_shares;
-mod flights;
-mod flow_control;
-mod health;
-mod hints;
-mod history;
-mod idle;
-mod integrity;
-mod leases;
-mod lock_queues;
-mod memory;
-mod online_backups;
-mod permissions;
-mod placement;
-mod policies;
-mod progress;
-mod queues;
-mod quiescence;
-mod read_leases;
-mod recounts;
-mod rejoin;
-mod reserves;
-mod resources;
-mod responses;
-mod retention;
-mod root_setup;
-mod salvage;
-mod space;
-mod start_trials;
-mod states;
-mod storage_trials;
-mod syncing;
-mod table_trials;
+mod limits;
+mod liveness;
+mod membership;
+mod storage;
 #[cfg(test)]
 mod tests;
-mod tokens;
-mod versions;
-mod watches;
+mod trials;
 
+use self::{
+    api::{delivery, history, leases, lock_queues, online_backups, responses, watches},
+    auth::{permissions, root_setup, tokens},
+    consensus::{
+        acknowledgements, commitment, elections, flow_control, hints, placement, read_leases,
+    },
+    limits::{fair_shares, memory, queues, reserves, resources, retention, space},
+    liveness::{failures, health, idle, policies, progress, quiescence, syncing},
+    membership::{configurations, copies, decisions, rejoin, versions},
+    storage::{discards, durability, exits, integrity, recounts, states},
+    trials::{
+        backups, crash_trials, damage_trials, flights, salvage, start_trials, storage_trials,
+        table_trials,
+    },
+};
 use crate::world::{Observer, Registration, World};
 
-pub(crate) use change_requests::{ChangeReport, ChangeRequests, reachable};
-pub(crate) use copies::ClaimDecided;
-pub(crate) use delivery::{RangeStreamed, WatchFlushed};
-pub(crate) use health::may_be_low;
-pub(crate) use hints::Hint;
-pub(crate) use idle::CalmLoad;
-pub(crate) use integrity::explain_stall;
-pub(crate) use lock_queues::QueueReport;
-pub(crate) use online_backups::{Downloading, Mirrored};
-pub(crate) use progress::{round_time, time_limit};
-pub(crate) use rejoin::{Observed, RejoinReport};
-pub(crate) use resources::Reclaimed;
-pub(crate) use root_setup::RootReport;
-pub(crate) use space::{may_exceed_quota, may_lack_space};
-pub(crate) use tokens::{Issued, TokenReport};
+pub(crate) use api::delivery::{RangeStreamed, WatchFlushed};
+pub(crate) use api::lock_queues::QueueReport;
+pub(crate) use api::online_backups::{Downloading, Mirrored};
+pub(crate) use auth::root_setup::RootReport;
+pub(crate) use auth::tokens::{Issued, TokenReport};
+pub(crate) use consensus::hints::Hint;
+pub(crate) use limits::resources::Reclaimed;
+pub(crate) use limits::space::{may_exceed_quota, may_lack_space};
+pub(crate) use liveness::health::may_be_low;
+pub(crate) use liveness::idle::CalmLoad;
+pub(crate) use liveness::progress::{round_time, time_limit};
+pub(crate) use membership::change_requests::{ChangeReport, ChangeRequests, reachable};
+pub(crate) use membership::copies::ClaimDecided;
+pub(crate) use membership::rejoin::{Observed, RejoinReport};
+pub(crate) use storage::integrity::explain_stall;
 
 /// The checks that have their own lines in a plan.
 pub(crate) const REGISTRATIONS: &[Registration] = &[quiescence::REGISTRATION];

@@ -7,30 +7,12 @@
 //! configuration and the plan affect a run; the servers run the production code.
 
 mod actors;
-mod backlog;
-mod calls;
-mod causes;
-mod controls;
-mod deferred;
-mod disks;
-mod exits;
-mod flight;
-mod lanes;
-mod ledger;
-mod members;
-mod memory;
+mod cluster;
+mod edge;
+mod evidence;
+mod host;
 mod observers;
-mod peers;
-mod plan_notes;
-mod policies;
-mod processes;
 mod recording;
-mod requests;
-mod scheduling;
-mod server;
-mod servers;
-mod shadow_log;
-mod slow_reads;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -41,8 +23,11 @@ use kvraft_raft::RoleName;
 use kvraft_replica::{LaneId, LaneIn};
 
 use self::{
-    actors::Actors, causes::Causes, disks::Disks, observers::Observers, peers::Links,
-    plan_notes::PlanNotes, processes::Processes, servers::Servers,
+    actors::Actors,
+    cluster::{peers::Links, servers::Servers},
+    evidence::{causes::Causes, plan_notes::PlanNotes},
+    host::{disks::Disks, processes::Processes},
+    observers::Observers,
 };
 use crate::{
     heap::EventHeap,
@@ -53,26 +38,26 @@ use crate::{
 };
 
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
-pub(crate) use calls::{Call, CallRequest, DefragmentRequested};
-pub(crate) use causes::{Cause, MEASUREMENT_LIFETIME};
-pub(crate) use deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
-pub(crate) use disks::{
+pub(crate) use cluster::members::{first_directory, has_same_roles};
+pub(crate) use edge::calls::{Call, CallRequest, DefragmentRequested};
+pub(crate) use edge::deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
+pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
+pub(crate) use edge::policies::own_info;
+pub(crate) use edge::requests::{Caller, as_server};
+pub(crate) use edge::scheduling::{LOW_LATENCY_COST_MAX, SchedulerEvent, Sender};
+pub(crate) use evidence::causes::{Cause, MEASUREMENT_LIFETIME};
+pub(crate) use evidence::ledger::{ConfigStep, Configured, Ledger, Turn};
+pub(crate) use evidence::plan_notes::UNPLANNED;
+pub(crate) use evidence::shadow_log::ShadowLog;
+pub(crate) use host::disks::{
     Conditions, files_size_bytes, has_journal_damage, has_table_damage, record_segments, segments,
 };
-pub(crate) use flight::Flight;
-pub(crate) use lanes::announces_rebuild;
-pub(crate) use ledger::{ConfigStep, Configured, Ledger, Turn};
-pub(crate) use members::{first_directory, has_same_roles};
-pub(crate) use memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
+pub(crate) use host::flight::Flight;
+pub(crate) use host::lanes::announces_rebuild;
+pub(crate) use host::server::{Lifecycle, RecoveredState, Server, initial_members, versions_of};
+pub(crate) use host::slow_reads::SLOW_READS;
 pub(crate) use observers::{Findings, Notice, Observer};
-pub(crate) use plan_notes::UNPLANNED;
-pub(crate) use policies::own_info;
 pub(crate) use recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};
-pub(crate) use requests::{Caller, as_server};
-pub(crate) use scheduling::{LOW_LATENCY_COST_MAX, SchedulerEvent, Sender};
-pub(crate) use server::{Found, Lifecycle, Server, initial_members, versions_of};
-pub(crate) use shadow_log::ShadowLog;
-pub(crate) use slow_reads::SLOW_READS;
 
 /// The cluster id of all simulated servers.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed);

@@ -61,7 +61,7 @@ pub use offline::{
     dump::{DumpItem, dump},
     format::{format, reformat},
     new_cluster::form_new_cluster,
-    remains::Remains,
+    owner_evidence::OwnerEvidence,
     restore::{LOST_AND_FOUND, RestoreWriter},
     salvage::{Salvaged, salvage},
 };

@@ -69,6 +69,6 @@ export default {
   rules: {
     "the commit rule": "source/crates/raft/src/leader.rs.html#fn.advance_commit",
     "the bug": "source/bugs/commit-old-term-by-counting.patch.html",
-    "the check": "source/crates/sim/src/checks/commitment.rs.html#fn.check_own_term",
+    "the check": "source/crates/sim/src/checks/consensus/commitment.rs.html#fn.check_own_term",
   },
 };

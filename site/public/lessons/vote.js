@@ -58,6 +58,6 @@ export default {
   rules: {
     "waiting for the disk": "source/crates/raft/src/disk_progress.rs.html#fn.hold_back",
     "the bug": "source/bugs/vote-before-durable.patch.html",
-    "the check": "source/crates/sim/src/checks/elections.rs.html",
+    "the check": "source/crates/sim/src/checks/consensus/elections.rs.html",
   },
 };

@@ -37,7 +37,9 @@ fn read_index_below_the_known_commit_is_ignored() {
     let position = Position { term: Term(1), index: Index(5) };
     let mut start = Start::fresh(members(&[1, 2, 3]));
     start.hard_state.term = Term(1);
-    (start.applied, start.released, start.last) = (position, position, position);
+    start.applied = position;
+    start.released = position;
+    start.last = position;
     let mut raft = Raft::new(Config::new(ME), start, 7, now).unwrap();
     let turn = |raft: &mut Raft, input: Input| {
         raft.step(now, input);

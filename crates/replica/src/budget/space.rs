@@ -62,7 +62,8 @@ impl SpaceBudget {
 
     /// The space that `purpose` must leave free.
     pub(crate) fn floor(&self, purpose: Purpose) -> u64 {
-        let (reserve, pending) = (self.reserve_bytes, self.demand.pending_bytes);
+        let reserve = self.reserve_bytes;
+        let pending = self.demand.pending_bytes;
         let (margin, set_aside) = match purpose {
             Purpose::Checkpoint => ((reserve / 64).min(MARGIN_BYTES_MAX), 0),
             Purpose::Entry => (reserve / 16, 0),
@@ -112,7 +113,10 @@ impl SpaceBudget {
     /// The free bytes in the table's file minus the reserve. `None` if that is negative, or the
     /// reserve is 0.
     pub(crate) fn spare_pages_bytes(&self, file: Space) -> Option<u64> {
-        file.free_bytes().checked_sub(self.reserve_bytes).filter(|_| self.reserve_bytes > 0)
+        if self.reserve_bytes == 0 {
+            return None;
+        }
+        file.free_bytes().checked_sub(self.reserve_bytes)
     }
 
     /// The purpose of a rewrite that copies `copied_bytes` and frees `gain_bytes`.
@@ -167,7 +171,8 @@ mod tests {
         let mut size = move || prng.below(1 << 40) >> prng.below(41);
         (0..1_000).map(move |_| {
             let mut demand = DiskDemand::new(size(), size(), 0);
-            (demand.reclaim_bytes, demand.cleaning_bytes) = (size(), size());
+            demand.reclaim_bytes = size();
+            demand.cleaning_bytes = size();
             SpaceBudget { reserve_bytes: size(), free_bytes: size(), demand, has_free_pages: false }
         })
     }

@@ -129,7 +129,7 @@ fn add_output(digest: &mut Digest, output: &LaneOutput) {
             digest.add_all(&[13, membership.index.0, u64::from(membership.committed)]);
         }
         LaneOutput::Fatal(_) => digest.add(14),
-        LaneOutput::Journal(JournalIn::Remember(met)) => digest.add_all(&[15, met.len() as u64]),
+        LaneOutput::Journal(JournalIn::Remember(ids)) => digest.add_all(&[15, ids.len() as u64]),
         // Not hashed: outputs for the node are recorded as its inputs, and the others affect only
         // watchers and logs.
         LaneOutput::Node(_)

@@ -68,9 +68,9 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::InstallRefused(position) => position.encode(writer.u8(23)),
         NodeIn::LeaderSuspected => _ = writer.u8(24),
         NodeIn::Version { version, founding } => _ = writer.u8(26).u32(*version).u64(*founding),
-        NodeIn::Remembered(met) => {
-            writer.u8(27).count(met.len());
-            met.iter().for_each(|(id, directory)| _ = writer.u64(id.0).u64(*directory));
+        NodeIn::Remembered(directories) => {
+            writer.u8(27).count(directories.len());
+            directories.iter().for_each(|(id, directory)| _ = writer.u64(id.0).u64(*directory));
         }
         NodeIn::Limits(limits) => limits.encode(writer.u8(40)),
         NodeIn::Diverged(member) => _ = writer.u8(50).u64(member.0),
@@ -189,9 +189,10 @@ pub(super) fn decode_node(
         11 => NodeIn::Durable(WriteId(reader.u64("write")?)),
         12 => NodeIn::Fetched {
             id: reader.u64("fetch")?,
-            entries: match reader.bool("found")? {
-                true => Some(decode_list(reader, FETCHED_SIZE_BYTES_MIN, decode_fetched)?),
-                false => None,
+            entries: if reader.bool("found")? {
+                Some(decode_list(reader, FETCHED_SIZE_BYTES_MIN, decode_fetched)?)
+            } else {
+                None
             },
         },
         13 => NodeIn::Released(Position::decode(reader)?),
@@ -202,9 +203,10 @@ pub(super) fn decode_node(
         },
         16 => NodeIn::Reloaded {
             position: Position::decode(reader)?,
-            members: match reader.bool("members")? {
-                true => Some(Members::decode(reader.bytes("members")?)?),
-                false => None,
+            members: if reader.bool("members")? {
+                Some(Members::decode(reader.bytes("members")?)?)
+            } else {
+                None
             },
         },
         17 => NodeIn::Checkpointed(Position::decode(reader)?),
@@ -239,10 +241,10 @@ fn decode_later(
             founding: reader.u64("founding id")?,
         },
         27 => {
-            let met = decode_list(reader, 16, |reader| {
+            let directories = decode_list(reader, 16, |reader| {
                 Ok((MemberId(reader.u64("member")?), reader.u64("directory")?))
             })?;
-            NodeIn::Remembered(met.into_iter().collect())
+            NodeIn::Remembered(directories.into_iter().collect())
         }
         28 => NodeIn::Room(reader.u64("room")?),
         29 => {
@@ -314,7 +316,9 @@ fn chunk_size(size: u32) -> Result<usize, DecodeError> {
     match usize::try_from(size) {
         Ok(size) if size <= limit => Ok(size),
         _ => {
-            let (what, value, limit) = ("chunk size", u64::from(size), limit as u64);
+            let what = "chunk size";
+            let value = u64::from(size);
+            let limit = limit as u64;
             Err(DecodeError::TooLarge { what, value, limit })
         }
     }
@@ -373,6 +377,7 @@ fn encode_demand(demand: &DiskDemand, writer: &mut Writer) {
 fn decode_demand(reader: &mut Reader) -> Result<DiskDemand, DecodeError> {
     let mut size = || reader.u64("disk demand");
     let mut demand = DiskDemand::new(size()?, size()?, size()?);
-    (demand.reclaim_bytes, demand.cleaning_bytes) = (size()?, size()?);
+    demand.reclaim_bytes = size()?;
+    demand.cleaning_bytes = size()?;
     Ok(demand)
 }

@@ -83,7 +83,8 @@ impl Omissions {
         let size = |reader: &mut Reader| reader.u32(WHAT).map(|size| size as usize);
         let sizes = decode_list(reader, 4, |reader| decode_list(reader, 4, size))?;
         self.size_bytes = sizes.iter().flatten().fold(self.size_bytes, |a, b| a.saturating_add(*b));
-        let (value, limit) = (self.size_bytes as u64, TURN_SIZE_BYTES_MAX as u64);
+        let value = self.size_bytes as u64;
+        let limit = TURN_SIZE_BYTES_MAX as u64;
         if value > limit {
             return Err(DecodeError::TooLarge { what: WHAT, value, limit });
         }
@@ -124,7 +125,8 @@ fn shorten_command(payload: &Bytes) -> Option<(Bytes, Vec<usize>)> {
     if payload.len() < VALUE_SIZE_BYTES_MIN {
         return None;
     }
-    let (mut command, mut sizes) = (Command::decode(payload.clone()).ok()?, Vec::new());
+    let mut command = Command::decode(payload.clone()).ok()?;
+    let mut sizes = Vec::new();
     visit_puts(&mut command.request, &mut |put| {
         let is_large = put.value.len() >= VALUE_SIZE_BYTES_MIN;
         sizes.push(if is_large { std::mem::take(&mut put.value).len() } else { 0 });
@@ -136,7 +138,8 @@ fn restore_command(payload: &Bytes, sizes: &[usize]) -> Option<Bytes> {
     if sizes.is_empty() {
         return None;
     }
-    let (mut command, mut sizes) = (Command::decode(payload.clone()).ok()?, sizes.iter());
+    let mut command = Command::decode(payload.clone()).ok()?;
+    let mut sizes = sizes.iter();
     visit_puts(&mut command.request, &mut |put| {
         if let Some(size) = sizes.next().filter(|size| **size > 0) {
             put.value = blank::zeroes(*size);

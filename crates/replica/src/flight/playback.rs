@@ -139,10 +139,14 @@ pub fn replay(
             let seen = play(&mut replay, step, (named, number), &mut outcome);
             if let Some(mut seen) = seen {
                 seen.begins = begins.take();
-                last.replace(seen).into_iter().for_each(&mut see);
+                if let Some(previous) = last.replace(seen) {
+                    see(previous);
+                }
             }
             if outcome.divergence.is_some() {
-                last.into_iter().for_each(&mut see);
+                if let Some(last) = last {
+                    see(last);
+                }
                 return outcome;
             }
         }
@@ -187,8 +191,9 @@ fn begin(
     if header.follows == Follows::Nothing
         && let Some(mut replay) = running
     {
-        let met = catch_unwind(AssertUnwindSafe(|| replay.enter_segment(image)));
-        let difference = met.unwrap_or(Some(Difference::Border));
+        // A panic during a replay is a finding about the recording, so report it as a divergence.
+        let entered = catch_unwind(AssertUnwindSafe(|| replay.enter_segment(image)));
+        let difference = entered.unwrap_or(Some(Difference::Border));
         outcome.borders += u64::from(difference.is_none());
         outcome.divergence = difference.map(|what| Divergence {
             file: named.name.clone(),
@@ -208,9 +213,10 @@ fn begin(
         Follows::Nothing | Follows::Start => {}
     }
     if !image.has_machine() {
-        let why = match header.is_redacted {
-            true => "it is redacted",
-            false => "the state machine was too large to record",
+        let why = if header.is_redacted {
+            "it is redacted"
+        } else {
+            "the state machine was too large to record"
         };
         outcome.notes.push(format!("{}: {why}: only consensus is replayed", named.name));
     }
@@ -223,12 +229,15 @@ fn play(
     (named, number): (&NamedSegment, u64),
     outcome: &mut Outcome,
 ) -> Option<SeenTurn> {
-    let (now, offset) = (step.turn.now, step.offset);
+    let now = step.turn.now;
+    let offset = step.offset;
     let frames = step.turn.node.iter().filter_map(frame_of).collect();
     let has_end = step.end.is_some();
     let diverged = |what| Divergence { file: named.name.clone(), offset, turn: number, what };
     outcome.turns += 1;
-    if let Some(reason) = step.turn.machine_stop_reason().filter(|_| replay.machine().is_some()) {
+    if let Some(reason) = step.turn.machine_stop_reason()
+        && replay.machine().is_some()
+    {
         let why = format!("{reason}: only consensus is replayed from there on");
         outcome.notes.push(format!("{}, turn {number}: {why}", named.name));
     }
@@ -237,6 +246,7 @@ fn play(
     }));
     let (played, status, due) = match played {
         Ok(played) => played,
+        // The real server completed this turn, so the panic is a divergence.
         Err(panic) if has_end => {
             outcome.divergence =
                 Some(diverged(format!("a lane panicked: {}", text_of_panic(panic.as_ref()))));

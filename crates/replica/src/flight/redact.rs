@@ -54,7 +54,9 @@ pub fn redacted(segment: &Segment, redaction: Redaction) -> Result<Vec<u8>, Segm
     if !turns.is_empty() {
         append_block(&mut file, &records_block(turns.as_slice()));
     }
-    if let Some(cut) = segment.cut.filter(|_| is_whole) {
+    if let Some(cut) = segment.cut
+        && is_whole
+    {
         append_block(&mut file, &end_block(cut));
     }
     Ok(file)

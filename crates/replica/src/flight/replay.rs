@@ -107,12 +107,14 @@ impl Replay {
         let Step {
             turn: Turn { now, node: mut inbox, machine: mut machine_inbox, .. }, end, ..
         } = step;
-        let (mut sent, mut answered) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut answered = Vec::new();
         self.node.step(now, &mut inbox, &mut sent);
         let node_digest = digest::of_node(&self.node, &sent);
         let mut machine_digest = None;
         let mut unread = 0;
         if let Some(machine) = &mut self.machine {
+            // The recording omits committed entries, because the node produces them again.
             machine_inbox.extend(sent.iter().filter_map(committed));
             machine.replay(end.as_ref().map_or_else(Vec::new, |end| end.rows.clone()));
             machine.step(now, &mut machine_inbox, &mut answered);
@@ -143,7 +145,8 @@ impl Replay {
         if unread != 0 {
             return (Some(Difference::Unread(unread)), 2);
         }
-        let (Some(was), Some(machine)) = (end.state_hash, &self.machine) else { return (None, 2) };
+        let Some(was) = end.state_hash else { return (None, 2) };
+        let Some(machine) = &self.machine else { return (None, 2) };
         let is = machine.kv().state_hash();
         ((was != is).then_some(Difference::State(was, is)), 3)
     }

@@ -202,6 +202,7 @@ impl Segment {
             cut: None,
             torn: None,
         };
+        // A crash can tear the last block. The turns before it are still worth replaying.
         while segment.cut.is_none() && segment.torn.is_none() && offset < file.len() {
             match read_block(file, offset) {
                 Ok(block) => {
@@ -250,7 +251,8 @@ impl Segment {
     /// Iterates over the turns in order.
     #[must_use]
     pub fn steps(&self) -> Steps {
-        let (offset, reader) = (0, Reader::new(Bytes::new()));
+        let offset = 0;
+        let reader = Reader::new(Bytes::new());
         Steps { blocks: self.records.clone().into_iter(), offset, reader, is_over: false }
     }
 }
@@ -336,7 +338,8 @@ fn decode_header(inner: Bytes) -> Result<Header, DecodeError> {
         follows: Follows::Start,
         is_redacted: false,
     };
-    let (follows, gap) = (reader.u8("relation to the previous segment")?, reader.u64("gap")?);
+    let follows = reader.u8("relation to the previous segment")?;
+    let gap = reader.u64("gap")?;
     header.follows = match follows {
         0 => Follows::Start,
         1 => Follows::Nothing,

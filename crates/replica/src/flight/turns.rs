@@ -86,9 +86,11 @@ impl Image {
     pub fn decode(bytes: &[u8]) -> Result<Self, ImageError> {
         let invalid = |error: postcard::Error| ImageError(error.to_string());
         let (mut image, mut rest) = postcard::take_from_bytes::<Self>(bytes).map_err(invalid)?;
-        if let Some(machine) = image.machine.as_mut().filter(|_| !rest.is_empty()) {
-            let (quotas, digest);
-            ((quotas, digest), rest) = postcard::take_from_bytes(rest).map_err(invalid)?;
+        if let Some(machine) = &mut image.machine
+            && !rest.is_empty()
+        {
+            let ((quotas, digest), after) = postcard::take_from_bytes(rest).map_err(invalid)?;
+            rest = after;
             machine.kv.restore_quotas(quotas);
             machine.kv.restore_changes_digest(digest);
         }
@@ -280,7 +282,8 @@ fn decode_inputs(
             frames_size_bytes += frame.len();
         }
         if frames_size_bytes > FRAMES_SIZE_BYTES_MAX {
-            let (value, limit) = (frames_size_bytes as u64, FRAMES_SIZE_BYTES_MAX as u64);
+            let value = frames_size_bytes as u64;
+            let limit = FRAMES_SIZE_BYTES_MAX as u64;
             return Err(DecodeError::TooLarge { what: "frames of a turn", value, limit });
         }
         Ok(input)
@@ -289,7 +292,8 @@ fn decode_inputs(
 
 pub(super) fn decode_end(reader: &mut Reader) -> Result<End, DecodeError> {
     expect_kind(reader, KIND_END)?;
-    let (node, machine) = (reader.u32("digest")?, reader.u32("digest")?);
+    let node = reader.u32("digest")?;
+    let machine = reader.u32("digest")?;
     let is_hashed = reader.bool("state hash")?;
     let state_hash = if is_hashed { Some(reader.u64("state hash")?) } else { None };
     let rows = decode_list(reader, 1, decode_row)?;
@@ -297,10 +301,7 @@ pub(super) fn decode_end(reader: &mut Reader) -> Result<End, DecodeError> {
 }
 
 fn decode_row(reader: &mut Reader) -> Result<Row, DecodeError> {
-    match reader.bool("row")? {
-        true => reader.bytes("row").map(Some),
-        false => Ok(None::<Bytes>),
-    }
+    if reader.bool("row")? { reader.bytes("row").map(Some) } else { Ok(None::<Bytes>) }
 }
 
 fn expect_kind(reader: &mut Reader, kind: u8) -> Result<(), DecodeError> {

@@ -127,6 +127,7 @@ impl Arbiter {
             self.address = address.or_else(|| self.address.take());
             return Ok(());
         }
+        // Only `check_address` puts this back, so any other outcome restarts the grace period.
         let waiting = self.waiting.take();
         match (first, &address) {
             (_, Some(address)) => self.check_address(now, claim, address, waiting)?,
@@ -141,7 +142,8 @@ impl Arbiter {
             }
             (None, _) => return Err(ClaimError::Unreachable),
         }
-        (self.holder, self.address) = (Some(claim.incarnation), address);
+        self.holder = Some(claim.incarnation);
+        self.address = address;
         Ok(())
     }
 
@@ -164,6 +166,7 @@ impl Arbiter {
         if claim.is_standalone && !claim.listed.iter().any(|it| it == address) {
             return Err(ClaimError::Standalone);
         }
+        // An unresponsive process may be the original, which is only paused.
         if claim.is_holder_connected || claim.probes.iter().any(|it| it.1 == Occupant::Unresponsive)
         {
             return Err(ClaimError::OriginalMayRun);

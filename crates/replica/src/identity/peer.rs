@@ -152,6 +152,7 @@ impl PeerIdentity {
         if self.has_other_founding(peer) {
             return Verdict::Reject(Mismatch::Founding);
         }
+        // Directory ids are random, so one common id proves a common history.
         if self.directories.iter().any(|(id, known)| peer.directories.get(id) == Some(known)) {
             return Verdict::Accept;
         }
@@ -168,6 +169,7 @@ impl PeerIdentity {
         let has_address = self.addresses.get(&peer.member).is_some_and(|known| !known.is_empty());
         let can_dial = self.members.contains(&peer.member) && has_address;
         let needs_proof = contact == Contact::Inbound && !peer.is_list_only();
+        // Any server can claim a member's id. Dialing that member's address tests the claim.
         if needs_proof && can_dial && !self.is_moved_member(peer) {
             return Verdict::Unverified;
         }
@@ -259,9 +261,12 @@ impl PeerIdentity {
             return Some(Mismatch::Founders);
         }
         let is_strict = peer.is_founder || (self.is_empty && peer.is_list_only());
+        if !is_strict {
+            return None;
+        }
         let is_third = |id| id != self.member && id != peer.member;
         let conflict = self.compare_addresses(peer).find(|(id, agrees)| !agrees && is_third(*id));
-        conflict.filter(|_| is_strict).map(|(id, _)| Mismatch::Address(id))
+        conflict.map(|(id, _)| Mismatch::Address(id))
     }
 
     /// Returns a member with conflicting addresses, if at least half of the members in both lists
@@ -276,7 +281,10 @@ impl PeerIdentity {
         let (agreeing, conflicting): (Vec<_>, Vec<_>) = self
             .compare_addresses(peer)
             .partition(|(id, agrees)| *agrees || (is_dialed && *id == peer.member));
-        conflicting.first().filter(|_| conflicting.len() >= agreeing.len()).map(|(id, _)| *id)
+        if conflicting.len() < agreeing.len() {
+            return None;
+        }
+        conflicting.first().map(|(id, _)| *id)
     }
 
     /// Yields each member for which both servers know addresses, and whether the two address sets

@@ -97,13 +97,17 @@ impl Comparison {
     }
 
     pub(crate) fn deadline(&self) -> Instant {
-        let rounds = self.schedules.iter().filter(|_| self.led.is_some()).map(|it| it.due_at);
         let slices = self.jobs.iter().flatten().map(|job| match job.step {
             Step::Waiting => Instant::NEVER,
             Step::Scanning { slice_at, .. } => slice_at,
             Step::Done(_) => Instant::ZERO,
         });
-        rounds.chain(slices).min().unwrap_or(Instant::NEVER)
+        let slice_at = slices.min().unwrap_or(Instant::NEVER);
+        // Only the leader starts rounds.
+        if self.led.is_none() {
+            return slice_at;
+        }
+        self.schedules.iter().map(|it| it.due_at).fold(slice_at, Instant::min)
     }
 
     /// Handles an input. `kv` is `None` while the state is not loaded.
@@ -117,7 +121,10 @@ impl Comparison {
             ComparisonIn::Cluster { members, is_leader } => {
                 self.led = is_leader.then_some(members);
                 if !is_leader {
-                    self.schedules.iter_mut().for_each(|it| (it.sample, it.round) = (None, None));
+                    for schedule in &mut self.schedules {
+                        schedule.sample = None;
+                        schedule.round = None;
+                    }
                 }
             }
             ComparisonIn::Message { from, bytes } => match Message::decode(bytes) {
@@ -161,7 +168,8 @@ impl Comparison {
                 HashKind::Records => {
                     let query = Box::new(Query::HashKv { revision: kv.revision() });
                     let query = Query::OnBehalfOf { by: Requester::server(), query };
-                    let (cursor, compacted) = (Box::new(ReadCursor::new(query)), kv.compacted());
+                    let cursor = Box::new(ReadCursor::new(query));
+                    let compacted = kv.compacted();
                     Step::Scanning { cursor, compacted, slice_at: Instant::ZERO }
                 }
             };
@@ -202,14 +210,16 @@ impl Comparison {
         let peers: Vec<_> = peers.collect();
         let is_scanning =
             matches!(self.jobs[kind as usize], Some(Job { step: Step::Scanning { .. }, .. }));
-        let (schedule, applied) = (&mut self.schedules[kind as usize], kv.applied().index);
+        let schedule = &mut self.schedules[kind as usize];
+        let applied = kv.applied().index;
         let sample = schedule.sample.take();
         schedule.due_at = now + schedule.interval.unwrap_or_default().min(RETRY_DELAY_MAX);
         if peers.is_empty() || is_scanning || kv.cluster_version() < VERSION_STORAGE {
             return;
         }
         let Some(sample) = sample else {
-            (schedule.sample, schedule.due_at) = (Some(applied), now + self.options.retry_interval);
+            schedule.sample = Some(applied);
+            schedule.due_at = now + self.options.retry_interval;
             return;
         };
         // Pick a future index, so that the request reaches the members before they apply it. The
@@ -235,7 +245,8 @@ impl Comparison {
     ) {
         let schedule = &mut self.schedules[kind as usize];
         let current = schedule.round.as_mut().filter(|it| it.began.0 == round);
-        let (Some(members), Some(round)) = (&self.led, current) else { return };
+        let Some(members) = &self.led else { return };
+        let Some(round) = current else { return };
         round.hashes.insert(from, hash);
         // Require two matching hashes as well as a quorum. A single voter forms a quorum, but is no
         // more likely to be right than a learner that disagrees with it.

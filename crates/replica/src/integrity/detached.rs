@@ -18,7 +18,9 @@ impl DetachedFiles {
         let before = std::mem::replace(&mut self.0, now.len() as u64);
         if self.0 < before {
             out.push(IntegrityEvent::Repaired { part, count: before - self.0, from: None }.into());
-        } else if let Some(damage) = now.into_iter().next().filter(|_| self.0 > before) {
+        } else if let Some(damage) = now.into_iter().next()
+            && self.0 > before
+        {
             out.push(IntegrityEvent::Found { part, count: self.0 - before, damage }.into());
         }
     }

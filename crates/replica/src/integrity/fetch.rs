@@ -102,7 +102,8 @@ impl DamagedRecords {
         let dropped = self.listed.extract_if(.., |_, it| it.overdue_at <= now);
         dropped.take(excess.min(overdue_count.saturating_sub(1))).for_each(drop);
         found.truncate(LISTED_COUNT_MAX - self.count());
-        let (count, overdue_at) = (found.len(), now + options.repair_timeout());
+        let count = found.len();
+        let overdue_at = now + options.repair_timeout();
         for record in found {
             let key = record.key.clone();
             let listed = Listed { record, applied, found_at: now, overdue_at, is_compacted: false };
@@ -119,10 +120,12 @@ impl DamagedRecords {
             return Vec::new();
         }
         self.request_at = now + options.retry_interval;
+        // Continue after the last request, so that records without a copy cannot starve the rest.
         let cursor = &self.cursor[..];
         let later = self.listed.range::<[u8], _>((Bound::Excluded(cursor), Bound::Unbounded));
         let earlier = self.listed.range::<[u8], _>((Bound::Unbounded, Bound::Included(cursor)));
-        let (mut keys, mut size_bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut size_bytes = 0;
         for (key, listed) in later.chain(earlier).take(RECORD_COUNT_MAX) {
             keys.push(key.clone());
             size_bytes += listed.record.size_bytes as usize;
@@ -167,7 +170,8 @@ impl DamagedRecords {
 
 /// Reads the records that a peer has requested, except those that are damaged here too.
 pub(crate) fn read_copies(view: &TableView, keys: Vec<Bytes>) -> Result<Vec<RecordCopy>, Damage> {
-    let (mut copies, mut size_bytes) = (Vec::new(), 0);
+    let mut copies = Vec::new();
+    let mut size_bytes = 0;
     for key in keys {
         let value = match view.read(TableId::Records, &key) {
             Err(damage) if is_record_damage(&damage) => continue,

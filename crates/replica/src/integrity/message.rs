@@ -68,7 +68,9 @@ impl Message {
                 writer.u8(KIND_RECORDS).u64(applied.0).count(copies.len());
                 for (key, value) in copies {
                     writer.bytes(key).bool(value.is_some());
-                    value.iter().for_each(|value| _ = writer.bytes(value));
+                    if let Some(value) = value {
+                        writer.bytes(value);
+                    }
                 }
             }
             Self::RebuildWanted { round, applied } => {
@@ -141,7 +143,8 @@ fn decode_records<T>(
     let what = "record count";
     let count = reader.count(what, size_of::<u32>())?;
     if count > RECORD_COUNT_MAX {
-        let (value, limit) = (count as u64, RECORD_COUNT_MAX as u64);
+        let value = count as u64;
+        let limit = RECORD_COUNT_MAX as u64;
         return Err(DecodeError::TooLarge { what, value, limit });
     }
     (0..count).map(|_| decode(reader)).collect()
@@ -166,7 +169,8 @@ mod tests {
     use super::*;
 
     fn samples() -> Vec<Message> {
-        let (round, applied) = (7, Index(9));
+        let round = 7;
+        let applied = Index(9);
         let copies = vec![("a".into(), Some("value".into())), ("b".into(), None)];
         vec![
             Message::RecordsWanted(vec!["a".into(), "b".into()]),

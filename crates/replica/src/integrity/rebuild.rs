@@ -85,6 +85,7 @@ impl RebuildGrants {
         scrubber: &mut Scrubber,
     ) -> bool {
         self.update_queue((now, options), from, is_intact);
+        // Grant to one peer at a time, so that the others keep their tables meanwhile.
         let current = self.granted.filter(|it| now < it.expires_at);
         let may_grant = self.is_first(from) && current.is_none_or(|it| it.to == from);
         let is_granted = self.requests.verify(now, (from, round), may_grant, scrubber);
@@ -112,6 +113,7 @@ impl RebuildGrants {
         self.queue.retain(|(peer, requested_at)| {
             now < *requested_at + options.repair_timeout() && (is_eligible || *peer != from)
         });
+        // A peer that keeps asking must not block the queue.
         if self.granted.is_some_and(|it| now >= it.turn_ends_at && self.is_first(it.to)) {
             self.queue.rotate_left(1);
         }
@@ -148,7 +150,9 @@ mod tests {
     fn peers_that_keep_requesting_take_turns_and_never_overlap() {
         let options = IntegrityOptions { scrub_interval: None, ..IntegrityOptions::default() };
         let mut scrubber = Scrubber::new(&options, Instant::ZERO);
-        let (mut grants, mut turns, mut granted_at) = (RebuildGrants::default(), vec![], None);
+        let mut grants = RebuildGrants::default();
+        let mut turns = vec![];
+        let mut granted_at = None;
         for now in (0..250).map(|step| Instant::ZERO + options.retry_interval * step) {
             if scrubber.take_due(now).is_some() {
                 scrubber.on_verified(now, (1, 1), None);

@@ -77,7 +77,10 @@ impl Scrubber {
         if !is_covered {
             self.wanted_since = self.wanted_since.max(Some(since));
         }
-        self.pass.iter_mut().for_each(|pass| pass.is_urgent = true);
+        // Even a pass that began too early must speed up, because the next one waits for it.
+        if let Some(pass) = &mut self.pass {
+            pass.is_urgent = true;
+        }
     }
 
     /// Whether a pass that began at or after `since` has finished.
@@ -120,6 +123,7 @@ impl Scrubber {
         next: Option<Stage>,
     ) -> Option<IntegrityEvent> {
         let pass = self.pass.as_mut()?;
+        // Aim to finish in half the interval, which leaves a margin for delays.
         let half_ms = self.interval.map_or(u128::MAX, |it| (it / 2).as_millis().max(1));
         let needed = u64::try_from(u128::from(total_bytes) * 1000 / half_ms).unwrap_or(u64::MAX);
         let rate = needed.max(if pass.is_urgent { URGENT_RATE_MIN } else { RATE_MIN });
@@ -127,6 +131,7 @@ impl Scrubber {
         pass.size_bytes += size_bytes;
         pass.stage = next;
         let Pass { began, size_bytes, .. } = self.pass.take_if(|pass| pass.stage.is_none())?;
+        // Data that was verified early in the pass may have been damaged since.
         self.verified_since = Some(began);
         Some(IntegrityEvent::PassFinished { size_bytes, took: now.since(began) })
     }
@@ -145,7 +150,8 @@ mod tests {
         let began = scrubber.deadline();
         for slice in 1..=4 {
             let now = scrubber.deadline();
-            let stage = scrubber.take_due(now).filter(|_| slice < 4);
+            let due = scrubber.take_due(now);
+            let stage = if slice < 4 { due } else { None };
             let finished = scrubber.on_verified(now, (total_bytes / 4, total_bytes), stage);
             assert_eq!(finished.is_some(), slice == 4);
         }
@@ -165,7 +171,8 @@ mod tests {
 
     #[test]
     fn requested_pass_runs_fast_even_without_an_interval() {
-        let (mut it, since) = (scrubber(None), Instant::ZERO + HOUR);
+        let mut it = scrubber(None);
+        let since = Instant::ZERO + HOUR;
         assert_eq!(it.deadline(), Instant::NEVER);
         it.request_pass(since);
         assert!(!it.has_verified(since));

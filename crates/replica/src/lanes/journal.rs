@@ -99,6 +99,8 @@ impl JournalLane {
     pub fn persist(&mut self, inbox: &mut Vec<JournalIn>, out: &mut Vec<LaneOutput>) {
         let mut unsynced: Option<WriteId> = None;
         for input in inbox.drain(..) {
+            // After a failed write or sync, the page cache cannot be trusted, so nothing more may
+            // be reported as durable.
             if self.failed {
                 return;
             }
@@ -152,7 +154,7 @@ impl JournalLane {
                 self.journal.reset(position, hard_state, members).map_err(Fatal::Journal)?;
                 out.push(LaneOutput::Node(NodeIn::ResetDone(position)));
             }
-            JournalIn::Remember(met) => self.deferred.peers = Some(met),
+            JournalIn::Remember(directories) => self.deferred.peers = Some(directories),
             JournalIn::Check(check) if self.deferred.checks.contains(&check) => {}
             JournalIn::Check(check) => self.deferred.checks.push(check),
             JournalIn::TableDamaged(is_damaged) => self.set_table_damaged(is_damaged),
@@ -171,10 +173,10 @@ impl JournalLane {
     fn handle_deferred(&mut self, out: &mut Vec<LaneOutput>) -> Result<(), Fatal> {
         assert!(!self.failed, "a failed journal is not written again");
         let Deferred { release, peers, checks } = std::mem::take(&mut self.deferred);
-        if let Some(met) = peers {
-            self.journal.remember(&met).map_err(Fatal::Journal)?;
-            self.checks.peers.clone_from(&met);
-            out.push(LaneOutput::Node(NodeIn::Remembered(met)));
+        if let Some(directories) = peers {
+            self.journal.remember(&directories).map_err(Fatal::Journal)?;
+            self.checks.peers.clone_from(&directories);
+            out.push(LaneOutput::Node(NodeIn::Remembered(directories)));
         }
         for check in checks {
             self.check(check, out).map_err(Fatal::Journal)?;
@@ -183,9 +185,11 @@ impl JournalLane {
             assert!(needs.after <= checkpointed, "only checkpointed entries are released");
             self.checkpointed = checkpointed;
             self.report_covered_damage(out);
-            let released = match self.retains_all() {
-                true => self.journal.released(),
-                false => self.journal.trim(needs, lagging_match).map_err(Fatal::Journal)?,
+            // While the table may need a rebuild, checkpointed entries may be the only intact copy.
+            let released = if self.retains_all() {
+                self.journal.released()
+            } else {
+                self.journal.trim(needs, lagging_match).map_err(Fatal::Journal)?
             };
             out.push(LaneOutput::Node(NodeIn::Released(released)));
             self.report_replacement(out);

@@ -233,7 +233,9 @@ impl MachineLane {
         if has_work || has_changes || self.demand.is_measuring || self.kv.has_index_requests() {
             return Instant::ZERO;
         }
-        let checkpoint = self.checkpoint_due.filter(|_| self.pending_checkpoint_at.is_none());
+        // Only one checkpoint is written at a time, and its completion arrives as an input.
+        let checkpoint =
+            if self.pending_checkpoint_at.is_none() { self.checkpoint_due } else { None };
         let comparison = self.comparison.as_ref().map(Comparison::deadline);
         checkpoint.into_iter().chain(comparison).fold(self.suspended.deadline(), Instant::min)
     }
@@ -246,7 +248,9 @@ impl MachineLane {
         }
         if let Err(error) = self.turn(now, inbox, out) {
             self.failed = true;
-            if let (StateError::Damage(damage), Some(reader)) = (&error, self.table.reader()) {
+            if let StateError::Damage(damage) = &error
+                && let Some(reader) = self.table.reader()
+            {
                 reader.mark_damaged(damage);
             }
             out.push(LaneOutput::Fatal(error.into()));
@@ -296,7 +300,7 @@ impl MachineLane {
         self.continue_reads(now.instant, out)?;
         self.send_changes(now.instant, out)?;
         self.compare_hashes(now.instant, out)?;
-        self.reading_since = Some(now.instant).filter(|_| !self.readings.is_empty());
+        self.reading_since = if self.readings.is_empty() { None } else { Some(now.instant) };
         self.checkpoint(now.instant, out);
         self.expire_cached_records(now.instant);
         Ok(())
@@ -332,7 +336,7 @@ impl MachineLane {
             MachineIn::Moved(reader) => self.read_from(reader, out),
             MachineIn::Comparison(input) => {
                 // The hashes of a state that lacks its keys would differ from everyone else's.
-                let kv = Some(&self.kv).filter(|_| !self.suspended.is_loading);
+                let kv = if self.suspended.is_loading { None } else { Some(&self.kv) };
                 if let Some(comparison) = &mut self.comparison {
                     comparison.handle(input, kv, out);
                 }
@@ -350,7 +354,8 @@ impl MachineLane {
         if self.pending_checkpoint_at != Some(position) {
             return; // The checkpoint belongs to a table that a snapshot has replaced.
         }
-        (self.pending_checkpoint_at, self.checkpoint_excess_bytes) = (None, 0);
+        self.pending_checkpoint_at = None;
+        self.checkpoint_excess_bytes = 0;
         self.checkpointed_upto = position;
         self.kv.on_checkpointed(position);
     }
@@ -370,7 +375,9 @@ impl MachineLane {
         self.hand_over_lost_records(&mut kv);
         let position = kv.applied();
         self.suspended.retry_now();
-        self.comparison.iter_mut().for_each(Comparison::abandon);
+        if let Some(comparison) = &mut self.comparison {
+            comparison.abandon();
+        }
         if std::mem::take(&mut self.suspended.is_loading) && position == self.kv.applied() {
             // This is the server's own state, now loadable after a repair. Unlike a snapshot, it
             // leaves the backlog and the checkpoint state valid.
@@ -382,7 +389,8 @@ impl MachineLane {
         }
         self.kv = kv;
         self.read_from(reader, out);
-        (self.pending_checkpoint_at, self.checkpoint_excess_bytes) = (None, 0);
+        self.pending_checkpoint_at = None;
+        self.checkpoint_excess_bytes = 0;
         self.checkpointed_upto = position;
         self.checkpoint_due = None;
         self.backlog.clear();
@@ -410,8 +418,10 @@ impl MachineLane {
     fn apply_backlog(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), StateError> {
         assert!(!self.is_loading(), "no entry is applied until the state is loaded");
         let before = self.kv.applied().index;
-        let (version, limits) = (self.kv.cluster_version(), self.kv.limits());
-        let (mut answered, mut leases) = (Vec::new(), Vec::new());
+        let version = self.kv.cluster_version();
+        let limits = self.kv.limits();
+        let mut answered = Vec::new();
+        let mut leases = Vec::new();
         self.table.set_recording(self.is_recorded && !self.kv.is_index_on_disk());
         let mut budget = WorkBudget::of_bytes(self.options.slice_size_bytes);
         for _ in 0..self.options.apply_count_max {
@@ -430,13 +440,17 @@ impl MachineLane {
                     Progress::Done(Some(applied)) => {
                         let changed = applied.result.as_ref().map_or(&[][..], Response::leases);
                         leases.extend(changed.iter().map(|lease| (*lease, self.kv.lease(*lease))));
-                        if let (Ok(response), false) = (&applied.result, applied.duplicate) {
+                        if let Ok(response) = &applied.result
+                            && !applied.duplicate
+                        {
                             self.operation_counts.add_response(response);
                         }
                         self.reply(applied, &mut answered, out);
                     }
                 }
-                self.comparison.iter_mut().for_each(|it| it.on_applied(&self.kv));
+                if let Some(comparison) = &mut self.comparison {
+                    comparison.on_applied(&self.kv);
+                }
             }
             self.backlog.pop_front();
             self.note_misses();
@@ -463,7 +477,8 @@ impl MachineLane {
     }
 
     fn version_output(&self) -> LaneOutput {
-        let (version, founding) = (self.kv.cluster_version(), self.kv.founding());
+        let version = self.kv.cluster_version();
+        let founding = self.kv.founding();
         LaneOutput::Node(NodeIn::Version { version, founding })
     }
 
@@ -495,9 +510,10 @@ impl MachineLane {
 
     fn pace_reading(&mut self, now: Instant) {
         let Some(since) = self.reading_since else { return };
-        let size_bytes = match READING_TIME_MAX < now.since(since) {
-            true => self.reading_size_bytes / 2,
-            false => self.reading_size_bytes * 2,
+        let size_bytes = if READING_TIME_MAX < now.since(since) {
+            self.reading_size_bytes / 2
+        } else {
+            self.reading_size_bytes * 2
         };
         let size_bytes_max = self.options.slice_size_bytes;
         self.reading_size_bytes =
@@ -513,6 +529,7 @@ impl MachineLane {
         let is_full = self.gathered_size_bytes() > self.options.reads.gathered_size_bytes_max;
         let mut is_turn_of_small = false;
         while !budget.is_spent() {
+            // Alternate, so that neither the small queries nor the large one can starve.
             is_turn_of_small = is_full && !is_turn_of_small;
             let Some((ticket, mut reading)) = self.next_reading(is_turn_of_small) else {
                 break;
@@ -523,6 +540,8 @@ impl MachineLane {
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(damage) => {
+                    // A peer may have an intact copy of the record, so the query waits for the
+                    // repair.
                     damage::report(damage, false, out)?;
                     self.suspend_query(now, (ticket, reading), out);
                     continue;
@@ -535,6 +554,8 @@ impl MachineLane {
                 let outcome = Outcome::Answered(answer);
                 out.push(LaneOutput::Reply(Reply { ticket, outcome, index: reading.index() }));
             } else if self.gathered_size_bytes() > self.options.reads.gathered_size_bytes_max {
+                // Finishing one query frees its memory, whereas rotating would let all of them
+                // grow.
                 self.readings.push_front((ticket, reading));
             } else {
                 self.readings.push_back((ticket, reading));
@@ -597,6 +618,7 @@ impl MachineLane {
             self.checkpoint_due = None;
             return;
         }
+        // The interval starts with the first unsaved entry, so later entries cannot postpone it.
         let due = *self.checkpoint_due.get_or_insert(now + self.options.checkpoint_interval);
         if now < due && !self.has_full_checkpoint() {
             return;
@@ -606,7 +628,8 @@ impl MachineLane {
             self.pending_checkpoint_at = Some(pending.applied());
             let size_bytes_max = self.options.checkpoint_size_bytes;
             self.checkpoint_excess_bytes = pending.size_bytes().saturating_sub(size_bytes_max);
-            let (index, size_bytes) = (pending.applied().index, pending.size_bytes() as u64);
+            let index = pending.applied().index;
+            let size_bytes = pending.size_bytes() as u64;
             assert!(self.checkpointed_upto.index <= index, "checkpoints are written in log order");
             assert!(index <= self.kv.applied().index, "a checkpoint holds only applied entries");
             out.push(LaneOutput::Table(TableIn::Commit(pending)));

@@ -12,12 +12,10 @@ mod clients;
 mod context;
 mod deletions;
 mod disk_space;
-mod exports;
 mod forwards;
 mod greetings;
 mod health;
 mod image;
-mod imports;
 mod integrity;
 mod leases;
 mod limits;
@@ -28,6 +26,8 @@ mod outgoing_snapshots;
 mod pending;
 mod placement;
 mod routing;
+mod snapshot_inbox;
+mod snapshot_outbox;
 mod stall;
 pub(crate) mod ticket;
 mod version;
@@ -41,8 +41,8 @@ use kvraft_store::Directories;
 
 use self::{
     admission::Admission, checkpoints::Checkpoints, clients::Clients, context::Context,
-    exports::Exports, greetings::Greetings, imports::Imports, leases::LeaseTimers,
-    members::MembershipState, placement::Placement,
+    greetings::Greetings, leases::LeaseTimers, members::MembershipState, placement::Placement,
+    snapshot_inbox::SnapshotInbox, snapshot_outbox::SnapshotOutbox,
 };
 pub use self::{options::NodeOptions, stall::Stall};
 
@@ -62,8 +62,8 @@ pub struct Node {
     membership: MembershipState,
     leases: LeaseTimers,
     greetings: Greetings,
-    exports: Exports,
-    imports: Imports,
+    snapshot_outbox: SnapshotOutbox,
+    snapshot_inbox: SnapshotInbox,
     checkpoints: Checkpoints,
     placement: Placement,
     /// The number of undecodable frames since the server started. Exposed in metrics.
@@ -94,8 +94,8 @@ impl Node {
             membership: MembershipState::default(),
             leases: LeaseTimers::new(options.clock_drift_ppm_max),
             greetings: Greetings::default(),
-            exports: Exports::new(options.snapshot_rate),
-            imports: Imports::default(),
+            snapshot_outbox: SnapshotOutbox::new(options.snapshot_rate),
+            snapshot_inbox: SnapshotInbox::default(),
             checkpoints: Checkpoints::new(checkpoint),
             placement: Placement::default(),
             frames_refused: 0,
@@ -103,18 +103,17 @@ impl Node {
         }
     }
 
-    /// Enables greetings. `directory` is this server's directory id, and `met` holds the persisted
-    /// ids of its peers. `is_new` means that the server has no record of any vote or
-    /// acknowledgement.
+    /// Enables greetings. `directory` is this server's directory id, and `persisted` holds the ids
+    /// of its peers. `is_new` means that the server has no record of any vote or acknowledgement.
     pub fn introduce(
         &mut self,
         now: Instant,
         directory: u64,
-        met: Directories,
+        persisted: Directories,
         founding: u64,
         is_new: bool,
     ) {
-        self.greetings.introduce(&mut self.cx, now, directory, met, founding, is_new);
+        self.greetings.introduce(&mut self.cx, now, directory, persisted, founding, is_new);
     }
 
     /// Loads the limits of the initial state.
@@ -192,12 +191,12 @@ impl Node {
     /// Whether a snapshot is being sent to a follower, which pins an old view of the table.
     #[must_use]
     pub fn is_sending_snapshots(&self) -> bool {
-        self.exports.is_active()
+        self.snapshot_outbox.is_active()
     }
 
     /// Whether a snapshot is being received or installed.
     pub(crate) fn is_receiving_snapshot(&self) -> bool {
-        self.imports.is_active()
+        self.snapshot_inbox.is_active()
     }
 
     /// Whether this server is an initial member. One that joins later starts as a learner.
@@ -246,7 +245,7 @@ impl Node {
     /// the table's replacement and the machine's reload, while the new state is in transit.
     pub(crate) fn image(&mut self) -> Option<Self> {
         Some(Self {
-            imports: self.imports.image()?,
+            snapshot_inbox: self.snapshot_inbox.image()?,
             cx: self.cx.image(),
             output: Output::default(),
             clients: self.clients.clone(),
@@ -254,7 +253,7 @@ impl Node {
             membership: self.membership.clone(),
             leases: self.leases.clone(),
             greetings: self.greetings.clone(),
-            exports: self.exports.image(),
+            snapshot_outbox: self.snapshot_outbox.image(),
             checkpoints: self.checkpoints.clone(),
             placement: self.placement.clone(),
             frames_refused: self.frames_refused,
@@ -279,8 +278,8 @@ impl Node {
             leases: _,
             greetings: _,
             // Snapshot chunks are already zeroed in an image.
-            exports: _,
-            imports: _,
+            snapshot_outbox: _,
+            snapshot_inbox: _,
             checkpoints: _,
             placement: _,
             frames_refused: _,

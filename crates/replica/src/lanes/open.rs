@@ -74,7 +74,8 @@ impl OpenOptions {
     /// Lowers the size of each cache, queue and window to its share of the budget.
     pub fn limit_memory(&mut self, budget: MemoryBudget) {
         let Self { raft, store, machine, watch, .. } = self;
-        let (index, reads) = (&mut machine.index, &mut machine.reads);
+        let index = &mut machine.index;
+        let reads = &mut machine.reads;
         for (size, share) in [
             (&mut store.cache_size_bytes, MemoryShare::Cache),
             (&mut index.cache_size_bytes, MemoryShare::Cache),
@@ -264,8 +265,10 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let applied: Position = machine.kv().applied();
     assert_eq!(applied, recovered.applied, "machine and store read the same checkpoint");
     let bootstrap = opened.identity.members.clone();
+    // The entries between the table and the journal are gone, so only a snapshot can restore the
+    // state. They may have changed the members, so prefer the journal's configuration.
     let is_state_missing = applied.index < recovered.released.index;
-    let at_base = recovered.members_at_base.filter(|_| is_state_missing);
+    let at_base = if is_state_missing { recovered.members_at_base } else { None };
     let members_are_old = is_state_missing && at_base.is_none();
     let of_table = || machine.kv().members().cloned().unwrap_or_else(|| bootstrap.clone());
     let start = Start {
@@ -283,12 +286,14 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         && start.last == Position::ZERO
         && applied == Position::ZERO;
     let mut raft = Raft::new(options.raft, start, options.seed, now.instant)?;
+    // This server may have acknowledged the lost entries, which restricts its votes.
     if let Some(lost) = opened.journal.lost_tail() {
         raft.on_tail_lost(lost.term_max, lost.id_max);
     }
     let versions = (options.version_hold.limit(options.versions), version);
     let mut node = Node::new(options.node, options.incarnation, raft, bootstrap, applied, versions);
-    let (directory, founding) = (opened.identity.directory, machine.kv().founding());
+    let directory = opened.identity.directory;
+    let founding = machine.kv().founding();
     node.introduce(now.instant, directory, recovered.peers.clone(), founding, is_new);
     node.init_limits(machine.kv().limits());
     node.init_leases(machine.kv().leases());
@@ -297,6 +302,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     let replacement = opened.journal.replacement(applied.index);
     let mut journal = JournalLane::new(opened.journal, room, reserve, applied.index);
     journal.set_small_files(opened.identity.clone(), recovered.peers);
+    // Measure the free space before the node accepts its first entry.
     journal.probe();
     node.init_disk_space(journal.room(), machine.kv().disk_demand());
     let mut table = TableLane::new(
@@ -316,8 +322,10 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
     journal.set_table_damaged(machine.is_loading() || is_unverified);
     machine.start_comparison(options.integrity, now.instant);
     node.init_table_status(table.is_over_quota(), table.has_room());
-    let (watch, inboxes) = (WatchHub::new(options.watch), Inboxes::default());
-    let (identity, notes) = (opened.identity, recovered.notes);
+    let watch = WatchHub::new(options.watch);
+    let inboxes = Inboxes::default();
+    let identity = opened.identity;
+    let notes = recovered.notes;
     Ok(Replica { node, journal, machine, table, watch, inboxes, identity, notes })
 }
 

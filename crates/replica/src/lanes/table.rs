@@ -164,7 +164,10 @@ impl TableLane {
     /// The migration in progress, if any.
     #[must_use]
     pub fn migration(&self) -> Option<Migration> {
-        let remaining_count = self.is_migrating().then(|| self.storage.table.unmigrated_count())?;
+        if !self.is_migrating() {
+            return None;
+        }
+        let remaining_count = self.storage.table.unmigrated_count();
         let obstacle = self.storage.check_copy(Purpose::Optional).err();
         Some(Migration { remaining_count: remaining_count.ok()?, obstacle })
     }
@@ -207,9 +210,9 @@ impl TableLane {
     }
 
     /// Sets how many bytes each step of background work processes: the size of one snapshot chunk
-    /// if `is_gentle`, and the full amount otherwise.
-    pub fn set_gentle(&mut self, is_gentle: bool) {
-        self.upkeep.set_throttled(is_gentle);
+    /// if `is_throttled`, and the full amount otherwise.
+    pub fn set_throttled(&mut self, is_throttled: bool) {
+        self.upkeep.set_throttled(is_throttled);
     }
 
     /// The time at which the lane must be stepped even without input.

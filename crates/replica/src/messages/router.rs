@@ -62,7 +62,9 @@ pub fn route(output: LaneOutput, host: &mut impl Host) {
         LaneOutput::Watch(changes) => host.deliver(LaneIn::Watch(WatchIn::Changes(changes))),
         LaneOutput::Peer { to, kind, frame } => {
             let forward = Frame::is_forward(&frame).then(|| frame.clone());
-            if let (Err(reason), Some(frame)) = (host.send(to, kind, frame), forward) {
+            if let Err(reason) = host.send(to, kind, frame)
+                && let Some(frame) = forward
+            {
                 host.deliver(LaneIn::Node(NodeIn::Undelivered { to, frame, reason }));
             }
         }

@@ -77,9 +77,11 @@ fn update_to_announce(it: &Announcer, members: &Members, own: &MemberInfo) -> Op
     } else {
         known.name.clone()
     };
-    let (clients, peers) = (&own.client_addresses, &own.peer_addresses);
+    let clients = &own.client_addresses;
+    let peers = &own.peer_addresses;
     let sets_clients = !clients.is_empty() && (!is_shared || *clients != known.client_addresses);
     let sets_peers = !peers.is_empty() && known.peer_addresses.is_empty();
+    // Other hosts cannot dial a local address, so a public one may replace it.
     let is_out_of_reach = !known.peer_addresses.is_empty()
         && known.peer_addresses.iter().all(|it| is_local(it))
         && peers.iter().any(|it| !is_local(it));

@@ -176,6 +176,7 @@ impl<T> ClientMemory<T> {
         let [ordinary, oversized] = pool.indexes();
         let at = if self.pools[ordinary].is_oversized(size_bytes) { oversized } else { ordinary };
         let pool = &mut self.pools[at];
+        // Free memory is not enough: small demands must not keep overtaking a large one that waits.
         if pool.is_next(client) && pool.has_room(client, size_bytes) {
             pool.change_held(client, 0, size_bytes);
             Reserved::Granted(Grant { client, at, size_bytes })
@@ -226,6 +227,7 @@ impl<T> ClientMemory<T> {
     pub fn tick(&mut self, traffic_of: impl Fn(u64) -> Traffic) -> Vec<StalledClient> {
         let holders = self.pools.iter().flat_map(FairPool::holders);
         let known = |client| (client, self.progress.get(&client).copied().unwrap_or_default());
+        // Rebuilding the map forgets the clients that no longer hold memory.
         self.progress = holders.map(known).collect();
         let mut stalled = Vec::new();
         for (&client, [sending, reading]) in &mut self.progress {
@@ -236,6 +238,7 @@ impl<T> ClientMemory<T> {
                 continue;
             }
             let held_bytes = self.pools.iter().map(|pool| pool.held_bytes(client)).sum();
+            // A stalled client is harmless until a request waits for its memory.
             let is_evicted = self.pools.iter().any(|pool| {
                 pool.is_delaying_others(client)
                     || (idle_count >= SELF_STALL_TICK_COUNT && pool.has_waiting(client))

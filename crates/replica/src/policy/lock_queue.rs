@@ -97,7 +97,9 @@ pub struct QueueCall {
 
 impl QueueCall {
     fn new(phase: Phase, key: Bytes, created: Revision) -> Self {
-        let (prefix, lease, written) = (Bytes::new(), LeaseId::NONE, Revision(0));
+        let prefix = Bytes::new();
+        let lease = LeaseId::NONE;
+        let written = Revision(0);
         Self { phase, prefix, key, lease, created, written, is_temporary: false, has_joined: false }
     }
 
@@ -149,7 +151,8 @@ impl QueueCall {
             }
             Phase::Probing((_, predecessor)) => read_local(get(predecessor)),
             Phase::Blocked(predecessor, revision) => {
-                let (key, start_revision) = (predecessor.clone(), revision.0 + 1);
+                let key = predecessor.clone();
+                let start_revision = revision.0 + 1;
                 self.phase = Phase::Queued;
                 let deletions = WatchRequest { no_put: true, ..WatchRequest::default() };
                 QueueStep::Wait(WatchRequest { key, start_revision, ..deletions })
@@ -175,7 +178,9 @@ impl QueueCall {
             Phase::Entered { is_first: true } => self.phase = Phase::Done(Some(self.written)),
             Phase::Entered { is_first: false } => {
                 queues.join(&self.prefix, (self.created, self.key.clone()));
-                (self.phase, self.is_temporary, self.has_joined) = (Phase::Queued, true, true);
+                self.phase = Phase::Queued;
+                self.is_temporary = true;
+                self.has_joined = true;
             }
             _ => {}
         }

@@ -130,11 +130,14 @@ impl MemberView<'_> {
             return Err(MemberRejection::Unhealthy);
         }
         let info = MemberInfo { peer_addresses, ..MemberInfo::default() };
+        // A new voter starts as a learner if the limits allow it, so that it does not count towards
+        // the quorum before it has caught up.
         let can_be_promoted_later =
             voters < limits::VOTERS_MAX && self.members.learners().len() < limits::LEARNERS_MAX;
-        Ok(match is_learner || can_be_promoted_later {
-            true => Change::AddLearner { id, info, promote },
-            false => Change::AddVoter { id, info },
+        Ok(if is_learner || can_be_promoted_later {
+            Change::AddLearner { id, info, promote }
+        } else {
+            Change::AddVoter { id, info }
         })
     }
 

@@ -193,6 +193,8 @@ impl PermissionGate {
         let has_regained_space = old.is_disk_full && !new.is_disk_full;
         let has_fallen_behind = (!old.is_receiving_snapshot && new.is_receiving_snapshot)
             || (!old.is_missing_entries && new.is_missing_entries);
+        // In each case, the server may have missed a change of permissions. The new round
+        // invalidates the confirmations that were requested before.
         if has_found_leader || has_regained_space || has_fallen_behind || self.was_paused(now) {
             self.unknown = Some(UnknownCause::Unconfirmed);
             self.round.0 += 1;

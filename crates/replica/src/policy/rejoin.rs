@@ -59,11 +59,14 @@ impl Replacement<'_> {
         cluster_version: u32,
         is_connected: impl Fn(MemberId) -> bool,
     ) -> Result<(MemberId, Vec<Change>), ReplaceRefusal> {
-        let (old, members) = (self.member, &status.membership.members);
+        let old = self.member;
+        let members = &status.membership.members;
         if status.role != RoleName::Leader {
-            return Err(status
-                .leader
-                .map_or(ReplaceRefusal::NoLeader, |_| ReplaceRefusal::NotLeader));
+            return Err(if status.leader.is_some() {
+                ReplaceRefusal::NotLeader
+            } else {
+                ReplaceRefusal::NoLeader
+            });
         }
         if status.membership.is_pending() {
             return Err(ReplaceRefusal::ChangePending);
@@ -83,12 +86,17 @@ impl Replacement<'_> {
         if !members.is_quorum(is_available) {
             return Err(ReplaceRefusal::NoQuorum);
         }
+        // Replace one voter at a time, because each replacement leaves the cluster a voter short
+        // until its promotion.
         let joining = members.learners().iter().find(|learner| learner.promote);
-        if let Some(learner) = joining.filter(|_| members.is_voter(old)) {
+        if let Some(learner) = joining
+            && members.is_voter(old)
+        {
             return Err(ReplaceRefusal::OtherMemberJoining(learner.id));
         }
-        let (id, info) =
-            (super::membership::new_member_id(members, cluster_version), self.info.clone());
+        let id = super::membership::new_member_id(members, cluster_version);
+        let info = self.info.clone();
+        // The new member ends up with the old member's role.
         let promote = members.learner(old).is_none_or(|learner| learner.promote);
         Ok((id, vec![Change::Remove { id: old }, Change::AddLearner { id, info, promote }]))
     }

@@ -39,7 +39,7 @@ impl UpkeepPace {
         is_needed: bool,
     ) -> Option<Duration> {
         let rest = self.rest(now, took, counts, is_needed || lane.is_upkeep_urgent());
-        lane.set_gentle(rest.is_some());
+        lane.set_throttled(rest.is_some());
         rest
     }
 
@@ -53,7 +53,8 @@ impl UpkeepPace {
         is_urgent: bool,
     ) -> Option<Duration> {
         if self.counts != counts {
-            (self.counts, self.active_at) = (counts, Some(now));
+            self.counts = counts;
+            self.active_at = Some(now);
         }
         let is_active = self.active_at.is_some_and(|at| now < at + ACTIVE_FOR);
         (is_active && !is_urgent).then(|| (took * REST_FACTOR).min(REST_MAX))
@@ -66,7 +67,9 @@ mod tests {
 
     #[test]
     fn upkeep_rests_only_while_clients_are_active_and_nothing_is_urgent() {
-        let (mut pace, start, ms) = (UpkeepPace::default(), Instant::ZERO, Duration::from_millis);
+        let mut pace = UpkeepPace::default();
+        let start = Instant::ZERO;
+        let ms = Duration::from_millis;
         for (at_ms, puts, ranges, is_urgent, took_ms, rest_ms) in [
             (0, 0, 0, false, 2, None),
             (10, 1, 0, false, 2, Some(18)),

@@ -122,9 +122,10 @@ impl Conversion {
     }
 
     fn next_step(self, own: &EtcdData) -> Outcome {
-        Outcome::Adopt(match own.staged == Some(self.seed()) {
-            true => Adoption::Commit,
-            false => Adoption::Convert(Box::new(self)),
+        Outcome::Adopt(if own.staged == Some(self.seed()) {
+            Adoption::Commit
+        } else {
+            Adoption::Convert(Box::new(self))
         })
     }
 }
@@ -168,7 +169,8 @@ fn decide_voter(
     if responses.running.iter().any(has_started) {
         return Ok(Outcome::Adopt(Adoption::Commit));
     }
-    let (mut voters, mut absent) = (Vec::new(), Vec::new());
+    let mut voters = Vec::new();
+    let mut absent = Vec::new();
     for listed in ListedMember::all(members).into_iter().filter(|it| !it.is_learner) {
         match responses.adopting.iter().find(|(address, _)| listed.is_at(address)) {
             _ if listed.id == member => {
@@ -195,12 +197,14 @@ fn decide_voter(
         learners.filter(|it| matches!(it.absence, Absence::RunsEtcd | Absence::Unidentified)),
     );
     let source = voters.iter().max_by_key(|it| (it.data.state.index, Reverse(it.member.id)));
-    let Some(source) = source.filter(|_| absent.is_empty()) else {
-        return Ok(Outcome::Wait(Missing::Members(absent)));
+    let source = match source {
+        Some(source) if absent.is_empty() => source,
+        _ => return Ok(Outcome::Wait(Missing::Members(absent))),
     };
     let state = source.data.state;
     check_voters(&voters, state.index)?;
     check_learners(cluster, members, state, responses)?;
+    let has_same_state = own.state.checksum == state.checksum;
     let conversion = Conversion {
         cluster,
         member,
@@ -208,7 +212,7 @@ fn decide_voter(
         members: source.data.members.clone().unwrap_or_else(|| members.clone()),
         state,
         position: first_position(voters.iter().map(|voter| voter.data)),
-        source: source.address.filter(|_| own.state.checksum != state.checksum).map(str::to_owned),
+        source: if has_same_state { None } else { source.address.map(str::to_owned) },
     };
     let seed = Some(conversion.seed());
     voters.retain(|voter| voter.data.staged != seed);
@@ -271,7 +275,8 @@ fn check_voters(voters: &[Voter<'_>], index: u64) -> Result<(), Refusal> {
         let EtcdState { index, hash, .. } = one.data.state;
         let differs = |it: &&Voter<'_>| it.data.state.index == index && it.data.state.hash != hash;
         if let Some(other) = voters.iter().find(differs) {
-            let (one, other) = (one.member.label(), other.member.label());
+            let one = one.member.label();
+            let other = other.member.label();
             return Err(Refusal::Hashes { one, other, index });
         }
     }
@@ -300,12 +305,16 @@ fn check_learners(
 
 fn absent_member(member: ListedMember, responses: &Responses) -> AbsentMember {
     let is_among = |addresses: &[String]| addresses.iter().any(|it| member.is_at(it));
-    let absence = match () {
-        () if responses.running.iter().any(|it| member.is_at(&it.address)) => Absence::OtherData,
-        () if responses.adopting.iter().any(|it| member.is_at(&it.0)) => Absence::Converting,
-        () if is_among(&responses.etcd) => Absence::RunsEtcd,
-        () if is_among(&responses.unidentified) => Absence::Unidentified,
-        () => Absence::Silent,
+    let absence = if responses.running.iter().any(|it| member.is_at(&it.address)) {
+        Absence::OtherData
+    } else if responses.adopting.iter().any(|it| member.is_at(&it.0)) {
+        Absence::Converting
+    } else if is_among(&responses.etcd) {
+        Absence::RunsEtcd
+    } else if is_among(&responses.unidentified) {
+        Absence::Unidentified
+    } else {
+        Absence::Silent
     };
     AbsentMember { member, absence }
 }
@@ -316,6 +325,7 @@ fn decide_learner(
     responses: &Responses,
 ) -> Outcome {
     let peers = || responses.running.iter().filter(|peer| peer.cluster == cluster);
+    // A peer that knows a directory for this learner proves that it has already run kvraft.
     let is_new_learner = |peer: &RunningPeer| {
         peer.members.iter().any(|it| it.id == member && it.is_learner)
             && !peer.identity.directories.contains_key(&member)
@@ -341,7 +351,8 @@ fn decide_forced(
         return Err(Refusal::CorruptAlarm);
     }
     if own.last_committed_request > own.state.index {
-        let (last, index) = (own.last_committed_request, own.state.index);
+        let last = own.last_committed_request;
+        let index = own.state.index;
         return Err(Refusal::LaterRequests { last, index });
     }
     let (cluster, member) = own.ids.unwrap_or(settings.ids);
@@ -358,6 +369,7 @@ fn decide_forced(
         ..MembersDraft::default()
     };
     let members = draft.finish().map_err(|_| Refusal::NotListed(member))?;
-    let (state, position) = (own.state, first_position([own]));
+    let state = own.state;
+    let position = first_position([own]);
     Ok(Conversion { cluster, member, members, state, position, source: None }.next_step(own))
 }

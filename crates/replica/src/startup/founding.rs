@@ -47,7 +47,10 @@ impl DerivedIds {
     /// The id that `member` has in `cluster`, whose id differs only by its salt.
     #[must_use]
     pub fn member_in(&self, cluster: ClusterId, member: MemberId) -> MemberId {
-        let salt = salt_between(self.cluster, cluster).filter(|_| self.salted.contains(&member));
+        if !self.salted.contains(&member) {
+            return member;
+        }
+        let salt = salt_between(self.cluster, cluster);
         MemberId(member.0 ^ salt.unwrap_or(0))
     }
 
@@ -55,7 +58,8 @@ impl DerivedIds {
     #[must_use]
     pub fn members_in(&self, cluster: ClusterId) -> Option<Members> {
         salt_between(self.cluster, cluster)?;
-        let (mut draft, salted) = (self.members.draft(), |id| self.member_in(cluster, id));
+        let mut draft = self.members.draft();
+        let salted = |id| self.member_in(cluster, id);
         draft.voters = draft.voters.into_iter().map(salted).collect();
         draft.infos = draft.infos.into_iter().map(|(id, info)| (salted(id), info)).collect();
         draft.id_max = *draft.voters.last()?;
@@ -71,8 +75,9 @@ impl DerivedIds {
         };
         let dialed =
             responses.running.iter().filter_map(|it| Some((it, listed_at(it)?, Contact::Dialed)));
-        let callers = responses.callers.iter().filter(|_| own.members.len() == 1);
-        let mut peers = dialed.chain(callers.map(|it| (it, it.identity.member, Contact::Inbound)));
+        let callers = if own.members.len() == 1 { responses.callers.as_slice() } else { &[] };
+        let inbound = callers.iter().map(|it| (it, it.identity.member, Contact::Inbound));
+        let mut peers = dialed.chain(inbound);
         let found = peers.find(|(peer, member, contact)| self.is_listed(peer, *member, *contact));
         found.map(|(peer, ..)| peer.cluster)
     }
@@ -100,7 +105,8 @@ impl DerivedIds {
 
     /// The identity that this server would have in `cluster`.
     fn identity_in(&self, cluster: ClusterId) -> Option<PeerIdentity> {
-        let (member, members) = (self.member_in(cluster, self.member), self.members_in(cluster)?);
+        let member = self.member_in(cluster, self.member);
+        let members = self.members_in(cluster)?;
         // No peer can know this data directory yet, and no real one has the id 0.
         let stored = Identity { cluster, member, members, directory: 0 };
         let mut own = PeerIdentity::new(&stored, &stored.members, true, (0, &Directories::new()));
@@ -136,7 +142,8 @@ impl ExpectedCluster {
     }
 
     fn refusal(self, peer: &RunningPeer) -> Option<Refusal> {
-        let (address, listed) = (peer.address.clone(), peer.cluster);
+        let address = peer.address.clone();
+        let listed = peer.cluster;
         match self {
             Self::Id(stated) if stated != listed => {
                 Some(Refusal::ClusterId { stated, address, listed })

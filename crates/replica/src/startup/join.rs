@@ -37,9 +37,11 @@ pub(super) fn decide(settings: &Settings, responses: &Responses) -> Outcome {
         |it: &&ListedMember| !settings.name.is_empty() && it.info.name == settings.name;
     let own = peer.members.iter().find(|it| settings.has_address_of(&it.info));
     match (own, peer.members.iter().find(is_namesake)) {
-        (Some(own), _) if own.info.name.is_empty() => Outcome::Join(match own.is_learner {
-            true => Joining::AsLearner(own.id),
-            false => Joining::InsteadOf(own.id),
+        // As in etcd, a member has no name until its first start, so this one has never voted.
+        (Some(own), _) if own.info.name.is_empty() => Outcome::Join(if own.is_learner {
+            Joining::AsLearner(own.id)
+        } else {
+            Joining::InsteadOf(own.id)
         }),
         (Some(own), _) if settings.auto_rejoin => {
             Outcome::Replace(vec![Target { peer: 0, member: own.id }])

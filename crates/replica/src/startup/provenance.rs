@@ -5,7 +5,7 @@
 
 use kvraft_base::{ClusterId, Disk};
 use kvraft_kv::StateHeader;
-use kvraft_store::{Directories, Remains};
+use kvraft_store::{Directories, OwnerEvidence};
 
 use super::PeerReport;
 
@@ -45,7 +45,7 @@ impl Provenance {
     /// Reads a directory that may be damaged, without changing it.
     #[must_use]
     pub fn read(disk: &dyn Disk) -> Self {
-        let Remains { cluster, directories, table, has_data } = Remains::read(disk);
+        let OwnerEvidence { cluster, directories, table, has_data } = OwnerEvidence::read(disk);
         let founding = StateHeader::read_founding(&table).unwrap_or(0);
         Self { cluster, founding, directories, has_data }
     }

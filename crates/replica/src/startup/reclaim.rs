@@ -88,9 +88,11 @@ impl ReclaimConditions {
                 && peer.cluster == cluster
                 && old_data.check(peer, reports).is_ok()
         };
-        match self.is_current_leader || reports.iter().any(has_state) {
-            true => ReclaimStep::Delete(DeleteProof(())),
-            false => ReclaimStep::Keep,
+        // A current leader has every committed entry, so the old data is not the last copy of any.
+        if self.is_current_leader || reports.iter().any(has_state) {
+            ReclaimStep::Delete(DeleteProof(()))
+        } else {
+            ReclaimStep::Keep
         }
     }
 

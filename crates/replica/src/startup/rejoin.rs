@@ -142,10 +142,14 @@ fn start_over(provenance: &Provenance, reports: &[PeerReport]) -> Option<Outcome
         !provenance.has_data || recorded.all(|it| Some(it) == peer.directories.get(&peer.member))
     };
     reports.iter().enumerate().find_map(|(at, list)| {
-        let (member, size) = (list.own_member?, list.voters.len());
+        let member = list.own_member?;
+        let size = list.voters.len();
         let is_unfounded = count_voters(list, reports, is_witness) + majority(size) > size;
         let is_own = provenance.check(list, reports).is_ok();
-        let proof = (is_unfounded && is_own).then_some(SetAsideProof(()))?;
+        if !is_unfounded || !is_own {
+            return None;
+        }
+        let proof = SetAsideProof(());
         Some(Outcome::Found(Founding::Again(at, member, proof)))
     })
 }

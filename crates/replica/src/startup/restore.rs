@@ -196,7 +196,8 @@ impl Restore {
         own: &'a RestoreReport,
         responses: &'a Responses,
     ) -> Result<Vec<Participant<'a>>, RestoreWait> {
-        let (mut all, mut absent) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut absent = Vec::new();
         for member in ListedMember::all(&self.members) {
             let expected = (member.id, own.settings);
             match responses.restoring.iter().find(|(address, _)| member.is_at(address)) {
@@ -240,7 +241,7 @@ impl Restore {
         let median = clocks[clocks.len() / 2];
         let agreeing = clocks.iter().filter(|clock| clock.abs_diff(median) <= CLOCK_SKEW_MS_MAX);
         let is_agreed = agreeing.count() >= majority(clocks.len());
-        let by_clock = start_revision_at(median).filter(|_| is_agreed);
+        let by_clock = if is_agreed { start_revision_at(median) } else { None };
         // A stated revision may be left from an earlier restore.
         by_clock.max(self.start_revision).ok_or(RestoreWait::Clocks)
     }

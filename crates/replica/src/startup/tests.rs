@@ -16,7 +16,8 @@ fn address(id: u64) -> String {
 /// The voters 1 to 3, and the learner 4.
 fn members() -> Members {
     let info = |(name, id): (&str, u64)| {
-        let (name, peer_addresses) = (name.to_owned(), vec![address(id)]);
+        let name = name.to_owned();
+        let peer_addresses = vec![address(id)];
         (MemberId(id), MemberInfo { name, peer_addresses, ..MemberInfo::default() })
     };
     let draft = MembersDraft {
@@ -50,7 +51,8 @@ fn forcing() -> Settings {
 }
 
 fn peer(id: u64, founding: u64) -> RunningPeer {
-    let (member, directories) = (MemberId(id), [(MemberId(id), id * 10)].into());
+    let member = MemberId(id);
+    let directories = [(MemberId(id), id * 10)].into();
     let is_empty = founding == 0;
     let identity = PeerIdentity {
         member,
@@ -261,8 +263,8 @@ fn adoption_waits_for_every_voter_and_for_no_stopped_learner() {
 
 #[test]
 fn adoption_waits_for_a_learner_that_may_run_etcd() {
-    let (disk, voters) =
-        (DiskState::Etcd(Box::new(etcd(1, 5))), adopting(&[etcd(2, 5), etcd(3, 5)]));
+    let disk = DiskState::Etcd(Box::new(etcd(1, 5)));
+    let voters = adopting(&[etcd(2, 5), etcd(3, 5)]);
     for (responses, absence) in [
         (Responses { etcd: vec![address(4)], ..voters.clone() }, Absence::RunsEtcd),
         (Responses { unidentified: vec![address(4)], ..voters }, Absence::Unidentified),
@@ -303,7 +305,8 @@ fn all_voters_convert_the_highest_index_and_commit_only_together() {
         all.rotate_left(1);
     }
     // etcd has run again on the others.
-    (all[1], all[2]) = (etcd(2, 12), etcd(3, 12));
+    all[1] = etcd(2, 12);
+    all[2] = etcd(3, 12);
     assert_ne!(conversion(adopt(&all)).seed(), first.seed());
 }
 
@@ -311,7 +314,8 @@ fn all_voters_convert_the_highest_index_and_commit_only_together() {
 fn log_continues_after_the_highest_term_and_the_highest_index() {
     let mut all = [etcd(1, 9), etcd(2, 5), etcd(3, 5)];
     let earlier = conversion(adopt(&all));
-    (all[1].reached.term, all[2].reached.index) = (Term(30), Index(12));
+    all[1].reached.term = Term(30);
+    all[2].reached.index = Index(12);
     let later = conversion(adopt(&all));
     assert_eq!(later.position, Position::new(Term(30), Index(12)));
     assert_ne!(later.seed(), earlier.seed());
@@ -329,13 +333,15 @@ fn voter_follows_a_running_peer_only_with_an_equal_copy() {
 
 #[test]
 fn learner_starts_empty_only_if_it_has_never_run_in_that_cluster() {
-    let (new, mut met, mut promoted) = (peer(2, 70), peer(3, 70), peer(3, 70));
-    met.identity.directories.insert(MemberId(4), 40);
+    let new = peer(2, 70);
+    let mut greeted = peer(3, 70);
+    let mut promoted = peer(3, 70);
+    greeted.identity.directories.insert(MemberId(4), 40);
     promoted.members[3].is_learner = false;
     for (peers, starts) in [
         (vec![], false),
         (vec![new.clone()], true),
-        (vec![new.clone(), met], false),
+        (vec![new.clone(), greeted], false),
         (vec![new, promoted], false),
     ] {
         let outcome = decide(settings(), DiskState::Etcd(Box::new(etcd(4, 5))), &running(peers));
@@ -354,18 +360,33 @@ fn doubtful_etcd_data_is_refused() {
         }
     };
     assert_eq!(refusal(|all| all[0].last_request = 10), None);
-    assert_eq!(refusal(|all| (all[1].last_request, all[2].last_request) = (9, 10)), None);
     assert_eq!(
-        refusal(|all| (all[1].last_request, all[2].last_request) = (11, 10)),
+        refusal(|all| {
+            all[1].last_request = 9;
+            all[2].last_request = 10;
+        }),
+        None
+    );
+    assert_eq!(
+        refusal(|all| {
+            all[1].last_request = 11;
+            all[2].last_request = 10;
+        }),
         Some(Refusal::LaterRequests { last: 11, index: 9 })
     );
     assert_eq!(
-        refusal(|all| (all[1].last_request, all[1].last_committed_request) = (10, 10)),
+        refusal(|all| {
+            all[1].last_request = 10;
+            all[1].last_committed_request = 10;
+        }),
         Some(Refusal::LaterRequests { last: 10, index: 9 })
     );
     assert_eq!(refusal(|all| all[2].is_restored = true), None);
     assert_eq!(
-        refusal(|all| (all[1].is_restored, all[2].is_restored) = (true, true)),
+        refusal(|all| {
+            all[1].is_restored = true;
+            all[2].is_restored = true;
+        }),
         Some(Refusal::NotRestored("1 (a)".to_owned()))
     );
     assert_eq!(refusal(|all| all[2].state.checksum = 1), None);
@@ -381,7 +402,8 @@ fn doubtful_etcd_data_is_refused() {
 
 #[test]
 fn contradicted_voter_exits_only_when_its_peers_can_learn_the_cause() {
-    let (own, source) = (EtcdData { is_contradicted: true, ..etcd(1, 5) }, etcd(2, 9));
+    let own = EtcdData { is_contradicted: true, ..etcd(1, 5) };
+    let source = etcd(2, 9);
     let refusal = Outcome::Refuse(Refusal::Contradiction("1 (a)".to_owned()));
     assert_eq!(absences(adopt(&[own.clone(), source.clone()])), [(2, Absence::Converting)]);
     assert_eq!(adopt(&[source.clone(), own.clone()]), refusal);
@@ -401,7 +423,8 @@ fn force_never_acts_on_an_empty_directory() {
 #[test]
 fn force_never_acts_while_a_quorum_responds() {
     let stored = |is_whole| {
-        let (cluster, member) = (Some(CLUSTER), Some(MemberId(1)));
+        let cluster = Some(CLUSTER);
+        let member = Some(MemberId(1));
         DiskState::Forceable(StoredMembers { cluster, members: members(), member, is_whole })
     };
     let other_cluster = RunningPeer { cluster: ClusterId(8), ..peer(2, 70) };
@@ -455,7 +478,8 @@ fn existing() -> Settings {
 
 /// A peer that lists only this member, at the server's address.
 fn listing(id: u64, name: &str, is_learner: bool) -> RunningPeer {
-    let (name, peer_addresses) = (name.to_owned(), existing().addresses);
+    let name = name.to_owned();
+    let peer_addresses = existing().addresses;
     let info = MemberInfo { name, peer_addresses, ..MemberInfo::default() };
     let members = vec![ListedMember { id: MemberId(id), info, is_learner }];
     RunningPeer { members, ..peer(2, 70) }

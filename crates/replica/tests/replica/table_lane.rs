@@ -386,19 +386,20 @@ fn table_is_defragmented_during_an_export() {
 }
 
 #[test]
-fn gentle_upkeep_removes_the_same_in_more_slices() {
-    let remove = |is_gentle| {
+fn throttled_upkeep_removes_the_same_in_more_slices() {
+    let remove = |is_throttled| {
         let mut lane = lane(A);
         export(&mut lane, A, 8);
-        lane.set_gentle(is_gentle);
+        lane.set_throttled(is_throttled);
         let emitted = run(&mut lane, removal(10));
         assert!(lane.is_compacted(Index(10)));
         let commits = emitted.iter().filter(|output| matches!(output, LaneOutput::Machine(_)));
         (commits.count(), lane.space().in_use_bytes)
     };
-    let ((full_count, full_left), (gentle_count, gentle_left)) = (remove(false), remove(true));
-    assert_eq!(gentle_left, full_left);
-    assert!(full_count + 4 <= gentle_count, "{full_count} and {gentle_count} commits");
+    let ((full_count, full_left), (throttled_count, throttled_left)) =
+        (remove(false), remove(true));
+    assert_eq!(throttled_left, full_left);
+    assert!(full_count + 4 <= throttled_count, "{full_count} and {throttled_count} commits");
 }
 
 /// Background work that has fallen behind runs at full speed until it catches up. If it stayed
@@ -406,7 +407,7 @@ fn gentle_upkeep_removes_the_same_in_more_slices() {
 #[test]
 fn upkeep_that_fell_behind_is_urgent_until_it_has_caught_up() {
     let mut lane = lane(A);
-    lane.set_gentle(true);
+    lane.set_throttled(true);
     for (index, is_urgent) in [(10, false), (11, true)] {
         lane.step(Now::default(), &mut removal(index), &mut Vec::new());
         assert_eq!(lane.is_upkeep_urgent(), is_urgent);
@@ -422,7 +423,7 @@ fn upkeep_that_fell_behind_is_urgent_until_it_has_caught_up() {
 fn a_copy_makes_upkeep_urgent_when_a_compaction_holds_it_up() {
     let mut lane = lane(A);
     export(&mut lane, A, 8);
-    lane.set_gentle(true);
+    lane.set_throttled(true);
     step(&mut lane, TableIn::Defragment);
     step(&mut lane, TableIn::GoOn);
     assert_eq!((lane.defragmented(), lane.is_upkeep_urgent()), (None, false));

@@ -11,7 +11,10 @@ use kvraft_base::{
 };
 use kvraft_raft::{Body, Event as RaftEvent, Membership, Message, RoleName, Status};
 
-use super::{commitment::Commitment, configurations::Configurations, elections::Elections};
+use super::{
+    consensus::{commitment::Commitment, elections::Elections},
+    membership::configurations::Configurations,
+};
 use crate::{
     plan::Plan,
     types::{Check, ClusterConfig},

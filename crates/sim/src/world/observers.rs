@@ -16,7 +16,10 @@ use kvraft_replica::{
     policy::Retention,
 };
 
-use super::{Stage, World, ledger::Turn, scheduling::SchedulerEvent, server::Found};
+use super::{
+    Stage, World, edge::scheduling::SchedulerEvent, evidence::ledger::Turn,
+    host::server::RecoveredState,
+};
 use crate::types::{Check, Counts, Sometimes, Violation};
 
 /// A check.
@@ -88,7 +91,7 @@ pub(crate) enum Notice<'a> {
     /// The entry at this index was committed for the first time, and the model has applied it.
     Committed(Index),
     /// A server has recovered its disk, and the ledger does not reflect that yet.
-    Recovered(MemberId, &'a Found),
+    Recovered(MemberId, &'a RecoveredState),
     /// A server's process runs.
     Started(MemberId),
     StartFailed(MemberId, &'a ReplicaError),

@@ -28,7 +28,7 @@ use self::{
     messages::{describe_frame, describe_raft},
     shown::Shown,
 };
-use super::{World, server::writes};
+use super::{World, host::server::writes};
 use crate::{network::Endpoint, types::Violation};
 
 /// The send events of the messages in one frame. Empty if nothing is recorded.

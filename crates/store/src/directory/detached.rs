@@ -26,7 +26,8 @@ pub(crate) fn copy(
     let size = source.size()?;
     // A copy that filled the disk would make other writes fail.
     if disk.free_bytes()? / 2 < size {
-        let (kind, detail) = (DiskErrorKind::Full, "no space for a copy".to_owned());
+        let kind = DiskErrorKind::Full;
+        let detail = "no space for a copy".to_owned();
         return Err(DiskError { kind, operation: "copy", path: path.into(), detail });
     }
     // Do not truncate a file that has taken the name: it may have other links.

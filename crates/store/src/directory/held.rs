@@ -224,9 +224,10 @@ mod tests {
                 let bytes = vec![step; clamp(prng.between(1, 20), 20)];
                 let is_write = prng.chance(2, 3);
                 for file in [&*plain, &held] {
-                    match is_write {
-                        true => file.write_at(offset, &bytes).unwrap(),
-                        false => file.set_len(offset).unwrap(),
+                    if is_write {
+                        file.write_at(offset, &bytes).unwrap()
+                    } else {
+                        file.set_len(offset).unwrap()
                     }
                 }
                 let size = plain.size().unwrap();

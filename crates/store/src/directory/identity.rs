@@ -59,7 +59,8 @@ pub(crate) fn check_owner(
     if found == expected {
         return Ok(());
     }
-    let ((cluster, member), (expected_cluster, expected_member)) = (found, expected);
+    let (cluster, member) = found;
+    let (expected_cluster, expected_member) = expected;
     Err(OpenError::Foreign {
         path: path.into(),
         cluster,
@@ -136,6 +137,7 @@ pub(crate) fn parse(bytes: &[u8], path: &str) -> Result<Identity, OpenError> {
     }
     let mut reader = Reader::new(Bytes::copy_from_slice(body));
     let (needed, identity) = decode(&mut reader).map_err(|error| damaged(error.to_string()))?;
+    // Check the version after the checksum, so that damage is not reported as a newer format.
     if needed > FORMAT_VERSION {
         let supported = FORMAT_VERSION;
         return Err(OpenError::Newer { path: path.into(), needed, supported });

@@ -100,7 +100,9 @@ pub(super) struct Bounds {
 impl Bounds {
     pub(super) fn read(disk: &dyn Disk, identity: &Identity) -> Result<Self, DiskError> {
         let names = found(disk.list(DIR))?.unwrap_or_default();
-        let [term, member, lost] = ["term", "member", "lost"].map(|it| Bound::read(&names, it));
+        let term = Bound::read(&names, "term");
+        let member = Bound::read(&names, "member");
+        let lost = Bound::read(&names, "lost");
         let initial_id_max = identity.founding_members().map_or(MemberId::ZERO, Members::id_max);
         Ok(Self { term, member, lost, initial_id_max })
     }

@@ -69,8 +69,10 @@ impl Journal {
 
     /// Returns false if the segment cannot be written now.
     fn restore_segment(&mut self, at: usize) -> Result<bool, DiskError> {
-        let (disk, segment) = (&*self.disk, &mut self.segments[at]);
-        let (temp, path) = (temp_path(segment.number), segment_path(segment.number));
+        let disk = &*self.disk;
+        let segment = &mut self.segments[at];
+        let temp = temp_path(segment.number);
+        let path = segment_path(segment.number);
         let copied = copy(disk, &*segment.file, &temp)
             .and_then(|_| keep_foreign(disk, &path))
             .and_then(|()| disk.rename(&temp, &path));

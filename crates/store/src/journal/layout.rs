@@ -138,10 +138,7 @@ impl SegmentHeader {
         let cluster = ClusterId(reader.u64("cluster")?);
         let member = MemberId(reader.u64("member")?);
         let segment = reader.u64("segment")?;
-        let kind = match reader.bool("kind")? {
-            true => SegmentKind::Reset,
-            false => SegmentKind::Continue,
-        };
+        let kind = if reader.bool("kind")? { SegmentKind::Reset } else { SegmentKind::Continue };
         let prev = Position::decode(reader)?;
         let sequence = reader.u64("sequence")?;
         let attested = Index(reader.u64("attested")?);
@@ -229,7 +226,8 @@ impl BatchHeader {
         write_hard_state(&mut writer, self.hard_state);
         writer.u64(match self.blank_count {
             0 => self.truncate_from.map_or(0, |index| index.0),
-            count => HAS_BLANKS | self.truncate_from.map_or(0, |_| TRUNCATES) | count,
+            count if self.truncate_from.is_some() => HAS_BLANKS | TRUNCATES | count,
+            count => HAS_BLANKS | count,
         });
         self.prev.encode(&mut writer);
         writer.u32(self.entry_count).u32(sectors(self.file_size));

@@ -339,7 +339,8 @@ impl Journal {
         self.configurations.truncate(prev.index);
         self.configurations.append(&write.entries);
         self.last = write.entries.last().map_or(prev, Entry::position);
-        (self.attested, self.hard_state) = (attested, write.hard_state);
+        self.attested = attested;
+        self.hard_state = write.hard_state;
         self.sequence += 1;
         self.end += size;
         Ok(())
@@ -349,11 +350,13 @@ impl Journal {
     fn prepare_append(&mut self, write: &Write, size: u64) -> Result<(), DiskError> {
         self.check_hard_state(write.hard_state);
         self.write_deferred_segment()?;
+        // The bounds go first, so that they cover this write even if damage later destroys it.
         self.bounds.admit_term(&*self.disk, write.hard_state.term)?;
         let configs = write.entries.iter().filter(|entry| entry.kind == EntryKind::Config);
         for members in configs.filter_map(|entry| Members::decode(entry.payload.clone()).ok()) {
             self.bounds.admit_members(&*self.disk, &members)?;
         }
+        // An empty segment accepts a batch of any size, because a new one would fit it no better.
         let is_full = self.end > SECTOR && self.segment_size_limit() < self.end + size;
         if is_full || !self.is_zeroed { self.rotate() } else { Ok(()) }
     }
@@ -404,9 +407,14 @@ impl Journal {
             self.active().file.sync()?;
             self.synced = self.sequence;
             self.durable_file_size = self.filled;
+            // These entries may now be acknowledged. Later batches record that, so that recovery
+            // can distinguish their loss from a torn write.
             self.attested = self.attested.max(self.last.index);
             self.bounds.on_durable(&*self.disk, self.last.term)?;
-            if let Some(members) = self.configurations.newest().filter(|_| !self.is_incomplete()) {
+            // An incomplete log may have lost a newer configuration, so it cannot lower the bound.
+            if let Some(members) = self.configurations.newest()
+                && !self.is_incomplete()
+            {
                 self.bounds.lower_to(&*self.disk, members)?;
             }
         }
@@ -425,7 +433,9 @@ impl Journal {
 
     fn continue_in_new_segment(&mut self) -> Result<(), DiskError> {
         let members = self.configurations.newest().cloned();
-        let (prev, attested, hard_state) = (self.last, self.attested, self.hard_state);
+        let prev = self.last;
+        let attested = self.attested;
+        let hard_state = self.hard_state;
         self.begin_segment(SegmentKind::Continue, prev, attested, hard_state, members)
     }
 
@@ -471,7 +481,8 @@ impl Journal {
         newest::write(&*self.disk, number)?;
         self.filled = file.size()?;
         self.durable_file_size = self.filled;
-        (self.end, self.is_zeroed) = (SECTOR, true);
+        self.end = SECTOR;
+        self.is_zeroed = true;
         self.deferred = None;
         self.segments.push(Segment { number, file, prev: Some(prev), floor: prev.index });
         Ok(())
@@ -573,6 +584,7 @@ impl Journal {
         if !known || last < first || first != prev.index.next() {
             return Ok(None);
         }
+        // The log may have been truncated and rewritten since the caller chose `prev`.
         if self.term_at(prev.index)? != prev.term {
             return Ok(None);
         }
@@ -605,6 +617,7 @@ impl Journal {
         let at = self.runs.partition_point(|run| run.last < index);
         let run = self.runs.get(at).filter(|run| run.first <= index);
         let run = run.expect("`runs` must locate every entry of the log");
+        // Only the terms inside a batch require a read from disk.
         if index == run.batch_last {
             return Ok(run.batch_last_term);
         }
@@ -631,7 +644,8 @@ impl Journal {
         assert!(!self.is_read_only, "an offline command never writes to the journal");
         if let Some(first) = &self.failure {
             let detail = format!("refused after an earlier failure: {first}");
-            let (kind, path) = (DiskErrorKind::Failed, first.path.clone());
+            let kind = DiskErrorKind::Failed;
+            let path = first.path.clone();
             return Err(DiskError { kind, operation, path, detail });
         }
         run(self).inspect_err(|error| self.failure = Some(error.clone()))

@@ -59,8 +59,11 @@ impl Journal {
         self.disk.sync_dir("")?;
         let file = self.disk.create(&new_cluster_segment_path(segment))?;
         file.write_at(0, &header.encode())?;
-        let (mut offset, mut sequence, mut prev) = (SECTOR, self.sequence, log.prev);
-        let (mut rest, mut bytes) = (log.entries, Writer::new());
+        let mut offset = SECTOR;
+        let mut sequence = self.sequence;
+        let mut prev = log.prev;
+        let mut rest = log.entries;
+        let mut bytes = Writer::new();
         loop {
             let (entries, later) = rest.split_at(batch_length(rest).min(rest.len()));
             let mut header = BatchHeader {
@@ -83,7 +86,8 @@ impl Journal {
             file.write_at(offset, bytes.as_slice())?;
             // The final batch is empty, and exists only to record the others as durable.
             let Some(last) = entries.last() else { break };
-            (prev, rest) = (last.position(), later);
+            prev = last.position();
+            rest = later;
             offset += bytes.len() as u64;
             sequence += 1;
         }

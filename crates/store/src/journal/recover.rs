@@ -146,7 +146,8 @@ impl InspectedJournal {
         if !self.journal.is_incomplete() {
             return None;
         }
-        let (last, attested) = (self.journal.last, self.journal.attested());
+        let last = self.journal.last;
+        let attested = self.journal.attested();
         let extent = format!("the log ends at {last}, but was durable up to {attested}");
         Some(match self.notes.iter().rfind(|note| matches!(note, Note::Damaged { .. })) {
             Some(Note::Damaged { path, offset, detail }) => {
@@ -167,7 +168,10 @@ impl InspectedJournal {
 
     /// See [`Journal::replacement`].
     pub(crate) fn replacement(&self, checkpointed: Index) -> Option<Replacement> {
-        self.journal.replacement(checkpointed).filter(|_| self.loss().is_none())
+        if self.loss().is_some() {
+            return None;
+        }
+        self.journal.replacement(checkpointed)
     }
 
     /// Records that, according to the table, `members` is in effect at `index` of this log.
@@ -302,6 +306,7 @@ fn plan(disk: &dyn Disk, identity: &Identity) -> Result<(Vec<SegmentPlan>, Vec<u
     let mut obsolete = Vec::new();
     let mut bound = u64::MAX;
     let mut reset = false;
+    // Start with the newest, because each header states the last valid batch before it.
     for number in list_segments(disk)?.into_iter().rev() {
         if reset {
             obsolete.push(number);
@@ -310,7 +315,9 @@ fn plan(disk: &dyn Disk, identity: &Identity) -> Result<(Vec<SegmentPlan>, Vec<u
         let header = read_header(disk, number, identity)?;
         let void = header.as_ref().is_some_and(|header| bound < header.sequence);
         planned.push(SegmentPlan { number, void, bound });
-        if let Some(header) = header.filter(|_| !void) {
+        if let Some(header) = header
+            && !void
+        {
             bound = bound.min(header.sequence);
             reset = header.kind == SegmentKind::Reset;
         }

@@ -102,9 +102,12 @@ impl Journal {
         lagging_match: Index,
     ) -> Result<Option<(usize, Position)>, DiskError> {
         // The size limit for the segments up to `prev`. It is higher if the follower needs them.
-        let limit = |prev: Position| match lagging_match < prev.index {
-            true => self.retained_size.saturating_mul(LAGGING_RETENTION_FACTOR),
-            false => self.retained_size,
+        let limit = |prev: Position| {
+            if lagging_match < prev.index {
+                self.retained_size.saturating_mul(LAGGING_RETENTION_FACTOR)
+            } else {
+                self.retained_size
+            }
         };
         // If the journal began with segment `first`, it would keep `behind` bytes that only lagging
         // followers need.

@@ -102,6 +102,7 @@ impl JournalReplay {
     }
 
     fn apply_header(&mut self, path: &str, header: &SegmentHeader) {
+        // A reset makes all earlier segments obsolete, including any damage in them.
         if !self.begun || header.kind == SegmentKind::Reset {
             self.begun = true;
             self.is_base_released = header.kind == SegmentKind::Reset || self.segments.is_empty();
@@ -123,6 +124,7 @@ impl JournalReplay {
                 }
             }
         }
+        // Term and vote count even if the log has a gap. Forgetting them could allow a second vote.
         self.seen = header.sequence;
         self.hard_state = header.hard_state;
         self.attested = header.attested;
@@ -141,7 +143,9 @@ impl JournalReplay {
             // hold the latest vote, so they must not be skipped as stale.
             self.seen = first.sequence - 1;
             if !self.begun {
-                (self.begun, self.released, self.sequence) = (true, first.prev, self.seen);
+                self.begun = true;
+                self.released = first.prev;
+                self.sequence = self.seen;
             }
         }
         self.needs_segment |= newest;
@@ -158,10 +162,14 @@ impl JournalReplay {
         for part in parts {
             match *part {
                 Part::Batch { offset, header, ref entries } => {
+                    // Skip batches that were already replayed, or that a later segment has
+                    // superseded.
                     if header.sequence <= self.seen || bound < header.sequence {
                         continue;
                     }
                     if self.seen + 1 < header.sequence {
+                        // Unsynced writes can reach the disk in any order. The gap proves damage
+                        // only if the missing batch is known to have been durable.
                         if synced <= self.seen {
                             anomaly.get_or_insert_with(|| {
                                 (offset, "the preceding batch is missing".into())
@@ -174,7 +182,10 @@ impl JournalReplay {
                             .unwrap_or_else(|| (self.end, "batches are missing".to_owned()));
                         self.on_gap(path, at, detail);
                     }
-                    (anomaly, is_torn) = (None, false);
+                    // The sequence continues here, so the preceding bytes were not a torn end of
+                    // the log.
+                    anomaly = None;
+                    is_torn = false;
                     if synced < header.sequence {
                         self.unattested.get_or_insert(offset);
                     }
@@ -191,14 +202,18 @@ impl JournalReplay {
                 }
             }
         }
+        // Only the newest segment can have been interrupted by a crash.
         if bound != u64::MAX || !newest {
             return;
         }
         self.tail_damage = tail::find_damage(found, self.end, self.seen);
+        // New batches go to a new segment, so that they never mix with the leftover bytes.
         self.needs_segment |= anomaly.is_some();
         if let Some((offset, detail)) = self.tail_damage.filter(|(offset, _)| *offset > 0) {
             self.notes.push(Note::Damaged { path: path.clone(), offset, detail: detail.into() });
-        } else if let Some((offset, detail)) = anomaly.filter(|_| is_torn) {
+        } else if let Some((offset, detail)) = anomaly
+            && is_torn
+        {
             self.notes.push(Note::TornTail { path: path.clone(), offset, detail });
         }
     }
@@ -230,6 +245,7 @@ impl JournalReplay {
         if let Some((_, _, floor)) = self.segments.last_mut() {
             *floor = (*floor).min(header.prev.index);
         }
+        // As in `apply_header`, the hard state counts even if the entries could not be appended.
         self.seen = header.sequence;
         self.hard_state = header.hard_state;
         self.attested = header.attested;
@@ -259,6 +275,7 @@ impl JournalReplay {
         }
         if self.term_at(prev.index) != prev.term {
             self.stop_log(path, offset, format!("the preceding entry {prev} is not in the log"));
+            // A lost batch has replaced the entry at `prev.index`, and so all entries after it.
             self.truncate(prev.index.prev().max(self.released.index));
             self.trust_term(prev.term);
             return false;
@@ -303,7 +320,8 @@ impl JournalReplay {
 
     fn stop_log(&mut self, path: &str, offset: u64, detail: String) {
         let commit = self.hard_state.commit;
-        let (path, trusted) = (path.into(), commit);
+        let path = path.into();
+        let trusted = commit;
         self.stop.get_or_insert(LogStop { path, offset, detail, commit, trusted });
     }
 

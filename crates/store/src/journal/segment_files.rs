@@ -81,6 +81,7 @@ pub(super) fn create_segment(
     header.file_size = fill.max(SECTOR);
     let mut bytes = header.encode();
     let size = usize::try_from(header.file_size).expect("segments fit in memory");
+    // With the zeroes written now, an append changes no file size, which makes its sync cheaper.
     bytes.resize(size, 0);
     let file = disk.create(&temp)?;
     file.write_at(0, &bytes)?;

@@ -93,14 +93,17 @@ impl Journal {
         known: &Directories,
     ) -> Result<Vec<Damage>, DiskError> {
         self.guarded("repair", |journal| {
-            let (disk, cluster) = (&*journal.disk, journal.cluster);
+            let disk = &*journal.disk;
+            let cluster = journal.cluster;
             let mut repaired = Vec::new();
             let mut is_damaged = |path: &str, is_valid: &dyn Fn(&[u8]) -> bool| {
                 let Ok(file) = disk.open(path) else { return false };
                 let size = file.size().ok().and_then(|size| usize::try_from(size).ok());
                 let bytes = file.read_uncached(0, size.unwrap_or(0).min(IDENTITY_SIZE_BYTES_MAX));
                 let is_damaged = !bytes.is_ok_and(|bytes| is_valid(&bytes));
-                repaired.extend(is_damaged.then(|| lost(path.into(), "unexpected content")));
+                if is_damaged {
+                    repaired.push(lost(path.into(), "unexpected content"));
+                }
                 is_damaged
             };
             let is_own = |bytes: &[u8]| identity::parse(bytes, "").is_ok_and(|it| it == *own);
@@ -133,7 +136,8 @@ impl Journal {
         let is_done = |run: &Run| run.last < first || self.is_known_damaged(run.segment);
         let mut runs = self.runs.range(self.runs.partition_point(is_done)..);
         let Some(mut last) = runs.next() else { return Vec::new() };
-        let (end, mut stretch) = (last.offset + size_bytes, vec![*last]);
+        let end = last.offset + size_bytes;
+        let mut stretch = vec![*last];
         for run in runs {
             let is_adjacent = run.segment == last.segment && run.offset >= last.offset;
             if !is_adjacent || run.offset + run.size > end {

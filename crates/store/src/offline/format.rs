@@ -49,6 +49,7 @@ pub(crate) fn prepare(disk: &dyn Disk) -> Result<(), OpenError> {
     refuse_unfinished(disk)?;
     disk.create_dir(journal::DIR)?;
     disk.sync_dir("")?;
+    // A missing identity file does not prove that the directory is new.
     let missing = |found: String| OpenError::IdentityLost {
         path: IDENTITY_PATH.into(),
         detail: format!("no such file, though {found} holds a member's data"),

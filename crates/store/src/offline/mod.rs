@@ -4,6 +4,6 @@ pub(crate) mod copy;
 pub(crate) mod dump;
 pub(crate) mod format;
 pub(crate) mod new_cluster;
-pub(crate) mod remains;
+pub(crate) mod owner_evidence;
 pub(crate) mod restore;
 pub(crate) mod salvage;

@@ -40,12 +40,14 @@ pub fn form_new_cluster(
     hard_state: HardState,
     entries: &[Entry],
 ) -> Result<(), OpenError> {
-    let (prev, released) = (opened.recovered.applied, opened.recovered.released);
+    let prev = opened.recovered.applied;
+    let released = opened.recovered.released;
     if prev.index < released.index {
         return Err(OpenError::Gap { applied: prev, released });
     }
     check_log(prev, hard_state, entries);
-    let (cluster, member) = (identity.cluster, identity.member);
+    let cluster = identity.cluster;
+    let member = identity.member;
     let log = NewLog { cluster, member, prev, hard_state, entries };
     // The new log begins at the table's position, which a killed process may have left unsynced.
     opened.table.begin_writing()?;

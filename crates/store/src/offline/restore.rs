@@ -74,7 +74,8 @@ impl RestoreWriter {
     /// Disk failures.
     pub fn finish(self, identity: &Identity, position: Position) -> Result<(), OpenError> {
         let Self { disk, fill } = self;
-        let (term, commit) = (position.term, position.index);
+        let term = position.term;
+        let commit = position.index;
         let hard_state = HardState { term, vote: None, commit };
         journal::create_first(&*disk, identity, position, hard_state)?;
         fill.finish(position)?;

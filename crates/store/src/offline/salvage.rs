@@ -47,7 +47,9 @@ fn read_log(
     let covered = applied.unwrap_or_default();
     let inspected = journal::inspect(disk, identity, &Options::default(), covered)?;
     let journal = inspected.into_read_only(&mut Vec::new());
-    let (released, last) = (journal.released(), journal.last());
+    let released = journal.released();
+    let last = journal.last();
+    // A whole log can rebuild the state without the table, which may be damaged.
     let is_whole_log = released.index == Index::ZERO && last.index >= covered.index;
     let base = if is_whole_log { Some(released) } else { applied };
     let entries = base.map(|base| entries_after(&journal, base)).transpose()?.flatten();

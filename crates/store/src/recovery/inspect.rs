@@ -143,6 +143,7 @@ impl Inspection {
             Fallback::Peers
         };
         let plan = decide(log_of(&log), state, fallback);
+        // Only durable entries are applied, so the log must once have reached the table's position.
         if state == TableState::Ahead {
             let detail = format!("the log ends at {}, but the table holds {applied}", log.last());
             log.set_end_lost(detail);
@@ -151,7 +152,8 @@ impl Inspection {
             Plan::Rebuild(_) | Plan::Refuse(Refusal::Table) => table.and_then(|_| Err(mismatch())),
             _ => table,
         };
-        let (disk, options) = (disk.handle(), options.clone());
+        let disk = disk.handle();
+        let options = options.clone();
         let inspection = Self { disk, options, identity, log, table, plan, notes: Vec::new() };
         match plan {
             Plan::Refuse(refusal) => Err(inspection.explain(refusal, fallback)),
@@ -239,9 +241,12 @@ fn state_of(
         if table.has_all_segments() {
             return Ok(TableState::Continued(log.replacement(applied.index)));
         }
+        // Missing segments beside unlisted ones suggest that the table is a copy from another time.
         let is_old = table.has_unlisted_segments()?;
         return Ok(if is_old { TableState::Mismatched } else { TableState::Continued(None) });
     }
+    // The log lacks the table's position. A crash while installing a snapshot causes that, and only
+    // the marker distinguishes it from a loss of entries.
     match read_marker(disk)? {
         InstallMarker::At(position) if position == applied => Ok(TableState::Installed),
         InstallMarker::Damaged => {

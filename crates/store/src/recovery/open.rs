@@ -196,7 +196,8 @@ fn load(
     plan: Plan,
     mut notes: Vec<Note>,
 ) -> Result<Opened, OpenError> {
-    let (applied, released) = (table.applied(), journal.released());
+    let applied = table.applied();
+    let released = journal.released();
     notes.extend(match plan {
         Plan::AwaitSnapshot => Some(Note::StateMissing { applied, released }),
         Plan::CompleteInstall => Some(Note::InstallRolledForward { position: applied }),
@@ -244,7 +245,8 @@ fn hard_state_after(kept: HardState, applied: Position) -> HardState {
 }
 
 fn read_tail(journal: &Journal, applied: Position) -> Result<Vec<Entry>, OpenError> {
-    let (last, released) = (journal.last().index, journal.released());
+    let last = journal.last().index;
+    let released = journal.released();
     let base = if applied.index < released.index { released } else { applied };
     if base.index == last {
         return Ok(Vec::new());

@@ -43,7 +43,9 @@ impl ProbedDisk {
     pub fn new(disk: &dyn Disk) -> Self {
         let probe = disk.open(PROBE_PATH).ok();
         // A crash during a probe leaves the disk full. If this fails, the next probe frees it.
-        probe.iter().for_each(|file| drop(file.set_len(0)));
+        if let Some(file) = &probe {
+            drop(file.set_len(0));
+        }
         let free_bytes = Mutex::new(probe.map(|_| 0));
         Self(Arc::new(Shared { disk: disk.handle(), free_bytes }))
     }
@@ -53,7 +55,8 @@ impl ProbedDisk {
     /// # Errors
     /// Any disk error other than a lack of space.
     pub(crate) fn probe(&self, ample_bytes: u64) -> Result<(), DiskError> {
-        let (disk, mut free_bytes) = (&*self.0.disk, self.0.lock());
+        let disk = &*self.0.disk;
+        let mut free_bytes = self.0.lock();
         if free_bytes.is_none() {
             return Ok(());
         }
@@ -88,7 +91,9 @@ fn unless_full<T>(result: Result<T, DiskError>) -> Result<Option<T>, DiskError> 
 
 /// Bisects for the largest size up to `wanted` that the file can have.
 fn allocate_up_to(file: &dyn DiskFile, wanted: u64) -> Result<u64, DiskError> {
-    let (mut fits, mut exceeds, mut size) = (0, wanted, wanted);
+    let mut fits = 0;
+    let mut exceeds = wanted;
+    let mut size = wanted;
     while exceeds - fits > wanted / PRECISION_DIVISOR + 1 {
         // Network file systems may report a quota only at the sync.
         match unless_full(file.allocate(size).and_then(|()| file.sync()))? {

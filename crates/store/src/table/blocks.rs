@@ -136,7 +136,8 @@ impl Blocks {
             failure: None,
             failed_read: None,
         };
-        let (writing, state) = (Mutex::default(), Mutex::new(state));
+        let writing = Mutex::default();
+        let state = Mutex::new(state);
         let blocks = Self { file, path: path.into(), writing, state };
         if len > 0 {
             blocks.read_state()?;
@@ -157,7 +158,8 @@ impl Blocks {
             let detail = format!("the file is shorter than the {least} bytes it had");
             return Err(self.lost(physical_len(state.len), &detail).into());
         }
-        let (blocks, sealed) = (block_count(state.len), block_count(least));
+        let blocks = block_count(state.len);
+        let sealed = block_count(least);
         let sums = Sums::read(&*self.file, blocks, seal, sealed).map_err(Damage::from)?;
         state.sums = sums.ok_or_else(|| {
             self.lost(0, "the block checksums do not match the header: a write was lost")
@@ -266,7 +268,8 @@ impl Blocks {
         }
         let format = u32::from_le_bytes(sector[HEADER_FORMAT].try_into().expect("4 bytes"));
         if format != FORMAT_VERSION {
-            let (path, supported) = (self.path.clone(), FORMAT_VERSION);
+            let path = self.path.clone();
+            let supported = FORMAT_VERSION;
             return Err(TableError::Format { path, format, supported });
         }
         pages::check_format(&sector, &self.path)?;
@@ -280,6 +283,7 @@ impl Blocks {
         let _change = self.begin_change();
         let mut state = self.lock();
         state.header[..bytes.len()].copy_from_slice(bytes);
+        // The header may reach the disk at any time, so it must describe only what is durable.
         if state.sums.is_durable() {
             state.sums.seal();
             state.len_required = state.len_synced.min(state.len);
@@ -316,6 +320,7 @@ impl Blocks {
         }
         let mut at = 0;
         while at < size {
+            // Block numbers start after redb's header, which is stored separately.
             let block = offset / BLOCK_SIZE - 1 + (at / BLOCK_BYTES) as u64;
             let left = (size - at) / BLOCK_BYTES;
             let room = GROUP_BLOCKS - block % GROUP_BLOCKS;
@@ -371,10 +376,13 @@ impl Blocks {
             state.sums.truncate(kept);
             state.sums.grow(block_count(len));
         }
+        // A smaller length applies at once, and a larger one only when the file has grown.
         state.len = state.len.min(len);
         let is_below_header = len < state.len_required;
         state.len_required = state.len_required.min(len);
         drop(state);
+        // Persist the lower requirement before shrinking the file. Otherwise a crash in between
+        // would leave a file that looks truncated.
         if is_below_header {
             self.write_sector()?;
             self.sync_file()?;
@@ -444,9 +452,12 @@ impl redb::StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.attempt(|blocks| match offset < BLOCK_SIZE {
-            true => blocks.read_header(offset, out),
-            false => blocks.read_blocks(offset, out).map(|()| blocks.on_access(offset, out.len())),
+        self.0.attempt(|blocks| {
+            if offset < BLOCK_SIZE {
+                blocks.read_header(offset, out)
+            } else {
+                blocks.read_blocks(offset, out).map(|()| blocks.on_access(offset, out.len()))
+            }
         })
     }
 
@@ -459,9 +470,10 @@ impl redb::StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.attempt(|blocks| match offset < BLOCK_SIZE {
-            true => blocks.write_header(offset, data),
-            false => {
+        self.0.attempt(|blocks| {
+            if offset < BLOCK_SIZE {
+                blocks.write_header(offset, data)
+            } else {
                 blocks.write_blocks(offset, data).map(|()| blocks.on_access(offset, data.len()))
             }
         })

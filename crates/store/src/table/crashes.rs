@@ -131,7 +131,9 @@ impl FileState {
 }
 
 fn failed() -> DiskError {
-    let (kind, path, detail) = (DiskErrorKind::Failed, "table".into(), "dead".into());
+    let kind = DiskErrorKind::Failed;
+    let path = "table".into();
+    let detail = "dead".into();
     DiskError { kind, operation: "change", path, detail }
 }
 
@@ -282,7 +284,8 @@ fn committed_rows_survive_any_crash() {
                 if let Ok(found) = found {
                     let is_known = found == acknowledged || Some(&found) == in_progress.as_ref();
                     assert!(is_known, "seed {seed}, restart {restart}: {:?}", found.get(&COMMIT));
-                    (acknowledged, in_progress) = (found, None);
+                    acknowledged = found;
+                    in_progress = None;
                 } else {
                     assert!(file.lock().is_dead(), "seed {seed}, restart {restart}: {found:?}");
                 }

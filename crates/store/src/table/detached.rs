@@ -61,6 +61,8 @@ impl Table {
     /// by name misses the detached ones.
     pub fn inherit_segments(&self, original: &Self) {
         let files = original.store.segments.files().clone();
-        files.into_iter().for_each(|files| self.store.segments.publish(files));
+        if let Some(files) = files {
+            self.store.segments.publish(files);
+        }
     }
 }

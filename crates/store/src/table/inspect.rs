@@ -103,7 +103,9 @@ impl Table {
         replacement: Option<Replacement>,
     ) -> Result<Vec<String>, DiskError> {
         let has_import = found(self.store.disk.open(PARTIAL_PATH))?.is_some();
-        if let Some(proof) = replacement.filter(|_| !has_import) {
+        if let Some(proof) = replacement
+            && !has_import
+        {
             return self.remove_unlisted_segments(proof);
         }
         self.has_leftovers = has_import || self.has_unlisted_segments()?;

@@ -138,6 +138,8 @@ impl Store {
     /// the damage itself. Errors are ignored, because the process exits either way.
     fn mark_damaged(&self, damage: &Damage) {
         let is_held = self.hold.as_ref().is_some_and(|hold| !hold.is_released());
+        // The marker applies to the current table, not to a temporary or replaced one. While writes
+        // are held, the directory must stay unchanged.
         if self.blocks.path() != TABLE_PATH || self.blocks.is_replaced() || is_held {
             return;
         }
@@ -485,18 +487,26 @@ impl Table {
         let Plan { mut changes, segments, dropped } = plan;
         changes.splice(..0, std::mem::take(&mut self.changes_due));
         let (list, files) = segments.unzip();
-        let files = files.filter(|_| list.as_ref().is_some_and(SegmentList::is_used));
+        let files = if list.as_ref().is_some_and(SegmentList::is_used) { files } else { None };
+        // Publish new files before the commit, so that no reader sees a row without its file.
         if let Some(files) = &files {
             self.store.segments.publish(Arc::clone(files));
         }
+        // Update a copy, so that a failed commit leaves the counters unchanged.
         let mut space = self.space;
         self.store.write(|transaction| {
             apply(transaction, &changes, &mut space)?;
             space.record(transaction, applied)
         })?;
-        (self.applied, self.space, self.changes) = (applied, space, changes);
+        self.applied = applied;
+        self.space = space;
+        self.changes = changes;
         self.segments = list.or_else(|| self.segments.take());
-        if let Some(mut files) = files.filter(|_| !dropped.is_empty()) {
+        // Remove files only after the commit. Until then, a crash would restore rows that refer to
+        // them.
+        if let Some(mut files) = files
+            && !dropped.is_empty()
+        {
             Arc::make_mut(&mut files).retain(|number, _| !dropped.contains(number));
             self.store.segments.publish(files);
             files::remove(&*self.store.disk, &dropped)?;

@@ -62,7 +62,8 @@ impl Header {
     pub(super) fn blocks(&self, PageNumber(number): PageNumber) -> Range<u64> {
         const FIELD_MASK: u64 = (1 << 20) - 1;
         let order = number >> 59;
-        let (index, region) = (number & (FIELD_MASK >> order), (number >> 20) & FIELD_MASK);
+        let index = number & (FIELD_MASK >> order);
+        let region = (number >> 20) & FIELD_MASK;
         let region_start = region * (self.region_header_blocks + self.region_data_blocks);
         let first = region_start + self.region_header_blocks + (index << order);
         first..first + (1 << order)

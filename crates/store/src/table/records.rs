@@ -146,7 +146,8 @@ impl State {
     fn decode(row: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(row);
         reader.u32("segment format")?;
-        let (epoch, next_number) = (reader.u64("epoch")?, reader.u64("next segment")?);
+        let epoch = reader.u64("epoch")?;
+        let next_number = reader.u64("next segment")?;
         Ok(Self { epoch, next_number, boundary: reader.bytes("boundary")? })
     }
 }
@@ -172,7 +173,8 @@ impl SegmentList {
         let format = Reader::new(row.clone()).u32("segment format");
         let format = format.map_err(|error| undecodable(view, &error))?;
         if format != FORMAT_VERSION {
-            let (path, supported) = (files::DIR.into(), FORMAT_VERSION);
+            let path = files::DIR.into();
+            let supported = FORMAT_VERSION;
             return Err(TableError::Format { path, format, supported });
         }
         let state = State::decode(row).map_err(|error| undecodable(view, &error))?;

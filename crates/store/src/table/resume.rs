@@ -78,17 +78,24 @@ fn try_open_partial(
     let store = Store::open(disk, PARTIAL_PATH, &TEMP_OPTIONS, false)?;
     let mut table = Table::new(store, options).loaded()?;
     let lengths = |table: &Table| table.segments.as_ref().map(SegmentList::lengths);
-    let (own, others) = (lengths(&table).unwrap_or_default(), lengths(current).unwrap_or_default());
+    let own = lengths(&table).unwrap_or_default();
+    let others = lengths(current).unwrap_or_default();
     let files = table.store.segments.files().clone().unwrap_or_default();
     let mut is_usable = table.has_segments();
+    // Each segment must be complete, and its number must not have been reused by `current`.
     for (number, length) in &own {
         let size = files.get(number).map(|file| file.size()).transpose()?;
         is_usable &= size.is_some_and(|size| size >= *length) && !others.contains_key(number);
     }
-    let Some(last) = table.view()?.last_record_key()?.filter(|_| is_usable) else {
-        table.close()?;
-        return Ok(None);
+    let last = table.view()?.last_record_key()?;
+    let last = match last {
+        Some(last) if is_usable => last,
+        _ => {
+            table.close()?;
+            return Ok(None);
+        }
     };
+    // Only records are compared with the new snapshot. All other rows are sent again.
     for id in TableId::ALL.into_iter().filter(|id| *id != TableId::Records) {
         while remove_some(&mut table, id)? {}
     }
@@ -148,14 +155,17 @@ impl Held {
         rows: &mut Vec<Row>,
     ) -> Result<(), ImportError> {
         let Some(last_row) = rows.last() else { return Ok(()) };
+        // Records after this chunk's last one may still be listed in a later chunk.
         let reach = last_row.record().map_or(&self.last, |(key, _)| key.min(&self.last));
         let end = successor(reach);
         let mut is_held = vec![false; rows.len()];
         let mut listed = rows.iter().map_while(Row::record).enumerate().peekable();
         while self.next < end {
-            let (mut skipped, mut next) = (Vec::new(), end.clone());
+            let mut skipped = Vec::new();
+            let mut next = end.clone();
             let view = table.view().map_err(TableError::from)?;
             let scanned = view.scan_checksums(&self.next, &end, &mut |key, checksum| {
+                // Remove in batches, to bound the memory for keys.
                 if skipped.len() == REMOVAL_COUNT_MAX {
                     next = Bytes::copy_from_slice(key);
                     return ControlFlow::Break(());

@@ -162,11 +162,13 @@ fn rows_from(
     mut next: Cursor,
     size_bytes: usize,
 ) -> Result<(Vec<RowChange>, Cursor), TableError> {
-    let (mut ops, mut read_bytes) = (Vec::new(), 0);
+    let mut ops = Vec::new();
+    let mut read_bytes = 0;
     while let Some(table) = order().nth(next.table) {
         let mut last = None;
         rows.scan_rows(table, &next.key, None, &mut |key, value| {
-            let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            let key = Bytes::copy_from_slice(key);
+            let value = Bytes::copy_from_slice(value);
             last = Some(key.clone());
             let op = RowChange::put(table, key, value);
             read_bytes += op.size_in_memory();

@@ -107,7 +107,8 @@ impl SalvagedTable {
         let definitions: Vec<_> = table.rows_of(&catalog).collect();
         for (name, definition, _) in definitions {
             let is_named = |it: &RowTable| it.definition().name().as_bytes() == name;
-            let (kind, root) = (RowTable::all().find(is_named), pages::table_root(&definition));
+            let kind = RowTable::all().find(is_named);
+            let root = pages::table_root(&definition);
             let (kind, root, id) = match kind.zip(root) {
                 Some((RowTable::State(TableId::Index) | RowTable::Segments, _)) | None => continue,
                 Some((kind @ RowTable::State(id), root)) => (kind, root, id),
@@ -128,13 +129,14 @@ impl SalvagedTable {
         table: Option<TableId>,
         locates_rows: bool,
     ) -> Vec<Leaf> {
-        let (mut leaves, mut stack) = (Vec::<Leaf>::new(), vec![(root, 0)]);
+        let mut leaves = Vec::<Leaf>::new();
+        let mut stack = vec![(root, 0)];
         // The number of visits is bounded, because a damaged branch may point anywhere.
-        let mut visits_left = self.file.as_ref().map_or(0, DamagedFile::block_count) + 1;
-        while let Some((page, depth)) = stack.pop().filter(|_| visits_left > 0) {
-            visits_left -= 1;
+        let visit_count_max = self.file.as_ref().map_or(0, DamagedFile::block_count) + 1;
+        for _ in 0..visit_count_max {
+            let Some((page, depth)) = stack.pop() else { break };
             let (bytes, is_intact) = self.read_page(page);
-            let children = pages::children(&bytes).filter(|_| depth < DEPTH_MAX);
+            let children = if depth < DEPTH_MAX { pages::children(&bytes) } else { None };
             let last = pages::rows(&bytes).last().map(|(key, _)| Bytes::copy_from_slice(key));
             let loss = Loss::Page { table };
             if !is_intact && (last.is_none() || locates_rows) && !self.damaged_pages.contains(&loss)

@@ -106,6 +106,7 @@ impl Export {
         let Some(cursor) = self.next.clone() else { return Ok(None) };
         let (rows, count, next) = self.collect(cursor, size_bytes)?;
         self.row_count += u64::from(count);
+        // This checksum spans all chunks, so it detects a mix of chunks that are each intact.
         self.rows_sum = checksum_seeded(self.rows_sum.into(), rows.as_slice());
         let mut writer = Writer::with_capacity(rows.len() + CHUNK_OVERHEAD_BYTES);
         let first = self.number == 0;
@@ -139,6 +140,7 @@ impl Export {
             rows.u8(TableId::Meta as u8).bytes(SEGMENTS_KEY).bytes(&[]);
             count += 1;
         }
+        // The receiver has kept these records, so checksums suffice to confirm them.
         if cursor.table == TableId::Records as usize && cursor.first < self.held_end {
             let mut next = None;
             self.view.scan_checksums(&cursor.first, &self.held_end, &mut |key, checksum| {
@@ -158,6 +160,7 @@ impl Export {
         while let Some(&table) = TableId::ALL.get(cursor.table) {
             let mut next = None;
             self.view.scan(table, &cursor.first, None, &mut |key, value| {
+                // A chunk takes at least one row, so that a large row cannot stall the transfer.
                 if count > 0 && size_bytes < rows.len() + key.len() + value.len() {
                     next = Some(key.to_vec());
                     return ControlFlow::Break(());
@@ -286,6 +289,7 @@ impl Import {
             {
                 Err(error.into())
             }
+            // The records only save a retransmission, so they can be dropped.
             Err(_) => leftovers.remove().map(|()| false),
             Ok(()) => Ok(true),
         }
@@ -338,6 +342,7 @@ impl Import {
         }
         self.number += 1;
         self.complete = chunk.last;
+        // This row only announces the sender's layout, and is not part of the state.
         if number == 0 && chunk.decoded.first().is_some_and(is_segments_row) {
             chunk.decoded.remove(0);
             self.fill.enable_segments()?;
@@ -403,7 +408,8 @@ impl Import {
     fn replace(mut self, marked: bool) -> Result<(), ImportError> {
         let checked = self.check_complete();
         let leftovers = self.fill.leftovers();
-        let (fill, position) = (self.fill, self.position);
+        let fill = self.fill;
+        let position = self.position;
         let replaced = checked.and_then(|()| {
             fill.close()?;
             if marked {
@@ -458,7 +464,8 @@ fn decode(chunk: Bytes) -> Result<Chunk, DecodeError> {
     let mut decoded = Vec::with_capacity(count);
     for _ in 0..count {
         let table = reader.u8("row table")?;
-        let (key, value) = (reader.bytes("row key")?, reader.bytes("row value")?);
+        let key = reader.bytes("row key")?;
+        let value = reader.bytes("row value")?;
         decoded.push(match table {
             HELD_RECORD => Row::Held { key, checksum: Reader::new(value).u32("record checksum")? },
             _ => Row::Full(TableOp::Put { table: table_from_u8(table)?, key, value }),

@@ -80,7 +80,9 @@ pub(super) struct Sums {
 
 impl Sums {
     pub(super) fn empty() -> Self {
-        let (sectors, changed, seal) = (Vec::new(), BTreeSet::new(), Seal::default());
+        let sectors = Vec::new();
+        let changed = BTreeSet::new();
+        let seal = Seal::default();
         Self { sectors, changed, written_count: 0, seal, number: 1, is_synced: true }
     }
 
@@ -93,7 +95,8 @@ impl Sums {
         sealed_blocks: u64,
     ) -> Result<Option<Self>, DiskError> {
         let mut sums = Self { seal, ..Self::empty() };
-        let (mut total, mut newest) = (0_u64, seal.number);
+        let mut total = 0_u64;
+        let mut newest = seal.number;
         for group in 0..blocks.div_ceil(GROUP_BLOCKS) {
             let limit = if group * GROUP_BLOCKS < sealed_blocks { seal.number } else { u64::MAX };
             let (offset, size) = Self::location(group);

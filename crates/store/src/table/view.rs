@@ -44,7 +44,8 @@ impl fmt::Debug for TableView {
 impl TableView {
     pub(super) fn begin(store: Arc<Store>) -> Result<Self, Damage> {
         let files = store.segments.files();
-        let (transaction, segments) = (store.database.begin_read(), files.clone());
+        let transaction = store.database.begin_read();
+        let segments = files.clone();
         drop(files);
         let transaction = transaction.map_err(|error| store.fault(&error))?;
         let segments = segments.map(SegmentView::new);

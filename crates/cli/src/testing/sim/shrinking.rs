@@ -17,7 +17,7 @@ use kvraft_trace::run::Run;
 use super::plan_files::{self, Origin};
 
 /// The result of shrinking a failing run.
-pub(super) struct Found {
+pub(super) struct ShrunkRun {
     /// The report from rerunning the smallest run.
     pub(super) report: Report,
     /// A recording of the smallest run, for the viewer.
@@ -29,7 +29,11 @@ pub(super) struct Found {
 }
 
 /// Shrinks a failing run. Returns `None` if it has no violation.
-pub(super) fn search(report: &Report, executor: &dyn Executor, is_quiet: bool) -> Option<Found> {
+pub(super) fn search(
+    report: &Report,
+    executor: &dyn Executor,
+    is_quiet: bool,
+) -> Option<ShrunkRun> {
     let bar = if is_quiet { ProgressBar::hidden() } else { spinner() };
     let minimized = minimize(report, executor, |smallest, tried_count| {
         bar.set_position(tried_count);
@@ -38,7 +42,7 @@ pub(super) fn search(report: &Report, executor: &dyn Executor, is_quiet: bool) -
     bar.finish_and_clear();
     let Minimized { scenario, is_minimal, tried_count, .. } = minimized?;
     let (report, recorded) = record_scenario(scenario);
-    Some(Found { report, recorded, is_minimal, tried_count, took: executor.elapsed() })
+    Some(ShrunkRun { report, recorded, is_minimal, tried_count, took: executor.elapsed() })
 }
 
 fn describe(smallest: &Scenario, original: usize) -> String {
@@ -66,7 +70,7 @@ fn spinner() -> ProgressBar {
 pub(super) fn write_bundle(
     folder: &Path,
     original: &Report,
-    found: &mut Found,
+    found: &mut ShrunkRun,
     origin: &Origin,
 ) -> Result<(), String> {
     fs::create_dir_all(folder)
@@ -89,7 +93,7 @@ pub(super) fn page_path(folder: &Path) -> PathBuf {
     folder.join("run.html")
 }
 
-fn about(folder: &Path, original: &Report, found: &Found, origin: &Origin) -> String {
+fn about(folder: &Path, original: &Report, found: &ShrunkRun, origin: &Origin) -> String {
     let violation =
         found.report.violation.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
     let shrunk = if found.is_minimal {

@@ -109,7 +109,9 @@ fn move_to_a_listed_address_is_accepted_at_once() {
     assert_eq!(View::new("").start(5, "x"), Ok(()), "the member is a guest");
     let mut view = View::new("a");
     assert_eq!(view.start(5, "a"), Ok(()));
-    (view.listed, view.is_holder_connected, view.is_standalone) = (addresses("ba"), true, true);
+    view.listed = addresses("ba");
+    view.is_holder_connected = true;
+    view.is_standalone = true;
     assert_eq!(view.start(6, "b"), Ok(()), "the member was updated");
     assert_eq!(view.claim(5, "a"), Err(Duplicate { incarnation: 6 }));
 }
@@ -187,7 +189,8 @@ fn server_finds_another_process_at_its_own_address() {
 #[test]
 fn copies_never_displace_a_restarting_original() {
     for seed in 0..200 {
-        let (mut prng, mut view) = (Prng::new(seed), View::new("a"));
+        let mut prng = Prng::new(seed);
+        let mut view = View::new("a");
         let mut seen_at = view.now;
         for _ in 0..100 {
             view.now = view.now + prng.duration(Duration::ZERO, GRACE / 4);

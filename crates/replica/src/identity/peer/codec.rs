@@ -76,7 +76,8 @@ fn decode_list<T, List: FromIterator<T>>(
     let what = "list of a peer identity";
     let count = reader.count(what, 4)?;
     if count > LIST_LENGTH_MAX {
-        let (value, limit) = (count as u64, LIST_LENGTH_MAX as u64);
+        let value = count as u64;
+        let limit = LIST_LENGTH_MAX as u64;
         return Err(DecodeError::TooLarge { what, value, limit });
     }
     (0..count).map(|_| decode(reader)).collect()

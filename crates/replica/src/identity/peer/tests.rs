@@ -38,7 +38,8 @@ fn other_address(member: u64) -> Verdict {
 
 #[test]
 fn different_founding_ids_override_all_other_evidence() {
-    let (own, mut peer) = (with_state(founder(1, 10, "abc"), 7), founder(2, 20, "abc"));
+    let own = with_state(founder(1, 10, "abc"), 7);
+    let mut peer = founder(2, 20, "abc");
     peer.directories.insert(own.member, 10);
     let verdict = own.check(&with_state(peer, 8), Contact::Dialed);
     assert_eq!(verdict, Verdict::Reject(Mismatch::Founding));
@@ -46,7 +47,8 @@ fn different_founding_ids_override_all_other_evidence() {
 
 #[test]
 fn a_common_directory_identifies_servers_that_have_moved() {
-    let (mut own, mut peer) = (founder(1, 10, "abc"), joiner(4, 40, "wxyz"));
+    let mut own = founder(1, 10, "abc");
+    let mut peer = joiner(4, 40, "wxyz");
     assert_eq!(own.check(&peer, Contact::Inbound), other_address(1));
     own.directories.insert(MemberId(2), 20);
     peer.directories.insert(MemberId(2), 20);
@@ -62,7 +64,8 @@ fn clusters_restored_from_one_backup_differ_by_their_addresses() {
 
 #[test]
 fn a_replaced_disk_is_accepted_unless_it_knows_another_peer() {
-    let (mut own, mut replaced) = (with_state(founder(1, 10, "abc"), 7), founder(2, 21, "abc"));
+    let mut own = with_state(founder(1, 10, "abc"), 7);
+    let mut replaced = founder(2, 21, "abc");
     own.directories.insert(replaced.member, 20);
     assert_eq!(own.confirm(&replaced, &replaced), Verdict::Accept);
     replaced.directories.insert(own.member, 11);
@@ -71,7 +74,8 @@ fn a_replaced_disk_is_accepted_unless_it_knows_another_peer() {
 
 #[test]
 fn an_unknown_directory_must_answer_at_the_members_address() {
-    let (own, caller) = (founder(3, 30, "abc"), with_state(founder(1, 10, "abc"), 7));
+    let own = founder(3, 30, "abc");
+    let caller = with_state(founder(1, 10, "abc"), 7);
     assert_eq!(own.check(&caller, Contact::Inbound), Verdict::Unverified);
     assert_eq!(own.confirm(&caller, &founder(1, 11, "abc")), Verdict::Unverified);
     assert_eq!(own.confirm(&caller, &caller), Verdict::Accept);
@@ -94,7 +98,8 @@ fn an_added_member_accepts_a_moved_member_whose_list_agrees() {
 
 #[test]
 fn founders_may_advertise_another_address_than_the_listed_one() {
-    let (own, peer) = (founder(1, 10, "Ab"), founder(2, 20, "aB"));
+    let own = founder(1, 10, "Ab");
+    let peer = founder(2, 20, "aB");
     assert_eq!(own.confirm(&peer, &peer), Verdict::Accept);
 }
 
@@ -107,7 +112,8 @@ fn lists_of_different_ages_may_disagree_about_a_minority() {
 
 #[test]
 fn unknown_callers_are_accepted_only_where_they_are_needed() {
-    let (empty, leader) = (founder(1, 10, "abc"), joiner(4, 40, "abcd"));
+    let empty = founder(1, 10, "abc");
+    let leader = joiner(4, 40, "abcd");
     let behind = with_state(empty.clone(), 7);
     assert_eq!(behind.check(&leader, Contact::Inbound), Verdict::Accept);
     assert_eq!(empty.check(&leader, Contact::Inbound), Verdict::Unverified);
@@ -117,7 +123,8 @@ fn unknown_callers_are_accepted_only_where_they_are_needed() {
 
 #[test]
 fn a_lone_founder_accepts_only_members_that_were_added_to_its_cluster() {
-    let (own, added) = (founder(1, 10, "a"), joiner(2, 20, "ab"));
+    let own = founder(1, 10, "a");
+    let added = joiner(2, 20, "ab");
     assert!(own.is_listed_by(&added, Contact::Inbound));
     assert!(!own.is_listed_by(&joiner(2, 20, "xb"), Contact::Inbound));
     let mut of_three_founders = added;
@@ -142,7 +149,8 @@ fn a_lone_founder_with_a_large_id_recognizes_many_added_members() {
 
 #[test]
 fn older_builds_are_judged_by_their_member_list() {
-    let (empty, running) = (founder(3, 30, "abc"), with_state(founder(3, 30, "abc"), 7));
+    let empty = founder(3, 30, "abc");
+    let running = with_state(founder(3, 30, "abc"), 7);
     for contact in [Contact::Dialed, Contact::Inbound] {
         assert_eq!(empty.check(&list_only(1, "abc"), contact), Verdict::Accept);
         assert_eq!(empty.check(&list_only(1, "axc"), contact), other_address(2));
@@ -163,14 +171,16 @@ fn ids_are_taken_only_from_a_cluster_without_conflicting_addresses() {
 
 #[test]
 fn an_identity_survives_its_encoding() {
-    let (identity, mut writer) = (joiner(4, 40, "abcd"), Writer::new());
+    let identity = joiner(4, 40, "abcd");
+    let mut writer = Writer::new();
     identity.encode(&mut writer);
     assert_eq!(PeerIdentity::decode(&mut Reader::new(writer.finish())), Ok(identity));
 }
 
 #[test]
 fn identity_of_an_earlier_build_is_not_that_of_a_leader() {
-    let (follower, mut writer) = (joiner(4, 40, "abcd"), Writer::new());
+    let follower = joiner(4, 40, "abcd");
+    let mut writer = Writer::new();
     let leader = PeerIdentity { is_current_leader: true, version: 10, ..follower.clone() };
     let leader = PeerIdentity { incarnation: Some(9), is_standalone: true, ..leader };
     leader.encode(&mut writer);

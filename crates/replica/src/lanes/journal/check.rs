@@ -27,7 +27,8 @@ pub(super) struct Checks {
 impl JournalLane {
     /// Supplies the contents of the files `identity` and `peers`, so that they can be repaired.
     pub(crate) fn set_small_files(&mut self, identity: Identity, peers: Directories) {
-        (self.checks.identity, self.checks.peers) = (Some(identity), peers);
+        self.checks.identity = Some(identity);
+        self.checks.peers = peers;
     }
 
     /// Records whether the table has damage that is not repaired yet.
@@ -64,7 +65,10 @@ impl JournalLane {
                 return Ok(());
             }
         };
-        if let Some(identity) = self.checks.identity.as_ref().filter(|_| first == Index::ZERO) {
+        // The small files are verified once per pass, with its first slice.
+        if let Some(identity) = &self.checks.identity
+            && first == Index::ZERO
+        {
             for damage in self.journal.repair_small_files(identity, &self.checks.peers)? {
                 out.extend([found(damage), repaired(1)]);
             }
@@ -75,7 +79,8 @@ impl JournalLane {
             out.extend([found(damage), to_table(RepairIn::JournalDamaged(true))]);
             self.report_covered_damage(out);
         }
-        let (next, size_bytes) = (findings.next, findings.size_bytes);
+        let next = findings.next;
+        let size_bytes = findings.size_bytes;
         out.push(to_table(RepairIn::JournalVerified { next, size_bytes }));
         Ok(())
     }

@@ -20,7 +20,9 @@ impl MachineLane {
 
     /// Needs no deadline, because a real server steps this lane with every heartbeat.
     pub(super) fn expire_cached_records(&mut self, now: Instant) {
-        if let Some(reader) = self.table.reader().filter(|_| now >= self.cache_expiry_due) {
+        if let Some(reader) = self.table.reader()
+            && now >= self.cache_expiry_due
+        {
             reader.evict_unused();
             self.cache_expiry_due = now + EXPIRY_INTERVAL;
         }

@@ -60,7 +60,9 @@ impl Suspended {
     /// Makes all retries due, because the table has changed.
     pub(super) fn retry_now(&mut self) {
         self.apply_at = None;
-        self.retry_at = self.retry_at.map(|_| Instant::ZERO);
+        if self.retry_at.is_some() {
+            self.retry_at = Some(Instant::ZERO);
+        }
     }
 
     pub(super) fn cancel(&mut self, cancelled: &BTreeSet<Ticket>) {
@@ -171,7 +173,8 @@ impl MachineLane {
         let is_replayed = self.table.reader().is_none();
         if !is_replayed {
             report(damage.clone(), true, out)?;
-            let (it, applied) = (&mut self.suspended, self.kv.applied().index);
+            let it = &mut self.suspended;
+            let applied = self.kv.applied().index;
             it.entry_since.take_if(|(index, _)| *index != applied);
             let (_, since) = *it.entry_since.get_or_insert((applied, now));
             if now >= since + it.options.query_timeout() {
@@ -211,7 +214,9 @@ impl MachineLane {
     ) {
         let it = &mut self.suspended;
         let since = it.feeds_since.iter().find(|(known, _)| *known == wanted).map(|(_, at)| *at);
-        it.feeds_since.extend(since.is_none().then(|| (wanted.clone(), now)));
+        if since.is_none() {
+            it.feeds_since.push((wanted.clone(), now));
+        }
         if now < since.unwrap_or(now) + it.options.query_timeout() {
             it.retry_at.get_or_insert(now + RETRY_INTERVAL);
             it.feeds.push(wanted);

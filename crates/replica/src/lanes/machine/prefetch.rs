@@ -43,7 +43,8 @@ impl MachineLane {
     /// Starts prefetching if a read on this thread has needed the disk.
     pub(super) fn note_misses(&mut self) {
         if self.kv.is_index_on_disk() && self.read_ahead.as_mut().is_some_and(|it| it.is_wanted()) {
-            (self.prefetching.cold_count, self.prefetching.has_missed) = (WARM_COUNT, true);
+            self.prefetching.cold_count = WARM_COUNT;
+            self.prefetching.has_missed = true;
         }
     }
 
@@ -76,11 +77,13 @@ impl MachineLane {
             return;
         }
         let mut prefetch = self.prefetching.next.take().unwrap_or_else(|| Prefetch::new(&self.kv));
-        let (mut upto, mut size_bytes) = (self.prefetching.fetched_upto, 0);
+        let mut upto = self.prefetching.fetched_upto;
+        let mut size_bytes = 0;
         for entry in self.backlog.iter().take(self.options.apply_count_max) {
             if upto < entry.index && size_bytes < self.options.slice_size_bytes {
                 prefetch.add_entry(&self.kv, entry);
-                (upto, size_bytes) = (entry.index, size_bytes + entry.size_bytes());
+                upto = entry.index;
+                size_bytes += entry.size_bytes();
             }
         }
         self.prefetching.running = Some((upto, std::mem::take(&mut self.prefetching.waiting)));
@@ -88,6 +91,7 @@ impl MachineLane {
             (Some(it), Some(table)) if !prefetch.is_empty() => it.start(table.clone(), prefetch),
             _ => false,
         };
+        // No completion will arrive, so release the waiting queries and entries now.
         if !is_started {
             self.on_prefetched(false);
         }

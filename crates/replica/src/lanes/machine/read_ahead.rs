@@ -46,7 +46,8 @@ impl MachineLane {
             return Ok(());
         }
         let Some(table) = self.table.view()? else { return Ok(()) };
-        let (mut budget, mut keys) = (WorkBudget::of_bytes(self.reading_size_bytes), Vec::new());
+        let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
+        let mut keys = Vec::new();
         for (place, (_, reading)) in self.readings.iter().enumerate() {
             if budget.is_spent() {
                 break;

@@ -54,7 +54,7 @@ impl Checkpoints {
     ) -> RetentionBounds {
         // When disk space is low, do not retain log entries for followers that are catching up from
         // a snapshot.
-        let pin = pin.filter(|_| !is_scarce);
+        let pin = if is_scarce { None } else { pin };
         let after = pin.map_or(self.previous.index, |pin| pin.min(self.previous.index));
         let retained = self.newest.index.0.saturating_sub(cx.options.retain_count);
         let useful_after = if is_scarce { after } else { after.min(Index(retained)) };

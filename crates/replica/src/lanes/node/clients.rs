@@ -242,7 +242,8 @@ impl Clients {
         out: &mut Vec<LaneOutput>,
     ) {
         // Use Raft's current leader, because the leader hint in its rejection may already be stale.
-        let (leader, term) = (cx.raft.leader(), cx.raft.hard_state().term);
+        let leader = cx.raft.leader();
+        let term = cx.raft.hard_state().term;
         let leader = leader.filter(|id| *id != cx.me && !cx.unreachable.contains(id));
         let Some(leader) = leader else {
             return self.pending.park_for_leader(ticket, original);
@@ -293,7 +294,7 @@ impl Clients {
         let (leader, term) = cx.led_by;
         let until = cx.next_leader_by(now);
         self.pending.on_leader_changed(leader, term, until, out);
-        let leading = leader.filter(|id| *id == cx.me).map(|_| term);
+        let leading = if leader == Some(cx.me) { Some(term) } else { None };
         for (to, frame) in self.forwards.take_lost(leading) {
             send(to, ConnectionKind::Control, &frame, out);
         }

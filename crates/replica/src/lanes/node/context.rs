@@ -33,7 +33,8 @@ impl Context {
         raft: Raft,
         bootstrap: Members,
     ) -> Self {
-        let (me, led_by) = (raft.status().id, (raft.leader(), raft.hard_state().term));
+        let me = raft.status().id;
+        let led_by = (raft.leader(), raft.hard_state().term);
         Self { options, me, incarnation, raft, bootstrap, led_by, unreachable: BTreeSet::new() }
     }
 

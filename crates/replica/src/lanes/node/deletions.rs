@@ -97,11 +97,13 @@ impl DeletionLimits {
         from: MemberId,
         limit: Option<DeletionLimit>,
     ) {
-        let peers = &mut self.peers;
-        match limit.filter(|_| cx.raft.members().is_voter(from)) {
-            Some(limit) => peers.insert(from, (limit, now + REPORT_TIME_TO_LIVE)),
-            None => peers.remove(&from),
-        };
+        if let Some(limit) = limit
+            && cx.raft.members().is_voter(from)
+        {
+            self.peers.insert(from, (limit, now + REPORT_TIME_TO_LIVE));
+        } else {
+            self.peers.remove(&from);
+        }
     }
 
     pub(super) fn decide(
@@ -120,11 +122,13 @@ impl DeletionLimits {
         let limit_of =
             |id| if id == cx.me { own } else { self.peers.get(&id).map(|(limit, _)| *limit) };
         let size_of = |id| limit_of(id).map_or(u64::MAX, |limit| limit.size_bytes);
+        // A report from before the barrier does not account for the previous deletion.
         let is_current = |id| limit_of(id).is_none_or(|limit| limit.applied >= self.barrier);
         // A member that is short of space is degraded, so all live members report their health.
         let affords =
             |id, size| size_of(id) >= size && (id == cx.me || health.reports_health(cx, id));
         let members = cx.raft.members();
+        // Find the largest size that both the leader and a quorum can afford.
         let sizes = members.ids().into_iter().map(|id| size_of(id).min(size_of(cx.me)));
         match sizes.filter(|size| members.is_quorum(|id| affords(id, *size))).max() {
             Some(u64::MAX) => Decision::Unlimited,

@@ -191,6 +191,7 @@ impl DiskSpace {
         let is_short = self.mode == Mode::Paused
             || self.exceeds_unsynced_limit(cx, entries)
             || self.saves_space_for_snapshot(cx, health);
+        // Entries that write no values still pass, because they may be needed to free space.
         is_short && has_footprint(entries, Footprint::Grows)
     }
 
@@ -254,7 +255,8 @@ impl DiskSpace {
 
     /// Passes the demand to the journal and the table when it has changed noticeably.
     fn forward_demand(&mut self, out: &mut Vec<LaneOutput>) {
-        let (demand, sent) = (self.measured.demand, self.sent_demand);
+        let demand = self.measured.demand;
+        let sent = self.sent_demand;
         let set_aside_bytes = SpaceBudget { demand: sent, ..self.measured }.set_aside_bytes();
         let change = (demand.pending_bytes.abs_diff(sent.pending_bytes))
             .max(set_aside_bytes.abs_diff(self.measured.set_aside_bytes()));
@@ -316,6 +318,8 @@ impl DiskSpace {
     ) {
         self.settle_proposals(cx);
         self.update_scarcity();
+        // Falling behind keeps the cluster writable only if the others can commit without this
+        // server.
         let may_pause = self.is_low() && !cx.is_leading() && !health.is_needed_for_quorum(cx);
         self.mode = match self.mode {
             Mode::Normal => Mode::Normal,
@@ -381,12 +385,15 @@ impl DiskSpace {
             return;
         }
         self.needs = needs;
-        let has_ample_room = self.has_ample_room();
+        // Entries for a lagging follower only save a snapshot, so they must not take scarce space.
+        let lagging_match = if self.has_ample_room() {
+            checkpoints.lagging_match_index(cx, greetings)
+        } else {
+            None
+        };
         out.push(LaneOutput::Journal(JournalIn::Release {
             needs,
-            lagging_match: checkpoints
-                .lagging_match_index(cx, greetings)
-                .filter(|_| has_ample_room),
+            lagging_match,
             checkpointed: checkpoints.newest(),
         }));
         if is_due {

@@ -58,9 +58,9 @@ pub(super) struct Greetings {
     /// The founding id in this server's state, which distinguishes clusters with equal cluster ids.
     founding: u64,
     /// The ids of the peers' data directories that this server has persisted.
-    met: Directories,
+    persisted: Directories,
     /// The ids of the peers' data directories, including those not yet persisted.
-    noted: Directories,
+    known: Directories,
     /// Connected peers, and whether each one's last greeting since it connected was accepted.
     connected: BTreeMap<MemberId, bool>,
     /// Peers whose frames are ignored.
@@ -127,7 +127,7 @@ impl Greetings {
     /// Whether this server has ever been in contact with `peer`, according to the greetings.
     pub(super) fn has_met(&self, peer: MemberId) -> bool {
         // With greetings disabled, contact is not tracked, so assume that there was some.
-        self.directory == 0 || self.connected.contains_key(&peer) || self.noted.contains_key(&peer)
+        self.directory == 0 || self.connected.contains_key(&peer) || self.known.contains_key(&peer)
     }
 
     /// Whether the peer has a different founding id or an unrecognized disk, or has rejected this
@@ -159,16 +159,16 @@ impl Greetings {
         cx: &mut Context,
         now: Instant,
         directory: u64,
-        met: Directories,
+        persisted: Directories,
         founding: u64,
         is_new: bool,
     ) {
         let lone_founder_waits = cx.options.lone_founder_waits;
         let waits =
             cx.founding_members().is_some_and(|it| it.voters().len() > 1 || lone_founder_waits);
-        // A server records its own id in `met` when it is admitted, so that it need not wait again
-        // after a restart with the same disk.
-        let is_admitted = met.contains_key(&cx.me);
+        // A server records its own id in `persisted` when it is admitted, so that it need not wait
+        // again after a restart with the same disk.
+        let is_admitted = persisted.contains_key(&cx.me);
         let admission = (is_new && waits && !is_admitted).then(|| {
             cx.raft.await_admission();
             AdmissionAnswers {
@@ -179,12 +179,13 @@ impl Greetings {
             }
         });
         let greet_at = admission.is_some().then_some(now);
-        let noted = met.clone();
-        *self = Self { directory, founding, met, noted, admission, greet_at, ..Self::default() };
+        let known = persisted.clone();
+        *self =
+            Self { directory, founding, persisted, known, admission, greet_at, ..Self::default() };
     }
 
     pub(super) fn lineage(&self) -> (u64, &Directories) {
-        (self.founding, &self.noted)
+        (self.founding, &self.known)
     }
 
     /// Sends a greeting to a newly connected peer.
@@ -220,7 +221,7 @@ impl Greetings {
             directory: self.directory,
             founding: self.founding,
             is_new: cx.raft.hard_state().term == Term::ZERO && cx.raft.last() == Position::ZERO,
-            knows: self.met.get(&to).copied().unwrap_or(0),
+            knows: self.persisted.get(&to).copied().unwrap_or(0),
             confirmed: self.confirmed.get(&to).copied().unwrap_or(Position::ZERO),
             wants_answer,
         };
@@ -243,12 +244,17 @@ impl Greetings {
                 connected.filter(|(_, greeted)| !**greeted).map(|(id, _)| *id).collect()
             }
         };
+        for peer in &silent {
+            self.greet(cx, *peer, true, out);
+        }
         // With `auto_rejoin`, also greet the peers that have already responded: a peer that counted
         // as new responds differently once it has the cluster's state.
-        let waiting = self.admission.as_ref().filter(|_| cx.options.auto_rejoin);
-        let answered = waiting.into_iter().flat_map(|admission| admission.answers.keys());
-        for peer in silent.iter().chain(answered) {
-            self.greet(cx, *peer, true, out);
+        if cx.options.auto_rejoin
+            && let Some(admission) = &self.admission
+        {
+            for peer in admission.answers.keys() {
+                self.greet(cx, *peer, true, out);
+            }
         }
         let pause = match self.admission {
             Some(_) => cx.raft.election_timeout() / 10,
@@ -281,7 +287,7 @@ impl Greetings {
             greeting.founding != 0 && self.founding != 0 && greeting.founding != self.founding;
         // A disk that was replaced and then restored from the cluster's backup is not empty, but
         // has no record of any peer's data directory.
-        let is_restored = self.met.is_empty() && !is_other_state;
+        let is_restored = self.persisted.is_empty() && !is_other_state;
         if knows_another && self.may_be_forgotten_by(greeting) {
             // `tick` asks this peer again.
             self.strangers.insert(from);
@@ -293,8 +299,8 @@ impl Greetings {
             return self.fail(fatal, out);
         }
         self.forget_unused_directory(cx, from, greeting);
-        let noted = self.noted.get(&from).copied();
-        let is_replaced = noted.is_some_and(|noted| noted != greeting.directory);
+        let known = self.known.get(&from).copied();
+        let is_replaced = known.is_some_and(|known| known != greeting.directory);
         let is_stranger = knows_another || is_other_state || is_replaced;
         self.connected.entry(from).and_modify(|greeted| *greeted = !is_stranger);
         if is_stranger {
@@ -309,7 +315,8 @@ impl Greetings {
             return;
         }
         self.strangers.remove(&from);
-        let (last, confirmed) = (cx.raft.last(), greeting.confirmed);
+        let last = cx.raft.last();
+        let confirmed = greeting.confirmed;
         // The log may legitimately end before the acknowledged position only if a leader of a later
         // term has overwritten those entries.
         let is_replaceable = confirmed.term < cx.raft.hard_state().term;
@@ -318,7 +325,7 @@ impl Greetings {
             let fatal = Fatal::DiskOlder { member, peer: from, confirmed, last };
             return self.fail(fatal, out);
         }
-        if noted.is_none() {
+        if known.is_none() {
             self.note(cx, from, greeting.directory, out);
         } else if greeting.wants_answer {
             self.greet(cx, from, false, out);
@@ -362,7 +369,8 @@ impl Greetings {
         let Some(leader) = events.iter().find_map(by) else { return };
         let has_greeted = self.connected.get(&leader) == Some(&true);
         if self.directory != 0 && has_greeted && !self.is_stranger(leader) {
-            let (member, commit) = (cx.me, cx.raft.status().commit);
+            let member = cx.me;
+            let commit = cx.raft.status().commit;
             self.fail(Fatal::OthersOlder { member, leader, commit }, out);
         }
     }
@@ -375,15 +383,17 @@ impl Greetings {
         if cx.raft.members().has_removed(peer) {
             return;
         }
-        self.noted.insert(peer, directory);
+        self.known.insert(peer, directory);
         self.forget_removed_peers(cx);
-        out.push(LaneOutput::Journal(JournalIn::Remember(self.noted.clone())));
+        out.push(LaneOutput::Journal(JournalIn::Remember(self.known.clone())));
     }
 
     /// Emits a fatal error once, which stops the server.
     fn fail(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {
-        (self.directory, self.greet_at) = (0, None);
-        (self.admission, self.has_failed) = (None, true);
+        self.directory = 0;
+        self.greet_at = None;
+        self.admission = None;
+        self.has_failed = true;
         out.push(LaneOutput::Fatal(fatal));
     }
 
@@ -391,7 +401,7 @@ impl Greetings {
     fn forget_removed_peers(&mut self, cx: &Context) {
         let members = cx.raft.members();
         let is_removed = |id: &MemberId| members.has_removed(*id);
-        self.noted.retain(|id, _| !is_removed(id));
+        self.known.retain(|id, _| !is_removed(id));
         self.confirmed.retain(|id, _| !is_removed(id));
     }
 
@@ -399,11 +409,11 @@ impl Greetings {
     pub(super) fn on_remembered(
         &mut self,
         cx: &Context,
-        met: Directories,
+        persisted: Directories,
         out: &mut Vec<LaneOutput>,
     ) {
-        let before = std::mem::replace(&mut self.met, met);
-        let new = self.met.iter().filter(|(id, it)| before.get(*id) != Some(*it));
+        let before = std::mem::replace(&mut self.persisted, persisted);
+        let new = self.persisted.iter().filter(|(id, it)| before.get(*id) != Some(*it));
         for peer in new.map(|(id, _)| *id).filter(|id| *id != cx.me).collect::<Vec<_>>() {
             self.greet(cx, peer, false, out);
         }
@@ -430,8 +440,8 @@ impl Greetings {
         if is_known_enough || is_founding {
             self.admission = None;
             cx.raft.admit();
-            self.noted.insert(cx.me, self.directory);
-            out.push(LaneOutput::Journal(JournalIn::Remember(self.noted.clone())));
+            self.known.insert(cx.me, self.directory);
+            out.push(LaneOutput::Journal(JournalIn::Remember(self.known.clone())));
             out.push(LaneOutput::Event(Event::Admitted));
         }
     }

@@ -177,6 +177,8 @@ impl ClusterHealth {
             Health::Healthy
         };
         self.degraded_since = own.is_degraded().then_some(self.degraded_since.unwrap_or(now));
+        // Peers may report only in response to this server's report, so their silence means nothing
+        // at first.
         self.are_reports_complete = has_lasted(self.degraded_since, REPORT_TIME_TO_LIVE);
         own
     }
@@ -188,6 +190,8 @@ impl ClusterHealth {
         own: Health,
         out: &mut Vec<LaneOutput>,
     ) {
+        // A healthy cluster sends no reports. Once any member is degraded, all repeat theirs,
+        // because reports expire.
         let is_any_degraded =
             own.is_degraded() || self.peers.values().any(|(health, _)| health.is_degraded());
         let is_due = match self.reported {

@@ -19,8 +19,8 @@ impl Serialize for Node {
             membership,
             leases,
             greetings,
-            exports,
-            imports,
+            snapshot_outbox,
+            snapshot_inbox,
             checkpoints,
             placement,
             frames_refused,
@@ -33,7 +33,7 @@ impl Serialize for Node {
             (options, me, incarnation, raft, bootstrap),
             (clients, led_by, unreachable, parked_retry_at),
             (membership, version, limits, leases, greetings),
-            (exports, imports, checkpoints),
+            (snapshot_outbox, snapshot_inbox, checkpoints),
             (disk, deletions, stalls, health, placement, frames_refused),
         );
         fields.serialize(serializer)
@@ -46,7 +46,7 @@ impl<'de> Deserialize<'de> for Node {
             (options, me, incarnation, raft, bootstrap),
             (clients, led_by, unreachable, parked_retry_at),
             (membership, version, limits, leases, greetings),
-            (exports, imports, checkpoints),
+            (snapshot_outbox, snapshot_inbox, checkpoints),
             (disk, deletions, stalls, health, placement, frames_refused),
         ) = Deserialize::deserialize(deserializer)?;
         Ok(Self {
@@ -57,8 +57,8 @@ impl<'de> Deserialize<'de> for Node {
             membership,
             leases,
             greetings,
-            exports,
-            imports,
+            snapshot_outbox,
+            snapshot_inbox,
             checkpoints,
             placement,
             frames_refused,

@@ -12,7 +12,8 @@ use crate::{
 
 /// Passes the configuration and this server's role to the other lanes.
 pub(super) fn announce_cluster(cx: &Context, out: &mut Vec<LaneOutput>) {
-    let (members, is_leader) = (cx.raft.members().clone(), cx.is_leading());
+    let members = cx.raft.members().clone();
+    let is_leader = cx.is_leading();
     out.push(LaneOutput::Table(TableIn::Repair(RepairIn::Members(members.clone()))));
     let cluster = ComparisonIn::Cluster { members, is_leader };
     out.push(LaneOutput::Machine(MachineIn::Comparison(cluster)));

@@ -211,7 +211,9 @@ impl LeaseTimers {
         self.due.clear();
         for timer in self.timers.values_mut() {
             timer.is_shortened = !timer.time.is_full();
-            (timer.deadline, timer.due, timer.is_ending) = (Instant::ZERO, Instant::ZERO, false);
+            timer.deadline = Instant::ZERO;
+            timer.due = Instant::ZERO;
+            timer.is_ending = false;
         }
         let renewing =
             std::mem::take(&mut self.renewing).into_iter().flat_map(|(lease, requesters)| {
@@ -230,9 +232,12 @@ impl LeaseTimers {
     fn answer(&mut self, now: Instant, request: PendingRequest) -> Option<Option<LeaseTime>> {
         let (requester, LeaseRequest { lease, renew }) = request;
         let Some(timer) = self.timers.get(&lease).copied() else { return Some(None) };
+        // The proposed expiry may still commit, so a renewal could not be honoured.
         if renew && timer.is_ending {
             return Some(None);
         }
+        // The log holds a shorter remaining time, which the next leader would use. The full TTL
+        // must be committed before it is promised to the client.
         if renew && timer.is_shortened {
             self.renewing.entry(lease).or_default().push(requester);
             return None;
@@ -268,6 +273,7 @@ impl LeaseTimers {
             self.due.remove(&(due, lease));
             let is_replaced = self.is_replaced(lease);
             let timer = self.timers.get_mut(&lease).expect("a scheduled lease has a timer");
+            // A pending entry will change this lease, so decide only after it has been applied.
             if self.renewing.contains_key(&lease) || is_replaced {
                 timer.due = timer.deadline.max(now + RETRY_INTERVAL);
                 self.due.insert((timer.due, lease));
@@ -488,6 +494,8 @@ impl LeaseTimers {
             );
             return;
         }
+        // A deposed leader must not renew leases. One read confirms the leadership for all requests
+        // that have arrived so far.
         if !self.requests.is_empty() {
             let ticket = self.ticket_next;
             self.ticket_next = ticket.next();
@@ -497,6 +505,7 @@ impl LeaseTimers {
         if self.has_pending_entry() || now.instant < self.retry_at {
             return;
         }
+        // A limit covers one deletion, and each expiry deletes the keys of its lease.
         let ended_count_max = match admission.decide_deletion(cx) {
             Decision::Unlimited => ENDED_COUNT_MAX,
             Decision::Limited(_) => 1,

@@ -89,6 +89,7 @@ impl LimitReports {
         self.observe_leader(cx);
         let configured = cx.options.request_limits;
         let Some((leader, _)) = self.leader else { return };
+        // A cluster with default settings needs neither reports nor log entries.
         let is_default = configured == RequestLimits::DEFAULT && self.current == configured;
         if (is_default && self.reported.is_empty())
             || now.instant < self.retry_at
@@ -118,12 +119,17 @@ impl LimitReports {
 
     fn limits_to_propose(&self, cx: &Context) -> Option<RequestLimits> {
         assert!(self.is_supported, "limits are proposed only if every member can apply them");
-        let of_member = |id: MemberId| match id == cx.me {
-            true => cx.options.request_limits,
-            false => self.reported.get(&id).copied().unwrap_or(self.current),
+        let of_member = |id: MemberId| {
+            if id == cx.me {
+                cx.options.request_limits
+            } else {
+                // A member that has not reported may rely on the current limits.
+                self.reported.get(&id).copied().unwrap_or(self.current)
+            }
         };
         let members = cx.raft.members().ids().into_iter();
         let wanted = members.map(of_member).reduce(RequestLimits::max_each)?;
+        // `current` is stale while an entry that may change it is not yet applied.
         let is_up_to_date =
             || !cx.raft.is_state_missing() && cx.raft.status().applied >= self.pending_until;
         (wanted != self.current && is_up_to_date()).then_some(wanted)

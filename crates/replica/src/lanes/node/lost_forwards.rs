@@ -42,7 +42,8 @@ impl LostForwards {
     pub(crate) fn on_committed(&mut self, entries: &[Entry]) {
         if let Some(last) = entries.last().filter(|last| self.term < last.term) {
             let first = entries.iter().find(|entry| entry.term == last.term).unwrap_or(last);
-            (self.term, self.began) = (last.term, first.index);
+            self.term = last.term;
+            self.began = first.index;
         }
     }
 

@@ -128,6 +128,7 @@ impl OutgoingSnapshot {
 
     /// Handles the expiry of the timer.
     fn on_timeout(&mut self, to: MemberId, is_responding: bool, now: Instant) -> Due {
+        // A chunk that is still on a slow link is not lost, and a copy would only delay it more.
         let (due, interval_count) = match self.in_transit_since {
             Some(since) if is_responding && now.since(since) < TRANSIT_TIME_MAX => {
                 (Due::Ping(to), 0)
@@ -152,8 +153,10 @@ impl OutgoingSnapshot {
 
     /// The index after which the journal is retained for the recipient.
     fn pin(&self) -> Option<Index> {
-        let held = !self.growth.is_excessive();
-        self.position.filter(|_| held).map(|position| position.index)
+        if self.growth.is_excessive() {
+            return None;
+        }
+        self.position.map(|position| position.index)
     }
 }
 
@@ -261,6 +264,7 @@ impl OutgoingSnapshots {
         if let Some(transfer) = self.by_peer.get_mut(&to)
             && transfer.position == Some(chunk.position)
         {
+            // A retransmission does not add to the snapshot's size.
             if transfer.sent < Some(chunk.seq) {
                 transfer.sent = Some(chunk.seq);
                 transfer.growth.snapshot_bytes += chunk.bytes.len() as u64;
@@ -325,8 +329,9 @@ impl OutgoingSnapshots {
     /// recipient's match index reaches that position. For a follower that already has the log, the
     /// position is returned only after it reports the install.
     pub(crate) fn peers(&self) -> Vec<(MemberId, Option<Position>)> {
-        let position =
-            |it: &OutgoingSnapshot| it.position.filter(|_| !it.state_only || it.is_installed);
+        let position = |it: &OutgoingSnapshot| {
+            if it.state_only && !it.is_installed { None } else { it.position }
+        };
         self.by_peer.iter().map(|(peer, transfer)| (*peer, position(transfer))).collect()
     }
 

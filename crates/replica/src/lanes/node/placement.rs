@@ -78,6 +78,7 @@ impl Placement {
         (priority, is_ready): (u8, bool),
         out: &mut Vec<LaneOutput>,
     ) {
+        // The leader's own report is a request for this server's priority.
         if cx.raft.leader() == Some(from) {
             return report_priority(cx, can_lead, from, out);
         }
@@ -107,6 +108,8 @@ impl Placement {
             if leader != cx.me {
                 report_priority(cx, can_lead, leader, out);
             } else if priority < LEADER_PRIORITY_DEFAULT {
+                // Voters with the default priority outrank this leader, but do not report on their
+                // own.
                 let voters = cx.raft.members().voters().iter().filter(|id| **id != cx.me);
                 voters.for_each(|voter| report_priority(cx, can_lead, *voter, out));
             }
@@ -149,7 +152,8 @@ impl Placement {
 
     fn count_attempt(&mut self, cx: &Context, now: Instant, peer: MemberId) {
         let expires_at = now + cx.raft.election_timeout() * BACKOFF_ELECTION_TIMEOUTS;
-        let (attempts, members) = (&mut self.attempts, cx.raft.members());
+        let attempts = &mut self.attempts;
+        let members = cx.raft.members();
         attempts.retain(|id, (_, expires_at)| now < *expires_at && members.contains(*id));
         let count = attempts.get(&peer).map_or(0, |(count, _)| *count);
         attempts.insert(peer, ((count + 1).min(DOUBLING_COUNT_MAX), expires_at));

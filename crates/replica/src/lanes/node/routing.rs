@@ -26,7 +26,7 @@ impl Node {
             self.membership.removal_deadline(self.cx.is_leading()),
             self.leases.deadline(self.admission.decide_deletion(&self.cx)),
             self.greetings.deadline(),
-            self.exports.deadline(),
+            self.snapshot_outbox.deadline(),
         ];
         deadlines.into_iter().fold(self.cx.raft.deadline(), Instant::min)
     }
@@ -44,7 +44,7 @@ impl Node {
         self.emit(now, &mut output, out);
         self.output = output;
         self.admission.deletions.clamp_barrier(&self.cx);
-        self.imports.drop_unwanted(&self.cx, out);
+        self.snapshot_inbox.drop_unwanted(&self.cx, out);
         self.release_journal(now.instant, out);
         self.membership.stop_if_removed(&self.cx, now.instant, out);
         assert!(self.waiting_count() <= self.cx.options.waiting_count_max, "requests are bounded");
@@ -52,11 +52,12 @@ impl Node {
 
     fn tick(&mut self, now: Now, out: &mut Vec<LaneOutput>) {
         let Self { cx, admission, clients, leases, greetings, placement, .. } = self;
-        let (checkpointed, is_importing) = (self.checkpoints.newest(), self.imports.is_active());
+        let checkpointed = self.checkpoints.newest();
+        let is_importing = self.snapshot_inbox.is_active();
         admission.reassess(cx, placement, checkpointed, is_importing, now.instant, out);
         placement.tick(cx, admission.can_lead(cx, greetings), now.instant, out);
         clients.tick(&mut RequestPath { cx, admission, leases }, now, out);
-        self.exports.tick(cx, now.instant, out);
+        self.snapshot_outbox.tick(cx, now.instant, out);
         admission.version.tick(cx, greetings, now, out);
         admission.limits.tick(cx, now, out);
         leases.tick(cx, admission, clients.pending_mut(), now, out);
@@ -64,7 +65,7 @@ impl Node {
     }
 
     fn handle(&mut self, now: Now, input: NodeIn, out: &mut Vec<LaneOutput>) {
-        let Self { cx, admission, clients, imports, .. } = self;
+        let Self { cx, admission, clients, snapshot_inbox, .. } = self;
         let instant = now.instant;
         match input {
             NodeIn::Client { ticket, request } => self.on_client(now, ticket, request, out),
@@ -84,7 +85,7 @@ impl Node {
                 admission.on_disk_sampled(cx, instant, out);
                 // During a snapshot install, the journal may already have been reset to a position
                 // beyond Raft's log.
-                if !imports.is_installing() {
+                if !snapshot_inbox.is_installing() {
                     cx.raft.step(instant, Input::Released { position });
                 }
             }
@@ -107,13 +108,13 @@ impl Node {
             }
             NodeIn::Limits(limits) => admission.limits.on_applied(limits),
             NodeIn::Diverged(member) => integrity::on_diverged(cx, now, member),
-            NodeIn::Remembered(met) => self.greetings.on_remembered(cx, met, out),
+            NodeIn::Remembered(directories) => self.greetings.on_remembered(cx, directories, out),
             NodeIn::CheckpointStarted { index, size_bytes } => {
                 admission.stalls.on_checkpoint_started(index, size_bytes);
             }
             NodeIn::Checkpointed(position) => self.checkpoints.on_checkpointed(position),
-            NodeIn::SnapshotChunk { to, chunk } => self.exports.on_chunk(to, chunk),
-            NodeIn::ExportOpened { to, position } => self.exports.on_opened(to, position),
+            NodeIn::SnapshotChunk { to, chunk } => self.snapshot_outbox.on_chunk(to, chunk),
+            NodeIn::ExportOpened { to, position } => self.snapshot_outbox.on_opened(to, position),
             NodeIn::ImportTaken { from, position, seq } => {
                 send(from, ConnectionKind::Control, &Frame::SnapshotTaken { position, seq }, out);
             }
@@ -121,13 +122,15 @@ impl Node {
                 send(from, ConnectionKind::Control, &Frame::SnapshotUnknown { position }, out);
             }
             NodeIn::ImportReady { from, term, position } => {
-                imports.on_ready(cx, instant, from, term, position, out);
+                snapshot_inbox.on_ready(cx, instant, from, term, position, out);
             }
-            NodeIn::InstallRefused(position) => imports.on_install_refused(cx, instant, position),
+            NodeIn::InstallRefused(position) => {
+                snapshot_inbox.on_install_refused(cx, instant, position)
+            }
             NodeIn::Installed { position, reader, kv } => {
-                imports.on_table_installed(cx, position, reader, kv, out);
+                snapshot_inbox.on_table_installed(cx, position, reader, kv, out);
             }
-            NodeIn::ResetDone(position) => imports.on_reset_done(position, out),
+            NodeIn::ResetDone(position) => snapshot_inbox.on_reset_done(position, out),
             NodeIn::Reloaded { position, members } => self.on_reloaded(now, position, members, out),
         }
     }
@@ -141,15 +144,16 @@ impl Node {
     ) {
         self.clients.pending_mut().on_snapshot(position, out);
         self.checkpoints.on_snapshot_installed(position);
-        self.imports.on_reloaded(&mut self.cx, now.instant, position, members, out);
+        self.snapshot_inbox.on_reloaded(&mut self.cx, now.instant, position, members, out);
     }
 
     /// Sends the retention bounds to the journal. They do not change during a snapshot install.
     fn release_journal(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        let (cx, disk) = (&self.cx, &mut self.admission.disk);
-        let needs = (!self.imports.is_installing()).then(|| {
-            self.exports.release_pins(cx, now);
-            self.checkpoints.retention(cx, self.exports.pin(), disk.is_scarce())
+        let cx = &self.cx;
+        let disk = &mut self.admission.disk;
+        let needs = (!self.snapshot_inbox.is_installing()).then(|| {
+            self.snapshot_outbox.release_pins(cx, now);
+            self.checkpoints.retention(cx, self.snapshot_outbox.pin(), disk.is_scarce())
         });
         disk.tick(cx, &self.greetings, &self.checkpoints, now, needs, out);
     }
@@ -201,7 +205,7 @@ impl Node {
 
     fn on_connected(&mut self, now: Instant, peer: MemberId, out: &mut Vec<LaneOutput>) {
         self.cx.unreachable.remove(&peer);
-        self.exports.on_connected(now, peer);
+        self.snapshot_outbox.on_connected(now, peer);
         self.cx.raft.step(now, Input::Connected { peer });
         self.greetings.on_connected(&self.cx, now, peer, out);
     }
@@ -244,7 +248,7 @@ impl Node {
                 admission.version.on_versions_wanted(from, round, out);
             }
             Frame::Versions { round, .. } if round.number >= ROUND_PING => {
-                self.exports.on_pong(cx, instant, from, round);
+                self.snapshot_outbox.on_pong(cx, instant, from, round);
             }
             Frame::Versions { round, versions } => {
                 admission.version.on_versions(cx, from, round, versions);
@@ -264,13 +268,27 @@ impl Node {
                 self.placement.on_priority(cx, can_lead, instant, from, (priority, is_ready), out);
             }
             Frame::SnapshotChunk(chunk) => {
-                self.imports.on_chunk(cx, self.checkpoints.newest(), instant, from, chunk, out);
+                self.snapshot_inbox.on_chunk(
+                    cx,
+                    self.checkpoints.newest(),
+                    instant,
+                    from,
+                    chunk,
+                    out,
+                );
             }
             Frame::SnapshotTaken { position, seq } => {
-                self.exports.on_taken(instant, from, position, seq, out);
+                self.snapshot_outbox.on_taken(instant, from, position, seq, out);
             }
             Frame::SnapshotUnknown { position } => {
-                self.exports.on_unknown(cx, &mut admission.stalls, instant, from, position, out);
+                self.snapshot_outbox.on_unknown(
+                    cx,
+                    &mut admission.stalls,
+                    instant,
+                    from,
+                    position,
+                    out,
+                );
             }
         }
     }
@@ -280,6 +298,8 @@ impl Node {
             if self.admission.disk.drops(&self.cx, &self.admission.health, &message) {
                 continue; // Treat the message as lost.
             }
+            // The connection identifies the sender, so one peer cannot vote or acknowledge for
+            // another.
             if message.from == from {
                 if let Body::Append { commit, .. } = message.body {
                     self.leader_commit = self.leader_commit.max(commit);
@@ -297,7 +317,7 @@ impl Node {
     fn emit(&mut self, now: Now, output: &mut Output, out: &mut Vec<LaneOutput>) {
         // Emit the journal write first, so that no output that depends on it can overtake it.
         if let Some(write) = output.write.take() {
-            self.exports.on_written(&write.entries);
+            self.snapshot_outbox.on_written(&write.entries);
             out.push(LaneOutput::Journal(JournalIn::Write(write)));
         }
         send_messages(std::mem::take(&mut output.messages), &self.cx.raft, out);
@@ -330,7 +350,13 @@ impl Node {
         for fetch in output.fetches.drain(..) {
             out.push(LaneOutput::Journal(JournalIn::Fetch(fetch)));
         }
-        self.exports.begin(cx, &mut admission.stalls, now.instant, &mut output.snapshots, out);
+        self.snapshot_outbox.begin(
+            cx,
+            &mut admission.stalls,
+            now.instant,
+            &mut output.snapshots,
+            out,
+        );
         self.greetings.end_if_contradicted(cx, &output.events, out);
         out.extend(output.events.drain(..).map(LaneOutput::Event));
         let led_by = (cx.raft.leader(), cx.raft.hard_state().term);

@@ -136,7 +136,8 @@ impl VersionRounds {
             self.end_round();
             // Poll the members soon, because clients of a new cluster may be waiting for features
             // of the newest version.
-            (self.term, self.poll_at) = (term, now.instant + self.interval / POLLS_PER_ROUND);
+            self.term = term;
+            self.poll_at = now.instant + self.interval / POLLS_PER_ROUND;
         }
         if !self.is_raising() {
             return;
@@ -176,10 +177,12 @@ impl VersionRounds {
         if self.polls_left == 0 {
             self.round += 1;
             self.polls_left = POLLS_PER_ROUND;
+            // A member may have restarted with another build, so earlier responses no longer count.
             self.reported = [(cx.me, self.known)].into();
         }
         self.polls_left -= 1;
         self.poll_at = now + self.interval / POLLS_PER_ROUND;
+        // Round numbers restart with the process, so the incarnation identifies stale responses.
         let round = Round { incarnation: cx.incarnation, number: self.round };
         for to in cx.raft.members().ids().iter().filter(|id| !self.reported.contains_key(id)) {
             send(*to, ConnectionKind::Control, &Frame::VersionsWanted { round }, out);

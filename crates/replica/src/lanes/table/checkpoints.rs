@@ -75,7 +75,9 @@ fn try_commit(
     match table.commit_with(&pending.without_records(), || pending.records()) {
         Err(TableError::Damage(Damage::Disk(_))) if may_wait && !table.has_failed() => {
             // The journal needs the space of the partial append.
-            if let Some(proof) = storage.replacement().filter(|_| !has_import) {
+            if let Some(proof) = storage.replacement()
+                && !has_import
+            {
                 storage.table.remove_unlisted_segments(proof)?;
             }
             Ok(false)

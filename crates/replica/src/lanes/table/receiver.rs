@@ -86,7 +86,8 @@ impl SnapshotReceiver {
             && (storage.budget().fits(Purpose::Snapshot, table_bytes)
                 || storage.fits_without_damaged(table_bytes));
         if fits {
-            (self.import_backoff, self.has_dropped_chunk) = (None, false);
+            self.import_backoff = None;
+            self.has_dropped_chunk = false;
             self.retried_bytes = Some(table_bytes);
         }
         fits
@@ -102,7 +103,8 @@ impl SnapshotReceiver {
         let Some(Incoming { import, position, proof, .. }) = self.incoming.take() else {
             return Ok(());
         };
-        let (index, until) = (Some(position.index), Some(now + SUSPENSION_TIME_MAX));
+        let index = Some(position.index);
+        let until = Some(now + SUSPENSION_TIME_MAX);
         let suspended = Suspended { index, until, replacement: Some(proof) };
         self.suspended = import.suspend()?.then_some(suspended);
         Ok(())

@@ -185,7 +185,8 @@ impl Repair {
     }
 
     pub(super) fn on_snapshot_installed(&mut self) {
-        (self.is_load_pending, self.is_index_blocked) = (false, false);
+        self.is_load_pending = false;
+        self.is_index_blocked = false;
     }
 
     /// Records whether the indexer's last step needed a damaged record.
@@ -273,6 +274,7 @@ impl Repair {
     ) -> Result<(), Fatal> {
         match message {
             Message::RecordsWanted(keys) => {
+                // A peer that needs a repair itself can no longer be relied on for a snapshot.
                 self.discard.revoke(from);
                 let copies = read_copies(&storage.table.reader().view()?, keys)?;
                 Message::Records { applied: storage.checkpointed(), copies }.send(from, out);
@@ -283,12 +285,14 @@ impl Repair {
             Message::RebuildWanted { round, applied } => {
                 self.discard.revoke(from);
                 let is_intact = self.is_intact_voter() && storage.checkpointed() >= applied;
-                let (timing, scrubber) = ((now, &self.options), &mut self.scrubber);
+                let timing = (now, &self.options);
+                let scrubber = &mut self.scrubber;
                 if self.grants.on_request(timing, (from, round), is_intact, scrubber) {
                     Message::RebuildGranted { round }.send(from, out);
                 }
             }
             Message::RebuildGranted { round } => {
+                // The damage may have been repaired since the request, so check the cause again.
                 if self.rebuild.is_some_and(|request| request.round == round)
                     && let Some((damage, true)) = self.rebuild_cause(now)
                 {
@@ -297,23 +301,27 @@ impl Repair {
             }
             Message::DiscardWanted { round, applied, room_bytes } => {
                 self.discard.revoke(from);
+                // Two servers must not each discard their table in reliance on the other's.
                 let is_source = self.is_intact_voter()
                     && !self.discard.is_requested()
                     && storage.checkpointed() > applied;
-                let table_bytes =
-                    fitting_table_bytes(storage, room_bytes, out).filter(|_| is_source);
+                let table_bytes = fitting_table_bytes(storage, room_bytes, out);
+                let table_bytes = if is_source { table_bytes } else { None };
                 let is_verified = self.discard_requests.verify(
                     now,
                     (from, round),
                     table_bytes.is_some(),
                     &mut self.scrubber,
                 );
-                if let Some(table_bytes) = table_bytes.filter(|_| is_verified) {
+                if let Some(table_bytes) = table_bytes
+                    && is_verified
+                {
                     Message::DiscardGranted { round, table_bytes }.send(from, out);
                 }
             }
             Message::DiscardGranted { round, table_bytes } => {
                 self.discard.on_granted(from, round, now + self.options.query_timeout());
+                // Keep the table if the snapshot fits beside it.
                 if receiver.retry_if_fitting(storage, table_bytes) {
                     self.discard = Discard::default();
                 } else if self.discard_permission(storage, receiver, now).is_some() {
@@ -345,7 +353,10 @@ impl Repair {
         receiver: &SnapshotReceiver,
         now: Instant,
     ) -> Option<Replacement> {
-        let members = self.members.as_ref().filter(|_| self.lacks_space(receiver))?;
+        let members = self.members.as_ref()?;
+        if !self.lacks_space(receiver) {
+            return None;
+        }
         self.discard.permission(storage.checkpointed(), members, now)
     }
 
@@ -386,7 +397,8 @@ impl Repair {
             result => result?,
         };
         storage.on_written(now, out)?;
-        let (count, keys) = (copies.len(), copies.into_iter().map(|(key, _)| key).collect());
+        let count = copies.len();
+        let keys = copies.into_iter().map(|(key, _)| key).collect();
         if self.drop_intact(storage, keys, Some(from), out)?.len() < count {
             self.records.request_now();
         }
@@ -402,8 +414,10 @@ impl Repair {
         from: Option<MemberId>,
         out: &mut Vec<LaneOutput>,
     ) -> Result<Vec<Bytes>, Damage> {
-        let (view, count) = (storage.table.reader().view()?, keys.len());
-        let (mut damaged, mut removed_count) = (Vec::new(), 0);
+        let view = storage.table.reader().view()?;
+        let count = keys.len();
+        let mut damaged = Vec::new();
+        let mut removed_count = 0;
         for key in keys {
             if view.verify_records(&key, 1)?.damaged.iter().any(|record| record.key == key) {
                 damaged.push(key);
@@ -446,6 +460,7 @@ impl Repair {
         self.request_records(storage, now, out)?;
         self.load_for_machine(storage, now, out)?;
         self.collect_read_failures(storage, now, out)?;
+        // More scrubbing would only add to the records that already wait for a repair.
         if !self.records.has_backlog(now)
             && let Some(stage) = self.scrubber.take_due(now)
         {
@@ -496,7 +511,8 @@ impl Repair {
     ) {
         let applied = storage.checkpointed();
         if let Some((count, damage)) = self.records.add((now, &self.options), applied, found) {
-            let (part, count) = (StoredPart::Records, count as u64);
+            let part = StoredPart::Records;
+            let count = count as u64;
             out.push(IntegrityEvent::Found { part, count, damage }.into());
             // Damage is rarely isolated, so look for more.
             if !self.scrubber.is_running() {
@@ -601,7 +617,9 @@ impl Repair {
         next: Option<Stage>,
         out: &mut Vec<LaneOutput>,
     ) {
-        out.extend((size_bytes > 0).then(|| IntegrityEvent::Scrubbed(size_bytes).into()));
+        if size_bytes > 0 {
+            out.push(IntegrityEvent::Scrubbed(size_bytes).into());
+        }
         let sizes = (size_bytes, storage.table.space().size_bytes);
         out.extend(self.scrubber.on_verified(now, sizes, next).map(LaneOutput::from));
     }
@@ -622,11 +640,15 @@ impl Repair {
         let all = || findings.repaired.iter().chain(&findings.damaged);
         let new: Vec<_> = all().filter(|damage| !before.contains(damage)).collect();
         if let Some(first) = new.first() {
-            let (part, count, damage) = (StoredPart::Table, new.len() as u64, (*first).clone());
+            let part = StoredPart::Table;
+            let count = new.len() as u64;
+            let damage = (*first).clone();
             out.push(IntegrityEvent::Found { part, count, damage }.into());
         }
         let repaired_count = (before.len() + new.len()).saturating_sub(findings.damaged.len());
-        out.extend((repaired_count > 0).then(|| repaired(StoredPart::Table, repaired_count, None)));
+        if repaired_count > 0 {
+            out.push(repaired(StoredPart::Table, repaired_count, None));
+        }
         if findings.damaged.is_empty() {
             return Ok(());
         }

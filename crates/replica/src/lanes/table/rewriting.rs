@@ -63,7 +63,8 @@ impl RewriteScheduler {
 
     /// Requests a rewrite even if the table is freshly rewritten. Used to repair a damaged file.
     pub(crate) fn force(&mut self) {
-        (self.refusal, self.is_asked) = (None, true);
+        self.refusal = None;
+        self.is_asked = true;
     }
 
     /// The result of the requested rewrite, once it has finished.
@@ -93,9 +94,11 @@ impl RewriteScheduler {
         measure: impl FnOnce() -> SpaceBudget,
     ) -> bool {
         let is_due = || {
-            let (purpose, gain_bytes) = (self.purpose(file, &unmeasured), self.gain_bytes(file));
+            let purpose = self.purpose(file, &unmeasured);
+            let gain_bytes = self.gain_bytes(file);
             let is_sparse =
                 options.rewrite_from_bytes <= gain_bytes && file.size_bytes < 2 * gain_bytes;
+            // Decide without measuring the disk where possible.
             if !is_sparse && purpose == Purpose::Optional {
                 return false;
             }
@@ -106,6 +109,7 @@ impl RewriteScheduler {
             let is_needed = !budget.allows(next);
             (is_sparse || is_needed) && budget.fits(purpose, file.in_use_bytes)
         };
+        // Much less live data may fit where the last attempt did not.
         let may_retry = self.not_before <= now || file.in_use_bytes < self.peak_bytes / 2;
         let may_start = !self.is_fresh && may_retry;
         !self.is_snapshot_in_flight
@@ -132,6 +136,7 @@ impl RewriteScheduler {
         table: &Table,
         size_bytes: usize,
     ) -> Result<bool, TableError> {
+        // The partial copy may hold the free space that the request is meant to reclaim.
         if std::mem::take(&mut self.predates_request) {
             self.abandon()?;
         }
@@ -206,7 +211,9 @@ impl RewriteScheduler {
     /// Records that the table was replaced with a freshly written one, whose reader is sent to the
     /// machine.
     fn on_installed(&mut self) {
-        (self.is_asked, self.is_fresh, self.refusal) = (false, true, None);
+        self.is_asked = false;
+        self.is_fresh = true;
+        self.refusal = None;
         self.residue_bytes = 0;
         self.on_reader_sent();
     }

@@ -76,8 +76,12 @@ impl Outgoing {
     /// reordered. Returns `None` if only one chunk is in flight, because no later chunk can have
     /// overtaken it.
     fn missed(&mut self, taken: u64) -> Option<SnapshotChunk> {
-        let (first, _) = self.in_flight.front().filter(|_| self.in_flight.len() > 1)?;
+        if self.in_flight.len() <= 1 {
+            return None;
+        }
+        let (first, _) = self.in_flight.front()?;
         let is_missed = taken.checked_add(1) == Some(first.seq);
+        // Every later chunk causes a duplicate acknowledgement, but one retransmission is enough.
         if !is_missed || self.repeated == Some(first.seq) {
             return None;
         }
@@ -143,6 +147,7 @@ impl SnapshotSender {
         let Some(outgoing) = self.outgoing.get_mut(&to) else {
             return Ok(());
         };
+        // Retransmissions come first, because the receiver imports chunks in order.
         let window = outgoing.in_flight.iter().take(outgoing.window.count);
         for (chunk, _) in window.skip(outgoing.sent_count) {
             outgoing.sent_count += 1;
@@ -150,6 +155,7 @@ impl SnapshotSender {
         }
         while !outgoing.exhausted && !outgoing.is_suspended && outgoing.has_room() {
             let chunk = outgoing.export.next_chunk(self.chunk_size_bytes);
+            // A damaged record may be repaired, so keep the transfer's progress.
             if matches!(&chunk, Err(TableError::Damage(damage)) if is_record_damage(damage)) {
                 outgoing.is_suspended = true;
                 break;
@@ -187,6 +193,8 @@ impl SnapshotSender {
         if outgoing.position != position {
             return Ok(()); // The acknowledgement belongs to an earlier transfer.
         }
+        // These numbers acknowledge no chunk. They identify the records that the receiver has kept
+        // from an interrupted transfer.
         if seq >= SEQ_HELD {
             outgoing.export.omit_held(seq - SEQ_HELD);
             return Ok(());
@@ -196,6 +204,7 @@ impl SnapshotSender {
             outgoing.sent_count = outgoing.sent_count.saturating_sub(1);
             outgoing.window.on_acknowledged(now.since(sent_at));
         }
+        // A duplicate acknowledgement suggests a lost chunk, so resend it before the timeout.
         if outgoing.in_flight.len() == count_before
             && let Some(chunk) = outgoing.missed(seq)
         {
@@ -219,11 +228,14 @@ impl SnapshotSender {
             let term = outgoing.term;
             return self.open_export(table, now, to, term, out);
         }
-        if let Some(last) = outgoing.last.as_ref().filter(|_| outgoing.in_flight.is_empty()) {
+        if let Some(last) = &outgoing.last
+            && outgoing.in_flight.is_empty()
+        {
             out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk: last.clone() }));
         }
         // Resend one chunk until there is a response, because the link may only be congested.
-        (outgoing.sent_count, outgoing.window.count) = (0, 1);
+        outgoing.sent_count = 0;
+        outgoing.window.count = 1;
         self.fill_window(now, to, out)
     }
 }

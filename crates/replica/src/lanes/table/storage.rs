@@ -76,7 +76,8 @@ impl Storage {
 
     /// The proof that the table and the log hold everything, so that no other file is needed.
     pub(super) fn replacement(&self) -> Option<Replacement> {
-        self.log_replacement.filter(|_| self.table.has_all_segments())
+        let replacement = self.log_replacement?;
+        if self.table.has_all_segments() { Some(replacement) } else { None }
     }
 
     /// Once damaged tables are replaced, removes all but the last, and that one if space is short.
@@ -107,7 +108,8 @@ impl Storage {
 
     /// The budget without its free space, which takes system calls to measure.
     pub(super) fn unmeasured_budget(&self) -> SpaceBudget {
-        let (demand, has_free_pages) = (self.demand, self.has_free_pages());
+        let demand = self.demand;
+        let has_free_pages = self.has_free_pages();
         SpaceBudget { demand, has_free_pages, ..SpaceBudget::new(self.options.reserve_size_bytes) }
     }
 
@@ -135,7 +137,8 @@ impl Storage {
 
     /// Checks that a copy of the table's file fits.
     pub(super) fn check_copy(&self, purpose: Purpose) -> Result<(), DiskError> {
-        let (budget, size_bytes) = (self.budget(), self.table.file_space().in_use_bytes);
+        let budget = self.budget();
+        let size_bytes = self.table.file_space().in_use_bytes;
         if budget.fits(purpose, size_bytes) {
             Ok(())
         } else {
@@ -202,7 +205,8 @@ pub(super) fn no_space_to_copy(
     purpose: Purpose,
     size_bytes: u64,
 ) -> DiskError {
-    let (free, needed) = (budget.free_bytes, budget.floor(purpose).saturating_add(size_bytes));
+    let free = budget.free_bytes;
+    let needed = budget.floor(purpose).saturating_add(size_bytes);
     let detail = format!("no space for a second table: {free} bytes are free, {needed} are needed");
     DiskError { kind: DiskErrorKind::Full, operation: "copy", path: "table".to_owned(), detail }
 }

@@ -255,7 +255,8 @@ fn rewrite(
     size_bytes: usize,
     out: &mut Vec<LaneOutput>,
 ) -> Result<(), Fatal> {
-    let (disk, slice) = (&ReservedDisk::new(&*storage.disk), rewrite_slice(storage, size_bytes));
+    let disk = &ReservedDisk::new(&*storage.disk);
+    let slice = rewrite_slice(storage, size_bytes);
     if storage.rewriting.run_slice(now, disk, &storage.table, slice)? {
         storage.table.keep_foreign_file()?;
         let table = storage.rewriting.install(disk, &storage.options)?;
@@ -272,7 +273,8 @@ fn rewrite(
 
 /// The bytes that the next step of a rewrite may copy, up to `size_bytes`.
 fn rewrite_slice(storage: &Storage, size_bytes: usize) -> Result<usize, DiskError> {
-    let (budget, file) = (storage.budget(), storage.table.file_space());
+    let budget = storage.budget();
+    let file = storage.table.file_space();
     if !storage.rewriting.is_running() {
         storage.check_copy(storage.rewriting.purpose(file, &budget))?;
     }

@@ -126,7 +126,8 @@ impl Frame {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let size = bytes.len();
         if size > limits::FRAME_SIZE_BYTES_CEILING {
-            let (value, limit) = (size as u64, limits::FRAME_SIZE_BYTES_CEILING as u64);
+            let value = size as u64;
+            let limit = limits::FRAME_SIZE_BYTES_CEILING as u64;
             return Err(DecodeError::TooLarge { what: "frame", value, limit });
         }
         let mut reader = Reader::new(bytes);
@@ -305,7 +306,8 @@ pub(crate) fn decode_changes(reader: &mut Reader) -> Result<Vec<Change>, DecodeE
     let what = "change count";
     let count = reader.count(what, CHANGE_SIZE_BYTES_MIN)?;
     if count > CHANGES_MAX {
-        let (value, limit) = (count as u64, CHANGES_MAX as u64);
+        let value = count as u64;
+        let limit = CHANGES_MAX as u64;
         return Err(DecodeError::TooLarge { what, value, limit });
     }
     (0..count).map(|_| Change::decode(reader)).collect()
@@ -344,7 +346,9 @@ pub(crate) fn decode_lease_time(reader: &mut Reader) -> Result<Option<LeaseTime>
 
 fn encode_limit(limit: Option<DeletionLimit>, writer: &mut Writer) {
     writer.bool(limit.is_some());
-    limit.iter().for_each(|limit| _ = writer.u64(limit.size_bytes).u64(limit.applied.0));
+    if let Some(limit) = limit {
+        writer.u64(limit.size_bytes).u64(limit.applied.0);
+    }
 }
 
 fn decode_limit(reader: &mut Reader) -> Result<Option<DeletionLimit>, DecodeError> {
@@ -357,7 +361,8 @@ fn decode_limit(reader: &mut Reader) -> Result<Option<DeletionLimit>, DecodeErro
 
 fn decode_versions(reader: &mut Reader) -> Result<Frame, DecodeError> {
     let round = Round::decode(reader)?;
-    let (oldest, newest) = (reader.u32("oldest version")?, reader.u32("newest version")?);
+    let oldest = reader.u32("oldest version")?;
+    let newest = reader.u32("newest version")?;
     Ok(Frame::Versions { round, versions: Versions { oldest, newest } })
 }
 

@@ -24,8 +24,10 @@ fn messages() -> Vec<Message> {
         Entry::new(Term(4), Index(6), EntryKind::Command, payload),
         Entry::new(Term(4), Index(7), EntryKind::Noop, Bytes::new()),
     ];
-    let (commit, last) = (Index(5), Index(7));
-    let (rejected, hint) = (POSITION, Position::ZERO);
+    let commit = Index(5);
+    let last = Index(7);
+    let rejected = POSITION;
+    let hint = Position::ZERO;
     let conflict = AppendOutcome::Conflict { rejected, hint, commit, last };
     let bodies = [
         Body::Append { prev: POSITION, commit, entries },
@@ -39,7 +41,8 @@ fn messages() -> Vec<Message> {
 }
 
 fn refusals() -> impl Iterator<Item = ForwardRefusal> {
-    let (id, id_max) = (MemberId(1), MemberId(2));
+    let id = MemberId(1);
+    let id_max = MemberId(2);
     let impossible = [
         MembersError::NoVoters,
         MembersError::TooManyVoters(8),
@@ -77,7 +80,9 @@ fn refusals() -> impl Iterator<Item = ForwardRefusal> {
 }
 
 fn frames() -> Vec<Frame> {
-    let (attempt, position, id) = (ATTEMPT, POSITION, MemberId(9));
+    let attempt = ATTEMPT;
+    let position = POSITION;
+    let id = MemberId(9);
     let changes = vec![
         Change::AddVoter { id, info: info() },
         Change::AddLearner { id, info: info(), promote: true },
@@ -96,7 +101,8 @@ fn frames() -> Vec<Frame> {
         confirmed: position,
         wants_answer: true,
     };
-    let (round, versions) = (Round { incarnation: 1, number: 2 }, Versions::OF_BUILD);
+    let round = Round { incarnation: 1, number: 2 };
+    let versions = Versions::OF_BUILD;
     let bytes = Bytes::from_static(b"rows");
     let frames = [
         Frame::Raft(messages()),

@@ -85,9 +85,9 @@ impl Queue {
 
     /// Adds the oldest entries of the queue, which are sorted by create revision.
     pub(super) fn on_scanned(&mut self, oldest: &RangeResponse) {
-        let complete_before = match oldest.kvs.last().filter(|_| oldest.more) {
-            Some(last) => last.create_revision,
-            None => Revision(oldest.revision.0 + 1),
+        let complete_before = match oldest.kvs.last() {
+            Some(last) if oldest.more => last.create_revision,
+            _ => Revision(oldest.revision.0 + 1),
         };
         self.entries.extend(oldest.kvs.iter().map(|kv| (kv.create_revision, kv.key.clone())));
         self.complete_before = self.complete_before.max(complete_before);

@@ -22,7 +22,8 @@ pub(super) fn all_of(prefix: &Bytes) -> RangeRequest {
 
 /// Reads the oldest entry under `prefix`.
 pub(super) fn first_of(prefix: &Bytes) -> RangeRequest {
-    let (sort_order, sort_target) = (SortOrder::Ascend, SortTarget::Create);
+    let sort_order = SortOrder::Ascend;
+    let sort_target = SortTarget::Create;
     RangeRequest { limit: 1, sort_order, sort_target, ..all_of(prefix) }
 }
 
@@ -44,8 +45,10 @@ pub(super) fn rewrite(
     lease: LeaseId,
     value: Option<Bytes>,
 ) -> TxnRequest {
-    let (ignore_value, ignore_lease) = (value.is_none(), lease == LeaseId::NONE);
-    let (value, prev_kv) = (value.unwrap_or_default(), false);
+    let ignore_value = value.is_none();
+    let ignore_lease = lease == LeaseId::NONE;
+    let value = value.unwrap_or_default();
+    let prev_kv = false;
     let put = PutRequest { key: key.clone(), value, lease, ignore_value, ignore_lease, prev_kv };
     only_if(key, CompareTarget::Create(created), RequestOp::Put(put))
 }

@@ -23,7 +23,8 @@ fn rejection(
         let name = if unnamed.contains(&id.0) { String::new() } else { format!("m{id}") };
         MemberInfo { name, peer_addresses: vec![format!("h{id}:1")], ..Default::default() }
     };
-    let (members, reaches) = (&draft.finish().unwrap(), &|id: MemberId| !down.contains(&id.0));
+    let members = &draft.finish().unwrap();
+    let reaches = &|id: MemberId| !down.contains(&id.0);
     let view =
         MemberView { members, info: &info, reaches, peer_scheme: "http", cluster_version: 1 };
     view.plan(request).err()
@@ -33,7 +34,8 @@ fn rejection(
 fn large_ids_get_gaps_from_version_10() {
     let distance = |id: u64, cluster_version| {
         let members = &Members::new([MemberId(id)]).unwrap();
-        let (info, reaches) = (&|_| MemberInfo::default(), &|_| true);
+        let info = &|_| MemberInfo::default();
+        let reaches = &|_| true;
         let view = MemberView { members, info, reaches, peer_scheme: "http", cluster_version };
         view.plan(MemberRequest::AddLearner(Vec::new(), true)).unwrap().id().0 - id
     };
@@ -93,7 +95,8 @@ fn members_cannot_share_an_address() {
 
 #[test]
 fn transfer_to_the_current_leader_succeeds() {
-    let (to, led_by) = (MemberId(2), |leader| Refusal::NotLeader { leader });
+    let to = MemberId(2);
+    let led_by = |leader| Refusal::NotLeader { leader };
     let after = |refusal| TransferStep::after(Some(to), refusal);
     assert_eq!(after(led_by(Some(to))), TransferStep::Done);
     assert_eq!(TransferStep::after(None, led_by(Some(to))), TransferStep::Done);

@@ -8,7 +8,8 @@ use crate::lanes::{machine::MachineLane, node::Node};
 
 /// The reason why a server without a leader must not rely on its applied state, if any.
 pub(super) fn deficiency(node: &Node, machine: &MachineLane) -> Option<UnknownCause> {
-    let (status, kv) = (node.raft().own_status(), machine.kv());
+    let status = node.raft().own_status();
+    let kv = machine.kv();
     let applied = kv.applied().index;
     // A server that joined must have reached its own addition, which follows all earlier changes.
     let is_member =
@@ -35,7 +36,8 @@ pub(super) fn has_unapplied_restriction(
     machine: &MachineLane,
     scanned: &mut Index,
 ) -> bool {
-    let (commit, kv) = (node.raft().hard_state().commit, machine.kv());
+    let commit = node.raft().hard_state().commit;
+    let kv = machine.kv();
     *scanned = kv.applied().index.max(*scanned);
     for entry in node.raft().entries_after(*scanned).take_while(|entry| entry.index <= commit) {
         if may_restrict(entry, kv.auth_status().enabled) {

@@ -12,7 +12,8 @@ fn leader(learners: &[(u64, bool)]) -> Status {
     let members =
         MembersDraft { learners, id_max: MemberId(5), ..voters.draft() }.finish().unwrap();
     let raft = Raft::new(Config::new(MemberId(1)), Start::fresh(voters), 1, Instant::ZERO).unwrap();
-    let (commit, state) = (Index(9), PeerState::Replicate);
+    let commit = Index(9);
+    let state = PeerState::Replicate;
     let peer = |id| PeerStatus { id, role: members.role(id), matched: commit, next: commit, state };
     let peers = members.ids().into_iter().skip(1).map(peer).collect();
     let membership = Membership { index: Index(1), members: Arc::new(members), committed: true };
@@ -41,8 +42,10 @@ fn new_member_gets_the_role_of_the_old_one() {
 #[test]
 fn leader_rejects_an_unsafe_replacement() {
     use ReplaceRefusal as Refusal;
-    let (healthy, joining) = (leader(&[]), leader(&[(4, true)]));
-    let (mut lagging, mut pending) = (healthy.clone(), healthy.clone());
+    let healthy = leader(&[]);
+    let joining = leader(&[(4, true)]);
+    let mut lagging = healthy.clone();
+    let mut pending = healthy.clone();
     lagging.peers[0].matched = Index(8);
     pending.membership.committed = false;
     let follower = Status { role: RoleName::Follower, ..healthy.clone() };
@@ -53,7 +56,8 @@ fn leader_rejects_an_unsafe_replacement() {
     assert_eq!(plan(&healthy, 3, &[2, 3]), Err(Refusal::NoQuorum));
     assert_eq!(plan(&lagging, 3, &[3]), Err(Refusal::NoQuorum));
     assert_eq!(plan(&joining, 3, &[3]), Err(Refusal::OtherMemberJoining(MemberId(4))));
-    let (member, info) = (MemberId(3), &MemberInfo::default());
+    let member = MemberId(3);
+    let info = &MemberInfo::default();
     let elsewhere = Replacement { member, info, addresses: &["b:1".into()] };
     assert_eq!(elsewhere.plan(&healthy, 10, |id| id != member), Err(Refusal::NotListed(member)));
 }

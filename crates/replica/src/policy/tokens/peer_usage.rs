@@ -63,6 +63,7 @@ impl PeerUsage {
             let idle = Duration::from_millis(reader.u64("time")?);
             if self.expiries.len() < COUNT_MAX || self.expiries.contains_key(&token) {
                 let expiry = self.expiries.entry(token).or_default();
+                // Another peer may have reported a later use, so an expiry never moves back.
                 *expiry = (now + self.time_to_live.saturating_sub(idle)).max(*expiry);
             }
         }

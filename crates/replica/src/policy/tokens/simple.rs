@@ -73,7 +73,8 @@ impl SimpleToken {
         if reader.u8("version").ok()? != VERSION {
             return None;
         }
-        let (since, issued_ms) = (reader.u64("since").ok()?, reader.u64("issued").ok()?);
+        let since = reader.u64("since").ok()?;
+        let issued_ms = reader.u64("issued").ok()?;
         let user = reader.take("user", reader.remaining()).ok()?;
         Some(Self { user, since, issued_ms, signed, mac })
     }
@@ -149,7 +150,8 @@ impl<K: Ord> TokenCache<K> {
             }
         }
         let identity = Requester { user: token.user.clone(), auth_revision: login.status.revision };
-        let (id, expiry) = (token.id(), now.instant + self.time_to_live);
+        let id = token.id();
+        let expiry = now.instant + self.time_to_live;
         self.known.insert(key, VerifiedToken { id, identity: identity.clone(), expiry });
         Some(identity)
     }

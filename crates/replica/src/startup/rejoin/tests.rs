@@ -49,7 +49,8 @@ fn replace(peer: usize, member: u64) -> Outcome {
 #[test]
 fn empty_server_starts_as_initial_member_only_if_no_cluster_is_found() {
     let founder = PeerReport { is_new_founder: true, founding: 0, ..report(&[1, 2, 3], Some(1)) };
-    let (listing, other) = (report(&[1, 2, 3], Some(1)), report(&[2, 3], None));
+    let listing = report(&[1, 2, 3], Some(1));
+    let other = report(&[2, 3], None);
     for (data, reports, expected) in [
         (LocalData::Empty, vec![], Outcome::Start),
         (LocalData::Empty, vec![founder.clone()], Outcome::Start),
@@ -97,7 +98,8 @@ fn damaged_data_is_replaced_only_if_it_provably_belongs_to_the_cluster() {
     ] {
         let is_own = expected.is_none() && provenance.has_data;
         assert_eq!(provenance.belongs_to(CLUSTER, &reports), is_own, "{provenance:?}");
-        let (local, expected) = (LocalData::Lost(provenance), expected.map(refuse));
+        let local = LocalData::Lost(provenance);
+        let expected = expected.map(refuse);
         assert_eq!(
             local.next_step(&reports),
             expected.unwrap_or_else(|| replace(0, 1)),
@@ -116,7 +118,8 @@ fn newer_member_of_a_twin_cluster_is_no_proof() {
 
 #[test]
 fn proof_of_one_peer_counts_for_its_whole_cluster() {
-    let (local, witness) = (LocalData::Lost(data(0, &[(2, 20)])), report(&[1, 2, 3], Some(1)));
+    let local = LocalData::Lost(data(0, &[(2, 20)]));
+    let witness = report(&[1, 2, 3], Some(1));
     let leader = PeerReport { member: MemberId(3), directories: [].into(), ..witness.clone() };
     let stateless = PeerReport { founding: 0, ..leader.clone() };
     assert_eq!(local.next_step(&[stateless]), Outcome::Wait(Missing::Proof));
@@ -139,7 +142,8 @@ fn leader_without_a_founding_id_settles_that_data_is_unproven() {
     let follower = PeerReport { founding: 0, ..report(&[1, 2, 3], Some(1)) };
     let leader = PeerReport { member: MemberId(3), is_current_leader: true, ..follower.clone() };
     for provenance in [data(0, &[(2, 21)]), data(71, &[(2, 21)]), data(71, &[])] {
-        let (local, reports) = (LocalData::Lost(provenance), [follower.clone(), leader.clone()]);
+        let local = LocalData::Lost(provenance);
+        let reports = [follower.clone(), leader.clone()];
         assert_eq!(local.next_step(&reports[..1]), Outcome::Wait(Missing::Proof));
         assert_eq!(local.next_step(&reports), refuse(ForeignData::Unproven));
     }
@@ -153,17 +157,19 @@ fn foreign_data_at_an_unlisted_address_waits_for_a_listing() {
 
 /// An initial member with an empty log, which has recorded these directories.
 fn new_founder(member: u64, directories: &[(u64, u64)]) -> PeerReport {
-    let (member, directories) = (MemberId(member), data(0, directories).directories);
+    let member = MemberId(member);
+    let directories = data(0, directories).directories;
     let listing = report(&[1, 2, 3], Some(1));
     PeerReport { member, directories, founding: 0, is_new_founder: true, ..listing }
 }
 
 #[test]
 fn unusable_data_is_given_up_only_if_no_entry_was_ever_committed() {
-    let (second, third) =
-        (new_founder(2, &[(1, 10), (2, 20), (3, 30)]), new_founder(3, &[(3, 30)]));
+    let second = new_founder(2, &[(1, 10), (2, 20), (3, 30)]);
+    let third = new_founder(3, &[(3, 30)]);
     let wiped = new_founder(3, &[(3, 31)]);
-    let (own, blank) = (data(0, &[(1, 10), (2, 20), (3, 30)]), Provenance::default());
+    let own = data(0, &[(1, 10), (2, 20), (3, 30)]);
+    let blank = Provenance::default();
     for (provenance, reports, is_given_up) in [
         (own.clone(), vec![second.clone(), third.clone()], true),
         (blank.clone(), vec![second.clone(), wiped.clone()], true),
@@ -206,7 +212,8 @@ const DELETE: ReclaimStep = ReclaimStep::Delete(DeleteProof(()));
 #[test]
 fn old_data_is_deleted_only_on_a_nearly_full_disk_or_once_it_is_superseded() {
     let leader = PeerReport { is_current_leader: true, ..report(&[2, 3, 5], Some(5)) };
-    let (own, reports) = (data(FOUNDING, &[]), [leader]);
+    let own = data(FOUNDING, &[]);
+    let reports = [leader];
     for (conditions, step) in [
         (NEARLY_FULL, DELETE),
         (ReclaimConditions { reserve_bytes: u64::MAX, ..NEARLY_FULL }, DELETE),
@@ -223,7 +230,8 @@ fn old_data_is_deleted_only_on_a_nearly_full_disk_or_once_it_is_superseded() {
 
 #[test]
 fn old_data_is_kept_until_a_leader_of_its_cluster_has_the_state() {
-    let (own, follower) = (data(FOUNDING, &[]), report(&[2, 3, 5], Some(5)));
+    let own = data(FOUNDING, &[]);
+    let follower = report(&[2, 3, 5], Some(5));
     let leader = PeerReport { member: MemberId(3), is_current_leader: true, ..follower.clone() };
     for (other, is_current_leader, step) in [
         (leader.clone(), false, DELETE),
@@ -240,7 +248,8 @@ fn old_data_is_kept_until_a_leader_of_its_cluster_has_the_state() {
 
 #[test]
 fn old_data_is_kept_without_proof_of_its_cluster() {
-    let (own, peer) = (data(FOUNDING, &[]), report(&[2, 3, 5], Some(5)));
+    let own = data(FOUNDING, &[]);
+    let peer = report(&[2, 3, 5], Some(5));
     for (old_data, cluster, reports) in [
         (own.clone(), CLUSTER, vec![]),
         (own, ClusterId(8), vec![peer.clone()]),
@@ -254,7 +263,8 @@ fn old_data_is_kept_without_proof_of_its_cluster() {
 
 #[test]
 fn attempts_to_delete_old_data_are_ten_seconds_apart() {
-    let (mut reclaimer, at) = (Reclaimer::default(), |s| Instant::ZERO + Duration::from_secs(s));
+    let mut reclaimer = Reclaimer::default();
+    let at = |s| Instant::ZERO + Duration::from_secs(s);
     let leaderless = ReclaimConditions { may_have_leader: false, ..NEARLY_FULL };
     assert!(!reclaimer.begin_attempt(at(0), leaderless));
     let attempts = (1..30).filter(|second| reclaimer.begin_attempt(at(*second), NEARLY_FULL));

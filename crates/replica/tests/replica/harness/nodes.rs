@@ -76,9 +76,9 @@ impl Servers for Nodes {
                     inbox.push(NodeIn::Durable(write.id));
                 }
             }
-            LaneIn::Journal(JournalIn::Remember(met)) => {
+            LaneIn::Journal(JournalIn::Remember(directories)) => {
                 self.noted.push(id);
-                inbox.push(NodeIn::Remembered(met));
+                inbox.push(NodeIn::Remembered(directories));
             }
             LaneIn::Journal(JournalIn::Release { needs, .. }) => {
                 let index = needs.useful_after;

@@ -9,7 +9,7 @@ use kvraft_replica::{Fatal, Frame, NodeIn, NodeOptions};
 use crate::harness::{A, B, C, NodeGroup as Group, Sent, founders, frame_from};
 
 /// A group in which A leads, and A, B and C know each other's data directories.
-fn met() -> Group {
+fn greeted_group() -> Group {
     met_with(NodeOptions::default())
 }
 
@@ -44,7 +44,7 @@ fn is_admitted(group: &Group, id: MemberId) -> bool {
 
 #[test]
 fn new_servers_are_admitted_once_all_respond() {
-    let mut group = met();
+    let mut group = greeted_group();
     group.nodes.clear();
     for id in [A, B, C] {
         start_empty(&mut group, id, 10 + id.0);
@@ -59,7 +59,7 @@ fn new_servers_are_admitted_once_all_respond() {
 /// existing cluster.
 #[test]
 fn new_majority_is_admitted_after_a_delay() {
-    let mut group = met();
+    let mut group = greeted_group();
     group.nodes.clear();
     for id in [A, B] {
         start_empty(&mut group, id, 10 + id.0);
@@ -154,7 +154,7 @@ fn first_start_stays_blocked_after_a_majority_of_volumes_is_recreated() {
 #[test]
 fn server_with_a_replaced_disk_exits() {
     for (peer, is_empty) in [(A, true), (C, true), (A, false)] {
-        let mut group = met();
+        let mut group = greeted_group();
         group.start(B, &founders());
         group.introduce(B, 99, 0, is_empty);
         connect(&mut group, &[(B, peer)]);
@@ -191,7 +191,7 @@ fn sole_founder_waits_briefly_for_peers() {
 /// B's old disk.
 #[test]
 fn server_with_an_empty_disk_waits_for_absent_peers() {
-    let mut group = met();
+    let mut group = greeted_group();
     group.isolate(A);
     group.introduce(C, C.0, 0, false);
     start_empty(&mut group, B, 99);
@@ -210,7 +210,7 @@ fn server_with_an_empty_disk_waits_for_absent_peers() {
 /// B returns with an older copy of its disk. The leader detects this from what B acknowledged.
 #[test]
 fn server_with_an_older_disk_exits() {
-    let mut group = met();
+    let mut group = greeted_group();
     group.put_and_settle(A);
     group.advance(Duration::from_millis(200));
     group.start(B, &founders());
@@ -224,7 +224,7 @@ fn server_with_an_older_disk_exits() {
 /// ends before the position that A remembers, although its disk is intact.
 #[test]
 fn overwritten_log_is_not_mistaken_for_an_older_disk() {
-    let mut group = met();
+    let mut group = greeted_group();
     let prev = group.status(C).last;
     let append = |from, leads: u64, written: u64| {
         let entry =
@@ -250,7 +250,7 @@ fn overwritten_log_is_not_mistaken_for_an_older_disk() {
 /// leader may belong to another cluster.
 #[test]
 fn follower_exits_if_it_committed_more_than_the_leader() {
-    let mut group = met();
+    let mut group = greeted_group();
     let commit = group.status(C).commit;
     assert!(commit > Index::ZERO);
     let body = Body::Append {
@@ -276,7 +276,7 @@ fn follower_exits_if_it_committed_more_than_the_leader() {
 /// disk writes on the others.
 #[test]
 fn greetings_of_a_removed_server_are_not_persisted() {
-    let mut group = met();
+    let mut group = greeted_group();
     group.change_and_settle(A, vec![Change::Remove { id: C }]);
     group.advance(Duration::from_secs(3));
     start_empty(&mut group, C, 99);
@@ -299,7 +299,7 @@ fn greetings_of_a_removed_server_are_not_persisted() {
 /// members, but do not start a new cluster, because A's greeting shows that A already has data.
 #[test]
 fn removed_servers_with_empty_disks_found_no_cluster() {
-    let mut group = met();
+    let mut group = greeted_group();
     group.change_and_settle(A, vec![Change::Remove { id: B }, Change::Remove { id: C }]);
     group.advance(Duration::from_secs(3));
     assert_eq!(group.members(A), "(1)");
@@ -317,7 +317,7 @@ fn removed_servers_with_empty_disks_found_no_cluster() {
 /// leader with a valid term.
 #[test]
 fn peers_with_another_founding_id_are_ignored() {
-    let mut group = met();
+    let mut group = greeted_group();
     for (id, founding) in [(A, 7), (B, 7), (C, 8)] {
         group.introduce(id, id.0, founding, false);
     }

@@ -13,7 +13,7 @@ use super::Recording;
 use crate::{
     clock::RATE_PPM,
     network::{Endpoint, Network},
-    world::{World, server::Server},
+    world::{World, host::server::Server},
 };
 
 /// A server and a kind of fault band.

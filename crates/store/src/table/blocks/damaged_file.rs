@@ -49,7 +49,8 @@ impl DamagedFile {
         if blocks.end > self.block_count {
             return (Bytes::new(), false);
         }
-        let (mut bytes, mut is_intact) = (vec![0; blocks.clone().count() * BLOCK_BYTES], true);
+        let mut bytes = vec![0; blocks.clone().count() * BLOCK_BYTES];
+        let mut is_intact = true;
         for (block, part) in blocks.zip(bytes.chunks_exact_mut(BLOCK_BYTES)) {
             let is_read = self.file.read_at(physical_offset(block), part).is_ok();
             is_intact &=

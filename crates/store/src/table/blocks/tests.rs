@@ -225,7 +225,8 @@ fn other_format_version_is_rejected() {
 
 /// A formatted directory whose table claims version 4 of redb's format in one commit slot.
 fn with_unknown_page_format(slot_offset: usize, is_header_intact: bool) -> SimDisk {
-    let (disk, member) = (SimDisk::default(), MemberId(1));
+    let disk = SimDisk::default();
+    let member = MemberId(1);
     let members = Members::new([member]).unwrap();
     let identity = Identity { cluster: ClusterId(1), member, members, directory: 1 };
     crate::offline::format::format(&disk, &identity).unwrap();

@@ -169,7 +169,10 @@ impl Blocks {
     /// The subset of `suspects` that the last commit references. The search cannot descend through
     /// a damaged B-tree page, so it returns that page but misses its descendants.
     fn in_use(&self, suspects: &BTreeSet<u64>) -> BTreeSet<u64> {
-        let header = Header::parse(&self.lock().header).filter(|_| !suspects.is_empty());
+        if suspects.is_empty() {
+            return BTreeSet::new();
+        }
+        let header = Header::parse(&self.lock().header);
         let Some(header) = header else { return BTreeSet::new() };
         let mut search = Search { blocks: self, header, suspects, found: BTreeSet::new() };
         for root in header.user_root.into_iter().chain(header.system_root) {

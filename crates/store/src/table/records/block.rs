@@ -110,7 +110,8 @@ impl Block {
         for number in [self.segment, self.offset, self.size as u64] {
             put_number(&mut row, number);
         }
-        let (mut previous, mut end) = (row_key, 0);
+        let mut previous = row_key;
+        let mut end = 0;
         let is_same = |(left, right): &(&u8, &u8)| left == right;
         for Record { key, value, checksum } in self.records() {
             let prefix = key.iter().zip(previous).take_while(is_same).count();
@@ -124,7 +125,8 @@ impl Block {
             put_number(&mut row, (value.start - end) as u64);
             put_number(&mut row, value.len() as u64);
             row.extend_from_slice(&checksum.to_le_bytes());
-            (previous, end) = (key, value.end);
+            previous = key;
+            end = value.end;
         }
         row.into()
     }
@@ -132,14 +134,19 @@ impl Block {
     /// Returns `None` if the row is malformed.
     pub(super) fn decode(row_key: &[u8], mut row: &[u8]) -> Option<Self> {
         let row = &mut row;
-        let (segment, offset, size) = (take_number(row)?, take_number(row)?, take_size(row)?);
+        let segment = take_number(row)?;
+        let offset = take_number(row)?;
+        let size = take_size(row)?;
         let count = (row.len() / SLOT_BYTES_MIN).min(RECORD_COUNT_MAX);
         let mut keys = Vec::with_capacity(row_key.len() * (count + 1));
         keys.extend_from_slice(row_key);
         let mut slots = Vec::with_capacity(count);
-        let (mut previous, mut end) = (0..keys.len(), 0_usize);
+        let mut previous = 0..keys.len();
+        let mut end = 0_usize;
         while !row.is_empty() {
-            let (prefix, suffix, middle) = (take_size(row)?, take_size(row)?, take_size(row)?);
+            let prefix = take_size(row)?;
+            let suffix = take_size(row)?;
+            let middle = take_size(row)?;
             if prefix.checked_add(suffix)? > previous.len() || slots.len() == RECORD_COUNT_MAX {
                 return None;
             }
@@ -170,7 +177,8 @@ fn put_number(row: &mut Vec<u8>, mut number: u64) {
 }
 
 fn take_number(row: &mut &[u8]) -> Option<u64> {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     while shift < u64::BITS {
         let byte = *row.split_off_first()?;
         number |= u64::from(byte & 0x7f) << shift;

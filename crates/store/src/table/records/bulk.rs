@@ -23,7 +23,8 @@ enum Located {
 impl TableView {
     /// Implements [`Records::read_unverified`](kvraft_base::Records::read_unverified).
     pub(in crate::table) fn read_records(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {
-        let (mut values, mut extents) = (vec![None; keys.len()], Vec::new());
+        let mut values = vec![None; keys.len()];
+        let mut extents = Vec::new();
         let mut locator = Locator { view: self, cached: None, blocks: None };
         for (at, key) in keys.iter().enumerate() {
             match locator.locate(key) {
@@ -33,7 +34,8 @@ impl TableView {
             }
         }
         for adjacent in extents.chunk_by(|(_, one), (_, next)| is_near(one, next)) {
-            let (first, last) = (&adjacent[0].1, &adjacent[adjacent.len() - 1].1);
+            let first = &adjacent[0].1;
+            let last = &adjacent[adjacent.len() - 1].1;
             let start_of = |extent: &Block| {
                 usize::try_from(extent.offset - first.offset).expect("the gaps are small")
             };
@@ -64,6 +66,7 @@ impl Locator<'_> {
         if let Some(value) = self.cached_value(key) {
             return Ok(Located::Value(Some(value)));
         }
+        // Keys often arrive in order, so trying the next block saves a search of the tree.
         let next = self.blocks.as_mut().and_then(Iterator::next).transpose()?;
         if let Some(extent) = next.and_then(|(_, block)| large_extent(&block, key)) {
             return Ok(Located::Extent(extent));

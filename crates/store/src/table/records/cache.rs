@@ -82,6 +82,7 @@ impl Cache {
     }
 
     fn shrink_to(&mut self, size_bytes: usize) {
+        // Removed blocks leave their keys in the queue, so rebuild it to bound its size.
         if self.clock.len() > 2 * self.entries.len() {
             self.clock = self.entries.keys().cloned().collect();
         }
@@ -90,6 +91,7 @@ impl Cache {
                 .clock
                 .pop_front()
                 .expect("the eviction queue `clock` contains every cached block");
+            // A block that was used since the last visit gets a second chance.
             if self.entries.get_mut(&key).is_some_and(|it| std::mem::take(&mut it.is_referenced)) {
                 self.clock.push_back(key);
             } else {
@@ -141,7 +143,9 @@ impl Shared {
         }
         let bounds = (Bound::Included(key), Bound::Unbounded);
         let (_, entry) = cache.entries.range_mut::<[u8], _>(bounds).next()?;
-        entry.loaded.block.records().next().filter(|first| first.key <= key)?;
+        if key < entry.loaded.block.records().next()?.key {
+            return None;
+        }
         entry.is_referenced = true;
         Some(cache.recent.insert((Arc::clone(&entry.loaded), entry.epoch)).clone())
     }

@@ -59,6 +59,7 @@ impl SegmentList {
         let dead = segment.dead_bytes();
         match goal {
             CleaningGoal::Sparse { dead_bytes_min } => {
+                // The head is still growing, so a few dead bytes are no reason to replace it.
                 let is_worthwhile = dead >= dead_bytes_min.min(sizes.segment_bytes / 4);
                 dead > segment.live_bytes && (self.head != Some(number) || is_worthwhile)
             }
@@ -105,18 +106,21 @@ impl Table {
     /// in key order are added as long as the job writes less than it frees, so that small files do
     /// not accumulate.
     fn plan_job(&self, goal: CleaningGoal, room_bytes: u64) -> Option<Job> {
-        let (list, (first, segment)) = (self.segments.as_ref()?, self.sparsest(goal)?);
+        let list = self.segments.as_ref()?;
+        let (first, segment) = self.sparsest(goal)?;
         let mut ordered: Vec<(&u64, &Segment)> = list.segments.iter().collect();
         ordered.sort_by_key(|(_, segment)| &segment.last);
         let at = ordered.iter().position(|(number, _)| **number == first)?;
-        let (mut live, mut dead) = (segment.live_bytes, segment.dead_bytes());
-        let (next, last) = (segment.first.clone(), segment.last.clone());
+        let mut live = segment.live_bytes;
+        let mut dead = segment.dead_bytes();
+        let next = segment.first.clone();
+        let last = segment.last.clone();
         let mut job = Job { sources: BTreeSet::from([first]), next, last, output: None };
         let before: Vec<_> = ordered[..at].iter().rev().copied().collect();
         for side in [&before[..], &ordered[at + 1..]] {
             for (number, segment) in side {
-                let (more_live, more_dead) =
-                    (live + segment.live_bytes, dead + segment.dead_bytes());
+                let more_live = live + segment.live_bytes;
+                let more_dead = dead + segment.dead_bytes();
                 let is_excluded =
                     list.head == Some(**number) || self.cleaning.damaged.contains(number);
                 if is_excluded
@@ -124,7 +128,8 @@ impl Table {
                 {
                     break;
                 }
-                (live, dead) = (more_live, more_dead);
+                live = more_live;
+                dead = more_dead;
                 job.sources.insert(**number);
                 job.next = job.next.min(segment.first.clone());
                 job.last = job.last.max(segment.last.clone());
@@ -163,7 +168,9 @@ impl Job {
         // New records must not go to a segment that is about to be removed.
         edit.list.head = edit.list.head.filter(|head| !self.sources.contains(head));
         edit.target = self.output;
-        let (view, mut damaged, mut visited_bytes) = (edit.view, Vec::new(), 0);
+        let view = edit.view;
+        let mut damaged = Vec::new();
+        let mut visited_bytes = 0;
         let mut blocks = view.blocks(&self.next)?;
         while visited_bytes < size_bytes.max(1) {
             let found = blocks.next().transpose()?.filter(|(row_key, _)| *row_key <= self.last);

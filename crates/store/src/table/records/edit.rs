@@ -58,6 +58,7 @@ struct Output {
 
 impl Output {
     fn write(&mut self, value: &[u8]) -> Result<(), DiskError> {
+        // Write back in portions, so that the final sync does not occupy the disk for long.
         if self.end - self.synced_end >= SYNC_BYTES {
             self.flush()?;
             self.file.write_back()?;
@@ -190,13 +191,18 @@ impl<'a> Edit<'a> {
         self.close_output()?;
         let continued = self.target.and_then(|number| {
             let length = self.list.segments.get(&number)?.length;
+            // A torn write must not damage a sector that holds committed records.
             let end = length.next_multiple_of(self.sizes.sector_bytes());
-            Some((number, Arc::clone(self.files.get(&number)?), end)).filter(|_| end < limit)
+            if end >= limit {
+                return None;
+            }
+            Some((number, Arc::clone(self.files.get(&number)?), end))
         });
         let (number, file, end) = match continued {
             Some(continued) => continued,
             None => {
-                let (disk, number_min) = (&*self.table.store.disk, self.list.state.next_number);
+                let disk = &*self.table.store.disk;
+                let number_min = self.list.state.next_number;
                 let (number, file) = files::create(disk, number_min, self.files.is_empty())?;
                 self.list.state.next_number = number + 1;
                 self.created.push(number);
@@ -232,6 +238,7 @@ impl<'a> Edit<'a> {
         }
         let remove_from = |block: &mut Block| Some((block.segment, block.remove(key)?));
         let bounds = (Bound::Included(key), Bound::Unbounded);
+        // The view does not show this edit's removals, so a block in `thinned` takes precedence.
         let nearest = self.thinned.range_mut::<[u8], _>(bounds).next();
         let mut removed = nearest.and_then(|(_, block)| remove_from(block));
         if removed.is_none()
@@ -239,7 +246,9 @@ impl<'a> Edit<'a> {
             && !self.thinned.contains_key(&row_key)
         {
             removed = remove_from(&mut block);
-            self.thinned.extend(removed.map(|_| (row_key, block)));
+            if removed.is_some() {
+                self.thinned.insert(row_key, block);
+            }
         }
         if let Some((number, size)) = removed {
             self.release(number, size);

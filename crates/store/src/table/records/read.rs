@@ -308,13 +308,15 @@ impl TableView {
         end: Option<&[u8]>,
         visit: &mut RecordVisitor<'_>,
     ) -> Result<(), Damage> {
-        let (mut location, mut data) = (None, Ok(Bytes::new()));
+        let mut location = None;
+        let mut data = Ok(Bytes::new());
         self.walk(first, end, &mut |key, place| match place {
             Place::Plain(value) => visit(key, Ok(value)),
             Place::Block(block, record) => {
                 let current = Some((block.segment, block.offset, block.size));
                 if location != current {
-                    (location, data) = (current, self.read_block(block));
+                    location = current;
+                    data = self.read_block(block);
                 }
                 let value = data.as_ref().ok().and_then(|data| record.value_in(data));
                 visit(key, value.ok_or_else(|| Unreadable::new(block, record, &data)))
@@ -332,7 +334,7 @@ impl TableView {
         let is_past = |key: &[u8]| end.is_some_and(|end| end <= key);
         let mut plain = self.range(PLAIN, first)?;
         let mut next = plain.next().transpose()?;
-        let blocks = self.segments().map(|_| self.blocks(first)).transpose()?;
+        let blocks = if self.segments().is_some() { Some(self.blocks(first)?) } else { None };
         'blocks: for found in blocks.into_iter().flatten() {
             let (_, block) = found?;
             for record in block.records().skip_while(|record| record.key < first) {

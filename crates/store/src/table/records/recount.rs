@@ -12,7 +12,8 @@ impl Table {
     /// # Errors
     /// [`Damage`].
     pub fn recount(&self) -> Result<Vec<(&'static str, u64, u64)>, Damage> {
-        let (view, mut rows_bytes) = (self.view()?, 0);
+        let view = self.view()?;
+        let mut rows_bytes = 0;
         for table in RowTable::all() {
             view.scan_rows(table, &[], None, &mut |key, value| {
                 rows_bytes += row_space(key.len() + value.len());

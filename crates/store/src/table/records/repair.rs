@@ -38,7 +38,8 @@ impl TableView {
     /// # Errors
     /// [`Damage`] when the table's own file is damaged, or the disk is gone.
     pub fn verify_records(&self, first: &[u8], size_bytes: usize) -> Result<Verified, Damage> {
-        let (mut verified, mut blocks) = (Verified::default(), Vec::new());
+        let mut verified = Verified::default();
+        let mut blocks = Vec::new();
         for found in self.blocks(first)? {
             let (row_key, block) = found?;
             verified.size_bytes += block.size.max(1) as u64;
@@ -152,6 +153,8 @@ fn repair_block(
     };
     let damaged = || block.records().filter(|record| record.value_in(bytes).is_none());
     let repaired_count = damaged().filter_map(|record| copy_of(&record)).count();
+    // After a failed read, the old bytes may still be intact. Replace them only if every record has
+    // a copy.
     if repaired_count == 0 || (data.is_err() && repaired_count < damaged().count()) {
         return Ok(0);
     }

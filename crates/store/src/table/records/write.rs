@@ -47,13 +47,16 @@ impl Edit<'_> {
     /// Moves about `size_bytes` of the oldest records of the tail from plain redb rows to a
     /// segment. Returns the last key moved.
     fn move_tail(&mut self, size_bytes: usize) -> Result<Bytes, Damage> {
-        let (view, mut last, mut moved_bytes) = (self.view, self.list.state.boundary.clone(), 0);
+        let view = self.view;
+        let mut last = self.list.state.boundary.clone();
+        let mut moved_bytes = 0;
         for row in view.range(PLAIN, &successor(&last))? {
             if moved_bytes >= size_bytes {
                 return Ok(last);
             }
             let (key, value) = row?;
-            let (key, value) = (key.value(), value.value());
+            let key = key.value();
+            let value = value.value();
             self.append(key, value, record_checksum(key, value))?;
             moved_bytes += key.len() + value.len() + ROW_OVERHEAD_BYTES;
             last = Bytes::copy_from_slice(key);
@@ -76,7 +79,8 @@ struct RecordSummary {
 
 impl RecordSummary {
     fn of(ops: impl Iterator<Item: Borrow<TableOp>>) -> Self {
-        let (mut summary, mut last) = (Self::default(), Vec::new());
+        let mut summary = Self::default();
+        let mut last = Vec::new();
         for op in ops.filter(|op| is_record(op.borrow())) {
             summary.count += 1;
             summary.size_bytes += op.borrow().size_bytes();
@@ -164,12 +168,14 @@ impl Table {
         let all_plain = || changes().collect::<Vec<_>>().into();
         let Some(list) = &mut self.segments else { return Ok(all_plain()) };
         let records = RecordSummary::of(ops());
-        let (size_bytes, is_new) = (records.size_bytes, records.is_ascending(&list.state.boundary));
+        let size_bytes = records.size_bytes;
+        let is_new = records.is_ascending(&list.state.boundary);
         let was_migrating = list.is_migrating(self.sizes);
         let tail_bytes = list.tail_bytes.saturating_add(size_bytes as u64);
         if was_migrating {
             self.tail_growth_bytes += size_bytes + records.count * ROW_OVERHEAD_BYTES;
         }
+        // New records stay in plain rows until they are worth a segment write and its sync.
         if is_new && (was_migrating || tail_bytes < self.sizes.tail_bytes()) {
             list.tail_bytes = tail_bytes;
             return Ok(all_plain());
@@ -177,6 +183,7 @@ impl Table {
         let (plan, ()) = Edit::run(self, &self.view()?, |edit| {
             let last_plain = edit.view.last_key(PLAIN)?.unwrap_or_default();
             if is_new && records.is_ascending(&last_plain) {
+                // The older plain rows go first, because blocks are appended in key order.
                 edit.move_tail(usize::MAX)?;
                 let mut others = Vec::new();
                 for op in ops() {

@@ -28,21 +28,23 @@ impl Greetings {
         peer: MemberId,
         greeting: &DiskIdentity,
     ) {
-        let (noted, admission) = (&mut self.noted, self.admission.as_mut());
+        let known = &mut self.known;
+        let admission = self.admission.as_mut();
         let may_found =
             |it: &&mut super::AdmissionAnswers| it.needs_all_founders && it.since != Instant::NEVER;
         let Some(admission) = admission.filter(may_found) else { return };
-        if !greeting.is_new || noted.get(&peer).is_none_or(|it| *it == greeting.directory) {
+        if !greeting.is_new || known.get(&peer).is_none_or(|it| *it == greeting.directory) {
             return;
         }
+        // The earlier response came from the old directory, which may have voted since.
         admission.answers.remove(&peer);
         let is_empty = |state: &PeerState| *state == PeerState::Empty;
         let may_have_voted = |id: &&MemberId| !admission.answers.get(*id).is_some_and(is_empty);
-        let voted_count_max = noted.keys().filter(may_have_voted).count();
+        let voted_count_max = known.keys().filter(may_have_voted).count();
         if admission.answers.values().all(is_empty)
             && voted_count_max < majority(cx.bootstrap.voters().len())
         {
-            noted.remove(&peer);
+            known.remove(&peer);
         }
     }
 }

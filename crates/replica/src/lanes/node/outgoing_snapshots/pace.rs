@@ -53,6 +53,7 @@ impl Pace {
             return None;
         }
         let (to, chunk) = self.waiting.pop_front()?;
+        // Unused time counts only up to a limit, so that a pause is not followed by a large burst.
         let idle_since = Instant(now.0.saturating_sub(nanoseconds(CATCH_UP_TIME_MAX)));
         let cost = (chunk.bytes.len() as u64).saturating_mul(NANOSECONDS) / self.rate;
         self.free_at = self.free_at.max(idle_since) + Duration::from_nanos(cost);

@@ -257,7 +257,8 @@ fn follower_that_discards_chunks_loses_its_transfer() {
 
 #[test]
 fn transfer_does_not_restart_while_its_first_chunk_may_arrive() {
-    let (mut transfers, later) = (in_transit(false), Instant::ZERO + RESEND_INTERVAL * 100);
+    let mut transfers = in_transit(false);
+    let later = Instant::ZERO + RESEND_INTERVAL * 100;
     assert!(!transfers.restart(C, position(9), later));
     transfers.on_taken(C, position(9), 0, later);
     assert!(transfers.restart(C, position(9), later));
@@ -274,7 +275,8 @@ fn chunks_are_paced() {
         for seq in 0..400 {
             pace.push(peers[seq % 2], chunk(seq as u64, size_bytes));
         }
-        let (begun, mut now) = (Instant(5_000_000_000), Instant(5_000_000_000));
+        let begun = Instant(5_000_000_000);
+        let mut now = Instant(5_000_000_000);
         let mut left = Vec::new();
         while now <= begun + Duration::from_secs(1) {
             while let Some((to, chunk)) = pace.pop(now) {

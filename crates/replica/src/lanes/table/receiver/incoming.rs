@@ -46,7 +46,8 @@ impl Incoming {
     pub(super) fn on_arrival(&mut self, seq: u64, at: Instant) {
         self.repeat_count =
             if seq == self.last_seq { self.repeat_count.saturating_add(1) } else { 0 };
-        (self.last_seq, self.received_at) = (seq, at);
+        self.last_seq = seq;
+        self.received_at = at;
     }
 
     /// Whether the sender will never send the next chunk. It retransmits only its oldest

@@ -75,7 +75,9 @@ impl Discard {
 
     /// Forgets the permission of a peer that needs help itself.
     pub(super) fn revoke(&mut self, peer: MemberId) {
-        self.request.iter_mut().for_each(|request| _ = request.grants.remove(&peer));
+        if let Some(request) = &mut self.request {
+            request.grants.remove(&peer);
+        }
     }
 
     /// The proof that a table with the entries up to `applied` may be discarded.
@@ -128,7 +130,9 @@ mod tests {
     #[test]
     fn permission_needs_current_grants_from_a_quorum() {
         let members = Members::new((1..=3).map(MemberId)).unwrap();
-        let (applied, now, expiry) = (Index(5), Instant(1), Instant(2));
+        let applied = Index(5);
+        let now = Instant(1);
+        let expiry = Instant(2);
         let request = Request { round: 7, applied, repeat_at: now, grants: BTreeMap::new() };
         let mut discard = Discard { request: Some(request) };
         for (peer, round) in [(2, 7), (2, 7), (3, 6), (4, 7)] {

@@ -49,8 +49,12 @@ impl Repair {
 
     pub(super) fn on_journal_insufficient(&mut self) -> Result<(), Fatal> {
         self.lost.is_journal_insufficient = true;
-        let unidentified = self.lost.unidentified.clone().filter(|_| self.is_load_pending);
-        unidentified.map_or(Ok(()), |damage| self.exit_without_copy(damage))
+        if self.is_load_pending
+            && let Some(damage) = self.lost.unidentified.clone()
+        {
+            return self.exit_without_copy(damage);
+        }
+        Ok(())
     }
 
     /// Fails if nothing can supply the record that the machine waits for.

@@ -40,7 +40,8 @@ impl Defragmentation {
     }
 
     pub(super) fn start(&mut self) {
-        (self.phase, self.refusal) = (Phase::Removing { upto: self.last_compaction }, None);
+        self.phase = Phase::Removing { upto: self.last_compaction };
+        self.refusal = None;
     }
 
     pub(super) fn is_merging_index(&self) -> bool {
@@ -78,7 +79,11 @@ impl Defragmentation {
             }
             Phase::Removing { .. } | Phase::Rewriting => return None,
         };
-        (self.phase, self.refusal) = (phase, self.refusal.take().or_else(|| result.err()));
+        self.phase = phase;
+        // Later phases may still free space, so continue, and report the first error at the end.
+        if self.refusal.is_none() {
+            self.refusal = result.err();
+        }
         index.is_defragmenting = self.is_merging_index();
         Some(())
     }

@@ -29,7 +29,8 @@ pub(super) struct IndexUpkeep {
 
 impl IndexUpkeep {
     pub(super) fn new(applied: Position) -> Self {
-        let (indexer, removing) = (Indexer::from_table(applied), RemovalQueue::from_table(applied));
+        let indexer = Indexer::from_table(applied);
+        let removing = RemovalQueue::from_table(applied);
         Self { indexer, removing, postponed: None, is_defragmenting: false }
     }
 
@@ -101,8 +102,9 @@ impl IndexUpkeep {
     ) -> IndexContext<'a> {
         // Dead entries count towards the quota, so they must go before they make puts fail.
         let dead_bytes_max =
-            storage.quota_left_bytes().filter(|_| !self.is_defragmenting).unwrap_or(0);
-        let (checkpointed, is_removing) = (storage.checkpointed(), !self.removing.is_empty());
+            if self.is_defragmenting { 0 } else { storage.quota_left_bytes().unwrap_or(0) };
+        let checkpointed = storage.checkpointed();
+        let is_removing = !self.removing.is_empty();
         IndexContext { now, checkpointed, is_removing, room_bytes, dead_bytes_max }
     }
 
@@ -200,7 +202,9 @@ fn room_bytes(storage: &Storage, work: IndexWork) -> u64 {
         IndexWork::Reclaim => for_puts.max(budget.available(Purpose::Reclaim) / 2),
         IndexWork::Optional => for_puts,
     };
-    let in_file =
-        budget.spare_pages_bytes(storage.table.file_space()).filter(|_| budget.has_free_pages);
+    if !budget.has_free_pages {
+        return on_disk;
+    }
+    let in_file = budget.spare_pages_bytes(storage.table.file_space());
     on_disk.saturating_add(in_file.unwrap_or(0))
 }

@@ -82,9 +82,10 @@ impl SegmentUpkeep {
         }
         let budget = storage.budget();
         let room_bytes = budget.available(Purpose::Reclaim);
-        let automatic = match budget.allows(Purpose::Optional) {
-            true => CleaningGoal::Sparse { dead_bytes_min: storage.options.rewrite_from_bytes },
-            false => CleaningGoal::Scarce,
+        let automatic = if budget.allows(Purpose::Optional) {
+            CleaningGoal::Sparse { dead_bytes_min: storage.options.rewrite_from_bytes }
+        } else {
+            CleaningGoal::Scarce
         };
         let goal = asked.unwrap_or(automatic);
         match storage.table.cleaning_bytes(goal) {
@@ -107,11 +108,13 @@ impl SegmentUpkeep {
                 storage.table.clean(goal, room_bytes, size_bytes)
             }
             SegmentTask::Answer { needed_bytes } => {
-                (self.asked, self.refusal) = (None, needed_bytes.map(no_space));
+                self.asked = None;
+                self.refusal = needed_bytes.map(no_space);
                 return Ok(());
             }
         };
         match result {
+            // The table is still usable, and this work can wait.
             Err(TableError::Damage(Damage::Disk(error))) if !storage.table.has_failed() => {
                 let refusal = self.asked.map(|_| error);
                 *self = Self { asked: None, refusal, not_before: now + RETRY_INTERVAL };
@@ -132,7 +135,8 @@ fn no_space(needed_bytes: u64) -> DiskError {
 /// Whether dead records accumulate in the segments faster than throttled cleaning reclaims
 /// them.
 pub(super) fn is_cleaning_behind(storage: &Storage) -> bool {
-    let (all, own) = (storage.table.space(), storage.table.file_space());
+    let all = storage.table.space();
+    let own = storage.table.file_space();
     let dead_bytes = all.free_bytes().saturating_sub(own.free_bytes());
     dead_bytes > all.in_use_bytes.saturating_mul(2).max(BACKLOG_BYTES_MIN)
 }

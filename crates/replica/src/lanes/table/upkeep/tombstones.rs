@@ -42,7 +42,8 @@ impl TombstoneUpkeep {
         size_bytes: usize,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        let (table, budget) = (&storage.table, &mut WorkBudget::of_bytes(size_bytes));
+        let table = &storage.table;
+        let budget = &mut WorkBudget::of_bytes(size_bytes);
         let space_of = |key: &[u8], size_bytes| table.record_space(key, size_bytes);
         match self.measurement.measure(&table.reader().view()?, &space_of, budget) {
             // The table has noted the damaged record for repair.
@@ -54,9 +55,10 @@ impl TombstoneUpkeep {
         if self.is_measured {
             // Once the records are in segments, the table's file holds little but the index.
             let has_only_index = table.has_segments() && !table.is_migrating();
-            let index_bytes = match has_only_index {
-                true => table.file_space().in_use_bytes,
-                false => index.indexer().status().size_bytes,
+            let index_bytes = if has_only_index {
+                table.file_space().in_use_bytes
+            } else {
+                index.indexer().status().size_bytes
             };
             storage.tombstones_bytes = self.measurement.size_bytes(index_bytes);
             storage.report_space(out);

@@ -1,0 +1,203 @@
+//! Checks that a lease lives as long as every response has promised, and then expires.
+//!
+//! An acknowledged grant or keep-alive promises the whole TTL from the moment at which the request
+//! reached a server. That time is real time while all clocks respect `clock-drift-max`. Otherwise
+//! it is the time of the fastest clock, because any server may lead.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Index, Instant, LeaseId, MemberId, Ticket};
+use kvraft_kv::Response;
+use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
+
+use crate::{
+    checks::exemptions,
+    clock::{Clock, RATE_PPM},
+    types::{Check, Violation},
+    world::{Findings, Notice, Observer, Stage, World},
+};
+
+/// The time that an abandoned lease may outlive its TTL once all servers are repaired: grants may
+/// still be in flight, and a new leader restarts the TTL.
+const LATE_MAX: Duration = Duration::from_secs(19);
+
+/// The extra time for periods without a leader, in election timeouts.
+const LATE_ELECTION_TIMEOUTS: u32 = 30;
+
+/// One lease, from its grant to its end. Its id may be reused afterwards.
+#[derive(Clone, Copy, Debug)]
+struct Life {
+    lease: LeaseId,
+    ttl: Duration,
+    promised_until: Instant,
+    expired_at: Option<Instant>,
+}
+
+/// A pending grant or keep-alive.
+#[derive(Debug)]
+struct Asked {
+    at: Instant,
+    /// The lease of a keep-alive, and the index of that id's latest grant on arrival.
+    renewed: Option<(LeaseId, Option<Index>)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct LeaseTimes {
+    clock: Clock,
+    asked: BTreeMap<(MemberId, Ticket), Asked>,
+    /// All leases, by the index of their grant.
+    lives: BTreeMap<Index, Life>,
+    latest_grants: BTreeMap<LeaseId, Index>,
+    repaired_at: Option<Instant>,
+}
+
+impl Default for LeaseTimes {
+    fn default() -> Self {
+        let (asked, lives, latest_grants) = Default::default();
+        Self { clock: Clock::new(0), asked, lives, latest_grants, repaired_at: None }
+    }
+}
+
+impl Observer for LeaseTimes {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        let checked = match *notice {
+            Notice::ClockRateChanged => return self.follow_fastest_clock(world, out),
+            Notice::Request { id, ticket, request, .. } => {
+                let renewed = match *request {
+                    ClientRequest::Propose(_) => None,
+                    ClientRequest::Lease(LeaseRequest { lease, renew: true }) => {
+                        Some((lease, self.latest_grants.get(&lease).copied()))
+                    }
+                    _ => return,
+                };
+                self.asked
+                    .insert((id, ticket), Asked { at: self.clock.monotonic(world.now), renewed });
+                return;
+            }
+            Notice::Reply(id, reply) => self.on_reply(world, id, reply, out),
+            Notice::Committed(index) => self.on_committed(world, index, out),
+            Notice::Stage(Stage::Recovery) => return self.repaired_at = Some(world.now),
+            _ => return,
+        };
+        out.record(checked.map_err(|detail| Violation::new(Check::LeaseLivesItsTime, detail)));
+    }
+
+    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+        let is_due =
+            world.stage >= Stage::Recovery && !world.ledger.model.newest().leases.is_empty();
+        is_due.then_some((Check::Convergence, "leases without keep-alives do not expire"))
+    }
+
+    fn time_needed(&self, world: &World) -> Duration {
+        let ttls = world.ledger.model.newest().leases.values().map(|it| it.ttl_s.unsigned_abs());
+        Duration::from_secs(2 * ttls.max().filter(|_| world.stage >= Stage::Recovery).unwrap_or(0))
+    }
+}
+
+impl LeaseTimes {
+    fn follow_fastest_clock(&mut self, world: &World, out: &mut Findings) {
+        let fastest =
+            world.servers.values().map(|it| it.clock.rate_ppm()).max().unwrap_or(RATE_PPM);
+        let is_tolerated = fastest <= RATE_PPM + u64::from(world.config.clock_drift_ppm_max());
+        out.counts.add(exemptions::FAST_CLOCK, u64::from(!is_tolerated));
+        self.clock.set_rate(world.now, if is_tolerated { RATE_PPM } else { fastest });
+    }
+
+    fn on_committed(
+        &mut self,
+        world: &World,
+        index: Index,
+        out: &mut Findings,
+    ) -> Result<(), String> {
+        let model = &world.ledger.model;
+        match model.effect(index).map(|effect| &effect.result) {
+            Some(&Ok(Response::LeaseGranted { lease, ttl_s, .. })) => {
+                let ttl = Duration::from_secs(ttl_s.unsigned_abs());
+                self.lives.insert(
+                    index,
+                    Life { lease, ttl, promised_until: Instant::ZERO, expired_at: None },
+                );
+                self.latest_grants.insert(lease, index);
+            }
+            Some(Ok(Response::LeasesTended { .. })) => {
+                let (before, after) =
+                    (model.at(Index(index.0 - 1)).expect("it is committed"), model.newest());
+                out.sometimes.leased_keys_ended += before.key_count - after.key_count;
+                for (_, lease) in
+                    before.leases.iter().filter(|(id, _)| !after.leases.contains_key(id))
+                {
+                    out.sometimes.leases_ended += 1;
+                    self.on_expired(world, lease.granted)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_expired(&mut self, world: &World, granted: Index) -> Result<(), String> {
+        let life = self.lives.get_mut(&granted).expect("every grant is recorded");
+        life.expired_at = Some(self.clock.monotonic(world.now));
+        let allowed = life.ttl + LATE_MAX + world.config.election_timeout * LATE_ELECTION_TIMEOUTS;
+        if let Some(late) = self.repaired_at.and_then(|at| world.now.since(at).checked_sub(allowed))
+        {
+            return Err(format!("lease {} expired {late:?} too late", life.lease));
+        }
+        life.check_expiry()
+    }
+
+    fn on_reply(
+        &mut self,
+        world: &World,
+        id: MemberId,
+        reply: &Reply,
+        out: &mut Findings,
+    ) -> Result<(), String> {
+        let Some(Asked { at, renewed }) = self.asked.remove(&(id, reply.ticket)) else {
+            return Ok(());
+        };
+        let (granted, is_alive) = match (&reply.outcome, renewed) {
+            (Outcome::Done(Ok(Response::LeaseGranted { .. })), _) => (reply.index, true),
+            // After another grant of the same id, the response may concern either lease.
+            (Outcome::Lease(time), Some((lease, Some(granted))))
+                if self.latest_grants[&lease] == granted =>
+            {
+                (granted, time.is_some())
+            }
+            _ => return Ok(()),
+        };
+        let Some(life) = self.lives.get_mut(&granted) else { return Ok(()) };
+        if is_alive {
+            life.promised_until = life.promised_until.max(at + life.ttl);
+            out.sometimes.locks_kept += u64::from(renewed.is_some());
+        }
+        life.check_expiry()?;
+        let (lease, now) = (life.lease, self.clock.monotonic(world.now));
+        let left = life.promised_until.max(now).since(now);
+        let logged =
+            world.ledger.model.newest().leases.get(&lease).filter(|it| it.granted == granted);
+        match logged {
+            Some(_) if !is_alive && !left.is_zero() => {
+                Err(format!("server {id} reports lease {lease} as expired, {left:?} too early"))
+            }
+            // A new leader restarts the lease from the logged time. Few runs change leader at the
+            // moment that would expose a shortfall.
+            Some(logged) if u128::from(logged.left_ms) < left.as_millis() => Err(format!(
+                "lease {lease} is promised for {left:?} more, but the log records a remaining TTL \
+                 of only {} ms",
+                logged.left_ms
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Life {
+    fn check_expiry(&self) -> Result<(), String> {
+        let Some(at) = self.expired_at.filter(|at| *at < self.promised_until) else {
+            return Ok(());
+        };
+        let (lease, early) = (self.lease, self.promised_until.since(at));
+        Err(format!("lease {lease} expired {early:?} earlier than a response has promised"))
+    }
+}

@@ -1,0 +1,135 @@
+//! Compares the backups of running servers with the model.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvraft_backup::{BackupError, BackupMembers, stream_backup};
+use kvraft_base::{Damage, Disk as _, Index, MemberId, Revision};
+use kvraft_kv::{Kv, Metadata, Permission};
+use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_store::{Table, TableView};
+
+use crate::{
+    checks::{exemptions, storage::contents, trials::backups::restore_file},
+    types::Check,
+    world::{Findings, Notice, Observer, World, initial_members},
+};
+
+const DOWNLOADED: &str = "snapshot downloaded";
+const MIRRORED: &str = "metadata mirrored";
+pub(crate) const COUNTERS: &[&str] = &[DOWNLOADED, MIRRORED];
+
+/// Reports a view that a server opened for a snapshot some time ago, at the checkpoint `index`.
+pub(crate) struct Downloading {
+    pub(crate) id: MemberId,
+    pub(crate) index: Index,
+    pub(crate) view: Result<TableView, Damage>,
+    /// Whether the server had read a damaged record when it opened the view.
+    pub(crate) had_bad_record: bool,
+}
+
+/// Reports a client's copy of the metadata after the entry at `index`.
+#[derive(Debug, Default)]
+pub(crate) struct Mirrored {
+    pub(crate) index: Index,
+    pub(crate) revision: Revision,
+    pub(crate) metadata: Metadata,
+}
+
+pub(crate) struct OnlineBackups;
+
+impl Observer for OnlineBackups {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        if let Some(it) = notice.report::<Downloading>()
+            && let Err(detail) = it.check(world, out)
+        {
+            out.fail(
+                Check::BackupIsWhole,
+                format!("the snapshot of server {} at {} {detail}", it.id, it.index),
+            );
+        }
+        if let Some(it) = notice.report::<Mirrored>()
+            && let Err(detail) = it.check(world, out)
+        {
+            out.fail(Check::BackupIsWhole, format!("the metadata at {} {detail}", it.index));
+        }
+    }
+}
+
+impl Downloading {
+    fn check(&self, world: &World, out: &mut Findings) -> Result<(), String> {
+        let (model, server) = (&world.ledger.model, &world.servers[&self.id]);
+        let has_read_damage = || {
+            self.had_bad_record || server.disk.has_incident(|it| it.is_current && it.is_bad_read())
+        };
+        let (kv, table) = match self.restore(&SimDisk::new("restored", DiskCosts::FREE)) {
+            Ok(restored) => restored,
+            Err(_) if exemptions::exempt_if_unrepaired(server, &server.disk, out) => return Ok(()),
+            // A repair does not reach a view that is already open.
+            Err(_) if out.counts.add_if(exemptions::UNREPAIRED_DISK, has_read_damage()) => {
+                return Ok(());
+            }
+            Err(error) => return Err(format!("fails: {error}")),
+        };
+        out.counts.add(DOWNLOADED, 1);
+        contents::compare(
+            &kv,
+            &table.reader(),
+            model,
+            model.at(self.index).ok_or("is uncommitted")?,
+        )
+    }
+
+    fn restore(&self, to: &SimDisk) -> Result<(Kv, Table), BackupError> {
+        let members = BackupMembers {
+            members: initial_members(1),
+            peer_scheme: "http",
+            client_scheme: "http",
+        };
+        let mut bytes = Vec::new();
+        let mut receive = |piece: &[u8], _| {
+            bytes.extend_from_slice(piece);
+            true
+        };
+        stream_backup(
+            self.view.as_ref().map_err(Clone::clone)?,
+            &members,
+            &mut receive,
+            &mut |_| true,
+        )?;
+        let file = SimDisk::new("backup", DiskCosts::FREE).create("file")?;
+        file.write_at(0, &bytes)?;
+        restore_file(&*file, to)
+    }
+}
+
+impl Mirrored {
+    fn check(&self, world: &World, out: &mut Findings) -> Result<(), String> {
+        let state = world.ledger.model.at(self.index).ok_or("is uncommitted")?;
+        let accounts = self.metadata.accounts().map_err(|error| format!("is invalid: {error}"))?;
+        let users = accounts.users.into_iter().map(|(name, _, it)| (name, BTreeSet::from_iter(it)));
+        let grant = |Permission { kind, key, range_end }| ((key, range_end), kind);
+        let roles = accounts
+            .roles
+            .into_iter()
+            .map(|(name, it)| (name, it.into_iter().map(grant).collect()));
+        let leases: BTreeMap<_, _> = state.leases.iter().map(|(id, it)| (*id, it.ttl_s)).collect();
+        let found = (
+            self.revision.0,
+            self.metadata.leases(),
+            self.metadata.auth_status().ok(),
+            &users.collect(),
+            &roles.collect(),
+        );
+        let expected = (
+            state.revision,
+            &leases,
+            Some(state.accounts.status()),
+            &state.accounts.users,
+            &state.accounts.roles,
+        );
+        match out.counts.add_if(MIRRORED, found == expected) {
+            true => Ok(()),
+            false => Err(format!("arrives {}", contents::contrast(&found, &expected))),
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! Compares every response of every server with the model, as the server sends it.
+//!
+//! Invariants:
+//! - a write gets the model's result for its entry. It is in the log at most once, and never if it
+//!   was reported as failed;
+//! - a read gets the model's answer at the index that the server names. For a linearizable read,
+//!   that answer reflects everything that was committed when the request arrived.
+
+use std::{collections::BTreeMap, fmt::Debug};
+
+use kvraft_base::{EntryKind, Index, Instant, MemberId, Ticket};
+use kvraft_history::OpName;
+use kvraft_kv::{
+    AlarmKind, Answer, Command, LeaseTime, Query, RESULT_SIZE_BYTES_MAX, Request, RequestError,
+    Response, ResponseOp,
+};
+use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
+
+use super::history::{check_order, describe_named};
+use crate::{
+    checks::{liveness::progress::round_time, storage::contents::contrast},
+    model::{Effect, WriteResult},
+    trace::brief,
+    types::Check,
+    world::{DEFERRED, Findings, Notice, Observer, Stage, World},
+};
+
+const NAME: &str = "responses-match-the-model";
+
+const CHECKED: &str = "response compared with the model";
+const NESTED: &str = "nested transaction executed";
+const REVOKED: &str = "lease revoked";
+const ALARMED: &str = "request refused under an alarm";
+const OVER_QUOTA: &str = "request refused for a prefix quota";
+const OVER_LIMIT: &str = "request refused for its operations";
+const DELETION_LIMITED: &str = "deletion refused for want of room";
+pub(crate) const COUNTERS: &[&str] =
+    &[CHECKED, DEFERRED, NESTED, REVOKED, ALARMED, OVER_QUOTA, OVER_LIMIT, DELETION_LIMITED];
+
+/// The bytes that a pair adds to a page besides its encoding.
+const PAIR_OVERHEAD_BYTES: usize = 128;
+
+/// A request that has reached a server.
+#[derive(Debug)]
+struct Received {
+    request: ClientRequest,
+    operation: Option<OpName>,
+    /// The end of the committed log on arrival.
+    floor: Index,
+    /// The request's entry, once it is committed.
+    entry: Option<Index>,
+    is_answered: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Responses {
+    received: BTreeMap<(MemberId, Ticket), Received>,
+    /// The index at which each operation of the history took effect.
+    executed: BTreeMap<OpName, Index>,
+    /// The first wrong read of the history, and the time at which its client has the response. Only
+    /// then can the history show which write it has missed.
+    wrong_read: Option<(OpName, String, Instant)>,
+}
+
+impl Observer for Responses {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Request { id, ticket, request, operation } => {
+                let (request, floor) = (request.clone(), world.ledger.end());
+                let received =
+                    Received { request, operation, floor, entry: None, is_answered: false };
+                self.received.insert((id, ticket), received);
+            }
+            Notice::Committed(index) => self.on_committed(world, index, out),
+            Notice::Tick | Notice::Stage(Stage::Verdict) => {
+                let is_due = |(.., at): &mut (_, _, Instant)| {
+                    *at <= world.now || world.stage == Stage::Verdict
+                };
+                if let Some((name, detail, _)) = self.wrong_read.take_if(is_due) {
+                    check_order(&world.history, out);
+                    out.blame(Check::Linearizable, detail, [name]);
+                }
+            }
+            // An unknown outcome may be followed by a definite one, because `Node` and
+            // `MachineLane` respond independently.
+            Notice::Reply(_, Reply { outcome: Outcome::Unknown(_), .. }) => {}
+            Notice::Reply(id, reply) if world.stage < Stage::Divergence => {
+                self.on_reply(world, id, reply, out)
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Responses {
+    fn on_committed(&mut self, world: &World, index: Index, out: &mut Findings) {
+        let Some(effect) = world.ledger.model.effect(index) else {
+            if world.ledger.committed_entry(index).is_some_and(|it| it.kind == EntryKind::Command) {
+                out.fail(Check::Recovery, format!("cannot decode entry {index}"));
+            }
+            return;
+        };
+        count(effect, out);
+        let Command { origin, request, .. } = &effect.command;
+        let received = self.received.get_mut(&(origin.member, origin.ticket));
+        let is_sent = |it: &&mut Received| match &it.request {
+            ClientRequest::Propose(sent) => {
+                Command::decode(sent.clone()).is_ok_and(|it| it.request == *request)
+            }
+            _ => false,
+        };
+        let Some(received) = received.filter(is_sent) else {
+            let is_of_leader = match request {
+                Request::RaiseVersion { .. }
+                | Request::TendLeases { .. }
+                | Request::SetLimits(_) => true,
+                Request::SetAlarm { alarm, .. } => {
+                    alarm.kind == AlarmKind::Corrupt && world.stage >= Stage::Divergence
+                }
+                _ => false,
+            };
+            if !is_of_leader {
+                out.fail(
+                    Check::Linearizable,
+                    format!("entry {index} has {origin:?}, but no client sent it"),
+                );
+            }
+            return;
+        };
+        let (name, what) = (received.operation, || describe(world, received.operation, request));
+        if let Some(first) = received.entry {
+            let detail =
+                format!("one attempt of {} is in the log at {first} and at {index}", what());
+            out.blame(Check::ExactlyOnce, detail, name);
+        } else if received.is_answered {
+            let detail = format!(
+                "{}: an attempt was reported as failed, but is committed at {index}",
+                what()
+            );
+            out.blame(Check::FailedIsHonest, detail, name);
+        } else if let Some(name) = name.filter(|_| effect.writes_keys())
+            && let Some(first) = self.executed.insert(name, index)
+        {
+            out.blame(
+                Check::ExactlyOnce,
+                format!("{} was applied at {first} and again at {index}", what()),
+                [name],
+            );
+        }
+        received.entry = Some(index);
+    }
+
+    fn on_reply(&mut self, world: &World, id: MemberId, reply: &Reply, out: &mut Findings) {
+        let Some(received) = self.received.get_mut(&(id, reply.ticket)) else {
+            return out.fail(
+                Check::ExactlyOnce,
+                format!("server {id} responds to no request: {}", brief(reply)),
+            );
+        };
+        if std::mem::replace(&mut received.is_answered, true) {
+            return out.fail(
+                Check::ExactlyOnce,
+                format!("server {id} responded twice to ticket {}", reply.ticket),
+            );
+        }
+        let effect = received.entry.and_then(|index| world.ledger.model.effect(index));
+        let checked = match (&reply.outcome, &received.request, effect) {
+            (Outcome::Done(result), _, Some(effect)) => {
+                check_write(world, received, effect, result)
+            }
+            (Outcome::Done(result), _, None) => Err((
+                Check::Linearizable,
+                format!("acknowledges an uncommitted write: {}", brief(result)),
+            )),
+            (Outcome::Failed(failure), _, Some(effect)) => {
+                let what = describe(world, received.operation, &effect.command.request);
+                Err((
+                    Check::FailedIsHonest,
+                    format!("reports {what} as failed, but it is committed: {failure}"),
+                ))
+            }
+            (Outcome::Answered(answer), ClientRequest::Query { query, linearizable }, _) => {
+                let floor = if *linearizable { received.floor } else { Index::ZERO };
+                check_read(world, received.operation, query, (floor, reply.index), answer)
+            }
+            (Outcome::Lease(time), ClientRequest::Lease(request), _) => {
+                check_lease(world, received.floor, *request, *time)
+            }
+            _ => return,
+        };
+        out.counts.add(CHECKED, 1);
+        if let Outcome::Done(Err(error)) | Outcome::Answered(Err(error)) = &reply.outcome {
+            out.sometimes.denied += u64::from(is_denial(error));
+        }
+        let Err((check, detail)) = checked else { return };
+        let detail = format!("{NAME}: server {id} {detail}");
+        match (check, received.operation, &reply.outcome) {
+            (Check::Linearizable, Some(name), Outcome::Answered(_)) => {
+                self.wrong_read
+                    .get_or_insert_with(|| (name, detail, world.now + round_time(world)));
+            }
+            _ => out.blame(check, detail, received.operation),
+        }
+    }
+}
+
+fn count(effect: &Effect, out: &mut Findings) {
+    out.sometimes.duplicates += u64::from(effect.is_duplicate);
+    out.sometimes.expired += u64::from(effect.result == Err(RequestError::SessionUnknown));
+    let is_nested = |it: &ResponseOp| matches!(it, ResponseOp::Txn(_));
+    let counter = match &effect.result {
+        Ok(Response::Txn(txn)) if txn.responses.iter().any(is_nested) => NESTED,
+        Ok(Response::LeaseRevoked { .. }) => REVOKED,
+        Err(RequestError::NoSpace | RequestError::Corrupt) => ALARMED,
+        Err(RequestError::QuotaExceeded { .. }) => OVER_QUOTA,
+        Err(RequestError::TooManyOps) => OVER_LIMIT,
+        Err(RequestError::NoSpaceToDelete) => DELETION_LIMITED,
+        _ => return,
+    };
+    out.counts.add(counter, 1);
+}
+
+fn describe(world: &World, name: Option<OpName>, request: &impl Debug) -> String {
+    name.map_or_else(|| brief(request), |name| describe_named(&world.history, name))
+}
+
+/// A violated check, and what the server did.
+type Mismatch = (Check, String);
+
+fn check_write(
+    world: &World,
+    received: &Received,
+    effect: &Effect,
+    found: &WriteResult,
+) -> Result<(), Mismatch> {
+    let (expected, request) = (&effect.result, &effect.command.request);
+    let is_right = match (found, expected) {
+        // The model does not predict which part of a deletion would fit.
+        (
+            Err(RequestError::DeletionTooLarge { .. } | RequestError::RevocationTooLarge { .. }),
+            Err(RequestError::NoSpaceToDelete),
+        ) => true,
+        // A session does not store a very large result.
+        (Err(RequestError::ResultDropped { .. }), Ok(response)) => {
+            effect.is_duplicate && format!("{response:?}").len() > RESULT_SIZE_BYTES_MAX
+        }
+        _ => found == expected,
+    };
+    if is_right {
+        return Ok(());
+    }
+    let errors = [found.as_ref().err(), expected.as_ref().err()];
+    let check = match request {
+        _ if effect.is_duplicate => Check::ExactlyOnce,
+        Request::GrantLease { .. } | Request::RevokeLease { .. } => {
+            nearest(errors, Check::LeaseLivesItsTime)
+        }
+        Request::Auth(_) => Check::RightsHold,
+        _ => nearest(errors, Check::Linearizable),
+    };
+    let (what, index) =
+        (describe(world, received.operation, request), received.entry.unwrap_or_default());
+    Err((check, format!("answers {what} at index {index} {}", contrast(found, expected))))
+}
+
+/// Checks a read that was served at `index`, and must reflect the entries up to `floor`.
+fn check_read(
+    world: &World,
+    name: Option<OpName>,
+    query: &Query,
+    (floor, index): (Index, Index),
+    found: &Result<Answer, RequestError>,
+) -> Result<(), Mismatch> {
+    let (model, what) = (&world.ledger.model, || describe(world, name, query));
+    // Deferred pairs are checked as a part of their response.
+    if matches!(query, Query::OnBehalfOf { query, .. } if matches!(**query, Query::Pairs(_))) {
+        return Ok(());
+    }
+    let Some(state) = model.at(index) else {
+        return Err((
+            Check::Linearizable,
+            format!("serves {} at the uncommitted index {index}", what()),
+        ));
+    };
+    if index < floor
+        && model.at(floor).is_some_and(|it| model.answer(it, query) != model.answer(state, query))
+    {
+        let detail = format!(
+            "serves {} at index {index}, although {floor} was committed before it arrived",
+            what()
+        );
+        return Err((Check::Linearizable, detail));
+    }
+    let mut expected = model.answer(state, query);
+    if let (Query::OnBehalfOf { query, .. }, Ok(Answer::Range(found)), Ok(Answer::Range(all))) =
+        (query, found, &mut expected)
+        && matches!(**query, Query::RangePage(_))
+    {
+        // A page counts only the keys that it visits, and also ends at a size in bytes.
+        all.count = found.count;
+        let size_bytes: usize =
+            found.kvs.iter().map(|it| PAIR_OVERHEAD_BYTES + it.encode().len()).sum();
+        if size_bytes >= world.open_options(MemberId(1), 0).machine.reads.page_size_bytes {
+            all.kvs.truncate(found.kvs.len());
+            all.more = true;
+        }
+    }
+    if let (Ok(Answer::Metadata(found)), Ok(Answer::Metadata(expected))) = (found, &mut expected) {
+        (expected.index, expected.content) = (index, found.content.clone());
+    }
+    if *found == expected {
+        return Ok(());
+    }
+    let check = nearest([found.as_ref().err(), expected.as_ref().err()], Check::Linearizable);
+    Err((check, format!("answers {} at index {index} {}", what(), contrast(found, &expected))))
+}
+
+/// Checks that a lease had the reported TTL at some index from `floor` on. A keep-alive may fail for
+/// a lease that is about to expire, so `LeaseTimes` checks those failures.
+fn check_lease(
+    world: &World,
+    floor: Index,
+    request: LeaseRequest,
+    found: Option<LeaseTime>,
+) -> Result<(), Mismatch> {
+    let states =
+        (floor.0..=world.ledger.end().0).filter_map(|index| world.ledger.model.at(Index(index)));
+    let mut ttls_s = states.map(|state| state.leases.get(&request.lease).map(|it| it.ttl_s));
+    if (request.renew && found.is_none()) || ttls_s.any(|it| it == found.map(|time| time.ttl_s)) {
+        return Ok(());
+    }
+    Err((
+        Check::LeaseLivesItsTime,
+        format!("answers {request:?} with {found:?}, which matches no state since index {floor}"),
+    ))
+}
+
+/// The check that a difference in these errors violates.
+fn nearest(errors: [Option<&RequestError>; 2], otherwise: Check) -> Check {
+    let of_error = |error: &RequestError| match error {
+        _ if is_denial(error) => Some(Check::RightsHold),
+        RequestError::QuotaExceeded { .. } => Some(Check::QuotasHold),
+        RequestError::SessionUnknown | RequestError::OpAcknowledged { .. } => {
+            Some(Check::ExactlyOnce)
+        }
+        _ => None,
+    };
+    errors.into_iter().flatten().find_map(of_error).unwrap_or(otherwise)
+}
+
+/// Whether the error is an authentication or permission failure.
+fn is_denial(error: &RequestError) -> bool {
+    use RequestError as E;
+    matches!(error, E::PermissionDenied | E::UserEmpty | E::UserNotFound | E::AuthRevisionOld)
+}

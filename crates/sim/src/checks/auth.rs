@@ -1,0 +1,5 @@
+//! Checks of authentication and permissions.
+
+pub(super) mod permissions;
+pub(super) mod root_setup;
+pub(super) mod tokens;

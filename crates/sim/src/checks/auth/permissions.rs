@@ -1,0 +1,71 @@
+//! Checks that a server whose permissions are known ignores no restriction that has reached it.
+
+use kvraft_base::{EntryKind, Index, MemberId, Members};
+
+use crate::{
+    model::State,
+    types::Check,
+    world::{Findings, Lifecycle, Notice, Observer, World},
+};
+
+const KNOWN_LOCALLY: &str = "permissions known without a leader";
+pub(crate) const COUNTERS: &[&str] = &[KNOWN_LOCALLY];
+
+pub(crate) struct KnownPermissions;
+
+impl Observer for KnownPermissions {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        let (Notice::KnownLocally(id) | Notice::Admitted(id)) = *notice else { return };
+        // The ledger does not follow a process that has started on an empty disk.
+        let is_in_use = world.servers[&id].lifecycle == Lifecycle::InUse;
+        let Some(lanes) = world.servers.lanes(id).filter(|_| is_in_use) else { return };
+        let (ledger, applied) = (&world.ledger, lanes.machine.kv().applied().index);
+        let is_local = matches!(notice, Notice::KnownLocally(_));
+        let newest = if is_local {
+            out.counts.add(KNOWN_LOCALLY, 1);
+            let mut unapplied = ledger.entries_after(id, applied);
+            unapplied.find(|entry| ledger.is_committed_at(entry.position())).map(|it| it.index)
+        } else {
+            Some(lanes.node.raft().hard_state().commit).filter(|commit| *commit > applied)
+        };
+        let newest = newest.and_then(|index| ledger.model.at(index));
+        let states = ledger.model.at(applied).zip(newest);
+        let problem = if is_local && applied < addition(world, id) {
+            "the state is older than its addition to the cluster"
+        } else if states.is_some_and(|(own, newest)| !keeps_access(own, newest)) {
+            "a committed entry in its log restricts them"
+        } else {
+            return;
+        };
+        let detail = format!("server {id} uses the permissions at index {applied}, but {problem}");
+        out.fail_named(Check::RightsHold, "unknown-permissions-deny", &detail);
+    }
+}
+
+/// The index of the entry that added a member. 0 for an initial member.
+fn addition(world: &World, id: MemberId) -> Index {
+    if id.0 <= world.config.servers {
+        return Index::ZERO;
+    }
+    let mut changes = world.ledger.agreed().iter().filter(|it| it.kind == EntryKind::Config);
+    let adding =
+        changes.find(|it| Members::decode(it.payload.clone()).is_ok_and(|it| it.contains(id)));
+    adding.map_or(Index(u64::MAX), |entry| entry.index)
+}
+
+/// Whether every password, role and permission of `before` is still valid `after`.
+fn keeps_access(before: &State, after: &State) -> bool {
+    let (before, after) = (&before.accounts, &after.accounts);
+    if !before.is_enabled() || !after.is_enabled() {
+        return !after.is_enabled();
+    }
+    let keeps_users = before.users.iter().all(|(name, roles)| {
+        after.users.get(name).is_some_and(|kept| kept.is_superset(roles))
+            && after.passwords.get(name) == before.passwords.get(name)
+    });
+    let keeps_roles = before.roles.iter().all(|(name, grants)| {
+        let kept = after.roles.get(name);
+        grants.iter().all(|(keys, kind)| kept.and_then(|it| it.get(keys)) == Some(kind))
+    });
+    keeps_users && keeps_roles
+}

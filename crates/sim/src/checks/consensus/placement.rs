@@ -1,0 +1,112 @@
+//! Checks leader priorities: the preferred voter leads in the end, and priorities cause few
+//! elections on the way.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Instant, MemberId};
+use kvraft_raft::Event as RaftEvent;
+
+use crate::{
+    checks::exemptions,
+    types::Check,
+    world::{Findings, Notice, Observer, Stage, World},
+};
+
+/// The minimum wait before a server transfers leadership to the same voter a second time, in
+/// election timeouts. The wait doubles with each further transfer.
+const SECOND_WAIT_ELECTION_TIMEOUTS: u32 = 4;
+
+/// The upper limit of the backoff between leadership transfers to one voter, in election timeouts.
+const WAIT_ELECTION_TIMEOUTS_MAX: u32 = 128;
+
+/// The backoff between leadership transfers resets after this many election timeouts without one.
+const RESET_ELECTION_TIMEOUTS: u32 = 600;
+
+/// Maps (leader, its incarnation, target voter) to the minimum wait before the next leadership
+/// transfer, in election timeouts, and the leader's local time of the last transfer.
+#[derive(Debug, Default)]
+pub(crate) struct Placement(BTreeMap<(MemberId, u64, MemberId), (u32, Instant)>);
+
+impl Observer for Placement {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Raft(id, RaftEvent::HigherPriorityFound { peer, .. }) => {
+                self.on_transfer(world, id, *peer, out)
+            }
+            Notice::Stage(Stage::Cleanup | Stage::Idle) => {
+                let is_excused = preferred_voters(world).any(|id| is_low_on_space(world, id));
+                out.counts.add_if(exemptions::LOW_DISK, is_excused);
+                out.counts.add_if(exemptions::BREAKING_CONNECTIONS, is_misplaced(world));
+            }
+            _ => {}
+        }
+    }
+
+    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+        // Corrupt frames keep closing connections, so a voter may never stay ready long enough.
+        let is_due =
+            is_checked(world.stage) && world.config.network.corrupt_ppm == 0 && is_misplaced(world);
+        is_due.then_some((
+            Check::PreferredVoterLeads,
+            "a voter has a higher priority than the leader",
+        ))
+    }
+
+    fn time_needed(&self, world: &World) -> Duration {
+        // Allow for three leadership transfers: one may go to a voter of intermediate priority, and
+        // one may fail, before the last reaches the preferred voter.
+        let is_used = is_checked(world.stage) && !world.config.leader_priorities.is_empty();
+        world.config.election_timeout * if is_used { WAIT_ELECTION_TIMEOUTS_MAX * 3 } else { 0 }
+    }
+}
+
+/// A voter that is short of space during recovery must take over once space has been freed.
+fn is_checked(stage: Stage) -> bool {
+    matches!(stage, Stage::Recovery | Stage::Service)
+}
+
+/// Whether a server reports low space and its simulated disk has a capacity limit.
+pub(crate) fn is_low_on_space(world: &World, id: MemberId) -> bool {
+    world.servers.lanes(id).is_some_and(|it| it.node.is_disk_low())
+        && world.servers[&id].disk.trouble().is_bounded
+}
+
+/// The voters whose priority exceeds the leader's.
+fn preferred_voters(world: &World) -> impl Iterator<Item = MemberId> {
+    let own = world.leader().map(|id| world.config.leader_priority(id));
+    let voters = world.ledger.committed_members().1.voters().to_vec();
+    voters.into_iter().filter(move |id| {
+        !world.is_lost(*id) && own.is_some_and(|own| world.config.leader_priority(*id) > own)
+    })
+}
+
+fn is_misplaced(world: &World) -> bool {
+    preferred_voters(world).any(|id| !is_low_on_space(world, id))
+}
+
+impl Placement {
+    fn on_transfer(&mut self, world: &World, id: MemberId, to: MemberId, out: &mut Findings) {
+        out.sometimes.priority_transfers += 1;
+        let (own, other) = (world.config.leader_priority(id), world.config.leader_priority(to));
+        if other <= own {
+            let detail = format!("leader {id} with priority {own} yields to {to} with {other}");
+            out.fail(Check::PrioritiesAreStable, detail);
+        }
+        let (key, now) = ((id, world.servers[&id].incarnation, to), world.local_time(id));
+        let last = self.0.get(&key).map(|(wait, at)| (*wait, now.since(*at)));
+        let (mut next, timeout) = (SECOND_WAIT_ELECTION_TIMEOUTS, world.config.election_timeout);
+        if let Some((wait, gap)) = last.filter(|(_, gap)| *gap < timeout * RESET_ELECTION_TIMEOUTS)
+        {
+            out.sometimes.priority_transfers_repeated += 1;
+            next = (wait * 2).min(WAIT_ELECTION_TIMEOUTS_MAX);
+            if gap < timeout * wait {
+                let detail = format!(
+                    "leader {id} yields to {to} again after {gap:?}, but must wait for {wait} \
+                     election timeouts"
+                );
+                out.fail(Check::PrioritiesAreStable, detail);
+            }
+        }
+        self.0.insert(key, (next, now));
+    }
+}

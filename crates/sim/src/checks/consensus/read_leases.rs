@@ -1,0 +1,71 @@
+//! Checks that no leader holds a read lease when a later term commits an entry.
+//!
+//! A slightly too long lease gives a stale read only if a write and a read of the same key fall into
+//! the overlap. The violation is reported at the end of the run, so that an actual stale read takes
+//! precedence.
+//!
+//! Not covered: plans whose clocks drift by more than the lease tolerates.
+
+use std::collections::BTreeMap;
+
+use kvraft_base::{Index, MemberId};
+
+use crate::{
+    clock::RATE_PPM,
+    types::Check,
+    world::{Findings, Notice, Observer, Stage, World},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct ReadLeases {
+    overlap: Option<String>,
+    has_excess_drift: bool,
+    /// Each lease holder's [`wall_offset_ms`] in its last turn.
+    offsets: BTreeMap<MemberId, u64>,
+}
+
+impl Observer for ReadLeases {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match (*notice, &self.overlap) {
+            (Notice::ClockRateChanged, _) => self.has_excess_drift |= has_excess_drift(world),
+            (Notice::Turn(turn), _) if turn.status.lease_until.is_some() => {
+                self.offsets.insert(turn.status.id, wall_offset_ms(world, turn.status.id));
+            }
+            (Notice::Committed(index), None) if !self.has_excess_drift => {
+                self.overlap = find_overlap(world, &self.offsets, index)
+            }
+            (Notice::Stage(Stage::Verdict), Some(detail)) => {
+                out.fail_named(Check::Linearizable, "read-lease-is-exclusive", detail);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn has_excess_drift(world: &World) -> bool {
+    let rates = || world.servers.values().map(|server| server.clock.rate_ppm());
+    let (slowest, fastest) = (rates().fold(RATE_PPM, u64::min), rates().fold(RATE_PPM, u64::max));
+    let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
+    world.config.lease.is_some_and(|lease| drift > u64::from(lease.drift_ppm_max))
+}
+
+/// The wall clock minus the monotonic clock. A suspend changes it.
+fn wall_offset_ms(world: &World, id: MemberId) -> u64 {
+    let now = world.servers[&id].now(world.now);
+    now.wall_ms.wrapping_sub(now.instant.0 / 1_000_000)
+}
+
+fn find_overlap(world: &World, offsets: &BTreeMap<MemberId, u64>, index: Index) -> Option<String> {
+    let term = world.ledger.committed_entry(index)?.term;
+    world.servers.running().find_map(|(id, lanes)| {
+        let raft = lanes.node.raft();
+        // A suspended server serves nothing, and compares its clocks in its next turn.
+        let holds_lease = raft.hard_state().term < term
+            && !world.servers[&id].paused
+            && offsets.get(&id)?.abs_diff(wall_offset_ms(world, id)) <= 1
+            && world.local_time(id) < raft.own_status().lease_until?;
+        holds_lease.then(|| {
+            format!("server {id} held an older lease when entry {index} of term {term} committed")
+        })
+    })
+}

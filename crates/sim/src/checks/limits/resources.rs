@@ -1,0 +1,162 @@
+//! Checks that cost follows live data: after a deletion and a compaction, the deleted keys take
+//! neither space, memory nor work. No bound depends on a defragmentation, which only tightens one.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvraft_base::MemberId;
+use kvraft_kv::{Query, RangeRequest, ReadCursor, Stats, WorkBudget};
+
+use super::space::table_size_bytes_max;
+use crate::{
+    checks::storage::states::States,
+    types::Check,
+    world::{
+        Findings, Notice, Observer, Server, Stage, World, as_server, files_size_bytes,
+        record_segments,
+    },
+};
+
+const MEASURED: &str = "space measured after a deletion";
+pub(crate) const COUNTERS: &[&str] = &[MEASURED];
+
+/// The size of a table's file without rows.
+const EMPTY_FILE_BYTES: u64 = 2 << 20;
+
+/// The time after which a snapshot transfer without progress is abandoned.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The keys that a read may visit besides its pairs. This allows a few lookups in each run of an
+/// index on disk.
+const READ_KEY_COUNT_MAX: usize = 250;
+
+/// The work of visiting a key, besides its bytes.
+const KEY_WORK_BYTES: usize = 64;
+
+/// Reports that the keys in a range were deleted and compacted.
+#[derive(Clone, Debug)]
+pub(crate) struct Reclaimed {
+    pub(crate) key: Bytes,
+    pub(crate) range_end: Bytes,
+    /// Whether a defragmentation was also requested on all servers.
+    pub(crate) is_defragmented: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Resources {
+    /// The deletion, and the size of the remaining rows.
+    reclaimed: Option<(Reclaimed, Stats)>,
+}
+
+impl Observer for Resources {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        if let Some(reclaimed) = notice.report::<Reclaimed>() {
+            self.reclaimed = Some((reclaimed.clone(), live_stats(world)));
+        } else if let (Notice::Stage(Stage::Service), Some((reclaimed, _))) =
+            (notice, &self.reclaimed)
+        {
+            out.counts.add(MEASURED, 1);
+            let (model, compacted) = (&world.ledger.model, world.ledger.model.newest().compacted);
+            let size_bytes = model.events(0, i64::MAX).map(|it| it.kv.key.len()).max().unwrap_or(0);
+            // The compacted revision keeps its own tombstones.
+            let key_count = READ_KEY_COUNT_MAX + model.events(compacted, compacted).count();
+            let work_bytes = key_count * (KEY_WORK_BYTES + size_bytes);
+            for id in world.members_in_use() {
+                let server = &world.servers[&id];
+                if exceeds_work(server, reclaimed, work_bytes) {
+                    let detail = format!(
+                        "server {id} visits compacted keys to read from {:?}",
+                        reclaimed.key
+                    );
+                    out.fail_named(Check::NothingLeaks, "work-follows-live-data", &detail);
+                }
+            }
+        }
+    }
+
+    /// An outgoing snapshot keeps the old files until its transfer times out.
+    fn time_needed(&self, world: &World) -> Duration {
+        let is_pinned = world.stage == Stage::Cleanup
+            && world.servers.running().any(|(_, lanes)| lanes.node.is_sending_snapshots());
+        if is_pinned { TRANSFER_TIMEOUT } else { Duration::ZERO }
+    }
+
+    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+        let (reclaimed, live) =
+            self.reclaimed.as_ref().filter(|_| world.stage == Stage::Cleanup)?;
+        let waste = |id: &MemberId| find_waste(world, &world.servers[id], reclaimed, live);
+        world.members_in_use().iter().find_map(waste).map(|text| (Check::NothingLeaks, text))
+    }
+}
+
+fn find_waste(
+    world: &World,
+    server: &Server,
+    reclaimed: &Reclaimed,
+    live: &Stats,
+) -> Option<&'static str> {
+    let (lanes, disk) = (server.lanes.as_ref()?, &server.disk);
+    let (kv, live_bytes) = (lanes.machine.kv(), table_size_bytes_max(live));
+    // A file is left alone while at most half of it, or less than a threshold, is dead.
+    let dead_bytes = if reclaimed.is_defragmented { 0 } else { world.config.rewrite_bytes };
+    let dead_records_bytes = dead_bytes.min(world.config.record_segment_size_bytes / 4);
+    // An interrupted snapshot keeps its segments for an hour.
+    let records_bytes = || match disk.peek_size("table.part") {
+        Some(_) => 0,
+        None => files_size_bytes(disk, &record_segments(disk)),
+    };
+    if lanes.table.space().in_use_bytes > live_bytes {
+        Some("space-follows-live-data: a table keeps the space of deleted and compacted keys")
+    } else if disk.peek_used_bytes("table")?
+        > dead_bytes.saturating_add(EMPTY_FILE_BYTES + 2 * live_bytes)
+    {
+        Some("space-follows-live-data: a table's file does not shrink")
+    } else if records_bytes() > dead_records_bytes + 2 * live_bytes {
+        Some("space-follows-live-data: record segments are not cleaned")
+    } else if !kv.is_index_on_disk() && kv.stats().change_count > 2 * live_stats(world).change_count
+    {
+        Some("space-follows-live-data: an index keeps compacted changes in memory")
+    } else {
+        None
+    }
+}
+
+/// An upper bound on the live records, their index and the other rows. Up to a
+/// third of the index may be dead, and the compacted revision keeps its own tombstones.
+fn live_stats(world: &World) -> Stats {
+    let (model, stats) = (&world.ledger.model, world.observer::<States>().stats());
+    let state = model.newest();
+    let (live_count, live_bytes) = model.usage(b"", state.revision);
+    let retained = model.events(state.compacted, state.revision);
+    let sizes = retained.map(|it| (it.kv.key.len() + it.kv.value.len()) as u64);
+    let (change_count, size_bytes) =
+        sizes.fold((live_count, live_bytes), |(count, all), it| (count + 1, all + it));
+    Stats { change_count, records_size_bytes: 2 * size_bytes, ..stats }
+}
+
+/// Whether finding out that the deleted range is empty takes more than `work_bytes`.
+fn exceeds_work(
+    server: &Server,
+    Reclaimed { key, range_end, .. }: &Reclaimed,
+    work_bytes: usize,
+) -> bool {
+    let Some(lanes) = &server.lanes else { return false };
+    let range = RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        limit: 1,
+        ..Default::default()
+    };
+    let read = || {
+        let mut cursor = ReadCursor::new(as_server(Query::Range(range.clone())));
+        lanes.machine.kv().read_within(
+            lanes.machine.reader(),
+            &mut cursor,
+            &mut WorkBudget::of_bytes(work_bytes),
+        )
+    };
+    // The first read fills the cache of index blocks.
+    let is_unfinished = (0..8).all(|_| matches!(read(), Ok(None)));
+    let _: Duration = server.disk.take_cost();
+    is_unfinished
+}

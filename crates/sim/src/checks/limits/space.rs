@@ -1,0 +1,206 @@
+//! Checks out-of-space rejections against the table sizes that the log implies.
+//!
+//! A server may reject requests that write a value while a table exceeds its quota, or while the
+//! disk of the leader or of a voter that the quorum needs is nearly full. Deletes, compactions and
+//! reads are always admitted, and so are all requests once the reports of that have expired.
+//!
+//! Not covered: how soon rejections must start. A table may exceed its quota until a checkpoint.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use kvraft_base::{Index, MemberId, Ticket};
+use kvraft_kv::{Command, Response, Stats};
+use kvraft_replica::{ClientRequest, Failure, LaneId, LaneOutput, NodeIn, Outcome};
+
+use crate::{
+    checks::{exemptions, storage::states::States},
+    model::adds_data,
+    trace::brief,
+    types::Check,
+    world::{Cause, Findings, Notice, Observer, Stage, World},
+};
+
+/// The longest time for which a server relies on a peer's measurement.
+const REPORT_LIFETIME: Duration = Duration::from_secs(8);
+
+/// The maximum space that a table row takes in addition to its content.
+const ROW_EXTRA_BYTES_MAX: u64 = 200;
+
+/// The maximum total size of the rows for members, users, roles and versions.
+const OTHER_ROWS_BYTES_MAX: u64 = 4 << 10;
+
+/// An upper bound on the table size for a store with these statistics. The content counts twice,
+/// because pages may be half empty.
+pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
+    let rows =
+        stats.change_count + (stats.session_count + stats.result_count + stats.lease_count) as u64;
+    let content = stats.records_size_bytes + stats.results_size_bytes;
+    2 * content + rows * ROW_EXTRA_BYTES_MAX + OTHER_ROWS_BYTES_MAX
+}
+
+/// Whether the current data may exceed the run's quota. The compacted revision's tombstones do not
+/// count.
+pub(crate) fn may_exceed_quota(world: &World) -> bool {
+    let (model, mut stats) = (&world.ledger.model, world.observer::<States>().stats());
+    let compacted = model.newest().compacted;
+    for tombstone in model.events(compacted, compacted).filter(|it| it.kv.version == 0) {
+        stats.change_count = stats.change_count.saturating_sub(1);
+        stats.records_size_bytes =
+            stats.records_size_bytes.saturating_sub(tombstone.kv.key.len() as u64);
+    }
+    let size_bytes = table_size_bytes_max(&stats);
+    (1..=size_bytes).contains(&world.config.quota)
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SpaceRejections {
+    /// The pending proposals.
+    proposed: BTreeMap<(MemberId, Ticket), Bytes>,
+    /// Whether the data has been large enough for a table to exceed the quota.
+    was_full: bool,
+    has_rejected: bool,
+    /// With a quota, [`table_size_bytes_max`] after each committed entry.
+    sizes: BTreeMap<Index, u64>,
+    /// The last entry in each server's table.
+    stored: BTreeMap<MemberId, Index>,
+}
+
+impl Observer for SpaceRejections {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Request { id, ticket, request: ClientRequest::Propose(payload), .. } => {
+                self.proposed.insert((id, ticket), payload.clone());
+            }
+            Notice::Reply(id, reply) => {
+                let proposed = self.proposed.remove(&(id, reply.ticket));
+                match reply.outcome {
+                    Outcome::Failed(Failure::NoRoom) => {
+                        self.check_rejection(world, id, proposed, out)
+                    }
+                    Outcome::Done(Ok(Response::Put(_))) => {
+                        out.sometimes.room_again += u64::from(self.has_rejected)
+                    }
+                    _ => {}
+                }
+            }
+            Notice::Committed(index) if world.config.quota > 0 => {
+                self.was_full = self.was_full || may_be_full(world);
+                self.sizes.insert(index, table_size_bytes_max(&world.observer::<States>().stats()));
+            }
+            Notice::Stepped { id, lane: LaneId::Table, outputs } => {
+                outputs.iter().for_each(|output| self.on_table_output(world, id, output));
+            }
+            Notice::Started(id) => {
+                self.stored.extend(world.servers.lanes(id).map(|it| (id, it.table.checkpointed())));
+            }
+            // Every server has served a write.
+            Notice::Stage(Stage::Idle) => self.was_full = may_be_full(world),
+            Notice::Stage(Stage::Verdict)
+                if world.config.is_steady
+                    && !out.counts.add_if(exemptions::TINY_QUOTA, may_exceed_quota(world)) =>
+            {
+                let refuses = |id: &MemberId| {
+                    world
+                        .servers
+                        .lanes(*id)
+                        .is_some_and(|it| !it.node.members_refusing_growth().is_empty())
+                };
+                if let Some(id) = world.members_in_use().into_iter().find(refuses) {
+                    out.fail(
+                        Check::RoomIsUsed,
+                        format!("server {id} reports no space, although there is some"),
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn may_be_full(world: &World) -> bool {
+    let quota = world.config.quota;
+    // Double the estimate, because a table may still hold records that a compaction just removed.
+    quota > 0 && quota < 2 * table_size_bytes_max(&world.observer::<States>().stats())
+}
+
+/// The servers on which `cause` may hold as far as server `id` can know.
+fn reporters(world: &World, id: MemberId, cause: Cause) -> impl Iterator<Item = MemberId> {
+    let lifetime = REPORT_LIFETIME + world.config.election_timeout;
+    world.servers.keys().copied().filter(move |peer| {
+        let since = world.knowledge_since(id, lifetime).min(world.knowledge_since(*peer, lifetime));
+        world.has_cause(*peer, &[cause], since)
+    })
+}
+
+/// Whether server `id` may know of a server that is low on space or over its quota.
+pub(crate) fn may_lack_space(world: &World, id: MemberId) -> bool {
+    reporters(world, id, Cause::LowSpace).chain(reporters(world, id, Cause::OverQuota)).count() > 0
+}
+
+/// Whether the cluster may have been unable to commit without this server.
+fn may_be_needed(world: &World, id: MemberId) -> bool {
+    let since = world.ago(REPORT_LIFETIME * 2 + world.config.election_timeout);
+    let changes = [Cause::Leaderless, Cause::Reconfiguring, Cause::Blocked, Cause::SlowDisk];
+    let leader = world.raft_views(id)[1].leader;
+    let is_available = |it| it != id && !world.is_disrupted(it, since);
+    let lacks_quorum = |server| !world.ledger.members_of(server).1.is_quorum(is_available);
+    leader == Some(id)
+        || world.has_cause(id, &changes, since)
+        || leader.into_iter().chain([id]).any(lacks_quorum)
+}
+
+impl SpaceRejections {
+    /// Sets `was_full` if the size at the previous checkpoint plus all growth since exceeds the
+    /// quota. A checkpoint also writes compacted records, which are removed afterwards.
+    fn on_table_output(&mut self, world: &World, id: MemberId, output: &LaneOutput) {
+        match output {
+            LaneOutput::Node(NodeIn::Installed { position, .. }) => {
+                self.stored.insert(id, position.index);
+            }
+            LaneOutput::Node(NodeIn::Checkpointed(position)) => {
+                let first =
+                    self.stored.insert(id, position.index).filter(|it| *it <= position.index);
+                let (mut before, mut size_bytes) = (0, 0);
+                for (_, after) in self.sizes.range(first.unwrap_or_default()..=position.index) {
+                    size_bytes += after.saturating_sub(before);
+                    before = *after;
+                }
+                self.was_full |= size_bytes > world.config.quota;
+            }
+            _ => {}
+        }
+    }
+
+    fn check_rejection(
+        &mut self,
+        world: &World,
+        id: MemberId,
+        proposed: Option<Bytes>,
+        out: &mut Findings,
+    ) {
+        out.sometimes.no_room += 1;
+        self.has_rejected = true;
+        let request = proposed.and_then(|it| Command::decode(it).ok()).map(|it| it.request);
+        let is_over_quota = || self.was_full && reporters(world, id, Cause::OverQuota).count() > 0;
+        let is_low = |peer| {
+            may_be_needed(world, peer)
+                || world.is_disrupted(id, world.ago(REPORT_LIFETIME)) && peer != id
+        };
+        let is_full = is_over_quota()
+            || (world.config.disk_reserve > 0 && reporters(world, id, Cause::LowSpace).any(is_low));
+        let wrong = match &request {
+            Some(request) if !adds_data(request) => "it writes no value",
+            _ if !is_full => "no table is full, and no disk that the quorum needs",
+            _ => return out.counts.add(exemptions::LOW_DISK, 1),
+        };
+        out.fail(
+            Check::RoomIsUsed,
+            format!(
+                "server {id} rejected {} as out of space, but {wrong}; {}",
+                brief(&request),
+                world.describe()
+            ),
+        );
+    }
+}

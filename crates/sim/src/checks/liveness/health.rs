@@ -1,0 +1,79 @@
+//! Checks that a server gives up its leader, or reports a stall or a lack of space, only for a
+//! cause. These states in turn excuse failed requests.
+
+use std::time::Duration;
+
+use kvraft_base::{Instant, MemberId};
+use kvraft_raft::Status;
+
+use crate::{
+    types::Check,
+    world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, Stage, World},
+};
+
+/// The election timeouts within which a disruption may cost a server its leader.
+const ELECTION_TIMEOUT_COUNT: u32 = 4;
+
+pub(crate) struct Health;
+
+impl Observer for Health {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        let mut fail = |check, id, what: &str| {
+            let detail = format!("server {id} {what}; {}", world.describe_causes(id));
+            out.fail_named(check, "degradation-has-a-cause", &detail);
+        };
+        match *notice {
+            Notice::Turn(turn) if loses_leader_needlessly(world, turn.status) => {
+                fail(Check::ElectionsAreRare, turn.status.id, "gives up a healthy leader");
+            }
+            Notice::Tick if world.stage < Stage::Divergence => {
+                for (id, lanes) in world.servers.running() {
+                    if let Some(stall) = lanes.node.stall().filter(|_| !may_stall(world, id)) {
+                        fail(Check::Progress, id, &format!("reports that {stall}"));
+                    }
+                    if lanes.node.is_disk_scarce() && !may_be_low(world, id) {
+                        let free = world.servers[&id].disk.peek_free_bytes();
+                        fail(Check::RoomIsUsed, id, &format!("lacks space with {free:?} bytes"));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Whether a server's last measurement may have shown too little space for puts.
+pub(crate) fn may_be_low(world: &World, id: MemberId) -> bool {
+    world.has_cause(id, &[Cause::LowSpace], world.knowledge_since(id, MEASUREMENT_LIFETIME))
+}
+
+pub(crate) fn may_stall(world: &World, id: MemberId) -> bool {
+    let since = world.ago(world.config.election_timeout + Duration::from_secs(2));
+    // An interrupted transfer leaves its recipient waiting for the rest.
+    let awaits_snapshot = world.has_cause(id, &[Cause::Snapshot], Instant::ZERO)
+        && world.has_cause(id, &[Cause::Lagging], since);
+    awaits_snapshot
+        || world.has_cause(
+            id,
+            &[Cause::Blocked, Cause::SlowDisk, Cause::Damage, Cause::Snapshot],
+            since,
+        )
+        || may_be_low(world, id)
+}
+
+/// Whether a turn ends or transfers a leadership, although no member was disrupted.
+fn loses_leader_needlessly(world: &World, status: &Status) -> bool {
+    let [_, before] = world.raft_views(status.id);
+    if before.leader.is_none()
+        || (before.leader, before.transfer) == (status.leader, status.transfer)
+    {
+        return false;
+    }
+    let priority = |id| world.config.leader_priority(id);
+    let since =
+        world.ago(world.config.election_timeout * ELECTION_TIMEOUT_COUNT + MEASUREMENT_LIFETIME);
+    let mut involved = status.membership.members.ids().into_iter().chain([status.id]);
+    world.stage < Stage::Divergence
+        && status.transfer.is_none_or(|to| priority(to) <= priority(status.id))
+        && !involved.any(|id| world.is_disrupted(id, since))
+}

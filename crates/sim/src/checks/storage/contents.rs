@@ -1,0 +1,78 @@
+//! Compares a whole store with the model.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use kvraft_base::{Records, Revision};
+use kvraft_kv::{Answer, AuthQuery, KeyValue, Kv, Query, RangeRequest};
+
+use crate::{
+    model::{Model, State},
+    trace::brief,
+    world::as_server,
+};
+
+/// Describes how a value differs from the expected one, from shortly before the first difference.
+pub(crate) fn contrast(found: &impl Debug, expected: &impl Debug) -> String {
+    const CONTEXT_CHAR_COUNT: usize = 200;
+    let (found, expected) = (format!("{found:?}"), format!("{expected:?}"));
+    let same_count = found.chars().zip(expected.chars()).take_while(|(a, b)| a == b).count();
+    let skipped = same_count.saturating_sub(CONTEXT_CHAR_COUNT);
+    let [found, expected] = [found, expected].map(|text| {
+        let part: String = text.chars().skip(skipped).take(3 * CONTEXT_CHAR_COUNT).collect();
+        if skipped > 0 { format!("…{part}") } else { part }
+    });
+    format!("with {found}, but the model gives {expected}")
+}
+
+/// The queries that reveal everything that a backup preserves.
+fn queries(state: &State) -> Vec<Query> {
+    let all = Bytes::from_static(b"\0");
+    let mut queries = vec![Query::HashKv { revision: Revision(0) }, Query::Leases];
+    for (revision, limit) in
+        [(0, 0), (0, 1), (state.compacted.max(1), 0), (state.compacted.max(1), 1)]
+    {
+        let (key, range_end, revision) = (all.clone(), all.clone(), Revision(revision));
+        queries.push(Query::Range(RangeRequest {
+            key,
+            range_end,
+            limit,
+            revision,
+            ..Default::default()
+        }));
+    }
+    queries.extend(state.leases.keys().map(|lease| Query::Lease { lease: *lease }));
+    let users = state.accounts.users.keys().map(|name| AuthQuery::User { name: name.clone() });
+    let roles = state.accounts.roles.keys().map(|name| AuthQuery::Role { name: name.clone() });
+    queries.extend(users.chain(roles).chain([AuthQuery::Users, AuthQuery::Roles]).map(Query::Auth));
+    queries
+}
+
+/// Checks that a store answers like the model in `state`.
+pub(crate) fn compare(
+    kv: &Kv,
+    table: &dyn Records,
+    model: &Model,
+    state: &State,
+) -> Result<(), String> {
+    for query in queries(state).into_iter().map(as_server) {
+        let mut found = kv.query(table, &query).map_err(|damage| damage.to_string())?;
+        if let Ok(Answer::Range(range)) = &mut found
+            && let Some(mut pairs) = range.deferred.take()
+        {
+            while let Some(batch) = pairs.next_batch(usize::MAX) {
+                match kv.query(table, &as_server(Query::Pairs(batch))) {
+                    Ok(Ok(Answer::Pairs(rows))) => {
+                        range.kvs.extend(rows.into_iter().flat_map(KeyValue::decode))
+                    }
+                    other => return Err(format!("cannot read a range: {other:?}")),
+                }
+            }
+        }
+        let expected = model.answer(state, &query);
+        if found != expected {
+            return Err(format!("answers {} {}", brief(&query), contrast(&found, &expected)));
+        }
+    }
+    Ok(())
+}

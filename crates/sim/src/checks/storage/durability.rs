@@ -1,0 +1,148 @@
+//! Checks that acknowledged entries are on the disk, and survive a crash.
+
+use std::collections::BTreeMap;
+
+use kvraft_base::{Entry, MemberId, Position};
+use kvraft_raft::{AppendOutcome, Body, Event, Message};
+use kvraft_store::Note;
+
+use crate::{
+    checks::exemptions,
+    types::Check,
+    world::{Findings, Lifecycle, Notice, Observer, RecoveredState, World},
+};
+
+#[derive(Default)]
+pub(crate) struct Durability {
+    /// For each server with an incomplete log, the last committed entry that it had synced.
+    owed: BTreeMap<MemberId, Position>,
+}
+
+impl Observer for Durability {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Message(message) => check_message(world, message, out),
+            Notice::Recovered(id, found) if world.servers[&id].lifecycle == Lifecycle::DataLost => {
+                // With an empty disk, the server must wait for admission by its peers. With a
+                // damaged journal, it may start only if the missing part held no entries.
+                let waits =
+                    world.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission());
+                if !waits && found.last < world.ledger.durable(id).last() {
+                    let detail = format!(
+                        "server {id} started with a truncated log that ends at {}",
+                        found.last
+                    );
+                    out.fail(Check::LostDiskIsSilent, detail);
+                }
+            }
+            Notice::Recovered(id, found) => {
+                check_recovery(world, id, found, out);
+                let mut committed = world.ledger.agreed().iter().map(Entry::position);
+                if !found.log_incomplete {
+                    self.owed.remove(&id);
+                } else if let Some(last) = committed.rfind(|it| world.ledger.durable(id).holds(*it))
+                {
+                    self.owed.entry(id).or_insert(last);
+                }
+            }
+            Notice::Raft(id, Event::LogRepaired { .. }) => _ = self.owed.remove(&id),
+            // A new term drops all delayed acknowledgements, and a leader never replaces its entries.
+            Notice::Raft(id, Event::LogTruncated { first, promises_dropped: 1.. }) => {
+                let detail =
+                    format!("server {id} was about to acknowledge truncated entry {first}");
+                out.fail(Check::PromiseIsDurable, detail);
+            }
+            Notice::Raft(id, Event::BecamePreCandidate { .. }) => {
+                self.check_support(world, id, id, out);
+            }
+            // A candidate may have been damaged since it sent its request.
+            Notice::Raft(id, &Event::VoteGranted { candidate, .. })
+                if !world.servers[&candidate].is_damaged =>
+            {
+                self.check_support(world, id, candidate, out);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Durability {
+    /// Checks that a server supports no candidate that lacks a committed entry which it has lost.
+    fn check_support(&self, world: &World, id: MemberId, candidate: MemberId, out: &mut Findings) {
+        if let Some(owed) = self.owed.get(&id)
+            && !world.ledger.written(candidate).holds(*owed)
+        {
+            let detail = format!(
+                "server {id} had synced committed entry {owed}, but supports candidate \
+                 {candidate}, which lacks it"
+            );
+            out.fail(Check::LeaderCompleteness, detail);
+        }
+    }
+}
+
+fn check_message(world: &World, message: &Message, out: &mut Findings) {
+    let (from, to, name) = (message.from, message.to, message.body.name());
+    if world.servers[&from].lifecycle == Lifecycle::DataLost {
+        let detail = format!("server {from} lost its disk, but sends {name} to {to}");
+        out.fail(Check::LostDiskIsSilent, detail);
+    }
+    if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
+    | Body::HeartbeatAnswer { matched, .. } = message.body
+    {
+        out.sometimes.acknowledgements_checked += 1;
+        let durable = world.ledger.durable(from);
+        if !durable.holds(matched) {
+            let detail = format!(
+                "server {from} acknowledged {matched}, but its log is synced only up to {}",
+                durable.last()
+            );
+            out.fail(Check::PromiseIsDurable, detail);
+        }
+    }
+}
+
+fn check_recovery(world: &World, id: MemberId, found: &RecoveredState, out: &mut Findings) {
+    let is_damaged = world.servers[&id].is_damaged;
+    out.sometimes.recoveries_checked += 1;
+    let may_miss = found.log_incomplete && is_damaged;
+    if let Err(detail) = world.ledger.durable(id).clone().on_found(found, may_miss) {
+        out.fail(Check::SyncedSurvives, format!("server {id}: {detail}"));
+    }
+    let mut notes = found.notes.clone();
+    if world.servers[&id].has_discarded_table {
+        notes.retain(|note| !is_about_table(note));
+    }
+    match loss(&notes) {
+        Some(_) if is_damaged => out.counts.add(exemptions::DAMAGED_DISK, 1),
+        Some(note) => {
+            let detail = format!("server {id} reports data loss on an undamaged disk: {note}");
+            out.fail(Check::SyncedSurvives, detail);
+        }
+        None => {}
+    }
+}
+
+/// Whether a recovery note only reports that the table is gone.
+pub(crate) fn is_about_table(note: &Note) -> bool {
+    matches!(note, Note::TableSetAside { .. } | Note::TableMissing | Note::StateMissing { .. })
+}
+
+/// The first recovery note that indicates data loss.
+pub(crate) fn loss(notes: &[Note]) -> Option<&Note> {
+    notes.iter().find(|note| match note {
+        Note::TableSetAside { .. }
+        | Note::TableMissing
+        | Note::SegmentRestored { .. }
+        | Note::StateMissing { .. }
+        | Note::LogIncomplete { .. }
+        | Note::TailLost { .. }
+        | Note::JournalCut { .. }
+        | Note::EndLost { .. }
+        | Note::Damaged { .. } => true,
+        Note::TornTail { .. }
+        | Note::InstallRolledForward { .. }
+        | Note::NewCluster { .. }
+        | Note::LeftoverRemoved { .. } => false,
+    })
+}

@@ -1,0 +1,233 @@
+//! Checks every server's state at every applied index, whether it got there by applying entries,
+//! loading its table or installing a snapshot.
+//!
+//! The state hash also covers sessions, members and clocks, which the API does not show. It is
+//! compared with a second `Kv` that applies the log, and never checkpoints or restarts. That
+//! store's key index stays in memory, so it is also the reference for an index on disk.
+//!
+//! The second store's counts are compared with the model on each tick, which leaves time for a wrong
+//! response to name the mistake. Every server's contents are compared with the model at the end.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvraft_base::{Damage, Index, MemberId, Records, Revision, RowVisitor, TableId};
+use kvraft_kv::{Kv, Query, Stats};
+use kvraft_replica::LaneId;
+
+use super::contents::{self, contrast};
+use crate::{
+    checks::exemptions,
+    model::State,
+    types::{Check, Violation},
+    world::{Findings, Notice, Observer, Stage, World, as_server},
+};
+
+const MANY_KEYS: &str = "more than 64 keys";
+const VERY_MANY_KEYS: &str = "more than 1,024 keys";
+pub(crate) const COUNTERS: &[&str] = &[MANY_KEYS, VERY_MANY_KEYS];
+
+/// An empty table. The replayed store keeps everything in memory.
+#[derive(Debug)]
+struct NoTable;
+
+impl Records for NoTable {
+    fn read(&self, _table: TableId, _key: &[u8]) -> Result<Option<Bytes>, Damage> {
+        Ok(None)
+    }
+
+    fn scan(
+        &self,
+        _table: TableId,
+        _first: &[u8],
+        _end: Option<&[u8]>,
+        _visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        Ok(())
+    }
+}
+
+/// Checks that a table holds exactly the records that the log retains up to the store's index.
+pub(crate) fn compare_records(world: &World, kv: &Kv, table: &dyn Records) -> Result<(), String> {
+    let mut replayed = Kv::new();
+    for entry in world.ledger.agreed().iter().take_while(|it| it.index <= kv.applied().index) {
+        replayed.apply(&NoTable, entry).map_err(|error| error.to_string())?;
+    }
+    compare_hashes(kv, table, &replayed)
+}
+
+fn compare_hashes(kv: &Kv, table: &dyn Records, replayed: &Kv) -> Result<(), String> {
+    let oldest = Query::HashKv { revision: kv.compacted().max(Revision(1)) };
+    for query in [oldest, Query::Hash].map(as_server) {
+        let (found, expected) = (kv.query(table, &query), replayed.query(&NoTable, &query));
+        if found != expected {
+            return Err(format!("{query:?} returns {found:?}, but the log gives {expected:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// A store's revision, compacted revision, number of keys and number of leases.
+type Counted = (i64, i64, u64, usize);
+
+fn counts_of(kv: &Kv) -> Counted {
+    let stats = kv.stats();
+    (kv.revision().0, kv.compacted().0, stats.key_count, stats.lease_count)
+}
+
+fn compare_counts(kv: &Kv, expected: Counted, source: &str) -> Result<(), String> {
+    let (applied, found) = (kv.applied(), counts_of(kv));
+    (found == expected).then_some(()).ok_or_else(|| format!("revision, compaction, keys and leases at {applied} are {found:?}, but {source} gives {expected:?}"))
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct States {
+    replayed: Kv,
+    /// The counts, the state hash and the digest of the retained records after each entry.
+    digests: Vec<(Counted, u64, Option<u64>)>,
+    /// The index at which each running server was last checked.
+    checked: BTreeMap<MemberId, Index>,
+}
+
+impl Observer for States {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Committed(index) => self.replay(world, index, out),
+            Notice::Stepped { id, lane: LaneId::Machine, .. } | Notice::Started(id) => {
+                if world.servers[&id].tamper.is_none() {
+                    out.record(self.check(world, id));
+                }
+                self.checked.extend(
+                    world.servers.lanes(id).map(|it| (id, it.machine.kv().applied().index)),
+                );
+            }
+            Notice::Tick => {
+                let State { revision, compacted, key_count, leases, .. } =
+                    world.ledger.model.newest();
+                let compared = compare_counts(
+                    &self.replayed,
+                    (*revision, *compacted, *key_count, leases.len()),
+                    "the model",
+                );
+                out.record(
+                    compared.map_err(|detail| Violation::new(Check::StateIsReplayed, detail)),
+                );
+            }
+            Notice::Ended(id) => _ = self.checked.remove(&id),
+            Notice::Stage(Stage::Verdict) => {
+                for id in world.members_in_use() {
+                    let checked = self.check_contents(world, id, out);
+                    out.record(checked.map_err(|it| {
+                        Violation::new(Check::StateIsReplayed, format!("server {id} {it}"))
+                    }));
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+impl States {
+    pub(crate) fn stats(&self) -> Stats {
+        self.replayed.stats()
+    }
+
+    fn replay(&mut self, world: &World, index: Index, out: &mut Findings) {
+        let entry = world.ledger.committed_entry(index).expect("the entry is committed");
+        if let Err(error) = self.replayed.apply(&NoTable, entry) {
+            out.fail(Check::StateIsReplayed, format!("entry {index} cannot be applied: {error}"));
+        }
+        self.digests.push((
+            counts_of(&self.replayed),
+            self.replayed.state_hash(),
+            self.replayed.retained_digest(),
+        ));
+        let key_count = world.ledger.model.newest().key_count;
+        out.counts.add(MANY_KEYS, u64::from(key_count > 64));
+        out.counts.add(VERY_MANY_KEYS, u64::from(key_count > 1_024));
+    }
+
+    /// Checks a running server's applied state.
+    pub(crate) fn check(&self, world: &World, id: MemberId) -> Result<(), Violation> {
+        let Some(lanes) = world.servers.lanes(id).filter(|it| !it.machine.is_loading()) else {
+            return Ok(());
+        };
+        let (kv, model) = (lanes.machine.kv(), &world.ledger.model);
+        let wrong =
+            |check, detail: String| Err(Violation::new(check, format!("server {id}: {detail}")));
+        let applied = kv.applied();
+        let Some(state) = model.at(applied.index) else {
+            return wrong(
+                Check::StateIsReplayed,
+                format!("applied {applied}, which is not committed"),
+            );
+        };
+        if kv.cluster_version() != state.version {
+            let detail = format!(
+                "cluster version {} at {applied}, expected {}",
+                kv.cluster_version(),
+                state.version
+            );
+            return wrong(Check::VersionsAreSupported, detail);
+        }
+        if !state.quotas.is_empty() && self.checked.get(&id) != Some(&applied.index) {
+            let found: Vec<_> =
+                kv.quotas().iter().map(|(prefix, it)| (prefix.clone(), it)).collect();
+            let expected = model.quotas(state);
+            if found != expected {
+                return wrong(
+                    Check::QuotasHold,
+                    format!("lists quotas at {applied} {}", contrast(&found, &expected)),
+                );
+            }
+        }
+        self.compare(kv).or_else(|detail| wrong(Check::StateIsReplayed, detail))
+    }
+
+    /// Checks a store at a committed index, without reading its table.
+    pub(crate) fn compare(&self, kv: &Kv) -> Result<(), String> {
+        let (applied, stats) = (kv.applied(), kv.stats());
+        let slot = usize::try_from(applied.index.0).ok().and_then(|it| it.checked_sub(1));
+        let Some(&(counts, hash, retained)) = slot.map(|slot| &self.digests[slot]) else {
+            return Ok(());
+        };
+        compare_counts(kv, counts, "replaying the log")?;
+        if kv.retained_digest().is_some_and(|found| Some(found) != retained) {
+            return Err(format!(
+                "the indexed records at {applied} differ from the log's; {stats:?}"
+            ));
+        }
+        match kv.state_hash() {
+            found if found == hash => Ok(()),
+            found => Err(format!(
+                "the state hash at {applied} is {found:016x}, but replaying the log gives \
+                 {hash:016x}; {stats:?}"
+            )),
+        }
+    }
+
+    fn check_contents(
+        &self,
+        world: &World,
+        id: MemberId,
+        out: &mut Findings,
+    ) -> Result<(), String> {
+        let (server, model) = (&world.servers[&id], &world.ledger.model);
+        let Some(lanes) = &server.lanes else { return Ok(()) };
+        let (kv, table) = (lanes.machine.kv(), lanes.machine.reader());
+        // This check reads the disk without the server's repair, so mend the bad sectors that the
+        // server never read. Damage that it detected must already be repaired.
+        if server.is_damaged && lanes.table.damage_status().piece_counts == [0; 3] {
+            out.counts.add(exemptions::UNREAD_DAMAGE, 1);
+            server.disk.mend_sectors();
+        }
+        let Some(state) = model.at(kv.applied().index).filter(|_| !kv.is_applying()) else {
+            return Ok(());
+        };
+        contents::compare(kv, table, model, state)?;
+        if kv.is_index_on_disk() && kv.applied() == self.replayed.applied() {
+            compare_hashes(kv, table, &self.replayed)?;
+        }
+        Ok(())
+    }
+}

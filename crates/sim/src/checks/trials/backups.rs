@@ -1,0 +1,114 @@
+//! Takes backups of server disks during a run and restores them immediately.
+//!
+//! The restored records, leases, users and roles must equal the model's at the last entry in the
+//! backup. Sessions are not compared, because a restore discards them.
+//!
+//! Invariant: backups do not affect the run. They use a copy of the disk, in the state in which a
+//! process killed at that moment would leave it.
+//!
+//! A backup of a damaged disk may fail, but must not contain wrong data.
+//!
+//! `OnlineBackups` checks the backups that running servers send.
+
+use std::time::Duration;
+
+use kvraft_backup::{BackupError, EtcdFile, NewCluster, RestoreOptions, export, restore, verify};
+use kvraft_base::{Disk, DiskFile, Index, MemberId, Position, Prng};
+use kvraft_kv::{Kv, Versions};
+use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_store::{Options, Table};
+
+use crate::{
+    checks::{exemptions, storage::contents},
+    model::Model,
+    types::Check,
+    world::{Findings, Notice, Observer, Server, Stage, TICK, World, initial_members},
+};
+
+/// The maximum number of backups per run. Each costs as much as several recoveries.
+const BACKUP_COUNT_MAX: u64 = 3;
+
+/// The backups are spread over the fault phase, or over this time if it is shorter.
+const SPAN_MIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct Backups {
+    prng: Prng,
+    left: u64,
+}
+
+impl Backups {
+    pub(crate) fn new(root: &Prng) -> Self {
+        Self { prng: root.fork("backups"), left: BACKUP_COUNT_MAX }
+    }
+}
+
+impl Observer for Backups {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        let Notice::Tick = notice else { return };
+        let tick_count = world.config.faults_until.max(SPAN_MIN).as_millis() / TICK.as_millis();
+        let is_due = self.left > 0
+            && self.prng.chance(BACKUP_COUNT_MAX, u64::try_from(tick_count).unwrap_or(u64::MAX));
+        let servers = if is_due && world.stage < Stage::Divergence {
+            world.members_in_use()
+        } else {
+            Vec::new()
+        };
+        let Some(server) = self.prng.pick(&servers).map(|id| &world.servers[id]) else { return };
+        self.left -= 1;
+        if let Err(detail) = check_backup(world, server, out) {
+            out.fail(Check::BackupIsWhole, format!("server {}: {detail}", server.id));
+        }
+    }
+}
+
+/// Fails if the backup or restore fails, or if the restored data differs.
+fn check_backup(world: &World, server: &Server, out: &mut Findings) -> Result<(), String> {
+    let copy = SimDisk::new("restored", DiskCosts::FREE);
+    let disk = server.copy_disk();
+    let (last, kv, table) = match save_and_restore(&disk, &copy) {
+        Ok(restored) => restored,
+        Err(_) if exemptions::exempt_if_unrepaired(server, &disk, out) => return Ok(()),
+        Err(error) => return Err(error.to_string()),
+    };
+    if last.index == Index::ZERO {
+        return Ok(());
+    }
+    let log = world.ledger.log_upto(last);
+    let (committed, rest) = log.ok_or_else(|| format!("no server has appended {last}"))?;
+    // A backup includes the uncommitted entries, so they need their own model.
+    let branch = (!rest.is_empty()).then(|| {
+        let mut model = Model::default();
+        committed.iter().chain(rest).for_each(|entry| model.apply(entry));
+        model
+    });
+    let model = branch.as_ref().unwrap_or(&world.ledger.model);
+    let state = model.at(last.index).expect("the model has applied the log");
+    out.sometimes.backups += 1;
+    contents::compare(&kv, &table.reader(), model, state)
+        .map_err(|detail| format!("the backup at {last} {detail}"))
+}
+
+/// Backs up one disk and restores it as a new cluster on another. Returns the position of the last
+/// entry in the backup, and the restored store.
+fn save_and_restore(from: &SimDisk, to: &SimDisk) -> Result<(Position, Kv, Table), BackupError> {
+    let file = SimDisk::new("backup", DiskCosts::FREE).create("file")?;
+    let saved = export(from, ("http", "http"), &*file, &mut |_| true)?;
+    let (kv, table) = restore_file(&*file, to)?;
+    Ok((saved.last, kv, table))
+}
+
+/// Restores a backup as a new cluster, and returns its store.
+pub(crate) fn restore_file(file: &dyn DiskFile, to: &SimDisk) -> Result<(Kv, Table), BackupError> {
+    let new = NewCluster {
+        token: "restored".into(),
+        member: MemberId(1),
+        members: initial_members(1),
+        directory: 1,
+    };
+    let file = EtcdFile::open(file)?;
+    let restored = restore(to, &file, &new, RestoreOptions::default(), &mut |_| true)?;
+    verify(to, &restored)?;
+    let table = kvraft_store::open(to, &Options::default(), None)?.table;
+    Ok((Kv::load(&table.reader(), Versions::OF_BUILD)?, table))
+}

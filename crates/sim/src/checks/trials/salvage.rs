@@ -1,0 +1,113 @@
+//! Salvages a copy of a disk at the end of some runs, first as it is and then with a flipped bit in
+//! a record segment. Salvage parses the table's file itself, so its result is compared with the
+//! normal reader's.
+//!
+//! Salvage must return no wrong row or entry, and must report a loss if a row is missing.
+//!
+//! Not covered: runs in which a fault has damaged a disk.
+
+use std::{collections::BTreeSet, error::Error, ops::ControlFlow};
+
+use kvraft_base::{Damage, Disk as _, Index, Prng, Records, TableId};
+use kvraft_simdisk::SimDisk;
+use kvraft_store::{Options, Table, salvage};
+
+use crate::{
+    types::Check,
+    world::{Findings, Notice, Observer, Server, Stage, World, record_segments},
+};
+
+const SALVAGED: &str = "disk salvaged";
+pub(crate) const COUNTERS: &[&str] = &[SALVAGED];
+
+/// Runs with a larger log have no trial, because each reads all data three times.
+const LOG_SIZE_BYTES_MAX: u64 = 1 << 20;
+
+type Rows = BTreeSet<(TableId, Vec<u8>, Vec<u8>)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Salvage {
+    has_seen_damage: bool,
+}
+
+impl Observer for Salvage {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        if let Notice::Tick | Notice::Started(_) = notice {
+            self.has_seen_damage |=
+                world.servers.values().any(|it| it.lacks_data() || it.has_flipped_records);
+        }
+        if !matches!(notice, Notice::Stage(Stage::Verdict))
+            || self.has_seen_damage
+            || world.ledger.size_bytes > LOG_SIZE_BYTES_MAX
+        {
+            return;
+        }
+        let mut prng = world.root.fork("salvage");
+        let Some(&id) = prng.pick(&world.members_in_use()) else { return };
+        out.counts.add(SALVAGED, 1);
+        if let Err(error) = try_salvage(world, &world.servers[&id], &mut prng) {
+            let detail = format!("server {id}: {error}");
+            out.fail_named(Check::BackupIsWhole, "salvage-keeps-intact-data", &detail);
+        }
+    }
+}
+
+fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Result<(), Box<dyn Error>> {
+    let [reference, disk] = [(); 2].map(|()| server.copy_disk());
+    [&reference, &disk].into_iter().for_each(SimDisk::mend);
+    let table = Table::open(&reference, &Options::default())?;
+    let (rows, applied) = (rows_of(&table.reader()), table.applied().index);
+    // Detach the disk, because dropping a table would write to it.
+    reference.sever();
+    let rows = rows?;
+
+    let found = salvage(&disk)?;
+    found.log_problem.map_or(Ok(()), Err)?;
+    let is_whole_log = found.entries.first().is_some_and(|entry| entry.index == Index(1));
+    let base = if is_whole_log { 0 } else { applied.0 };
+    let last = world.ledger.durable(server.id).last();
+    let expected = world.ledger.agreed().iter().skip_while(|entry| entry.index.0 <= base);
+    let differs = found.entries.iter().zip(expected).any(|(found, expected)| found != expected);
+    if base + (found.entries.len() as u64) < last.index.0
+        || (differs && world.ledger.is_committed_at(last))
+    {
+        return Err(
+            format!("the entries after {base} are not those of the log up to {last}").into()
+        );
+    }
+    if applied == Index::ZERO {
+        return Ok(());
+    }
+    // Without the identity the log is unreadable, so salvage uses the table even if the log is whole.
+    disk.remove("identity")?;
+    compare(&disk, &rows, false)?;
+    let Some(path) = prng.pick(&record_segments(&disk)).cloned() else { return Ok(()) };
+    let offset = prng.below(disk.peek_size(&path).unwrap_or(0).max(1));
+    compare(&disk, &rows, disk.damage(&path, offset, 1))
+}
+
+fn compare(disk: &SimDisk, expected: &Rows, is_damaged: bool) -> Result<(), Box<dyn Error>> {
+    let (table, mut loss_count) = (salvage(disk)?.table, 0);
+    table.for_each_loss(&mut |_| loss_count += 1);
+    let rows = rows_of(&table)?;
+    let (wrong, missing) = (rows.difference(expected).count(), expected.difference(&rows).count());
+    if wrong == 0 && if loss_count == 0 { missing == 0 } else { is_damaged } {
+        return Ok(());
+    }
+    let state = if is_damaged { "a damaged" } else { "an intact" };
+    Err(format!(
+        "{state} table gives {wrong} wrong and {missing} missing rows, {loss_count} losses"
+    )
+    .into())
+}
+
+fn rows_of(records: &dyn Records) -> Result<Rows, Damage> {
+    let mut rows = Rows::new();
+    for table in TableId::ALL.into_iter().filter(|table| *table != TableId::Index) {
+        records.scan(table, &[], None, &mut |key, value| {
+            rows.insert((table, key.to_vec(), value.to_vec()));
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(rows)
+}

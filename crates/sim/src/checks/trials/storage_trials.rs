@@ -1,0 +1,204 @@
+//! Starts a journal and a table on a copy of a disk at the end of a run, and exposes them to an
+//! event that plans seldom or never produce. Nothing else happens meanwhile, so the expected
+//! reaction is exact.
+//!
+//! Not covered: disks that a fault has damaged.
+
+use std::{collections::BTreeSet, error::Error, time::Duration};
+
+use kvraft_base::{Disk as _, MemberId, Prng, Term};
+use kvraft_replica::{
+    JournalCheck, JournalIn, LaneOutput, MachineIn, NodeIn, Now, OpenOptions, Replica,
+    SNAPSHOT_CHUNK_BYTES, TableIn,
+};
+use kvraft_simdisk::{CrashPolicy, SimDisk};
+
+use super::table_trials::{can_try, check_table};
+use crate::{
+    checks::{consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, storage::durability::loss},
+    types::Check,
+    world::{Findings, Notice, Observer, Server, Stage, World},
+};
+
+const TRIED: &str = "storage trial";
+pub(crate) const COUNTERS: &[&str] = &[TRIED];
+
+/// The most steps that the lanes may take to become idle.
+const STEP_COUNT_MAX: usize = 10_000;
+
+/// The number of snapshot chunks that a trial acknowledges. The window stays below its maximum.
+const CHUNK_COUNT: u64 = 12;
+
+type Tried<T = ()> = Result<T, Box<dyn Error>>;
+type Scenario = (&'static str, fn(&mut Trial<'_>) -> Tried);
+
+const SCENARIOS: [Scenario; 4] = [
+    ("deleted files", delete_files),
+    ("a withdrawn discard", withdraw_discard),
+    ("a lossy snapshot transfer", send_snapshot),
+    ("a replaced table", remove_replaced_table),
+];
+
+#[derive(Debug, Default)]
+pub(crate) struct StorageTrials {
+    damaged: BTreeSet<MemberId>,
+}
+
+impl Observer for StorageTrials {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        if let Notice::Tick | Notice::Started(_) = notice {
+            let is_damaged = |it: &&Server| it.lacks_data() || it.has_flipped_records;
+            self.damaged.extend(world.servers.values().filter(is_damaged).map(|it| it.id));
+        }
+        let Notice::Stage(Stage::Verdict) = notice else { return };
+        let (mut prng, mut ids) = (world.root.fork("storage trials"), world.members_in_use());
+        ids.retain(|id| !self.damaged.contains(id) && can_try(world, &world.servers[id]));
+        let Some(&id) = prng.pick(&ids) else { return };
+        let scenario = prng.one_of(&SCENARIOS);
+        run(world, id, scenario, prng, out);
+    }
+}
+
+fn run(world: &World, id: MemberId, (name, scenario): Scenario, prng: Prng, out: &mut Findings) {
+    let (server, mut options) = (&world.servers[&id], world.open_options(id, 0));
+    options.integrity.scrub_interval = None;
+    options.snapshot_chunk_bytes = SNAPSHOT_CHUNK_BYTES;
+    // The copy has unlimited space, so no automatic rewrite is due.
+    (options.store.reserve_size_bytes, options.store.rewrite_from_bytes) = (0, u64::MAX);
+    let (disk, now) = (server.copy_disk(), server.now(world.now));
+    drop(disk.remove("probe"));
+    out.counts.add(TRIED, 1);
+    if let Err(error) = scenario(&mut Trial { world, prng, disk, options, now }) {
+        let detail = format!("server {id}, with {name}: {error}");
+        out.fail_named(Check::Recovery, "storage-handles-rare-events", &detail);
+    }
+}
+
+struct Trial<'a> {
+    world: &'a World,
+    prng: Prng,
+    disk: SimDisk,
+    options: OpenOptions,
+    now: Now,
+}
+
+impl Trial<'_> {
+    fn open(&self) -> Tried<Replica> {
+        Ok(kvraft_replica::open(&self.disk, self.options.clone(), self.now)?)
+    }
+
+    /// Steps journal and table until both are idle. Returns their outputs for the other lanes.
+    fn settle(
+        &self,
+        Replica { journal, table, inboxes, .. }: &mut Replica,
+    ) -> Tried<Vec<LaneOutput>> {
+        let mut others = Vec::new();
+        for _ in 0..STEP_COUNT_MAX {
+            let mut outputs = Vec::new();
+            journal.step(self.now, &mut inboxes.journal, &mut outputs);
+            table.step(self.now, &mut inboxes.table, &mut outputs);
+            if outputs.is_empty() {
+                return Ok(others);
+            }
+            for output in outputs {
+                match output {
+                    LaneOutput::Journal(input) => inboxes.journal.push(input),
+                    LaneOutput::Table(input) => inboxes.table.push(input),
+                    LaneOutput::Fatal(fatal) => return Err(format!("it exits: {fatal}").into()),
+                    other => others.push(other),
+                }
+            }
+        }
+        Err("its background work does not end".into())
+    }
+
+    /// Cuts the power, and checks that the log, the vote and the table are unchanged.
+    fn check_restart(&mut self, replica: Replica) -> Tried {
+        let (before, applied) = (replica.node.raft().own_status(), replica.table.checkpointed());
+        let policy = CrashPolicy::draw(&mut self.prng);
+        self.disk.crash(&mut self.prng, policy);
+        drop(replica);
+        let disk = self.disk.reboot();
+        let opened = kvraft_store::open(&disk, &self.options.store, None)?;
+        let (recovered, expected) = (opened.recovered, (before.last, before.term, before.vote));
+        loss(&recovered.notes).map_or(Ok(()), |note| Err(note.to_string()))?;
+        let found = (recovered.last, recovered.hard_state.term, recovered.hard_state.vote);
+        if found != expected {
+            return Err(format!("it recovers {found:?}, not {expected:?}").into());
+        }
+        Ok(check_table(self.world, &disk, opened.table, applied)?)
+    }
+}
+
+/// Another program deletes files. The server must restore them, and rewrite only a deleted table.
+fn delete_files(trial: &mut Trial<'_>) -> Tried {
+    let mut replica = trial.open()?;
+    let (mut paths, one_in) = (trial.disk.paths(), trial.prng.one_of(&[1, 2, 8]));
+    paths.retain(|_| trial.prng.chance(1, one_in));
+    paths.iter().try_for_each(|path| trial.disk.remove(path))?;
+    trial.now.instant = trial.now.instant + Duration::from_secs(600);
+    let is_move = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Moved(_)));
+    if trial.settle(&mut replica)?.iter().any(is_move) && !paths.iter().any(|it| it == "table") {
+        return Err("it rewrites its table without a cause".into());
+    }
+    trial.check_restart(replica).map_err(|error| format!("{error}; deleted: {paths:?}").into())
+}
+
+/// The journal is released for a discard that is no longer needed or permitted.
+fn withdraw_discard(trial: &mut Trial<'_>) -> Tried {
+    let mut replica = trial.open()?;
+    replica.inboxes.journal.push(JournalIn::Check(JournalCheck::ReleaseForDiscard));
+    trial.settle(&mut replica)?;
+    trial.check_restart(replica)
+}
+
+/// Each prompt acknowledgement must widen the window by one chunk, and its first duplicate must
+/// cause a retransmission.
+fn send_snapshot(trial: &mut Trial<'_>) -> Tried {
+    trial.options.snapshot_chunk_bytes = 64;
+    let (mut replica, to) = (trial.open()?, MemberId(u64::MAX));
+    let position = replica.machine.kv().applied();
+    let mut step = |input| {
+        let mut outputs = Vec::new();
+        replica.table.step(trial.now, &mut vec![input], &mut outputs);
+        let seqs = outputs.into_iter().filter_map(|output| match output {
+            LaneOutput::Node(NodeIn::SnapshotChunk { chunk, .. }) => Some(chunk.seq),
+            _ => None,
+        });
+        seqs.collect::<Vec<_>>()
+    };
+    let mut sent_count = step(TableIn::Export { to, term: Term(1) }).len() as u64;
+    for seq in 0..CHUNK_COUNT {
+        let [new, resent, again] =
+            [(); 3].map(|()| step(TableIn::ExportTaken { to, position, seq }));
+        // Only the end of the snapshot leaves a part of the window unused.
+        let has_ended = sent_count < INITIAL_CHUNK_COUNT_MAX as u64 + 2 * seq;
+        let is_next =
+            [sent_count, sent_count + 1].starts_with(&new) && (!has_ended || new.is_empty());
+        sent_count += new.len() as u64;
+        let lost = (sent_count > seq + 2).then_some(seq + 1);
+        if !is_next || resent != lost.as_slice() || !again.is_empty() {
+            let sent = [new, resent, again];
+            return Err(format!("three acknowledgements of chunk {seq} release {sent:?}").into());
+        }
+    }
+    // Detach the disk, because dropping a table would write to it.
+    trial.disk.sever();
+    Ok(())
+}
+
+/// A damaged table has been replaced, and space is short. None of its files may remain.
+fn remove_replaced_table(trial: &mut Trial<'_>) -> Tried {
+    trial.disk.create_dir("records")?;
+    let paths = ["table.damaged", "table.damaged.2", "records/0000000000000001.damaged"];
+    paths.iter().try_for_each(|path| trial.disk.create(path).map(drop))?;
+    let reserve_bytes = 16 << 20;
+    trial.options.store.reserve_size_bytes = reserve_bytes;
+    trial.disk.set_capacity(Some(trial.disk.size_bytes() + reserve_bytes));
+    let mut replica = trial.open()?;
+    trial.settle(&mut replica)?;
+    if let Some(path) = paths.iter().find(|path| trial.disk.peek_size(path).is_some()) {
+        return Err(format!("{path} remains").into());
+    }
+    trial.check_restart(replica)
+}

@@ -1,0 +1,8 @@
+//! The path of a request between a client and a server's lanes, and the policies around it.
+
+pub(super) mod calls;
+pub(super) mod deferred;
+pub(super) mod memory;
+pub(super) mod policies;
+pub(super) mod requests;
+pub(super) mod scheduling;

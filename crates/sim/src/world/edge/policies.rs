@@ -1,0 +1,285 @@
+//! Drives the policies of [`kvraft_replica::policy`] that the plan enables.
+//!
+//! Each decision that has an effect appears in the trace under its policy's name.
+
+use std::time::Duration;
+
+use kvraft_base::{Instant, MemberId, MemberInfo, Members, Ticket};
+use kvraft_kv::{CompactRequest, Query, RangeRequest, Request};
+use kvraft_raft::{Change, RoleName};
+use kvraft_replica::{
+    ClientRequest, Outcome,
+    policy::{
+        Admission, Announcer, Compactor, GateRound, MemberRequest, MemberView, PermissionGate,
+        Permissions, Retention, UnknownCause, UpkeepPace,
+    },
+};
+
+use super::requests::{Caller, as_server};
+use crate::{
+    plan::Policy,
+    world::{
+        Stage, TICK, World, cluster::members::has_same_roles, host::server::Lanes,
+        observers::Notice,
+    },
+};
+
+/// The policies' state in one process.
+#[derive(Debug)]
+pub(crate) struct Policies {
+    announcer: Announcer,
+    /// `None` unless the plan has the policy `catch-up`.
+    gate: Option<PermissionGate>,
+    /// The round in which the gate's last read began.
+    read_round: Option<GateRound>,
+    /// The simulated time at which that read began.
+    read_began_at: Instant,
+    pace: UpkeepPace,
+    compactor: Option<(Retention, Compactor)>,
+    /// The policies that have a pending request.
+    waiting: Vec<Policy>,
+}
+
+impl Policies {
+    pub(in crate::world) fn new(id: MemberId) -> Self {
+        Self {
+            announcer: Announcer::new(id, |_| false),
+            gate: None,
+            read_round: None,
+            read_began_at: Instant::ZERO,
+            pace: UpkeepPace::default(),
+            compactor: None,
+            waiting: Vec::new(),
+        }
+    }
+}
+
+/// A server's configured name and address. The port changes with each restart.
+pub(crate) fn own_info(id: MemberId, incarnation: u64) -> MemberInfo {
+    let client_addresses = vec![format!("s{id}:{}", 2379 + incarnation % 2)];
+    MemberInfo { name: format!("server {id}"), client_addresses, ..MemberInfo::default() }
+}
+
+impl World {
+    fn has_policy(&self, policy: Policy) -> bool {
+        self.plan.policies.contains(&policy)
+    }
+
+    /// Whether a configuration change may result from a member announcing its name and addresses.
+    pub(crate) fn is_announcement(&self, before: &Members, next: &Members) -> bool {
+        self.has_policy(Policy::Announce) && has_same_roles(before, next)
+    }
+
+    pub(crate) fn local_time(&self, id: MemberId) -> Instant {
+        self.servers[&id].clock.monotonic(self.now)
+    }
+
+    fn record_decision(&mut self, id: MemberId, policy: Policy, detail: impl FnOnce() -> String) {
+        self.trace_server(id, policy.name(), id.0, detail);
+    }
+
+    pub(in crate::world) fn start_policies(&mut self, id: MemberId) {
+        let (now, is_gated) = (self.local_time(id), self.has_policy(Policy::CatchUp));
+        let gate =
+            PermissionGate::new(self.config.election_timeout, self.config.request_time_max());
+        let Some(lanes) = self.servers.lanes_mut(id) else { return };
+        let revision = lanes.machine.kv().revision();
+        lanes.policies.compactor =
+            self.plan.policies.iter().rev().find_map(|policy| match *policy {
+                Policy::Compact(it) => Some((it, Compactor::new(it, TICK * 2, now, revision))),
+                _ => None,
+            });
+        lanes.policies.gate = is_gated.then_some(gate);
+    }
+
+    /// Runs the background tasks of all running servers.
+    pub(in crate::world) fn step_policies(&mut self) {
+        if self.plan.policies.is_empty() {
+            return;
+        }
+        for id in self.server_ids() {
+            let (now, is_paused) = (self.local_time(id), self.servers[&id].paused);
+            let Some(lanes) = self.servers.lanes_mut(id).filter(|_| !is_paused) else { continue };
+            let status = lanes.node.raft().own_status();
+            if status.leader.is_some()
+                && let Some((change, _)) = self.announcement(id).filter(|(_, at)| *at <= now)
+                && let Some(ticket) = self.policy_ticket(id, Policy::Announce)
+            {
+                self.submit(
+                    id,
+                    ticket,
+                    ClientRequest::ChangeMembers(vec![change]),
+                    Caller::default(),
+                );
+            }
+            self.step_gate(id);
+            self.confirm_permissions(id);
+            // Stop compacting after the fault phase, so that the cluster can become idle.
+            self.step_compactor(id, status.role == RoleName::Leader && self.stage == Stage::Faults);
+        }
+    }
+
+    /// Updates a server's permission gate from its lanes.
+    pub(in crate::world) fn step_gate(&mut self, id: MemberId) {
+        let now = self.local_time(id);
+        let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else { return };
+        let Some(gate) = &mut policies.gate else { return };
+        let before = gate.permissions();
+        gate.observe(now, &replica.node, &replica.machine);
+        // Applying a committed restriction restores permissions that were known before.
+        let was_unknown = match before {
+            Permissions::Unknown(cause) => cause != UnknownCause::UnappliedChange,
+            Permissions::Known(_) => false,
+        };
+        if was_unknown && matches!(gate.permissions(), Permissions::Known(_)) {
+            self.publish(&Notice::KnownLocally(id));
+        }
+    }
+
+    /// Begins the linearizable read that a server's permission gate asks for, if any.
+    fn confirm_permissions(&mut self, id: MemberId) {
+        let gate = self.servers.lanes(id).and_then(|lanes| lanes.policies.gate);
+        let Some(round) = gate.and_then(|gate| gate.wanted_read()) else { return };
+        let Some(ticket) = self.policy_ticket(id, Policy::CatchUp) else { return };
+        let now = self.now;
+        let Some(lanes) = self.servers.lanes_mut(id) else { return };
+        lanes.policies.read_round = Some(round);
+        lanes.policies.read_began_at = now;
+        let range = RangeRequest { key: "\0".into(), ..Default::default() };
+        let query = Box::new(as_server(Query::Range(range)));
+        let read = ClientRequest::Query { query, linearizable: true };
+        self.submit(id, ticket, read, Caller::default());
+    }
+
+    /// Whether a server's permission gate waits for a read whose deadline has not passed.
+    pub(crate) fn is_confirming_permissions(&self, id: MemberId) -> bool {
+        let Some(Lanes { policies, .. }) = self.servers.lanes(id) else { return false };
+        let deadline = policies.read_began_at + self.config.request_time_max();
+        policies.waiting.contains(&Policy::CatchUp) && self.now < deadline
+    }
+
+    /// Allocates a request id for a policy. Returns `None` if the policy's previous request is
+    /// still pending.
+    fn policy_ticket(&mut self, id: MemberId, policy: Policy) -> Option<Ticket> {
+        let waiting = &mut self.servers.lanes_mut(id)?.policies.waiting;
+        if waiting.contains(&policy) {
+            return None;
+        }
+        waiting.push(policy);
+        let incarnation = self.servers[&id].incarnation;
+        Some(self.ticket(id, move |world, reply| {
+            let now = world.local_time(id);
+            let Some(lanes) = world.lanes_of(id, incarnation) else { return };
+            let policies = &mut lanes.policies;
+            policies.waiting.retain(|it| *it != policy);
+            match (policy, reply.map(|reply| reply.outcome)) {
+                (Policy::CatchUp, Some(Outcome::Answered(Ok(_)))) => {
+                    if let Some((gate, round)) = policies.gate.as_mut().zip(policies.read_round) {
+                        gate.on_caught_up(round);
+                    }
+                }
+                (Policy::Announce, Some(outcome)) => {
+                    let committed = match &outcome {
+                        Outcome::Changed(Ok(membership)) => Some(membership.index),
+                        _ => None,
+                    };
+                    policies.announcer.on_outcome(now, committed);
+                    world.record_decision(id, policy, || format!("{outcome:?}"));
+                }
+                _ => {}
+            }
+        }))
+    }
+
+    /// Whether a server has caught up and published its name and addresses.
+    pub(crate) fn are_policies_idle(&self, id: MemberId) -> bool {
+        let is_idle =
+            |it: &Policies| it.waiting.is_empty() && it.gate.is_none_or(|gate| gate.is_ready());
+        self.servers.lanes(id).is_none_or(|lanes| is_idle(&lanes.policies))
+            && self.announcement(id).is_none()
+    }
+
+    fn announcement(&self, id: MemberId) -> Option<(Change, Instant)> {
+        let server = &self.servers[&id];
+        let lanes = server.lanes.as_ref().filter(|_| self.has_policy(Policy::Announce))?;
+        let membership = lanes.node.raft().own_status().membership;
+        lanes.policies.announcer.next(&membership, &own_info(id, server.incarnation))
+    }
+
+    fn step_compactor(&mut self, id: MemberId, is_leader: bool) {
+        let now = self.local_time(id);
+        let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else { return };
+        let (Some((retention, compactor)), kv) = (&mut policies.compactor, replica.machine.kv())
+        else {
+            return;
+        };
+        let retention = *retention;
+        let Some(revision) = compactor.step(now, is_leader, kv.revision(), kv.compacted()) else {
+            return;
+        };
+        self.publish(&Notice::AutoCompaction(id, retention, revision));
+        let policy = Policy::Compact(retention);
+        if let Some(ticket) = self.policy_ticket(id, policy) {
+            self.propose(
+                id,
+                ticket,
+                Request::Compact(CompactRequest { revision, physical: false }),
+            );
+            self.record_decision(id, policy, || format!("compacts to {}", revision.0));
+        }
+    }
+
+    /// Decides whether to serve a client's request now.
+    pub(crate) fn admit(&mut self, id: MemberId) -> Admission {
+        let server = &self.servers[&id];
+        let gate = server.lanes.as_ref().and_then(|lanes| lanes.policies.gate);
+        let Some(gate) = gate.filter(|_| !server.paused) else { return Admission::Serve };
+        let admission = gate.admit(self.local_time(id));
+        if admission != Admission::Serve {
+            self.record_decision(id, Policy::CatchUp, || format!("{admission:?}"));
+        } else if self.servers.lanes(id).is_some_and(|it| it.node.raft().knows_leader()) {
+            self.publish(&Notice::Admitted(id));
+        }
+        admission
+    }
+
+    /// Returns the delay before the table's next batch of background maintenance, after a call of
+    /// `step` that lasted `took`.
+    pub(in crate::world) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
+        let (now, is_paced) = (self.local_time(id), self.has_policy(Policy::PaceUpkeep));
+        let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id).filter(|_| is_paced)
+        else {
+            return Duration::ZERO;
+        };
+        let counts = replica.machine.operation_counts();
+        let needs_room = !replica.node.members_refusing_growth().is_empty();
+        let rest = policies.pace.next_slice(&mut replica.table, now, took, counts, needs_room);
+        if let Some(rest) = rest {
+            self.record_decision(id, Policy::PaceUpkeep, || format!("rests for {rest:?}"));
+        }
+        rest.unwrap_or_default()
+    }
+
+    /// Whether a server rejects an operator's changes before they reach the leader. Only the
+    /// changes that etcd's API can express are checked.
+    pub(in crate::world) fn rejects_changes(&mut self, id: MemberId, changes: &[Change]) -> bool {
+        let request = match changes {
+            _ if !self.has_policy(Policy::CheckMembers) => return false,
+            [Change::AddVoter { .. }] => MemberRequest::AddVoter(Vec::new()),
+            [Change::AddLearner { promote, .. }] => MemberRequest::AddLearner(Vec::new(), *promote),
+            [Change::Remove { id }] => MemberRequest::Remove(*id),
+            [Change::Promote { id }] => MemberRequest::Promote(*id),
+            _ => return false,
+        };
+        let Some(lanes) = &self.servers[&id].lanes else { return false };
+        let members = &lanes.node.raft().own_status().membership.members;
+        let has_started = |id| self.servers.contains_key(&id);
+        let info = &|id| if has_started(id) { own_info(id, 0) } else { MemberInfo::default() };
+        let reaches = &|peer| peer == id || self.is_settled_link(id, peer, Duration::ZERO);
+        let cluster_version = lanes.machine.kv().cluster_version();
+        let view = MemberView { members, info, reaches, peer_scheme: "http", cluster_version };
+        let Err(rejection) = view.plan(request) else { return false };
+        self.record_decision(id, Policy::CheckMembers, || format!("{rejection:?}"));
+        true
+    }
+}

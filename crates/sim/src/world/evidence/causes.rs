@@ -1,0 +1,299 @@
+//! The record of everything that can explain a failure: which condition held on which server, and
+//! until when.
+//!
+//! Events are recorded as they happen. Lasting conditions are evaluated on demand, and sampled on
+//! each tick and whenever a fault changes them.
+//!
+//! Invariant: no cause is taken from a server's assessment of its own health. Roles and log
+//! positions come from Raft, and other checks verify them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use kvraft_base::{Index, Instant, MemberId, Term};
+use kvraft_raft::{RoleName, Status};
+use kvraft_replica::LaneId;
+
+use crate::{
+    clock::RATE_PPM,
+    world::{LANE_DELAY, World, host::server::Lanes},
+};
+
+/// The longest time for which a server relies on a measurement of its free space.
+pub(crate) const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(3);
+
+/// A condition of one server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    /// The process is not running.
+    Down,
+    /// The process is paused, a lane or the disk hangs, or the clock's rate is off by over a tenth.
+    Blocked,
+    /// The disk operations of one step take more than a quarter of the election timeout.
+    SlowDisk,
+    /// A frame to or from this peer was lost or late, or their connection was closed.
+    Link(MemberId),
+    /// A frame to this server is late.
+    LateFrame,
+    /// The server has no leader that can serve requests, or its leader has changed.
+    Leaderless,
+    /// A client has asked this server to transfer its leadership.
+    TransferRequested,
+    /// The server's configuration has changed, or is not the committed one.
+    Reconfiguring,
+    /// The server is receiving or installing a snapshot.
+    Snapshot,
+    /// The disk has injected damage, or the server lacks data.
+    Damage,
+    /// The disk's free space may be below the threshold for puts.
+    LowSpace,
+    /// The table is larger than the quota.
+    OverQuota,
+    /// The server has as many pending requests as it admits.
+    QueueFull,
+    /// The server has not applied the entries that it held, or that were committed, a tick ago.
+    Lagging,
+    /// The core is waiting for a disk operation.
+    Reading,
+}
+
+impl Cause {
+    const SAMPLED: [Self; 10] = [
+        Self::Down,
+        Self::Blocked,
+        Self::Leaderless,
+        Self::Reconfiguring,
+        Self::Damage,
+        Self::LowSpace,
+        Self::OverQuota,
+        Self::QueueFull,
+        Self::Lagging,
+        Self::Reading,
+    ];
+
+    /// Whether ordinary load on a healthy cluster never has this effect.
+    fn is_disruption(self) -> bool {
+        !matches!(self, Self::OverQuota | Self::QueueFull | Self::Lagging | Self::Reading)
+    }
+}
+
+/// A server's Raft state after a call of `Node::step`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RaftView {
+    pub(crate) leader: Option<MemberId>,
+    pub(crate) term: Term,
+    pub(crate) transfer: Option<MemberId>,
+    pub(crate) applied: Index,
+    pub(crate) durable: Index,
+    /// The index of the active configuration.
+    pub(crate) configured: Index,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::world) struct Causes {
+    /// The last time at which each cause held, or is known to hold.
+    until: BTreeMap<(MemberId, Cause), Instant>,
+    /// Each server's state before and after its last turn.
+    views: BTreeMap<MemberId, [RaftView; 2]>,
+    /// The index that each server must have applied by the next tick.
+    due: BTreeMap<MemberId, Index>,
+    /// The time of each server's last measurement of its disk, and the usable bytes then.
+    measured: BTreeMap<MemberId, (Instant, u64)>,
+    /// The times of each server's latest replies, of which its node may not have learned yet.
+    replies: BTreeMap<MemberId, Vec<Instant>>,
+}
+
+impl World {
+    /// The time that was `span` ago, or the start of the run.
+    pub(crate) fn ago(&self, span: Duration) -> Instant {
+        Instant::ZERO + self.now.since(Instant::ZERO).saturating_sub(span)
+    }
+
+    pub(crate) fn record_cause(&mut self, id: MemberId, cause: Cause) {
+        self.record_cause_until(id, cause, self.now);
+    }
+
+    pub(crate) fn record_cause_until(&mut self, id: MemberId, cause: Cause, until: Instant) {
+        let known = self.causes.until.entry((id, cause)).or_default();
+        *known = until.max(*known);
+    }
+
+    /// Records a lasting condition if it holds now.
+    pub(crate) fn sample_cause(&mut self, id: MemberId, cause: Cause) {
+        if self.holds(id, cause) {
+            self.record_cause(id, cause);
+        }
+    }
+
+    /// Whether one of the causes has held on a server at any time from `since` on.
+    pub(crate) fn has_cause(&self, id: MemberId, causes: &[Cause], since: Instant) -> bool {
+        let has_held = |cause: &Cause| self.causes.until.get(&(id, *cause)) >= Some(&since);
+        causes.iter().any(has_held) || causes.iter().any(|cause| self.holds(id, *cause))
+    }
+
+    /// Whether anything but load has affected a server or its links from `since` on.
+    pub(crate) fn is_disrupted(&self, id: MemberId, since: Instant) -> bool {
+        let mut known = self.causes.until.range((id, Cause::Down)..=(id, Cause::Reading));
+        known.any(|((_, cause), until)| cause.is_disruption() && *until >= since)
+            || self.has_cause(id, &[Cause::Down, Cause::Blocked, Cause::Damage], since)
+    }
+
+    /// The time of the oldest measurement or report that a server may still use, if each is valid
+    /// for `lifetime`. There is no bound while the server or its input is held up.
+    pub(crate) fn knowledge_since(&self, id: MemberId, lifetime: Duration) -> Instant {
+        let (since, delays) =
+            (self.ago(lifetime), [Cause::Blocked, Cause::SlowDisk, Cause::LateFrame]);
+        if self.has_cause(id, &delays, since) { Instant::ZERO } else { since }
+    }
+
+    /// A server's Raft state before and after its last turn.
+    pub(crate) fn raft_views(&self, id: MemberId) -> [RaftView; 2] {
+        self.causes.views.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Lists a server's causes with their ages, for a violation's message.
+    pub(crate) fn describe_causes(&self, id: MemberId) -> String {
+        let known = self.causes.until.iter().filter(|((server, _), _)| *server == id);
+        let ages = known.map(|((_, cause), at)| format!("{cause:?} {:.2?}", self.now.since(*at)));
+        format!("time since each cause on server {id}: {}", ages.collect::<Vec<_>>().join(", "))
+    }
+
+    /// The longest delay of a frame that does not count as late.
+    pub(crate) fn frame_delay_max(&self) -> Duration {
+        let network = &self.config.network;
+        network.delay_min + network.delay_extra_mean * 6 + Duration::from_millis(2)
+    }
+
+    pub(crate) fn on_frame_lost(&mut self, from: MemberId, to: MemberId) {
+        self.record_link_fault(from, to, self.now);
+    }
+
+    pub(crate) fn on_frame_scheduled(&mut self, from: MemberId, to: MemberId, arrival: Instant) {
+        if arrival.since(self.now) > self.frame_delay_max() {
+            self.record_link_fault(from, to, arrival);
+            self.record_cause_until(to, Cause::LateFrame, arrival);
+        }
+    }
+
+    pub(in crate::world) fn record_link_fault(
+        &mut self,
+        one: MemberId,
+        other: MemberId,
+        until: Instant,
+    ) {
+        self.record_cause_until(one, Cause::Link(other), until);
+        self.record_cause_until(other, Cause::Link(one), until);
+    }
+
+    pub(in crate::world) fn record_step_causes(
+        &mut self,
+        id: MemberId,
+        lane: LaneId,
+        cost: Duration,
+    ) {
+        if !cost.is_zero() && cost * 4 > self.config.election_timeout {
+            self.record_cause_until(id, Cause::SlowDisk, self.now + cost);
+        }
+        if lane == LaneId::Table {
+            self.sample_cause(id, Cause::OverQuota);
+        }
+    }
+
+    pub(in crate::world) fn record_turn_causes(&mut self, status: &Status) {
+        let Status { id, leader, term, transfer, applied, durable, .. } = *status;
+        let configured = status.membership.index;
+        let views = self.causes.views.entry(id).or_default();
+        let before = views[1];
+        *views = [before, RaftView { leader, term, transfer, applied, durable, configured }];
+        if (before.leader, before.term, before.transfer) != (leader, term, transfer) {
+            self.record_cause(id, Cause::Leaderless);
+        }
+        if before.configured != configured {
+            self.record_cause(id, Cause::Reconfiguring);
+        }
+    }
+
+    pub(in crate::world) fn record_start_causes(&mut self, id: MemberId) {
+        self.causes.views.remove(&id);
+        self.record_cause(id, Cause::Down);
+        self.sample_cause(id, Cause::OverQuota);
+        self.record_measurement(id);
+    }
+
+    pub(in crate::world) fn record_reply_time(&mut self, id: MemberId) {
+        let since = self.ago(LANE_DELAY);
+        let replies = self.causes.replies.entry(id).or_default();
+        replies.retain(|at| *at >= since);
+        replies.push(self.now);
+    }
+
+    pub(in crate::world) fn record_measurement(&mut self, id: MemberId) {
+        let usable_bytes = self.servers[&id].usable_bytes();
+        let before = self.measured_bytes(id);
+        if before.is_some_and(|it| it < usable_bytes.unwrap_or(u64::MAX)) {
+            self.sample_cause(id, Cause::LowSpace);
+        }
+        match usable_bytes {
+            Some(bytes) => self.causes.measured.insert(id, (self.now, bytes)),
+            None => self.causes.measured.remove(&id),
+        };
+    }
+
+    /// The usable bytes at a server's last measurement, if it may still rely on that.
+    pub(in crate::world) fn measured_bytes(&self, id: MemberId) -> Option<u64> {
+        let (at, bytes) = *self.causes.measured.get(&id)?;
+        (at >= self.knowledge_since(id, MEASUREMENT_LIFETIME)).then_some(bytes)
+    }
+
+    pub(in crate::world) fn sample_causes(&mut self) {
+        for id in self.server_ids() {
+            Cause::SAMPLED.into_iter().for_each(|cause| self.sample_cause(id, cause));
+            self.causes.due.insert(id, self.ledger.written(id).last().index.max(self.ledger.end()));
+        }
+    }
+
+    fn holds(&self, id: MemberId, cause: Cause) -> bool {
+        let Some(server) = self.servers.get(&id) else { return cause == Cause::Down };
+        let runs = |holds: &dyn Fn(&Lanes) -> bool| server.lanes.as_ref().is_some_and(holds);
+        match cause {
+            Cause::Down => !server.is_up(),
+            Cause::Blocked => {
+                LaneId::ALL.iter().any(|lane| server.is_blocked(*lane))
+                    || server.clock.rate_ppm().abs_diff(RATE_PPM) > RATE_PPM / 10
+            }
+            Cause::Link(peer) => peer != id && !self.is_settled_link(id, peer, Duration::ZERO),
+            Cause::Leaderless => !self.has_serving_leader(id),
+            Cause::Reconfiguring => {
+                self.ledger.members_of(id).0 != self.ledger.committed_members().0
+            }
+            Cause::Damage => server.lacks_data() || server.has_flipped_records,
+            Cause::LowSpace => self.is_short_of_space(id),
+            Cause::OverQuota => {
+                self.config.quota > 0
+                    && runs(&|it| it.table.space().in_use_bytes > self.config.quota)
+            }
+            Cause::QueueFull => {
+                let replies = self.causes.replies.get(&id).into_iter().flatten();
+                let replied_count = replies.filter(|at| **at >= self.ago(LANE_DELAY)).count();
+                server.tickets.len() + replied_count >= self.config.waiting_count_max
+            }
+            Cause::Lagging => self.causes.due.get(&id) > Some(&self.raft_views(id)[1].applied),
+            Cause::Reading => {
+                runs(&|it| it.busy[LaneId::Machine as usize] || it.busy[LaneId::Node as usize])
+            }
+            Cause::SlowDisk | Cause::LateFrame | Cause::TransferRequested | Cause::Snapshot => {
+                false
+            }
+        }
+    }
+
+    /// Whether the leader that a server follows still leads, and has applied an entry of its term.
+    fn has_serving_leader(&self, id: MemberId) -> bool {
+        let [_, RaftView { leader: Some(leader), term, .. }] = self.raft_views(id) else {
+            return false;
+        };
+        let [_, view] = self.raft_views(leader);
+        self.servers.lanes(leader).is_some_and(|it| it.node.raft().role() == RoleName::Leader)
+            && (view.term, view.transfer) == (term, None)
+            && self.ledger.committed_entry(view.applied).is_some_and(|entry| entry.term == term)
+    }
+}

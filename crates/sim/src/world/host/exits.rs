@@ -1,0 +1,126 @@
+//! Reacts to a server that exits or fails to start, as a supervisor or an operator would. A check
+//! decides whether the exit was justified.
+
+use std::{fmt::Display, time::Duration};
+
+use kvraft_base::{Damage, MemberId};
+use kvraft_kv::Unsupported;
+use kvraft_replica::{Fatal, ReplicaError};
+use kvraft_store::{OpenError, TableError};
+
+use super::server::Lifecycle;
+use crate::{
+    plan::Build,
+    world::{RESTART_MIN, Stage, World, actors::Signal, observers::Notice},
+};
+
+/// A removed server is not restarted once it has been started this many times.
+const REMOVED_START_COUNT_MAX: u64 = 3;
+
+impl World {
+    pub(in crate::world) fn on_fatal(&mut self, id: MemberId, fatal: &Fatal) {
+        self.publish(&Notice::Exiting(id, fatal));
+        match fatal {
+            Fatal::Unsupported(unsupported) => self.on_unsupported(id, *unsupported),
+            Fatal::TableDiscarded => {
+                self.kill(id);
+                self.restart_after(RESTART_MIN, id);
+            }
+            Fatal::Removed { .. } => self.on_removed(id),
+            Fatal::DiskReplaced { .. } | Fatal::DiskOlder { .. } => {
+                if self.servers[&id].lifecycle == Lifecycle::DataLost {
+                    self.sometimes.mistakes_told += 1;
+                    self.discard(id, Lifecycle::Destroyed);
+                } else {
+                    self.lose_volume(id);
+                }
+            }
+            Fatal::Damage(Damage::Lost { .. })
+            | Fatal::Table(TableError::Damage(Damage::Lost { .. }))
+                if self.servers[&id].is_damaged =>
+            {
+                self.sometimes.damage_met += 1;
+                self.kill(id);
+                self.restart_after(RESTART_MIN, id);
+            }
+            _ => self.stop_on_failure(id, fatal),
+        }
+    }
+
+    pub(in crate::world) fn on_start_failed(
+        &mut self,
+        id: MemberId,
+        cost: Duration,
+        error: &ReplicaError,
+    ) {
+        let server = &self.servers[&id];
+        if server.disk.has_lost_power() {
+            // Power was lost during recovery, so try again.
+            self.sometimes.crash_in_recovery += 1;
+            self.end_process(id, true, "Crash");
+            return self.restart_after(cost + RESTART_MIN, id);
+        }
+        self.publish(&Notice::StartFailed(id, error));
+        let has_lost_end = matches!(
+            error,
+            ReplicaError::Store(OpenError::HardStateLost { .. } | OpenError::LogLost { .. })
+        );
+        if server.lifecycle == Lifecycle::DataLost {
+            self.sometimes.mistakes_found += u64::from(has_lost_end);
+            self.server(id).lifecycle = Lifecycle::Destroyed;
+        } else if let ReplicaError::Unsupported(unsupported) = error {
+            self.on_unsupported(id, *unsupported);
+        } else if let ReplicaError::Store(OpenError::NoSpaceToRebuild { .. }) = error {
+            // The operator follows the advice.
+            self.enlarge_disk(id);
+            self.stop_on_failure(id, error);
+        } else if server.disk.has_failed() {
+            self.stop_on_failure(id, error);
+        } else {
+            // A misdirected read has temporarily hidden damage from recovery. The next recovery
+            // must detect it.
+            self.sometimes.damage_met += 1;
+            self.restart_after(RESTART_MIN, id);
+        }
+    }
+
+    /// Gives up a server that cannot use its data any more.
+    fn lose_volume(&mut self, id: MemberId) {
+        self.destroy(id);
+        self.signal(Signal::VolumeLost(id));
+    }
+
+    /// Handles a process that exited after a disk failure. Unsynced data may now be lost, because
+    /// the page cache is undefined after a failed sync.
+    fn stop_on_failure(&mut self, id: MemberId, cause: &dyn Display) {
+        self.trace_server(id, "stop", id.0, || format!("disk failure: {cause}"));
+        self.sometimes.disk_failures += 1;
+        self.sometimes.read_failures += u64::from(self.servers[&id].disk.take_read_failure());
+        let loses_power = self.processes.prng.chance(1, 2);
+        self.end_process(id, loses_power, "DiskFailed");
+        let pause = self.restart_pause();
+        self.restart_after(pause, id);
+    }
+
+    /// Restarts a server that reports an unsupported cluster version with the new build.
+    fn on_unsupported(&mut self, id: MemberId, unsupported: Unsupported) {
+        self.sometimes.builds_refused += 1;
+        self.trace_server(id, "refuse", id.0, || unsupported.to_string());
+        self.kill(id);
+        self.server(id).build = Build::New;
+        let pause = self.restart_pause();
+        self.restart_after(pause, id);
+    }
+
+    /// Handles a server that exits because it was removed. A supervisor may restart it a few times.
+    fn on_removed(&mut self, id: MemberId) {
+        self.sometimes.removed_stopped += 1;
+        let may_restart = self.servers[&id].incarnation < REMOVED_START_COUNT_MAX;
+        if !may_restart || self.stage > Stage::Faults || !self.processes.prng.chance(1, 3) {
+            return self.discard(id, Lifecycle::Retired);
+        }
+        self.kill(id);
+        let pause = self.restart_pause();
+        self.restart_after(pause, id);
+    }
+}
