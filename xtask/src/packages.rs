@@ -38,6 +38,8 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     ensure!(users.starts_with("kvraft:"), "the package did not create its user: {users}");
     for file in [
         "man/man1/kvraft-member-add.1.gz",
+        "man/man5/kvraft-server.toml.5.gz",
+        "doc/kvraft/config/server.toml",
         "bash-completion/completions/kvraft",
         "doc/kvraft/docs/guides/operations.md",
         "doc/kvraft/docs/images/dashboard.png",

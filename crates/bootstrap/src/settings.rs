@@ -152,7 +152,7 @@ impl Bootstrap {
                 (own.id, file.name) = (None, Some(own.name.clone()));
             }
         }
-        Ok(self.options.to_toml() + &file.to_toml())
+        Ok(file.to_toml_with_options(&self.options))
     }
 
     /// Checks the sockets, certificates, keys and password that the settings name.

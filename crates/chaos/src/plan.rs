@@ -12,7 +12,7 @@ pub(crate) mod requests;
 
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
 
-use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_base::{Instant, MemberId, Prng, units::parse_exact_nanos};
 use kvraft_sim::{
     Endpoint, Fault, FaultKind, MemberChoice, Partition, PlanError, RunConfig, Target, TimedFault,
 };
@@ -249,10 +249,7 @@ impl fmt::Display for Plan {
 
 /// Parses a time such as `1.5s`.
 pub(crate) fn parse_time(word: &str) -> Result<Duration, String> {
-    // The simulator parses times only as part of a line.
-    let timed = format!("at {word} heal").parse::<TimedFault>();
-    let timed = timed.map_err(|_| format!("not a time such as 1.250s or 500ms: {word}"))?;
-    Ok(Duration::from_nanos(timed.at.0))
+    parse_exact_nanos(word).map(Duration::from_nanos)
 }
 
 /// Checks that real processes support a fault.

@@ -13,7 +13,7 @@ use std::{
 use clap::{
     Arg, Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     builder::Resettable,
-    error::{ContextKind, ContextValue},
+    error::{ContextKind, ContextValue, ErrorKind},
 };
 
 use crate::{access, admin, common::connection::Common, daemons, data, keys, prompt, testing};
@@ -71,6 +71,7 @@ pub(crate) enum Command {
     Recover(data::recover::RecoverArgs),
     Replay(testing::replay::ReplayArgs),
     Sim(testing::sim::SimArgs),
+    Tour(testing::tour::TourArgs),
     Chaos(Box<testing::chaos::ChaosArgs>),
     Check(testing::check::CheckArgs),
     Trace(testing::trace::TraceArgs),
@@ -87,6 +88,23 @@ pub(crate) enum Command {
     UnderLock(keys::lock::UnderLockArgs),
     #[command(hide = true)]
     NoopServer(testing::noop_server::NoopServerArgs),
+}
+
+impl Command {
+    /// Whether the command may print without end, and must therefore stop with its reader.
+    pub(crate) fn is_stream(&self) -> bool {
+        match self {
+            Self::Backup(args) => args.continuous,
+            Self::Watch(_)
+            | Self::Lease(_)
+            | Self::Lock(_)
+            | Self::Elect(_)
+            | Self::Top(_)
+            | Self::Client(_)
+            | Self::Follow(_) => true,
+            _ => false,
+        }
+    }
 }
 
 /// Print a completion script for a shell
@@ -162,7 +180,8 @@ const FOREIGN_COMMANDS: [(&str, &str); 8] = [
     ),
 ];
 
-/// Replaces clap's spelling suggestion with specific advice if the command is another client's.
+/// Replaces clap's spelling suggestion with specific advice if the command is another client's, or
+/// the flag is a key of the configuration file.
 fn add_hint(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
         && words.get(1).is_some_and(|first| first == word.as_str())
@@ -172,7 +191,25 @@ fn add_hint(mut error: clap::Error, words: &[OsString]) -> clap::Error {
         let advice = ContextValue::StyledStrs(vec![(*advice).into()]);
         error.insert(ContextKind::Suggested, advice);
     }
+    if error.kind() == ErrorKind::UnknownArgument
+        && words.get(1).is_some_and(|first| first == "server")
+        && let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
+        && let Some(key) = flag.strip_prefix("--").and_then(find_setting)
+    {
+        // The usage line also contains the suggested flag.
+        error.remove(ContextKind::Usage);
+        error.remove(ContextKind::SuggestedArg);
+        let advice = format!("use `--set {key}=VALUE`");
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
+    }
     error
+}
+
+/// Returns the key of the setting `name`, as `--set` takes it.
+fn find_setting(name: &str) -> Option<String> {
+    let groups = kvraft_server::SettingGroup::all();
+    let group = groups.iter().find(|group| group.settings.iter().any(|it| it.key == name))?;
+    Some(group.table.map_or_else(|| name.to_owned(), |table| format!("{table}.{name}")))
 }
 
 fn without_environment(command: clap::Command) -> clap::Command {

@@ -12,5 +12,6 @@ pub(crate) mod seeds;
 pub(crate) mod signals;
 pub(crate) mod tables;
 pub(crate) mod tls_args;
+pub(crate) mod units;
 pub(crate) mod usage;
 pub(crate) mod user_args;

@@ -29,7 +29,11 @@ use self::arguments::{Arguments, Command, CompletionArgs};
 fn main() -> ExitCode {
     kvraft_server::set_memory_release_hook(allocator::release_free_pages);
     common::signals::exit_on_signals_as_init();
-    let code = run(arguments::parse().command).unwrap_or_else(|error| {
+    let command = arguments::parse().command;
+    if command.is_stream() {
+        output::stop_when_closed();
+    }
+    let code = run(command).unwrap_or_else(|error| {
         if error.is::<output::OutputClosed>() {
             return ExitCode::SUCCESS;
         }
@@ -87,6 +91,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Recover(args) => block_on(data::recover::run(args)),
         Command::Replay(args) => Ok(testing::replay::run(&args)),
         Command::Sim(args) => Ok(testing::sim::main(&args)),
+        Command::Tour(args) => done_now(testing::tour::run(&args)),
         Command::Chaos(args) => block_on(testing::chaos::run(*args)),
         Command::Check(args) => testing::check::run(&args),
         Command::Trace(args) => testing::trace::run(&args),

@@ -1,13 +1,15 @@
 //! Output formats, and handling of a closed standard output, as with `| head`.
 //!
-//! A closed pipe ends the command successfully. [`print()`] returns an error so that the caller can
-//! clean up, while the macros exit the process. The macros here shadow those of the standard
-//! library, which panic on a closed pipe.
+//! After the pipe closes, a command discards its output and finishes, so its exit code and effects
+//! do not depend on the reader. Only a stream, such as a watch, ends there, successfully:
+//! [`print()`] returns an error so that the caller can clean up, while the macros exit the process.
+//! The macros here shadow those of the standard library, which panic on a closed pipe.
 
 use std::{
     fmt::{self, Arguments, Formatter},
     io::{self, ErrorKind, Write as _},
     process,
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use anyhow::{Context as _, Result};
@@ -48,7 +50,20 @@ pub(crate) struct Output {
     pub(crate) write_out: WriteOut,
 }
 
-/// Standard output was closed. This ends the command, but is not a failure.
+static IS_STREAM: AtomicBool = AtomicBool::new(false);
+static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// Marks this process's output as a stream.
+pub(crate) fn stop_when_closed() {
+    IS_STREAM.store(true, Ordering::Relaxed);
+}
+
+/// Whether a write has found standard output closed.
+pub(crate) fn is_closed() -> bool {
+    IS_CLOSED.load(Ordering::Relaxed)
+}
+
+/// Standard output was closed. This ends a stream, but is not a failure.
 #[derive(Debug)]
 pub(crate) struct OutputClosed;
 
@@ -60,16 +75,19 @@ impl fmt::Display for OutputClosed {
 
 impl std::error::Error for OutputClosed {}
 
-/// Writes and flushes `bytes`. Fails with [`OutputClosed`] on a broken pipe.
+/// Writes and flushes `bytes`. A stream fails with [`OutputClosed`] on a broken pipe.
 pub(crate) fn print(bytes: &[u8]) -> Result<()> {
     let mut stdout = io::stdout().lock();
     check_written(stdout.write_all(bytes).and_then(|()| stdout.flush()))
 }
 
-/// Converts the result of a write to standard output. A broken pipe becomes [`OutputClosed`].
+/// Converts the result of a write to standard output. A broken pipe fails only a stream.
 pub(crate) fn check_written(outcome: io::Result<()>) -> Result<()> {
     match outcome {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(OutputClosed.into()),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => {
+            IS_CLOSED.store(true, Ordering::Relaxed);
+            if IS_STREAM.load(Ordering::Relaxed) { Err(OutputClosed.into()) } else { Ok(()) }
+        }
         outcome => outcome.context("writing to standard output"),
     }
 }
@@ -81,8 +99,7 @@ pub(crate) fn json_line(value: &impl Serialize) -> Result<Vec<u8>> {
     Ok(line)
 }
 
-/// Implements `print!` and `println!`. Exits with 0 on a broken pipe, and with 1 on other write
-/// errors.
+/// Implements `print!` and `println!`. Exits with 0 on [`OutputClosed`], and with 1 on other errors.
 pub(crate) fn to_stdout(text: Arguments<'_>) {
     let written = io::stdout().lock().write_fmt(text);
     if let Err(error) = check_written(written) {

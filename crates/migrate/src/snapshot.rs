@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use indicatif::HumanBytes;
 use kvraft_backup::{Exported, Progress, SalvageReport, sha256};
-use kvraft_base::DiskFile;
+use kvraft_base::{DiskFile, units::format_size};
 use kvraft_client::{Client, EndpointId, Error};
 use kvraft_server::RealDisk;
 use sha2::{Digest as _, Sha256};
@@ -47,7 +46,7 @@ pub async fn save(
             saved
         }
     };
-    reporter.info(&format!("{}: {}, saved from {server}", path.display(), HumanBytes(size)))
+    reporter.info(&format!("{}: {}, saved from {server}", path.display(), format_size(size)))
 }
 
 /// Downloads a snapshot, and returns its size and the name of the server that sent it.

@@ -18,6 +18,7 @@ pub(crate) mod memory;
 mod options;
 mod problems;
 mod retention;
+mod settings;
 mod small_disk;
 mod text;
 mod tls;
@@ -43,6 +44,7 @@ pub use self::{
     log_filter::LogError,
     options::{OptionInfo, OptionKind, ServerOptions},
     retention::{Retention, RetentionError},
+    settings::{Setting, SettingGroup},
     text::read_settings,
     units::{UnitError, parse_size, parse_size_or_off, parse_time},
     unix_url::UnixUrl,

@@ -27,9 +27,9 @@ pub use compat::Lane;
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, IdSalt, JoinInfo,
     JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
-    OptionInfo, OptionKind, Retention, RetentionError, ServerConfig, ServerOptions, UnitError,
-    UnixUrl, derived_id, describe_listen, parse_listen_address, parse_size, parse_size_or_off,
-    parse_time, read_settings,
+    OptionInfo, OptionKind, Retention, RetentionError, ServerConfig, ServerOptions, Setting,
+    SettingGroup, UnitError, UnixUrl, derived_id, describe_listen, parse_listen_address,
+    parse_size, parse_size_or_off, parse_time, read_settings,
 };
 pub use daemons::collector::{Collector, CollectorConfig, CollectorError};
 pub use daemons::coord::{

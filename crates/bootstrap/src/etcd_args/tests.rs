@@ -276,7 +276,7 @@ fn errors_name_the_unsupported_flag() {
         ("--election-timeout 1s", "milliseconds"),
         ("start", "takes flags only"),
         ("gateway start", "kvraft has no gateway"),
-        ("--auto-compaction-retention 1day", "a duration such as 8h"),
+        ("--auto-compaction-retention 1year", "a duration such as 8h"),
         ("--auth-token jwt,ttl=soon", "--auth-token: ttl must be a duration such as 8h"),
         ("--auto-compaction-mode=x --auto-compaction-retention 1", "'periodic' or 'revision'"),
         ("--listen-peer-urls https://a:2380", "set 'peer-cert-file' or 'peer-auto-tls'"),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
+use kvraft_base::units::parse_duration;
 use kvraft_server::UnixUrl;
 
 use super::Given;
@@ -68,35 +69,13 @@ fn invalid_url(label: &str, text: &str) -> anyhow::Error {
     )
 }
 
-/// Seconds in each of Go's units of time.
-const UNITS: [(&str, f64); 8] = [
-    ("h", 3600.0),
-    ("m", 60.0),
-    ("s", 1.0),
-    ("ms", 1e-3),
-    ("us", 1e-6),
-    ("µs", 1e-6),
-    ("\u{3bc}s", 1e-6),
-    ("ns", 1e-9),
-];
-
-/// Parses a duration in Go's syntax, such as `1h30m` or `1.5h`.
+/// Parses a duration such as `1h30m` or `1.5h`. An empty value is zero.
 pub(super) fn duration(Given { value, label }: &Given) -> Result<Duration> {
-    let invalid = || anyhow!("{label} must be a duration such as 8h or 1h30m, not '{value}'");
-    let is_number = |letter: char| letter.is_ascii_digit() || letter == '.';
-    let mut time = Duration::ZERO;
-    // Zero is the only number that needs no unit.
-    let mut rest = if value == "0" { "" } else { value.as_str() };
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|it| !is_number(it)).ok_or_else(invalid)?);
-        let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
-        let (_, seconds) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;
-        let number = number.parse::<f64>().map_err(|_| invalid())?;
-        let part = Duration::try_from_secs_f64(number * seconds).map_err(|_| invalid())?;
-        time = time.checked_add(part).ok_or_else(invalid)?;
-        rest = after;
+    if value.is_empty() {
+        return Ok(Duration::ZERO);
     }
-    Ok(time)
+    parse_duration(value)
+        .ok_or_else(|| anyhow!("{label} must be a duration such as 8h or 1h30m, not '{value}'"))
 }
 
 #[cfg(test)]
@@ -114,7 +93,7 @@ mod tests {
             ("0h", Some(0)),
             ("0", Some(0)),
             ("50000µs", Some(50)),
-            ("1day", None),
+            ("1year", None),
             ("-1h", None),
             ("1h5", None),
             ("h", None),

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, anyhow, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use kvraft_base::Escaped;
+use kvraft_base::{Escaped, units::format_size};
 use kvraft_client::{Error, proto::kvraft::v1::Quota};
 use kvraft_server::parse_size;
 use serde_json::{Value, json};
@@ -104,8 +104,8 @@ fn render(quotas: &[Quota], format: Option<WriteOut>) -> Result<Vec<u8>> {
         json!({"prefix": prefix, "sizeBytesMax": size_bytes_max, "usedBytes": used_bytes})
     };
     let row = |quota: &Quota| {
-        let [used, limit] = [quota.used_bytes, quota.size_bytes_max].map(indicatif::BinaryBytes);
-        [Escaped(&quota.prefix).to_string(), used.to_string(), limit.to_string()]
+        let [used, limit] = [quota.used_bytes, quota.size_bytes_max].map(format_size);
+        [Escaped(&quota.prefix).to_string(), used, limit]
     };
     Ok(match format {
         Some(WriteOut::Json) => json_line(&quotas.iter().map(as_json).collect::<Value>())?,

@@ -8,6 +8,7 @@ mod examine;
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Result, bail, ensure};
+use kvraft_base::units::format_size;
 use kvraft_client::{Client, diagnosis::without_scheme};
 use kvraft_health::{Report, format_latency};
 use serde_json::json;
@@ -21,7 +22,7 @@ use crate::{
         json::{Json, plain},
         tables::{ListFormat, ListOutput, table},
     },
-    keys::kv::{MemberStatus, Reply, size},
+    keys::kv::{MemberStatus, Reply},
     output::{WriteOut, print},
 };
 
@@ -219,7 +220,7 @@ fn row(one: &Probe, report: &Report) -> [String; 11] {
         role.to_owned(),
         id,
         version.cloned().unwrap_or_default(),
-        size(u64::try_from(status.db_size).unwrap_or(0)),
+        format_size(u64::try_from(status.db_size).unwrap_or(0)),
         status.raft_term.to_string(),
         format!("{} of {}", status.raft_applied_index, status.raft_index),
         latency.sync_seconds.map(format_latency).unwrap_or_default(),

@@ -14,6 +14,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures::future::join_all;
+use kvraft_base::units::format_age;
 use kvraft_client::{
     Client, EndpointId, Error, prefix_end,
     proto::{
@@ -29,9 +30,10 @@ use tonic::Code;
 use super::queues::Queues;
 use crate::{
     common::{
-        connection::{Connection, parse_duration},
+        connection::Connection,
         diagnosis::{self, probe_cluster},
         tables::table,
+        units::parse_duration,
     },
     output::{json_line, print},
 };
@@ -346,13 +348,7 @@ fn change_as_json(change: &Change) -> Result<Value> {
 /// Formats the time since `time_ms` in the largest suitable unit.
 fn age(time_ms: u64) -> String {
     let then = UNIX_EPOCH + Duration::from_millis(time_ms);
-    let seconds = SystemTime::now().duration_since(then).unwrap_or_default().as_secs();
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
-    }
+    format_age(SystemTime::now().duration_since(then).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Connection flags and value parsers shared by client commands.
+//! Connection flags and address parsers shared by client commands.
 
 use std::{convert::Infallible, future::pending, io::IsTerminal as _, sync::Once, time::Duration};
 
@@ -9,6 +9,7 @@ use crate::{
     common::{
         diagnosis::{Probe, STATUS_TIME_MAX, explain, probe_endpoints},
         tls_args::ClientTls,
+        units::parse_duration,
         user_args::ClientUser,
     },
     output::Output,
@@ -249,29 +250,6 @@ fn discover_endpoints(
         Some(identity) => builder.expect_cluster(identity, endpoints),
         None => builder,
     })
-}
-
-/// Parses a nonzero duration such as `1500ms`, `20s` or `5m`. Unlike the server, and like etcdctl,
-/// it requires a unit, because `5` could mean seconds or milliseconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("{text:?} has no unit: use {text}s or {text}ms"));
-    }
-    let time = kvraft_server::parse_time(text)
-        .map_err(|_| format!("{text:?} is not a duration: expected 500ms, 20s, 5m or 1h"))?;
-    if time.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(time) }
-}
-
-/// Parses a lease TTL into seconds: a bare number, as in etcdctl, or a duration with a unit.
-pub(crate) fn parse_ttl(text: &str) -> Result<i64, String> {
-    let seconds = match text.parse() {
-        Ok(seconds) => seconds,
-        Err(_) => {
-            let time = parse_duration(text)?;
-            i64::try_from(time.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX)
-        }
-    };
-    if seconds > 0 { Ok(seconds) } else { Err("must be greater than zero".to_owned()) }
 }
 
 /// Parses `host:port`, stripping an optional `http://`.

@@ -36,12 +36,15 @@ const PORT_PAIRS_MAX: u16 = 64;
 
 /// Run one server
 ///
-/// By flags, or by a file in TOML that holds the same; flags win over the file. Every key of the
-/// file is described in docs/reference/configuration.md, and --print-config shows them all.
+/// Flags override the TOML file given by --config, and --set changes any of its keys.
+/// `man kvraft-server.toml` and docs/reference/configuration.md describe them all.
+///
+/// A server keeps every old revision, so its data grows until you set --auto-compaction or a client
+/// compacts the history.
 #[derive(clap::Parser, Debug)]
 #[command(after_help = "Examples:
   kvraft server --config server.toml
-  kvraft server --data-dir ./data
+  kvraft server --data-dir ./data --auto-compaction 8h
   kvraft server --member 1 --data-dir ./one --listen-client 10.0.0.1:2379 \\
       --listen-peer 10.0.0.1:2380 \\
       --initial-cluster 1=10.0.0.1:2380,2=10.0.0.2:2380,3=10.0.0.3:2380
@@ -139,7 +142,7 @@ pub(crate) struct ServerArgs {
     /// Stop cleanly when standard input closes; for use by a parent process
     #[arg(long, hide = true)]
     stop_on_stdin_close: bool,
-    /// Print the configuration in the file format, and exit
+    /// Print the configuration in the file format, with unset keys as comments, and exit
     #[arg(long)]
     print_config: bool,
     /// Check whether the server could start with this configuration and its data directory, and

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use kvraft_server::{ConfigFile, LogFormat, ServerOptions, parse_size_or_off, parse_time};
+use kvraft_server::{
+    ConfigFile, LogFormat, Retention, ServerOptions, parse_size_or_off, parse_time,
+};
 
 use crate::common::{config_file::overlay, connection::parse_service};
 
-/// Timing, logging and diagnostics.
+/// Timing, compaction, logging and diagnostics.
 #[derive(clap::Args, Debug)]
 pub(super) struct Tuning {
     /// Interval between the leader's heartbeats: 100ms, 3s, or a number of milliseconds [default:
@@ -18,6 +20,10 @@ pub(super) struct Tuning {
     /// How long a follower waits for the leader before starting an election [default: 1s]
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     election_timeout: Option<Duration>,
+    /// History to keep, such as 8h or "10000 revisions"; older revisions are compacted [default:
+    /// keep all]
+    #[arg(long, value_name = "RETENTION")]
+    auto_compaction: Option<Retention>,
     /// Send traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
@@ -42,7 +48,7 @@ pub(super) struct Tuning {
 impl Tuning {
     /// Applies the flags. Call this last, so that `--set` overrides all other flags.
     pub(super) fn apply(&self, file: &mut ConfigFile, options: &mut ServerOptions) -> Result<()> {
-        overlay!(file, self; heartbeat_interval, election_timeout);
+        overlay!(file, self; heartbeat_interval, election_timeout, auto_compaction);
         overlay!(file, self; tracing_server, log_format, log_level);
         if let Some(size_bytes) = self.flight_recorder {
             // As an override, the size counts as explicit even if it equals the default.

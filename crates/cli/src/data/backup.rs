@@ -20,10 +20,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::Terminal;
-use crate::common::{
-    connection::{Connection, parse_duration},
-    signals::Stop,
-};
+use crate::common::{connection::Connection, signals::Stop, units::parse_duration};
 
 /// Save the data of a running cluster to a file or to S3
 ///
@@ -46,8 +43,8 @@ pub(crate) struct BackupArgs {
     /// Keep running and save every change to this directory or prefix, which can be restored to any
     /// revision
     #[arg(long, conflicts_with = "overwrite")]
-    continuous: bool,
-    /// Retention period; older data is deleted
+    pub(crate) continuous: bool,
+    /// Retention period, such as 30d; older data is deleted
     #[arg(long, value_name = "TIME", default_value = "168h", value_parser = parse_duration, requires = "continuous")]
     keep: Duration,
     /// Interval between full backups, which reduce the changes that a restore must replay

@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow};
-use indicatif::HumanBytes;
 use kvraft_backup::{BackupError, LostChange, SalvageReport};
-use kvraft_base::{DiskErrorKind, Escaped};
+use kvraft_base::{DiskErrorKind, Escaped, units::format_size};
 use kvraft_bootstrap::data_dir::refuse_other_folder;
 use kvraft_migrate::snapshot::{export, salvage};
 use kvraft_server::RealDisk;
@@ -58,7 +57,7 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         return Ok(());
     }
     let done = export(&disk, &args.file, args.overwrite, &Terminal).map_err(suggest_salvage)?;
-    let (path, size, hash) = (args.file.display(), HumanBytes(done.size_bytes), done.hash);
+    let (path, size, hash) = (args.file.display(), format_size(done.size_bytes), done.hash);
     println!("{path}: {size}, revision {}, hash {} (HashKV)", hash.revision, hash.hash);
     if done.uncommitted > 0 {
         let (first, last) = (done.last.index.0 - done.uncommitted + 1, done.last.index);
@@ -86,7 +85,7 @@ fn suggest_salvage(error: anyhow::Error) -> anyhow::Error {
 }
 
 fn print_salvaged(file: &Path, report: &SalvageReport) {
-    let (path, size) = (file.display(), HumanBytes(report.size_bytes));
+    let (path, size) = (file.display(), format_size(report.size_bytes));
     println!("{path}: {size}, records saved: {}, lost: {}", report.record_count, report.lost.len());
     report.lost.iter().for_each(|lost| println!("{}", describe_loss(lost)));
     report.problems.iter().for_each(|problem| println!("warning: {problem}"));

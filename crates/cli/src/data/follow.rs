@@ -12,9 +12,12 @@ use kvraft_migrate::{
 use tonic::Code;
 
 use super::Terminal;
-use crate::common::{
-    cancel::cancel_on, connection::Connection, diagnosis::explain, signals::Stop,
-    tls_args::ClientTls, user_args::ClientUser,
+use crate::{
+    common::{
+        cancel::cancel_on, connection::Connection, diagnosis::explain, signals::Stop,
+        tls_args::ClientTls, user_args::ClientUser,
+    },
+    output::{OutputClosed, print},
 };
 
 /// Delay before reporting that the new cluster does not respond yet.
@@ -57,6 +60,17 @@ pub(crate) struct FollowArgs {
 }
 
 pub(crate) async fn run(args: FollowArgs) -> Result<()> {
+    let is_cutover = args.finish;
+    match copy_changes(args).await {
+        // A script would take exit code 0 for a completed cutover.
+        Err(error) if is_cutover && error.is::<OutputClosed>() => {
+            bail!("the cutover may be unfinished, because {error:#}; run it without a pipe")
+        }
+        outcome => outcome,
+    }
+}
+
+async fn copy_changes(args: FollowArgs) -> Result<()> {
     let mut signals = Stop::listen().and_hangup();
     let stop = cancel_on(async move { signals.recv().await });
     let tls = ClientTls::from_files(args.from_cacert, args.from_cert, args.from_key);
@@ -89,7 +103,7 @@ async fn connect(connection: &Connection) -> Result<Client> {
     let connected = tokio::select! {
         connected = &mut connecting => connected,
         () = tokio::time::sleep(QUIET_TIME) => {
-            println!("Waiting for the new cluster.");
+            print(b"Waiting for the new cluster.\n")?;
             connecting.await
         }
     };

@@ -6,14 +6,14 @@ mod listing;
 
 use std::{path::PathBuf, process::ExitCode};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use kvraft_base::Revision;
 use kvraft_client::Client;
 use kvraft_input::Limit;
 use kvraft_migrate::{
     Progress, Reporter,
     restore::{RestorePoint, parse_time},
-    revert::{Backup, Note, Options, Revert, Source},
+    revert::{Backup, Options, Revert, Source},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -152,11 +152,8 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
         }
     }
     let mut listing = start(if args.yes { Pass::Apply } else { Pass::ApplyConfirmed });
-    // Replace the error of a closed pipe, which would end an unfinished revert successfully.
-    let mut add = |key: &[u8], outcome, note: Option<&Note>| {
-        listing.add(key, outcome, note).map_err(|it| anyhow!("{it:#}"))
-    };
-    let applied = revert.apply_with_notes(&mut add).await;
+    let applied =
+        revert.apply_with_notes(&mut |key, outcome, note| listing.add(key, outcome, note)).await;
     applied.with_context(|| {
         let count = listing.write_count();
         format!("the revert stopped after at least {count} changes")

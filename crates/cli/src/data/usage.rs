@@ -4,6 +4,7 @@ use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, path::PathBuf, time::D
 
 use anyhow::{Result, bail};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use kvraft_base::units::format_size;
 use kvraft_client::{Client, Code, Error};
 use kvraft_keyspace::usage::{Options, Row, Size, Usage, measure};
 use kvraft_migrate::usage::measure_backup;
@@ -16,7 +17,7 @@ use crate::{
         progress,
         tables::table,
     },
-    keys::kv::{in_quotes, size},
+    keys::kv::in_quotes,
     output::{json_line, print},
 };
 
@@ -118,19 +119,22 @@ async fn measure_cluster(client: &Client, options: &Options) -> Result<Usage> {
 fn describe(usage: &Usage, count: usize) -> String {
     let (tally, revision) = (&usage.tally, usage.revision);
     let history =
-        |bytes| usage.oldest_revision.map_or_else(|| "unknown".to_owned(), |_| size(bytes));
+        |bytes| usage.oldest_revision.map_or_else(|| "unknown".to_owned(), |_| format_size(bytes));
     let Size { key_count, live_bytes, history_bytes, .. } = tally.total();
     let noun = if key_count == 1 { "key" } else { "keys" };
-    let mut text = format!("{key_count} {noun} at revision {revision}: {} live", size(live_bytes));
+    let mut text =
+        format!("{key_count} {noun} at revision {revision}: {} live", format_size(live_bytes));
     text += &match usage.oldest_revision {
-        Some(oldest) => format!(", {} of history since revision {oldest}\n", size(history_bytes)),
+        Some(oldest) => {
+            format!(", {} of history since revision {oldest}\n", format_size(history_bytes))
+        }
         None => ", history not measured\n".to_owned(),
     };
     let cells = |row: &Row<'_>| {
         let Size { key_count, live_bytes, history_bytes, uncounted_bytes_max, .. } = row.size;
         let share = 100.0 * row.size.total_bytes() as f64 / tally.total().total_bytes() as f64;
         let share = format!("{share:.0} %{}", if uncounted_bytes_max > 0 { " *" } else { "" });
-        [name(row), key_count.to_string(), size(live_bytes), history(history_bytes), share]
+        [name(row), key_count.to_string(), format_size(live_bytes), history(history_bytes), share]
     };
     let (mut folders, keys) = (tally.largest_folders(count), tally.largest_keys(count));
     arrange(&mut folders);
@@ -147,7 +151,7 @@ fn describe(usage: &Usage, count: usize) -> String {
     if let Some(bytes) = uncounted.filter(|bytes| *bytes > 0) {
         text += &format!(
             "* May be undercounted by up to {}. A longer PREFIX gives more accurate sizes.\n",
-            size(bytes)
+            format_size(bytes)
         );
     }
     text

@@ -11,8 +11,9 @@ use kvraft_client::{
 
 use crate::{
     common::{
-        connection::{Common, parse_ttl},
+        connection::Common,
         signals::{Stop, interrupted},
+        units::parse_ttl,
     },
     keys::{
         claims::{acquire, hold_until_signal, with_lease},

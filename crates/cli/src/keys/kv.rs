@@ -26,7 +26,6 @@ pub(crate) use self::{
         CompactOptions, DelOptions, GetOptions, PutOptions, Show, Span, WatchOptions, parse_lease,
     },
     reply::{MemberStatus, Reply},
-    simple::size,
     txn_text::Sections,
     words::{in_quotes, words},
 };
@@ -107,6 +106,10 @@ pub(crate) struct TxnArgs {
 }
 
 /// Delete the history before a revision
+///
+/// Current values stay, but older revisions can no longer be read, watched or reverted to.
+/// `kvraft usage` shows the current revision and the size of the history. To compact regularly,
+/// start the servers with --auto-compaction 8h, or with etcd's --auto-compaction-retention.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft compact 1200 --physical")]

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use self::render::LeaseReply;
 use crate::{
-    common::connection::{Common, parse_ttl},
+    common::{connection::Common, units::parse_ttl},
     keys::kv::parse_lease,
     output::{WriteOut, print},
 };

@@ -19,8 +19,9 @@ use self::command::Running;
 pub(crate) use self::command::{UnderLockArgs, run as run_under_lock};
 use crate::{
     common::{
-        connection::{Common, parse_ttl},
+        connection::Common,
         signals::{Received, Stop},
+        units::parse_ttl,
     },
     keys::claims::{acquire, hold_until_signal, with_lease},
 };

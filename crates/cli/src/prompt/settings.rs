@@ -10,9 +10,7 @@ use anyhow::Result;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::common::{
-    config_file,
-    connection::{Connection, parse_duration},
-    user_args::ClientUser,
+    config_file, connection::Connection, units::parse_duration, user_args::ClientUser,
 };
 
 /// The file's keys, all optional.

@@ -11,10 +11,11 @@ use kvraft_loadgen::{Benchmark, Config, Kubernetes, Progress, Server, Workload};
 use crate::{
     common::{
         cancel::cancel_on,
-        connection::{addresses, parse_duration},
+        connection::addresses,
         progress,
         signals::ctrl_c,
         tls_args::ClientTls,
+        units::{parse_duration, parse_memory_size},
         user_args::ClientUser,
     },
     output::{Output, WriteOut, json_line, print},
@@ -82,8 +83,8 @@ pub(crate) struct BenchArgs {
     /// How long to send requests
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     duration: Duration,
-    /// Size of each value in bytes [default: 256; for kubernetes, a mean of 4096]
-    #[arg(long, value_name = "BYTES")]
+    /// Size of each value, such as 4KiB [default: 256; for kubernetes, a mean of 4096]
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory_size)]
     value_size: Option<usize>,
     /// Number of distinct keys
     #[arg(long, value_name = "COUNT", default_value = "10000")]

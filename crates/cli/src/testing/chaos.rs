@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use kvraft_base::units::format_exact_millis;
 use kvraft_chaos::{
     CommandOutput, DURATION_DEFAULT, DURATION_MAX, FaultSelection, Interrupted, Options, Plan,
     Report, RequestOptions, SERVER_COUNT_MAX, ServerProgram, Verdict, Waiver,
@@ -22,10 +23,8 @@ use serde_json::json;
 
 use crate::{
     common::{
-        connection::{parse_duration, quote},
-        exit_codes::EXIT_VIOLATION,
-        seeds::parse_seeds,
-        signals::Stop,
+        connection::quote, exit_codes::EXIT_VIOLATION, seeds::parse_seeds, signals::Stop,
+        units::parse_duration,
     },
     output,
 };
@@ -204,9 +203,10 @@ impl ChaosArgs {
     /// The command line that injects the same faults: those of `plan`, or else of `seed`.
     fn repeat_command(&self, seed: u64, plan: Option<&Path>) -> String {
         let path = |path: &Path| path.display().to_string();
+        // The JSON report contains this command, so whole minutes stay in seconds.
         let time = |time: Duration| match time.subsec_millis() {
             0 => format!("{}s", time.as_secs()),
-            _ => format!("{}ms", time.as_millis()),
+            _ => format_exact_millis(time),
         };
         let mut flags = match plan {
             Some(plan) => vec![("--plan", Some(path(plan)))],

@@ -11,7 +11,7 @@ use kvraft_sim::{
     judge,
 };
 
-use crate::common::{connection::parse_duration, exit_codes::EXIT_VIOLATION};
+use crate::common::{exit_codes::EXIT_VIOLATION, units::parse_duration};
 
 /// Exit code when the check is inconclusive, for example because the linearizability search hit its
 /// step limit.

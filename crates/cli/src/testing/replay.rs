@@ -19,8 +19,8 @@ use kvraft_sim::replay::{self, NamedSegment, Outcome, Viewed};
 use kvraft_trace::text;
 
 use crate::{
-    common::{connection::parse_duration, progress},
-    output::{OutputClosed, print},
+    common::{progress, units::parse_duration},
+    output::print,
 };
 
 /// Exit code when a replayed step produces a different result than the recorded one.
@@ -82,7 +82,6 @@ pub(crate) fn run(args: &ReplayArgs) -> ExitCode {
     match replay_all(args) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_DIFFERS),
-        Err(error) if error.is::<OutputClosed>() => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");
             ExitCode::from(EXIT_USAGE)

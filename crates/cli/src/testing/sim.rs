@@ -26,7 +26,10 @@ use kvraft_sim::{
 };
 use serde_json::{Value, json};
 
-use crate::common::exit_codes::exit_code;
+use crate::common::{
+    exit_codes::exit_code,
+    units::{parse_seconds, parse_seconds_up_to},
+};
 use example::Example;
 use plan_files::Origin;
 use threads::Threads;
@@ -90,7 +93,7 @@ pub(crate) struct SimArgs {
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     ops_max: u64,
     /// Virtual seconds during which faults are injected [default: derived from the seed]
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600))]
+    #[arg(long, value_parser = parse_seconds_up_to::<600>)]
     seconds: Option<u64>,
     /// The set of faults that a seed may choose from [default: everything]
     #[arg(long, value_parser = profiles())]
@@ -121,10 +124,10 @@ pub(crate) struct SimArgs {
     )]
     merge: Vec<PathBuf>,
     /// Timeout for one seed of a sweep, in seconds of real time; a seed that exceeds it twice fails
-    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 120, value_parser = parse_seconds_up_to::<{ u64::MAX }>)]
     seed_seconds_max: u64,
     /// Report seeds of a sweep that take longer than this, in seconds of real time
-    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = parse_seconds)]
     slow_seconds: u64,
     /// Print the speed of a sweep, as events and operations per second of CPU time and as virtual
     /// time per real time, its memory usage, the median seed's activity, and the exemptions used
@@ -164,7 +167,7 @@ pub(crate) struct SimArgs {
         long,
         value_name = "SECONDS",
         default_value_t = 60,
-        value_parser = clap::value_parser!(u64).range(1..),
+        value_parser = parse_seconds_up_to::<{ u64::MAX }>,
         requires = "shrink"
     )]
     shrink_time: u64,

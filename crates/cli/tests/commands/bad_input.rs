@@ -294,7 +294,7 @@ fn configuration_errors_name_file_and_key() {
     let cases = [
         (good.replace("heartbeat-interval", "heartbeat"), "did you mean `heartbeat-interval`?"),
         (good.replace("\"100ms\"", "\"3 parsecs\""), "\"3 parsecs\" is not a duration"),
-        (good.replace("\"64MiB\"", "\"64MB\""), "\"64MB\" is not a size"),
+        (good.replace("\"64MiB\"", "\"64M\""), "\"64M\" is ambiguous"),
         (good.replace("\"100ms\"", "\"900ms\""), "heartbeat-interval = 900ms"),
         (good.replace("127.0.0.1:2379", "localhost"), "listen-client"),
         (good.replace("\"info\"", "\"inof\""), "\"inof\" is not a level; expected error, warn"),

@@ -7,6 +7,7 @@ mod bad_input;
 mod ca_replacement;
 #[cfg(target_os = "linux")]
 mod chaos;
+mod closed_output;
 mod continuous;
 mod coordination;
 mod damaged_logs;
@@ -36,6 +37,7 @@ mod request_faults;
 mod revert;
 mod scenarios;
 mod secure;
+mod settings;
 mod shards;
 mod shell;
 mod sim;

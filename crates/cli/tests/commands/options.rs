@@ -9,10 +9,9 @@ use std::{
     time::Duration,
 };
 
-use expect_test::expect_file;
 use kvraft_bootstrap::Bootstrap;
 use kvraft_launcher::Guard;
-use kvraft_server::{ConfigFile, ServerConfig, ServerOptions};
+use kvraft_server::{ConfigFile, ServerConfig};
 use kvraft_wait::retry;
 
 use crate::nodes::{
@@ -201,20 +200,4 @@ async fn embedding_program_sets_options() {
     let running = bootstrap.start().await.unwrap();
     assert_drops_silent_client(&node.client);
     running.run_until(async {}).await.unwrap();
-}
-
-/// `UPDATE_EXPECT=1` regenerates the table.
-#[test]
-fn configuration_reference_lists_every_option() {
-    const HEAD: &str = "| key | default | etcd's flag | meaning |\n|---|---|---|---|\n";
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    let path = root.join("docs/reference/configuration.md");
-    let page = fs::read_to_string(&path).unwrap();
-    let (before, table) = page.split_once(HEAD).unwrap();
-    let (_, after) = table.split_once("\n\n").unwrap();
-    let rows = ServerOptions::all().iter().map(|option| {
-        let flag = option.etcd_flag.map(|flag| format!("`--{flag}`")).unwrap_or_default();
-        format!("| `{}` | {} | {flag} | {} |\n", option.key, option.default, option.help)
-    });
-    expect_file![path].assert_eq(&format!("{before}{HEAD}{}\n{after}", rows.collect::<String>()));
 }

@@ -112,7 +112,11 @@ fn command_reference_matches_help() {
         Generated from `kvraft --help`.\n\
         Every command takes `-h` or `--help`, and all but `kvraft etcd` take `-V` or `--version`.\n\
         The [connection flags](#connection-flags) and the [output flag](#output-flag) are listed \
-        once, at the end.\n"
+        once, at the end.\n\
+        Times and sizes have [units](configuration.md#units).\n\
+        If its output closes, as with `| head`, a command finishes and keeps its exit code.\n\
+        Only `watch`, `lease`, `lock`, `elect`, `top`, `client`, `follow` and \
+        `backup --continuous` stop there, with 0; `follow --finish` stops with 1.\n"
         .to_owned();
     let shared = SharedFlags::all();
     append_help(&[], &shared, &mut page);

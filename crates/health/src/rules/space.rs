@@ -154,12 +154,8 @@ fn format_share(used: f64, quota: f64) -> String {
     format!("{}, {percent} % of the quota of {}", format_size(used), format_size(quota))
 }
 
-/// Uses binary units, as the settings do.
+/// Formats the value of a gauge.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 pub(super) fn format_size(bytes: f64) -> String {
-    let units = (1..).zip(["KiB", "MiB", "GiB", "TiB", "PiB"]);
-    let scaled = units.map(|(power, unit)| (bytes / 1024_f64.powi(power), unit));
-    match scaled.take_while(|(number, _)| *number >= 1.0).last() {
-        Some((number, unit)) => format!("{} {unit}", (number * 10.0).round() / 10.0),
-        None => format!("{bytes} B"),
-    }
+    kvraft_base::units::format_size(bytes as u64)
 }

@@ -6,12 +6,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use indicatif::HumanBytes;
 use kvraft_backup::{
     EtcdFile,
     archive::{Archive, base_name},
 };
-use kvraft_base::{DiskFile, Revision};
+use kvraft_base::{DiskFile, Revision, units::format_size};
 use kvraft_client::Error;
 use kvraft_kv::Metadata;
 use tokio::task::JoinSet;
@@ -62,7 +61,7 @@ impl Base {
         let server = download(backup, &*file).await?;
         let install = move || {
             let base = Self::read(&*file, started)?;
-            let (name, size) = (base_name(base.revision), HumanBytes(base.size_bytes));
+            let (name, size) = (base_name(base.revision), format_size(base.size_bytes));
             let path = destination.install(PARTIAL_FILE, &*file, &name, &*reporter)?;
             Ok((base, format!("{path}: {size}, saved from {server}")))
         };
@@ -248,7 +247,7 @@ impl Bases {
         let needed = self.newest.as_ref().map_or(0, |base| base.size_bytes) + RESERVE_SIZE_BYTES;
         let (path, free_bytes) = self.backup.destination.staging_space();
         let has_space = free_bytes.is_none_or(|free| free >= needed);
-        let (path, needed) = (path.display(), HumanBytes(needed));
+        let (path, needed) = (path.display(), format_size(needed));
         let advice = self.backup.destination.space_advice();
         ensure!(
             has_space || !self.is_missing(),

@@ -3,6 +3,7 @@
 use std::{fmt, path::PathBuf, str::FromStr, time::Duration};
 
 use jsonwebtoken::Algorithm;
+use kvraft_base::units::format_exact_millis;
 use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
 use super::units;
@@ -97,7 +98,7 @@ impl fmt::Display for AuthToken {
                 write!(f, ",{name}={}", file.display())?;
             }
         }
-        write!(f, ",ttl={}", units::time_text(jwt.time_to_live))
+        write!(f, ",ttl={}", format_exact_millis(jwt.time_to_live))
     }
 }
 
@@ -147,7 +148,7 @@ mod tests {
         ] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
-        let error = read("jwt,sign-method=HS256,priv-key=a,ttl=1h30m").unwrap_err().to_string();
-        assert!(error.starts_with("ttl: \"1h30m\" is not a duration"), "{error}");
+        let error = read("jwt,sign-method=HS256,priv-key=a,ttl=1h30").unwrap_err().to_string();
+        assert!(error.starts_with("ttl: \"1h30\" is not a duration"), "{error}");
     }
 }

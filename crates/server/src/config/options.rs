@@ -2,7 +2,7 @@
 //! field without breaking the programs that construct it.
 //!
 //! Each option is declared once, at the end of this file. The configuration file, `--set`,
-//! `--print-config`, etcd's flags and the reference all derive from that declaration.
+//! `--print-config`, etcd's flags and the documents all derive from that declaration.
 //!
 //! Invariant: a [`ServerOptions`] holds only valid values, because each type's parser checks them.
 
@@ -20,7 +20,7 @@ use toml::de::{DeTable, Deserializer};
 pub use self::value::OptionKind;
 use self::value::Value;
 use super::{
-    ConfigError, ConfigFile,
+    ConfigError, ConfigFile, Setting,
     file::suggest,
     memory::{MemoryLimit, NamedLimits},
     units::text_of,
@@ -75,6 +75,15 @@ impl ServerOptions {
     #[must_use]
     pub fn get(&self, key: &str) -> Option<String> {
         find(key).map(|option| text_of((option.get)(&self.0)))
+    }
+
+    pub(super) fn settings() -> Vec<Setting> {
+        let defaults = Values::default();
+        let describe = |option: &OptionInfo| {
+            let value = (option.get)(&defaults).to_string();
+            Setting { key: option.key, value, fallback: None, help: option.help }
+        };
+        ALL.iter().map(describe).collect()
     }
 
     pub(crate) fn has_root_password(&self) -> bool {
@@ -177,7 +186,7 @@ declare_options! {
         default: "0",
         etcd_flag: Some("memory-limit"),
         help: "the memory from which the sizes of caches and queues derive, at least 64MiB; 0 is \
-               the cgroup's limit, or else the machine's memory. The flag is an addition to etcd's",
+               the cgroup's limit, or else the machine's memory",
     }
     version_hold: VersionHold {
         key: "hold-cluster-version",
@@ -185,7 +194,7 @@ declare_options! {
         etcd_flag: Some("hold-cluster-version"),
         help: "keep the cluster version and the file formats from rising above this version, so \
                that an upgrade can be rolled back; 0 is no hold. Also set by \
-               `KVRAFT_HOLD_CLUSTER_VERSION`; the flag is an addition to etcd's",
+               `KVRAFT_HOLD_CLUSTER_VERSION`",
     }
     member_directory: bool {
         key: "member-directory",
@@ -221,7 +230,7 @@ declare_options! {
         default: "",
         etcd_flag: Some("restore-from"),
         help: "a backup, as a path or `s3://BUCKET/NAME`, that the initial members restore once \
-               all of them are empty. The restore flags are additions to etcd's",
+               all of them are empty",
     }
     restore_at: String {
         key: "restore-at",

@@ -2,6 +2,7 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
+use kvraft_base::units::format_exact_millis;
 use serde::{Deserializer, Serializer};
 
 use super::units;
@@ -42,7 +43,7 @@ impl FromStr for Retention {
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Time(time) => f.write_str(&units::time_text(*time)),
+            Self::Time(time) => f.write_str(&format_exact_millis(*time)),
             Self::Revisions(count) => write!(f, "{count} revisions"),
         }
     }
@@ -70,7 +71,7 @@ mod tests {
         for text in ["8h", "90m", "10000 revisions"] {
             assert_eq!(text.parse::<Retention>().map(|it| it.to_string()), Ok(text.to_owned()));
         }
-        for text in ["", "0", "8", "0s", "0 revisions", "many revisions", "1 day"] {
+        for text in ["", "0", "8", "0s", "0 revisions", "many revisions", "1 month"] {
             let error = text.parse::<Retention>().unwrap_err().to_string();
             assert!(error.contains("expected 8h"), "{error}");
         }

@@ -1,66 +1,48 @@
-//! Parses durations and sizes: `100ms`, `3s`, `64MiB`, or a bare number of milliseconds or bytes.
-//! Files and flags share this parser, so they accept the same values.
+//! Durations and sizes in settings: those of [`kvraft_base::units`], or a bare number of
+//! milliseconds. Files and flags share these parsers, so they accept the same values.
 
 use std::{fmt::Display, time::Duration};
 
+use kvraft_base::units::{self, SizeError, format_exact_millis, format_exact_size};
 use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
 /// An invalid duration or size. The message quotes the input and lists valid forms.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// An invalid duration.
-    #[error("{0:?} is not a duration: expected 100ms, 3s, 2m, 1h or a number of milliseconds")]
+    #[error("{0:?} is not a duration: expected 100ms, 2.5s, 1h30m, 7d or a number of milliseconds")]
     Time(String),
-    /// An invalid size.
-    #[error("{0:?} is not a size: expected 512KiB, 64MiB, 1GiB or a number of bytes")]
+    /// An invalid or ambiguous size.
+    #[error("{0:?} {reason}", reason = size_error(.0))]
     Size(String),
 }
 
-/// Milliseconds in each unit of time.
-const TIMES: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("", 1)];
+/// Finds the reason again, because the frozen [`UnitError`] has no field for it.
+fn size_error(text: &str) -> SizeError {
+    units::parse_size(text).err().unwrap_or(SizeError::Invalid)
+}
 
-/// Bytes in each unit of size.
-const SIZES: [(&str, u64); 5] =
-    [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1), ("", 1)];
-
-/// Reads `100ms`, `3s`, `2m`, `1h`; a bare number is milliseconds.
+/// Reads `100ms`, `2.5s`, `1h30m`, `7d`; a bare number is milliseconds. The result is rounded up to
+/// milliseconds, so that a short time does not become 0, which disables many settings.
 ///
 /// # Errors
 /// [`UnitError::Time`].
 pub fn parse_time(text: &str) -> Result<Duration, UnitError> {
-    let milliseconds = parse(text, &TIMES).ok_or_else(|| UnitError::Time(text.to_owned()))?;
-    Ok(Duration::from_millis(milliseconds))
+    let millis = if text.trim().bytes().all(|byte| byte.is_ascii_digit()) {
+        text.trim().parse().ok()
+    } else {
+        let time = units::parse_duration(text);
+        time.and_then(|time| u64::try_from(time.as_nanos().div_ceil(1_000_000)).ok())
+    };
+    millis.map(Duration::from_millis).ok_or_else(|| UnitError::Time(text.to_owned()))
 }
 
-/// Reads `512KiB`, `64MiB`, `1GiB`; a bare number is bytes.
+/// Reads `512KiB`, `128Mi`, `1.5GiB`, `2MB`; a bare number is bytes.
 ///
 /// # Errors
 /// [`UnitError::Size`].
 pub fn parse_size(text: &str) -> Result<u64, UnitError> {
-    parse(text, &SIZES).ok_or_else(|| UnitError::Size(text.to_owned()))
-}
-
-/// Parses digits followed by one of `units`. Returns `None` for invalid input or on overflow.
-fn parse(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let text = text.trim();
-    let at = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(at);
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim())?;
-    digits.parse::<u64>().ok()?.checked_mul(*factor)
-}
-
-/// Formats `number` with the largest unit that represents it exactly.
-fn print(number: u64, units: &[(&str, u64)]) -> String {
-    let fitting = units.iter().filter(|(name, factor)| {
-        !name.is_empty() && number.is_multiple_of(*factor) && (number != 0 || *factor == 1)
-    });
-    let (name, factor) = fitting.max_by_key(|(_, factor)| factor).unwrap_or(&("", 1));
-    format!("{}{name}", number / factor)
-}
-
-/// Formats a duration for [`parse_time`].
-pub(super) fn time_text(time: Duration) -> String {
-    print(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), &TIMES)
+    units::parse_size(text).map_err(|_| UnitError::Size(text.to_owned()))
 }
 
 /// Deserializes a string or a number with one parser.
@@ -69,10 +51,6 @@ pub(super) fn deserialize_text<'de, D: Deserializer<'de>, T, E: Display>(
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, D::Error> {
     parse(&text_of(toml::Value::deserialize(from)?)).map_err(D::Error::custom)
-}
-
-pub(super) fn size_text(size: u64) -> String {
-    print(size, &SIZES)
 }
 
 /// Formats a TOML value, without quotes if it is a string.
@@ -89,7 +67,7 @@ pub(super) mod time {
     use super::*;
 
     pub(crate) fn serialize<S: Serializer>(time: &Duration, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&time_text(*time))
+        out.serialize_str(&format_exact_millis(*time))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
@@ -123,7 +101,7 @@ pub(super) mod size {
     use super::*;
 
     pub(crate) fn serialize<S: Serializer>(size: &u64, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&print(*size, &SIZES))
+        out.serialize_str(&format_exact_size(*size))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
@@ -154,7 +132,7 @@ pub(super) mod size_or_off {
 
 #[cfg(test)]
 mod tests {
-    use super::{SIZES, TIMES, parse_size, parse_time, print};
+    use super::{parse_size, parse_time};
 
     #[test]
     fn times_are_read_in_every_unit() {
@@ -164,8 +142,7 @@ mod tests {
         {
             assert_eq!(milliseconds(text), Ok(expected), "{text}");
         }
-        for text in
-            ["", "s", "-1", "1.5s", "3 parsecs", "99999999999999999999", "9999999999999999h"]
+        for text in ["", "s", "-1", "1.5", "3 parsecs", "99999999999999999999", "9999999999999999h"]
         {
             let error = parse_time(text).unwrap_err().to_string();
             assert!(error.contains(&format!("{text:?}")), "{error}");
@@ -177,16 +154,6 @@ mod tests {
         for (text, expected) in [("4096", 4096), ("4KiB", 4096), ("64 MiB", 64 << 20), ("7B", 7)] {
             assert_eq!(parse_size(text), Ok(expected), "{text}");
         }
-        assert!(parse_size("64MB").unwrap_err().to_string().contains("\"64MB\""));
-    }
-
-    #[test]
-    fn formatted_values_round_trip() {
-        for number in [0, 1, 999, 1_000, 1_500, 60_000, 7_200_000] {
-            let time = parse_time(&print(number, &TIMES)).unwrap();
-            assert_eq!(time.as_millis(), u128::from(number));
-            assert_eq!(parse_size(&print(number << 10, &SIZES)), Ok(number << 10));
-        }
-        assert_eq!((print(100, &TIMES), print(64 << 20, &SIZES)), ("100ms".into(), "64MiB".into()));
+        assert!(parse_size("64M").unwrap_err().to_string().contains("\"64M\" is ambiguous"));
     }
 }

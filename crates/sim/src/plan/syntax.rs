@@ -27,7 +27,7 @@ pub(super) const OPERATION_FORMS: &[&str] = &[
 ];
 
 const PLACEHOLDERS: &[(&str, &str)] = &[
-    ("TIME", "a number and a unit (ns, us, ms, s or m), such as 500ms or 1.5s"),
+    ("TIME", "a number and a unit, such as 500ms, 1.5s or 1m30s"),
     ("TARGET", "a server's number, leader or all"),
     ("SERVER", "a server's number"),
     ("SERVERS", "numbers of servers, such as 1,2"),

@@ -1,5 +1,6 @@
 //! etcdctl's simple format, the only one that it guarantees to be stable.
 
+use kvraft_base::units::format_etcdctl_size;
 use kvraft_client::proto::{
     etcdserverpb::{
         DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse, WatchResponse,
@@ -86,7 +87,7 @@ pub(super) fn watch(out: &mut Vec<u8>, response: &WatchResponse) {
 pub(super) fn status(out: &mut Vec<u8>, member: &MemberStatus) {
     let status = &member.status;
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
-    let size = size(u64::try_from(status.db_size).unwrap_or(0));
+    let size = format_etcdctl_size(u64::try_from(status.db_size).unwrap_or(0));
     let fields = [
         member.endpoint.clone(),
         format!("{id:x}"),
@@ -105,24 +106,4 @@ pub(super) fn status(out: &mut Vec<u8>, member: &MemberStatus) {
         text.push_str(&format!(", cluster version {}", status.kvraft_cluster_version));
     }
     line(out, text.as_bytes());
-}
-
-/// A size as etcdctl writes it: `20 kB`, `1.5 MB`.
-pub(crate) fn size(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
-    if bytes < 1_000 {
-        return format!("{bytes} B");
-    }
-    let bytes = u128::from(bytes);
-    let mut unit = 1_000;
-    let mut name = 0;
-    while 1_000 * unit <= bytes + unit / 2 && name + 1 < UNITS.len() {
-        unit *= 1_000;
-        name += 1;
-    }
-    let tenths = (10 * bytes + unit / 2) / unit;
-    if tenths < 100 {
-        return format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[name]);
-    }
-    format!("{} {}", (bytes + unit / 2) / unit, UNITS[name])
 }

@@ -7,7 +7,7 @@ use kvraft_client::proto::{
 };
 
 use super::{Reply, Sections, in_quotes, options::Show, words};
-use crate::{common::connection::parse_duration, output::WriteOut};
+use crate::output::WriteOut;
 
 fn parse(text: &str) -> anyhow::Result<TxnRequest> {
     let mut sections = Sections::default();
@@ -188,35 +188,6 @@ fn quoting_round_trips() {
     let quoted = in_quotes(bytes);
     assert_eq!(quoted, "\"a \\\"b\\\" \\\\ \\n\\x00\\x7f\\xff é \\u0085\"");
     assert_eq!(words(&quoted).unwrap(), [bytes]);
-}
-
-#[test]
-fn sizes_have_two_or_three_significant_digits() {
-    let cases = [
-        (0, "0 B"),
-        (999, "999 B"),
-        (1_049, "1.0 kB"),
-        (20_480, "20 kB"),
-        (53_248, "53 kB"),
-        (999_499, "999 kB"),
-        (1_540_000, "1.5 MB"),
-        (u64::MAX, "18 EB"),
-    ];
-    for (bytes, expected) in cases {
-        assert_eq!(super::simple::size(bytes), expected);
-    }
-}
-
-#[test]
-fn durations_need_a_unit_and_are_nonzero() {
-    let milliseconds = |text| parse_duration(text).map(|duration| duration.as_millis());
-    assert_eq!(milliseconds("1500ms"), Ok(1_500));
-    assert_eq!(milliseconds("20s"), Ok(20_000));
-    assert_eq!(milliseconds("2m"), Ok(120_000));
-    assert_eq!(milliseconds("20").unwrap_err(), "\"20\" has no unit: use 20s or 20ms");
-    for bad in ["", "s", "0s", "1d", "-1s", "1.5s", "99999999999999999999s"] {
-        assert!(milliseconds(bad).is_err(), "{bad}");
-    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
+use kvraft_base::units::format_size;
 use kvraft_sim::{
     Choices,
     sweep::{Distribution, Executor, FaultTotals, SweepOptions, Totals, Verdict},
@@ -63,7 +64,7 @@ impl Stats {
         let median = self.times_real_time_median;
         println!("the median seed ran {median:.0} times as fast as real time");
         if let Some(bytes) = self.bytes_per_job {
-            println!("peak memory: {} MB per job", bytes / 1_000_000);
+            println!("peak memory: {} per job", format_size(bytes));
         }
     }
 }

@@ -83,7 +83,7 @@ pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
             }
         });
         // The monitor must stop even if a worker panics, or the scope would never end.
-        let workers = scope.spawn(|| sweep.run(&|result| print_result(args, bar, result)));
+        let workers = scope.spawn(|| sweep.run(&|result| print_result(args, threads, bar, result)));
         let joined = workers.join();
         sender.send(Request::Stop).expect("the monitor thread runs until it receives `Stop`");
         joined.expect(
@@ -121,7 +121,7 @@ pub(super) fn exit_code(verdict: Verdict, is_interrupted: bool) -> ExitCode {
     })
 }
 
-fn print_result(args: &SimArgs, bar: &ProgressBar, result: &SeedResult) {
+fn print_result(args: &SimArgs, threads: &Threads, bar: &ProgressBar, result: &SeedResult) {
     bar.inc(1);
     if args.json {
         return;
@@ -131,6 +131,10 @@ fn print_result(args: &SimArgs, bar: &ProgressBar, result: &SeedResult) {
         let location = panics::location().filter(|_| violation.check == Check::NoPanic);
         let location = location.map_or_else(String::new, |location| format!(", at {location}"));
         bar.suspend(|| println!("FAIL seed {seed}: {violation}{location}"));
+        // Further seeds can change neither the exit code nor any output.
+        if crate::output::is_closed() {
+            threads.is_interrupted.store(true, Ordering::Relaxed);
+        }
     } else if result.elapsed > Duration::from_secs(args.slow_seconds) {
         bar.suspend(|| println!("SLOW seed {seed}: {:.1?}", result.elapsed));
     }

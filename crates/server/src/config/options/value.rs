@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use kvraft_base::Revision;
+use kvraft_base::{
+    Revision,
+    units::{format_exact_millis, format_exact_size},
+};
 use kvraft_kv::Versions;
 use kvraft_replica::{MemoryBudget, VersionHold, startup::START_REVISION_MAX};
 use serde::Deserializer;
@@ -46,7 +49,7 @@ impl Value for Duration {
     }
 
     fn to_toml(&self) -> toml::Value {
-        units::time_text(*self).into()
+        format_exact_millis(*self).into()
     }
 }
 
@@ -137,12 +140,12 @@ impl Value for MemoryLimit {
             _ => Err(format!(
                 "{text:?} is too little memory: use at least {}, or 0 for the limit of the \
                  container or machine",
-                units::size_text(MemoryBudget::LIMIT_BYTES_MIN)
+                format_exact_size(MemoryBudget::LIMIT_BYTES_MIN)
             )),
         }
     }
 
     fn to_toml(&self) -> toml::Value {
-        self.0.map_or_else(|| 0.into(), |size| units::size_text(size).into())
+        self.0.map_or_else(|| 0.into(), |size| format_exact_size(size).into())
     }
 }
