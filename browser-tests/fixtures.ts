@@ -2,9 +2,11 @@
 
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
+import { resolve } from "node:path";
+import { createInterface } from "node:readline";
 import { test as base, expect } from "@playwright/test";
 
-export const KVRAFT = process.env.KVRAFT ?? "../target/debug/kvraft";
+export const KVRAFT = resolve(process.env.KVRAFT ?? "../target/debug/kvraft");
 
 const LOCAL_URL = /^(file:|data:|blob:|about:|(http|ws):\/\/127\.0\.0\.1:)/;
 
@@ -17,6 +19,14 @@ export function kvraft(words: string, ...rest: string[]) {
 export async function interrupt(child: ChildProcess) {
   child.kill("SIGINT");
   expect(await once(child, "exit")).toEqual([0, null]);
+}
+
+/** Waits for the address of the page that kvraft serves. */
+export async function printedAddress(child: ChildProcess) {
+  for await (const line of createInterface(child.stdout!)) {
+    if (line.startsWith("open ")) return new URL(line.split(" ")[1]);
+  }
+  throw new Error("kvraft exited before it printed its address");
 }
 
 /** Returns a path in the current test's output directory. */

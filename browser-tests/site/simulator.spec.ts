@@ -1,4 +1,4 @@
-// Checks the simulator in WebAssembly: failover, links, downloads, failures, size and speed.
+// Checks the simulator's page: failover, links, downloads and failures, and WebAssembly's speed.
 
 import { readFileSync } from "node:fs";
 import { gzipSync } from "node:zlib";
@@ -17,9 +17,12 @@ async function download(page: Page, button: string) {
   return file.path();
 }
 
-test.describe("WebAssembly", { tag: "@full-site" }, () => {
-  for (const [screen, size] of Object.entries(SCREENS)) {
-    test(`a failover replays from its link on a ${screen}`, async ({ site, viewer, page }) => {
+for (const [screen, size] of Object.entries(SCREENS)) {
+  const tag = screen === "phone" ? ["@full-site"] : [];
+  test(
+    `a failover replays from its link on a ${screen}`,
+    { tag },
+    async ({ site, viewer, page }) => {
       await page.setViewportSize(size);
       // Invalid settings of the view are ignored.
       await viewer.open(`${site}simulator.html#seed=42&event=1.5&tab=__proto__`);
@@ -41,7 +44,8 @@ test.describe("WebAssembly", { tag: "@full-site" }, () => {
       await page.screenshot({ path: scratch("replayed.png"), fullPage: true });
       const plan = await download(page, "#live-save");
       expect(readFileSync(plan, "utf8")).toMatch(/^seed 42$.*^at \S+ crash leader$/ms);
-      if (screen === "laptop") kvraft("sim --plan", plan);
+      // The plan lasts ten virtual minutes, which is too slow for every change.
+      if (screen === "phone") kvraft("sim --plan", plan);
       expect(readFileSync(await download(page, "#live-shiviz"), "utf8")).toMatch(
         /^server1 \{.*"server2":/m,
       );
@@ -52,24 +56,26 @@ test.describe("WebAssembly", { tag: "@full-site" }, () => {
       await page.getByRole("combobox", { name: "Servers" }).selectOption("3");
       await page.getByText("New run").click();
       await expect(page.locator("#cluster .server")).toHaveCount(3);
-    });
-  }
+    },
+  );
+}
 
-  for (const [name, fragment, message] of [
-    ["markup", "seed=<img src=x>", 'not "<img src=x>"'],
-    ["an unknown fault", "faults=at 1s <b>melt</b> 1", "<b>melt</b>"],
-    ["a broken escape", "servers=%E0%A4%A", "servers must be a number from 1 to 7"],
-    ["too many faults", `faults=${"at+1s+heal%0A".repeat(10_000)}`, "too long"],
-  ]) {
-    test(`a link with ${name} gives a message and a new start`, async ({ site, page }) => {
-      await page.goto(`${site}simulator.html#${fragment}`);
-      await expect(page.locator("#fatal")).toContainText(message);
-      await page.screenshot({ path: scratch("message.png") });
-      await page.getByText("Start again").click();
-      await expect(page.locator("#cluster .leader")).toBeVisible();
-    });
-  }
+for (const [name, fragment, message] of [
+  ["markup", "seed=<img src=x>", 'not "<img src=x>"'],
+  ["an unknown fault", "faults=at 1s <b>melt</b> 1", "<b>melt</b>"],
+  ["a broken escape", "servers=%E0%A4%A", "servers must be a number from 1 to 7"],
+  ["too many faults", `faults=${"at+1s+heal%0A".repeat(10_000)}`, "too long"],
+]) {
+  test(`a link with ${name} gives a message and a new start`, async ({ site, page }) => {
+    await page.goto(`${site}simulator.html#${fragment}`);
+    await expect(page.locator("#fatal")).toContainText(message);
+    await page.screenshot({ path: scratch("message.png") });
+    await page.getByText("Start again").click();
+    await expect(page.locator("#cluster .leader")).toBeVisible();
+  });
+}
 
+test.describe("WebAssembly", { tag: "@full-site" }, () => {
   test("a panic gives its message and a new start", async ({ site, viewer, page }) => {
     await viewer.open(`${site}simulator.html`);
     // Rust panics when it converts a negative time.

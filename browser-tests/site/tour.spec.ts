@@ -1,12 +1,13 @@
 // Walks through every lesson. A lesson throws when its run does not show what its text says.
 
+import { execFileSync } from "node:child_process";
 import { type Page, expect } from "@playwright/test";
 import { LESSONS } from "../../site/public/lessons.js";
-import { scratch } from "../fixtures";
+import { KVRAFT, scratch } from "../fixtures";
 import { SCREENS, test } from "./server";
 
 async function expectLinksToResolve(page: Page) {
-  for (const link of await page.locator("#references a").all()) {
+  for (const link of await page.locator("#references a, nav a:visible").all()) {
     const url = new URL((await link.getAttribute("href"))!, page.url());
     const response = await fetch(url);
     expect(response.status, url.href).toBe(200);
@@ -15,10 +16,9 @@ async function expectLinksToResolve(page: Page) {
   }
 }
 
-for (const [place, { name, title, runs }] of LESSONS.entries()) {
-  const hasBug = Object.keys(runs).some((run) => run.endsWith("-bug"));
+for (const [place, { name, title }] of LESSONS.entries()) {
   for (const [screen, size] of Object.entries(SCREENS)) {
-    const tag = hasBug || (screen === "phone" && place > 0) ? ["@full-site"] : [];
+    const tag = screen === "phone" && place > 0 ? ["@full-site"] : [];
     test(`lesson ${name} on a ${screen}`, { tag }, async ({ site, viewer, page }) => {
       await page.setViewportSize(size);
       await viewer.open(`${site}tour.html?lesson=${name}`);
@@ -54,9 +54,7 @@ test("steps accept their own run, and reject that of another lesson", async ({ s
   const supported = await viewer.run(async (site) => {
     const { RunEvent } = await import(`${site}events.js`);
     const lessons: typeof LESSONS = (await import(`${site}lessons.js`)).LESSONS;
-    const parts = lessons
-      .flatMap(({ runs }) => Object.entries(runs))
-      .filter(([run]) => !run.endsWith("-bug"));
+    const parts = lessons.flatMap(({ runs }) => Object.entries(runs));
     for (const [run, steps] of parts) Array.from(steps(await RunEvent.load(run)));
     const election = await RunEvent.load("election");
     const results = await Promise.allSettled(parts.map(async ([, steps]) => [...steps(election)]));
@@ -73,6 +71,7 @@ test("the front page, the buttons and the address lead through the tour", async 
   await expect(page.locator("#fatal")).toContainText('no lesson named "<b>bold</b>"');
   await page.getByText("Start again").click();
   await expect(page.locator("#lessons a")).toHaveText(LESSONS.map(({ title }) => title));
+  await expectLinksToResolve(page);
   await page.screenshot({ path: scratch("front.png") });
   await page.goto(`${site}tour.html?step=99`);
   await page.getByText("Next lesson").click();
@@ -82,6 +81,28 @@ test("the front page, the buttons and the address lead through the tour", async 
   await expect(page.locator("#cluster .message title", { hasText: /^Append$/ })).toHaveCount(2);
   await page.getByRole("button", { name: "Back" }).click();
   await expect(page.locator("#lesson output")).toContainText("Step 1");
+});
+
+test("a saved plan reproduces the lesson's run", async ({ site, viewer, page }) => {
+  await viewer.open(`${site}tour.html`);
+  await page.getByText("Reproduce this run").click();
+  const times = () => Array.from(app.stage.run.at);
+  const shown = await viewer.run(times);
+  const [plan] = await Promise.all([page.waitForEvent("download"), page.click("a[download]")]);
+  await plan.saveAs(scratch(plan.suggestedFilename()));
+  const command = await page.locator("#references pre").innerText();
+  execFileSync(KVRAFT, command.split(" ").slice(1), { cwd: scratch(""), stdio: "pipe" });
+  await viewer.open(scratch("run.html"));
+  expect(await viewer.run(times)).toEqual(shown);
+});
+
+test("the last step opens a running simulator, and the browser returns", async ({ site, page }) => {
+  await page.goto(`${site}tour.html?step=99`);
+  await page.getByText("Open the simulator").click();
+  await expect(page.locator("#cluster .server")).toHaveCount(3);
+  await expect(page.locator("#live-run")).toContainText("Pause");
+  await page.goBack();
+  await expect(page.locator(".exercise")).toBeVisible();
 });
 
 test(

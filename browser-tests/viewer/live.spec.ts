@@ -4,9 +4,8 @@ import { type ChildProcess } from "node:child_process";
 import { once } from "node:events";
 import { writeFileSync } from "node:fs";
 import { connect } from "node:net";
-import { createInterface } from "node:readline";
 import { expect } from "@playwright/test";
-import { interrupt, kvraft, scratch } from "../fixtures";
+import { interrupt, kvraft, printedAddress, scratch } from "../fixtures";
 import { test } from "./page";
 
 let server: ChildProcess;
@@ -14,10 +13,7 @@ let address: URL;
 
 test.beforeEach(async ({ start }) => {
   server = start("sim --ui --seed 5 -n 3 --clients 3 --ops-max 200 --seconds 600 --profile quiet");
-  for await (const line of createInterface(server.stdout!)) {
-    if (line.startsWith("open ")) return void (address = new URL(line.split(" ")[1]));
-  }
-  throw new Error("kvraft sim --ui exited before it printed its address");
+  address = await printedAddress(server);
 });
 
 /** Page script that returns the latest state of each server. */

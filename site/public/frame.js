@@ -1,12 +1,14 @@
 // The parts that the tour and the simulator add to the viewer's page: navigation and errors.
 
 import { make } from "viewer/base.js";
+import { IS_STATIC_SITE } from "./host.js";
 
 const MESSAGE_LENGTH_MAX = 500;
 
 export function addNavigation() {
-  const pages = { Lessons: "index.html", Simulator: "simulator.html", Manual: "manual/index.html" };
+  const pages = { Lessons: "index.html", Simulator: "simulator.html" };
   const links = Object.entries(pages).map(([text, href]) => make("a", { href }, text));
+  if (IS_STATIC_SITE) links.push(make("a", { href: "manual/index.html" }, "Manual"));
   document
     .querySelector("header")
     ?.prepend(make("nav", {}, make("strong", {}, "kvraft"), ...links));

@@ -1,48 +1,13 @@
-// Connects the live page to the worker, and keeps the seed and the faults in the page's address.
+// Opens the live page, and keeps the seed and the faults in its address.
 
 import { byId, make } from "viewer/base.js";
 import { read } from "viewer/link.js";
 import { addNavigation, showFailure } from "./frame.js";
+import { IS_STATIC_SITE } from "./host.js";
+import { SimulatorSocket } from "./socket.js";
 
 /** Enough for over a thousand faults. */
 const LINK_LENGTH_MAX = 65536;
-
-/** Gives the worker the part of a WebSocket's interface that the live page uses. */
-class WorkerSocket extends EventTarget {
-  #worker = new Worker("worker.js", { type: "module" });
-
-  /** @param {import("./types").Link} link */
-  constructor(link) {
-    super();
-    this.#worker.onerror = () => this.#fail("The simulator could not be loaded.");
-    this.#worker.onmessage = ({ data }) => {
-      if (data.failure) this.#fail(data.failure);
-      else this.dispatchEvent(new MessageEvent("message", { data }));
-    };
-    this.#worker.postMessage(link);
-  }
-
-  /**
-   * The worker queues commands, so the socket is open for any listener.
-   * @param {string} type
-   * @param {EventListener} listener
-   */
-  addEventListener(type, listener) {
-    if (type === "open") queueMicrotask(() => listener(new Event(type)));
-    else super.addEventListener(type, listener);
-  }
-
-  /** @param {string} command */
-  send(command) {
-    this.#worker.postMessage(command);
-  }
-
-  /** @param {string} message */
-  #fail(message) {
-    this.#worker.terminate();
-    showFailure(message, "simulator.html");
-  }
-}
 
 /** @param {import("./types").Link} link */
 function newRunForm(link) {
@@ -69,8 +34,11 @@ function newRunForm(link) {
     make(
       "span",
       { class: "hint" },
-      "This page's link replays your run. A saved plan may run differently in kvraft sim, " +
-        "because the order of disk writes depends on the pointer width.",
+      "This page's link replays your run. ",
+      IS_STATIC_SITE
+        ? "A saved plan may run differently in kvraft sim, " +
+            "because the order of disk writes depends on the pointer width."
+        : "",
     ),
   );
 }
@@ -84,7 +52,7 @@ async function start(fragment) {
     faults: parameters.get("faults") ?? "",
     until: parameters.get("until") ?? "",
   };
-  const socket = new WorkerSocket(link);
+  const socket = new SimulatorSocket(link);
   const run = new URLSearchParams(link);
   Object.assign(globalThis, { liveSocket: socket, linkSuffix: () => `&${run}` });
   byId("live-bar").before(newRunForm(link));

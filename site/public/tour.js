@@ -58,10 +58,7 @@ function references({ exercise, rules }, { run, event }, isLast) {
   const task = [
     make("strong", {}, "Try it: "),
     `${exercise.text} `,
-    link(
-      exercise.link.startsWith("simulator") ? "Open the simulator" : "Read the guide",
-      exercise.link,
-    ),
+    exercise.link ? link("Open the simulator", exercise.link) : "",
   ];
   return [
     isLast ? make("p", { class: "exercise" }, ...task) : "",
@@ -76,7 +73,14 @@ function references({ exercise, rules }, { run, event }, isLast) {
       "details",
       {},
       make("summary", {}, "Reproduce this run"),
-      make("p", {}, "In a checkout of kvraft, run:"),
+      run.endsWith("-bug")
+        ? make("p", {}, "In a checkout of kvraft, run:")
+        : make(
+            "p",
+            {},
+            make("a", { href: `runs/${run}.plan`, download: `${run}.plan` }, "Save the plan"),
+            ", and run:",
+          ),
       make("pre", {}, event.history.run.command),
     ),
   ];

@@ -3,6 +3,12 @@ import type { RunEvent } from "./events.js";
 /** The parameters of a link to the simulator, as unvalidated text. */
 export type Link = Record<"seed" | "servers" | "faults" | "until", string>;
 
+/** A connection to a simulation. */
+export interface Transport {
+  send(command: string): void;
+  close(): void;
+}
+
 /** The exports of `site/wasm`. */
 export interface SimulatorModule {
   default(): Promise<unknown>;
@@ -30,7 +36,8 @@ export interface Lesson {
   summary: string;
   /** For each recording in `runs/`, a function that finds its steps from its first event. */
   runs: Record<string, (start: RunEvent) => Iterable<Step>>;
-  exercise: { text: string; link: string };
+  /** The link opens the simulator. */
+  exercise: { text: string; link?: string };
   /** Links to the source, by their labels. */
   rules: Record<string, string>;
 }

@@ -1,11 +1,12 @@
-// Runs the simulator. The first message holds the parameters of a link, and each later one is a
-// command of the live page. A failure is sent as `{ failure }`, after which the page ends the worker.
+// Runs the simulator. Its messages are JSON, except for recordings. The first one holds the
+// parameters of a link, and is answered with `{ opened }`. Each later one is a command of the live
+// page. A failure is sent as `{ failure }`, after which the page ends the worker.
 
 /** @type {import("./types").Simulator} */
 let simulator;
 
 /** @param {string} failure */
-const fail = (failure) => postMessage({ failure });
+const fail = (failure) => postMessage(JSON.stringify({ failure }));
 
 Object.assign(globalThis, {
   /** @param {string} message */
@@ -18,6 +19,7 @@ async function openLink({ seed, servers, faults, until }) {
   const module = await import(new URL("kvraft_wasm.js", import.meta.url).href);
   await module.default();
   simulator = module.Simulator.open(seed, servers, faults, until);
+  postMessage(JSON.stringify({ opened: true }));
 }
 
 /** @param {string} command */
@@ -32,7 +34,7 @@ function execute(command) {
 let queue = Promise.resolve();
 onmessage = ({ data }) => {
   queue = queue
-    .then(() => (typeof data === "string" ? execute(data) : openLink(data)))
+    .then(() => (simulator ? execute(data) : openLink(JSON.parse(data))))
     // Only `Simulator.open` throws a string.
     .catch((error) =>
       fail(

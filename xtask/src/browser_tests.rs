@@ -12,7 +12,6 @@ use kvraft_trace::run::runs_of;
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::processes::Guard;
 use crate::run::{need, npm, output, run, wait_for};
-use crate::site::build_tour;
 
 /// Runs the tests against `binary`. `arguments` are passed to Playwright.
 pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> Result<()> {
@@ -21,7 +20,6 @@ pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> R
     fs::create_dir_all(&inputs)?;
     record_simulation(binary, &inputs)?;
     record_servers(binary, &inputs)?;
-    build_tour(root, binary, &inputs.join("site"))?;
     let mut tests = playwright(root, binary)?;
     run(&mut npm(&root.join("browser-tests"), "run --silent lint"))?;
     run(tests.args(arguments).env("KVRAFT_BASE_PORT", free_ports(6)?.to_string()))

@@ -16,6 +16,7 @@ use crate::determinism::determinism;
 use crate::memory::{MemoryOptions, check_memory};
 use crate::repeat::{RepeatOptions, repeat};
 use crate::run::{Step, build_debug, cargo, run, run_all_steps};
+use crate::site::recordings::{RecordingOptions, recordings};
 use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
 
@@ -56,6 +57,7 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
         Step::new("the viewer at full size", || {
             browser_tests(root, &kvraft, &["--grep", "@nightly"])
         }),
+        Step::new("the tour's recordings", || recordings(root, &RecordingOptions::default())),
         Step::new("the site", || {
             site(root, &SiteOptions { binary: Some(kvraft.clone()), test: true })
         }),

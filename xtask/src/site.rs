@@ -4,7 +4,7 @@
 
 mod links;
 mod manual;
-mod recordings;
+pub(crate) mod recordings;
 mod sources;
 mod tools;
 
@@ -13,10 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use kvraft_trace::run::site_page;
+use kvraft_tour::{File, Plan};
+use kvraft_trace::run::{Run, runs_of};
 
 use crate::browser_tests::playwright;
-use crate::run::{Step, build_debug, cargo, run, run_steps, target_folder};
+use crate::run::{Step, build_debug, cargo, output, run, run_steps, target_folder};
 
 #[derive(clap::Args)]
 pub(crate) struct SiteOptions {
@@ -33,11 +34,10 @@ pub(crate) fn site(root: &Path, options: &SiteOptions) -> Result<()> {
     let binary = options.binary.clone().map_or_else(|| build_debug(root), Ok)?;
     let out = target_folder(root)?.join("site");
     run_steps(vec![
-        Step::new("the tour", || build_tour(root, &binary, &out)),
+        Step::new("the tour", || build_tour(&binary, &out)),
         Step::new("the manual", || manual::build(root, &out)),
         Step::new("the simulator", || build_simulator(root, &rustc, &out)),
         Step::new("links", || links::check(&out)),
-        Step::new("runs with planted bugs", || recordings::record_bugs(root, &out)),
     ])?;
     if options.test {
         run(playwright(root, &binary)?.arg("site/").env("KVRAFT_SITE", &out))?;
@@ -46,30 +46,30 @@ pub(crate) fn site(root: &Path, options: &SiteOptions) -> Result<()> {
     Ok(())
 }
 
-/// Replaces `out` with the part of the site that needs no build other than `binary`.
-pub(crate) fn build_tour(root: &Path, binary: &Path, out: &Path) -> Result<()> {
+/// Replaces `out` with the files that `kvraft tour` serves.
+fn build_tour(binary: &Path, out: &Path) -> Result<()> {
     remove_folder(out)?;
-    let public = root.join("site/public");
-    for file in files_below(&public)? {
-        let text = fs::read_to_string(&file)?;
-        // Lessons name source files in string literals.
-        for rest in text.split("\"source/").skip(1) {
-            let path = rest.split_once(".html").context("a source link must name a page")?.0;
-            sources::publish(root, Path::new(path), out)?;
-        }
-        write(&out.join(file.strip_prefix(&public)?), text)?;
+    for (address, file) in kvraft_tour::files() {
+        let contents = match file {
+            File::Stored(contents) => contents,
+            File::Simulated(plan) => simulate(binary, &plan).context(plan.name)?,
+        };
+        write(&out.join(address), contents)?;
     }
-    for (name, title, meta) in
-        [("tour", "Tour", ""), ("simulator", "Simulator", "<meta name=\"kvraft-live\">\n")]
-    {
-        let head = format!(
-            "{meta}<link rel=\"icon\" href=\"data:,\">\n\
-             <link rel=\"stylesheet\" href=\"viewer.css\">\n\
-             <script type=\"module\" src=\"{name}.js\"></script>\n"
-        );
-        write(&out.join(format!("{name}.html")), site_page(title, &head))?;
-    }
-    recordings::record_plans(root, binary, out)
+    Ok(())
+}
+
+/// Returns the recording of a plan. Fails if the run violates a rule.
+fn simulate(binary: &Path, plan: &Plan) -> Result<Vec<u8>> {
+    let folder = tempfile::tempdir()?;
+    write(&folder.path().join("run.plan"), &plan.text)?;
+    let mut command = Command::new(binary.canonicalize()?);
+    output(command.args(["sim", "--plan=run.plan", "--html=run.html"]).current_dir(&folder))?;
+    Ok(plan.encode(read_run(&folder.path().join("run.html"))?))
+}
+
+fn read_run(page: &Path) -> Result<Run> {
+    runs_of(&fs::read_to_string(page)?)?.pop().context("the page has no run")
 }
 
 fn build_simulator(root: &Path, rustc: &Path, out: &Path) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Executes the commands of the live simulation's page.
 //!
-//! `kvraft sim --ui` carries them over a WebSocket, and the site sends them to a WebAssembly
-//! worker. Both hosts only move messages and supply the time.
+//! `kvraft sim --ui` and `kvraft tour` carry them over a WebSocket, and the site sends them to a
+//! WebAssembly worker. The hosts only move messages and supply the time.
 
 mod calm;
 mod link;

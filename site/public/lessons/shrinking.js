@@ -1,4 +1,4 @@
-// These runs are searched for in every build, so the steps assume nothing about their faults.
+// Each update of these runs may find another seed, so the steps assume nothing about their faults.
 
 /** @param {import("../events.js").RunEvent} start */
 function inspect(start) {
@@ -81,9 +81,8 @@ export default {
     },
   },
   exercise: {
-    text: `In a checkout, shrink a failure with
-      “cargo run -- sim --example stale-read --shrink”.`,
-    link: "manual/docs/guides/simulation.html#investigating-a-failure",
+    text: `In a terminal, run “kvraft sim --example stale-read --shrink”, and open the page that
+      it names. Which faults remain?`,
   },
   rules: {
     "the bug": "source/bugs/dedup-off.patch.html",

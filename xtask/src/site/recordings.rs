@@ -1,105 +1,197 @@
-//! Records the tour's runs in the site's folder `runs`.
+//! Checks and updates `site/recordings`, the tour's runs with planted bugs.
 //!
-//! `site/plans/NAME.plan` becomes `NAME.run`. With a line `# bug: PATCH`, it also runs with that
-//! patch from `bugs/`, and becomes `NAME-bug.run`. The patches only reach a copy of the tree.
+//! A plan `NAME` with a line `# bug: PATCH` is recorded with that patch, as `NAME-bug`. The lesson
+//! on shrinking uses a failing seed instead. The patches only reach a copy of the tree.
+//!
+//! Nearly every change to the servers alters the times of a run, and the seeds that fail. The check
+//! therefore records the runs again, and compares only their [`Outline`].
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvraft_trace::run::{Run, runs_of};
+use kvraft_trace::run::{Change, Role, Run};
+use serde_json::Value;
 
-use super::{files_below, sources, write};
-use crate::planted::{Scratch, planted, switches};
-use crate::run::{json_output, output};
+use super::{read_run, write};
+use crate::planted::{Bug, Scratch, planted, switches};
+use crate::run::json_output;
 
-/// The bug that the lesson on shrinking searches for, and the check that finds it.
+const FOLDER: &str = "site/recordings";
+
+/// The bug that the lesson on shrinking searches for.
 const SHRUNK_BUG: &str = "dedup-off";
-const SHRUNK_CHECK: &str = "exactly-once";
 
-struct Plan {
+#[derive(clap::Args, Default)]
+pub(crate) struct RecordingOptions {
+    /// Replace the recordings instead of checking them
+    #[arg(long)]
+    update: bool,
+    /// Use this build of `hunt` with the planted bugs instead of building one
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+    /// The first seed to try for the lesson on shrinking; raise it if that lesson rejects the run
+    #[arg(long, value_name = "SEED", default_value_t = 0)]
+    from: u64,
+}
+
+struct Recording {
     name: String,
-    /// The path from the root of the tree.
-    path: String,
-    bug: Option<String>,
+    plan: String,
+    run: Run,
+    /// Whether the plan is from `site/plans`, and not from a seed.
+    is_scripted: bool,
 }
 
-fn plans(root: &Path) -> Result<Vec<Plan>> {
-    let mut plans = Vec::new();
-    for file in files_below(&root.join("site/plans"))? {
-        let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let text = fs::read_to_string(&file)?;
-        let bug = text.lines().find_map(|line| line.strip_prefix("# bug: ")).map(str::to_owned);
-        plans.push(Plan { path: format!("site/plans/{name}.plan"), name, bug });
+/// The properties of a recording that do not depend on timing.
+#[derive(Debug, PartialEq, Eq)]
+struct Outline<'a> {
+    /// Names the patch.
+    command: &'a str,
+    violated_checks: Vec<&'a str>,
+    /// The plan of a scripted run, and the number of leaders that it elects.
+    script: Option<(&'a str, usize)>,
+}
+
+pub(crate) fn recordings(root: &Path, options: &RecordingOptions) -> Result<()> {
+    let mut names = vec![SHRUNK_BUG.to_owned()];
+    names.extend(kvraft_tour::plans().filter_map(|plan| bug_of(&plan.text).map(str::to_owned)));
+    let bugs = planted(root, &names)?;
+    let program = options.binary.clone().map_or_else(|| build(root, &bugs), Ok)?;
+    let recorder =
+        Recorder { program: program.canonicalize()?, bugs, folder: tempfile::tempdir()? };
+
+    let mut recordings = Vec::new();
+    for plan in kvraft_tour::plans() {
+        if let Some(bug) = bug_of(&plan.text) {
+            recordings.push(recorder.record_plan(&plan, bug)?);
+        }
     }
-    Ok(plans)
-}
-
-/// Records every plan without a bug. Fails if one violates a rule.
-pub(super) fn record_plans(root: &Path, binary: &Path, out: &Path) -> Result<()> {
-    let (binary, folder) = (binary.canonicalize()?, tempfile::tempdir()?);
-    for Plan { name, path, .. } in plans(root)? {
-        let mut command = Command::new(&binary);
-        command.args(["sim", "--plan", &path, "--html"]).arg(folder.path().join("run.html"));
-        output(command.current_dir(root))?;
-        fs::copy(root.join(&path), folder.path().join("run.plan"))?;
-        publish(folder.path(), &name, sim_command(&format!("--plan {path}")), out)?;
+    recordings.extend(recorder.record_shrinking(options.from)?);
+    for recording in recordings {
+        let path = root.join(FOLDER).join(&recording.name);
+        if options.update {
+            write(&path.with_extension("plan"), &recording.plan)?;
+            write(&path.with_extension("run"), recording.run.encode())?;
+        }
+        recording.compare(&path).with_context(|| {
+            format!("{} is outdated: run `cargo xtask recordings --update`", recording.name)
+        })?;
+        println!("{} matches its patch", recording.name);
     }
     Ok(())
 }
 
-pub(super) fn record_bugs(root: &Path, out: &Path) -> Result<()> {
-    let plans = plans(root)?;
-    let mut names: Vec<_> = plans.iter().filter_map(|plan| plan.bug.clone()).collect();
-    names.push(SHRUNK_BUG.to_owned());
-    let bugs = planted(root, &names)?;
-    let (switches, rejected) = switches::Switches::of_bugs(root, &bugs);
+fn bug_of(plan: &str) -> Option<&str> {
+    plan.lines().find_map(|line| line.strip_prefix("# bug: "))
+}
+
+fn build(root: &Path, bugs: &[Bug]) -> Result<PathBuf> {
+    let (switches, rejected) = switches::Switches::of_bugs(root, bugs);
     ensure!(rejected.is_empty(), "cannot plant {rejected:?}");
-    let program =
-        Scratch::with_sources(root, &switches.sources()?)?.build("kvraft-hunt", "hunt")?;
-    let folder = tempfile::tempdir()?;
-    let folder = folder.path();
-    let hunt = |bug: &str, arguments: &str| {
-        let mut command = Command::new(&program);
-        command.env(switches::VARIABLE, bug).current_dir(root).args(arguments.split(' '));
-        let report = json_output(command.arg("--out").arg(folder))?;
-        ensure!(report["check"].is_string(), "{bug} violated no rule with {arguments}");
-        Ok(report)
-    };
-    for Plan { name, path, bug } in &plans {
-        let (Some(bug), arguments) = (bug, format!("--plan {path}")) else { continue };
-        hunt(bug, &arguments)?;
-        fs::copy(root.join(path), folder.join("run.plan"))?;
-        publish(folder, &format!("{name}-bug"), patched(bug, &sim_command(&arguments)), out)?;
+    Scratch::with_sources(root, &switches.sources()?)?.build("kvraft-hunt", "hunt")
+}
+
+impl Recording {
+    /// Compares this recording with the files `PATH.plan` and `PATH.run`.
+    fn compare(&self, path: &Path) -> Result<()> {
+        let plan = fs::read_to_string(path.with_extension("plan"))?;
+        let run = Run::decode(&fs::read(path.with_extension("run"))?)?;
+        let stored = outline(&run, self.is_scripted.then_some(&plan));
+        let current = outline(&self.run, self.is_scripted.then_some(&self.plan));
+        ensure!(stored == current, "stored: {stored:?}\ncurrent: {current:?}");
+        Ok(())
+    }
+}
+
+fn outline<'a>(run: &'a Run, script: Option<&'a str>) -> Outline<'a> {
+    let elections = run.events.iter().filter(|it| it.changes.contains(&Change::Role(Role::Leader)));
+    Outline {
+        command: &run.command,
+        violated_checks: run.violations.iter().map(|violation| &*violation.check).collect(),
+        script: script.map(|plan| (plan, elections.count())),
+    }
+}
+
+/// Runs `hunt`, which writes `run.plan` and `run.html` to the folder.
+struct Recorder {
+    program: PathBuf,
+    bugs: Vec<Bug>,
+    folder: tempfile::TempDir,
+}
+
+impl Recorder {
+    fn record_plan(&self, plan: &kvraft_tour::Plan, bug: &str) -> Result<Recording> {
+        let name = plan.name;
+        write(&self.folder.path().join("run.plan"), &plan.text)?;
+        self.find_violation(bug, "--plan run.plan").with_context(|| format!("{name}.plan"))?;
+        let command = format!("cargo run -- sim --plan site/plans/{name}.plan --html run.html");
+        let recording = self.collect(name, bug, &command)?;
+        Ok(Recording { plan: plan.text.clone(), is_scripted: true, ..recording })
     }
 
-    let search = format!("--check {SHRUNK_CHECK} --seconds 600 --jobs 1");
-    let seed = &hunt(SHRUNK_BUG, &search)?["found"];
-    let plan = fs::read_to_string(folder.join("run.plan"))?;
-    // A plan omits the default number of servers, which is also that of `kvraft sim`.
-    let servers = plan.lines().find_map(|line| line.strip_prefix("set servers "));
-    let arguments = format!("--seed {seed} -n {}", servers.unwrap_or("3"));
-    publish(folder, "seed-bug", patched(SHRUNK_BUG, &sim_command(&arguments)), out)?;
-    let report = hunt(SHRUNK_BUG, &format!("{search} --from {seed} --shrink-seconds 600"))?;
-    ensure!(report["shrunk"]["is_minimal"] == true, "shrinking seed {seed} timed out");
-    let command = format!("cargo run -- sim {arguments} --shrink --shrink-time 3600");
-    publish(folder, "shrunk-bug", patched(SHRUNK_BUG, &command), out)
+    /// Records the first failing seed, and its shrunk form.
+    fn record_shrinking(&self, from: u64) -> Result<[Recording; 2]> {
+        let command = "cargo run -- sim --seeds 0..1000 --max-fail 1\n\
+                       # Repeat the failing seed with --shrink. It varies between versions.";
+        let report = self.find_violation(SHRUNK_BUG, &format!("--from {from}"))?;
+        let whole = self.collect("seed", SHRUNK_BUG, command)?;
+        let seed = &report["found"];
+        let arguments = format!("--from {seed} --shrink-seconds 600");
+        let report = self.find_violation(SHRUNK_BUG, &arguments)?;
+        ensure!(report["shrunk"]["is_minimal"] == true, "shrinking seed {seed} timed out");
+        Ok([whole, self.collect("shrunk", SHRUNK_BUG, command)?])
+    }
+
+    /// Requires a violation of the check that the bug's patch names.
+    fn find_violation(&self, bug: &str, arguments: &str) -> Result<Value> {
+        let check = self.bugs.iter().find(|it| it.name == bug).and_then(|it| it.check.as_deref());
+        let check = check.with_context(|| format!("{bug} has no `check:` line"))?;
+        let report = self.hunt(bug, &format!("{arguments} --check {check}"))?;
+        ensure!(report["check"] == check, "{bug} must violate {check}: {report}");
+        Ok(report)
+    }
+
+    /// Reads the last run. As a control, its plan must pass without the bug.
+    fn collect(&self, name: &str, bug: &str, command: &str) -> Result<Recording> {
+        let name = format!("{name}-bug");
+        let plan = fs::read_to_string(self.folder.path().join("run.plan"))?;
+        let mut run = read_run(&self.folder.path().join("run.html"))?;
+        run.command =
+            format!("git apply bugs/{bug}.patch\n{command}\ngit apply -R bugs/{bug}.patch");
+        let control = self.hunt("", "--plan run.plan")?;
+        ensure!(control["check"].is_null(), "{name} also fails without {bug}: {control}");
+        Ok(Recording { name, plan, run, is_scripted: false })
+    }
+
+    fn hunt(&self, bug: &str, arguments: &str) -> Result<Value> {
+        let mut command = Command::new(&self.program);
+        command.env(switches::VARIABLE, bug).current_dir(self.folder.path());
+        command.args(["--seconds=600", "--jobs=1", "--out=."]);
+        json_output(command.args(arguments.split(' ')))
+    }
 }
 
-fn sim_command(arguments: &str) -> String {
-    format!("cargo run -- sim {arguments} --html run.html")
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::workspace_root;
 
-fn patched(bug: &str, command: &str) -> String {
-    format!("git apply bugs/{bug}.patch\n{command}\ngit apply -R bugs/{bug}.patch")
-}
-
-/// Publishes `run.html` and `run.plan` of `folder`, with the commands that reproduce the run.
-fn publish(folder: &Path, name: &str, command: String, out: &Path) -> Result<()> {
-    let page = fs::read_to_string(folder.join("run.html"))?;
-    let run = runs_of(&page)?.pop().context("the page has no run")?;
-    write(&out.join(format!("runs/{name}.run")), Run { command, ..run }.encode())?;
-    let plan = fs::read_to_string(folder.join("run.plan"))?;
-    sources::publish_text(&format!("runs/{name}.plan"), &plan, out)
+    #[test]
+    fn comparison_ignores_times_but_not_the_plan_patch_or_outcome() {
+        let path = workspace_root().join(FOLDER).join("figure-8-bug");
+        let matches = |edit: fn(&mut Recording)| {
+            let plan = fs::read_to_string(path.with_extension("plan")).unwrap();
+            let run = Run::decode(&fs::read(path.with_extension("run")).unwrap()).unwrap();
+            let mut recording = Recording { name: String::new(), plan, run, is_scripted: true };
+            edit(&mut recording);
+            recording.compare(&path).is_ok()
+        };
+        assert!(matches(|it| it.run.events.iter_mut().for_each(|event| event.at += 1)));
+        assert!(!matches(|it| it.plan.push_str("at 1s heal\n")));
+        assert!(!matches(|it| it.run.command.clear()));
+        assert!(!matches(|it| it.run.violations.clear()));
+        assert!(!matches(|it| it.run.events.truncate(100)));
+    }
 }

@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Administration", &["member", "move-leader", "compact", "quota", "auth", "user", "role"]),
     ("Backup and recovery", &["backup", "restore", "revert", "export", "follow", "recover"]),
     ("Testing", &["bench", "replication-test", "sim", "chaos", "check", "trace", "replay"]),
-    ("Other", &["completion"]),
+    ("Other", &["tour", "completion"]),
 ];
 
 /// Replaces the list of commands in the help of `program`.

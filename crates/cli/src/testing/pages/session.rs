@@ -4,7 +4,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use kvraft_live::{Response, Session};
-use kvraft_sim::{Live, Scenario};
 use tokio::sync::oneshot;
 
 /// Interval at which a running simulation checks for commands.
@@ -12,7 +11,7 @@ const TURN: Duration = Duration::from_millis(10);
 
 /// A handle to a live run.
 #[derive(Clone)]
-pub(super) struct SessionThread {
+pub(crate) struct SessionThread {
     commands: Sender<Request>,
 }
 
@@ -22,39 +21,37 @@ enum Request {
 }
 
 impl SessionThread {
-    /// Creates a paused simulation. If `auto_start` is set, it starts running when the page sends
-    /// its first command.
+    /// Calls `open` in a new thread, which exits when the last handle is dropped.
     ///
     /// # Errors
-    /// Returns a message if the scenario cannot be run.
-    pub(super) fn start(
-        scenario: Scenario,
-        replay: String,
-        auto_start: bool,
+    /// Returns a message if `open` fails or the thread cannot be started.
+    pub(crate) async fn start(
+        open: impl FnOnce() -> Result<Session, String> + Send + 'static,
     ) -> Result<Self, String> {
         let (commands, requests) = channel();
-        let (ready, is_ready) = channel();
+        let (ready, is_ready) = oneshot::channel();
         // Create the simulation inside the new thread, so that it never moves between threads.
-        std::thread::spawn(move || match Live::new(scenario) {
-            Ok(live) => {
+        let thread = std::thread::Builder::new().spawn(move || match open() {
+            Ok(session) => {
                 let _sent = ready.send(Ok(()));
-                serve(Session::new(live, format!("{replay} --ui"), auto_start), &requests);
+                serve(session, &requests);
             }
             Err(error) => drop(ready.send(Err(error))),
         });
-        is_ready.recv().map_err(|_| "the simulation thread failed to start".to_owned())??;
+        thread.map_err(|error| format!("cannot start the simulation thread: {error}"))?;
+        is_ready.await.map_err(|_| "the simulation thread failed to start".to_owned())??;
         Ok(Self { commands })
     }
 
     /// Sends a command. Returns `None` if the run's thread has exited.
-    pub(super) async fn ask(&self, command: String) -> Option<Response> {
+    pub(crate) async fn ask(&self, command: String) -> Option<Response> {
         let (answer, response) = oneshot::channel();
         self.commands.send(Request::Command(command, answer)).ok()?;
         response.await.ok()
     }
 
     /// Renders the page for the run's current state.
-    pub(super) async fn page(&self) -> Option<String> {
+    pub(crate) async fn page(&self) -> Option<String> {
         let (answer, response) = oneshot::channel();
         self.commands.send(Request::Page(answer)).ok()?;
         response.await.ok()

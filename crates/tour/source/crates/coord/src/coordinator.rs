@@ -1,0 +1,1 @@
+../../../../../coord/src/coordinator.rs

@@ -1,0 +1,1 @@
+../../../../../../kv/src/state/sessions.rs

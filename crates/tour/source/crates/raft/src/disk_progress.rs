@@ -1,0 +1,1 @@
+../../../../../raft/src/disk_progress.rs

@@ -1,0 +1,1 @@
+../../../../../../../sim/src/checks/consensus/commitment.rs
