@@ -2,7 +2,8 @@
 //!
 //! Any etcd client must work with a kvraft server, and kvraft's client and load generator must work
 //! with any etcd server. So both sides are generated from the files under `proto/`, which keep
-//! etcd's packages, names and field numbers.
+//! etcd's packages, names and field numbers. After changing them, regenerate `src/generated` with
+//! `UPDATE_EXPECT=1 cargo test -p kvraft-protogen --test generated`.
 //!
 //! Invariants:
 //! - a published field number never changes its meaning;
@@ -23,29 +24,29 @@
 mod generated {
     /// Package `mvccpb`: key-value pairs and events.
     pub mod mvccpb {
-        tonic::include_proto!("mvccpb");
+        include!("generated/mvccpb.rs");
     }
     /// Package `authpb`: permissions, and options of users.
     pub mod authpb {
-        tonic::include_proto!("authpb");
+        include!("generated/authpb.rs");
     }
     /// Package `etcdserverpb`: services and messages of the client API.
     pub mod etcdserverpb {
-        tonic::include_proto!("etcdserverpb");
+        include!("generated/etcdserverpb.rs");
     }
     /// Package `v3lockpb`: the service for locks.
     pub mod v3lockpb {
-        tonic::include_proto!("v3lockpb");
+        include!("generated/v3lockpb.rs");
     }
     /// Package `v3electionpb`: the service for elections.
     pub mod v3electionpb {
-        tonic::include_proto!("v3electionpb");
+        include!("generated/v3electionpb.rs");
     }
     /// kvraft's own packages.
     pub mod kvraft {
         /// Package `kvraft.v1`: sessions and server activity.
         pub mod v1 {
-            tonic::include_proto!("kvraft.v1");
+            include!("generated/kvraft.v1.rs");
         }
     }
 }
@@ -54,7 +55,7 @@ pub use generated::{authpb, etcdserverpb, kvraft, mvccpb, v3electionpb, v3lockpb
 
 /// All files under `proto/` as a protobuf `FileDescriptorSet`, for code that looks up messages by
 /// name, such as the etcd JSON gateway.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// The bytes before each gRPC message: a compression flag, then its size as a big-endian `u32`.
 pub const GRPC_PREFIX_SIZE: usize = 5;

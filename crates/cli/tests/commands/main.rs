@@ -21,13 +21,13 @@ mod interfaces;
 mod lost_records;
 #[cfg(target_os = "linux")]
 mod memory;
+#[path = "../support/nodes.rs"]
 mod nodes;
 mod operating;
 mod options;
 mod production;
 #[path = "../support/promises.rs"]
 mod promises;
-mod readme;
 mod recover;
 mod reference;
 mod released;
@@ -35,10 +35,10 @@ mod replay;
 #[cfg(target_os = "linux")]
 mod request_faults;
 mod revert;
-mod scenarios;
 mod secure;
 mod settings;
 mod shards;
+#[path = "../support/shell.rs"]
 mod shell;
 mod sim;
 mod startup_log;

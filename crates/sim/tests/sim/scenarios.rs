@@ -7,7 +7,7 @@
 
 use kvraft_sim::{Report, Scenario, run_scenario};
 
-use crate::{head, plans_in};
+use crate::plans::{head, plans_in};
 
 /// Whether `count` is in `range`: `3` is exactly three, `2..` at least two, `1..1` exactly one.
 fn is_within(count: u64, range: &str) -> bool {

@@ -7,7 +7,7 @@
 
 use kvraft_sim::{Check, Scenario, run_scenario};
 
-use crate::{head, plans_in};
+use crate::plans::{head, plans_in};
 
 const KEYS: [&str; 3] = ["found", "check", "fails before"];
 

@@ -1,8 +1,10 @@
-//! Compiles the `.proto` files with `protox`, so that building needs no `protoc`.
+//! Compiles the `.proto` files with `protox`, which needs no `protoc`.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
 use protox::prost::Message as _;
+
+const FOLDER: &str = "../../crates/proto/proto";
 
 const FILES: [&str; 10] = [
     "etcd/kv.proto",
@@ -18,8 +20,8 @@ const FILES: [&str; 10] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let mut descriptors = protox::compile(FILES, ["proto"])?;
+    println!("cargo:rerun-if-changed={FOLDER}");
+    let mut descriptors = protox::compile(FILES, [FOLDER])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     // Delete old outputs instead of overwriting them, because they may be hard-linked into a copy
     // of the build directory.
