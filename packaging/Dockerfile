@@ -10,13 +10,13 @@ WORKDIR /src
 COPY . .
 # The commit that `kvraft --version` names.
 ARG KVRAFT_COMMIT
-RUN cargo build --release --locked --package kvraft
+RUN cargo build --profile dist --locked --package kvraft
 
 FROM debian:bookworm-slim
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends ca-certificates etcd-client libssl3 \
  && rm -rf /var/lib/apt/lists/*
-COPY --from=build /src/target/release/kvraft /usr/local/bin/kvraft
+COPY --from=build /src/target/dist/kvraft /usr/local/bin/kvraft
 # The modules of Testcontainers for Go and Java can name /data.etcd as the data directory.
 RUN ln -s kvraft /usr/local/bin/etcd \
  && useradd --no-create-home --uid 2379 --home-dir /var/lib/kvraft --shell /usr/sbin/nologin kvraft \

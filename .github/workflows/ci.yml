@@ -34,7 +34,7 @@ jobs:
       - uses: actions/setup-go@v6
         with:
           go-version-file: conformance/go.mod
-          cache: false
+          cache-dependency-path: conformance/**/go.sum
       - uses: actions/setup-node@v5
         with:
           node-version: 22
@@ -46,6 +46,13 @@ jobs:
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
+      # Keeps the compiled libraries. The nightly run starts cold, to test a fresh build.
+      - uses: Swatinem/rust-cache@v2
+        if: github.event_name != 'schedule'
+        with:
+          # `.ci/run` changes the profile.
+          key: ${{ hashFiles('.ci/run') }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
         # Below the job's limit, so that a run that hangs still keeps its logs.
         timeout-minutes: ${{ github.event_name == 'schedule' && 350 || 55 }}

@@ -23,8 +23,6 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      # The test of the tarball uses etcdctl.
-      - run: sudo apt-get update -q && sudo apt-get install -q -y etcd-client
       # The image's first stage compiles the program, so that all packages run on Debian 12.
       - run: cargo xtask release --image --tag "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4

@@ -18,14 +18,14 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::load::{Load, Writer, longest_pause};
 use crate::processes::Guard;
-use crate::run::{build_kvraft, need, output, signal, target_folder, wait_for};
+use crate::run::{build_kvraft, output, signal, target_folder, wait_for};
 
 pub(crate) use kubernetes::{KubernetesOptions, bench_kubernetes};
 pub(crate) use loads::{BenchOptions, bench};
 pub(crate) use storage::{StorageOptions, bench_storage};
 
 /// The Cargo profile of shipped binaries.
-const PROFILE: &str = "release";
+const PROFILE: &str = "dist";
 
 /// How long a follower may take to catch up.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(300);
@@ -95,7 +95,6 @@ fn load_generator(
 /// # Errors
 /// Fails if a cluster cannot be run.
 pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
-    need("etcdctl", "etcd-client")?;
     let kvraft = build_kvraft(root, PROFILE)?;
     let port = free_ports(2)?;
     let (servers, clients) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
@@ -154,7 +153,6 @@ pub(crate) struct RejoinOptions {
 /// # Errors
 /// When a server or the load generator fails, or the 99th percentile more than doubles.
 pub(crate) fn rejoin(root: &Path, options: &RejoinOptions) -> Result<()> {
-    need("etcdctl", "etcd-client")?;
     let kvraft = build_kvraft(root, PROFILE)?;
     let folder = tempfile::tempdir_in(target_folder(root)?)?;
     let mut cluster = Cluster::start(&kvraft, folder.path(), 0, &[])?;

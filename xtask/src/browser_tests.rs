@@ -11,7 +11,9 @@ use kvraft_trace::run::runs_of;
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::processes::Guard;
-use crate::run::{need, npm, output, run, wait_for};
+use crate::run::{npm, output, run, wait_for};
+
+pub(crate) const TOOLS: &[&str] = &["chromium", "etcdctl", "npm"];
 
 /// Runs the tests against `binary`. `arguments` are passed to Playwright.
 pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> Result<()> {
@@ -27,8 +29,6 @@ pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> R
 
 /// Installs the tests' packages, and returns the command that runs them against `binary`.
 pub(crate) fn playwright(root: &Path, binary: &Path) -> Result<Command> {
-    need("chromium", "chromium")?;
-    need("npm", "npm")?;
     let tests = root.join("browser-tests");
     run(&mut npm(&tests, "ci --no-audit --no-fund --loglevel=error"))?;
     let mut command = npm(&tests, "run --silent test --");

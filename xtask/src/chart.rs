@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::run::{output, run};
+use crate::tools::need;
 
 const CHART: &str = "packaging/chart";
 const MANIFEST: &str = "packaging/kubernetes.yml";
@@ -52,7 +53,7 @@ fn render_manifest(root: &Path) -> Result<String> {
 }
 
 fn helm(root: &Path) -> Result<Command> {
-    output(Command::new("helm").arg("version")).context("Helm is missing: see https://helm.sh")?;
+    need(&["helm"])?;
     let mut command = Command::new("helm");
     command.current_dir(root);
     Ok(command)

@@ -8,18 +8,20 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::api::{ApiOptions, api};
-use crate::browser_tests::browser_tests;
+use crate::browser_tests::{self, browser_tests};
 use crate::chaos::chaos;
 use crate::chart::check_chart;
-use crate::conformance::{ConformanceOptions, Go, conformance};
+use crate::conformance::{self, ConformanceOptions, Go, conformance};
 use crate::damage::{DamageOptions, damage};
 use crate::determinism::determinism_across_threads;
-use crate::packages::packages;
+use crate::packages::{self, packages};
 
 use crate::processes::Guard;
-use crate::run::{Step, build_debug, cargo, need, run, run_steps};
+use crate::run::{Step, build_debug, cargo, run, run_steps};
 use crate::scripts::lint_scripts;
 use crate::seed_demo::seed_demo;
+use crate::suites::Suites;
+use crate::tools::need;
 
 /// The README's commands for new users.
 const README_RUN: &str = "cargo run -- cluster -n 3 --data-dir data --ui";
@@ -28,9 +30,8 @@ const README_TEST: &str = "cargo test --workspace";
 /// Runs every check. Tests with real servers mostly wait, so [`background_checks`] run
 /// concurrently.
 pub(crate) fn ci(root: &Path) -> Result<()> {
-    need("etcdctl", "etcd-client")?;
-    need("chromium", "chromium")?;
-
+    let linters: &[&str] = &["actionlint", "git", "helm", "shellcheck"];
+    need(&[linters, browser_tests::TOOLS, conformance::QUICK_TOOLS, packages::TOOLS].concat())?;
     run_steps(vec![
         Step::new("the README's commands", || readme(root)),
         Step::new("no conflict markers", || no_conflict_markers(root)),
@@ -38,11 +39,14 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("workflows and shell scripts", || lint_scripts(root)),
         Step::new("the Helm chart", || check_chart(root)),
     ])?;
-    // Get the program's path now: later, cargo would block on the background build's lock.
+    // Build now: later, cargo would block on the background build's lock.
+    run(cargo(root).args(["test", "--no-run", "--quiet", "--workspace", "--locked"]))?;
     let kvraft = build_debug(root)?;
+    let suites = Suites::find(root)?;
+    suites.build(root)?;
     let background = Background::start(&kvraft.with_file_name("xtask"))?;
     let foreground = run_steps(vec![
-        Step::new("tests", || run(cargo(root).args(README_TEST.split(' ').skip(1)))),
+        Step::new("tests", || suites.run(root, &[])),
         Step::new("the example of KVRaft (Go)", || seed_demo(root, &kvraft)),
         Step::new("chaos on real processes", || chaos(&kvraft, 0..3)),
         Step::new("packages", || packages(root, &kvraft)),
@@ -80,7 +84,7 @@ pub(crate) fn background_checks(root: &Path) -> Result<()> {
     run_steps(vec![
         // This comes first, because it also compiles the libraries of the conformance tests.
         Step::new("Go code", || Go::find(root)?.check()),
-        // `--all-targets` omits the tests that only run nightly.
+        // `--all-targets` omits the long suites.
         Step::new("clippy", || clippy("--all-targets").and_then(|()| clippy("--test=*"))),
         Step::new("documentation and released API", || api(root, &ApiOptions::default())),
     ])

@@ -86,6 +86,19 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Starts three kvraft servers, and checks their health with kvraft's own client.
+    pub(crate) fn start_without_etcdctl(kvraft: &Path, folder: &Path) -> Result<Self> {
+        let mut cluster = Self::new(kvraft, folder, 0, &[])?;
+        (0..FOUNDER_COUNT).try_for_each(|at| cluster.start_founder(at))?;
+        for server in &cluster.servers {
+            let mut get = Command::new(kvraft);
+            get.args(["get", "health", "--endpoints", &server.client]);
+            wait_for("a healthy server", WAIT_TIME_MAX, || output(&mut get))
+                .map_err(|error| cluster.explain(error))?;
+        }
+        Ok(cluster)
+    }
+
     /// Starts a cluster of one server.
     pub(crate) fn start_single(binary: &Path, folder: &Path, arguments: &[&str]) -> Result<Self> {
         let mut cluster = Self::new(binary, folder, 0, arguments)?;

@@ -7,17 +7,11 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::conformance::Go;
-use crate::run::{build_kvraft, cargo, need, run, target_folder};
+use crate::run::{build_kvraft, cargo, run, target_folder};
+use crate::tools::need;
 
 /// The programs that impose and verify conditions, with their Debian packages.
-const PROGRAMS: [(&str, &str); 6] = [
-    ("unshare", "util-linux"),
-    ("prlimit", "util-linux"),
-    ("mount", "mount"),
-    ("ip", "iproute2"),
-    ("strace", "strace"),
-    ("openssl", "openssl"),
-];
+pub(crate) const TOOLS: &[&str] = &["ip", "mount", "openssl", "prlimit", "strace", "unshare"];
 
 const JOB_COUNT_DEFAULT: u16 = 2;
 
@@ -25,7 +19,7 @@ const JOB_COUNT_DEFAULT: u16 = 2;
 pub(crate) struct ConditionsOptions {
     /// Run only the rows whose name contains one of these, such as `sync` or `rtt-400ms+tls`
     rows: Vec<String>,
-    /// Use this kvraft binary instead of building with the `release` profile
+    /// Use this kvraft binary instead of building with the `dist` profile
     #[arg(long, value_name = "FILE")]
     kvraft: Option<PathBuf>,
     /// Use this etcd binary instead of building it
@@ -41,9 +35,9 @@ pub(crate) struct ConditionsOptions {
 
 /// Runs the rows, and writes their table and the logs of failed runs to `target/conditions`.
 pub(crate) fn conditions(root: &Path, options: &ConditionsOptions) -> Result<()> {
-    PROGRAMS.iter().try_for_each(|(program, package)| need(program, package))?;
-    let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    need(TOOLS)?;
     let etcd = options.etcd.clone().map_or_else(|| Go::find(root)?.etcd(), Ok)?;
+    let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "dist"), Ok)?;
     // Selecting a test enables the same features as `cargo test`, so that its libraries are reused.
     run(
         cargo(root).args("build --workspace --locked --bin conditions --test documents".split(' '))

@@ -33,14 +33,23 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::load::{Load, Writer, check, verify_writes};
 use crate::processes::Guard;
 use crate::run::{
-    Step, build_kvraft, need, output, run_steps, target_folder, wait_for, workspace_root,
+    Step, build_kvraft, kvraft_path, need_tools_of, output, run_steps, target_folder, wait_for,
+    workspace_root,
 };
+use crate::tools::need;
 
 pub(crate) use clients::install_python;
 pub(crate) use go::Go;
 pub(crate) use upgrade::build_last_release;
 
 use self::etcdctl::Etcdctl;
+
+/// The programs of a quick run.
+pub(crate) const QUICK_TOOLS: &[&str] = &["etcdctl", "go", "python3"];
+
+const KUBERNETES_TOOLS: &[&str] = &["kube-apiserver", "kube-controller-manager", "kubectl"];
+pub(crate) const CHART_TOOLS: &[&str] =
+    &["helm", "kube-apiserver", "kube-controller-manager", "kubectl", "weed"];
 
 /// The longest allowed pause between writes when a leader is killed, including the startup time of
 /// `etcdctl`.
@@ -96,10 +105,12 @@ pub(crate) fn full_conformance(root: &Path) -> Result<()> {
 }
 
 pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<()> {
-    need("etcdctl", "etcd-client")?;
+    need(&["etcdctl", "go"])?;
     let go = Go::find(root)?;
-    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "quick"), Ok)?;
-    let binary = binary.canonicalize().with_context(|| binary.display().to_string())?;
+    let binary = match &options.binary {
+        Some(given) => given.canonicalize().with_context(|| given.display().to_string())?,
+        None => kvraft_path(root, "quick")?,
+    };
     let mut servers = vec![binary.clone()];
     if options.beside_etcd {
         servers.insert(0, go.etcd()?);
@@ -112,37 +123,41 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     }
     steps.push(go_suites::client(&go, &servers));
     steps.push(go_suites::certificates(&go, &binary));
-    steps.push(clients::python(root, &servers, options.quick));
+    steps.push(clients::python(root, &servers, options.quick).needs(&["python3"]));
     steps.push(runbooks::step(&go, &binary, options.quick));
     steps.push(histories::step(root, &go, &binary, options.seeds.as_deref(), options.quick));
     if !options.quick {
-        steps.push(runbooks::kubernetes(&go, &binary));
+        steps.push(runbooks::kubernetes(&go, &binary).needs(KUBERNETES_TOOLS));
         steps.extend(upgrade::steps(root, &binary, options.older.as_deref()));
         steps.push(backups::round_trip(&go, &binary));
         steps.push(following::step(&go, &binary));
         let build = || go.tool("etcdctl", "go.etcd.io/etcd/etcdctl/v3");
         steps.extend(etcdctl_steps(&binary, &servers, "etcdctl 3.7", build));
-        steps.push(etcd_tests::step(root, &go, &servers));
-        steps.push(etcd_client_tests::step(root, &go, &servers));
-        steps.push(etcd_robustness::step(root, &go, &servers));
+        steps.push(etcd_tests::step(root, &go, &servers).needs(&["curl", "ip", "unshare"]));
+        steps.push(etcd_client_tests::step(root, &go, &servers).needs(&["ip", "unshare"]));
+        steps.push(etcd_robustness::step(root, &go, &servers).needs(&["ip", "unshare"]));
         steps.push(go_suites::storage(&go, &servers, "etcd3"));
         steps.push(go_suites::storage(&go, &servers, "cacher"));
         steps.push(go_suites::api_server(&go, &servers));
-        steps.push(envtest::step(&go, &servers));
-        steps.push(envtest::under_chaos(&go, &binary));
-        steps.push(small_disk::step(&binary));
-        steps.push(runbooks::chart(&go, &binary));
+        steps.push(envtest::step(&go, &servers).needs(&["kube-apiserver"]));
+        steps.push(envtest::under_chaos(&go, &binary).needs(&["kube-apiserver"]));
+        steps.push(small_disk::step(&binary).needs(&["unshare"]));
+        steps.push(runbooks::chart(&go, &binary).needs(CHART_TOOLS));
         let (older, seeds) = (options.older.as_deref(), options.seeds.as_deref());
-        steps.push(runbooks::chart_sequences(root, &go, &binary, older, seeds));
-        steps.push(clients::node(root, &servers));
-        steps.push(clients::java(root, &servers));
-        steps.push(patroni::step(root, &servers));
-        steps.push(patroni::swap::step(root, &go, &binary));
+        steps.push(runbooks::chart_sequences(root, &go, &binary, older, seeds).needs(CHART_TOOLS));
+        steps.push(clients::node(root, &servers).needs(&["npm"]));
+        steps.push(clients::java(root, &servers).needs(&["javac", "mvn"]));
+        steps.push(patroni::step(root, &servers).needs(&["psql", "python3"]));
+        steps.push(patroni::swap::step(root, &go, &binary).needs(&["psql", "python3"]));
     }
 
     let names = &options.names;
     steps.retain(|step| names.is_empty() || names.iter().any(|name| step.name.contains(name)));
     ensure!(!steps.is_empty(), "no check's name contains any of {names:?}");
+    need_tools_of(&steps)?;
+    if options.binary.is_none() {
+        build_kvraft(root, "quick")?;
+    }
     run_steps(steps)
 }
 

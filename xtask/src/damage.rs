@@ -6,11 +6,11 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::run::{build_debug, cargo, need, run, target_folder};
+use crate::run::{build_debug, cargo, run, target_folder};
+use crate::tools::need;
 
 /// The programs that isolate a case, with their Debian packages.
-const PROGRAMS: [(&str, &str); 3] =
-    [("unshare", "util-linux"), ("mount", "mount"), ("ip", "iproute2")];
+pub(crate) const TOOLS: &[&str] = &["ip", "mount", "unshare"];
 
 #[derive(clap::Args, Default)]
 pub(crate) struct DamageOptions {
@@ -48,7 +48,7 @@ impl DamageOptions {
 /// Runs the cases, and leaves the failed ones in `target/damage`.
 pub(crate) fn damage(root: &Path, options: &DamageOptions) -> Result<()> {
     if !options.no_namespaces {
-        PROGRAMS.iter().try_for_each(|(program, package)| need(program, package))?;
+        need(TOOLS)?;
     }
     let kvraft = options.kvraft.clone().map_or_else(|| build_debug(root), Ok)?;
     let target = target_folder(root)?;

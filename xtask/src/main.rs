@@ -33,6 +33,8 @@ mod scripts;
 mod seed_demo;
 mod site;
 mod soak;
+mod suites;
+mod tools;
 mod vm;
 
 use std::path::PathBuf;
@@ -52,6 +54,8 @@ enum Job {
     Ci,
     /// Run the background part of `ci`: linters and the API check
     CiBackground,
+    /// Run the tests of `cargo test --workspace`, and the long suites
+    Test,
     /// Run the slow checks, and the searches whose seeds change daily
     Nightly {
         /// Base of all seeds [default: days since 1970]
@@ -159,12 +163,42 @@ enum Job {
     Rejoin(RejoinOptions),
 }
 
+impl Job {
+    /// The programs that the command needs. Commands that are not listed check their own.
+    fn tools(&self) -> &'static [&'static str] {
+        match self {
+            Self::BrowserTests { .. } => browser_tests::TOOLS,
+            Self::Packages { .. } => packages::TOOLS,
+            Self::Site(options) if options.test => &["chromium", "git", "npm"],
+            Self::Bench(_)
+            | Self::BenchKubernetes(_)
+            | Self::BenchStorage(_)
+            | Self::CheckMemory(_)
+            | Self::Soak(_) => &["etcdctl", "go"],
+            Self::FailOver { .. } | Self::Rejoin(_) => &["etcdctl"],
+            Self::Bugs(_)
+            | Self::Determinism
+            | Self::Example
+            | Self::ModelCheck { planted: true, .. }
+            | Self::Recordings(_)
+            | Self::ShowBug { .. }
+            | Self::Site(_)
+            | Self::Test => &["git"],
+            Self::Mutants(_) => &["cargo-mutants", "git"],
+            _ => &[],
+        }
+    }
+}
+
 fn main() -> Result<()> {
     api::act_as_rustdoc()?;
     let root = run::workspace_root();
-    match Job::parse() {
+    let job = Job::parse();
+    tools::need(job.tools())?;
+    match job {
         Job::Ci => ci::ci(&root),
         Job::CiBackground => ci::background_checks(&root),
+        Job::Test => suites::Suites::find(&root)?.run(&root, &[]),
         Job::Nightly { seed } => nightly::nightly(&root, seed.map(u64::from)),
         Job::Api(options) => api::api(&root, &options),
         Job::Repeat(options) => repeat::repeat(&root, &options),
@@ -198,10 +232,7 @@ fn main() -> Result<()> {
         Job::CheckVm(options) => vm::check_vm(&root, &options),
         Job::CheckCrates => release::check_crates(&root),
         Job::CheckMacos => platforms::check_macos(&root),
-        Job::CheckArm { binary } => {
-            let build = || run::build_debug(&root);
-            platforms::check_arm(&root, &binary.map_or_else(build, Ok)?)
-        }
+        Job::CheckArm { binary } => platforms::check_arm(&root, binary),
         Job::SeedDemo => seed_demo::seed_demo(&root, &run::build_debug(&root)?),
         Job::CheckMemory(options) => memory::check_memory(&root, &options),
         Job::Soak(options) => soak::soak(&root, &options),

@@ -24,7 +24,7 @@ pub(crate) struct MemoryOptions {
     /// Mixes that run at once [default: 1]
     #[arg(long, requires = "seeds", value_parser = clap::value_parser!(u16).range(1..))]
     jobs: Option<u16>,
-    /// Use this kvraft binary instead of building with the `release` profile
+    /// Use this kvraft binary instead of building with the `dist` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// Use this etcd binary instead of building it; its file name must contain `etcd`
@@ -51,7 +51,7 @@ fn parse_seeds(text: &str) -> Result<Range<u64>> {
 }
 
 pub(crate) fn check_memory(root: &Path, options: &MemoryOptions) -> Result<()> {
-    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "dist"), Ok)?;
     match options.seeds.clone() {
         None => loads::check_loads(root, &binary, &options.loads),
         Some(seeds) => {

@@ -10,7 +10,9 @@ use serde_json::Value;
 
 use self::Certainty::{Proven, Suspected};
 use crate::conformance::{Go, install_python};
-use crate::run::{Step, build_debug, line, need, run, run_steps, target_folder};
+use crate::run::{
+    Step, build_debug, cargo, kvraft_path, line, need_tools_of, run, run_steps, target_folder,
+};
 
 /// A faulty program must be caught within this many seeds.
 const FAULTY_SEED_COUNT: u64 = 10;
@@ -82,18 +84,26 @@ struct Checker<'a> {
 }
 
 pub(crate) fn mistakes(root: &Path, options: &MistakeOptions) -> Result<()> {
-    let kvraft = options.binary.clone().map_or_else(|| build_debug(root), Ok)?;
+    let kvraft = options.binary.clone().map_or_else(|| kvraft_path(root, "debug"), Ok)?;
     let folder = target_folder(root)?.join("conformance/mistakes.d");
     let checker = &Checker { root, options, kvraft, folder };
-    let go = |it: Sample| Step::new(format!("{} in Go", it.0), move || checker.go(it));
-    let python = |it: Sample| Step::new(format!("{} in Python", it.0), move || checker.python(it));
+    let go =
+        |it: Sample| Step::new(format!("{} in Go", it.0), move || checker.go(it)).needs(&["go"]);
+    let python = |it: Sample| {
+        Step::new(format!("{} in Python", it.0), move || checker.python(it)).needs(&["python3"])
+    };
     let mut steps = Vec::from(GO_SAMPLES.map(go));
     steps.extend(PYTHON_SAMPLES.map(python));
     steps.push(Step::new("kvraft-client", || checker.own_client()));
-    steps.push(Step::new("etcd3-py 0.1.5 and 0.1.6", || checker.etcd3_py()));
-    steps.push(Step::new("jetcd 0.8.2 and 0.8.7", || checker.jetcd()));
+    steps.push(Step::new("etcd3-py 0.1.5 and 0.1.6", || checker.etcd3_py()).needs(&["python3"]));
+    steps.push(Step::new("jetcd 0.8.2 and 0.8.7", || checker.jetcd()).needs(&["javac", "mvn"]));
     steps.retain(|step| step.name.contains(&options.filter));
     ensure!(!steps.is_empty(), "no program's name contains {:?}", options.filter);
+    need_tools_of(&steps)?;
+    if options.binary.is_none() {
+        build_debug(root)?;
+        run(cargo(root).args("build --locked -p kvraft-client --example under_faults".split(' ')))?;
+    }
     run_steps(steps)
 }
 
@@ -126,7 +136,6 @@ impl Checker<'_> {
     }
 
     fn etcd3_py(&self) -> Result<()> {
-        need("python3", "python3-venv")?;
         let sources = self.root.join("conformance/mistakes/etcd3-py");
         let install = |version: &str| {
             let environment = self.folder.join(format!("etcd3-py-{version}"));
@@ -145,8 +154,6 @@ impl Checker<'_> {
     }
 
     fn jetcd(&self) -> Result<()> {
-        need("javac", "default-jdk")?;
-        need("mvn", "maven")?;
         let sources = self.root.join("conformance/mistakes/jetcd");
         let compile = |version: &str| {
             let folder = self.folder.join(format!("jetcd-{version}"));

@@ -6,10 +6,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
-use crate::browser_tests::browser_tests;
+use crate::browser_tests::{self, browser_tests};
 use crate::bugs::{BugOptions, bugs};
-use crate::conditions::{ConditionsOptions, conditions};
-use crate::conformance::full_conformance;
+use crate::conditions::{self, ConditionsOptions, conditions};
+use crate::conformance::{self, full_conformance};
 use crate::coverage::{CoverageOptions, coverage};
 use crate::damage::{DamageOptions, damage};
 use crate::determinism::determinism;
@@ -19,6 +19,8 @@ use crate::run::{Step, build_debug, cargo, run, run_all_steps};
 use crate::site::recordings::{RecordingOptions, recordings};
 use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
+use crate::suites::Suites;
+use crate::tools::need;
 
 const SEED_COUNT: u64 = 2000;
 const DAMAGE_CASE_COUNT: u64 = 1000;
@@ -29,6 +31,15 @@ const ROUND_COUNT: u32 = 6;
 
 /// Runs every check. All seeds derive from `seed`, which defaults to the number of days since 1970.
 pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
+    let others: &[&str] = &["curl", "git", "go", "javac", "minio", "mvn", "psql", "python3"];
+    let tools = [
+        others,
+        browser_tests::TOOLS,
+        conditions::TOOLS,
+        conformance::CHART_TOOLS,
+        crate::packages::TOOLS,
+    ];
+    need(&tools.concat())?;
     let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
     let seed = seed.unwrap_or(day);
     println!("to repeat this run: cargo xtask nightly --seed {seed}");
@@ -36,9 +47,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
     let kvraft = build_debug(root)?;
     run_all_steps(vec![
         Step::new("tests with all their seeds, and new property test cases", || {
-            let mut test = cargo(root);
-            test.args(["test", "--workspace"]).env("KVRAFT_ALL_SEEDS", "1");
-            run(test.env("PROPTEST_RNG_SEED", seed.to_string()))
+            let seed = seed.to_string();
+            Suites::find(root)?
+                .run(root, &[("KVRAFT_ALL_SEEDS", "1"), ("PROPTEST_RNG_SEED", &seed)])
         }),
         Step::new("repeated tests with real servers", || {
             let (names, suites) = (Vec::new(), Vec::new());

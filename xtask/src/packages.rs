@@ -13,16 +13,14 @@ use anyhow::{Context, Result, ensure};
 use kvraft_ports::free_ports;
 
 use crate::processes::Guard;
-use crate::run::{need, output, run};
+use crate::run::{output, run};
+
+pub(crate) const TOOLS: &[&str] = &["dpkg-deb", "objdump", "promtool", "strip", "systemd-analyze"];
 
 const WAIT_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Checks `packaging/debian` and `packaging/kvraft.service` with this binary.
 pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
-    need("dpkg-deb", "dpkg")?;
-    need("objdump", "binutils")?;
-    need("systemd-analyze", "systemd")?;
-    need("promtool", "promtool (in Debian 12: prometheus)")?;
     run(Command::new("promtool")
         .args(["test", "rules"])
         .arg(root.join("packaging/alerts.test.yml")))?;

@@ -4,10 +4,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
 use crate::determinism::compare_trace_hashes;
-use crate::run::{cargo, need, output, run, target_folder};
+use crate::run::{build_debug, cargo, output, run, target_folder};
+use crate::tools::need;
 
 const MACOS: &str = "aarch64-apple-darwin";
 const ARM: &str = "aarch64-unknown-linux-gnu";
@@ -15,8 +16,7 @@ const ARM: &str = "aarch64-unknown-linux-gnu";
 /// Type-checks the program for macOS, with warnings as errors. Nothing is linked or run.
 pub(crate) fn check_macos(root: &Path) -> Result<()> {
     need_target(MACOS)?;
-    output(Command::new("cargo-zigbuild").arg("--version"))
-        .context("cargo-zigbuild is missing: run `pip install cargo-zigbuild ziglang`")?;
+    need(&["cargo-zigbuild"])?;
     let folder = target_folder(root)?.join("macos");
     let mut check = Command::new("cargo-zigbuild");
     check.current_dir(root).args(["check", "--locked", "--package", "kvraft", "--target", MACOS]);
@@ -51,10 +51,10 @@ fn host_openssl(folder: &Path) -> Result<PathBuf> {
 }
 
 /// Checks that the simulator gives the same trace hash on emulated ARM as on this machine.
-pub(crate) fn check_arm(root: &Path, kvraft: &Path) -> Result<()> {
+pub(crate) fn check_arm(root: &Path, kvraft: Option<PathBuf>) -> Result<()> {
+    need(&["aarch64-linux-gnu-gcc", "qemu-aarch64"])?;
     need_target(ARM)?;
-    need("qemu-aarch64", "qemu-user")?;
-    need("aarch64-linux-gnu-gcc", "gcc-aarch64-linux-gnu")?;
+    let kvraft = kvraft.map_or_else(|| build_debug(root), Ok)?;
     let folder = target_folder(root)?.join("arm");
     let mut build = cargo(root);
     build.args(["build", "--locked", "--package", "kvraft-hunt", "--target", ARM]);
@@ -62,7 +62,7 @@ pub(crate) fn check_arm(root: &Path, kvraft: &Path) -> Result<()> {
     run(build.arg("--target-dir").arg(&folder))?;
     let mut emulated = Command::new("qemu-aarch64");
     emulated.args(["-L", "/usr/aarch64-linux-gnu"]).arg(folder.join(ARM).join("debug/hunt"));
-    compare_trace_hashes(kvraft, 30, emulated.args(["--seeds", "30", "--seconds", "3600"]))
+    compare_trace_hashes(&kvraft, 30, emulated.args(["--seeds", "30", "--seconds", "3600"]))
 }
 
 /// Fails unless Rust's standard library for `target` is installed.

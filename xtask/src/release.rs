@@ -10,7 +10,8 @@ use anyhow::{Result, ensure};
 
 use crate::chart::package_chart;
 use crate::cluster::Cluster;
-use crate::run::{build_kvraft, cargo, empty_folder, need, output, run, target_folder};
+use crate::run::{build_kvraft, cargo, empty_folder, output, run, target_folder};
+use crate::tools::need;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const FOLDER: &str = "release-files";
@@ -37,6 +38,14 @@ pub(crate) struct ReleaseOptions {
 
 /// Writes this machine's packages and their checksums to `target/release-files`.
 pub(crate) fn release(root: &Path, options: &ReleaseOptions) -> Result<()> {
+    let mut tools = vec!["dpkg-deb", "gzip", "objdump", "sha256sum", "strip", "tar"];
+    if options.image {
+        tools.push("docker");
+    }
+    if options.chart {
+        tools.push("helm");
+    }
+    need(&tools)?;
     if let Some(tag) = &options.tag {
         check_tag(root, tag)?;
     }
@@ -53,7 +62,7 @@ pub(crate) fn release(root: &Path, options: &ReleaseOptions) -> Result<()> {
     let kvraft = match &options.kvraft {
         given if options.image => build_image(root, given.as_deref(), scratch.path(), &folder)?,
         Some(given) => std::path::absolute(given)?,
-        None => build_kvraft(root, "release")?,
+        None => build_kvraft(root, "dist")?,
     };
     let built = output(Command::new(&kvraft).arg("--version"))?;
     let version = built.split_whitespace().nth(1);
@@ -107,7 +116,6 @@ fn build_image(
     scratch: &Path,
     folder: &Path,
 ) -> Result<PathBuf> {
-    need("docker", "docker.io")?;
     let image = format!("kvraft:{VERSION}");
     run(Command::new(root.join("packaging/build-image")).arg(&image).args(kvraft))?;
     let archive = folder.join(image_name(ARCH)).with_extension("");
@@ -153,14 +161,19 @@ fn write_checksums(folder: &Path) -> Result<()> {
 /// Packages the crates, builds the program from those packages alone, runs a cluster with it, and
 /// makes it write a viewer page.
 pub(crate) fn check_crates(root: &Path) -> Result<()> {
+    need(&["tar"])?;
     let target = target_folder(root)?;
+    let metadata = cargo_metadata::MetadataCommand::new().current_dir(root).no_deps().exec()?;
+    let private = metadata.packages.iter().filter(|package| package.publish.is_some());
+    let excluded = private.map(|package| format!("--exclude={}", package.name));
     // Skip cargo's verification, which would build each crate separately. The build below covers
     // all of them at once.
-    run(cargo(root).args(["package", "--workspace", "--no-verify", "--allow-dirty"]))?;
+    run(cargo(root)
+        .args(["package", "--workspace", "--no-verify", "--allow-dirty"])
+        .args(excluded))?;
     // Build outside the checkout, so that the build fails if a crate refers to a file outside its
     // own package.
     let folder = tempfile::tempdir()?;
-    let metadata = cargo_metadata::MetadataCommand::new().current_dir(root).no_deps().exec()?;
     let mut build = cargo(&folder.path().join(format!("kvraft-{VERSION}")));
     build.args(["build", "--target-dir"]).arg(target.join("crates"));
     for package in metadata.packages.iter().filter(|package| package.publish.is_none()) {
@@ -177,7 +190,7 @@ pub(crate) fn check_crates(root: &Path) -> Result<()> {
 
 /// Runs a cluster and a simulation in `folder`.
 fn check_program(kvraft: &Path, folder: &Path) -> Result<()> {
-    let mut cluster = Cluster::start(kvraft, folder, 0, &[])?;
+    let mut cluster = Cluster::start_without_etcdctl(kvraft, folder)?;
     cluster.kvraft(&["put", "color", "blue"])?;
     ensure!(cluster.kvraft(&["get", "color"])?.contains("blue"), "the cluster lost a put");
     cluster.stop()?;

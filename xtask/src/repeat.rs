@@ -8,15 +8,16 @@ use std::thread;
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
-use crate::browser_tests::browser_tests;
+use crate::browser_tests::{self, browser_tests};
 use crate::chaos::chaos;
-use crate::conformance::{ConformanceOptions, conformance};
-use crate::packages::packages;
+use crate::conformance::{self, ConformanceOptions, conformance};
+use crate::packages::{self, packages};
 use crate::run::{build_debug, cargo, target_folder};
 use crate::seed_demo::seed_demo;
+use crate::tools::need;
 
 /// The integration tests that start servers.
-const TEST_TARGETS: [&str; 4] = ["commands", "etcd", "servers", "embedded"];
+const TEST_TARGETS: [&str; 5] = ["recipes", "commands", "etcd", "servers", "embedded"];
 
 /// A part of CI that runs real servers.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -27,6 +28,17 @@ pub(crate) enum Suite {
     Packages,
     Conformance,
     Browser,
+}
+
+impl Suite {
+    fn tools(self) -> &'static [&'static str] {
+        match self {
+            Self::Tests | Self::SeedDemo | Self::Chaos => &[],
+            Self::Packages => packages::TOOLS,
+            Self::Conformance => conformance::QUICK_TOOLS,
+            Self::Browser => browser_tests::TOOLS,
+        }
+    }
 }
 
 /// The tests to repeat.
@@ -45,14 +57,15 @@ pub(crate) struct RepeatOptions {
 
 /// Runs all rounds, even after a failure. The servers' logs of failed ones stay in `target/tmp`.
 pub(crate) fn repeat(root: &Path, options: &RepeatOptions) -> Result<()> {
-    let kvraft = build_debug(root)?;
-    let folder = target_folder(root)?.join("tmp");
-    fs::create_dir_all(&folder)?;
     let suites = match (&options.suites[..], &options.names[..]) {
         ([], []) => Suite::value_variants(),
         ([], _) => &[Suite::Tests],
         (suites, _) => suites,
     };
+    need(&suites.iter().flat_map(|suite| suite.tools()).copied().collect::<Vec<_>>())?;
+    let kvraft = build_debug(root)?;
+    let folder = target_folder(root)?.join("tmp");
+    fs::create_dir_all(&folder)?;
     let mut failed = Vec::new();
     for round in 1..=options.rounds {
         for suite in suites {

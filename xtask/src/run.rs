@@ -7,16 +7,29 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 pub(crate) use kvraft_launcher::signal;
 
+use crate::tools::need;
+
 pub(crate) struct Step<'a> {
     /// The property that the step verifies.
     pub(crate) name: String,
     pub(crate) work: Box<dyn FnOnce() -> Result<()> + 'a>,
+    tools: &'a [&'a str],
 }
 
 impl<'a> Step<'a> {
     pub(crate) fn new(name: impl Into<String>, work: impl FnOnce() -> Result<()> + 'a) -> Self {
-        Self { name: name.into(), work: Box::new(work) }
+        Self { name: name.into(), work: Box::new(work), tools: &[] }
     }
+
+    /// Declares programs that only this step needs, for [`need_tools_of`].
+    pub(crate) fn needs(self, tools: &'a [&'a str]) -> Self {
+        Self { tools, ..self }
+    }
+}
+
+/// Checks the programs of the steps that a user has selected.
+pub(crate) fn need_tools_of(steps: &[Step<'_>]) -> Result<()> {
+    need(&steps.iter().flat_map(|step| step.tools).copied().collect::<Vec<_>>())
 }
 
 /// Runs the steps in order, printing each with its time. Stops at the first failure.
@@ -130,24 +143,18 @@ pub(crate) fn empty_folder(folder: &Path) -> Result<()> {
 /// Builds `kvraft` with a profile and returns its path.
 pub(crate) fn build_kvraft(root: &Path, profile: &str) -> Result<PathBuf> {
     run(cargo(root).args(["build", "--locked", "--package", "kvraft", "--profile", profile]))?;
-    Ok(target_folder(root)?.join(profile).join("kvraft"))
+    kvraft_path(root, profile)
 }
 
-/// Builds the binary that the tests use. `cargo build` would enable fewer features in the
-/// dependencies and so compile them all again.
+/// The path of `kvraft` in a profile's folder, whether or not it has been built.
+pub(crate) fn kvraft_path(root: &Path, folder: &str) -> Result<PathBuf> {
+    Ok(target_folder(root)?.join(folder).join("kvraft"))
+}
+
+/// Builds the binary that the tests use.
 pub(crate) fn build_debug(root: &Path) -> Result<PathBuf> {
-    run(cargo(root).args(["test", "--no-run", "--quiet", "--workspace", "--locked"]))?;
-    let binary = target_folder(root)?.join("debug/kvraft");
-    ensure!(binary.is_file(), "{} was not built", binary.display());
-    Ok(binary)
-}
-
-/// Fails with the name of the Debian package when a program is missing.
-pub(crate) fn need(program: &str, package: &str) -> Result<()> {
-    let found = std::env::var_os("PATH")
-        .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()));
-    ensure!(found, "{program} is not on PATH: install the Debian package {package}");
-    Ok(())
+    run(cargo(root).args(["build", "--locked", "--package", "kvraft"]))?;
+    kvraft_path(root, "debug")
 }
 
 /// The root of the workspace that this tool was built from.

@@ -3,18 +3,17 @@
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use crate::run::{need, output, run};
+use crate::run::{output, run};
+use crate::tools::need;
 
 /// Matches the first line of a script, or of a file that a script sources.
 const SCRIPT_PATTERN: &str = "^(#!/.*[/ ](ba)?sh|# shellcheck shell=.*)$";
 
 pub(crate) fn lint_scripts(root: &Path) -> Result<()> {
     // Without shellcheck, actionlint would silently skip the workflows' scripts.
-    need("shellcheck", "shellcheck")?;
-    output(Command::new("actionlint").arg("-version"))
-        .context("actionlint is missing: `.ci/run lint-scripts` installs it")?;
+    need(&["actionlint", "git", "shellcheck"])?;
     run(Command::new("actionlint").current_dir(root))?;
 
     let mut git = Command::new("git");

@@ -28,7 +28,7 @@ pub(crate) struct SoakOptions {
     /// Length of the run, whose first third must fill the journal and caches [default: 30]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: Option<u32>,
-    /// Use this kvraft binary instead of building with the `release` profile
+    /// Use this kvraft binary instead of building with the `dist` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct SoakOptions {
 /// # Errors
 /// When a client's check fails, the servers' states differ, or a resource keeps growing.
 pub(crate) fn soak(root: &Path, options: &SoakOptions) -> Result<()> {
-    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    let binary = options.binary.clone().map_or_else(|| build_kvraft(root, "dist"), Ok)?;
     let mut command = Command::new(Go::find(root)?.tool("soak", "./soak")?);
     let folder = tempfile::tempdir_in(target_folder(root)?)?.keep();
     println!("a failed run leaves its data and logs in {}", folder.display());

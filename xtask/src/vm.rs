@@ -11,9 +11,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::conformance::build_last_release;
 use crate::processes::Guard;
-use crate::run::{
-    Step, build_kvraft, empty_folder, need, output, run, run_all_steps, target_folder,
-};
+use crate::run::{Step, build_kvraft, empty_folder, output, run, run_all_steps, target_folder};
+use crate::tools::need;
 
 const STEPS: [&str; 4] = ["package", "etcd", "memory", "containers"];
 
@@ -34,9 +33,8 @@ pub(crate) struct VmOptions {
 }
 
 pub(crate) fn check_vm(root: &Path, options: &VmOptions) -> Result<()> {
+    need(&["dpkg-deb", "git", "mkfs.ext4", "objdump", "qemu-system-x86_64", "strip"])?;
     ensure!(std::env::consts::ARCH == "x86_64", "this check needs an x86-64 host");
-    need("qemu-system-x86_64", "qemu-system-x86")?;
-    need("mkfs.ext4", "e2fsprogs")?;
     let folder = &target_folder(root)?.join("vm");
     build_guest(root, &folder.join("guest"))?;
     build_input(root, options, &folder.join("input.img"))?;
@@ -51,8 +49,7 @@ fn build_guest(root: &Path, folder: &Path) -> Result<()> {
         return Ok(());
     }
     ensure!(output(Command::new("id").arg("-u"))?.trim() == "0", "building the guest needs root");
-    need("debootstrap", "debootstrap")?;
-    need("dpkg-scanpackages", "dpkg-dev")?;
+    need(&["debootstrap", "dpkg-scanpackages", "unshare"])?;
     empty_folder(folder)?;
     // The script's mounts end with their namespace, even if it is killed.
     run(Command::new("unshare").arg("--mount").arg(&script).current_dir(folder))?;
@@ -73,7 +70,7 @@ fn build_input(root: &Path, options: &VmOptions, disk: &Path) -> Result<()> {
         // Decompression is slow under emulation.
         run(build.arg(program).arg(folder).env("DPKG_DEB_COMPRESSOR_LEVEL", "0"))
     };
-    let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "dist"), Ok)?;
     package(&kvraft, "target/release-files")?;
     let mut strip = Command::new("strip");
     output(strip.args(["--strip-debug", "-o"]).arg(tree.path().join("kvraft")).arg(kvraft))?;

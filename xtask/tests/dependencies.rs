@@ -108,7 +108,7 @@ const UNWANTED: [(&str, &[&str]); 6] = [
 #[test]
 fn crates_and_their_tests_avoid_heavy_dependencies() {
     for (package, unwanted) in UNWANTED {
-        let used = libraries(&["--package", package, "--edges=normal,dev"]);
+        let used = libraries(&["--package", package, "--edges=normal,dev,no-proc-macro"]);
         let names = used.iter().filter_map(|line| line.split(' ').next());
         let found: Vec<_> = names.filter(|name| unwanted.contains(name)).collect();
         assert!(found.is_empty(), "{package} and its tests must not depend on {found:?}");
@@ -229,7 +229,7 @@ fn node_is_implemented_in_two_files() {
 /// Lists the libraries of a build, each with its enabled features.
 fn libraries(selection: &[&str]) -> BTreeSet<String> {
     let mut cargo = std::process::Command::new(env!("CARGO"));
-    cargo.args(["tree", "--locked", "--prefix=none", "--format={p} {f}", "--edges=no-proc-macro"]);
+    cargo.args(["tree", "--locked", "--prefix=none", "--format={p} {f}"]);
     let output = cargo.args(selection).output().expect("cargo runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8_lossy(&output.stdout);
@@ -238,8 +238,27 @@ fn libraries(selection: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn tests_reuse_the_libraries_built_for_the_program() {
-    let program = libraries(&["--package=kvraft", "--edges=normal"]);
-    let tests = libraries(&["--workspace", "--edges=normal,dev"]);
+    let program = libraries(&["--package=kvraft", "--edges=no-dev"]);
+    let tests = libraries(&["--workspace"]);
     let rebuilt: Vec<_> = program.difference(&tests).collect();
     assert!(rebuilt.is_empty(), "enable the tests' features in crates/cli/Cargo.toml: {rebuilt:?}");
+}
+
+#[test]
+fn tests_of_one_crate_reuse_the_libraries_built_for_the_workspace() {
+    let workspace = libraries(&["--workspace"]);
+    for package in MetadataCommand::new().no_deps().exec().unwrap().packages {
+        let name = package.name.as_str();
+        // The workspace's tree abbreviates the libraries of this build script as repetitions.
+        if name == "kvraft-protogen" {
+            continue;
+        }
+        let alone = libraries(&["--package", name]);
+        let rebuilt: Vec<_> = alone.difference(&workspace).collect();
+        assert!(
+            rebuilt.is_empty(),
+            "{name} needs a dev-dependency on one of test-support/features-*, which must enable \
+             the workspace's other features of {rebuilt:?}"
+        );
+    }
 }

@@ -10,7 +10,7 @@ use super::PROFILE;
 use crate::cluster::{Cluster, etcdctl};
 use crate::conformance::Go;
 use crate::processes::resident_kib;
-use crate::run::{build_kvraft, need, output, target_folder, wait_for};
+use crate::run::{build_kvraft, output, target_folder, wait_for};
 
 /// Raises the quota: with its default of 2 GiB, etcd would reject the puts of a long run.
 const ETCD_ARGUMENTS: [&str; 2] = ["--log-level=error", "--quota-backend-bytes=68719476736"];
@@ -20,7 +20,7 @@ const START_TIME_MAX: Duration = Duration::from_secs(600);
 /// The binaries to measure and the location of their data.
 #[derive(clap::Args)]
 pub(super) struct SetupOptions {
-    /// Use this kvraft binary instead of building with the `release` profile
+    /// Use this kvraft binary instead of building with the `dist` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
     /// Use this etcd binary instead of building it; its file name must contain `etcd`
@@ -78,7 +78,6 @@ pub(super) type Start = fn(&Setup) -> Result<Servers>;
 
 impl Setup {
     pub(super) fn build(root: &Path, options: &SetupOptions) -> Result<Self> {
-        need("etcdctl", "etcd-client")?;
         Ok(Self {
             etcd: options.etcd.clone().map_or_else(|| Go::find(root)?.etcd(), Ok)?,
             has_tls: false,

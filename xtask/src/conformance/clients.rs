@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::processes::Guard;
-use crate::run::{Step, line, need, npm, run, target_folder, wait_for};
+use crate::run::{Step, line, npm, run, target_folder, wait_for};
 
 /// Timeout for one client's test suite. A hanging test hits its own timeout first.
 const TIME_MAX: Duration = Duration::from_secs(10 * 60);
@@ -60,7 +60,6 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
 
 pub(crate) fn node<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Node's client: etcd3", || {
-        need("npm", "npm")?;
         // Copy the tests into the target directory, because Node needs `node_modules` next to the
         // test files.
         let tests = target_folder(root)?.join("conformance/node");
@@ -77,8 +76,6 @@ pub(crate) fn node<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
 
 pub(crate) fn java<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Java's client: jetcd", || {
-        need("javac", "default-jdk")?;
-        need("mvn", "maven")?;
         let libraries = target_folder(root)?.join("conformance/maven");
         on_each(servers, BOTH, |cluster| {
             let mut command = Command::new("mvn");
@@ -93,7 +90,6 @@ pub(crate) fn java<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
 /// Installs `conformance/NAME/requirements.txt` into a virtual environment and returns its `bin`
 /// directory.
 pub(crate) fn install_python(root: &Path, name: &str, python: &str) -> Result<PathBuf> {
-    need("python3", "python3-venv")?;
     let environment = target_folder(root)?.join("conformance").join(name);
     run(Command::new(python).args(["-m", "venv"]).arg(&environment))
         .context("if it lacks ensurepip: install the Debian package python3-venv")?;

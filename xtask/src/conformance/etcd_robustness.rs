@@ -12,7 +12,7 @@ use super::etcd_runner::{in_own_network, unshare_args};
 use super::etcd_tests::Programs;
 use super::go::{Go, score};
 use super::go_suites::run_on_each;
-use crate::run::{Step, need};
+use crate::run::Step;
 
 const PACKAGE: &str = "./robustness";
 
@@ -27,7 +27,6 @@ const CHANGES: [(&str, &str, &str); 2] = [
 
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("etcd-robustness: etcd's model checks histories under faults", move || {
-        need("ip", "iproute2")?;
         let unshare = unshare_args()?;
         let etcd = go.with_etcd_module("tests", &[PACKAGE], |copy| {
             let folder = copy.join(PACKAGE);

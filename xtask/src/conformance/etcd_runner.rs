@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::go::{Go, Score, Tests};
 use crate::processes::Guard;
-use crate::run::{need, output};
+use crate::run::output;
 
 /// Timeout per test. Tests have their own timeouts, but a few can wait forever.
 const TIME_MAX: Duration = Duration::from_secs(5 * 60);
@@ -37,7 +37,6 @@ pub(super) fn run_suites(
     tests: &[Test<'_>],
     prepare: &Prepare<'_>,
 ) -> Result<()> {
-    need("ip", "iproute2")?;
     let unshare = unshare_args()?;
     let mut failed_count = 0;
     for server in servers {

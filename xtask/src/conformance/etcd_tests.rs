@@ -12,11 +12,10 @@ use anyhow::{Context, Result};
 
 use super::etcd_runner::{names, run_suites, select_tests};
 use super::go::{Go, Tests};
-use crate::run::{Step, need};
+use crate::run::Step;
 
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("etcd-tests: etcd's own end-to-end tests", move || {
-        need("curl", "curl")?;
         let excluded = fs::read_to_string(root.join("conformance/etcd-tests.txt"))?;
         let packages = ["./common", "./e2e"];
         let etcd = go.with_etcd_module("tests", &packages, |_| Ok(()))?;

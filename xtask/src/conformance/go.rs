@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::processes::Guard;
 use crate::run::{json_output, line, output, run, target_folder, wait_for};
+use crate::tools::need;
 
 /// Timeout for a test binary. A hanging test hits its own timeout much earlier.
 const TIME_MAX: Duration = Duration::from_secs(45 * 60);
@@ -44,8 +45,7 @@ pub(crate) struct Score {
 impl Go {
     /// Checks that Go is installed, and otherwise fails with installation instructions.
     pub(crate) fn find(root: &Path) -> Result<Self> {
-        let version = output(Command::new("go").arg("version"));
-        version.context("these checks need Go 1.26 or newer on PATH: see https://go.dev/dl")?;
+        need(&["go"])?;
         let programs = target_folder(root)?.join("conformance");
         fs::create_dir_all(&programs)?;
         Ok(Self { module: root.join("conformance"), programs, requirements: None })

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use super::clients::{BOTH, install_python, on_each};
 use crate::cluster::{Cluster, USER};
 use crate::processes::Guard;
-use crate::run::{Step, need, output, signal, wait_for};
+use crate::run::{Step, output, signal, wait_for};
 
 const NODE_COUNT: u16 = 3;
 
@@ -70,7 +70,6 @@ pub(crate) fn step<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
 }
 
 fn install(root: &Path) -> Result<PathBuf> {
-    need("psql", "postgresql-client")?;
     // Use Debian's Python, because Patroni may run as the `postgres` user, which may not have
     // access to this user's Python.
     Ok(install_python(root, "patroni", "/usr/bin/python3")?.join("patroni"))

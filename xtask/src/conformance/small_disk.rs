@@ -7,14 +7,13 @@ use kvraft_ports::free_ports;
 
 use crate::cluster::{WAIT_TIME_MAX, etcdctl};
 use crate::processes::Guard;
-use crate::run::{Step, need, output, wait_for};
+use crate::run::{Step, output, wait_for};
 
 /// Mounts a tmpfs of Docker's default size at `$0`, and runs the other arguments as a command.
 const ON_TMPFS: &str = r#"mount -t tmpfs -o size=64m tmpfs "$0" && exec "$@""#;
 
 pub(crate) fn step(kvraft: &Path) -> Step<'_> {
     Step::new("a server accepts puts on a tmpfs of 64 MiB", move || {
-        need("unshare", "util-linux")?;
         let folder = tempfile::tempdir()?;
         let port = free_ports(2)?;
         let [client, peer] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));

@@ -14,7 +14,7 @@ use super::peak::peak_mib;
 use super::verdict::{Outcome, find_faults};
 use crate::cluster::Cluster;
 use crate::conformance::Go;
-use crate::run::{empty_folder, json_output, need, target_folder};
+use crate::run::{empty_folder, json_output, target_folder};
 
 const HEAD: &str = "\
 | seed | servers | route | focus | limit, MiB | etcd fits | peak, MiB | failed requests | verdict |
@@ -43,7 +43,6 @@ pub(super) struct Comparison {
 
 impl Comparison {
     pub(super) fn prepare(root: &Path, kvraft: PathBuf, etcd: Option<PathBuf>) -> Result<Self> {
-        need("etcdctl", "etcd-client")?;
         let go = Go::find(root)?;
         let client = go.tool("mixes", "./mixes")?;
         let etcd = etcd.map_or_else(|| go.etcd(), Ok)?;

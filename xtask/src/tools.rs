@@ -1,0 +1,54 @@
+//! Checks for the programs that a command needs, so that it fails before it builds anything.
+
+use std::collections::BTreeSet;
+use std::env;
+
+use anyhow::{Result, ensure};
+
+/// Fails with a list of all missing programs, and how to install them.
+pub(crate) fn need(programs: &[&str]) -> Result<()> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let mut missing = BTreeSet::new();
+    for program in programs {
+        if !env::split_paths(&path).any(|folder| folder.join(program).is_file()) {
+            missing.insert(format!("{program} is not on PATH: {}", installation(program)));
+        }
+    }
+    ensure!(missing.is_empty(), "{}", Vec::from_iter(missing).join("\n"));
+    Ok(())
+}
+
+fn installation(program: &str) -> String {
+    let debian = |package: &str| format!("install the Debian package {package}");
+    let conda = |package: &str| format!("install {package} from conda-forge");
+    match program {
+        "aarch64-linux-gnu-gcc" => debian("gcc-aarch64-linux-gnu"),
+        "actionlint" => conda("actionlint"),
+        "cargo-mutants" => "run `cargo install cargo-mutants`".to_owned(),
+        "cargo-zigbuild" => "run `pip install cargo-zigbuild ziglang`".to_owned(),
+        "docker" => debian("docker.io"),
+        "dpkg-deb" => debian("dpkg"),
+        "dpkg-scanpackages" => debian("dpkg-dev"),
+        "etcdctl" => debian("etcd-client"),
+        "go" => "install Go 1.26 or newer from https://go.dev/dl".to_owned(),
+        "helm" => "install Helm 4 from https://helm.sh".to_owned(),
+        "ip" => debian("iproute2"),
+        "javac" => debian("default-jdk"),
+        "kube-apiserver" | "kube-controller-manager" => conda("kubernetes-server"),
+        "kubectl" => conda("kubernetes-client"),
+        "minio" => conda("minio-server"),
+        "mkfs.ext4" => debian("e2fsprogs"),
+        "mvn" => debian("maven"),
+        "objdump" | "strip" => debian("binutils"),
+        "prlimit" | "unshare" => debian("util-linux"),
+        "promtool" => debian("promtool (in Debian 12: prometheus)"),
+        "psql" => debian("postgresql-client"),
+        "python3" => debian("python3-venv"),
+        "qemu-aarch64" => debian("qemu-user"),
+        "qemu-system-x86_64" => debian("qemu-system-x86"),
+        "sha256sum" => debian("coreutils"),
+        "systemd-analyze" => debian("systemd"),
+        "weed" => conda("seaweedfs"),
+        _ => debian(program),
+    }
+}
