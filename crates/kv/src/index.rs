@@ -20,6 +20,7 @@ mod handover;
 mod history;
 mod identify;
 pub(crate) mod indexer;
+mod key_heads;
 mod key_map;
 mod key_sizes;
 mod load;

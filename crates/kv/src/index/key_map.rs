@@ -19,6 +19,7 @@ use std::{
 use kvraft_base::checksum;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
+use super::key_heads::KeyHeads;
 use crate::types::{span::Bounds, visits};
 
 /// The maximum number of entries per block. Larger blocks would slow down inserts.
@@ -36,7 +37,14 @@ pub(crate) struct KeyMap<V> {
 #[derive(Clone, Debug)]
 enum Node<V> {
     Block(Box<Block<V>>),
-    Branch(Vec<Child<V>>),
+    Branch(Box<Branch<V>>),
+}
+
+#[derive(Clone, Debug)]
+struct Branch<V> {
+    children: Vec<Child<V>>,
+    /// The heads of the children's bounds, without that of the first child.
+    heads: KeyHeads,
 }
 
 #[derive(Clone, Debug)]
@@ -50,6 +58,7 @@ struct Child<V> {
 #[derive(Clone, Debug)]
 struct Block<V> {
     entries: Vec<Entry<V>>,
+    heads: KeyHeads,
     /// One hash byte per key, in entry order. A lookup compares only the keys whose byte matches,
     /// usually one, because each comparison of a separately allocated key risks a cache miss.
     marks: [u8; BLOCK_COUNT_MAX],
@@ -69,7 +78,12 @@ impl<V> Default for KeyMap<V> {
 
 impl<V> Default for Block<V> {
     fn default() -> Self {
-        Self { entries: Vec::new(), marks: [0; BLOCK_COUNT_MAX], weights: [0; BLOCK_COUNT_MAX] }
+        Self {
+            entries: Vec::new(),
+            heads: KeyHeads::default(),
+            marks: [0; BLOCK_COUNT_MAX],
+            weights: [0; BLOCK_COUNT_MAX],
+        }
     }
 }
 
@@ -103,7 +117,7 @@ impl<V> KeyMap<V> {
         let mut keys = keys.peekable();
         while let Some(&first) = keys.peek() {
             self.edit(first, |block, end| {
-                let mut at = block.entries.partition_point(|(entry, _)| **entry < *first);
+                let mut at = block.count_before(first);
                 if at == block.entries.len() && keys.len() > BLOCK_COUNT_MAX {
                     block.entries.reserve_exact(BLOCK_COUNT_MAX - at);
                 }
@@ -124,8 +138,8 @@ impl<V> KeyMap<V> {
     /// Calls `edit` with the block for `key`, and with the lower bound of the next block.
     fn edit(&mut self, key: &[u8], edit: impl FnOnce(&mut Block<V>, Option<&[u8]>) -> Edited<V>) {
         if let (_, Some(upper)) = self.root.edit(key, None, self.child_count_max, edit) {
-            let lower = std::mem::replace(&mut self.root, Node::Branch(Vec::new()));
-            self.root = Node::Branch(vec![Child::new(Box::default(), lower), upper]);
+            let lower = std::mem::replace(&mut self.root, Node::Block(Box::default()));
+            self.root = Node::branch(vec![Child::new(Box::default(), lower), upper]);
         }
     }
 
@@ -143,7 +157,8 @@ impl<V> KeyMap<V> {
     pub(crate) fn bisect<'a>(&'a self, mut is_low: impl FnMut(&'a [u8]) -> bool) {
         let mut order = |key| if is_low(key) { Ordering::Less } else { Ordering::Greater };
         let mut node = &self.root;
-        while let Node::Branch(children) = node {
+        while let Node::Branch(branch) = node {
+            let children = &branch.children;
             let (Ok(at) | Err(at)) = children[1..].binary_search_by(|child| order(&child.bound));
             node = &children[at].node;
         }
@@ -157,7 +172,7 @@ impl<V> KeyMap<V> {
         let Some(end) = end else { return self.root.weight() };
         let mut weight = 0;
         let block = self.descend(end, |children, at| weight += weight_of(&children[..at]));
-        weight + block.weight_before(block.entries.partition_point(|(key, _)| **key < *end))
+        weight + block.weight_before(block.count_before(end))
     }
 
     /// Removes the entries within bounds for which `keep` returns false.
@@ -182,10 +197,10 @@ impl<V> KeyMap<V> {
         loop {
             match node {
                 Node::Block(block) => return block,
-                Node::Branch(children) => {
-                    let at = child_of(children, key);
-                    visit(children, at);
-                    node = &children[at].node;
+                Node::Branch(branch) => {
+                    let at = branch.child_of(key);
+                    visit(&branch.children, at);
+                    node = &branch.children[at].node;
                 }
             }
         }
@@ -193,6 +208,11 @@ impl<V> KeyMap<V> {
 }
 
 impl<V> Node<V> {
+    fn branch(children: Vec<Child<V>>) -> Self {
+        let heads = heads_of(&children);
+        Self::Branch(Box::new(Branch { children, heads }))
+    }
+
     /// Edits the block for `key` in this subtree, whose keys are before `end`.
     fn edit(
         &mut self,
@@ -201,11 +221,12 @@ impl<V> Node<V> {
         child_count_max: usize,
         edit: impl FnOnce(&mut Block<V>, Option<&[u8]>) -> Edited<V>,
     ) -> Edited<V> {
-        let children = match self {
+        let branch = match self {
             Self::Block(block) => return edit(block, end),
-            Self::Branch(children) => children,
+            Self::Branch(branch) => &mut **branch,
         };
-        let at = child_of(children, key);
+        let at = branch.child_of(key);
+        let Branch { children, heads } = branch;
         let (upto, after) = children.split_at_mut(at + 1);
         let end = after.first().map(|next| &*next.bound).or(end);
         let (added, upper) = upto[at].node.edit(key, end, child_count_max, edit);
@@ -213,52 +234,68 @@ impl<V> Node<V> {
         let Some(mut upper) = upper else { return (added, None) };
         children[at].weight -= upper.weight;
         if children.get_mut(at + 1).is_some_and(|next| next.absorb(&mut upper)) {
+            heads.remove(at);
+            heads.insert(at, &children[at + 1].bound);
             return (added, None);
         }
+        heads.insert(at, &upper.bound);
         children.insert(at + 1, upper);
         if children.len() <= child_count_max {
             return (added, None);
         }
         let upper = children.split_off(children.len() / 2);
         children.shrink_to_fit();
-        (added, Some(Child::new(upper[0].bound.clone(), Self::Branch(upper))))
+        *heads = heads_of(children);
+        (added, Some(Child::new(upper[0].bound.clone(), Self::branch(upper))))
     }
 
     /// Removes the entries within `bounds` for which `keep` returns false, and returns their
     /// weight.
     fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
-        let children = match self {
+        let branch = match self {
             Self::Block(block) => return block.retain(bounds, keep),
-            Self::Branch(children) => children,
+            Self::Branch(branch) => branch,
         };
-        let first = child_of(children, key_of(bounds.0));
+        let first = branch.child_of(key_of(bounds.0));
         let last = match bounds.1 {
-            Bound::Included(end) | Bound::Excluded(end) => child_of(children, end).max(first),
-            Bound::Unbounded => children.len() - 1,
+            Bound::Included(end) | Bound::Excluded(end) => branch.child_of(end).max(first),
+            Bound::Unbounded => branch.children.len() - 1,
         };
         let mut removed = 0;
-        let emptied = children.extract_if(first..=last, |child| {
+        let emptied = branch.children.extract_if(first..=last, |child| {
             let weight = child.node.retain(bounds, keep);
             child.weight -= weight;
             removed += weight;
             child.node.is_empty()
         });
-        emptied.for_each(drop);
+        if emptied.count() > 0 {
+            branch.heads = heads_of(&branch.children);
+        }
         removed
     }
 
     fn weight(&self) -> i64 {
         match self {
             Self::Block(block) => block.weight_before(block.entries.len()),
-            Self::Branch(children) => weight_of(children),
+            Self::Branch(branch) => weight_of(&branch.children),
         }
     }
 
     fn is_empty(&self) -> bool {
         match self {
             Self::Block(block) => block.entries.is_empty(),
-            Self::Branch(children) => children.is_empty(),
+            Self::Branch(branch) => branch.children.is_empty(),
         }
+    }
+}
+
+impl<V> Branch<V> {
+    /// The index of the child that holds a key.
+    fn child_of(&self, key: &[u8]) -> usize {
+        visits::record();
+        let Range { start, end } = self.heads.candidates(key);
+        let candidates = &self.children[1..][start..end];
+        start + candidates.partition_point(|child| *child.bound <= *key)
     }
 }
 
@@ -291,6 +328,12 @@ impl<V> Block<V> {
         entries.position(|((entry, _), mark)| *mark == wanted && **entry == *key)
     }
 
+    /// The number of entries before `key`.
+    fn count_before(&self, key: &[u8]) -> usize {
+        let Range { start, end } = self.heads.candidates(key);
+        start + self.entries[start..end].partition_point(|(entry, _)| **entry < *key)
+    }
+
     /// Moves `at` forward to the index that `key` has or would have, and returns that index as
     /// [`Block::update`] expects it.
     fn seek(&self, key: &[u8], at: &mut usize) -> Result<usize, Option<usize>> {
@@ -321,7 +364,7 @@ impl<V> Block<V> {
             Err(at) => at,
         };
         let (Some(value), weight) = change(None) else { return (0, None) };
-        let at = at.unwrap_or_else(|| self.entries.partition_point(|(entry, _)| **entry < *key));
+        let at = at.unwrap_or_else(|| self.count_before(key));
         let (entry, mark) = ((key.into(), value), mark(key));
         if self.entries.len() < BLOCK_COUNT_MAX {
             self.insert(at, entry, mark, weight);
@@ -346,6 +389,7 @@ impl<V> Block<V> {
             // Grow in small steps, because doubling would leave a quarter of the memory unused.
             self.entries.reserve_exact((len / 4).max(4).min(BLOCK_COUNT_MAX - len));
         }
+        self.heads.insert(at, &entry.0);
         self.entries.insert(at, entry);
         self.marks.copy_within(at..len, at + 1);
         self.weights.copy_within(at..len, at + 1);
@@ -354,16 +398,18 @@ impl<V> Block<V> {
 
     fn split_off(&mut self, at: usize) -> Self {
         let entries = self.entries.split_off(at);
-        let mut upper = Self { entries, marks: self.marks, weights: self.weights };
+        let heads = KeyHeads::new(&entries, |(key, _)| key);
+        let mut upper = Self { entries, heads, marks: self.marks, weights: self.weights };
         upper.marks.rotate_left(at);
         upper.weights.rotate_left(at);
         self.entries.shrink_to_fit();
+        self.heads = KeyHeads::new(&self.entries, |(key, _)| key);
         upper
     }
 
     /// Removes the entries within bounds for which `keep` returns false, and returns their weight.
     fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
-        let Self { entries, marks, weights } = self;
+        let Self { entries, heads, marks, weights } = self;
         let within = within(entries, bounds);
         let (mut at, mut weight) = (within.start, 0);
         let removed = entries.extract_if(within, |(key, value)| {
@@ -372,6 +418,7 @@ impl<V> Block<V> {
                 at += 1;
             } else {
                 weight += i64::from(weights[at]);
+                heads.remove(at);
                 marks.copy_within(at + 1.., at);
                 weights.copy_within(at + 1.., at);
             }
@@ -406,17 +453,15 @@ impl<'a, V> Iterator for Iter<'a, V> {
             }
             match self.path.last_mut()?.next().map(|child| &child.node) {
                 Some(Node::Block(block)) => self.entries = block.entries.iter(),
-                Some(Node::Branch(children)) => self.path.push(children.iter()),
+                Some(Node::Branch(branch)) => self.path.push(branch.children.iter()),
                 None => _ = self.path.pop(),
             }
         }
     }
 }
 
-/// The index of the child that holds a key.
-fn child_of<V>(children: &[Child<V>], key: &[u8]) -> usize {
-    visits::record();
-    children[1..].partition_point(|child| *child.bound <= *key)
+fn heads_of<V>(children: &[Child<V>]) -> KeyHeads {
+    KeyHeads::new(children.get(1..).unwrap_or_default(), |child| &child.bound)
 }
 
 fn weight_of<V>(children: &[Child<V>]) -> i64 {
@@ -464,124 +509,4 @@ impl<V: Serialize> Serialize for KeyMap<V> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use proptest::{collection::vec, prelude::*};
-
-    use super::*;
-
-    /// One step: the operation, the start key and the end key.
-    type Step = (u8, u16, u16);
-
-    fn bound(kind: u8, key: &[u8]) -> Bound<&[u8]> {
-        match kind % 3 {
-            0 => Bound::Unbounded,
-            1 => Bound::Included(key),
-            _ => Bound::Excluded(key),
-        }
-    }
-
-    /// Sets a key's value, which is also its weight.
-    fn set(map: &mut KeyMap<i8>, key: &[u8], value: i8) {
-        map.update(key, |old| replace(old, value));
-    }
-
-    fn replace(old: Option<&mut i8>, value: i8) -> (Option<i8>, i8) {
-        match old {
-            Some(old) => (None, value - std::mem::replace(old, value)),
-            None => (Some(value), value),
-        }
-    }
-
-    /// Checks the invariants, and returns the number of blocks.
-    fn check(node: &Node<i8>) -> usize {
-        match node {
-            Node::Block(block) => {
-                for (at, (key, value)) in block.entries.iter().enumerate() {
-                    assert_eq!((mark(key), *value), (block.marks[at], block.weights[at]));
-                }
-                1
-            }
-            Node::Branch(children) => {
-                assert!(children.iter().all(|it| it.weight == it.node.weight()));
-                assert!(!children.iter().any(|it| it.node.is_empty()));
-                children.iter().map(|child| check(&child.node)).sum()
-            }
-        }
-    }
-
-    /// Applies the steps to both a `KeyMap` and a `BTreeMap`, and compares them.
-    fn agrees(steps: &[Step]) {
-        let (mut ours, mut theirs) = (KeyMap::default(), BTreeMap::<Box<[u8]>, i8>::new());
-        for (&(kind, one, other), value) in steps.iter().zip([1, 0, 1, -1].into_iter().cycle()) {
-            let (key, end) = (one.min(other).to_be_bytes(), one.max(other).to_be_bytes());
-            let bounds = (bound(kind, &key), bound(kind / 3, &end));
-            if kind % 64 == 7 {
-                let keys: Vec<_> = (one.min(other)..one.max(other))
-                    .step_by(usize::from(kind) / 8 + 1)
-                    .map(u16::to_be_bytes)
-                    .collect();
-                ours.update_ascending(keys.iter().map(|key| &key[..]), |_, old| {
-                    replace(old, value)
-                });
-                theirs.extend(keys.into_iter().map(|key| (key.into(), value)));
-            } else if kind < 255 {
-                set(&mut ours, &one.to_be_bytes(), value);
-                theirs.insert(one.to_be_bytes().into(), value);
-            } else if key < end {
-                let bounds = (bound(key[1], &key), bound(end[1], &end));
-                ours.retain(bounds, |_, it| *it < value);
-                let bounds = (bounds.0.map(Box::from), bounds.1.map(Box::from));
-                theirs.extract_if(bounds, |_, it| *it >= value).for_each(drop);
-            }
-            assert_eq!(ours.get(&key), theirs.get(&key[..]));
-            if kind % 16 == 15 {
-                let rest = theirs.range::<[u8], _>((bounds.0, Bound::Unbounded));
-                assert!(ours.iter_from(bounds.0).eq(rest.map(|(key, value)| (&**key, value))));
-                let before = theirs.iter().filter(|(key, _)| ***key < end[..]);
-                let weight: i64 = before.map(|(_, value)| i64::from(*value)).sum();
-                assert_eq!(ours.weight_before(Some(&end)), weight);
-            }
-        }
-        assert_eq!(ours.weight_before(None), theirs.values().map(|it| i64::from(*it)).sum::<i64>());
-        check(&ours.root);
-    }
-
-    proptest! {
-        #[test]
-        fn behaves_like_a_btree_map(steps in vec((any::<u8>(), 0..1_000_u16, 0..1_000_u16), 0..1_500)) {
-            agrees(&steps);
-        }
-    }
-
-    #[test]
-    fn sequential_inserts_fill_their_blocks() {
-        let mut map = KeyMap::default();
-        (0..10_000_u32).for_each(|number| set(&mut map, &number.to_be_bytes(), 1));
-        assert_eq!(check(&map.root), 10_000_usize.div_ceil(BLOCK_COUNT_MAX));
-    }
-
-    #[test]
-    fn ascending_updates_search_once_per_block() {
-        let keys: Vec<_> = (0..10_000_u32).map(u32::to_be_bytes).collect();
-        let mut map = KeyMap::default();
-        for value in [1, 0] {
-            visits::take();
-            map.update_ascending(keys.iter().map(|key| &key[..]), |_, old| replace(old, value));
-            assert!(visits::take() < keys.len() / 4);
-            assert_eq!(map.weight_before(None), i64::from(value) * 10_000);
-        }
-        assert_eq!(check(&map.root), keys.len().div_ceil(BLOCK_COUNT_MAX));
-    }
-
-    /// Inserts keys in descending order, all of which sort after an already full block.
-    #[test]
-    fn blocks_of_descending_keys_are_half_full() {
-        let mut map = KeyMap::default();
-        for number in (0..64).chain((64..10_064).rev()) {
-            set(&mut map, &u32::to_be_bytes(number), 1);
-        }
-        assert!(check(&map.root) <= 10_000 / (BLOCK_COUNT_MAX / 2) + 2, "{}", check(&map.root));
-    }
-}
+mod tests;

@@ -1,6 +1,6 @@
 //! A memtable: the changes of an interval of revisions, in memory and by key.
 //!
-//! Memory use is about 85 bytes per key plus the key itself, 65 for its second change, and 25 to 50
+//! Memory use is about 90 bytes per key plus the key itself, 65 for its second change, and 25 to 50
 //! for each further one.
 //!
 //! Invariant: a key's weight is 1 if it is live now, minus 1 if it was live before the interval.
@@ -153,7 +153,7 @@ fn append(
 }
 
 /// The typical memory of a change, without its key.
-const CHANGE_MEMORY_BYTES: usize = 75;
+const CHANGE_MEMORY_BYTES: usize = 80;
 
 /// The approximate size of an entry in a run, without its key.
 pub(super) const ENTRY_SIZE_BYTES: u64 = 24;

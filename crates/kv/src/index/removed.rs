@@ -13,16 +13,15 @@
 //!   at most [`PIN_TIME_MAX`];
 //! - deletions computed for a table are ignored once a snapshot has replaced that table.
 
-use std::{
-    cmp::Reverse,
-    collections::{BinaryHeap, VecDeque},
-    sync::Weak,
-};
+use std::{cmp::Reverse, collections::VecDeque, sync::Weak};
 
 use bytes::Bytes;
 use kvraft_base::{Index, Instant, Position};
 
 use crate::types::{record_pin::PIN_TIME_MAX, rev_key::RevKey};
+
+/// The least number of records that are sorted at once.
+const SORT_COUNT_MIN: usize = if cfg!(test) { 4 } else { 1 << 16 };
 
 /// The records that one compaction dropped, unordered.
 #[derive(Clone, Debug)]
@@ -42,9 +41,10 @@ pub struct CompactedRecords {
 #[derive(Clone, Debug)]
 struct Compaction {
     at: Index,
-    /// The records to delete, oldest first. They are kept in a heap because sorting millions of
-    /// records at once would take seconds.
-    records: BinaryHeap<Reverse<RevKey>>,
+    /// The records to delete, which are taken from the end.
+    records: Vec<Reverse<RevKey>>,
+    /// The records from this index on are the oldest, and are sorted.
+    sorted_from: usize,
     pins: Weak<()>,
     pins_expire: Instant,
 }
@@ -57,6 +57,20 @@ pub struct RemovalQueue {
     compactions: VecDeque<Compaction>,
     /// The newest compaction arrived while an earlier one was still being removed.
     is_behind: bool,
+}
+
+impl Compaction {
+    fn pop_oldest(&mut self) -> Option<RevKey> {
+        let count = self.records.len();
+        if count > 0 && count == self.sorted_from {
+            // Sorting millions of records at once would take seconds. Taking a fixed fraction each
+            // time keeps the total cost of the selections linear.
+            self.sorted_from = count.saturating_sub(SORT_COUNT_MIN.max(count / 16));
+            self.records.select_nth_unstable(self.sorted_from);
+            self.records[self.sorted_from..].sort_unstable();
+        }
+        self.records.pop().map(|Reverse(rev)| rev)
+    }
 }
 
 impl CompactedRecords {
@@ -90,8 +104,9 @@ impl RemovalQueue {
         records.extend(removed.records.into_iter().flatten().map(Reverse));
         self.is_behind = !self.is_empty();
         let CompactedRecords { at, pins, .. } = removed;
-        let (records, pins_expire) = (records.into(), now + PIN_TIME_MAX);
-        self.compactions.push_back(Compaction { at, records, pins, pins_expire });
+        let sorted_from = records.len();
+        let pins_expire = now + PIN_TIME_MAX;
+        self.compactions.push_back(Compaction { at, records, sorted_from, pins, pins_expire });
     }
 
     /// Whether the queue is empty.
@@ -128,11 +143,37 @@ impl RemovalQueue {
         if !self.is_due(now, checkpointed) {
             return None;
         }
-        let records = &mut self.compactions.front_mut()?.records;
-        let next = records.pop();
-        if records.is_empty() {
+        let compaction = self.compactions.front_mut()?;
+        let next = compaction.pop_oldest();
+        if compaction.records.is_empty() {
             self.compactions.pop_front();
         }
-        next.map(|Reverse(rev)| rev.encode())
+        next.map(RevKey::encode)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn all_records_are_removed_oldest_first(mains in vec(2..1_000_i64, 0..300)) {
+            let rev_of = |main| RevKey { main, sub: 0, tombstone: false };
+            let mut revs: Vec<_> = mains.into_iter().map(rev_of).collect();
+            let mut queue = RemovalQueue::default();
+            let compacted = CompactedRecords {
+                loaded: Position::default(),
+                at: Index::ZERO,
+                records: vec![revs.clone()],
+                pins: Weak::new(),
+            };
+            queue.add(Instant::ZERO, compacted);
+            let removed = std::iter::from_fn(|| queue.next_key(Instant::ZERO, Index::ZERO));
+            revs.sort();
+            assert!(removed.eq(revs.into_iter().map(RevKey::encode)));
+        }
     }
 }

@@ -28,9 +28,12 @@ mod writer;
 use bytes::Bytes;
 use kvraft_base::{Damage, Records, TableId};
 
-use self::{block::Block, entry::ChildRef};
+use self::{
+    block::{Block, Malformed},
+    entry::ChildRef,
+};
 pub(crate) use self::{
-    block::Target,
+    block::{Target, common_prefix},
     cache::BlockCache,
     cursor::{RunCursor, Wanted},
     entry::RunEntry,
@@ -98,23 +101,24 @@ impl RunReader<'_> {
     /// Searches a run for `target`. Returns the sum of the key count deltas of all entries up to
     /// `target`, and the last of those entries if its key is `target.key`.
     fn descend(self, run: &Run, target: Target<'_>) -> Result<(i64, Option<RunEntry>), Damage> {
-        let (mut number, mut sum) = (run.root, 0_i64);
+        let mut number = run.root;
+        let mut sum = 0_i64;
         for _ in 1..run.height {
-            let block = self.block(run.id, number, true)?;
-            let hit = block.seek(target).ok().flatten();
-            let child =
-                hit.and_then(|hit| Some((hit.sum_before, ChildRef::decode(hit.body).ok()?)));
-            let (sum_before, child) = child.ok_or_else(|| malformed(run.id, number))?;
-            (number, sum) = (child.number, sum.wrapping_add(sum_before));
+            let (sum_before, child) = self.search_row(run.id, number, |row| {
+                let block = Block::new(row)?;
+                let hit = block.seek(target)?.ok_or(Malformed)?;
+                Ok((hit.sum_before, ChildRef::decode(hit.body)?))
+            })?;
+            number = child.number;
+            sum = sum.wrapping_add(sum_before);
         }
-        let block = self.block(run.id, number, true)?;
-        let Some(hit) = block.seek(target).map_err(|_| malformed(run.id, number))? else {
-            return Ok((sum, None));
-        };
-        let entry =
-            hit.has_key.then(|| RunEntry::decode(hit.delta, hit.body, hit.size_bytes)).transpose();
-        let sum = sum.wrapping_add(hit.sum_before).wrapping_add(hit.delta);
-        Ok((sum, entry.map_err(|_| malformed(run.id, number))?))
+        self.search_row(run.id, number, |row| {
+            let block = Block::new(row)?;
+            let Some(hit) = block.seek(target)? else { return Ok((sum, None)) };
+            let entry = hit.has_key.then(|| RunEntry::decode(hit.delta, hit.body, hit.size_bytes));
+            let sum = sum.wrapping_add(hit.sum_before).wrapping_add(hit.delta);
+            Ok((sum, entry.transpose()?))
+        })
     }
 
     fn may_contain(self, run: &Run, hash: u64) -> Result<bool, Damage> {
@@ -122,8 +126,21 @@ impl RunReader<'_> {
             return Ok(true);
         };
         let number = run.root.saturating_add(1).saturating_add(row);
-        let bytes = self.row(run.id, number, true)?;
-        filter::contains(&bytes, offset, hash).ok_or_else(|| malformed(run.id, number))
+        self.search_row(run.id, number, |row| filter::contains(row, offset, hash).ok_or(Malformed))
+    }
+
+    /// Searches a row in place, because updating its reference count would cost a cache miss.
+    fn search_row<T>(
+        self,
+        run: u64,
+        number: u32,
+        search: impl Fn(&[u8]) -> Result<T, Malformed>,
+    ) -> Result<T, Damage> {
+        let found = match self.cache.inspect(run, number, |row| search(row)) {
+            Some(found) => found,
+            None => search(&self.row(run, number, true)?),
+        };
+        found.map_err(|_| malformed(run, number))
     }
 
     fn block(self, run: u64, number: u32, is_cached: bool) -> Result<Block, Damage> {

@@ -11,7 +11,7 @@
 //! the previous key has `sum`, the total of the block's earlier deltas. Every 16th item is written
 //! that way and is a restart, so that a search can begin there.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, ops::Deref};
 
 use bytes::Bytes;
 use kvraft_base::Writer;
@@ -127,8 +127,8 @@ impl BlockBuilder {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Block {
-    bytes: Bytes,
+pub(super) struct Block<B = Bytes> {
+    bytes: B,
     /// The offset in `bytes` at which the items end and the restart offsets begin.
     end: usize,
 }
@@ -160,8 +160,8 @@ pub(super) struct Hit<'a> {
     end: usize,
 }
 
-impl Block {
-    pub(super) fn new(bytes: Bytes) -> Result<Self, Malformed> {
+impl<B: Deref<Target = [u8]>> Block<B> {
+    pub(super) fn new(bytes: B) -> Result<Self, Malformed> {
         let (rest, count) = bytes.split_last_chunk::<OFFSET_SIZE_BYTES>().ok_or(Malformed)?;
         let size = (u32::from_le_bytes(*count) as usize).checked_mul(OFFSET_SIZE_BYTES);
         let end = size.and_then(|size| rest.len().checked_sub(size)).ok_or(Malformed)?;
@@ -271,7 +271,7 @@ impl BlockCursor {
     }
 }
 
-pub(super) fn common_prefix(one: &[u8], other: &[u8]) -> usize {
+pub(crate) fn common_prefix(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 

@@ -48,11 +48,21 @@ impl BlockCache {
     }
 
     pub(super) fn get(&self, run: u64, number: u32) -> Option<Bytes> {
+        self.inspect(run, number, Bytes::clone)
+    }
+
+    /// Calls `access` with a cached row, while the cache is locked.
+    pub(super) fn inspect<T>(
+        &self,
+        run: u64,
+        number: u32,
+        access: impl FnOnce(&Bytes) -> T,
+    ) -> Option<T> {
         let mut sets = self.lock();
         let set = set_of(&mut sets, (run, number))?;
         let way = set.iter().position(|it| it.as_ref().is_some_and(|it| it.0 == (run, number)))?;
         set[..=way].rotate_right(1);
-        set[0].as_ref().map(|(_, row)| row.clone())
+        set[0].as_ref().map(|(_, row)| access(row))
     }
 
     pub(crate) fn size_bytes(&self) -> usize {
