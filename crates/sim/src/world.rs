@@ -69,7 +69,7 @@ pub(crate) use plan_notes::UNPLANNED;
 pub(crate) use policies::own_info;
 pub(crate) use recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};
 pub(crate) use requests::{Caller, as_server};
-pub(crate) use scheduling::{LOW_LATENCY_COST_MAX, SchedulerEvent, Sender};
+pub(crate) use scheduling::{SCHEDULER_OPTIONS, SchedulerEvent, Sender};
 pub(crate) use server::{Found, Lifecycle, Server, initial_members, versions_of};
 pub(crate) use shadow_log::ShadowLog;
 pub(crate) use slow_reads::SLOW_READS;

@@ -7,7 +7,8 @@
 //! The load of a client or flow is the highest cost that it recently had outstanding. A client is
 //! light if another client has several times its load, and so is a flow within its client. Light
 //! requests skip the queue. While any server of the cluster has a light client, the window is small
-//! enough to keep latency low. Otherwise it is large enough for full throughput.
+//! enough to keep latency low. Otherwise it is large enough for full throughput. An overdue request
+//! always gets the large window, so that one client's low latency does not make others time out.
 //!
 //! Invariants:
 //! - a request waits only while requests of its class are in flight, so the server is never idle;
@@ -58,6 +59,8 @@ pub struct SchedulerOptions {
     pub low_latency: WindowOptions,
     /// The limits on the cost in flight while the cluster has no light client.
     pub high_throughput: WindowOptions,
+    /// The time in the queue after which a request is overdue, and `high_throughput` applies to it.
+    pub overdue_after: Duration,
     /// The extra cost, per class, that requests of light clients and flows may have in flight in
     /// addition to the window.
     pub reserve_cost: u64,
@@ -79,6 +82,7 @@ impl Default for SchedulerOptions {
                 cost_max: 16 << 20,
                 delay: Duration::from_millis(60),
             },
+            overdue_after: Duration::from_secs(1),
             reserve_cost: 256 << 10,
             queued_size_bytes_max: 64 << 20,
         }
@@ -203,13 +207,14 @@ impl<T> Scheduler<T> {
         } else if pool.order.is_empty() && pool.window.has_room(options) {
             pool.window.on_start(job.cost);
         } else {
-            return self.enqueue(flow, job, light_load.is_some(), waiter);
+            return self.enqueue(now, flow, job, light_load.is_some(), waiter);
         }
         Submitted::Started(Permit { flow, job, started: now, uses_reserve })
     }
 
     fn enqueue(
         &mut self,
+        now: Instant,
         flow: FlowId,
         job: Job,
         is_light: bool,
@@ -228,7 +233,7 @@ impl<T> Scheduler<T> {
         self.number_next += 1;
         let place = Place { flow, class: job.class, number: self.number_next };
         let order = &mut self.pools[job.class as usize].order;
-        client.push(order, place, Waiting { job, waiter: waiter() });
+        client.push(order, place, Waiting { job, since: now, waiter: waiter() });
         Submitted::Queued(place)
     }
 
@@ -238,23 +243,31 @@ impl<T> Scheduler<T> {
     /// # Panics
     /// Never: a client with queued requests is not forgotten.
     pub fn start_next(&mut self, now: Instant) -> Option<(T, Permit)> {
-        let options = self.window_options();
-        let is_ready = |pool: &Pool| !pool.order.is_empty() && pool.window.has_room(options);
-        let class = self.pools.iter().position(is_ready)?;
-        let pool = &mut self.pools[class];
+        let class = Class::ALL.into_iter().find(|class| self.can_start_next(now, *class))?;
+        let pool = &mut self.pools[class as usize];
         let key = pool.order.first()?;
         let client = self.clients.get_mut(&key).expect("a client with load is known");
-        let (flow, Waiting { job, waiter }) = client.pop(&mut pool.order, key, Class::ALL[class]);
+        let (flow, Waiting { job, waiter, .. }) = client.pop(&mut pool.order, key, class);
         self.queued_size_bytes -= job.size_bytes;
         pool.window.on_start(job.cost);
         Some((waiter, Permit { flow, job, started: now, uses_reserve: false }))
+    }
+
+    fn can_start_next(&self, now: Instant, class: Class) -> bool {
+        let pool = &self.pools[class as usize];
+        let Some(key) = pool.order.first() else { return false };
+        if pool.window.has_room(self.window_options()) {
+            return true;
+        }
+        let waited = now.since(self.clients[&key].peek(class).since);
+        waited >= self.options.overdue_after && pool.window.has_room(self.options.high_throughput)
     }
 
     /// Removes a queued request. Returns `None` if it has already started.
     pub fn cancel(&mut self, place: Place) -> Option<T> {
         let client = self.clients.get_mut(&place.flow.client)?;
         let order = &mut self.pools[place.class as usize].order;
-        let Waiting { job, waiter } = client.remove(order, place)?;
+        let Waiting { job, waiter, .. } = client.remove(order, place)?;
         client.remove_load(place.flow.flow, job.cost, 0);
         self.queued_size_bytes -= job.size_bytes;
         Some(waiter)

@@ -102,6 +102,7 @@ impl ServerEdge {
             metrics,
             scheduler: RequestScheduler::new(SchedulerOptions {
                 queued_size_bytes_max: config.limits.waiting_size_max(),
+                overdue_after: config.request_time_max() / 7,
                 ..SchedulerOptions::default()
             }),
             memory: Arc::new(MemoryMonitor::new(budget)),

@@ -18,7 +18,7 @@ use kvraft_replica::{
 
 use crate::{
     types::Check,
-    world::{Findings, LOW_LATENCY_COST_MAX, Notice, Observer, SchedulerEvent, Sender, World},
+    world::{Findings, Notice, Observer, SCHEDULER_OPTIONS, SchedulerEvent, Sender, World},
 };
 
 /// A client counts as heavy if its queued and running requests together cost at least this much.
@@ -55,7 +55,7 @@ fn are_rivals(one: &Party, other: &Party) -> bool {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    Queued,
+    QueuedSince(Instant),
     StartedAtOnce,
     StartedFromQueue,
 }
@@ -182,7 +182,7 @@ impl FairShares {
                 self.waiting.entry(party).or_default().0 += 1;
             }
         }
-        let state = if is_started { State::StartedAtOnce } else { State::Queued };
+        let state = if is_started { State::StartedAtOnce } else { State::QueuedSince(now) };
         self.requests.insert(ticket, (sender, job, state));
         if is_owed_a_start && !is_started {
             let detail =
@@ -194,11 +194,12 @@ impl FairShares {
 
     /// Checks a request that starts after it was queued.
     fn on_start(&mut self, now: Instant, ticket: Ticket) -> Result<(), Unfair> {
-        let Some((sender, job, State::Queued)) = self.requests.get(&ticket).cloned() else {
+        let Some((sender, job, State::QueuedSince(since))) = self.requests.get(&ticket).cloned()
+        else {
             let detail = format!("the scheduler dequeued request {ticket}, which was not queued");
             return Err(Unfair(Check::SharesAreFair, detail));
         };
-        self.check_window(now, job.class)?;
+        self.check_window(now, job.class, now.since(since))?;
         for party in parties_of(&sender, job.class) {
             self.check_turn(&party, job.cost)?;
             self.waiting.entry(party.clone()).or_default().1.clear();
@@ -226,13 +227,18 @@ impl FairShares {
         Ok(())
     }
 
-    fn check_window(&self, now: Instant, class: Class) -> Result<(), Unfair> {
+    fn check_window(&self, now: Instant, class: Class, waited: Duration) -> Result<(), Unfair> {
         let is_reported = self.reported_at.values().any(|at| is_recent(*at, now));
         let requests = self.requests.values().filter(|(_, job, _)| job.class == class);
         let started = requests.filter(|(.., state)| *state == State::StartedFromQueue);
         let cost: u64 = started.map(|(_, job, _)| job.cost).sum();
         let has_light = is_reported || self.has_light_client(now);
-        if has_light && cost >= LOW_LATENCY_COST_MAX && self.has_heavy_client() {
+        let window = if waited < SCHEDULER_OPTIONS.overdue_after {
+            SCHEDULER_OPTIONS.low_latency
+        } else {
+            SCHEDULER_OPTIONS.high_throughput
+        };
+        if has_light && cost >= window.cost_max && self.has_heavy_client() {
             let detail = format!(
                 "the scheduler started a queued request although requests of cost {cost} are \
                  in flight, which reaches the limit for a cluster with a light client"
@@ -247,7 +253,9 @@ impl FairShares {
     fn check_is_busy(&self) -> Result<(), Unfair> {
         let is_busy = |class| {
             let mut requests = self.requests.values();
-            requests.any(|(_, job, state)| job.class == class && *state != State::Queued)
+            requests.any(|(_, job, state)| {
+                job.class == class && !matches!(state, State::QueuedSince(_))
+            })
         };
         let Some(party) = self.waiting.keys().find(|party| !is_busy(party.0)) else {
             return Ok(());
@@ -260,7 +268,7 @@ impl FairShares {
     fn on_end(&mut self, ticket: Ticket, cost: Option<u64>) {
         let Some((sender, job, state)) = self.requests.remove(&ticket) else { return };
         for party in parties_of(&sender, job.class) {
-            if state == State::Queued {
+            if let State::QueuedSince(_) = state {
                 self.leave_queue(&party);
             }
             *self.underpaid.entry(party).or_default() += cost.unwrap_or(0).saturating_sub(job.cost);

@@ -16,16 +16,12 @@ use kvraft_replica::{
 use super::{LANE_DELAY, World, observers::Notice};
 use crate::network::Endpoint;
 
-/// The scheduler's highest limit on the total cost of requests in flight while the cluster has a
-/// light client.
-pub(crate) const LOW_LATENCY_COST_MAX: u64 = 16 << 10;
-
 /// Scheduler options that allow only a few requests in flight, so that a burst of a few dozen is
 /// queued. The capacity reserved for light clients is unlimited, so their requests must never wait.
-const OPTIONS: SchedulerOptions = SchedulerOptions {
+pub(crate) const SCHEDULER_OPTIONS: SchedulerOptions = SchedulerOptions {
     low_latency: WindowOptions {
         cost_min: 8 << 10,
-        cost_max: LOW_LATENCY_COST_MAX,
+        cost_max: 16 << 10,
         delay: Duration::from_millis(4),
     },
     high_throughput: WindowOptions {
@@ -33,6 +29,7 @@ const OPTIONS: SchedulerOptions = SchedulerOptions {
         cost_max: 64 << 10,
         delay: Duration::from_millis(60),
     },
+    overdue_after: Duration::from_millis(500),
     reserve_cost: u64::MAX,
     queued_size_bytes_max: 256 << 10,
 };
@@ -94,7 +91,7 @@ impl World {
         let now = (self.config.greedy_clients > 0).then(|| self.local_time(id))?;
         let scheduling = self.servers.lanes_mut(id)?.scheduling.get_or_insert_with(|| {
             let (queued, in_flight) = Default::default();
-            Scheduling { scheduler: Scheduler::new(OPTIONS), queued, in_flight }
+            Scheduling { scheduler: Scheduler::new(SCHEDULER_OPTIONS), queued, in_flight }
         });
         Some((scheduling, now))
     }

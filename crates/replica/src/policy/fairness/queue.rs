@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvraft_base::Instant;
+
 use super::{
     Backlog, Place,
     job::{Class, FlowId, Job, REQUEST_COST},
@@ -72,6 +74,7 @@ impl FairOrder {
 #[derive(Debug)]
 pub(super) struct Waiting<T> {
     pub(super) job: Job,
+    pub(super) since: Instant,
     pub(super) waiter: T,
 }
 
@@ -172,6 +175,14 @@ impl<T> Client<T> {
         }
         self.queued_size_bytes += waiting.job.size_bytes;
         queue.insert(place.number, waiting);
+    }
+
+    /// The request that [`Client::pop`] would return.
+    pub(super) fn peek(&self, class: Class) -> &Waiting<T> {
+        let (_, flows) = &self.orders[class as usize];
+        let key = flows.first().expect("a waiting client has a waiting flow");
+        let (_, queue) = &self.flows[&key].queues[class as usize];
+        queue.values().next().expect("a waiting flow has a request")
     }
 
     /// Dequeues this client's next request. `client` is this client's key, and must be at the head

@@ -137,6 +137,21 @@ fn greedy_client_alone_gets_a_large_window_until_a_peer_reports_a_light_client()
 }
 
 #[test]
+fn overdue_requests_get_the_large_window_beside_a_light_client() {
+    let options = SchedulerOptions::default();
+    let mut scheduler = Scheduler::new(options);
+    scheduler.on_report(Instant::ZERO, MemberId(2), REQUEST_COST);
+    for _ in 0..100 {
+        scheduler.submit(Instant::ZERO, FlowId::new(b"", 1, b"k"), job(128 << 10), || ());
+    }
+    let mut start_all = |waited: Duration| {
+        std::iter::from_fn(|| scheduler.start_next(Instant::ZERO + waited)).count()
+    };
+    assert_eq!(start_all(options.overdue_after / 2), 0);
+    assert_eq!(start_all(options.overdue_after), 15);
+}
+
+#[test]
 fn window_grows_to_fill_a_slow_network() {
     let senders = [sender(1, "k", 4000, REQUEST_COST), sender(2, "k", 1, REQUEST_COST)];
     let (senders, _) = run(&senders, ms(50), None);
@@ -181,6 +196,7 @@ fn busy_scheduler(queued_size_bytes_max: usize) -> (Scheduler<u64>, Permit) {
         high_throughput: window,
         reserve_cost: 0,
         queued_size_bytes_max,
+        ..SchedulerOptions::default()
     });
     let Submitted::Started(permit) = submit(&mut scheduler, 0, "k", 0) else { panic!() };
     (scheduler, permit)
