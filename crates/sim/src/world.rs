@@ -44,7 +44,7 @@ pub(crate) use edge::deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
 pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
 pub(crate) use edge::policies::own_info;
 pub(crate) use edge::requests::{Caller, as_server};
-pub(crate) use edge::scheduling::{LOW_LATENCY_COST_MAX, SchedulerEvent, Sender};
+pub(crate) use edge::scheduling::{SCHEDULER_OPTIONS, SchedulerEvent, Sender};
 pub(crate) use evidence::causes::{Cause, MEASUREMENT_LIFETIME};
 pub(crate) use evidence::ledger::{ConfigStep, Configured, Ledger, Turn};
 pub(crate) use evidence::plan_notes::UNPLANNED;
