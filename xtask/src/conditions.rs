@@ -10,7 +10,7 @@ use crate::conformance::Go;
 use crate::run::{build_kvraft, cargo, run, target_folder};
 use crate::tools::need;
 
-/// The programs that impose and verify conditions, with their Debian packages.
+/// The programs that impose and verify conditions.
 pub(crate) const TOOLS: &[&str] = &["ip", "mount", "openssl", "prlimit", "strace", "unshare"];
 
 const JOB_COUNT_DEFAULT: u16 = 2;

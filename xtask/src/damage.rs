@@ -9,8 +9,8 @@ use anyhow::Result;
 use crate::run::{build_debug, cargo, run, target_folder};
 use crate::tools::need;
 
-/// The programs that isolate a case, with their Debian packages.
-pub(crate) const TOOLS: &[&str] = &["ip", "mount", "unshare"];
+/// The programs that isolate a case.
+const TOOLS: &[&str] = &["ip", "mount", "unshare"];
 
 #[derive(clap::Args, Default)]
 pub(crate) struct DamageOptions {
