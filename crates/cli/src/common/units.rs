@@ -2,34 +2,41 @@
 
 use std::time::Duration;
 
+const NOT_POSITIVE: &str = "must be greater than zero";
+
 /// Parses a nonzero duration, rounded up to milliseconds. Unlike the server, and like etcdctl, it
 /// requires a unit, because `5` could mean seconds or milliseconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("{text:?} has no unit: use {text}s or {text}ms"));
     }
-    let time = kvraft_server::parse_time(text)
-        .map_err(|_| format!("{text:?} is not a duration: expected 500ms, 2.5s, 1h30m or 7d"))?;
+    let time = parse_time(text)?;
     if time.is_zero() { Err(NOT_POSITIVE.to_owned()) } else { Ok(time) }
 }
 
-const NOT_POSITIVE: &str = "must be greater than zero";
+fn parse_time(text: &str) -> Result<Duration, String> {
+    kvraft_server::parse_time(text)
+        .map_err(|_| format!("{text:?} is not a duration: expected 500ms, 2.5s, 1h30m or 7d"))
+}
 
 /// Parses a number of seconds, or a duration, which is rounded up.
 pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     if let Ok(seconds) = text.parse() {
         return Ok(seconds);
     }
-    Ok(u64::try_from(parse_duration(text)?.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX))
+    Ok(u64::try_from(parse_time(text)?.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX))
 }
 
 /// Like [`parse_seconds`], for `1..=MAX`.
 pub(crate) fn parse_seconds_up_to<const MAX: u64>(text: &str) -> Result<u64, String> {
-    if text.parse::<i64>().is_ok_and(|seconds| seconds <= 0) {
+    if text.parse::<i64>().is_ok_and(|seconds| seconds < 0) {
         return Err(NOT_POSITIVE.to_owned());
     }
-    let seconds = parse_seconds(text)?;
-    if seconds > MAX { Err(format!("must be at most {MAX} seconds")) } else { Ok(seconds) }
+    match parse_seconds(text)? {
+        0 => Err(NOT_POSITIVE.to_owned()),
+        seconds if seconds > MAX => Err(format!("must be at most {MAX} seconds")),
+        seconds => Ok(seconds),
+    }
 }
 
 /// Parses a lease TTL into seconds: a bare number, as in etcdctl, or a duration with a unit.
