@@ -20,7 +20,7 @@ use crate::processes::Guard;
 use crate::run::{Step, build_debug, cargo, run, run_steps};
 use crate::scripts::lint_scripts;
 use crate::seed_demo::seed_demo;
-use crate::suites::Suites;
+use crate::suites::{self, all_suites};
 use crate::tools::need;
 
 /// The README's commands for new users.
@@ -40,13 +40,11 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("the Helm chart", || check_chart(root)),
     ])?;
     // Build now: later, cargo would block on the background build's lock.
-    run(cargo(root).args(["test", "--no-run", "--quiet", "--workspace", "--locked"]))?;
+    suites::prepare(root)?;
     let kvraft = build_debug(root)?;
-    let suites = Suites::find(root)?;
-    suites.build(root)?;
     let background = Background::start(&kvraft.with_file_name("xtask"))?;
     let foreground = run_steps(vec![
-        Step::new("tests", || suites.run(root, &[])),
+        Step::new("tests", || run(&mut all_suites(root)?)),
         Step::new("the example of KVRaft (Go)", || seed_demo(root, &kvraft)),
         Step::new("chaos on real processes", || chaos(&kvraft, 0..3)),
         Step::new("packages", || packages(root, &kvraft)),

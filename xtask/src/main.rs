@@ -198,7 +198,7 @@ fn main() -> Result<()> {
     match job {
         Job::Ci => ci::ci(&root),
         Job::CiBackground => ci::background_checks(&root),
-        Job::Test => suites::Suites::find(&root)?.run(&root, &[]),
+        Job::Test => suites::test(&root),
         Job::Nightly { seed } => nightly::nightly(&root, seed.map(u64::from)),
         Job::Api(options) => api::api(&root, &options),
         Job::Repeat(options) => repeat::repeat(&root, &options),

@@ -11,49 +11,38 @@ use crate::run::{cargo, run};
 /// Needs an S3 server, so `nightly` runs it separately.
 const BUCKET_SUITE: &str = "bucket";
 
-/// The long suites as Cargo's flags. They come from the manifests, so CI cannot omit a new one.
-#[derive(Default)]
-pub(crate) struct Suites {
-    integration_tests: Vec<String>,
-    /// The packages whose unit tests `cargo test` omits.
-    packages: Vec<String>,
+pub(crate) fn test(root: &Path) -> Result<()> {
+    prepare(root)?;
+    run(&mut all_suites(root)?)
 }
 
-impl Suites {
-    pub(crate) fn find(root: &Path) -> Result<Self> {
-        let mut suites = Self::default();
-        for package in MetadataCommand::new().current_dir(root).no_deps().exec()?.packages {
-            for target in package.targets.iter().filter(|target| !target.test) {
-                if target.is_lib() {
-                    suites.packages.push(format!("--package={}", package.name));
-                } else if target.is_test() && target.name != BUCKET_SUITE {
-                    suites.integration_tests.push(format!("--test={}", target.name));
-                }
-            }
+/// Builds the examples and all suites. Also runs the doctests, which Cargo cannot select together
+/// with other targets.
+pub(crate) fn prepare(root: &Path) -> Result<()> {
+    run(cargo_test(root).args(["--no-run", "--quiet"]))?;
+    run(all_suites(root)?.args(["--no-run", "--quiet"]))?;
+    run(cargo_test(root).arg("--doc"))
+}
+
+/// Returns one command for every suite in the manifests. In CI, a second command would wait for
+/// the lock of the background's builds.
+pub(crate) fn all_suites(root: &Path) -> Result<Command> {
+    let mut command = cargo_test(root);
+    command.args(["--lib", "--bins"]);
+    let metadata = MetadataCommand::new().current_dir(root).no_deps().exec()?;
+    for target in metadata.packages.iter().flat_map(|package| &package.targets) {
+        if target.is_test() && target.name != BUCKET_SUITE {
+            command.arg(format!("--test={}", target.name));
+        } else if target.is_example() && target.test {
+            command.arg(format!("--example={}", target.name));
         }
-        Ok(suites)
     }
-
-    /// Builds the long suites in one command, so that they compile in parallel.
-    pub(crate) fn build(&self, root: &Path) -> Result<()> {
-        let flags = ["--no-run", "--quiet", "--workspace", "--lib"];
-        run(cargo_test(root).args(flags).args(&self.integration_tests))
-    }
-
-    /// Runs the default tests and then the long suites.
-    pub(crate) fn run(&self, root: &Path, variables: &[(&str, &str)]) -> Result<()> {
-        let test = |selection: &str, flags: &[String]| {
-            run(cargo_test(root).arg(selection).args(flags).envs(variables.iter().copied()))
-        };
-        test("--workspace", &[])?;
-        test("--workspace", &self.integration_tests)?;
-        test("--lib", &self.packages)
-    }
+    Ok(command)
 }
 
 fn cargo_test(root: &Path) -> Command {
     let mut command = cargo(root);
-    command.args(["test", "--locked"]);
+    command.args(["test", "--workspace", "--locked"]);
     command
 }
 
@@ -62,11 +51,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_suites_are_found_in_the_manifests() {
-        let mut suites = Suites::find(&crate::run::workspace_root()).unwrap();
-        suites.integration_tests.sort();
-        let expected = ["--test=commands", "--test=etcd", "--test=generated", "--test=sweeps"];
-        assert_eq!(suites.integration_tests, expected);
-        assert!(suites.packages.iter().any(|flag| flag == "--package=kvraft-sim"));
+    fn default_and_long_suites_are_selected() {
+        let command = all_suites(&crate::run::workspace_root()).unwrap();
+        let has = |flag: &str| command.get_args().any(|argument| argument == flag);
+        for flag in ["--test=recipes", "--test=commands", "--test=sweeps", "--example=embed"] {
+            assert!(has(flag), "{flag}");
+        }
+        assert!(!has("--test=bucket"));
     }
 }

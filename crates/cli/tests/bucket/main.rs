@@ -10,7 +10,7 @@ mod evidence;
 mod http;
 mod lifecycle;
 #[expect(dead_code, reason = "the other suite uses the rest")]
-#[path = "../commands/nodes.rs"]
+#[path = "../support/nodes.rs"]
 mod nodes;
 mod proxy;
 mod store;
