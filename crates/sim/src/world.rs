@@ -144,7 +144,7 @@ pub(crate) struct World {
     links: Links,
     processes: Processes,
     disks: Disks,
-    slow_reads: Option<slow_reads::SlowReads>,
+    slow_reads: Option<host::slow_reads::SlowReads>,
     pub(crate) repairs: Repairs,
     pub(crate) ledger: Ledger,
     causes: Causes,

@@ -8,7 +8,7 @@
 //! light if another client has several times its load, and so is a flow within its client. Light
 //! requests skip the queue. While any server of the cluster has a light client, the window is small
 //! enough to keep latency low. Otherwise it is large enough for full throughput. An overdue request
-//! always gets the large window, so that one client's low latency does not make others time out.
+//! gets at least the minimum of the large window, so that a light client causes no timeouts.
 //!
 //! Invariants:
 //! - a request waits only while requests of its class are in flight, so the server is never idle;

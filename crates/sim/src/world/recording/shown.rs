@@ -131,7 +131,7 @@ impl Shown {
         entries: &Entries,
         changes: &mut Vec<Change>,
     ) {
-        for write in crate::world::server::writes(outputs) {
+        for write in crate::world::host::server::writes(outputs) {
             if let Some(from) = write.truncate_from {
                 self.cut(from, changes);
             }
