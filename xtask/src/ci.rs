@@ -40,7 +40,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("the Helm chart", || check_chart(root)),
     ])?;
     // Build now: later, cargo would block on the background build's lock.
-    suites::prepare(root)?;
+    suites::build_and_run_doctests(root)?;
     let kvraft = build_debug(root)?;
     let background = Background::start(&kvraft.with_file_name("xtask"))?;
     let foreground = run_steps(vec![

@@ -47,7 +47,7 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
     let kvraft = build_debug(root)?;
     run_all_steps(vec![
         Step::new("tests with all their seeds, and new property test cases", || {
-            suites::prepare(root)?;
+            suites::build_and_run_doctests(root)?;
             let mut test = all_suites(root)?;
             run(test.env("KVRAFT_ALL_SEEDS", "1").env("PROPTEST_RNG_SEED", seed.to_string()))
         }),

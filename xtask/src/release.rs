@@ -164,6 +164,7 @@ pub(crate) fn check_crates(root: &Path) -> Result<()> {
     need(&["tar"])?;
     let target = target_folder(root)?;
     let metadata = cargo_metadata::MetadataCommand::new().current_dir(root).no_deps().exec()?;
+    // `publish = false` is an empty list of registries.
     let private = metadata.packages.iter().filter(|package| package.publish.is_some());
     let excluded = private.map(|package| format!("--exclude={}", package.name));
     // Skip cargo's verification, which would build each crate separately. The build below covers

@@ -1,4 +1,4 @@
-//! Runs all Rust tests: those of `cargo test`, and the long suites, which have `test = false`.
+//! Runs the tests of `cargo test`, and the long suites, which have `test = false`.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,19 +12,19 @@ use crate::run::{cargo, run};
 const BUCKET_SUITE: &str = "bucket";
 
 pub(crate) fn test(root: &Path) -> Result<()> {
-    prepare(root)?;
+    build_and_run_doctests(root)?;
     run(&mut all_suites(root)?)
 }
 
 /// Builds the examples and all suites. Also runs the doctests, which Cargo cannot select together
 /// with other targets.
-pub(crate) fn prepare(root: &Path) -> Result<()> {
+pub(crate) fn build_and_run_doctests(root: &Path) -> Result<()> {
     run(cargo_test(root).args(["--no-run", "--quiet"]))?;
     run(all_suites(root)?.args(["--no-run", "--quiet"]))?;
     run(cargo_test(root).arg("--doc"))
 }
 
-/// Returns one command for every suite in the manifests. In CI, a second command would wait for
+/// Returns one command for every suite except `bucket`. In CI, a second command would wait for
 /// the lock of the background's builds.
 pub(crate) fn all_suites(root: &Path) -> Result<Command> {
     let mut command = cargo_test(root);
