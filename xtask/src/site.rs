@@ -49,12 +49,12 @@ pub(crate) fn site(root: &Path, options: &SiteOptions) -> Result<()> {
 /// Replaces `out` with the files that `kvraft tour` serves.
 fn build_tour(binary: &Path, out: &Path) -> Result<()> {
     remove_folder(out)?;
-    for (address, file) in kvraft_tour::files() {
+    for (url_path, file) in kvraft_tour::files() {
         let contents = match file {
             File::Stored(contents) => contents,
             File::Simulated(plan) => simulate(binary, &plan).context(plan.name)?,
         };
-        write(&out.join(address), contents)?;
+        write(&out.join(url_path), contents)?;
     }
     Ok(())
 }

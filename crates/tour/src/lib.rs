@@ -37,12 +37,12 @@ impl Plan {
     }
 }
 
-/// Returns the files by their relative addresses.
+/// Returns the files by their relative URL paths.
 #[must_use]
 pub fn files() -> BTreeMap<String, File> {
     let mut files = BTreeMap::new();
-    for (address, contents) in stored_files() {
-        files.insert(address, File::Stored(contents));
+    for (url_path, contents) in stored_files() {
+        files.insert(url_path, File::Stored(contents));
     }
     for plan in plans() {
         files.insert(format!("runs/{}.run", plan.name), File::Simulated(plan));
@@ -70,11 +70,11 @@ fn stored_files() -> Vec<(String, Vec<u8>)> {
         files.push(text_page(&format!("source/{path}"), contents));
     }
     for (path, contents) in embedded("site/plans/").chain(embedded("site/recordings/")) {
-        let address = format!("runs/{path}");
+        let url_path = format!("runs/{path}");
         if path.ends_with(".plan") {
-            files.push(text_page(&address, contents));
+            files.push(text_page(&url_path, contents));
         }
-        files.push((address, contents.to_vec()));
+        files.push((url_path, contents.to_vec()));
     }
     files
 }
@@ -112,13 +112,13 @@ mod tests {
         for (lesson, contents) in embedded("site/public/lessons/") {
             let literals = str::from_utf8(contents).unwrap().split('"');
             for link in literals.filter(|it| it.starts_with("source/")) {
-                let (address, anchor) = link.split_once('#').unwrap_or((link, ""));
-                let Some(File::Stored(page)) = files.get(address) else {
-                    panic!("{lesson}: add a symbolic link for {address} in crates/tour");
+                let (url_path, anchor) = link.split_once('#').unwrap_or((link, ""));
+                let Some(File::Stored(page)) = files.get(url_path) else {
+                    panic!("{lesson}: add a symbolic link for {url_path} in crates/tour");
                 };
                 let has_anchor = str::from_utf8(page).unwrap().contains(&format!("\"{anchor}\""));
                 assert!(anchor.is_empty() || has_anchor, "{lesson}: {link} does not exist");
-                linked.insert(address);
+                linked.insert(url_path);
             }
         }
         let sources = files.keys().map(String::as_str).filter(|it| it.starts_with("source/"));

@@ -1,13 +1,13 @@
 //! Renders source files and plans as pages. A function has the anchor `#fn.NAME`.
 
-/// Renders the page at the address `NAME.html`, which shows `text`.
+/// Renders the page at the URL path `NAME.html`, which shows `text`.
 #[must_use]
 pub fn text_page(name: &str, text: &str) -> String {
     let lines: String = text.lines().map(render_line).collect();
     page(name, &format!("<pre>{lines}</pre>"))
 }
 
-/// Renders the page at the address `NAME.html`, which links to the pages of `files`.
+/// Renders the page at the URL path `NAME.html`, which links to the pages of `files`.
 #[must_use]
 pub fn folder_page(name: &str, files: &[String]) -> String {
     let mut items = String::new();

@@ -4,7 +4,7 @@
 //! on shrinking uses a failing seed instead. The patches only reach a copy of the tree.
 //!
 //! Nearly every change to the servers alters the times of a run, and the seeds that fail. The check
-//! therefore records the runs again, and compares only their [`Outline`].
+//! therefore records the runs again, and compares only their [`Summary`].
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,8 @@ const FOLDER: &str = "site/recordings";
 
 /// The bug that the lesson on shrinking searches for.
 const SHRUNK_BUG: &str = "dedup-off";
+
+const NO_BUG: &str = "";
 
 #[derive(clap::Args, Default)]
 pub(crate) struct RecordingOptions {
@@ -46,12 +48,14 @@ struct Recording {
 
 /// The properties of a recording that do not depend on timing.
 #[derive(Debug, PartialEq, Eq)]
-struct Outline<'a> {
+struct Summary<'a> {
     /// Names the patch.
     command: &'a str,
     violated_checks: Vec<&'a str>,
-    /// The plan of a scripted run, and the number of leaders that it elects.
-    script: Option<(&'a str, usize)>,
+    /// Only for a scripted run.
+    plan: Option<&'a str>,
+    /// Only for a scripted run.
+    election_count: Option<usize>,
 }
 
 pub(crate) fn recordings(root: &Path, options: &RecordingOptions) -> Result<()> {
@@ -98,19 +102,20 @@ impl Recording {
     fn compare(&self, path: &Path) -> Result<()> {
         let plan = fs::read_to_string(path.with_extension("plan"))?;
         let run = Run::decode(&fs::read(path.with_extension("run"))?)?;
-        let stored = outline(&run, self.is_scripted.then_some(&plan));
-        let current = outline(&self.run, self.is_scripted.then_some(&self.plan));
+        let stored = summarize(&run, self.is_scripted.then_some(&plan));
+        let current = summarize(&self.run, self.is_scripted.then_some(&self.plan));
         ensure!(stored == current, "stored: {stored:?}\ncurrent: {current:?}");
         Ok(())
     }
 }
 
-fn outline<'a>(run: &'a Run, script: Option<&'a str>) -> Outline<'a> {
+fn summarize<'a>(run: &'a Run, script: Option<&'a str>) -> Summary<'a> {
     let elections = run.events.iter().filter(|it| it.changes.contains(&Change::Role(Role::Leader)));
-    Outline {
+    Summary {
         command: &run.command,
         violated_checks: run.violations.iter().map(|violation| &*violation.check).collect(),
-        script: script.map(|plan| (plan, elections.count())),
+        plan: script,
+        election_count: script.map(|_| elections.count()),
     }
 }
 
@@ -160,7 +165,7 @@ impl Recorder {
         let mut run = read_run(&self.folder.path().join("run.html"))?;
         run.command =
             format!("git apply bugs/{bug}.patch\n{command}\ngit apply -R bugs/{bug}.patch");
-        let control = self.hunt("", "--plan run.plan")?;
+        let control = self.hunt(NO_BUG, "--plan run.plan")?;
         ensure!(control["check"].is_null(), "{name} also fails without {bug}: {control}");
         Ok(Recording { name, plan, run, is_scripted: false })
     }

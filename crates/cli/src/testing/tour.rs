@@ -34,7 +34,7 @@ const HOST_SCRIPT: &str = "export const IS_STATIC_SITE = false;\n";
   kvraft tour
   kvraft tour --port 8000")]
 pub(crate) struct TourArgs {
-    /// Port of the pages [default: any free port]
+    /// Port to listen on [default: any free port]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
 }
@@ -53,11 +53,11 @@ pub(crate) fn run(args: &TourArgs) -> Result<()> {
 }
 
 async fn send_file(State(tour): State<Arc<Tour>>, uri: Uri) -> Response {
-    let address = match uri.path().trim_start_matches('/') {
+    let url_path = match uri.path().trim_start_matches('/') {
         "" => "index.html",
-        address => address,
+        url_path => url_path,
     };
-    let contents = match tour.files.get(address) {
+    let contents = match tour.files.get(url_path) {
         None => return (StatusCode::NOT_FOUND, "the tour has no such page\n").into_response(),
         Some(File::Stored(contents)) => Ok(contents.clone()),
         Some(File::Simulated(plan)) => {
@@ -67,13 +67,13 @@ async fn send_file(State(tour): State<Arc<Tour>>, uri: Uri) -> Response {
         }
     };
     match contents {
-        Ok(body) => ([(header::CONTENT_TYPE, content_type(address))], body).into_response(),
+        Ok(body) => ([(header::CONTENT_TYPE, content_type(url_path))], body).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error).into_response(),
     }
 }
 
-fn content_type(address: &str) -> &'static str {
-    match address.rsplit('.').next() {
+fn content_type(url_path: &str) -> &'static str {
+    match url_path.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
