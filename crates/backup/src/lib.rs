@@ -46,7 +46,7 @@ pub use write::{BackupMembers, member_url, stream_backup, write_backup};
 
 use kvraft_base::{Damage, DecodeError, DiskError, DiskErrorKind};
 use kvraft_bolt::BoltError;
-use kvraft_kv::{StateError, Versions};
+use kvraft_kv::StateError;
 use kvraft_store::{OpenError, TableError};
 
 use archive::ArchiveError;
@@ -151,19 +151,6 @@ pub enum BackupError {
         start: i64,
         /// The newest revision in the backup.
         revision: i64,
-    },
-    /// A restore cannot create a cluster of the held version.
-    #[error(
-        "hold-cluster-version is {version}, but this build restores to cluster versions {} to {}: \
-         change that setting or KVRAFT_HOLD_CLUSTER_VERSION",
-        known.oldest,
-        known.newest
-    )]
-    Hold {
-        /// The held version.
-        version: u32,
-        /// The versions that a restore can create.
-        known: Versions,
     },
     /// The caller cancelled the operation.
     #[error("the operation was cancelled")]

@@ -258,20 +258,15 @@ pub struct Overrides {
     /// The cluster's first revision, which must exceed that of the backup with any bump. All
     /// history is marked as compacted.
     pub start_revision: Option<Revision>,
-    /// The cluster version, instead of this build's newest. Builds that support it can serve the
-    /// restored directory.
+    /// The highest cluster version, so that older builds can serve the restored directory. A lower
+    /// hold than 5 gives version 5, the first that has a backup's leases and users.
     pub version_hold: Option<u32>,
 }
 
 impl Overrides {
-    /// The version of the restored cluster.
-    ///
-    /// # Errors
-    /// If the held version is unknown, or too old for the leases and users of a backup.
-    pub fn cluster_version(self) -> Result<u32, BackupError> {
-        let known = Versions { oldest: VERSION_AUTH, ..Versions::OF_BUILD };
-        let version = self.version_hold.unwrap_or(known.newest);
-        known.supports(version).then_some(version).ok_or(BackupError::Hold { version, known })
+    fn cluster_version(self) -> u32 {
+        let newest = Versions::OF_BUILD.newest;
+        self.version_hold.map_or(newest, |hold| hold.clamp(VERSION_AUTH, newest))
     }
 }
 
@@ -359,7 +354,7 @@ pub fn restore_with_overrides(
     overrides: Overrides,
     progress: &mut Progress<'_>,
 ) -> Result<Restored, BackupError> {
-    let version = overrides.cluster_version()?;
+    let version = overrides.cluster_version();
     let start = Start { options, overrides, position: POSITION, alarms: BTreeSet::new() };
     fill(disk, file, start, progress, |values, sums| {
         let cluster = cluster_id(new, version, values, sums);
@@ -393,7 +388,7 @@ fn fill(
     progress: &mut Progress<'_>,
     identify: impl FnOnce(StateHeader, [u32; 3]) -> (Identity, u64),
 ) -> Result<Restored, BackupError> {
-    let cluster_version = start.overrides.cluster_version()?;
+    let cluster_version = start.overrides.cluster_version();
     let filling = match cluster_version {
         ..VERSION_STORAGE => RestoreWriter::begin_without_segments(disk)?,
         VERSION_STORAGE.. => RestoreWriter::begin(disk)?,

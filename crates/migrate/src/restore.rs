@@ -70,8 +70,6 @@ pub fn run_with_overrides(
     overrides: Overrides,
     reporter: &dyn Reporter,
 ) -> Result<RestoreReport> {
-    // Reject an unusable hold before anything is downloaded.
-    overrides.cluster_version()?;
     // Lock and mark the data directory first, because reading the source can take minutes.
     let target = Target::claim(data_dir)?;
     let location = Location::open(path)?;
@@ -81,6 +79,9 @@ pub fn run_with_overrides(
         "--at and --revision need a directory of `kvraft backup --continuous`, which {} is not",
         path.display()
     );
+    if options.point.is_none() {
+        location.check_newest()?;
+    }
     let choose = |archive| point::choose(archive, options.point, options.approximate_auth);
     let chosen = archive.as_ref().map(choose);
     let chosen = chosen.transpose().with_context(|| location.describe())?;
@@ -110,7 +111,17 @@ pub fn run_with_overrides(
     ensure!(progress(size), "the restore was cancelled");
     let hash = kvraft_backup::verify_with_progress(disk, &restored, &mut |_| progress(0))?.hash;
     target.keep();
+    notes.extend(check_hold(overrides, restored.cluster_version));
     Ok(RestoreReport { restored, hash, notes })
+}
+
+/// Returns a warning if the restored cluster's `version` exceeds the hold.
+fn check_hold(overrides: Overrides, version: u32) -> Option<String> {
+    let hold = overrides.version_hold.filter(|hold| *hold < version)?;
+    Some(format!(
+        "Warning: hold-cluster-version is {hold}, but a restore needs cluster version {version}. \
+         Builds without that version cannot serve the restored data.\n"
+    ))
 }
 
 /// Resolves the membership by the same rules as `kvraft server`. `name` or `id` selects this server

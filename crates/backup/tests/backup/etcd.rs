@@ -174,19 +174,15 @@ fn held_restore_has_the_version_and_formats_of_the_hold() {
     };
     let file = write_buckets(&[("key", (2..150).map(row).collect())].into());
     let (newest, mut clusters) = (Versions::OF_BUILD.newest, Vec::new());
-    for version in [5, 7, 8, newest] {
+    for (hold, version) in [(4, 5), (7, 7), (8, 8), (newest + 1, newest)] {
         let disk = SimDisk::default();
-        let restored = restore_at(&disk, &*file, None, Some(version)).expect("restored");
+        let restored = restore_at(&disk, &*file, None, Some(hold)).expect("restored");
         verify(&disk, &restored).expect("the copy matches");
         assert_eq!(stored_version(&disk).expect("it can be read"), version);
         assert_eq!(disk.paths().iter().any(|it| it.starts_with("records/")), version >= 8);
         assert_eq!(run(&disk, &restored).machine.kv().is_index_on_disk(), version >= 8);
         assert!(!clusters.contains(&restored.cluster), "different versions must not mix");
         clusters.push(restored.cluster);
-    }
-    for version in [4, newest + 1] {
-        let refused = restore_at(&SimDisk::default(), &*file, None, Some(version));
-        assert!(matches!(refused, Err(BackupError::Hold { .. })));
     }
 }
 

@@ -176,7 +176,8 @@ fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: 
         let state = if restored.has_auth { "on" } else { "off" };
         println!("Users: {users}, roles: {}; authentication is {state}.", restored.role_count);
     }
-    if let Some(version @ 1..) = args.hold_cluster_version {
+    if args.hold_cluster_version.is_some_and(|hold| hold > 0) {
+        let version = restored.cluster_version;
         println!("The cluster version is {version}. It rises unless the servers hold it, too.");
     }
     let (member, cluster) = (id_text(new.member.0), id_text(restored.cluster.0));

@@ -204,6 +204,13 @@ fn compressed_snapshot_is_verified_and_restored_under_a_hold() {
 }
 
 #[test]
+fn hold_below_the_oldest_restorable_version_only_warns() {
+    let data = crate::nodes::folder("restore-low-hold").join("data");
+    let output = load("restore", GZIPPED.as_ref(), &data, &["--hold-cluster-version", "1"]);
+    assert_succeeds(&output, &["The cluster version is 5.", "Warning: hold-cluster-version is 1"]);
+}
+
+#[test]
 fn printed_start_revision_gives_the_same_cluster_and_a_later_restore_does_not() {
     let folder = crate::nodes::folder("restore-start");
     let restore = |name: &str, start: &str| {

@@ -73,7 +73,10 @@ impl Starter {
         let agreed = restorer.run(self, config, volume, read).await;
         restorer.tasks.shutdown().await;
         let Some(copy) = agreed? else {
-            tracing::warn!("restore-from is ignored, because the cluster is running");
+            tracing::warn!(
+                "restore-from is ignored, because the cluster is running. Remove the setting; to \
+                 restore, start all members with it and with empty data directories"
+            );
             return Ok(false);
         };
         restorer.commit(copy, config, &self.options)?;
@@ -173,7 +176,12 @@ impl Restorer {
                         }
                     }
                 }
-                RestoreStep::Wait(wait) => log.log_restore(&wait.to_string(), wait.is_routine()),
+                RestoreStep::Wait(wait) => {
+                    let reason = wait.to_string();
+                    // A peer closes its port while it starts on its copy, so only a reminder warns.
+                    let may_be_starting = own.copy.is_some() && log.is_new(&reason);
+                    log.log_restore(&reason, wait.is_routine() || may_be_starting);
+                }
             }
             time::sleep(RETRY_INTERVAL).await;
         }

@@ -56,6 +56,11 @@ impl WaitLog {
         }
     }
 
+    /// Whether `reason` differs from the one that was logged last.
+    pub(super) fn is_new(&self, reason: &str) -> bool {
+        self.0.as_ref().is_none_or(|(last, _)| last != reason)
+    }
+
     /// Whether to log `reason` now. If so, records it as logged.
     fn is_due(&mut self, reason: &str) -> bool {
         let is_repeated =
