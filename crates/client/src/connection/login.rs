@@ -32,6 +32,11 @@ use crate::{
 /// etcd's metadata key for tokens.
 const METADATA_TOKEN: &str = "token";
 
+/// Errors that can mean that a token is needed: without one, the server authenticates the client as
+/// the user in its certificate.
+const CERTIFICATE_ERRORS: [&str; 2] =
+    ["etcdserver: permission denied", "etcdserver: user name not found"];
+
 /// Server error messages for an outdated or missing token. The second one means that users or roles
 /// have changed since the token was issued: some etcd tokens contain the auth store's revision.
 const TOKEN_ERRORS: [&str; 3] = [
@@ -213,10 +218,8 @@ impl<'a> AuthToken<'a> {
     /// one. If so, discards the token.
     pub(crate) fn should_refresh(&mut self, message: &str) -> bool {
         let sent = self.token.as_ref().map_or(0, |token| token.number);
-        // "Permission denied" can also mean that a token is needed: without one, the server
-        // authenticates the client as the user in its certificate.
         let has_token = self.token.as_ref().is_some_and(|token| token.value.is_some());
-        let is_unknown = !has_token && message == "etcdserver: permission denied";
+        let is_unknown = !has_token && CERTIFICATE_ERRORS.contains(&message);
         let wants_token = TOKEN_ERRORS.contains(&message) || is_unknown;
         if self.login.is_none() || self.is_refreshed || !wants_token {
             return false;

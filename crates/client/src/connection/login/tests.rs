@@ -3,7 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::join_all, stream};
-use kvraft_proto::etcdserverpb::{auth_server::*, kv_server::*, watch_server::*, *};
+use kvraft_proto::etcdserverpb::{
+    auth_server::*, kv_server::*, maintenance_server::*, watch_server::*, *,
+};
 use parking_lot::Mutex;
 use tonic::{Code, Request, Response, Status, Streaming, codegen::BoxStream, transport::Server};
 
@@ -64,6 +66,17 @@ impl Kv for Fake {
 }
 
 #[tonic::async_trait]
+impl Maintenance for Fake {
+    async fn snapshot(
+        &self,
+        request: Request<SnapshotRequest>,
+    ) -> RpcResult<BoxStream<SnapshotResponse>> {
+        self.put(request.map(|_| PutRequest::default())).await?;
+        Ok(Response::new(stream::iter([Ok(SnapshotResponse::default())]).boxed()))
+    }
+}
+
+#[tonic::async_trait]
 impl Watch for Fake {
     async fn watch(
         &self,
@@ -86,6 +99,7 @@ impl Fake {
         let address = serve(
             Server::builder()
                 .add_service(KvServer::new(self.clone()))
+                .add_service(MaintenanceServer::new(self.clone()))
                 .add_service(WatchServer::new(self.clone()))
                 .add_service(AuthServer::new(self.clone())),
         );
@@ -133,6 +147,20 @@ async fn call_refreshes_token_only_once() {
     let error = client.put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Refused { code: Code::Unauthenticated, .. }), "{error:?}");
     assert_eq!(fake.login_count(), 2);
+}
+
+/// A call to a specific server is first sent without a token.
+#[tokio::test]
+async fn snapshot_logs_in_if_the_certificate_user_is_rejected() {
+    for refusal in ["etcdserver: permission denied", "etcdserver: user name not found"] {
+        let fake = Fake::default();
+        let client = fake.start("secret");
+        fake.expire(refusal, 1);
+        let (endpoint, _) = client.endpoints().next().unwrap();
+        let mut snapshot = client.snapshot(endpoint).await.unwrap();
+        snapshot.next().await.unwrap();
+        assert_eq!(fake.login_count(), 1);
+    }
 }
 
 /// After "permission denied", a watch logs in again once, because old etcd versions also return
