@@ -6,15 +6,16 @@
 //!
 //! | object | contents |
 //! |---|---|
-//! | `manifest` | the format; in format 1, the only manifest |
+//! | `manifest` | the format; in [format 1](legacy), the only manifest |
 //! | `manifests/NUMBER` | one commit: the files, the objects of each, and the newest few changes |
+//! | `receipts/NUMBER` | proof that this commit existed |
 //! | `tokens/EPOCH-writer-NONCE` | proof that no later writer has pruned manifests |
 //! | `FILE.EPOCH.NUMBER` | a whole base, or a piece of a changes file |
 //!
 //! Invariants:
 //! - a [commit](commits) is atomic, and fences all earlier writers;
 //! - an object is complete before a manifest lists it, and is deleted only an hour after the
-//!   removal of its file is committed;
+//!   removal of its file is committed, or in format 1 by the next writer;
 //! - each writer has its own epoch and never reuses a number, so a delayed or repeated request
 //!   cannot change a listed object.
 
@@ -22,9 +23,11 @@ mod audit;
 mod commits;
 mod connector;
 mod disk;
+mod legacy;
 mod listing;
 mod manifest;
 mod pieces;
+mod receipts;
 mod settings;
 mod store;
 #[cfg(test)]

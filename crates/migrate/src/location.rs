@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_backup::archive::Archive;
 use kvraft_server::RealDisk;
 
@@ -56,6 +56,20 @@ impl<'a> Location<'a> {
             path.display()
         );
         Ok(Self { path, kind: Kind::Local, archive })
+    }
+
+    /// Fails if a bucket has lost its newest commits, so that the archive ends too early.
+    pub(crate) fn check_newest(&self) -> Result<()> {
+        let (Kind::Prefix { disk, .. }, Some(archive)) = (&self.kind, &self.archive) else {
+            return Ok(());
+        };
+        let Some(lost) = disk.find_lost_manifest()? else { return Ok(()) };
+        let reached = archive.choose(None).with_context(|| format!("{lost} is missing"))?;
+        bail!(
+            "{lost} is missing, so the backup may lack its newest changes. Put that object back, \
+             or use --revision {}",
+            reached.revision()
+        )
     }
 
     /// The context for an error that has just occurred.

@@ -58,6 +58,9 @@ pub(crate) fn read(
 ) -> Result<RangeInclusive<i64>> {
     let name = || path.display().to_string();
     let location = Location::open(path)?;
+    if point.is_none() {
+        location.check_newest()?;
+    }
     let archive = &location.archive;
     // Only keys are read, and they are exact even if users and roles are approximate.
     let chosen = archive.as_ref().map(|archive| point::choose(archive, point, true));

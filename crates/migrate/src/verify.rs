@@ -35,7 +35,7 @@ fn check_archive(
     reporter: &dyn Reporter,
 ) -> Result<String> {
     // This comes first, because the list of a running backup's files becomes outdated.
-    let newest = point::choose(archive, None, false);
+    let newest = location.check_newest().and_then(|()| point::choose(archive, None, false));
     location.stop_spooling();
     let size_bytes = archive.size_bytes_after(Revision(0))?;
     let coverage = archive.check_changes(&mut reporter.step("reading changes", size_bytes));

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use crate::{
     PREFIX, Site,
-    nodes::{self, KVRAFT, TEST_TIME_MAX, success},
+    nodes::{self, KVRAFT, TEST_TIME_MAX, assert_fails, success},
 };
 
 #[test]
@@ -19,12 +19,18 @@ fn idle_backup_writes_nothing_and_a_stop_saves_everything() {
         state.heads.iter().filter(|it| it.starts_with(method) && it.contains(part)).count()
     };
     site.server.wait_for_text("true", || (count("HEAD", "/tokens/") >= 4).to_string());
-    assert_eq!(count("PUT", ""), 0);
+    let heads = site.proxy.state.lock().heads.clone();
+    // The last change still gets its receipt.
+    assert!(
+        heads.iter().all(|it| !it.starts_with("PUT") || it.contains("/receipts/")),
+        "{heads:?}"
+    );
 
     // A lease changes no revision.
     success(&site.run("lease grant 5000"));
     site.server.wait_for_text("true", || (count("PUT", "/manifests/") > 0).to_string());
-    assert_eq!(count("PUT", "x-amz-checksum-sha256"), count("PUT", ""));
+    let heads = site.proxy.state.lock().heads.clone();
+    assert!(heads.iter().all(|it| !it.starts_with("PUT") || it.contains("x-amz-checksum-sha256")));
 
     for _ in 0..2 {
         let revision = site.change(3);
@@ -75,6 +81,33 @@ fn lost_objects_are_reported_and_replaced() {
         assert_eq!(site.restore(&url), revision);
         assert_eq!(site.restore(&format!("{url} --at 2100-01-01T00:00:00Z")), revision);
     }
+}
+
+#[test]
+fn restore_without_the_newest_manifests_needs_a_revision_until_the_backup_runs_again() {
+    let mut site = Site::start();
+    let mut backup = site.back_up(PREFIX);
+    backup.wait_for("restorable", 1);
+    let early = backup.wait_for("revision", site.change(1));
+    let kept = site.store.list("prod/manifests/");
+    let late = site.change(3);
+    backup.stop();
+    let mut lost = site.store.list("prod/manifests/");
+    lost.retain(|key| !kept.contains(key));
+    for key in &lost {
+        site.store.request("DELETE", key, b"").unwrap();
+    }
+    let (missing, advice) = (format!("{} is missing", lost[0]), format!("--revision {early}"));
+    for command in ["restore --data-dir new", "backup --verify", "usage --from"] {
+        assert_fails(&site.run(&format!("{command} {PREFIX}")), &[&missing, &advice]);
+    }
+    assert_eq!(site.restore(&format!("{PREFIX} {advice}")), early);
+
+    backup = site.back_up(PREFIX);
+    backup.wait_for("loss_age_seconds", 0);
+    site.server.wait_for_text("saved from", || backup.log());
+    backup.stop();
+    assert_eq!(site.restore(PREFIX), late);
 }
 
 #[test]

@@ -228,7 +228,8 @@ fn one_writer_outlasts_an_outage_and_is_fenced_after_a_takeover() {
     success(&site.run("del large"));
     success(&site.run(&format!("revert large --from {PREFIX} --to {revision} --yes")));
     assert_succeeds(&site.run("get large --keys-only"), &["large"]);
-    drop(second);
+    // A kill could leave an uncommitted object, whose loss does no harm.
+    second.stop();
 
     let piece = site.store.list("prod/changes-").pop().unwrap();
     site.store.request("DELETE", &piece, b"").unwrap();

@@ -20,8 +20,9 @@ use kvraft_server::random_u64;
 use object_store::{ObjectStoreExt as _, PutMode, UpdateVersion};
 
 use super::{
-    Store,
+    Store, legacy,
     manifest::{MANIFEST, MANIFEST_SIZE_BYTES_MAX, Manifest, NUMBER_MAX, Status},
+    receipts,
     store::{self, if_found},
 };
 use crate::wall_ms;
@@ -96,7 +97,10 @@ impl Newest {
 }
 
 /// Reads a manifest, or the marker as the inner `None`.
-async fn get(store: &Store, name: &str) -> Result<Option<(Option<Manifest>, UpdateVersion)>> {
+pub(super) async fn get(
+    store: &Store,
+    name: &str,
+) -> Result<Option<(Option<Manifest>, UpdateVersion)>> {
     let found = store.get(name, MANIFEST_SIZE_BYTES_USUAL, MANIFEST_SIZE_BYTES_MAX).await;
     let Some((bytes, version)) = if_found(found)? else { return Ok(None) };
     let manifest = Manifest::decode(&bytes).with_context(|| store.url(name))?;
@@ -121,7 +125,7 @@ async fn read_numbered(store: &Store) -> Result<Option<Manifest>> {
     bail!("{}: cannot read the newest listed manifest: try again", store.url(""))
 }
 
-async fn newest_number(store: &Store) -> Result<Option<u64>> {
+pub(super) async fn newest_number(store: &Store) -> Result<Option<u64>> {
     let (mut listing, mut newest) = (store.list(MANIFESTS).with_page_size(LISTED_COUNT), None);
     let mut is_sorted = true;
     while let Some(page) = listing.next_page().await? {
@@ -142,42 +146,53 @@ pub(super) struct Committer {
     pub(super) number: u64,
     epoch: u64,
     pub(super) token: Option<String>,
+    /// The version of `manifest`, in a prefix of format 1.
+    legacy: Option<UpdateVersion>,
 }
 
 impl Committer {
     /// Commits the files of `newest` with the next epoch, unless another commit has followed it.
     pub(super) async fn take_over(store: &Store, newest: Newest) -> Result<(Self, Manifest)> {
         let Newest { mut manifest, root } = newest;
-        if matches!(root, Root::Unused | Root::Legacy(_)) {
+        if root == Root::Unused {
             // Start above the numbers of a deleted backup in this prefix, whose writer may resume.
             let by_clock = wall_ms().saturating_mul(1000).clamp(1, NUMBER_MAX / 2);
             let listed = newest_number(store).await?.unwrap_or(0);
             manifest.number = by_clock.max(listed + 1);
             manifest.nonce = random_u64();
-            write_initial(store, &manifest, &root).await?;
+            create(store, MANIFEST, &manifest).await?;
         }
-        let mut this = Self { number: manifest.number, epoch: manifest.epoch + 1, token: None };
+        let legacy = match &root {
+            Root::Legacy(version) => Some(version.clone()),
+            _ => None,
+        };
+        let mut this =
+            Self { number: manifest.number, epoch: manifest.epoch + 1, token: None, legacy };
         manifest.status = Status::Running;
         this.commit(store, &mut manifest).await?;
+        if manifest.is_legacy() {
+            legacy::check_condition(store, &manifest).await?;
+            return Ok((this, manifest));
+        }
         if root != Root::Marker {
             store.put(MANIFEST, Manifest::marker(), PutMode::Overwrite).await?;
         }
-        ensure!(
-            !create_marker(store).await?,
-            "{}: the store ignores conditional writes (If-None-Match), so a second writer could \
-             damage the backup. Upgrade the store, or take backups without --continuous",
-            store.url("")
-        );
+        ensure!(!create_marker(store).await?, ignores_condition(store, "If-None-Match"));
         Ok((this, manifest))
     }
 
     /// Sets the manifest's number, epoch and nonce, and commits it.
     pub(super) async fn commit(&mut self, store: &Store, manifest: &mut Manifest) -> Result<()> {
+        (manifest.epoch, manifest.nonce) = (self.epoch, random_u64());
+        if let Some(version) = &mut self.legacy {
+            *version = legacy::commit(store, manifest, version).await?;
+            return Ok(());
+        }
         let number = self.number + 1;
         ensure!(number < NUMBER_MAX, "{}: too many commits: use another prefix", store.url(""));
-        (manifest.number, manifest.epoch, manifest.nonce) = (number, self.epoch, random_u64());
+        manifest.number = number;
         let name = manifest_name(number);
-        ensure!(put_if(store, &name, manifest, PutMode::Create).await?, other_writer(store));
+        create(store, &name, manifest).await?;
         if !self.has_token(store).await? {
             self.token = Some(create_token(store, self.epoch).await?);
             let newest = newest_number(store).await?;
@@ -199,37 +214,27 @@ impl Committer {
     }
 }
 
-/// Gives `manifest` format 2, which fences a writer of format 1.
-async fn write_initial(store: &Store, initial: &Manifest, root: &Root) -> Result<()> {
-    let Root::Legacy(version) = root else {
-        ensure!(put_if(store, MANIFEST, initial, PutMode::Create).await?, other_writer(store));
-        return Ok(());
-    };
-    // Ceph sends an ETag in quotes, but matches it only without them.
-    let e_tag = version.e_tag.as_ref().map(|it| it.trim_matches('"').to_owned());
-    for version in [version.clone(), UpdateVersion { e_tag, version: None }] {
-        if put_if(store, MANIFEST, initial, PutMode::Update(version)).await? {
-            return Ok(());
-        }
-    }
-    let is_unchanged = get(store, MANIFEST).await?.is_some_and(|(_, now)| now == *version);
-    ensure!(is_unchanged, other_writer(store));
-    bail!(
-        "{}: the store rejects a correct If-Match, which continuing the backup of an older kvraft \
-         needs: use another prefix",
-        store.url("")
-    )
+async fn create(store: &Store, name: &str, manifest: &Manifest) -> Result<()> {
+    let created = put_if(store, name, manifest, PutMode::Create).await?;
+    ensure!(created.is_some(), other_writer(store));
+    Ok(())
 }
 
-/// Writes a manifest if the condition of `mode` holds, and returns whether it did.
-async fn put_if(store: &Store, name: &str, manifest: &Manifest, mode: PutMode) -> Result<bool> {
+/// Writes a manifest and returns its version, if the condition of `mode` holds.
+pub(super) async fn put_if(
+    store: &Store,
+    name: &str,
+    manifest: &Manifest,
+    mode: PutMode,
+) -> Result<Option<UpdateVersion>> {
     let bytes = manifest.encode();
     ensure!(bytes.len() <= MANIFEST_SIZE_BYTES_MAX, "the backup has too many files: lower --keep");
     match store.put(name, bytes, mode).await {
-        Ok(_) => Ok(true),
+        Ok(version) => Ok(Some(version)),
         // After a lost response, the retry conflicts with the first attempt.
         Err(error) if error.kind == DiskErrorKind::Locked => {
-            Ok(get(store, name).await?.is_some_and(|(found, _)| found.as_ref() == Some(manifest)))
+            let own = get(store, name).await?.filter(|(found, _)| found.as_ref() == Some(manifest));
+            Ok(own.map(|(_, version)| version))
         }
         Err(error) => Err(error.into()),
     }
@@ -259,7 +264,7 @@ pub(super) async fn revoke_tokens(store: &Store, epoch: u64) -> store::Result<()
     store.delete_if(TOKENS, |name| parse_token_epoch(name).is_some_and(|it| it < epoch)).await
 }
 
-/// Deletes the manifests that one writer has superseded.
+/// Deletes the manifests and receipts that one writer has superseded.
 #[derive(Debug)]
 pub(super) struct Pruner {
     epoch: u64,
@@ -267,13 +272,15 @@ pub(super) struct Pruner {
     has_swept: bool,
     /// The lowest number that this writer has yet to delete.
     next: u64,
+    /// The number up to which receipts are deleted.
+    pruned_receipt: u64,
 }
 
 impl Pruner {
     /// `first` is the manifest with which the writer took over.
     pub(super) fn new(first: &Manifest) -> Self {
         let next = (first.number + 1).saturating_sub(KEPT_COUNT);
-        Self { epoch: first.epoch, has_swept: false, next }
+        Self { epoch: first.epoch, has_swept: false, next, pruned_receipt: 0 }
     }
 
     /// Keeps the `KEPT_COUNT` manifests up to `confirmed`.
@@ -284,14 +291,23 @@ impl Pruner {
         let end = (confirmed + 1).saturating_sub(KEPT_COUNT);
         store.delete((self.next..end).map(manifest_name)).await?;
         self.next = end;
-        // This comes last, because listing many delete markers can time out.
+        // These come last, because listing many delete markers can time out.
         if !self.has_swept {
             let is_left = |name: &str| parse_manifest_name(name).is_some_and(|it| it < end);
             store.delete_if(MANIFESTS, is_left).await?;
             self.has_swept = true;
         }
+        self.pruned_receipt = receipts::prune(store, self.pruned_receipt).await?.min(confirmed);
         Ok(())
     }
+}
+
+pub(super) fn ignores_condition(store: &Store, header: &str) -> String {
+    format!(
+        "{}: the store ignores conditional writes ({header}), so a second writer could damage the \
+         backup. Upgrade the store, or take backups without --continuous",
+        store.url("")
+    )
 }
 
 pub(super) fn other_writer(store: &Store) -> String {

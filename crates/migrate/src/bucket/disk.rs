@@ -15,9 +15,10 @@ use parking_lot::Mutex;
 
 use super::{
     Store, block_on,
-    commits::{Newest, manifests_missing},
+    commits::{Newest, manifest_name, manifests_missing},
     manifest::{FileEntry, HEAD_SIZE_BYTES_MAX, Run, parse_object},
     pieces::Cursor,
+    receipts,
     store::Result,
 };
 
@@ -64,17 +65,29 @@ impl Directory {
 pub(crate) struct BucketDisk {
     pub(super) store: Store,
     pub(super) directory: Arc<Mutex<Directory>>,
+    /// The numbered manifest from which the files were read.
+    number: Option<u64>,
 }
 
 impl BucketDisk {
     pub(super) fn new(store: Store, files: BTreeMap<String, FileEntry>) -> Self {
         let files = files.into_iter().map(|(name, entry)| (name, Arc::new(entry.into()))).collect();
-        Self { store, directory: Arc::new(Directory { files, ..Directory::default() }.into()) }
+        let directory = Arc::new(Directory { files, ..Directory::default() }.into());
+        Self { store, directory, number: None }
     }
 
     /// Opens the last commit for reading. Returns `None` if the prefix has no manifest.
     pub(crate) fn inspect(store: &Store) -> anyhow::Result<Option<Self>> {
-        Ok(block_on(Newest::read(store))?.map(|it| Self::new(store.clone(), it.manifest.files)))
+        let Some(Newest { manifest, .. }) = block_on(Newest::read(store))? else { return Ok(None) };
+        let number = (!manifest.is_legacy()).then_some(manifest.number);
+        Ok(Some(Self { number, ..Self::new(store.clone(), manifest.files) }))
+    }
+
+    /// Returns the URL of a lost manifest that is newer than the inspected one.
+    pub(crate) fn find_lost_manifest(&self) -> anyhow::Result<Option<String>> {
+        let Some(number) = self.number else { return Ok(None) };
+        let lost = block_on(receipts::find_lost_manifest(&self.store, number))?;
+        Ok(lost.map(|lost| self.store.url(&manifest_name(lost))))
     }
 
     /// Opens a prefix without a manifest for reading, as the copy of a backup's folder.

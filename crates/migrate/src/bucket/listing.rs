@@ -44,6 +44,12 @@ impl Listing<'_> {
         Self { next: Some(next), ..self }
     }
 
+    /// Skips the names up to `name`.
+    pub(super) fn after(self, name: &str) -> Self {
+        let offset = Some(self.store.key(name).to_string());
+        Self { next: self.next.map(|next| PaginatedListOptions { offset, ..next }), ..self }
+    }
+
     /// Returns names and sizes.
     pub(super) async fn next_page(&mut self) -> Result<Option<Vec<(String, u64)>>> {
         let Some(options) = self.next.take() else { return Ok(None) };

@@ -161,9 +161,9 @@ fn decode_files(reader: &mut Reader) -> Result<Vec<(String, FileEntry)>> {
 }
 
 /// Encodes an object whose fields `write` adds.
-fn seal(write: impl FnOnce(&mut Writer)) -> Bytes {
+fn seal(version: u32, write: impl FnOnce(&mut Writer)) -> Bytes {
     let mut writer = Writer::new();
-    write(writer.u64(MAGIC).u32(VERSION));
+    write(writer.u64(MAGIC).u32(version));
     let sum = checksum(writer.as_slice());
     writer.u32(sum);
     writer.finish()
@@ -172,7 +172,7 @@ fn seal(write: impl FnOnce(&mut Writer)) -> Bytes {
 impl Manifest {
     /// The object that states only the format.
     pub(super) fn marker() -> Bytes {
-        seal(|_| {})
+        seal(VERSION, |_| {})
     }
 
     pub(super) fn is_legacy(&self) -> bool {
@@ -188,11 +188,15 @@ impl Manifest {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        seal(|writer| {
+        let version = if self.is_legacy() { LEGACY_VERSION } else { VERSION };
+        seal(version, |writer| {
             writer.u64(self.cluster).u64(self.epoch).u64(self.nonce);
             writer.u8(self.status as u8).count(self.files.len());
             for (name, file) in &self.files {
                 file.encode(writer.bytes(name.as_bytes()));
+            }
+            if version == LEGACY_VERSION {
+                return;
             }
             writer.u64(self.number).count(self.retired.len());
             for (name, file) in &self.retired {
@@ -224,7 +228,7 @@ impl Manifest {
         let status = match reader.u8("status")? {
             0 => Status::Running,
             1 => Status::Closed,
-            2 => Status::Stopped,
+            2 if version == VERSION => Status::Stopped,
             _ => bail!("invalid status"),
         };
         let files = decode_files(&mut reader)?.into_iter().collect();
@@ -255,6 +259,7 @@ mod tests {
             \x01\x01\0\0\0\x01\0\0\0f\x04\0\0\0\0\0\0\0\x02\0\0\0\x01\0\0\0\x01\x09\0\0\0\0\0\0\0\
             \x01\0\0\0\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x01\0\0\0\x06";
         let seal = |body: &[u8]| Bytes::from([body, &checksum(body).to_le_bytes()].concat());
+        assert_eq!(legacy.encode(), seal(body));
         assert_eq!(Manifest::decode(&seal(body)).unwrap(), Some(legacy));
         let (start, fields, list) = (b"kvraftMF\x02\0\0\0", &body[12..], &body[37..]);
         let current = [&start[..], fields, b"\x05\0\0\0\0\0\0\0", list].concat();

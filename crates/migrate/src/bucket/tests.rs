@@ -21,7 +21,7 @@ use super::{
     commits::{KEPT_COUNT, Newest, manifest_name, revoke_tokens},
     manifest::Manifest,
     transfer::PART_SIZE_BYTES_MIN,
-    writer::IDLE_COMMIT_INTERVAL,
+    writer::{IDLE_COMMIT_INTERVAL, LEGACY_COMMIT_INTERVAL, RECEIPT_INTERVAL},
 };
 
 const CLUSTER: u64 = 7;
@@ -34,6 +34,11 @@ fn connect(link: &Faulty) -> Store {
 fn bucket() -> (Arc<InMemory>, Store) {
     let objects = Arc::new(InMemory::new());
     (Arc::clone(&objects), connect(&Faulty::reliable(&objects, None)))
+}
+
+fn create_legacy_prefix(store: &Store) {
+    let mut manifest = Manifest { cluster: CLUSTER, ..Manifest::default() };
+    block_on(legacy::commit(store, &mut manifest, PutMode::Create)).unwrap();
 }
 
 fn keys(objects: &InMemory) -> BTreeSet<String> {
@@ -139,6 +144,10 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
     for seed in 0..kvraft_fuzzing::seed_count::<u64>(160) {
         println!("seed {seed}");
         let ((objects, store), mut prng) = (bucket(), Prng::new(seed));
+        let is_legacy = seed % 4 == 3;
+        if is_legacy {
+            create_legacy_prefix(&store);
+        }
         Process::start(store.clone()).unwrap().add_base().unwrap();
         let (mut kept, mut durable) = (Revision(1), Revision(1));
         let (mut links, mut replaced, mut current) = (Vec::new(), None, None::<Process>);
@@ -174,7 +183,8 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
         last.prune_manifests(&store).unwrap();
         let Manifest { files, number, .. } = newest(&store);
         let names = files.iter().flat_map(|(name, it)| it.objects(name)).chain([MANIFEST.into()]);
-        let names = names.chain((0..KEPT_COUNT).map(|age| manifest_name(number - age)));
+        let kept_count = if is_legacy { 0 } else { KEPT_COUNT };
+        let names = names.chain((0..kept_count).map(|age| manifest_name(number - age)));
         let mut found = keys(&objects);
         found.retain(|key| !key.contains("tokens/"));
         assert_eq!(found, names.map(|name| format!("prod/{name}")).collect());
@@ -267,7 +277,7 @@ fn idle_writer_commits_only_when_needed() {
 }
 
 #[test]
-fn released_bucket_is_converted_and_continued_on_stores_with_quirks() {
+fn released_bucket_is_continued_in_its_format_on_stores_with_quirks() {
     let folder = tempfile::tempdir().unwrap();
     let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released/526a2295.tar.gz");
     let mut tar = std::process::Command::new("tar");
@@ -287,7 +297,68 @@ fn released_bucket_is_converted_and_continued_on_stores_with_quirks() {
         process.bucket.delete_orphans(&store).unwrap();
         let archive = Archive::open(&inspect(&store)).unwrap();
         assert_eq!(archive.choose(None).unwrap().revision(), Revision(390));
-        assert!(block_on(legacy::read(&store)).is_err());
+        process.bucket.stop().unwrap();
+        assert_eq!(block_on(legacy::read(&store)).unwrap().unwrap().0, newest(&store));
+    }
+}
+
+#[test]
+fn format_1_has_heartbeats_and_needs_if_match_and_its_manifest() {
+    let ((objects, store), now) = (bucket(), Instant::now());
+    create_legacy_prefix(&store);
+    let careless = connect(&Faulty::reliable(&objects, Some(Quirk::IgnoresConditions)));
+    assert!(Process::start(careless).err().unwrap().to_string().contains("(If-Match)"));
+    let mut process = Process::start(store.clone()).unwrap();
+    let before = (keys(&objects), newest(&store));
+    process.bucket.heartbeat(now).unwrap();
+    assert_eq!(newest(&store), before.1);
+    process.bucket.heartbeat(Instant::now() + LEGACY_COMMIT_INTERVAL).unwrap();
+    assert_ne!(newest(&store), before.1);
+    assert_eq!(keys(&objects), before.0);
+    block_on(store.delete([MANIFEST.into()])).unwrap();
+    process.bucket.audit(&store, Scope::All).unwrap();
+    assert!(process.append(1).unwrap_err().to_string().contains("manifest is missing"));
+}
+
+#[test]
+fn only_changes_get_receipts_and_only_one_per_interval() {
+    let (objects, store) = bucket();
+    let mut process = Process::start(store.clone()).unwrap();
+    let count = || keys(&objects).iter().filter(|key| key.contains("receipts/")).count();
+    let now = Instant::now();
+    for (has_change, intervals, wanted) in
+        [(true, 0, 1), (true, 0, 1), (false, 1, 2), (false, 60, 2)]
+    {
+        if has_change {
+            process.append(1).unwrap();
+        }
+        process.bucket.heartbeat(now + RECEIPT_INTERVAL * intervals).unwrap();
+        assert_eq!(count(), wanted);
+    }
+    process.bucket.prune_manifests(&store).unwrap();
+    assert_eq!(count(), 1);
+}
+
+#[test]
+fn loss_of_the_newest_manifests_is_reported_and_repaired() {
+    for (is_stopped, lost_count) in [(true, 1), (true, 8), (false, 1), (false, 8)] {
+        let (_, store) = bucket();
+        let find_lost = || inspect(&store).find_lost_manifest().unwrap();
+        let mut process = Process::start(store.clone()).unwrap();
+        let early_reader = inspect(&store);
+        (0..10).for_each(|_| process.append(1).unwrap());
+        match is_stopped {
+            true => process.bucket.stop().unwrap(),
+            false => process.bucket.heartbeat(Instant::now()).unwrap(),
+        }
+        assert_eq!(early_reader.find_lost_manifest().unwrap(), None);
+        let last = newest(&store).number;
+        block_on(store.delete((0..lost_count).map(|age| manifest_name(last - age)))).unwrap();
+        assert_eq!(find_lost(), Some(store.url(&manifest_name(last))));
+        let next = Process::start(store.clone()).unwrap();
+        assert_eq!(next.bucket.disk().take_losses(), [manifest_name(last)]);
+        next.add_base().unwrap();
+        assert_eq!(find_lost(), None);
     }
 }
 

@@ -42,6 +42,13 @@ impl BucketWriter {
     ) -> Result<Arc<Self>> {
         let wait = |newest: &Newest| wait_for_writer(&store, newest, &*reporter, &stop);
         let mut writer = Self::take_over(&store, cluster, wait)?;
+        if writer.first.is_legacy() {
+            reporter.warn(&format!(
+                "{}: this prefix keeps the format of kvraft 0.2.0, which writes a new version of \
+                 one object every few seconds. Once you need no rollback, use a new prefix",
+                writer.url()
+            ));
+        }
         writer.disk.store = store.clone().retry_until(stop.clone(), Arc::clone(&reporter));
         warn(&*reporter, "checking the objects", writer.audit(&store, Scope::Newest));
         let writer = Arc::new(writer);
@@ -91,12 +98,6 @@ fn wait_for_writer(
         ensure!(tick(stop), "the backup was cancelled");
         let found = block_on(Newest::read(store))?;
         ensure!(found.is_some_and(|it| it.manifest == newest.manifest), other_writer(store));
-    }
-    if newest.manifest.is_legacy() {
-        reporter.warn(&format!(
-            "{url}: converting the backup to format 2, which an older kvraft can neither restore \
-             nor continue"
-        ));
     }
     Ok(())
 }

@@ -21,22 +21,27 @@ use super::{
     BucketDisk, Store,
     audit::Scope,
     block_on,
-    commits::{Committer, Newest, Pruner, create_marker},
+    commits::{Committer, Newest, Pruner, create_marker, manifest_name},
     disk::{BASES, CHANGES, SharedEntry},
     manifest::{FileEntry, MANIFEST, Manifest, Run, Status},
     pieces::{PIECE_SIZE_BYTES_MAX, PIECES_IN_FLIGHT},
+    receipts,
 };
 use crate::{Reporter, wall_ms};
 
 /// Deferred writes are committed at this interval.
 pub(super) const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(300);
+/// Format 1 has no tokens, so only commits show a second process that the writer is running.
+pub(super) const LEGACY_COMMIT_INTERVAL: Duration = Duration::from_secs(3);
+/// The minimum time between two receipts of a running writer.
+pub(super) const RECEIPT_INTERVAL: Duration = Duration::from_secs(60);
 /// Changes stay in the manifest up to this size, so that a quiet cluster creates few objects.
 const TAIL_SIZE_BYTES_MAX: usize = 32 << 10;
 
 pub(crate) struct BucketWriter {
     pub(super) disk: BucketDisk,
     /// The manifest with which this writer took over.
-    first: Manifest,
+    pub(super) first: Manifest,
     next_number: AtomicU64,
     /// The last commit, or the reason why this writer has ended. Held for a whole update.
     committed: Mutex<Result<Committed, String>>,
@@ -49,6 +54,11 @@ pub(crate) struct BucketWriter {
 struct Committed {
     committer: Committer,
     at: Instant,
+    /// Whether an update was committed since the last receipt.
+    needs_receipt: bool,
+    next_receipt_at: Instant,
+    /// Whether the receipts of lost manifests remain, until a new base repairs that loss.
+    has_lost_manifest: bool,
 }
 
 impl BucketWriter {
@@ -79,11 +89,25 @@ impl BucketWriter {
                 Newest::unused(cluster)
             }
         };
+        let lost = match newest.manifest.number {
+            0 => None,
+            number => block_on(receipts::find_lost_manifest(store, number))?,
+        };
         let (committer, first) = block_on(Committer::take_over(store, newest))?;
+        let disk = BucketDisk::new(store.clone(), first.files.clone());
+        disk.directory.lock().losses.extend(lost.map(manifest_name));
+        let at = Instant::now();
+        let committed = Committed {
+            committer,
+            at,
+            needs_receipt: false,
+            next_receipt_at: at,
+            has_lost_manifest: lost.is_some(),
+        };
         Ok(Self {
-            disk: BucketDisk::new(store.clone(), first.files.clone()),
+            disk,
             next_number: AtomicU64::new(0),
-            committed: Mutex::new(Ok(Committed { committer, at: Instant::now() })),
+            committed: Mutex::new(Ok(committed)),
             retired: Mutex::new(first.retired.clone()),
             pruner: Mutex::new(Pruner::new(&first)),
             has_lost_token: AtomicBool::new(false),
@@ -117,23 +141,35 @@ impl BucketWriter {
             let has_removals = !self.disk.directory.lock().removed.is_empty();
             if has_removals || !can_wait(&value) {
                 self.commit(committed, Status::Running)?;
+                committed.needs_receipt = true;
             }
             Ok(value)
         })
     }
 
-    /// Commits if deferred writes are due, or if a second process has deleted the token.
+    /// Commits if deferred writes are due, or if a second process has deleted the token. Creates a
+    /// receipt if one is due.
     pub(super) fn heartbeat(&self, now: Instant) -> Result<()> {
         self.exclusively(|committed| {
-            let is_due = now >= committed.at + IDLE_COMMIT_INTERVAL;
-            if is_due || !block_on(committed.committer.has_token(&self.disk.store))? {
+            let is_due = match self.first.is_legacy() {
+                true => now >= committed.at + LEGACY_COMMIT_INTERVAL,
+                false => {
+                    now >= committed.at + IDLE_COMMIT_INTERVAL
+                        || !block_on(committed.committer.has_token(&self.disk.store))?
+                }
+            };
+            if is_due {
                 self.commit(committed, Status::Running)?;
+            }
+            if committed.needs_receipt && now >= committed.next_receipt_at {
+                self.create_receipt(committed)?;
+                committed.next_receipt_at = now + RECEIPT_INTERVAL;
             }
             Ok(())
         })
     }
 
-    /// Makes this writer's last commit. The next writer takes over without waiting.
+    /// Makes this writer's last commit. In format 2, the next writer takes over without waiting.
     pub(crate) fn stop(&self) -> Result<()> {
         self.finish(Status::Stopped, format!("{}: the backup has stopped", self.url()))
     }
@@ -157,6 +193,12 @@ impl BucketWriter {
         entry.extend(run, file.size()?);
         self.update(|| {
             self.disk.directory.lock().insert(name, Arc::new(entry.into()));
+            Ok(())
+        })?;
+        self.exclusively(|committed| {
+            if mem::take(&mut committed.has_lost_manifest) {
+                block_on(receipts::delete_after(&self.disk.store, committed.committer.number))?;
+            }
             Ok(self.disk.store.url(&object))
         })
     }
@@ -171,7 +213,16 @@ impl BucketWriter {
     fn finish(&self, status: Status, reason: String) -> Result<()> {
         let mut state = self.committed.lock();
         let mut committed = mem::replace(&mut *state, Err(reason)).map_err(anyhow::Error::msg)?;
-        self.commit(&mut committed, status)
+        self.commit(&mut committed, status)?;
+        self.create_receipt(&mut committed)
+    }
+
+    fn create_receipt(&self, committed: &mut Committed) -> Result<()> {
+        if !self.first.is_legacy() {
+            block_on(receipts::create(&self.disk.store, committed.committer.number))?;
+        }
+        committed.needs_receipt = false;
+        Ok(())
     }
 
     fn allocate(&self, count: u64) -> Run {
@@ -238,7 +289,7 @@ impl BucketWriter {
 
     /// Records lost files in the disk, and replaces a lost marker.
     pub(super) fn audit(&self, store: &Store, scope: Scope) -> Result<()> {
-        if block_on(store.size(MANIFEST))?.is_none() {
+        if !self.first.is_legacy() && block_on(store.size(MANIFEST))?.is_none() {
             block_on(create_marker(store))?;
         }
         Ok(block_on(self.disk.audit(store, scope))?)
@@ -246,7 +297,7 @@ impl BucketWriter {
 
     pub(super) fn prune_manifests(&self, store: &Store) -> Result<()> {
         let confirmed = self.committed.lock().as_ref().ok().map(|it| it.committer.number);
-        let Some(confirmed) = confirmed else { return Ok(()) };
+        let Some(confirmed) = confirmed.filter(|_| !self.first.is_legacy()) else { return Ok(()) };
         block_on(self.pruner.lock().prune(store, confirmed))
     }
 

@@ -170,6 +170,7 @@ impl PaginatedListStore for Faulty {
             let follows = |last: &str| if is_reversed { key < last } else { key > last };
             key.starts_with(start.unwrap()) && options.page_token.as_deref().is_none_or(follows)
         });
+        objects.retain(|object| Some(object.location.as_ref()) > options.offset.as_deref());
         if is_reversed {
             objects.reverse();
         }

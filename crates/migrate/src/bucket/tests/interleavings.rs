@@ -9,13 +9,14 @@ use std::{cell::RefCell, collections::BTreeSet};
 use anyhow::Result;
 use futures::{FutureExt as _, future::LocalBoxFuture};
 use kvraft_base::Prng;
-use object_store::PutMode;
+use object_store::{PutMode, memory::InMemory};
 
 use super::{CLUSTER, bucket, connect, faulty::Faulty, keys, legacy};
 use crate::bucket::{
     Store, block_on,
     commits::{Committer, KEPT_COUNT, Newest, Pruner, revoke_tokens},
     manifest::Manifest,
+    receipts,
 };
 
 const COMMIT_COUNT: usize = 8;
@@ -61,13 +62,18 @@ async fn write(store: Store, judge: &Judge) -> Result<()> {
     let newest = Newest::read(&store).await?.unwrap_or_else(|| Newest::unused(CLUSTER));
     let (mut committer, mut manifest) = Committer::take_over(&store, newest).await?;
     judge.on_takeover(begin, &manifest);
+    if !manifest.is_legacy() {
+        receipts::create(&store, committer.number).await?;
+    }
     let mut pruner = Pruner::new(&manifest);
     for _ in 0..COMMIT_COUNT {
         let begin = judge.begin();
         judge.append(&mut manifest);
         committer.commit(&store, &mut manifest).await?;
         judge.observe(begin, Some(&manifest));
-        pruner.prune(&store, committer.number).await?;
+        if !manifest.is_legacy() {
+            pruner.prune(&store, committer.number).await?;
+        }
     }
     Ok(())
 }
@@ -98,6 +104,9 @@ async fn read(store: Store, judge: &Judge, is_legacy: bool) -> Result<()> {
             false => Newest::read(&store).await?.map(|newest| newest.manifest),
         };
         judge.observe(begin, found.as_ref());
+        if let Some(found) = found.filter(|it| !it.is_legacy()) {
+            assert_eq!(receipts::find_lost_manifest(&store, found.number).await?, None);
+        }
     }
     Ok(())
 }
@@ -139,17 +148,28 @@ async fn run(seed: u64, refusals: &mut BTreeSet<&str>) {
             }
         }
     }
-    // A writer can always continue. It may leave the token of a failed takeover with its own epoch,
-    // but the next one leaves only its manifests, its token and the marker.
-    write(store.clone(), &judge).await.unwrap();
-    write(store, &judge).await.unwrap();
-    assert_eq!(keys(&objects).len() as u64, KEPT_COUNT + 2, "{:?}", keys(&objects));
+    check_cleanup(&objects, &store, &judge).await;
+}
+
+/// Asserts that a writer can continue, and deletes what earlier ones have left.
+async fn check_cleanup(objects: &InMemory, store: &Store, judge: &Judge) {
+    write(store.clone(), judge).await.unwrap();
+    let last = Newest::read(store).await.unwrap().unwrap().manifest;
+    let mut found = keys(objects);
+    if last.is_legacy() {
+        return assert_eq!(found, ["prod/manifest".into()].into());
+    }
+    // A failed takeover may have left a token with this writer's epoch, which the next one deletes.
+    found.retain(|key| !key.contains(&format!("tokens/{}-", last.epoch)));
+    assert_eq!(found.len() as u64, KEPT_COUNT + 2, "manifests, marker and receipt: {found:?}");
+    write(store.clone(), judge).await.unwrap();
+    assert_eq!(keys(objects).len(), found.len() + 1, "{:?}", keys(objects));
 }
 
 #[test]
 fn commits_are_linearizable_despite_pruning_faults_and_older_builds() {
     let mut refusals = BTreeSet::new();
-    for seed in 0..kvraft_fuzzing::seed_count::<u64>(2400) {
+    for seed in 0..kvraft_fuzzing::seed_count::<u64>(3600) {
         println!("seed {seed}");
         block_on(run(seed, &mut refusals));
     }
