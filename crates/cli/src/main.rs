@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     common::signals::exit_on_signals_as_init();
     let command = arguments::parse().command;
     if command.is_stream() {
-        output::stop_when_closed();
+        output::mark_as_stream();
     }
     let code = run(command).unwrap_or_else(|error| {
         if error.is::<output::OutputClosed>() {

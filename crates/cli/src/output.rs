@@ -54,7 +54,7 @@ static IS_STREAM: AtomicBool = AtomicBool::new(false);
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
 
 /// Marks this process's output as a stream.
-pub(crate) fn stop_when_closed() {
+pub(crate) fn mark_as_stream() {
     IS_STREAM.store(true, Ordering::Relaxed);
 }
 

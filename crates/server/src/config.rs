@@ -44,7 +44,7 @@ pub use self::{
     log_filter::LogError,
     options::{OptionInfo, OptionKind, ServerOptions},
     retention::{Retention, RetentionError},
-    settings::{Setting, SettingGroup},
+    settings::{Fallback, Setting, SettingGroup},
     text::read_settings,
     units::{UnitError, parse_size, parse_size_or_off, parse_time},
     unix_url::UnixUrl,

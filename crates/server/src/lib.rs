@@ -25,7 +25,7 @@ mod runtime;
 pub use api::transport::connections::CLIENT_STREAMS_MAX;
 pub use compat::Lane;
 pub use config::{
-    AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, IdSalt, JoinInfo,
+    AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, Fallback, IdSalt, JoinInfo,
     JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
     OptionInfo, OptionKind, Retention, RetentionError, ServerConfig, ServerOptions, Setting,
     SettingGroup, UnitError, UnixUrl, derived_id, describe_listen, parse_listen_address,

@@ -10,11 +10,11 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(format!("{text:?} has no unit: use {text}s or {text}ms"));
     }
-    let time = parse_time(text)?;
+    let time = parse_duration_or_zero(text)?;
     if time.is_zero() { Err(NOT_POSITIVE.to_owned()) } else { Ok(time) }
 }
 
-fn parse_time(text: &str) -> Result<Duration, String> {
+fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
     kvraft_server::parse_time(text)
         .map_err(|_| format!("{text:?} is not a duration: expected 500ms, 2.5s, 1h30m or 7d"))
 }
@@ -24,7 +24,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
     if let Ok(seconds) = text.parse() {
         return Ok(seconds);
     }
-    Ok(u64::try_from(parse_time(text)?.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX))
+    Ok(u64::try_from(parse_duration_or_zero(text)?.as_millis().div_ceil(1_000)).unwrap_or(u64::MAX))
 }
 
 /// Like [`parse_seconds`], for `1..=MAX`.

@@ -4,7 +4,7 @@ mod documents;
 
 use std::fs;
 
-use kvraft_server::{ConfigFile, ServerOptions, Setting, SettingGroup};
+use kvraft_server::{ConfigFile, Fallback, ServerOptions, Setting, SettingGroup};
 
 use crate::{
     nodes::{assert_fails, assert_succeeds, folder, run, success, text},
@@ -45,7 +45,7 @@ fn defaults_change_nothing_and_examples_are_valid() {
         let mut file = defaults.clone();
         let mut options = ServerOptions::default();
         file.set_with_options(&format!("{key}={}", setting.value), &mut options).unwrap();
-        assert_eq!(file == defaults, setting.fallback.is_none(), "{key}");
+        assert_eq!(file == defaults, setting.fallback == Fallback::Value, "{key}");
         assert_eq!(options.to_toml(), ServerOptions::default().to_toml(), "{key}");
     }
 }

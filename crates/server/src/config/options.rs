@@ -20,7 +20,7 @@ use toml::de::{DeTable, Deserializer};
 pub use self::value::OptionKind;
 use self::value::Value;
 use super::{
-    ConfigError, ConfigFile, Setting,
+    ConfigError, ConfigFile, Fallback, Setting,
     file::suggest,
     memory::{MemoryLimit, NamedLimits},
     units::text_of,
@@ -81,7 +81,7 @@ impl ServerOptions {
         let defaults = Values::default();
         let describe = |option: &OptionInfo| {
             let value = (option.get)(&defaults).to_string();
-            Setting { key: option.key, value, fallback: None, help: option.help }
+            Setting { key: option.key, value, fallback: Fallback::Value, help: option.help }
         };
         ALL.iter().map(describe).collect()
     }

@@ -13,12 +13,24 @@ use super::{ConfigFile, ServerOptions};
 pub struct Setting {
     /// The key, within its group's table.
     pub key: &'static str,
-    /// The default in TOML, or an example if there is a `fallback`.
+    /// The default in TOML, or an example if the key has no fixed default.
     pub value: String,
-    /// For a key without a fixed default: what applies if it is omitted, or `required`.
-    pub fallback: Option<&'static str>,
+    /// The effect of omitting the key.
+    pub fallback: Fallback,
     /// The meaning, in Markdown with links relative to the reference.
     pub help: &'static str,
+}
+
+/// The effect of omitting a [`Setting`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fallback {
+    /// [`Setting::value`] applies.
+    Value,
+    /// A new cluster does not start.
+    Required,
+    /// The key is unset, with the described effect.
+    Unset(&'static str),
 }
 
 /// Settings that are documented together.
@@ -63,8 +75,11 @@ impl ConfigFile {
         let top_level = SettingGroup::all().into_iter().filter(|group| group.table.is_none());
         for Setting { key, value, fallback, .. } in top_level.flat_map(|group| group.settings) {
             if !present.contains_key(key) && options.get(key).is_none() {
-                let note = fallback.map(|it| format!("  # an example; default: {it}"));
-                unset.push_str(&format!("# {key} = {value}{}\n", note.unwrap_or_default()));
+                let note = match fallback {
+                    Fallback::Unset(effect) => format!("  # an example; default: {effect}"),
+                    Fallback::Value | Fallback::Required => String::new(),
+                };
+                unset.push_str(&format!("# {key} = {value}{note}\n"));
             }
         }
         unset + &options.to_toml() + &self.to_toml()

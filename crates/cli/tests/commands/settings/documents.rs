@@ -4,7 +4,7 @@ use std::fs;
 
 use clap_mangen::roff::{Inline, Roff, bold, roman};
 use expect_test::expect_file;
-use kvraft_server::{ServerOptions, Setting, SettingGroup};
+use kvraft_server::{Fallback, ServerOptions, Setting, SettingGroup};
 
 use crate::shell::repository_path;
 
@@ -12,18 +12,16 @@ const REFERENCE: &str = "docs/reference/configuration.md";
 
 const INTRODUCTION: &str = "`kvraft server --config FILE` reads these keys. Flags and `--set \
     KEY=VALUE` override them, and paths are relative to the file. Write times as 100ms, 1h30m or \
-    7d, and sizes as 64MiB, 1.5Gi or 2MB. Little memory or a small disk lowers some default sizes.";
+    7d, and sizes as 64MiB, 1.5Gi or 2MB. Little memory or a small disk lowers some default sizes, \
+    unless you set them.";
 
 fn default_text(setting: &Setting) -> &str {
     match (setting.fallback, setting.value.trim_matches('"')) {
-        (Some(fallback), _) => fallback,
-        (None, "" | "[]") => "none",
-        (None, value) => value,
+        (Fallback::Required, _) => "required",
+        (Fallback::Unset(effect), _) => effect,
+        (_, "" | "[]") => "none",
+        (_, value) => value,
     }
-}
-
-fn is_required(setting: &Setting) -> bool {
-    default_text(setting).starts_with("required")
 }
 
 /// The help and the default as sentences, with paths instead of links.
@@ -44,9 +42,9 @@ fn describe(setting: &Setting) -> String {
     text += &format!("{rest}.");
     text[..1].make_ascii_uppercase();
     match setting.fallback {
-        Some(fallback) if is_required(setting) => format!("{text} This key is {fallback}."),
-        Some(fallback) => format!("{text} Default: {fallback}."),
-        None => text,
+        Fallback::Required => format!("{text} Required."),
+        Fallback::Unset(effect) => format!("{text} Default: {effect}."),
+        _ => text,
     }
 }
 
@@ -98,7 +96,8 @@ fn reference_example_is_current() {
         text.extend(group.table.map(|table| format!("\n[{table}]\n")));
         for setting @ Setting { key, value, .. } in &group.settings {
             // The name identifies the server among `members`.
-            let prefix = if is_required(setting) || *key == "name" { "" } else { "# " };
+            let is_enabled = setting.fallback == Fallback::Required || *key == "name";
+            let prefix = if is_enabled { "" } else { "# " };
             text += &format!("\n{}{prefix}{key} = {value}\n", comment(&describe(setting)));
         }
     }

@@ -1,13 +1,13 @@
 //! The descriptions of the keys of [`ConfigFile`](super::ConfigFile), which is frozen. A new
 //! setting is declared and described in `options.rs`.
 
-use super::Setting;
+use super::{Fallback, Setting};
 
 /// A [`Setting`] as a constant.
 pub(super) struct Row {
     key: &'static str,
     value: &'static str,
-    fallback: Option<&'static str>,
+    fallback: Fallback,
     help: &'static str,
 }
 
@@ -20,7 +20,12 @@ impl Row {
 
 /// A key with a fixed default, given in TOML.
 const fn fixed(key: &'static str, default: &'static str, help: &'static str) -> Row {
-    Row { key, value: default, fallback: None, help }
+    Row { key, value: default, fallback: Fallback::Value, help }
+}
+
+/// A key that a new cluster needs, with an example in TOML.
+const fn required(key: &'static str, example: &'static str, help: &'static str) -> Row {
+    Row { key, value: example, fallback: Fallback::Required, help }
 }
 
 /// A key that is unset by default, with an example in TOML.
@@ -30,7 +35,7 @@ const fn unset(
     fallback: &'static str,
     help: &'static str,
 ) -> Row {
-    Row { key, value: example, fallback: Some(fallback), help }
+    Row { key, value: example, fallback: Fallback::Unset(fallback), help }
 }
 
 pub(super) const SERVER: &[Row] = &[
@@ -38,30 +43,29 @@ pub(super) const SERVER: &[Row] = &[
     unset(
         "member",
         "1",
-        "derived",
+        "found by `name`",
         "this server's id; optional if `members` has its name, or if it has data",
     ),
-    unset("cluster", "1", "derived", "the cluster's id; a server with data keeps its own"),
+    unset(
+        "cluster",
+        "1",
+        "derived from `cluster-token` and `members`",
+        "the cluster's id; a server with data keeps its own",
+    ),
     unset(
         "cluster-token",
         r#""prod""#,
         "none",
         "text unique to this cluster, from which missing ids are derived",
     ),
-    unset("data-dir", r#""kvraft-data""#, "required", "the data directory"),
-    unset(
+    required("data-dir", r#""kvraft-data""#, "the data directory"),
+    required(
         "members",
         r#"[{ id = 1, name = "a", peer = "127.0.0.1:2380" }]"#,
-        "required for a new cluster",
-        "the [initial members](#starting-a-cluster), even if there is one",
+        "the [initial members](#starting-a-cluster), even if there is one; only for a new cluster",
     ),
-    unset("listen-client", r#""127.0.0.1:2379""#, "required", "`host:port` for clients, or `off`"),
-    unset(
-        "listen-peer",
-        r#""127.0.0.1:2380""#,
-        "required",
-        "`host:port` for other servers, or `off`",
-    ),
+    required("listen-client", r#""127.0.0.1:2379""#, "`host:port` for clients, or `off`"),
+    required("listen-peer", r#""127.0.0.1:2380""#, "`host:port` for other servers, or `off`"),
     unset(
         "listen-metrics",
         r#""127.0.0.1:2381""#,
@@ -98,7 +102,11 @@ pub(super) const SERVER: &[Row] = &[
         "host names accepted over plain HTTP, against DNS rebinding; gRPC and TLS are always \
          served",
     ),
-    fixed("heartbeat-interval", r#""100ms""#, "at most a third of `election-timeout`"),
+    fixed(
+        "heartbeat-interval",
+        r#""100ms""#,
+        "time between heartbeats, at most a third of `election-timeout`",
+    ),
     fixed("election-timeout", r#""1s""#, "how long followers wait for the leader; at most 1h"),
     unset(
         "fail-over-jitter",
@@ -110,7 +118,7 @@ pub(super) const SERVER: &[Row] = &[
     fixed(
         "leader-priority",
         "1",
-        "0 to 255; see [leader placement](../guides/operations.md#leader-placement)",
+        "0 to 255, and the highest wins; see [leader placement](../guides/operations.md#leader-placement)",
     ),
     unset(
         "request-timeout",
@@ -279,7 +287,8 @@ pub(super) const AUTHENTICATION: &[Row] = &[
     fixed(
         "auth-token",
         r#""simple""#,
-        "`jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` issues JWTs with etcd's \
+        "`simple` issues opaque login tokens. \
+         `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` issues JWTs with etcd's \
          claims; one of the keys is enough",
     ),
     fixed("auth-token-ttl", r#""5m""#, "lifetime of an unused simple token"),
@@ -287,7 +296,7 @@ pub(super) const AUTHENTICATION: &[Row] = &[
 ];
 
 pub(super) const LIMITS: &[Row] = &[
-    fixed("journal-segment-size", r#""64MiB""#, "one journal file, from 4KiB to 1GiB"),
+    fixed("journal-segment-size", r#""64MiB""#, "size of a journal file, from 4KiB to 1GiB"),
     fixed("retained-entries", "10000", "entries kept behind the checkpoint for lagging followers"),
     fixed(
         "retained-size",
@@ -301,7 +310,11 @@ pub(super) const LIMITS: &[Row] = &[
         "free space below which the disk is [nearly \
          full](../guides/operations.md#low-disk-space); 0 disables it",
     ),
-    fixed("quota", r#""off""#, "[data and history](../guides/operations.md#quota) in the table"),
+    fixed(
+        "quota",
+        r#""off""#,
+        "size limit of [data and history](../guides/operations.md#quota) in the table",
+    ),
     fixed(
         "table-cache-size",
         r#""64MiB""#,
@@ -340,7 +353,11 @@ pub(super) const LIMITS: &[Row] = &[
         r#""64MiB""#,
         "recent log in memory; once applied, up to a quarter is kept for lagging followers",
     ),
-    fixed("append-size", r#""512KiB""#, "one Append, at most 1600KiB; one entry always fits"),
+    fixed(
+        "append-size",
+        r#""512KiB""#,
+        "size of an Append, at most 1600KiB; one entry always fits",
+    ),
     fixed("inflight-appends", "4096", "unacknowledged Appends per follower"),
     fixed(
         "inflight-size",
