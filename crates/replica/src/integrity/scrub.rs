@@ -77,7 +77,7 @@ impl Scrubber {
         if !is_covered {
             self.wanted_since = self.wanted_since.max(Some(since));
         }
-        // Even a pass that began too early must speed up, because the next one waits for it.
+        // A pass that began before `since` speeds up too, because the requested one waits for it.
         if let Some(pass) = &mut self.pass {
             pass.is_urgent = true;
         }

@@ -187,7 +187,8 @@ impl<T> Scheduler<T> {
             // An idle scheduler gets no ticks, so tick now to drop the peers' expired load reports.
             self.tick(now);
         }
-        let (class, cost_min) = (job.class as usize, self.options.low_latency.cost_min);
+        let class = job.class as usize;
+        let cost_min = self.options.low_latency.cost_min;
         let client = self.clients.entry(flow.client).or_default();
         let arrival = client.add_load(flow.flow, job);
         let flow = FlowId { flow: arrival.flow, ..flow };
@@ -198,7 +199,8 @@ impl<T> Scheduler<T> {
         self.lightest = self.lightest.min(light_load.unwrap_or(u64::MAX));
         self.update_mode();
 
-        let (options, pool) = (self.window_options(), &mut self.pools[class]);
+        let options = self.window_options();
+        let pool = &mut self.pools[class];
         let uses_reserve = light_load.is_some()
             && !arrival.has_queued
             && pool.reserve_used < self.options.reserve_cost;
@@ -279,7 +281,8 @@ impl<T> Scheduler<T> {
     /// If another scheduler issued the permit.
     pub fn finish(&mut self, now: Instant, permit: Permit, cost: Option<u64>) {
         let Permit { flow, job, started, uses_reserve } = permit;
-        let (options, pool) = (self.window_options(), &mut self.pools[job.class as usize]);
+        let options = self.window_options();
+        let pool = &mut self.pools[job.class as usize];
         let client = self.clients.get_mut(&flow.client).expect("a client with load is known");
         client.remove_load(flow.flow, job.cost, cost.unwrap_or(0));
         self.heaviest = self.heaviest.max(client.load.recent());

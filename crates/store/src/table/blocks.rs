@@ -381,8 +381,8 @@ impl Blocks {
         let is_below_header = len < state.len_required;
         state.len_required = state.len_required.min(len);
         drop(state);
-        // Persist the lower requirement before shrinking the file. Otherwise a crash in between
-        // would leave a file that looks truncated.
+        // Persist the smaller minimum length before shrinking the file. Otherwise a crash in
+        // between would leave a file that looks truncated.
         if is_below_header {
             self.write_sector()?;
             self.sync_file()?;

@@ -289,7 +289,7 @@ impl Import {
             {
                 Err(error.into())
             }
-            // The records only save a retransmission, so they can be dropped.
+            // Keeping the records only avoids a retransmission, so they can be dropped.
             Err(_) => leftovers.remove().map(|()| false),
             Ok(()) => Ok(true),
         }

@@ -385,7 +385,7 @@ impl DiskSpace {
             return;
         }
         self.needs = needs;
-        // Entries for a lagging follower only save a snapshot, so they must not take scarce space.
+        // Retaining entries for a lagging follower only avoids a snapshot, so it needs ample space.
         let lagging_match = if self.has_ample_room() {
             checkpoints.lagging_match_index(cx, greetings)
         } else {

@@ -505,7 +505,8 @@ impl LeaseTimers {
         if self.has_pending_entry() || now.instant < self.retry_at {
             return;
         }
-        // A limit covers one deletion, and each expiry deletes the keys of its lease.
+        // Each expiry deletes its lease's keys. A deletion limit budgets the disk space for only
+        // one deletion, so leases then expire one at a time.
         let ended_count_max = match admission.decide_deletion(cx) {
             Decision::Unlimited => ENDED_COUNT_MAX,
             Decision::Limited(_) => 1,

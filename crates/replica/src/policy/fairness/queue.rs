@@ -128,7 +128,8 @@ impl<T> Client<T> {
         let flow = self.flows.entry(key).or_default();
         flow.load.add(job.cost);
         self.load.add(job.cost);
-        let (load, has_queued) = (flow.load, !flow.queues[job.class as usize].1.is_empty());
+        let load = flow.load;
+        let has_queued = !flow.queues[job.class as usize].1.is_empty();
         self.note_flow(key, load);
         Arrival { flow: key, load, has_queued }
     }

@@ -64,7 +64,8 @@ struct Model {
 
 impl Model {
     fn send(&mut self, index: usize) {
-        let (request, Sender { flow, costs, .. }) = ((index, self.now), &self.senders[index]);
+        let request = (index, self.now);
+        let Sender { flow, costs, .. } = &self.senders[index];
         match self.scheduler.submit(self.now, *flow, job(costs.0), || request) {
             Submitted::Started(permit) => self.start(request, permit),
             Submitted::Queued(_) => {}
