@@ -243,8 +243,8 @@ fn new_connections_do_not_starve_an_old_one() {
     for connection in 1..=100 {
         submit(&mut scheduler, connection, "k", connection);
         scheduler.finish(Instant::ZERO, permit, Some(0));
-        let name;
-        (name, permit) = scheduler.start_next(Instant::ZERO).unwrap();
+        let (name, next) = scheduler.start_next(Instant::ZERO).unwrap();
+        permit = next;
         old_count += u32::from(name == 0);
     }
     assert!(old_count >= 10, "{old_count}");
