@@ -58,6 +58,7 @@ struct Child<V> {
 #[derive(Clone, Debug)]
 struct Block<V> {
     entries: Vec<Entry<V>>,
+    /// Finds the place of a new key. Lookups use `marks`, which also separate keys with equal heads.
     heads: KeyHeads,
     /// One hash byte per key, in entry order. A lookup compares only the keys whose byte matches,
     /// usually one, because each comparison of a separately allocated key risks a cache miss.

@@ -43,7 +43,7 @@ struct Compaction {
     at: Index,
     /// The records to delete, which are taken from the end.
     records: Vec<Reverse<RevKey>>,
-    /// The records from this index on are the oldest, and are sorted.
+    /// The records from this index on are the oldest, and are sorted newest first.
     sorted_from: usize,
     pins: Weak<()>,
     pins_expire: Instant,

@@ -8,7 +8,7 @@
 //! light if another client has several times its load, and so is a flow within its client. Light
 //! requests skip the queue. While any server of the cluster has a light client, the window is small
 //! enough to keep latency low. Otherwise it is large enough for full throughput. An overdue request
-//! gets at least the minimum of the large window, so that a light client causes no timeouts.
+//! gets at least the minimum of the large window, so that heavy clients do not starve.
 //!
 //! Invariants:
 //! - a request waits only while requests of its class are in flight, so the server is never idle;
@@ -235,7 +235,7 @@ impl<T> Scheduler<T> {
         self.number_next += 1;
         let place = Place { flow, class: job.class, number: self.number_next };
         let order = &mut self.pools[job.class as usize].order;
-        client.push(order, place, Waiting { job, since: now, waiter: waiter() });
+        client.push(order, place, Waiting { job, queued_at: now, waiter: waiter() });
         Submitted::Queued(place)
     }
 
@@ -261,7 +261,7 @@ impl<T> Scheduler<T> {
         if pool.window.has_room(self.window_options()) {
             return true;
         }
-        let waited = now.since(self.clients[&key].peek(class).since);
+        let waited = now.since(self.clients[&key].peek(class).queued_at);
         waited >= self.options.overdue_after && pool.window.has_room(self.options.high_throughput)
     }
 

@@ -74,7 +74,7 @@ impl FairOrder {
 #[derive(Debug)]
 pub(super) struct Waiting<T> {
     pub(super) job: Job,
-    pub(super) since: Instant,
+    pub(super) queued_at: Instant,
     pub(super) waiter: T,
 }
 

@@ -149,7 +149,7 @@ fn overdue_requests_get_the_large_window_beside_a_light_client() {
         std::iter::from_fn(|| scheduler.start_next(Instant::ZERO + waited)).count()
     };
     assert_eq!(start_all(options.overdue_after / 2), 0);
-    assert_eq!(start_all(options.overdue_after), 15);
+    assert_eq!(start_all(options.overdue_after), 15, "2 MiB, with the one in flight");
 }
 
 #[test]
