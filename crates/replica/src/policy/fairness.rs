@@ -7,7 +7,7 @@
 //! The load of a client or flow is the highest cost that it recently had outstanding. A client is
 //! light if another client has several times its load, and so is a flow within its client. Light
 //! requests skip the queue. While any server of the cluster has a light client, the window is small
-//! enough to keep latency low. Otherwise it is large enough for full throughput. An overdue request
+//! enough to keep latency low. Otherwise it is large enough for full throughput. An overdue write
 //! gets at least the minimum of the large window, so that heavy clients do not starve.
 //!
 //! Invariants:
@@ -59,7 +59,7 @@ pub struct SchedulerOptions {
     pub low_latency: WindowOptions,
     /// The limits on the cost in flight while the cluster has no light client.
     pub high_throughput: WindowOptions,
-    /// The time in the queue after which a request is overdue, and `high_throughput` applies to it.
+    /// The time in the queue after which a write is overdue, and `high_throughput` applies to it.
     pub overdue_after: Duration,
     /// The extra cost, per class, that requests of light clients and flows may have in flight in
     /// addition to the window.
@@ -260,6 +260,10 @@ impl<T> Scheduler<T> {
         let Some(key) = pool.order.first() else { return false };
         if pool.window.has_room(self.window_options()) {
             return true;
+        }
+        // A read's cost is only an estimate, so the large window could admit seconds of work.
+        if class != Class::Write {
+            return false;
         }
         let waited = now.since(self.clients[&key].peek(class).queued_at);
         waited >= self.options.overdue_after && pool.window.has_room(self.options.high_throughput)

@@ -138,12 +138,13 @@ fn greedy_client_alone_gets_a_large_window_until_a_peer_reports_a_light_client()
 }
 
 #[test]
-fn overdue_requests_get_the_large_window_beside_a_light_client() {
+fn only_overdue_writes_get_the_large_window_beside_a_light_client() {
     let options = SchedulerOptions::default();
     let mut scheduler = Scheduler::new(options);
     scheduler.on_report(Instant::ZERO, MemberId(2), REQUEST_COST);
-    for _ in 0..100 {
-        scheduler.submit(Instant::ZERO, FlowId::new(b"", 1, b"k"), job(128 << 10), || ());
+    for class in Class::ALL.repeat(100) {
+        let job = Job { class, ..job(128 << 10) };
+        scheduler.submit(Instant::ZERO, FlowId::new(b"", 1, b"k"), job, || ());
     }
     let mut start_all = |waited: Duration| {
         std::iter::from_fn(|| scheduler.start_next(Instant::ZERO + waited)).count()

@@ -233,7 +233,7 @@ impl FairShares {
         let started = requests.filter(|(.., state)| *state == State::StartedFromQueue);
         let cost: u64 = started.map(|(_, job, _)| job.cost).sum();
         let has_light = is_reported || self.has_light_client(now);
-        let window = if waited < SCHEDULER_OPTIONS.overdue_after {
+        let window = if class != Class::Write || waited < SCHEDULER_OPTIONS.overdue_after {
             SCHEDULER_OPTIONS.low_latency
         } else {
             SCHEDULER_OPTIONS.high_throughput
