@@ -31,7 +31,9 @@ fn streams_end_and_other_commands_finish() {
         let connection = ["--endpoints", &node.client, "--command-timeout", "2m30s"];
         exit_code(&line.split(' ').chain(connection).collect::<Vec<_>>())
     };
-    node.put("a", "old");
+    let put = node.wait(&["put", "a", "old", "-w", "json"], |_| true);
+    let put: serde_json::Value = serde_json::from_str(&put).unwrap();
+    let revision = &put["header"]["revision"];
     node.put("a", &"x".repeat(900));
     assert_eq!(run("watch a --rev 1"), Some(0));
     assert_eq!(run("quota set a 1kB"), Some(0));
@@ -39,6 +41,6 @@ fn streams_end_and_other_commands_finish() {
         Some(100) => Ok(()),
         code => Err(format!("a nearly full quota gives {code:?}")),
     });
-    assert_eq!(run("revert a --to 2 --overwrite --yes"), Some(0));
+    assert_eq!(run(&format!("revert a --to {revision} --overwrite --yes")), Some(0));
     node.wait(&["get", "a"], |value| value.contains("old"));
 }
