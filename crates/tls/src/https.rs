@@ -15,7 +15,7 @@ use tokio_rustls::rustls::{
 };
 
 use crate::{
-    Purpose, Rejection, TlsError, TlsSettings, TlsVersion,
+    Purpose, Reason, Rejection, TlsError, TlsSettings, TlsVersion,
     certificate::{Certificate, Host},
     chain, files, signature,
     verifier::check_host,
@@ -62,6 +62,8 @@ impl HttpsVerifier {
             if name == host || Host::Name(name).matches(host) {
                 return Ok(());
             }
+            let predicate = format!("is not valid for {host}, only for its common name");
+            return Err(Rejection::new(Reason::Host, &leaf, &predicate));
         }
         check_host(&leaf, host)
     }

@@ -84,7 +84,7 @@ fn lost_objects_are_reported_and_replaced() {
 }
 
 #[test]
-fn restore_without_the_newest_manifests_needs_a_revision_until_the_backup_runs_again() {
+fn restore_without_the_newest_manifests_needs_a_revision() {
     let mut site = Site::start();
     let mut backup = site.back_up(PREFIX);
     backup.wait_for("restorable", 1);
@@ -94,6 +94,7 @@ fn restore_without_the_newest_manifests_needs_a_revision_until_the_backup_runs_a
     backup.stop();
     let mut lost = site.store.list("prod/manifests/");
     lost.retain(|key| !kept.contains(key));
+    let newest = site.store.request("GET", &lost[0], b"").unwrap();
     for key in &lost {
         site.store.request("DELETE", key, b"").unwrap();
     }
@@ -103,23 +104,23 @@ fn restore_without_the_newest_manifests_needs_a_revision_until_the_backup_runs_a
     }
     assert_eq!(site.restore(&format!("{PREFIX} {advice}")), early);
 
-    backup = site.back_up(PREFIX);
-    backup.wait_for("loss_age_seconds", 0);
-    site.server.wait_for_text("saved from", || backup.log());
-    backup.stop();
+    assert_fails(&site.run(&format!("backup --continuous {PREFIX}")), &[&missing, "new prefix"]);
+    site.store.request("PUT", &lost[0], &newest).unwrap();
     assert_eq!(site.restore(PREFIX), late);
 }
 
 #[test]
 fn commands_with_and_without_a_handler_stop_as_process_1() {
     let (server, folder) = (nodes::cluster("init", 1).remove(0), nodes::folder("init-logs"));
-    for (line, started, code) in
-        [("backup --continuous saved", "saved from", 0), ("watch first --rev 1", "PUT", 143)]
-    {
+    for (line, started, code) in [
+        ("backup --continuous saved", "saved from", 0),
+        ("watch first --rev 1", "PUT", 143),
+        ("lock name -- tail -vf /proc/version", "Linux", 143),
+    ] {
         let mut command = Command::new("unshare");
         command.args(["-rpf", "--kill-child", KVRAFT]).args(line.split(' '));
-        command.args(["--endpoints", &server.client]).current_dir(&folder);
-        let log = folder.join(format!("{code}.log"));
+        command.env("KVRAFT_ENDPOINTS", &server.client).current_dir(&folder);
+        let log = folder.join(format!("{started}.log"));
         let mut running = nodes::spawn(&mut command, &log);
         server.wait_for_text(started, || fs::read_to_string(&log).unwrap());
         let child = fs::read_to_string(format!("/proc/{0}/task/{0}/children", running.pid()));

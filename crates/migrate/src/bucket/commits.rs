@@ -297,7 +297,7 @@ impl Pruner {
             store.delete_if(MANIFESTS, is_left).await?;
             self.has_swept = true;
         }
-        self.pruned_receipt = receipts::prune(store, self.pruned_receipt).await?.min(confirmed);
+        self.pruned_receipt = receipts::prune(store, self.pruned_receipt).await?;
         Ok(())
     }
 }

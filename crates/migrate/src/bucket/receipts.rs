@@ -1,7 +1,7 @@
 //! Detects the loss of the newest manifests, after which an older one would appear to be current.
 //!
-//! A receipt is an object that is named after a confirmed commit. Only some commits get one, because
-//! it costs as much as the commit.
+//! A receipt is an object that is named after a confirmed commit. Only some commits get one,
+//! because it costs as much as the commit.
 //!
 //! Invariant: `newest receipt <= newest manifest`, unless a manifest is lost.
 
@@ -32,11 +32,6 @@ pub(super) async fn find_lost_manifest(store: &Store, read: u64) -> Result<Optio
     // A running writer may have committed since `read`.
     let newest = newest_number(store).await?;
     Ok((newest < Some(receipt)).then_some(receipt))
-}
-
-/// Deletes the receipts after manifest `number`, once their loss is repaired.
-pub(super) async fn delete_after(store: &Store, number: u64) -> store::Result<()> {
-    store.delete(list_after(store, number).await?.into_iter().map(name)).await
 }
 
 /// Deletes the receipts after `pruned` except the newest, and returns the next call's `pruned`.

@@ -340,9 +340,9 @@ fn only_changes_get_receipts_and_only_one_per_interval() {
 }
 
 #[test]
-fn loss_of_the_newest_manifests_is_reported_and_repaired() {
+fn loss_of_the_newest_manifests_blocks_a_takeover_until_one_is_put_back() {
     for (is_stopped, lost_count) in [(true, 1), (true, 8), (false, 1), (false, 8)] {
-        let (_, store) = bucket();
+        let (objects, store) = bucket();
         let find_lost = || inspect(&store).find_lost_manifest().unwrap();
         let mut process = Process::start(store.clone()).unwrap();
         let early_reader = inspect(&store);
@@ -352,12 +352,14 @@ fn loss_of_the_newest_manifests_is_reported_and_repaired() {
             false => process.bucket.heartbeat(Instant::now()).unwrap(),
         }
         assert_eq!(early_reader.find_lost_manifest().unwrap(), None);
-        let last = newest(&store).number;
+        let (last, bytes) = (newest(&store).number, newest(&store).encode());
         block_on(store.delete((0..lost_count).map(|age| manifest_name(last - age)))).unwrap();
         assert_eq!(find_lost(), Some(store.url(&manifest_name(last))));
-        let next = Process::start(store.clone()).unwrap();
-        assert_eq!(next.bucket.disk().take_losses(), [manifest_name(last)]);
-        next.add_base().unwrap();
+        let before = keys(&objects);
+        assert!(Process::start(store.clone()).err().unwrap().to_string().contains("is missing"));
+        assert_eq!(keys(&objects), before);
+        block_on(store.put(&manifest_name(last), bytes, PutMode::Create)).unwrap();
+        assert_eq!(Process::start(store.clone()).unwrap().revision(), Revision(11));
         assert_eq!(find_lost(), None);
     }
 }

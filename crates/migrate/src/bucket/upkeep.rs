@@ -44,8 +44,8 @@ impl BucketWriter {
         let mut writer = Self::take_over(&store, cluster, wait)?;
         if writer.first.is_legacy() {
             reporter.warn(&format!(
-                "{}: this prefix keeps the format of kvraft 0.2.0, which writes a new version of \
-                 one object every few seconds. Once you need no rollback, use a new prefix",
+                "{}: this prefix keeps the format of an older kvraft, which writes a new version \
+                 of one object every few seconds. Once you need no rollback, use a new prefix",
                 writer.url()
             ));
         }

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kvraft_backup::archive::ArchiveError;
@@ -57,8 +57,6 @@ struct Committed {
     /// Whether an update was committed since the last receipt.
     needs_receipt: bool,
     next_receipt_at: Instant,
-    /// Whether the receipts of lost manifests remain, until a new base repairs that loss.
-    has_lost_manifest: bool,
 }
 
 impl BucketWriter {
@@ -89,21 +87,18 @@ impl BucketWriter {
                 Newest::unused(cluster)
             }
         };
-        let lost = match newest.manifest.number {
-            0 => None,
-            number => block_on(receipts::find_lost_manifest(store, number))?,
-        };
+        // Continuing would reuse the lost numbers, and delete their objects as orphans.
+        if !newest.manifest.is_legacy()
+            && let Some(lost) =
+                block_on(receipts::find_lost_manifest(store, newest.manifest.number))?
+        {
+            let lost = store.url(&manifest_name(lost));
+            bail!("{lost} is missing: put that object back, or back up to a new prefix");
+        }
         let (committer, first) = block_on(Committer::take_over(store, newest))?;
         let disk = BucketDisk::new(store.clone(), first.files.clone());
-        disk.directory.lock().losses.extend(lost.map(manifest_name));
         let at = Instant::now();
-        let committed = Committed {
-            committer,
-            at,
-            needs_receipt: false,
-            next_receipt_at: at,
-            has_lost_manifest: lost.is_some(),
-        };
+        let committed = Committed { committer, at, needs_receipt: false, next_receipt_at: at };
         Ok(Self {
             disk,
             next_number: AtomicU64::new(0),
@@ -193,12 +188,6 @@ impl BucketWriter {
         entry.extend(run, file.size()?);
         self.update(|| {
             self.disk.directory.lock().insert(name, Arc::new(entry.into()));
-            Ok(())
-        })?;
-        self.exclusively(|committed| {
-            if mem::take(&mut committed.has_lost_manifest) {
-                block_on(receipts::delete_after(&self.disk.store, committed.committer.number))?;
-            }
             Ok(self.disk.store.url(&object))
         })
     }

@@ -51,7 +51,7 @@ async fn common_name_counts_without_listed_hosts_and_name_constraints() {
     leaf.subject_alt_names.clear();
     let plain = identity(&pki.issue_by(&pki.root, &leaf, ""));
     assert_outcome(plain.clone(), &pki, "store.test", "accepted").await;
-    assert_outcome(plain, &pki, "other.test", "is not valid for").await;
+    assert_outcome(plain, &pki, "other.test", "only for its common name").await;
 
     let mut ca = ca_params("constrained", 3);
     let permitted_subtrees = vec![GeneralSubtree::DnsName("localhost".into())];
