@@ -12,7 +12,7 @@
 
 use std::{
     ffi::OsString,
-    fs::File,
+    fs::{self, File},
     io::ErrorKind,
     os::unix::{ffi::OsStringExt as _, process::CommandExt as _},
     process::{Command, ExitCode},
@@ -75,12 +75,21 @@ impl Running {
 /// Whether this process is under a shell's job control: it has a terminal, and either leads its
 /// process group or is in the foreground group, such as that of the script that started it.
 fn is_job() -> bool {
-    is_in_foreground() || getpgrp() == getpid() && File::open("/dev/tty").is_ok()
+    is_in_foreground() || process_group() == Some(getpid()) && File::open("/dev/tty").is_ok()
 }
 
 /// Whether this process is in its terminal's foreground process group.
 fn is_in_foreground() -> bool {
-    File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
+    let Some(group) = process_group() else { return false };
+    File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(group))
+}
+
+/// This process's group, unless its leader is outside the PID namespace. Its id is then 0, for
+/// which rustix's `getpgrp` has undefined behaviour.
+fn process_group() -> Option<Pid> {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let is_outside = status.lines().any(|it| it.starts_with("NSpgid:") && it.ends_with("\t0"));
+    (!is_outside).then(getpgrp)
 }
 
 /// Execute a command that gets SIGTERM when the process that holds its lock is killed
