@@ -1,6 +1,7 @@
 //! Runs the packages and the guides' commands in an emulated Debian guest, with systemd and Docker.
 //!
-//! Each script in `xtask/vm/steps` gets a fresh guest, which has one CPU and no network device.
+//! Each script in `xtask/vm/steps` gets a fresh guest, which has one CPU. Only the step
+//! `kubernetes` has a network device, which leads to an isolated namespace on the host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use crate::run::{
     Step, build_kvraft, empty_folder, need, output, run, run_all_steps, target_folder,
 };
 
-const STEPS: [&str; 4] = ["package", "etcd", "memory", "containers"];
+const STEPS: [&str; 5] = ["package", "etcd", "memory", "containers", "kubernetes"];
 
 /// Only catches hangs.
 const STEP_TIME_MAX: Duration = Duration::from_secs(90 * 60);
@@ -39,9 +40,18 @@ pub(crate) fn check_vm(root: &Path, options: &VmOptions) -> Result<()> {
     need("mkfs.ext4", "e2fsprogs")?;
     let folder = &target_folder(root)?.join("vm");
     build_guest(root, &folder.join("guest"))?;
-    build_input(root, options, &folder.join("input.img"))?;
-    let steps = options.steps.iter().map(|name| Step::new(name, move || boot(folder, name)));
+    let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
+    let kvraft = &std::path::absolute(kvraft)?;
+    build_input(root, options, kvraft, &folder.join("input.img"))?;
+    let steps = options.steps.iter().map(|name| match name.as_str() {
+        "kubernetes" => Step::new(name, move || boot_as_node(root, folder, kvraft)),
+        _ => Step::new(name, move || boot(folder, name)),
+    });
     run_all_steps(steps.collect())
+}
+
+fn is_root() -> Result<bool> {
+    Ok(output(Command::new("id").arg("-u"))?.trim() == "0")
 }
 
 /// Builds the guest's disk and kernel, unless the current script has already built them.
@@ -50,7 +60,7 @@ fn build_guest(root: &Path, folder: &Path) -> Result<()> {
     if fs::read(&used_script).ok() == Some(fs::read(&script)?) {
         return Ok(());
     }
-    ensure!(output(Command::new("id").arg("-u"))?.trim() == "0", "building the guest needs root");
+    ensure!(is_root()?, "building the guest needs root");
     need("debootstrap", "debootstrap")?;
     need("dpkg-scanpackages", "dpkg-dev")?;
     empty_folder(folder)?;
@@ -61,7 +71,7 @@ fn build_guest(root: &Path, folder: &Path) -> Result<()> {
 }
 
 /// Builds the disk that the guest mounts at `/input`: parts of the checkout, and the packages.
-fn build_input(root: &Path, options: &VmOptions, disk: &Path) -> Result<()> {
+fn build_input(root: &Path, options: &VmOptions, kvraft: &Path, disk: &Path) -> Result<()> {
     let tree = tempfile::tempdir()?;
     let mut copy = Command::new("cp");
     copy.args(["--recursive", "--parents", "docs", "packaging", "xtask/vm"]);
@@ -73,8 +83,7 @@ fn build_input(root: &Path, options: &VmOptions, disk: &Path) -> Result<()> {
         // Decompression is slow under emulation.
         run(build.arg(program).arg(folder).env("DPKG_DEB_COMPRESSOR_LEVEL", "0"))
     };
-    let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "release"), Ok)?;
-    package(&kvraft, "target/release-files")?;
+    package(kvraft, "target/release-files")?;
     let mut strip = Command::new("strip");
     output(strip.args(["--strip-debug", "-o"]).arg(tree.path().join("kvraft")).arg(kvraft))?;
     if options.steps.iter().any(|step| step == "package") {
@@ -84,8 +93,8 @@ fn build_input(root: &Path, options: &VmOptions, disk: &Path) -> Result<()> {
     run(Command::new("mkfs.ext4").args(["-q", "-d"]).arg(tree.path()).arg(disk))
 }
 
-/// Boots a guest, which runs the step and powers off. Its writes are discarded.
-fn boot(folder: &Path, step: &str) -> Result<()> {
+/// The command for a guest that runs the step and powers off. Its writes are discarded.
+fn qemu_command(step: &str) -> Command {
     // With `-icount`, the guest's clock counts instructions, so a busy host causes no timeouts.
     let machine = format!(
         "-nodefaults -display none -nic none -accel tcg -cpu Westmere -smp 1 -m 3G -snapshot \
@@ -95,11 +104,30 @@ fn boot(folder: &Path, step: &str) -> Result<()> {
          -serial file:{step}-console.log -chardev stdio,id=step,logfile={step}.log \
          -serial chardev:step"
     );
-    let kernel = format!("root=/dev/vda rw console=ttyS0 quiet mitigations=off check.step={step}");
+    let kernel = format!(
+        "root=/dev/vda rw console=ttyS0 quiet mitigations=off net.ifnames=0 check.step={step}"
+    );
     let mut qemu = Command::new("qemu-system-x86_64");
-    qemu.current_dir(folder).args(machine.split(' ')).args(["-append", &kernel]);
+    qemu.args(machine.split(' ')).args(["-append", &kernel]);
+    qemu
+}
+
+/// Runs the step `kubernetes`, in which a script on the host starts and tests the guest.
+fn boot_as_node(root: &Path, folder: &Path, kvraft: &Path) -> Result<()> {
+    ensure!(is_root()?, "the guest's network needs root");
+    let qemu = qemu_command("kubernetes");
+    let mut script = Command::new("unshare");
+    script.args(["--net", "--pid", "--mount-proc", "--kill-child"]);
+    script.arg(root.join("xtask/vm/kubernetes/run")).arg(kvraft);
+    script.arg(qemu.get_program()).args(qemu.get_args());
+    script.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
+    let mut cluster = Guard::spawn(script.current_dir(folder).stdin(Stdio::null()))?;
+    cluster.wait(STEP_TIME_MAX).with_context(|| format!("see {}/kubernetes*", folder.display()))
+}
+
+fn boot(folder: &Path, step: &str) -> Result<()> {
     let logs = format!("see {}/{step}*.log", folder.display());
-    let mut guest = Guard::spawn(qemu.stdin(Stdio::null()))?;
+    let mut guest = Guard::spawn(qemu_command(step).current_dir(folder).stdin(Stdio::null()))?;
     let status = guest.wait_for_end(STEP_TIME_MAX).with_context(|| logs.clone())?;
     ensure!(status.success(), "QEMU exited with {status}");
     let log = fs::read(folder.join(format!("{step}.log")))?;
