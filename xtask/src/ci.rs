@@ -20,7 +20,7 @@ use crate::processes::Guard;
 use crate::run::{Step, build_debug, cargo, run, run_steps};
 use crate::scripts::lint_scripts;
 use crate::seed_demo::seed_demo;
-use crate::suites::{self, all_suites};
+use crate::suites::{all_suites, default_suites, long_suites, simulator_unit_tests};
 use crate::tools::need;
 
 /// The README's commands for new users.
@@ -40,16 +40,21 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("the Helm chart", || check_chart(root)),
     ])?;
     // Build now: later, cargo would block on the background build's lock.
-    suites::build_and_run_doctests(root)?;
+    for mut suites in all_suites(root)? {
+        run(suites.args(["--no-run", "--quiet"]))?;
+    }
     let kvraft = build_debug(root)?;
     let background = Background::start(&kvraft.with_file_name("xtask"))?;
     let foreground = run_steps(vec![
-        Step::new("tests", || run(&mut all_suites(root)?)),
+        Step::new("long test suites", || run(&mut long_suites(root)?)),
         Step::new("the example of KVRaft (Go)", || seed_demo(root, &kvraft)),
         Step::new("chaos on real processes", || chaos(&kvraft, 0..3)),
         Step::new("packages", || packages(root, &kvraft)),
         Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),
         Step::new("browser tests", || browser_tests(root, &kvraft, &["--grep-invert", "@nightly"])),
+        // These come last, because they may wait for the background build's lock.
+        Step::new(README_TEST, || run(&mut default_suites(root))),
+        Step::new("unit tests of the simulator", || run(&mut simulator_unit_tests(root))),
     ]);
     // Wait even if a foreground step failed. Killing the background process would orphan its builds
     // and lose its results.

@@ -19,7 +19,7 @@ use crate::run::{Step, build_debug, cargo, run, run_all_steps};
 use crate::site::recordings::{RecordingOptions, recordings};
 use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
-use crate::suites::{self, all_suites};
+use crate::suites::all_suites;
 use crate::tools::need;
 
 const SEED_COUNT: u64 = 2000;
@@ -47,9 +47,9 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
     let kvraft = build_debug(root)?;
     run_all_steps(vec![
         Step::new("tests with all their seeds, and new property test cases", || {
-            suites::build_and_run_doctests(root)?;
-            let mut test = all_suites(root)?;
-            run(test.env("KVRAFT_ALL_SEEDS", "1").env("PROPTEST_RNG_SEED", seed.to_string()))
+            all_suites(root)?.iter_mut().try_for_each(|test| {
+                run(test.env("KVRAFT_ALL_SEEDS", "1").env("PROPTEST_RNG_SEED", seed.to_string()))
+            })
         }),
         Step::new("repeated tests with real servers", || {
             let (names, suites) = (Vec::new(), Vec::new());

@@ -12,37 +12,36 @@ use crate::run::{cargo, run};
 const BUCKET_SUITE: &str = "bucket";
 
 pub(crate) fn test(root: &Path) -> Result<()> {
-    build_and_run_doctests(root)?;
-    run(&mut all_suites(root)?)
+    all_suites(root)?.iter_mut().try_for_each(run)
 }
 
-/// Builds the examples and all suites. Also runs the doctests, which Cargo cannot select together
-/// with other targets.
-pub(crate) fn build_and_run_doctests(root: &Path) -> Result<()> {
-    run(cargo_test(root).args(["--no-run", "--quiet"]))?;
-    run(all_suites(root)?.args(["--no-run", "--quiet"]))?;
-    run(cargo_test(root).arg("--doc"))
+/// Returns the commands that together run every suite except `bucket`, each once.
+pub(crate) fn all_suites(root: &Path) -> Result<[Command; 3]> {
+    Ok([default_suites(root), long_suites(root)?, simulator_unit_tests(root)])
 }
 
-/// Returns one command for every suite except `bucket`. In CI, a second command would wait for
-/// the lock of the background's builds.
-pub(crate) fn all_suites(root: &Path) -> Result<Command> {
-    let mut command = cargo_test(root);
-    command.args(["--lib", "--bins"]);
+/// Returns the README's test command.
+pub(crate) fn default_suites(root: &Path) -> Command {
+    let mut command = cargo(root);
+    command.args(["test", "--workspace", "--locked"]);
+    command
+}
+
+pub(crate) fn long_suites(root: &Path) -> Result<Command> {
+    let mut command = default_suites(root);
     let metadata = MetadataCommand::new().current_dir(root).no_deps().exec()?;
     for target in metadata.packages.iter().flat_map(|package| &package.targets) {
-        if target.is_test() && target.name != BUCKET_SUITE {
+        if target.is_test() && !target.test && target.name != BUCKET_SUITE {
             command.arg(format!("--test={}", target.name));
-        } else if target.is_example() && target.test {
-            command.arg(format!("--example={}", target.name));
         }
     }
     Ok(command)
 }
 
-fn cargo_test(root: &Path) -> Command {
+/// These are not run by default, because they compile the simulator a second time.
+pub(crate) fn simulator_unit_tests(root: &Path) -> Command {
     let mut command = cargo(root);
-    command.args(["test", "--workspace", "--locked"]);
+    command.args(["test", "--package=kvraft-sim", "--lib", "--locked"]);
     command
 }
 
@@ -51,12 +50,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_and_long_suites_are_selected() {
-        let command = all_suites(&crate::run::workspace_root()).unwrap();
+    fn long_suites_are_those_that_cargo_omits() {
+        let command = long_suites(&crate::run::workspace_root()).unwrap();
         let has = |flag: &str| command.get_args().any(|argument| argument == flag);
-        for flag in ["--test=recipes", "--test=commands", "--test=sweeps", "--example=embed"] {
-            assert!(has(flag), "{flag}");
-        }
-        assert!(!has("--test=bucket"));
+        assert!(has("--test=commands") && has("--test=sweeps"));
+        assert!(!has("--test=recipes") && !has("--test=bucket"));
     }
 }

@@ -23,7 +23,7 @@ fn installation(program: &str) -> String {
     let conda = |package: &str| format!("install {package} from conda-forge");
     match program {
         "aarch64-linux-gnu-gcc" => debian("gcc-aarch64-linux-gnu"),
-        "actionlint" => conda("actionlint"),
+        "actionlint" | "coredns" => conda(program),
         "cargo-mutants" => "run `cargo install cargo-mutants`".to_owned(),
         "cargo-zigbuild" => "run `pip install cargo-zigbuild ziglang`".to_owned(),
         "docker" => debian("docker.io"),
@@ -34,8 +34,11 @@ fn installation(program: &str) -> String {
         "helm" => "install Helm 4 from https://helm.sh".to_owned(),
         "ip" => debian("iproute2"),
         "javac" => debian("default-jdk"),
-        "kube-apiserver" | "kube-controller-manager" => conda("kubernetes-server"),
+        "kube-apiserver" | "kube-controller-manager" | "kube-scheduler" => {
+            conda("kubernetes-server")
+        }
         "kubectl" => conda("kubernetes-client"),
+        "kubelet" => conda("kubernetes-node"),
         "minio" => conda("minio-server"),
         "mkfs.ext4" => debian("e2fsprogs"),
         "mvn" => debian("maven"),

@@ -35,6 +35,12 @@ pub(crate) struct VmOptions {
 
 pub(crate) fn check_vm(root: &Path, options: &VmOptions) -> Result<()> {
     need(&["dpkg-deb", "git", "mkfs.ext4", "objdump", "qemu-system-x86_64", "strip"])?;
+    if options.steps.iter().any(|step| step == "kubernetes") {
+        let control_plane = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
+        let others = ["coredns", "helm", "ip", "kubectl", "kubelet", "minio"];
+        need(&[&control_plane[..], &others].concat())?;
+        ensure!(is_root()?, "the step `kubernetes` needs root for its network");
+    }
     ensure!(std::env::consts::ARCH == "x86_64", "this check needs an x86-64 host");
     let folder = &target_folder(root)?.join("vm");
     build_guest(root, &folder.join("guest"))?;
@@ -111,7 +117,6 @@ fn qemu_command(step: &str) -> Command {
 
 /// Runs the step `kubernetes`, in which a script on the host starts and tests the guest.
 fn boot_as_node(root: &Path, folder: &Path, kvraft: &Path) -> Result<()> {
-    ensure!(is_root()?, "the guest's network needs root");
     let qemu = qemu_command("kubernetes");
     let mut script = Command::new("unshare");
     script.args(["--net", "--pid", "--mount-proc", "--kill-child"]);

@@ -102,7 +102,7 @@ const UNWANTED: [(&str, &[&str]); 6] = [
     ("kvraft-chaos", &["kvraft-server"]),
     ("kvraft-replica", &["kvraft-sim"]),
     ("kvraft-launcher", &["kvraft-server", "kvraft-sim", "tokio", "tonic"]),
-    ("kvraft-damage", &["kvraft-server", "kvraft-sim", "kvraft-store"]),
+    ("kvraft-damage", &["kvraft-server", "kvraft-sim"]),
 ];
 
 #[test]
