@@ -29,12 +29,15 @@ test("simulations are limited, and end with their tabs", async ({ start, page })
   });
   await page.goto(`${address}simulator.html#until=${3e9}`);
   await expect(page.locator("#fatal")).toContainText("8 simulations are already open");
+  // The reload must not restore the view of the empty run.
+  await expect(page).toHaveURL(/now=/);
   await other.close();
   await expect(async () => {
     await page.reload();
-    await page.waitForSelector("#fatal, #cluster .leader");
+    await page.waitForSelector("#fatal, #cluster .server");
     expect(await page.locator("#fatal").count()).toBe(0);
   }).toPass();
+  expect(await page.evaluate(async () => (await viewer).view.now)).toBe(3e9);
   await interrupt(server);
   await expect(page.locator("#live-says")).toHaveText("the program has ended");
 });

@@ -53,7 +53,8 @@ async function start(fragment) {
     until: parameters.get("until") ?? "",
   };
   const socket = new SimulatorSocket(link);
-  const run = new URLSearchParams(link);
+  // Until the first response, the viewer writes the view of an empty run to the address.
+  const run = new URLSearchParams({ ...link, loading: "" });
   Object.assign(globalThis, { liveSocket: socket, linkSuffix: () => `&${run}` });
   byId("live-bar").before(newRunForm(link));
   byId("live-now").textContent = "Loading the simulator…";
@@ -63,13 +64,14 @@ async function start(fragment) {
     if (typeof data !== "string") return;
     const { done, now } = JSON.parse(data);
     const hasNewFaults = run.get("faults") !== done.join("\n");
+    run.delete("loading");
     run.set("faults", done.join("\n"));
     run.set("until", now);
     // The viewer itself updates the address only when the view rests.
     if (hasNewFaults) (await viewer).writeLink();
   });
   await import("viewer/main.js");
-  (await viewer).restore(read(fragment));
+  (await viewer).restore(read(parameters.has("loading") ? "" : fragment));
 }
 
 addNavigation();
