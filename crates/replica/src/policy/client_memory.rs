@@ -159,13 +159,15 @@ impl<T> ClientMemory<T> {
         let mut pools = Vec::new();
         for pool in Pool::ALL {
             let (size_bytes, queue_bytes) = match pool {
-                // One client may fill half of a queue, and a waiting request holds some data.
+                // A waiting request holds some data.
                 Pool::Requests => (waiting_size_bytes, waiting_size_bytes.saturating_mul(2)),
                 Pool::Results | Pool::Selections => (unread_size_bytes / 2, waiting_size_bytes),
                 Pool::Responses => (unread_size_bytes, waiting_size_bytes),
             };
-            pools.push(FairPool::new(size_bytes, queue_bytes));
-            pools.push(FairPool::new(0, queue_bytes));
+            // A whole burst of writes often arrives on one connection.
+            let queue_ratio = if pool == Pool::Requests { 7 } else { 1 };
+            pools.push(FairPool::new(size_bytes, queue_bytes, queue_ratio));
+            pools.push(FairPool::new(0, queue_bytes, 1));
         }
         Self { pools, progress: BTreeMap::new() }
     }

@@ -37,6 +37,8 @@ pub(super) struct FairPool<T> {
     held_bytes: usize,
     waiting_bytes: usize,
     waiting_bytes_max: usize,
+    /// A client may take this many times as much of the queue as stays free.
+    queue_ratio: usize,
     /// The clients that hold memory or wait for it.
     clients: BTreeMap<u64, Client<T>>,
     order: BTreeSet<Rank>,
@@ -44,12 +46,13 @@ pub(super) struct FairPool<T> {
 }
 
 impl<T> FairPool<T> {
-    pub(super) fn new(size_bytes: usize, waiting_bytes_max: usize) -> Self {
+    pub(super) fn new(size_bytes: usize, waiting_bytes_max: usize, queue_ratio: usize) -> Self {
         Self {
             size_bytes,
             held_bytes: 0,
             waiting_bytes: 0,
             waiting_bytes_max,
+            queue_ratio,
             clients: BTreeMap::new(),
             order: BTreeSet::new(),
             number_last: 0,
@@ -94,10 +97,10 @@ impl<T> FairPool<T> {
         own_bytes == 0 || own_bytes + size_bytes <= left_bytes
     }
 
-    /// Whether this client's callers already take as much of the queue as is left of it.
+    /// Whether this client's callers already take their share of the queue.
     pub(super) fn is_queue_full(&self, id: u64) -> bool {
         let own_bytes = self.clients.get(&id).map_or(0, |client| client.waiting_bytes);
-        own_bytes + self.waiting_bytes >= self.waiting_bytes_max
+        own_bytes / self.queue_ratio + self.waiting_bytes >= self.waiting_bytes_max
     }
 
     /// Whether this client holds memory while another one waits.

@@ -108,3 +108,17 @@ fn random_demands_stay_within_the_pool_and_are_all_served() {
         assert_eq!(memory.used_bytes(Pool::Responses), 0, "seed {seed}");
     }
 }
+
+#[test]
+fn one_connection_queues_a_burst_of_requests_and_leaves_room_for_another() {
+    // The sizes under a limit of 512 MiB, in which etcd serves these 64 MB.
+    let mut memory = ClientMemory::new(32 << 20, 64 << 20);
+    let mut is_accepted = |client| {
+        let demand =
+            Demand { client, pool: Pool::Requests, size_bytes: 100_000, waiting_bytes: 104_096 };
+        !matches!(memory.reserve(demand, || ()), Reserved::Rejected)
+    };
+    assert!((0..640).all(|_| is_accepted(1)));
+    assert!((0..640).any(|_| !is_accepted(1)));
+    assert!((0..128).all(|_| is_accepted(2)));
+}

@@ -43,7 +43,7 @@ pub const CLIENT_STREAMS_MAX: u32 = 65_536;
 /// Maximum metadata size per request. Tokens can be long.
 const METADATA_SIZE_BYTES_MAX: u32 = 1 << 20;
 
-/// The flow control window of the connection, beyond the requests that wait for memory. It exceeds
+/// The least flow control window of the connection, beyond `waiting-size`. It exceeds
 /// the stream window, so that an unread stream does not block the others.
 const CONNECTION_WINDOW_SIZE_BYTES: usize = 16 << 20;
 
@@ -141,7 +141,10 @@ fn settings(limits: RequestLimits, memory: &RequestMemory) -> Builder {
     let window = |size_bytes: usize| i32::try_from(size_bytes).unwrap_or(i32::MAX).unsigned_abs();
     // With enough memory, a distant client sends any request in one round trip.
     let stream_bytes = limits.entry_size_bytes_max().min(memory.stream_window_bytes);
-    let connection_bytes = CONNECTION_WINDOW_SIZE_BYTES + memory.waiting_size_bytes;
+    // Queued requests must not use up the window, or those that have memory could not finish.
+    let queue_bytes = memory.waiting_size_bytes.saturating_mul(2).saturating_add(stream_bytes);
+    let connection_bytes =
+        queue_bytes.max(CONNECTION_WINDOW_SIZE_BYTES + memory.waiting_size_bytes);
     let mut settings = Builder::new();
     settings
         .initial_window_size(window(stream_bytes))
