@@ -36,6 +36,9 @@ pub const SELF_STALL_TICK_COUNT: u32 = 60;
 /// The traffic that counts as progress. Pings and keep-alives amount to less.
 pub const PROGRESS_BYTES: u64 = 16 << 10;
 
+/// The typical memory of a connection with its streams.
+pub const CONNECTION_SIZE_BYTES: usize = 48 << 10;
+
 /// A use of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pool {
@@ -260,6 +263,15 @@ impl<T> ClientMemory<T> {
     #[must_use]
     pub fn waiting_count(&self) -> usize {
         self.pools.iter().map(FairPool::waiting_count).sum()
+    }
+
+    /// Shortens the queue of requests by the memory that connections take beyond a fifth of the
+    /// memory limit. The other shares leave no more for them.
+    pub fn set_connection_count(&mut self, count: usize, limit_bytes: u64) {
+        let allowed_bytes = usize::try_from(limit_bytes / 5).unwrap_or(usize::MAX);
+        let used_bytes = count.saturating_mul(CONNECTION_SIZE_BYTES);
+        let [ordinary, _] = Pool::Requests.indexes();
+        self.pools[ordinary].withhold_from_queue(used_bytes.saturating_sub(allowed_bytes));
     }
 
     /// Enlarges [`Pool::Requests`], after the limits on a request have risen.

@@ -9,7 +9,10 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use kvraft_replica::policy::{PermissionGate, client_memory::Pool};
+use kvraft_replica::policy::{
+    PermissionGate,
+    client_memory::{CONNECTION_SIZE_BYTES, Pool},
+};
 use kvraft_tls::Acceptor;
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
@@ -158,8 +161,7 @@ impl Ports {
 
 /// Runs the monitors of memory and of stalled clients until the server stops.
 async fn monitor_memory(service: services::Service, connections: ConnectionPermits) {
-    /// The typical memory of a connection with its streams.
-    const CONNECTION_SIZE_BYTES: usize = 48 << 10;
+    let limit_bytes = service.0.edge.memory.budget.limit_bytes();
     let (stopping, memory) = (service.0.stopping.clone(), Arc::clone(&service.0.edge.memory));
     let clients = Arc::clone(&service.0.driver.request_memory().clients);
     let measure = move || {
@@ -178,7 +180,7 @@ async fn monitor_memory(service: services::Service, connections: ConnectionPermi
     if let Err(error) = thread.spawn(move || memory.run(&stopped, measure)) {
         tracing::warn!(%error, "cannot start the memory monitor; running without it");
     }
-    stopping.run_until_cancelled(clients.monitor()).await;
+    stopping.run_until_cancelled(clients.monitor(limit_bytes)).await;
 }
 
 /// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a

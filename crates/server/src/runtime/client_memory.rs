@@ -68,10 +68,12 @@ impl ClientPools {
         pools.iter().map(|pool| memory.used_bytes(*pool)).sum()
     }
 
-    /// Looks for stalled clients. Never returns.
-    pub(crate) async fn monitor(self: Arc<Self>) {
+    /// Counts the connections, and looks for stalled clients. Never returns.
+    pub(crate) async fn monitor(self: Arc<Self>, limit_bytes: u64) {
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
+            let count = self.accounts.lock().len();
+            self.pools.lock().set_connection_count(count, limit_bytes);
             self.tick();
         }
     }

@@ -37,6 +37,8 @@ pub(super) struct FairPool<T> {
     held_bytes: usize,
     waiting_bytes: usize,
     waiting_bytes_max: usize,
+    /// The part of `waiting_bytes_max` that is unavailable for now.
+    withheld_bytes: usize,
     /// A client may take this many times as much of the queue as stays free.
     queue_ratio: usize,
     /// The clients that hold memory or wait for it.
@@ -52,11 +54,17 @@ impl<T> FairPool<T> {
             held_bytes: 0,
             waiting_bytes: 0,
             waiting_bytes_max,
+            withheld_bytes: 0,
             queue_ratio,
             clients: BTreeMap::new(),
             order: BTreeSet::new(),
             number_last: 0,
         }
+    }
+
+    /// A quarter of the queue always stays available, so that the pool is kept busy.
+    pub(super) fn withhold_from_queue(&mut self, size_bytes: usize) {
+        self.withheld_bytes = size_bytes.min(self.waiting_bytes_max / 4 * 3);
     }
 
     pub(super) fn grow(&mut self, size_bytes: usize) {
@@ -100,7 +108,8 @@ impl<T> FairPool<T> {
     /// Whether this client's callers already take their share of the queue.
     pub(super) fn is_queue_full(&self, id: u64) -> bool {
         let own_bytes = self.clients.get(&id).map_or(0, |client| client.waiting_bytes);
-        own_bytes / self.queue_ratio + self.waiting_bytes >= self.waiting_bytes_max
+        let queue_bytes = self.waiting_bytes_max - self.withheld_bytes;
+        own_bytes / self.queue_ratio + self.waiting_bytes >= queue_bytes
     }
 
     /// Whether this client holds memory while another one waits.

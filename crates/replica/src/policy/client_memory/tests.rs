@@ -122,3 +122,25 @@ fn one_connection_queues_a_burst_of_requests_and_leaves_room_for_another() {
     assert!((0..640).any(|_| !is_accepted(1)));
     assert!((0..128).all(|_| is_accepted(2)));
 }
+
+#[test]
+fn request_queue_shrinks_while_connections_take_much_of_the_limit() {
+    let queued_mib = |connection_count, limit_bytes| {
+        let mut memory = ClientMemory::new(12 << 20, 16 << 20);
+        memory.set_connection_count(usize::MAX, limit_bytes);
+        memory.set_connection_count(connection_count, limit_bytes);
+        for client in 0..100 {
+            let demand = Demand {
+                client,
+                pool: Pool::Requests,
+                size_bytes: 1 << 20,
+                waiting_bytes: 1 << 20,
+            };
+            memory.reserve(demand, || ());
+        }
+        memory.waiting_count()
+    };
+    assert_eq!(queued_mib(500, 128 << 20), 24);
+    assert_eq!(queued_mib(1_000, 128 << 20), 6);
+    assert_eq!(queued_mib(1_000, 1 << 30), 24);
+}
