@@ -3887,7 +3887,7 @@ pub struct AuthUserAddRequest {
     pub password: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub options: ::core::option::Option<super::authpb::UserAddOptions>,
-    /// For servers among themselves: what a client says here is ignored.
+    /// Used only between servers. A value from a client is ignored.
     #[prost(string, tag = "4")]
     pub hashed_password: ::prost::alloc::string::String,
 }

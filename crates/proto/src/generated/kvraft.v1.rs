@@ -206,7 +206,7 @@ pub mod activity_client {
             req.extensions_mut().insert(GrpcMethod::new("kvraft.v1.Activity", "Top"));
             self.inner.unary(req, path, codec).await
         }
-        /// Who has changed keys last, the newest first. Older changes are forgotten.
+        /// Recent changes of keys and their clients, newest first. Older ones are dropped.
         pub async fn changes(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangesRequest>,
@@ -274,7 +274,7 @@ pub mod activity_server {
         ) -> std::result::Result<tonic::Response<super::TopResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Not yet implemented"))
         }
-        /// Who has changed keys last, the newest first. Older changes are forgotten.
+        /// Recent changes of keys and their clients, newest first. Older ones are dropped.
         async fn changes(
             &self,
             request: tonic::Request<super::ChangesRequest>,

@@ -15,7 +15,7 @@ pub struct CampaignResponse {
     #[prost(message, optional, tag = "2")]
     pub leader: ::core::option::Option<LeaderKey>,
 }
-/// Who leads, as the winner of a campaign shows it.
+/// The proof of leadership that the winner of a campaign receives.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaderKey {
     #[prost(bytes = "bytes", tag = "1")]
