@@ -62,4 +62,4 @@ pub use run::{Ending, Live, PlanRun, Report, Scenario, record_scenario, run_plan
 pub use search::{Trial, first_difference, run, run_bounded, sweep};
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
 pub use trace::{Trace, TraceHash, TraceLine, digest};
-pub use types::{Check, Choices, ClusterConfig, Sometimes, Violation};
+pub use types::{Check, Choices, ClusterConfig, Rule, Sometimes, Violation};

@@ -17,4 +17,5 @@ pub(crate) use counts::Counts;
 pub(crate) use draft::{ClientMix, Draft};
 pub(crate) use sizes::Sizes;
 pub use sometimes::Sometimes;
-pub use violation::{Check, Violation};
+pub(crate) use violation::Property;
+pub use violation::{Check, Rule, Violation};

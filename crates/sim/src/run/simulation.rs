@@ -119,18 +119,22 @@ impl Simulation {
         }
         let otherwise =
             if world.stage == Stage::Quorum { Check::Progress } else { Check::Convergence };
-        let of_check = world
-            .observers()
-            .find_map(|it| it.awaits(world))
-            .map(|(check, text)| (check, text, None));
-        let of_actor =
-            || world.actors().find_map(|it| Some((otherwise, it.awaits(world)?, Some(it))));
-        let Some((check, text, actor)) = of_check.or_else(of_actor) else { return Ok(true) };
+        let of_check =
+            world.observers().find_map(|it| Some((it.awaits(world)?, it.awaited_rule(), None)));
+        let of_actor = || {
+            world
+                .actors()
+                .find_map(|it| Some(((otherwise, it.awaits(world)?), it.awaited_rule(), Some(it))))
+        };
+        let Some(((check, text), rule, actor)) = of_check.or_else(of_actor) else {
+            return Ok(true);
+        };
         // The data may have grown since the stage began.
         if passed <= self.limit || passed <= self.time_limit() {
             return Ok(false);
         }
         let (state, work) = (world.describe(), actor.map(Actor::describe).unwrap_or_default());
+        let text = rule.map_or_else(|| text.to_owned(), |rule| rule.label(text));
         let detail = format!("{text} within {passed:.1?}: {state} {work}");
         self.world.record_step();
         Err(Violation::new(check, detail.trim_end()))

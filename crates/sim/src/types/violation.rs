@@ -1,4 +1,4 @@
-//! The simulator's checks and their violations.
+//! The simulator's checks and rules, and their violations.
 
 use std::{fmt, str::FromStr};
 
@@ -162,6 +162,99 @@ impl fmt::Display for Check {
     }
 }
 
+/// A rule that is narrower than any [`Check`], such as `idle-cluster-rests`. Names are stable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Rule {
+    name: &'static str,
+    check: Check,
+}
+
+macro_rules! rules {
+    ($($rule:ident: $name:literal, $check:ident;)*) => {
+        impl Rule {
+            $(pub(crate) const $rule: Self = Self { name: $name, check: Check::$check };)*
+
+            /// Every rule.
+            pub const ALL: &[Self] = &[$(Self::$rule,)*];
+        }
+    };
+}
+
+rules! {
+    ACKNOWLEDGEMENTS_ARE_EXACT: "acknowledgements-are-exact", LogsKeepSyncing;
+    COPY_NEVER_DISPLACES_ITS_ORIGINAL: "copy-never-displaces-its-original", LostDiskIsSilent;
+    COUNTERS_MATCH_A_RECOUNT: "counters-match-a-recount", NothingLeaks;
+    DECISIONS_FOLLOW_THEIR_RULES: "decisions-follow-their-rules", ChangeIsAskedFor;
+    DEGRADATION_HAS_A_CAUSE: "degradation-has-a-cause", Progress;
+    DELIVERY_IS_FAITHFUL: "delivery-is-faithful", Linearizable;
+    DISCARD_NEEDS_A_QUORUM: "discard-needs-a-quorum", Recovery;
+    FAILURE_HAS_A_CAUSE: "failure-has-a-cause", Progress;
+    FLIGHT_RECORDING_REPLAYS: "flight-recording-replays", StateIsReplayed;
+    IDLE_CLUSTER_RESTS: "idle-cluster-rests", NothingLeaks;
+    LAST_COPY_IS_KEPT: "last-copy-is-kept", Recovery;
+    LOCKS_ARE_EXCLUSIVE: "locks-are-exclusive", Linearizable;
+    MEMORY_IS_SHARED: "memory-is-shared", Progress;
+    READ_LEASE_IS_EXCLUSIVE: "read-lease-is-exclusive", Linearizable;
+    REQUESTS_WAIT_FOR_NO_TIMER: "requests-wait-for-no-timer", Convergence;
+    RESERVE_IS_MAINTAINED: "reserve-is-maintained", RoomIsUsed;
+    RESPONSES_MATCH_THE_MODEL: "responses-match-the-model", Linearizable;
+    ROOT_PASSWORD_APPLIES_ONCE: "root-password-applies-once", RightsHold;
+    SALVAGE_KEEPS_INTACT_DATA: "salvage-keeps-intact-data", BackupIsWhole;
+    SENDING_IS_BOUNDED: "sending-is-bounded", QueuesAreBounded;
+    SPACE_FOLLOWS_LIVE_DATA: "space-follows-live-data", NothingLeaks;
+    STARTS_ARE_SAFE: "starts-are-safe", RejoinIsSafe;
+    STORAGE_HANDLES_RARE_EVENTS: "storage-handles-rare-events", Recovery;
+    TOKENS_FOLLOW_THE_LOG: "tokens-follow-the-log", RightsHold;
+    UNKNOWN_PERMISSIONS_DENY: "unknown-permissions-deny", RightsHold;
+    WORK_FOLLOWS_LIVE_DATA: "work-follows-live-data", NothingLeaks;
+}
+
+impl Rule {
+    /// The check under which the rule is usually reported. [`Violation::check`] may be a closer
+    /// one, such as `rights-hold` for a wrongly denied request.
+    #[must_use]
+    pub fn check(self) -> Check {
+        self.check
+    }
+
+    /// Builds the message from which [`Violation::rule`] reads this rule.
+    pub(crate) fn label(self, detail: &str) -> String {
+        format!("{self}: {detail}")
+    }
+}
+
+impl FromStr for Rule {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = Self::ALL.iter().find(|rule| rule.name == text);
+        found.copied().ok_or_else(|| format!("no such rule: {text}"))
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+/// A check or a rule.
+pub(crate) trait Property {
+    fn violation(self, detail: String) -> Violation;
+}
+
+impl Property for Check {
+    fn violation(self, detail: String) -> Violation {
+        Violation::new(self, detail)
+    }
+}
+
+impl Property for Rule {
+    fn violation(self, detail: String) -> Violation {
+        Violation::new(self.check, self.label(&detail))
+    }
+}
+
 /// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
@@ -177,6 +270,12 @@ impl Violation {
     pub fn new(check: Check, detail: impl Into<String>) -> Self {
         Self { check, detail: detail.into() }
     }
+
+    /// The narrower rule that was violated, if any. Its name starts [`Self::detail`].
+    #[must_use]
+    pub fn rule(&self) -> Option<Rule> {
+        self.detail.split_once(": ")?.0.parse().ok()
+    }
 }
 
 impl fmt::Display for Violation {
@@ -187,19 +286,24 @@ impl fmt::Display for Violation {
 
 #[cfg(test)]
 mod tests {
-    use super::Check;
+    use super::*;
 
     #[test]
-    fn viewer_and_documents_name_each_check() {
+    fn violation_identifies_its_rule() {
+        for rule in Rule::ALL {
+            assert_eq!(rule.violation("server 1: wrong".to_owned()).rule(), Some(*rule));
+        }
+        assert_eq!(Violation::new(Check::Progress, "server 1: wrong").rule(), None);
+    }
+
+    #[test]
+    fn viewer_and_documents_name_each_check_and_rule() {
         let rules = include_str!("../../../../viewer/rules.js");
         let page = include_str!("../../../../docs/guides/simulation.md");
-        for check in Check::ALL {
-            let rule = format!("\n  \"{check}\": \"");
-            assert!(rules.contains(&rule), "viewer/rules.js lacks {check}");
-            assert!(
-                page.contains(&format!("`{check}`")),
-                "docs/guides/simulation.md lacks {check}"
-            );
+        let checks = Check::ALL.iter().map(|check| check.name());
+        for name in checks.chain(Rule::ALL.iter().map(|rule| rule.name)) {
+            assert!(rules.contains(&format!("\n  \"{name}\": \"")), "rules.js lacks {name}");
+            assert!(page.contains(&format!("`{name}`")), "simulation.md lacks {name}");
         }
     }
 }

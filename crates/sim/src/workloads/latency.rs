@@ -14,7 +14,7 @@ use kvraft_replica::Outcome;
 use super::endpoints;
 use crate::{
     plan::Words,
-    types::{ClusterConfig, broadcast_time},
+    types::{ClusterConfig, Rule, broadcast_time},
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
 };
 
@@ -66,8 +66,12 @@ impl Actor for Latency {
         }
     }
 
+    fn awaited_rule(&self) -> Option<Rule> {
+        Some(Rule::REQUESTS_WAIT_FOR_NO_TIMER)
+    }
+
     fn awaits(&self, _: &World) -> Option<&'static str> {
-        (self.left > 0).then_some("requests-wait-for-no-timer: latency does not settle")
+        (self.left > 0).then_some("latency does not settle")
     }
 
     fn time_needed(&self, world: &World) -> Duration {

@@ -14,7 +14,10 @@ use kvraft_base::{Index, MemberId, Prng};
 use kvraft_kv::WatchResponse;
 
 use super::{Stage, Task, World};
-use crate::{plan::Fault, types::Draft};
+use crate::{
+    plan::Fault,
+    types::{Draft, Rule},
+};
 
 /// A workload or a fault.
 pub(crate) trait Actor: Any + Send {
@@ -23,6 +26,11 @@ pub(crate) trait Actor: Any + Send {
     /// Returns `Some` while the current stage must wait for this actor. The text is the violation
     /// reported at the time limit, such as "a client is not served".
     fn awaits(&self, _world: &World) -> Option<&'static str> {
+        None
+    }
+
+    /// The rule that is violated if [`Self::awaits`] reaches the time limit.
+    fn awaited_rule(&self) -> Option<Rule> {
         None
     }
 

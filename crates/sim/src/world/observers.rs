@@ -20,7 +20,7 @@ use super::{
     Stage, World, edge::scheduling::SchedulerEvent, evidence::ledger::Turn,
     host::server::RecoveredState,
 };
-use crate::types::{Check, Counts, Sometimes, Violation};
+use crate::types::{Check, Counts, Property, Rule, Sometimes, Violation};
 
 /// A check.
 pub(crate) trait Observer: Any + Send {
@@ -30,6 +30,11 @@ pub(crate) trait Observer: Any + Send {
     /// Returns `Some` while the current stage must continue: the check that fails at the time
     /// limit, and its message, such as "no member leads".
     fn awaits(&self, _world: &World) -> Option<(Check, &'static str)> {
+        None
+    }
+
+    /// The rule that is violated if [`Self::awaits`] reaches the time limit.
+    fn awaited_rule(&self) -> Option<Rule> {
         None
     }
 
@@ -150,13 +155,8 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    pub(crate) fn fail(&mut self, check: Check, detail: String) {
-        self.record(Err(Violation::new(check, detail)));
-    }
-
-    /// Fails a check that [`Check`] lacks. It is reported as the `nearest` one, with its own name.
-    pub(crate) fn fail_named(&mut self, nearest: Check, name: &str, detail: &str) {
-        self.fail(nearest, format!("{name}: {detail}"));
+    pub(crate) fn fail(&mut self, property: impl Property, detail: impl Into<String>) {
+        self.violation.get_or_insert_with(|| property.violation(detail.into()));
     }
 
     /// Fails a check, and blames these operations of the history.

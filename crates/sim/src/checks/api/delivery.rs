@@ -18,11 +18,9 @@ use kvraft_replica::{LaneId, LaneOutput, NodeIn, Outcome, Reply};
 
 use crate::{
     checks::storage::contents::contrast,
-    types::Check,
+    types::{Check, Rule},
     world::{DefragmentRequested, Findings, Notice, Observer, PairsReport, Stage, World},
 };
-
-const NAME: &str = "delivery-is-faithful";
 
 const MERGED: &str = "watch responses merged";
 const STREAMED: &str = "range streamed";
@@ -90,7 +88,7 @@ impl Delivery {
         if let Some(flushed) = notice.report::<WatchFlushed>() {
             out.counts.add_if(MERGED, flushed.sent.len() < flushed.queued.len());
             if let Err(detail) = flushed.check() {
-                out.fail_named(Check::WatchIsComplete, NAME, &detail);
+                out.fail(Check::WatchIsComplete, Rule::DELIVERY_IS_FAITHFUL.label(&detail));
             }
         } else if let Some(DefragmentRequested(id)) = notice.report() {
             self.defragmenting.insert(*id);
@@ -98,10 +96,10 @@ impl Delivery {
             let expected = world.ledger.model.range(request, found.revision);
             if !out.counts.add_if(STREAMED, *found == expected) {
                 let detail = format!("a stream answers {request:?} {}", contrast(found, &expected));
-                out.fail_named(Check::Linearizable, NAME, &detail);
+                out.fail(Rule::DELIVERY_IS_FAITHFUL, detail);
             }
         } else if let Some(Err(detail)) = notice.report().map(|it| self.check_pairs(world, it)) {
-            out.fail_named(Check::Linearizable, NAME, &detail);
+            out.fail(Rule::DELIVERY_IS_FAITHFUL, detail);
         }
     }
 

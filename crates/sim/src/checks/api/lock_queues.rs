@@ -16,7 +16,7 @@ use kvraft_kv::{KeyValue, Request, Response};
 
 use crate::{
     model::Model,
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -90,7 +90,7 @@ impl Observer for LockQueues {
         let stolen =
             stolen.map(|it| format!("the key of revision {it} is deleted while it is held"));
         if let Some(detail) = problem.or(stolen) {
-            out.fail_named(Check::Linearizable, "locks-are-exclusive", &detail);
+            out.fail(Rule::LOCKS_ARE_EXCLUSIVE, detail);
         }
     }
 }

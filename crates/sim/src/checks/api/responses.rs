@@ -21,11 +21,9 @@ use crate::{
     checks::{liveness::progress::round_time, storage::contents::contrast},
     model::{Effect, WriteResult},
     trace::brief,
-    types::Check,
+    types::{Check, Rule},
     world::{DEFERRED, Findings, Notice, Observer, Stage, World},
 };
-
-const NAME: &str = "responses-match-the-model";
 
 const CHECKED: &str = "response compared with the model";
 const NESTED: &str = "nested transaction executed";
@@ -193,7 +191,7 @@ impl Responses {
             out.sometimes.denied += u64::from(is_denial(error));
         }
         let Err((check, detail)) = checked else { return };
-        let detail = format!("{NAME}: server {id} {detail}");
+        let detail = Rule::RESPONSES_MATCH_THE_MODEL.label(&format!("server {id} {detail}"));
         match (check, received.operation, &reply.outcome) {
             (Check::Linearizable, Some(name), Outcome::Answered(_)) => {
                 self.wrong_read

@@ -16,7 +16,7 @@ use kvraft_kv::{
 use crate::{
     checks::storage::contents::contrast,
     model::{Model, is_watched, is_within},
-    types::Check,
+    types::{Check, Rule},
     world::{Cause, Findings, Notice, Observer, Stage, World},
 };
 
@@ -71,7 +71,7 @@ impl Observer for Watches {
                     && !self.0.entry(stream).or_default().may_be_evicted(world, id, cause) =>
             {
                 let detail = format!("server {id} ends stream {stream} as {cause:?}");
-                out.fail_named(Check::WatchIsComplete, "failure-has-a-cause", &detail);
+                out.fail(Check::WatchIsComplete, Rule::FAILURE_HAS_A_CAUSE.label(&detail));
             }
             // A server that is made to diverge sends wrong events.
             Notice::WatchOutput(stream, response) if world.stage < Stage::Divergence => {

@@ -4,7 +4,7 @@ use kvraft_base::{EntryKind, Index, MemberId, Members};
 
 use crate::{
     model::State,
-    types::Check,
+    types::Rule,
     world::{Findings, Lifecycle, Notice, Observer, World},
 };
 
@@ -38,7 +38,7 @@ impl Observer for KnownPermissions {
             return;
         };
         let detail = format!("server {id} uses the permissions at index {applied}, but {problem}");
-        out.fail_named(Check::RightsHold, "unknown-permissions-deny", &detail);
+        out.fail(Rule::UNKNOWN_PERMISSIONS_DENY, detail);
     }
 }
 

@@ -4,7 +4,7 @@ use kvraft_base::{Index, MemberId};
 
 use crate::{
     model::State,
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -45,6 +45,6 @@ impl Observer for RootSetups {
             }
             _ => return,
         };
-        out.fail_named(Check::RightsHold, "root-password-applies-once", &detail);
+        out.fail(Rule::ROOT_PASSWORD_APPLIES_ONCE, detail);
     }
 }

@@ -14,7 +14,7 @@ use kvraft_kv::{AuthRequest, Request};
 use kvraft_replica::Now;
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -82,7 +82,7 @@ impl Observer for Tokens {
             (_, Some(report)) => {
                 if let Some(problem) = self.objection(world, report, out) {
                     let detail = format!("{problem}: {report:?}");
-                    out.fail_named(Check::RightsHold, "tokens-follow-the-log", &detail);
+                    out.fail(Rule::TOKENS_FOLLOW_THE_LOG, detail);
                 }
             }
             _ => {}

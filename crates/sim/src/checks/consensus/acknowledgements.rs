@@ -11,7 +11,7 @@ use kvraft_raft::{AppendOutcome, Body, Message, RoleName};
 use kvraft_replica::{LaneId, LaneOutput, NodeIn, SEQ_HELD, TableIn};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Turn, World},
 };
 
@@ -32,7 +32,7 @@ pub(crate) struct Acknowledgements(BTreeMap<MemberId, Process>);
 impl Observer for Acknowledgements {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let mut fail = |detail: String| {
-            out.fail_named(Check::LogsKeepSyncing, "acknowledgements-are-exact", &detail);
+            out.fail(Rule::ACKNOWLEDGEMENTS_ARE_EXACT, detail);
         };
         match *notice {
             Notice::Turn(turn) => {

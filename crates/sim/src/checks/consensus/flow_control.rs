@@ -5,7 +5,7 @@ use kvraft_raft::{Body, Message};
 use kvraft_replica::{LaneId, LaneOutput, NodeIn, TableIn};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -51,7 +51,7 @@ impl Observer for FlowControl {
         };
         if count > most {
             let detail = format!("server {id} sends {count} {what}; the limit is {most}");
-            out.fail_named(Check::QueuesAreBounded, "sending-is-bounded", &detail);
+            out.fail(Rule::SENDING_IS_BOUNDED, detail);
         }
     }
 }

@@ -12,7 +12,7 @@ use kvraft_base::{Index, MemberId};
 
 use crate::{
     clock::RATE_PPM,
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -35,7 +35,7 @@ impl Observer for ReadLeases {
                 self.overlap = find_overlap(world, &self.offsets, index)
             }
             (Notice::Stage(Stage::Verdict), Some(detail)) => {
-                out.fail_named(Check::Linearizable, "read-lease-is-exclusive", detail);
+                out.fail(Rule::READ_LEASE_IS_EXCLUSIVE, detail);
             }
             _ => {}
         }

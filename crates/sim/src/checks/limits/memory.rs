@@ -17,7 +17,7 @@ use kvraft_replica::policy::{
 };
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{
         EVENTS_DEFERRED, Findings, MemoryEvent, MemoryReport, Notice, Observer,
         RESPONSE_POOL_BYTES, TICK, World, connection_of,
@@ -66,7 +66,7 @@ impl Observer for MemoryShares {
             let all = self.0.entry(*id).or_default();
             if let Some(fault) = on_event(all, world.now, event, out) {
                 let detail = format!("server {id} {fault}: {event:?} with {all:?}");
-                out.fail_named(Check::Progress, "memory-is-shared", &detail);
+                out.fail(Rule::MEMORY_IS_SHARED, detail);
             }
         }
     }

@@ -7,7 +7,7 @@ use kvraft_base::MemberId;
 use kvraft_replica::{JournalIn, LaneId, LaneOutput, NodeIn};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -29,7 +29,7 @@ impl Observer for Reserves {
             Notice::Stepped { id, lane: LaneId::Journal, outputs } => {
                 if let Some(problem) = self.find_problem(world, id, outputs) {
                     let detail = format!("server {id} {problem}");
-                    out.fail_named(Check::RoomIsUsed, "reserve-is-maintained", &detail);
+                    out.fail(Rule::RESERVE_IS_MAINTAINED, detail);
                 }
             }
             Notice::Ended(id) => _ = self.0.remove(&id),

@@ -10,7 +10,7 @@ use kvraft_kv::{Query, RangeRequest, ReadCursor, Stats, WorkBudget};
 use super::space::table_size_bytes_max;
 use crate::{
     checks::storage::states::States,
-    types::Check,
+    types::{Check, Rule},
     world::{
         Findings, Notice, Observer, Server, Stage, World, as_server, files_size_bytes,
         record_segments,
@@ -68,7 +68,7 @@ impl Observer for Resources {
                         "server {id} visits compacted keys to read from {:?}",
                         reclaimed.key
                     );
-                    out.fail_named(Check::NothingLeaks, "work-follows-live-data", &detail);
+                    out.fail(Rule::WORK_FOLLOWS_LIVE_DATA, detail);
                 }
             }
         }
@@ -79,6 +79,10 @@ impl Observer for Resources {
         let is_pinned = world.stage == Stage::Cleanup
             && world.servers.running().any(|(_, lanes)| lanes.node.is_sending_snapshots());
         if is_pinned { TRANSFER_TIMEOUT } else { Duration::ZERO }
+    }
+
+    fn awaited_rule(&self) -> Option<Rule> {
+        Some(Rule::SPACE_FOLLOWS_LIVE_DATA)
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
@@ -106,16 +110,16 @@ fn find_waste(
         None => files_size_bytes(disk, &record_segments(disk)),
     };
     if lanes.table.space().in_use_bytes > live_bytes {
-        Some("space-follows-live-data: a table keeps the space of deleted and compacted keys")
+        Some("a table keeps the space of deleted and compacted keys")
     } else if disk.peek_used_bytes("table")?
         > dead_bytes.saturating_add(EMPTY_FILE_BYTES + 2 * live_bytes)
     {
-        Some("space-follows-live-data: a table's file does not shrink")
+        Some("a table's file does not shrink")
     } else if records_bytes() > dead_records_bytes + 2 * live_bytes {
-        Some("space-follows-live-data: record segments are not cleaned")
+        Some("record segments are not cleaned")
     } else if !kv.is_index_on_disk() && kv.stats().change_count > 2 * live_stats(world).change_count
     {
-        Some("space-follows-live-data: an index keeps compacted changes in memory")
+        Some("an index keeps compacted changes in memory")
     } else {
         None
     }

@@ -11,7 +11,7 @@ use kvraft_replica::{LaneId, LaneOutput, NodeIn};
 use kvraft_store::LAGGING_RETENTION_FACTOR;
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, World, segments},
 };
 
@@ -87,7 +87,7 @@ impl Journal {
                 segments(&world.servers[&id].disk).first().filter(|it| **it < oldest)
         {
             let detail = format!("server {id} keeps {kept}, but needs nothing before {oldest}");
-            out.fail_named(Check::NothingLeaks, "space-follows-live-data", &detail);
+            out.fail(Rule::SPACE_FOLLOWS_LIVE_DATA, detail);
         }
     }
 }

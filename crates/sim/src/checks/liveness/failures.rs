@@ -20,7 +20,7 @@ use super::health::may_stall;
 use crate::{
     checks::exemptions,
     trace::brief,
-    types::{Check, WAITING_COUNT_MAX},
+    types::{Rule, WAITING_COUNT_MAX},
     world::{Cause, Findings, Notice, Observer, SchedulerEvent, Stage, TICK, World},
 };
 
@@ -267,6 +267,6 @@ impl Pending {
     fn fail(&self, world: &World, id: MemberId, what: &str, out: &mut Findings) {
         let (request, causes) = (brief(&self.request), world.describe_causes(id));
         let detail = format!("server {id} {what} {request}; {causes}; {}", world.describe());
-        out.fail_named(Check::Progress, "failure-has-a-cause", &detail);
+        out.fail(Rule::FAILURE_HAS_A_CAUSE, detail);
     }
 }

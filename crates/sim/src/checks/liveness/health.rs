@@ -7,7 +7,7 @@ use kvraft_base::{Instant, MemberId};
 use kvraft_raft::Status;
 
 use crate::{
-    types::Check,
+    types::{Check, Rule},
     world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, Stage, World},
 };
 
@@ -20,7 +20,7 @@ impl Observer for Health {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let mut fail = |check, id, what: &str| {
             let detail = format!("server {id} {what}; {}", world.describe_causes(id));
-            out.fail_named(check, "degradation-has-a-cause", &detail);
+            out.fail(check, Rule::DEGRADATION_HAS_A_CAUSE.label(&detail));
         };
         match *notice {
             Notice::Turn(turn) if loses_leader_needlessly(world, turn.status) => {

@@ -16,7 +16,7 @@ use kvraft_replica::{Frame, LaneId, LaneOutput};
 use crate::{
     plan::{Build, Words},
     trace::brief,
-    types::Check,
+    types::{Check, Rule},
     world::{Findings, Notice, Observer, Registration, Stage, World},
 };
 
@@ -84,14 +84,18 @@ impl Observer for Quiescence {
                 self.deadline = None;
             }
             (Notice::Tick, Some(deadline)) if world.now >= deadline => {
-                out.fail_named(Check::NothingLeaks, "idle-cluster-rests", &self.work.1);
+                out.fail(Rule::IDLE_CLUSTER_RESTS, &self.work.1);
             }
             _ => {}
         }
     }
 
+    fn awaited_rule(&self) -> Option<Rule> {
+        Some(Rule::IDLE_CLUSTER_RESTS)
+    }
+
     fn awaits(&self, _: &World) -> Option<(Check, &'static str)> {
-        self.deadline.map(|_| (Check::NothingLeaks, "idle-cluster-rests: the work does not end"))
+        self.deadline.map(|_| (Check::NothingLeaks, "the work does not end"))
     }
 
     fn time_needed(&self, world: &World) -> Duration {

@@ -5,7 +5,7 @@ use kvraft_replica::ClaimError;
 
 use crate::{
     checks::exemptions,
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -42,6 +42,6 @@ impl Observer for Copies {
             }
             (None, Ok(())) | (Some(_), Err(_)) => return,
         };
-        out.fail_named(Check::LostDiskIsSilent, "copy-never-displaces-its-original", &detail);
+        out.fail(Rule::COPY_NEVER_DISPLACES_ITS_ORIGINAL, detail);
     }
 }

@@ -8,7 +8,7 @@ use kvraft_raft::{Body, Change, InfoUpdate, Input, Message, Raft, RoleName};
 use kvraft_replica::policy::{MemberRejection, MemberRequest, MemberView};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -30,7 +30,7 @@ impl Observer for Decisions {
             result = (0..REQUEST_COUNT).try_for_each(|_| try_request(prng));
         }
         if let Err(detail) = result {
-            out.fail_named(Check::ChangeIsAskedFor, "decisions-follow-their-rules", &detail);
+            out.fail(Rule::DECISIONS_FOLLOW_THEIR_RULES, detail);
         }
     }
 }

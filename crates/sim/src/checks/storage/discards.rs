@@ -7,7 +7,7 @@ use kvraft_base::{Index, MemberId};
 use kvraft_replica::{Fatal, LaneId};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -36,7 +36,7 @@ impl Observer for Discards {
                 if !self.limited.contains(&id) || !world.ledger.members_of(id).1.is_quorum(has_more)
                 {
                     let detail = format!("server {id} discarded its table: {}", world.describe());
-                    out.fail_named(Check::Recovery, "discard-needs-a-quorum", &detail);
+                    out.fail(Rule::DISCARD_NEEDS_A_QUORUM, detail);
                 }
             }
             _ => {}

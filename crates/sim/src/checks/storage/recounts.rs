@@ -5,7 +5,7 @@ use kvraft_kv::{Compare, CompareTarget, Query, RangeRequest, Request, RequestOp,
 use kvraft_replica::{ClientRequest, LaneId, policy::fairness::Job};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -29,7 +29,7 @@ impl Observer for Recounts {
             _ => return,
         };
         if let Err(detail) = result {
-            out.fail_named(Check::NothingLeaks, "counters-match-a-recount", &detail);
+            out.fail(Rule::COUNTERS_MATCH_A_RECOUNT, detail);
         }
     }
 }

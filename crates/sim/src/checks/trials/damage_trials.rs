@@ -28,7 +28,7 @@ use self::{
 use super::table_trials::can_try;
 use crate::{
     checks::exemptions,
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -61,7 +61,7 @@ impl Observer for DamageTrials {
         let mut trial = Trial { cluster, prng, harm, acknowledged: BTreeMap::new() };
         if let Err(error) = trial.run(out) {
             let detail = format!("with {harm:?} on {count} of {count} servers: {error}");
-            out.fail_named(Check::Recovery, "last-copy-is-kept", &detail);
+            out.fail(Rule::LAST_COPY_IS_KEPT, detail);
         }
     }
 }

@@ -4,7 +4,7 @@ use kvraft_kv::Redaction;
 use kvraft_replica::flight::{NamedSegment, Segment, redacted, replay};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Flight, Notice, Observer, World},
 };
 
@@ -22,7 +22,7 @@ impl Observer for Flights {
         for redaction in [None, Some(redaction)] {
             if let Err(error) = check(flight, redaction) {
                 let detail = format!("server {}, with redaction {redaction:?}: {error}", flight.id);
-                out.fail_named(Check::StateIsReplayed, "flight-recording-replays", &detail);
+                out.fail(Rule::FLIGHT_RECORDING_REPLAYS, detail);
             }
         }
     }

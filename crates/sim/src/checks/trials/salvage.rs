@@ -13,7 +13,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table, salvage};
 
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Server, Stage, World, record_segments},
 };
 
@@ -47,7 +47,7 @@ impl Observer for Salvage {
         out.counts.add(SALVAGED, 1);
         if let Err(error) = try_salvage(world, &world.servers[&id], &mut prng) {
             let detail = format!("server {id}: {error}");
-            out.fail_named(Check::BackupIsWhole, "salvage-keeps-intact-data", &detail);
+            out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, detail);
         }
     }
 }

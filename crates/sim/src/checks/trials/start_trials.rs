@@ -19,7 +19,7 @@ use kvraft_base::{MemberId, Prng};
 
 use self::scene::Scene;
 use crate::{
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Stage, TICK, World},
 };
 
@@ -81,7 +81,7 @@ impl Observer for StartTrials {
             _ => return,
         };
         if let Err(detail) = result {
-            out.fail_named(Check::RejoinIsSafe, "starts-are-safe", &detail);
+            out.fail(Rule::STARTS_ARE_SAFE, detail);
         }
     }
 }

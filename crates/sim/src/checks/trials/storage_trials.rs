@@ -16,7 +16,7 @@ use kvraft_simdisk::{CrashPolicy, SimDisk};
 use super::table_trials::{can_try, check_table};
 use crate::{
     checks::{consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, storage::durability::loss},
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Server, Stage, World},
 };
 
@@ -70,7 +70,7 @@ fn run(world: &World, id: MemberId, (name, scenario): Scenario, prng: Prng, out:
     out.counts.add(TRIED, 1);
     if let Err(error) = scenario(&mut Trial { world, prng, disk, options, now }) {
         let detail = format!("server {id}, with {name}: {error}");
-        out.fail_named(Check::Recovery, "storage-handles-rare-events", &detail);
+        out.fail(Rule::STORAGE_HANDLES_RARE_EVENTS, detail);
     }
 }
 
