@@ -8,6 +8,7 @@
 
 mod actors;
 mod cluster;
+mod draws;
 mod edge;
 mod evidence;
 mod host;
@@ -25,6 +26,7 @@ use kvraft_replica::{LaneId, LaneIn};
 use self::{
     actors::Actors,
     cluster::{peers::Links, servers::Servers},
+    draws::Draws,
     evidence::{causes::Causes, plan_notes::PlanNotes},
     host::{disks::Disks, processes::Processes},
     observers::Observers,
@@ -39,6 +41,7 @@ use crate::{
 
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
 pub(crate) use cluster::members::{first_directory, has_same_roles};
+pub(crate) use draws::Purpose;
 pub(crate) use edge::calls::{Call, CallRequest, DefragmentRequested};
 pub(crate) use edge::deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
 pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
@@ -136,6 +139,7 @@ pub(crate) struct World {
     pub(crate) plan: Arc<Plan>,
     /// The source of all random generators. Each part forks its own.
     pub(crate) root: Prng,
+    draws: Draws,
     pub(crate) now: Instant,
     pub(crate) stage: Stage,
     heap: EventHeap<Event>,
@@ -171,7 +175,8 @@ impl World {
             heap: EventHeap::new(),
             servers: Servers::default(),
             network: Network::new(config.network),
-            links: Links::new(root.fork("network")),
+            links: Links::default(),
+            draws: Draws::new(&root),
             processes: Processes::new(&root, Sizes::of(&plan)),
             disks: Disks::new(root.fork("disk costs")),
             slow_reads: None,
@@ -217,6 +222,11 @@ impl World {
     /// Runs `task` after `delay`.
     pub(crate) fn after(&mut self, delay: Duration, task: impl FnOnce(&mut Self) + Send + 'static) {
         self.heap.push(self.now + delay, Event::Task(Box::new(task)));
+    }
+
+    /// The random stream for a purpose at the current time.
+    pub(crate) fn prng(&mut self, purpose: Purpose) -> &mut Prng {
+        self.draws.stream(self.now, purpose)
     }
 
     pub(crate) fn next_at(&self) -> Option<Instant> {

@@ -414,7 +414,7 @@ impl Clients {
 /// Sends a server's response to a client. Without one, the client notices its closed stream.
 fn respond(world: &mut World, id: MemberId, (client, attempt): (u64, u64), reply: Option<Reply>) {
     let Some(reply) = reply else {
-        let delay = world.notice_delay();
+        let delay = world.notice_delay(client);
         return schedule(
             world,
             delay,

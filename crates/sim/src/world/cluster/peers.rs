@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Instant, MemberId, Prng};
+use kvraft_base::{Instant, MemberId};
 use kvraft_raft::{Body, Message};
 use kvraft_replica::{ConnectionKind, Frame, LaneIn, NodeIn, NotSent};
 
@@ -16,14 +16,13 @@ use crate::{
     network::Endpoint,
     trace::brief,
     world::{
-        Event, LANE_DELAY, NOTICE_MAX, Signal, Stage, World, observers::Notice, recording::Sent,
+        Event, LANE_DELAY, NOTICE_MAX, Purpose, Signal, Stage, World, observers::Notice,
+        recording::Sent,
     },
 };
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Links {
-    /// The random generator for all network links, including those of clients.
-    pub(crate) prng: Prng,
     /// For each running process and peer: the connection state in the last notification, and its
     /// arrival time.
     reported: BTreeMap<(MemberId, MemberId), (bool, Instant)>,
@@ -31,10 +30,6 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub(in crate::world) fn new(prng: Prng) -> Self {
-        Self { prng, reported: BTreeMap::new(), signals_frames: false }
-    }
-
     /// Records a notification that the connection to a peer is up or down. Returns its arrival
     /// time, or `None` if the previous notification reported the same state.
     fn on_notice(
@@ -122,7 +117,8 @@ impl World {
             self.signal(Signal::FrameSent { from, to, bytes: bytes.clone() });
         }
         let ends = (Endpoint::Server(from), Endpoint::Server(to));
-        let prng = &mut self.links.prng;
+        let purpose = Purpose::Frame(ends.0, ends.1);
+        let prng = self.draws.stream(self.now, purpose);
         let mut arrivals =
             self.network.send_on(kind.number(), self.now, ends.0, ends.1, bytes.len(), prng);
         // Never duplicate forwarded requests: they rely on a connection delivering each frame at
@@ -137,12 +133,12 @@ impl World {
             self.on_frame_lost(from, to);
         }
         // A sender learns of some lost frames, and must then fail the requests in them.
-        if arrivals.is_empty() && self.links.prng.chance(1, 2) {
-            return Err(self.links.prng.one_of(&[NotSent::Closed, NotSent::Full]));
+        if arrivals.is_empty() && self.prng(purpose).chance(1, 2) {
+            return Err(self.prng(purpose).one_of(&[NotSent::Closed, NotSent::Full]));
         }
         for at in arrivals {
             self.on_frame_scheduled(from, to, at);
-            let is_damaged = self.network.draw_damage(&mut self.links.prng);
+            let is_damaged = self.network.draw_damage(self.draws.stream(self.now, purpose));
             self.heap.push(at, Event::Frame { from, to, bytes: bytes.clone(), sent, is_damaged });
         }
         Ok(())
@@ -168,14 +164,15 @@ impl World {
         }
         self.sometimes.damaged_frames += 1;
         let mut damaged = bytes.to_vec();
-        if self.links.prng.chance(1, 4) {
-            let left = self.links.prng.below(damaged.len() as u64);
+        let prng = self.prng(Purpose::Corruption(to));
+        if prng.chance(1, 4) {
+            let left = prng.below(damaged.len() as u64);
             damaged.truncate(
                 usize::try_from(left).expect("the value is bounded by the size of a slice"),
             );
         } else {
-            for _ in 0..self.links.prng.between(1, 3) {
-                let bit = usize::try_from(self.links.prng.below(damaged.len() as u64 * 8));
+            for _ in 0..prng.between(1, 3) {
+                let bit = usize::try_from(prng.below(damaged.len() as u64 * 8));
                 let bit = bit.expect("the value is bounded by the size of a slice");
                 damaged[bit / 8] ^= 1 << (bit % 8);
             }
@@ -184,7 +181,7 @@ impl World {
         for (at, peer) in [(from, to), (to, from)] {
             self.notify_link(at, peer, false, LANE_DELAY);
         }
-        let delay = self.links.prng.duration(LANE_DELAY * 2, NOTICE_MAX * 10);
+        let delay = self.prng(Purpose::Corruption(to)).duration(LANE_DELAY * 2, NOTICE_MAX * 10);
         for (at, peer) in [(from, to), (to, from)] {
             self.notify_link(at, peer, true, delay);
         }
@@ -245,7 +242,8 @@ impl World {
     pub(crate) fn on_links_broken(&mut self, id: MemberId) {
         for peer in self.server_ids() {
             if peer != id && self.network.is_open(Endpoint::Server(id), Endpoint::Server(peer)) {
-                let delay = self.links.prng.duration(Duration::ZERO, NOTICE_MAX);
+                let delay =
+                    self.prng(Purpose::Connection(peer)).duration(Duration::ZERO, NOTICE_MAX);
                 self.notify_link(peer, id, false, delay);
             }
         }
@@ -254,7 +252,7 @@ impl World {
     /// Called when links are blocked. A server that is cut off from a peer in both directions
     /// sometimes detects this after a long silence.
     pub(crate) fn on_links_stopped(&mut self) {
-        if self.links.prng.chance(1, 2) {
+        if self.prng(Purpose::Silence).chance(1, 2) {
             self.after(self.config.election_timeout, Self::on_silence);
         }
     }
@@ -283,7 +281,7 @@ impl World {
             if !is_open || !are_up || are_notified {
                 continue;
             }
-            let delay = self.links.prng.duration(Duration::ZERO, NOTICE_MAX);
+            let delay = self.prng(Purpose::Connection(one)).duration(Duration::ZERO, NOTICE_MAX);
             for (at, peer) in [(one, other), (other, one)] {
                 self.notify_link(at, peer, false, delay);
                 self.notify_link(at, peer, true, delay);
@@ -309,7 +307,7 @@ mod tests {
     #[test]
     fn connection_notices_stay_in_order() {
         let (one, other) = (MemberId(1), MemberId(2));
-        let mut links = Links::new(Prng::new(1));
+        let mut links = Links::default();
         assert_eq!(links.on_notice(one, other, false, Instant(5)), None, "the first state is up");
         assert_eq!(links.on_notice(one, other, true, Instant(5)), Some(Instant(5)));
         assert_eq!(links.on_notice(one, other, true, Instant(6)), None, "states alternate");

@@ -14,7 +14,7 @@ use super::{requests::Caller, scheduling::Sender};
 use crate::{
     network::Endpoint,
     trace::brief,
-    world::{LANE_DELAY, NOTICE_MAX, World, actors::Actor},
+    world::{LANE_DELAY, NOTICE_MAX, Purpose, World, actors::Actor},
 };
 
 /// The assumed size of a message from or to a client.
@@ -61,14 +61,14 @@ impl World {
     /// Sends a small message between a client and a server. Returns its delay, or `None` if the
     /// link is blocked.
     pub(crate) fn send(&mut self, from: Endpoint, to: Endpoint) -> Option<Duration> {
-        let arrivals =
-            self.network.send(self.now, from, to, MESSAGE_SIZE_BYTES, &mut self.links.prng);
+        let prng = self.draws.stream(self.now, Purpose::Frame(from, to));
+        let arrivals = self.network.send(self.now, from, to, MESSAGE_SIZE_BYTES, prng);
         arrivals.first().map(|at| at.since(self.now))
     }
 
     /// Draws the time that a client takes to notice a closed connection.
-    pub(crate) fn notice_delay(&mut self) -> Duration {
-        self.links.prng.duration(Duration::ZERO, NOTICE_MAX)
+    pub(crate) fn notice_delay(&mut self, client: u64) -> Duration {
+        self.prng(Purpose::Reset(client)).duration(Duration::ZERO, NOTICE_MAX)
     }
 
     /// Sends a request. `on_end` is called exactly once, with `None` if there is no response.

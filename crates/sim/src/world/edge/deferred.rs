@@ -11,7 +11,7 @@ use kvraft_kv::{
 };
 use kvraft_replica::{ClientRequest, Failure, LaneId, MachineLane, Outcome, Reply};
 
-use crate::world::{Caller, Signal, Stage, World, as_server};
+use crate::world::{Caller, Purpose, Signal, Stage, World, as_server};
 
 /// The coverage counter of responses with deferred pairs.
 pub(crate) const DEFERRED: &str = "pairs deferred";
@@ -51,8 +51,9 @@ impl World {
         self.counts.add(DEFERRED, 1);
         let left = (Instant::ZERO + self.config.faults_until).since(self.now);
         let pause_max = left.min(self.config.election_timeout * PAUSE_ELECTION_TIMEOUTS);
-        let pause = (self.stage == Stage::Faults && self.links.prng.chance(1, SLOW_ONE_IN))
-            .then(|| self.links.prng.duration(Duration::ZERO, pause_max));
+        let pause = (self.stage == Stage::Faults
+            && self.prng(Purpose::Response(id)).chance(1, SLOW_ONE_IN))
+        .then(|| self.prng(Purpose::Response(id)).duration(Duration::ZERO, pause_max));
         let incarnation = self.servers[&id].incarnation;
         self.await_client(Sending {
             id,
@@ -65,14 +66,15 @@ impl World {
     }
 
     fn await_client(&mut self, mut sending: Sending) {
-        let pause = sending.pause.take_if(|_| self.links.prng.chance(1, 2));
+        let prng = self.prng(Purpose::Response(sending.id));
+        let pause = sending.pause.take_if(|_| prng.chance(1, 2));
         self.offer_batch(sending.id, sending.reply.ticket);
         self.after(pause.unwrap_or_default(), |world| world.begin_batch(sending));
     }
 
     fn begin_batch(&mut self, mut sending: Sending) {
         let (id, mut batch) = (sending.id, None);
-        let batch_count = self.links.prng.one_of(&[1, 2, 4]);
+        let batch_count = self.prng(Purpose::Response(id)).one_of(&[1, 2, 4]);
         if self.lanes_of(id, sending.incarnation).is_none() {
             return;
         }

@@ -12,7 +12,7 @@ use kvraft_base::{MemberId, Ticket};
 use kvraft_raft::RoleName;
 use kvraft_replica::{LaneId, LaneIn, NodeIn};
 
-use crate::world::{LANE_DELAY, World};
+use crate::world::{LANE_DELAY, Purpose, World};
 
 /// A source of buffered input. Input from one source is delivered in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,10 +84,10 @@ impl World {
     pub(in crate::world) fn deliver_backlog(&mut self, id: MemberId) {
         let Some(lanes) = &self.servers[&id].lanes else { return };
         let mut sources: Vec<Source> = lanes.backlog.0.keys().copied().collect();
-        let prng = &mut self.links.prng;
+        let prng = self.prng(Purpose::Backlog(id));
         let [for_requests, for_peers] = [(); 2].map(|()| prng.one_of(&READ_LATE_MAX));
         while !sources.is_empty() {
-            let place = self.links.prng.below(sources.len() as u64);
+            let place = self.prng(Purpose::Backlog(id)).below(sources.len() as u64);
             let source = sources.swap_remove(
                 usize::try_from(place).expect("the value is bounded by the size of a slice"),
             );
@@ -95,7 +95,7 @@ impl World {
                 Source::Request(_) => for_requests,
                 Source::Peer(_) => for_peers,
             };
-            let late = self.links.prng.duration(Duration::ZERO, late_max);
+            let late = self.prng(Purpose::Backlog(id)).duration(Duration::ZERO, late_max);
             if late.is_zero() {
                 self.read(id, source);
             } else {
@@ -114,14 +114,15 @@ impl World {
     fn read(&mut self, id: MemberId, source: Source) {
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         let Some(mut waiting) = lanes.backlog.0.remove(&source) else { return };
-        let count = self.links.prng.between(1, 2 * waiting.len() as u64);
+        let prng = self.draws.stream(self.now, Purpose::Backlog(id));
+        let count = prng.between(1, 2 * waiting.len() as u64);
         let count = usize::try_from(count)
             .expect("the value is at most twice the length of a slice")
             .min(waiting.len());
         let rest = waiting.split_off(count);
         if !rest.is_empty() {
             lanes.backlog.0.insert(source, rest);
-            let late = self.links.prng.duration(Duration::from_nanos(1), READ_LATE_MAX[1]);
+            let late = prng.duration(Duration::from_nanos(1), READ_LATE_MAX[1]);
             self.read_after(late, id, source);
         }
         for input in waiting {

@@ -11,7 +11,7 @@ use kvraft_store::{OpenError, TableError};
 use super::server::Lifecycle;
 use crate::{
     plan::Build,
-    world::{RESTART_MIN, Stage, World, actors::Signal, observers::Notice},
+    world::{Purpose, RESTART_MIN, Stage, World, actors::Signal, observers::Notice},
 };
 
 /// A removed server is not restarted once it has been started this many times.
@@ -96,9 +96,9 @@ impl World {
         self.trace_server(id, "stop", id.0, || format!("disk failure: {cause}"));
         self.sometimes.disk_failures += 1;
         self.sometimes.read_failures += u64::from(self.servers[&id].disk.take_read_failure());
-        let loses_power = self.processes.prng.chance(1, 2);
+        let loses_power = self.prng(Purpose::Exit(id)).chance(1, 2);
         self.end_process(id, loses_power, "DiskFailed");
-        let pause = self.restart_pause();
+        let pause = self.restart_pause(id);
         self.restart_after(pause, id);
     }
 
@@ -108,7 +108,7 @@ impl World {
         self.trace_server(id, "refuse", id.0, || unsupported.to_string());
         self.kill(id);
         self.server(id).build = Build::New;
-        let pause = self.restart_pause();
+        let pause = self.restart_pause(id);
         self.restart_after(pause, id);
     }
 
@@ -116,11 +116,12 @@ impl World {
     fn on_removed(&mut self, id: MemberId) {
         self.sometimes.removed_stopped += 1;
         let may_restart = self.servers[&id].incarnation < REMOVED_START_COUNT_MAX;
-        if !may_restart || self.stage > Stage::Faults || !self.processes.prng.chance(1, 3) {
+        if !may_restart || self.stage > Stage::Faults || !self.prng(Purpose::Exit(id)).chance(1, 3)
+        {
             return self.discard(id, Lifecycle::Retired);
         }
         self.kill(id);
-        let pause = self.restart_pause();
+        let pause = self.restart_pause(id);
         self.restart_after(pause, id);
     }
 }

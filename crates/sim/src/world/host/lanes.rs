@@ -25,7 +25,7 @@ use super::server::{Lanes, writes};
 use crate::{
     trace::{brief, digest},
     world::{
-        Cause, Event, LANE_DELAY, World,
+        Cause, Event, LANE_DELAY, Purpose, World,
         actors::{Milestone, Signal},
         observers::Notice,
     },
@@ -285,7 +285,7 @@ impl World {
         // In production, the state machine may be in the middle of a step, and go on reading its
         // old runs while `TableLane` continues.
         if matches!(output, LaneOutput::Machine(MachineIn::Indexed(_))) {
-            delay += self.processes.prng.duration(Duration::ZERO, lag_max);
+            delay += self.prng(Purpose::Storage(id)).duration(Duration::ZERO, lag_max);
         }
         let Some(lanes) = self.servers.lanes_mut(id) else { return delay };
         lanes.table_arrival = lanes.table_arrival.max(now + delay);

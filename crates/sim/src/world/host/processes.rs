@@ -14,7 +14,7 @@ use crate::{
     plan::{Build, Target},
     types::{Check, Sizes, Violation},
     world::{
-        CLUSTER, RESTART_MIN, Stage, World,
+        CLUSTER, Purpose, RESTART_MIN, Stage, World,
         actors::{Milestone, Signal},
         observers::Notice,
     },
@@ -22,8 +22,8 @@ use crate::{
 
 #[derive(Debug)]
 pub(in crate::world) struct Processes {
+    /// Seeds the processes that start with the run, and thus selects the first leader.
     seed_prng: Prng,
-    pub(in crate::world) prng: Prng,
     sizes: Sizes,
     /// The servers that start with a hold at the old build's cluster version.
     held: Vec<Target>,
@@ -35,8 +35,8 @@ pub(in crate::world) struct Processes {
 
 impl Processes {
     pub(in crate::world) fn new(root: &Prng, sizes: Sizes) -> Self {
-        let (seed_prng, prng) = (root.fork("timeouts"), root.fork("crashes"));
-        Self { seed_prng, prng, sizes, held: Vec::new(), running: None, outputs: Vec::new() }
+        let seed_prng = root.fork("timeouts");
+        Self { seed_prng, sizes, held: Vec::new(), running: None, outputs: Vec::new() }
     }
 }
 
@@ -78,7 +78,11 @@ impl World {
         }
         self.sometimes.forsaken_starts +=
             u64::from(self.servers[&id].disk.has_falsely_clean_pages());
-        let (seed, now) = (self.processes.seed_prng.next_u64(), self.now);
+        let now = self.now;
+        let seed = match self.event_count {
+            0 => self.processes.seed_prng.next_u64(),
+            _ => self.prng(Purpose::Start(id)).next_u64(),
+        };
         let options = self.open_options(id, seed);
         self.processes.running = Some((id, "start"));
         let server = self.server(id);
@@ -125,8 +129,8 @@ impl World {
     }
 
     /// Draws the time after which a supervisor restarts a process.
-    pub(crate) fn restart_pause(&mut self) -> Duration {
-        self.processes.prng.duration(RESTART_MIN, RESTART_MIN * 20)
+    pub(crate) fn restart_pause(&mut self, id: MemberId) -> Duration {
+        self.prng(Purpose::Exit(id)).duration(RESTART_MIN, RESTART_MIN * 20)
     }
 
     /// Cuts a server's power after `delay`, unless that process or the fault phase has ended.
@@ -166,14 +170,14 @@ impl World {
     /// the process is killed: its unsynced writes are visible to the next process, and are lost if
     /// power fails soon afterwards.
     pub(in crate::world) fn end_inside_write(&mut self, id: MemberId) {
-        if !self.processes.prng.chance(1, 3) {
+        if !self.prng(Purpose::Exit(id)).chance(1, 3) {
             return self.crash(id);
         }
         self.sometimes.killed_inside_write += 1;
         self.kill(id);
-        let pause = self.processes.prng.duration(RESTART_MIN, RESTART_MIN * 5);
+        let pause = self.prng(Purpose::Exit(id)).duration(RESTART_MIN, RESTART_MIN * 5);
         self.restart_after(pause, id);
-        let life = self.processes.prng.duration(Duration::from_nanos(1), RESTART_MIN * 2);
+        let life = self.prng(Purpose::Exit(id)).duration(Duration::from_nanos(1), RESTART_MIN * 2);
         self.crash_after(pause + life, id, self.servers[&id].incarnation + 1);
     }
 
@@ -185,7 +189,7 @@ impl World {
         kind: &'static str,
     ) {
         if loses_power {
-            let prng = &mut self.processes.prng;
+            let prng = self.prng(Purpose::PowerLoss(id));
             let (policy, mut loss) = (CrashPolicy::draw(prng), Prng::new(prng.next_u64()));
             self.servers[&id].disk.crash(&mut loss, policy);
         } else {

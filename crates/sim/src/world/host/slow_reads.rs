@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Instant, MemberId, Prng, Records as _, TableId};
+use kvraft_base::{Damage, Instant, MemberId, Records as _, TableId};
 use kvraft_kv::Prefetch;
 use kvraft_replica::{LaneIn, MachineIn, ReadAhead};
 use kvraft_store::{TableReader, TableView};
@@ -19,15 +19,14 @@ use kvraft_store::{TableReader, TableView};
 use crate::{
     plan::{FaultKind, Words},
     time::seconds,
-    world::{Cause, Registration, Stage, World},
+    world::{Cause, Purpose, Registration, Stage, World},
 };
 
 pub(crate) const SLOW_READS: Registration = Registration {
     create: |world| {
         let pause_max =
             parse(world.plan.lines("slow-reads").last()?).expect("the plan was validated");
-        let prng = world.root.fork("slow reads");
-        world.slow_reads = Some(SlowReads { pause_max, prng, machines: BTreeMap::new() });
+        world.slow_reads = Some(SlowReads { pause_max, machines: BTreeMap::new() });
         None
     },
     forms: &["slow-reads TIME"],
@@ -65,7 +64,6 @@ fn parse(line: &str) -> Result<Duration, String> {
 #[derive(Debug)]
 pub(in crate::world) struct SlowReads {
     pause_max: Duration,
-    prng: Prng,
     /// The end of each server's last pause, and the earliest start of its next one.
     machines: BTreeMap<MemberId, (Instant, Instant)>,
 }
@@ -102,8 +100,9 @@ impl World {
             return self.now;
         };
         let (until, next) = it.machines.entry(id).or_default();
-        if *next < self.now && it.prng.chance(1, 3) {
-            let pause = it.prng.duration(Duration::ZERO, it.pause_max);
+        let prng = self.draws.stream(self.now, Purpose::Storage(id));
+        if *next < self.now && prng.chance(1, 3) {
+            let pause = prng.duration(Duration::ZERO, it.pause_max);
             (*until, *next) = (self.now + pause, self.now + pause + pause / 4);
         }
         let until = *until;
@@ -117,15 +116,19 @@ impl World {
             return Duration::ZERO;
         };
         let is_rewriting = self.servers[&id].disk.peek_size("table.new").is_some();
-        let may_wait = (it.prng.chance(1, 4) || is_rewriting)
+        let prng = self.draws.stream(self.now, Purpose::Storage(id));
+        let may_wait = (prng.chance(1, 4) || is_rewriting)
             && self.servers.lanes(id).is_some_and(|lanes| !lanes.table.is_upkeep_urgent());
-        if may_wait { it.prng.duration(Duration::ZERO, it.pause_max) } else { Duration::ZERO }
+        if may_wait { prng.duration(Duration::ZERO, it.pause_max) } else { Duration::ZERO }
     }
 
     /// Prepares a step of the state machine.
     pub(in crate::world) fn install_prefetcher(&mut self, id: MemberId) -> Option<Started> {
-        let it = self.slow_reads.as_mut().filter(|_| self.stage == Stage::Faults)?;
-        let (has_missed, started) = (it.prng.chance(1, MISS_ONE_IN), Started::default());
+        if self.slow_reads.is_none() || self.stage != Stage::Faults {
+            return None;
+        }
+        let prng = self.draws.stream(self.now, Purpose::Storage(id));
+        let (has_missed, started) = (prng.chance(1, MISS_ONE_IN), Started::default());
         let prefetcher = Prefetcher { has_missed, started: Arc::downgrade(&started) };
         self.servers.lanes_mut(id)?.replica.machine.set_read_ahead(Box::new(prefetcher));
         Some(started)
@@ -135,8 +138,9 @@ impl World {
     pub(in crate::world) fn run_prefetch(&mut self, id: MemberId, started: Option<Started>) {
         let started = started.and_then(Arc::into_inner).and_then(OnceLock::into_inner);
         let (Some((table, prefetch)), Some(it)) = (started, &mut self.slow_reads) else { return };
-        let delay = it.prng.duration(Duration::ZERO, it.pause_max / 8);
-        let input = MachineIn::Prefetched { has_missed: it.prng.chance(1, MISS_ONE_IN) };
+        let prng = self.draws.stream(self.now, Purpose::Storage(id));
+        let delay = prng.duration(Duration::ZERO, it.pause_max / 8);
+        let input = MachineIn::Prefetched { has_missed: prng.chance(1, MISS_ONE_IN) };
         let incarnation = self.servers[&id].incarnation;
         self.record_cause_until(id, Cause::Reading, self.now + delay);
         self.after(delay, move |world| {
