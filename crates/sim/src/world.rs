@@ -57,7 +57,9 @@ pub(crate) use host::disks::{
 };
 pub(crate) use host::flight::Flight;
 pub(crate) use host::lanes::announces_rebuild;
-pub(crate) use host::server::{Lifecycle, RecoveredState, Server, initial_members, versions_of};
+pub(crate) use host::server::{
+    Lifecycle, RecoveredState, Server, initial_members, node_inputs, versions_of,
+};
 pub(crate) use host::slow_reads::SLOW_READS;
 pub(crate) use observers::{Findings, Notice, Observer};
 pub(crate) use recording::{EVENT_COUNT_MAX, Recording, Sent as RecordingSent};

@@ -159,6 +159,11 @@ impl Findings {
         self.violation.get_or_insert_with(|| property.violation(detail.into()));
     }
 
+    /// Fails with the error's text, if there is one.
+    pub(crate) fn require(&mut self, property: impl Property, result: Result<(), String>) {
+        self.record(result.map_err(|detail| property.violation(detail)));
+    }
+
     /// Fails a check, and blames these operations of the history.
     pub(crate) fn blame(
         &mut self,

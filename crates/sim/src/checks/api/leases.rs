@@ -13,7 +13,7 @@ use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 use crate::{
     checks::exemptions,
     clock::{Clock, RATE_PPM},
-    types::{Check, Violation},
+    types::Check,
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -79,7 +79,7 @@ impl Observer for LeaseTimes {
             Notice::Stage(Stage::Recovery) => return self.repaired_at = Some(world.now),
             _ => return,
         };
-        out.record(checked.map_err(|detail| Violation::new(Check::LeaseLivesItsTime, detail)));
+        out.require(Check::LeaseLivesItsTime, checked);
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {

@@ -39,19 +39,14 @@ pub(crate) struct OnlineBackups;
 
 impl Observer for OnlineBackups {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
-        if let Some(it) = notice.report::<Downloading>()
-            && let Err(detail) = it.check(world, out)
-        {
-            out.fail(
-                Check::BackupIsWhole,
-                format!("the snapshot of server {} at {} {detail}", it.id, it.index),
-            );
-        }
-        if let Some(it) = notice.report::<Mirrored>()
-            && let Err(detail) = it.check(world, out)
-        {
-            out.fail(Check::BackupIsWhole, format!("the metadata at {} {detail}", it.index));
-        }
+        let (what, checked) = if let Some(it) = notice.report::<Downloading>() {
+            (format!("the snapshot of server {} at {}", it.id, it.index), it.check(world, out))
+        } else if let Some(it) = notice.report::<Mirrored>() {
+            (format!("the metadata at {}", it.index), it.check(world, out))
+        } else {
+            return;
+        };
+        out.require(Check::BackupIsWhole, checked.map_err(|detail| format!("{what} {detail}")));
     }
 }
 

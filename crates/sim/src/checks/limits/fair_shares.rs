@@ -17,7 +17,7 @@ use kvraft_replica::{
 };
 
 use crate::{
-    types::Check,
+    types::{Check, Violation},
     world::{Findings, Notice, Observer, SCHEDULER_OPTIONS, SchedulerEvent, Sender, World},
 };
 
@@ -60,10 +60,6 @@ enum State {
     StartedFromQueue,
 }
 
-/// A failed check, without the server's name.
-#[derive(Debug)]
-struct Unfair(Check, String);
-
 #[derive(Debug, Default)]
 pub(crate) struct Fairness {
     servers: BTreeMap<MemberId, FairShares>,
@@ -90,7 +86,7 @@ impl Observer for Fairness {
                 }
             }
             Notice::Scheduler(id, now, event) => {
-                if let Err(Unfair(check, detail)) = self.on_event(world, (id, now), event) {
+                if let Err(Violation { check, detail }) = self.on_event(world, (id, now), event) {
                     out.fail(check, format!("server {id}: {detail}"));
                 }
             }
@@ -118,20 +114,20 @@ impl Fairness {
         world: &World,
         (id, now): (MemberId, Instant),
         event: SchedulerEvent<'_>,
-    ) -> Result<(), Unfair> {
+    ) -> Result<(), Violation> {
         let shares = self.servers.entry(id).or_default();
         match event {
             SchedulerEvent::Submitted { ticket, is_started: false, .. }
                 if self.keep_alive == Some((id, ticket)) =>
             {
                 let detail = "a keep-alive waits behind other requests";
-                return Err(Unfair(Check::LightClientsDoNotWait, detail.to_owned()));
+                return Err(Violation::new(Check::LightClientsDoNotWait, detail));
             }
             SchedulerEvent::Submitted { ticket, job: None, .. }
                 if self.key_request == Some((id, ticket)) =>
             {
                 let detail = "a request for keys bypasses the scheduler";
-                return Err(Unfair(Check::SharesAreFair, detail.to_owned()));
+                return Err(Violation::new(Check::SharesAreFair, detail));
             }
             SchedulerEvent::Submitted { ticket, sender, job: Some(job), is_started } => {
                 shares.on_submit(now, ticket, (sender.clone(), job), is_started)?;
@@ -173,7 +169,7 @@ impl FairShares {
         ticket: Ticket,
         (sender, job): (Sender, Job),
         is_started: bool,
-    ) -> Result<(), Unfair> {
+    ) -> Result<(), Violation> {
         let is_owed_a_start = sender.is_light && self.has_heavy_client();
         self.light_at = sender.is_light.then_some(now).or(self.light_at);
         self.cost_max = self.cost_max.max(job.cost);
@@ -187,17 +183,17 @@ impl FairShares {
         if is_owed_a_start && !is_started {
             let detail =
                 format!("the light client's request {ticket} is queued behind a heavy client");
-            return Err(Unfair(Check::LightClientsDoNotWait, detail));
+            return Err(Violation::new(Check::LightClientsDoNotWait, detail));
         }
         Ok(())
     }
 
     /// Checks a request that starts after it was queued.
-    fn on_start(&mut self, now: Instant, ticket: Ticket) -> Result<(), Unfair> {
+    fn on_start(&mut self, now: Instant, ticket: Ticket) -> Result<(), Violation> {
         let Some((sender, job, State::QueuedSince(since))) = self.requests.get(&ticket).cloned()
         else {
             let detail = format!("the scheduler dequeued request {ticket}, which was not queued");
-            return Err(Unfair(Check::SharesAreFair, detail));
+            return Err(Violation::new(Check::SharesAreFair, detail));
         };
         self.check_window(now, job.class, now.since(since))?;
         for party in parties_of(&sender, job.class) {
@@ -211,7 +207,7 @@ impl FairShares {
 
     /// Checks that `served` does not exceed its fair share. While a competing party waits, `served`
     /// may start requests worth the cost of that party's previous request, plus one more request.
-    fn check_turn(&mut self, served: &Party, cost: u64) -> Result<(), Unfair> {
+    fn check_turn(&mut self, served: &Party, cost: u64) -> Result<(), Violation> {
         for (party, (_, passed)) in self.waiting.iter_mut().filter(|it| are_rivals(it.0, served)) {
             let passed = passed.entry(served.clone()).or_default();
             *passed += cost;
@@ -221,13 +217,13 @@ impl FairShares {
                     "{served:?} has started requests of cost {passed} while {party:?} waited; its \
                      share allows {allowed}"
                 );
-                return Err(Unfair(Check::SharesAreFair, detail));
+                return Err(Violation::new(Check::SharesAreFair, detail));
             }
         }
         Ok(())
     }
 
-    fn check_window(&self, now: Instant, class: Class, waited: Duration) -> Result<(), Unfair> {
+    fn check_window(&self, now: Instant, class: Class, waited: Duration) -> Result<(), Violation> {
         let is_reported = self.reported_at.values().any(|at| is_recent(*at, now));
         let requests = self.requests.values().filter(|(_, job, _)| job.class == class);
         let started = requests.filter(|(.., state)| *state == State::StartedFromQueue);
@@ -243,14 +239,14 @@ impl FairShares {
                 "the scheduler started a queued request although requests of cost {cost} are \
                  in flight, which reaches the limit for a cluster with a light client"
             );
-            return Err(Unfair(Check::LightClientsDoNotWait, detail));
+            return Err(Violation::new(Check::LightClientsDoNotWait, detail));
         }
         Ok(())
     }
 
     /// Checks that a request stays queued only while another request of the same class is in
     /// flight.
-    fn check_is_busy(&self) -> Result<(), Unfair> {
+    fn check_is_busy(&self) -> Result<(), Violation> {
         let is_busy = |class| {
             let mut requests = self.requests.values();
             requests.any(|(_, job, state)| {
@@ -260,7 +256,8 @@ impl FairShares {
         let Some(party) = self.waiting.keys().find(|party| !is_busy(party.0)) else {
             return Ok(());
         };
-        Err(Unfair(Check::SharesAreFair, format!("{party:?} waits, but no request is in flight")))
+        let detail = format!("{party:?} waits, but no request is in flight");
+        Err(Violation::new(Check::SharesAreFair, detail))
     }
 
     /// Removes a request that has ended. `cost` is its actual cost according to its result, which

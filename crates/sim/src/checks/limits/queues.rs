@@ -2,12 +2,12 @@
 
 use kvraft_base::Index;
 use kvraft_kv::{KeyValue, Response, ResponseOp};
-use kvraft_replica::{LaneId, LaneOutput, NodeIn};
+use kvraft_replica::{LaneId, NodeIn};
 
 use crate::{
     model::{Effect, Model},
     types::Check,
-    world::{Findings, Notice, Observer, World},
+    world::{Findings, Notice, Observer, World, node_inputs},
 };
 
 /// The most that an entry adds to the applied changes besides its records: its rows for leases,
@@ -31,26 +31,29 @@ impl Observer for Queues {
             _ => return,
         };
         let Some(lanes) = world.servers.lanes(id) else { return };
-        let checked = match lane {
-            LaneId::Node => bounded(
-                "pending requests",
-                lanes.node.waiting_count(),
-                world.config.waiting_count_max,
-            ),
+        let (what, count, most) = match lane {
+            LaneId::Node => {
+                ("pending requests", lanes.node.waiting_count(), world.config.waiting_count_max)
+            }
             LaneId::Machine => {
-                let (size, most) = (
-                    lanes.machine.kv().overlay_size_bytes(),
-                    world.config.overlay_size_bytes_max(),
-                );
+                let size = lanes.machine.kv().overlay_size_bytes();
+                let most = world.config.overlay_size_bytes_max();
                 out.sometimes.overlay_full += u64::from(most <= size);
                 let most = most + ENTRY_OVERHEAD_BYTES + self.entry_size_bytes_max;
-                bounded("bytes of applied changes that await a checkpoint", size, most)
+                ("bytes of applied changes that await a checkpoint", size, most)
             }
-            LaneId::Journal => check_group_commit(outputs),
-            LaneId::Table | LaneId::Watch => Ok(()),
+            // The writes of a batch share one sync, unless a reset separates them. Otherwise the
+            // journal's queue grows without bound on a slow disk.
+            LaneId::Journal => {
+                let syncs = node_inputs(outputs).filter(|it| matches!(it, NodeIn::Durable(_)));
+                let resets = node_inputs(outputs).filter(|it| matches!(it, NodeIn::ResetDone(_)));
+                ("syncs for one batch of journal writes", syncs.count(), 1 + resets.count())
+            }
+            LaneId::Table | LaneId::Watch => return,
         };
-        if let Err(detail) = checked {
-            out.fail(Check::QueuesAreBounded, format!("server {id}: {detail}"));
+        if count > most {
+            let detail = format!("server {id}: {count} {what} exceed the limit of {most}");
+            out.fail(Check::QueuesAreBounded, detail);
         }
     }
 }
@@ -83,28 +86,4 @@ fn size_of_op(response: &ResponseOp) -> usize {
 
 fn size_of_pairs(pairs: &[KeyValue]) -> usize {
     pairs.iter().map(|it| CHANGE_OVERHEAD_BYTES + it.key.len() + it.value.len()).sum()
-}
-
-/// Checks that the writes of a batch shared one sync, unless a reset separated them. Otherwise the
-/// journal's queue grows without bound on a slow disk.
-fn check_group_commit(outputs: &[LaneOutput]) -> Result<(), String> {
-    let is_sync = |it: &&LaneOutput| matches!(it, LaneOutput::Node(NodeIn::Durable(_)));
-    let is_reset = |it: &&LaneOutput| matches!(it, LaneOutput::Node(NodeIn::ResetDone(_)));
-    let most = 1 + outputs.iter().filter(is_reset).count();
-    bounded("syncs for one batch of journal writes", outputs.iter().filter(is_sync).count(), most)
-}
-
-fn bounded(what: &str, count: usize, most: usize) -> Result<(), String> {
-    if count <= most { Ok(()) } else { Err(format!("{count} {what} exceed the limit of {most}")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::bounded;
-
-    #[test]
-    fn queue_over_its_limit_is_detected() {
-        assert_eq!(bounded("requests", 2, 2), Ok(()));
-        assert_eq!(bounded("requests", 3, 2), Err("3 requests exceed the limit of 2".to_owned()));
-    }
 }

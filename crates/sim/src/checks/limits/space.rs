@@ -100,17 +100,13 @@ impl Observer for SpaceRejections {
                 if world.config.is_steady
                     && !out.counts.add_if(exemptions::TINY_QUOTA, may_exceed_quota(world)) =>
             {
-                let refuses = |id: &MemberId| {
-                    world
-                        .servers
-                        .lanes(*id)
-                        .is_some_and(|it| !it.node.members_refusing_growth().is_empty())
-                };
-                if let Some(id) = world.members_in_use().into_iter().find(refuses) {
-                    out.fail(
-                        Check::RoomIsUsed,
-                        format!("server {id} reports no space, although there is some"),
-                    );
+                let members = world.members_in_use();
+                for (id, lanes) in world.servers.running() {
+                    if members.contains(&id) && !lanes.node.members_refusing_growth().is_empty() {
+                        let detail =
+                            format!("server {id} reports no space, although there is some");
+                        out.fail(Check::RoomIsUsed, detail);
+                    }
                 }
             }
             _ => {}

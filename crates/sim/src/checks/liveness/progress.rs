@@ -116,11 +116,7 @@ fn is_stuck(server: &Server) -> bool {
 fn cluster_lacks(world: &World) -> Option<&'static str> {
     let (_, members) = world.ledger.committed_members();
     let has_all = |id| {
-        world.has_applied_all(id)
-            && world
-                .servers
-                .lanes(id)
-                .is_some_and(|it| it.node.raft().last().index == world.ledger.end())
+        world.has_applied_all(id) && world.ledger.written(id).last().index == world.ledger.end()
     };
     if !world.leader().is_some_and(|leader| members.contains(leader)) {
         Some("no member leads")

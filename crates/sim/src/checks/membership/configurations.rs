@@ -62,10 +62,11 @@ impl Configurations {
             );
             out.fail(Check::ChangeAfterOwnCommit, detail);
         }
-        if let Err((check, detail)) =
+        if let Err((check, why)) =
             check_overlap(before, next).and_then(|()| check_ids(before, next))
         {
-            out.fail(check, format!("server {server} at {position}: {detail}"));
+            let change = format!("invalid configuration change from {before} to {next}");
+            out.fail(check, format!("server {server} at {position}: {change}: {why}"));
         }
     }
 }
@@ -115,9 +116,7 @@ fn check_active_members(
 }
 
 fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)> {
-    let wrong = |check, what: &str| {
-        Err((check, format!("invalid configuration change from {before} to {next}: {what}")))
-    };
+    let wrong = |check, why: &str| Err((check, why.to_owned()));
     if before.is_joint() {
         let is_left = !next.is_joint() && next.voters() == before.voters();
         let why = "a joint configuration must be followed by its new half";
@@ -129,7 +128,7 @@ fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)
         return if is_entered { Ok(()) } else { wrong(Check::ConfigurationsOverlap, why) };
     }
     // If the voters differ by one server, the two majorities must overlap (Ongaro 2014, §4.1).
-    let (old, new) = (set(before.voters()), set(next.voters()));
+    let (old, new) = (BTreeSet::from_iter(before.voters()), BTreeSet::from_iter(next.voters()));
     if old.symmetric_difference(&new).count() > 1 {
         return wrong(
             Check::ConfigurationsOverlap,
@@ -140,30 +139,14 @@ fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)
 }
 
 fn check_ids(before: &Members, next: &Members) -> Result<(), (Check, String)> {
-    let wrong = |what: String| {
-        Err((
-            Check::IdsNeverReused,
-            format!("invalid configuration change from {before} to {next}: {what}"),
-        ))
+    let id_max = before.id_max();
+    let is_reused = |id: &MemberId| !before.contains(*id) && *id <= id_max;
+    let why = if next.id_max() < id_max {
+        format!("highest id decreases from {id_max} to {}", next.id_max())
+    } else if let Some(id) = next.ids().into_iter().find(is_reused) {
+        format!("id {id} is added, but ids up to {id_max} are already used")
+    } else {
+        return Ok(());
     };
-    if next.id_max() < before.id_max() {
-        return wrong(format!(
-            "highest id decreases from {} to {}",
-            before.id_max(),
-            next.id_max()
-        ));
-    }
-    let known = before.ids();
-    let reused = |id: &&MemberId| !known.contains(id) && **id <= before.id_max();
-    let ids = next.ids();
-    match ids.iter().find(reused) {
-        Some(id) => {
-            wrong(format!("id {id} is added, but ids up to {} are already used", before.id_max()))
-        }
-        None => Ok(()),
-    }
-}
-
-fn set(ids: &[MemberId]) -> BTreeSet<MemberId> {
-    ids.iter().copied().collect()
+    Err((Check::IdsNeverReused, why))
 }

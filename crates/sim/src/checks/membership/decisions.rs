@@ -29,9 +29,7 @@ impl Observer for Decisions {
             let prng = &mut world.root.fork("decisions");
             result = (0..REQUEST_COUNT).try_for_each(|_| try_request(prng));
         }
-        if let Err(detail) = result {
-            out.fail(Rule::DECISIONS_FOLLOW_THEIR_RULES, detail);
-        }
+        out.require(Rule::DECISIONS_FOLLOW_THEIR_RULES, result);
     }
 }
 

@@ -28,9 +28,7 @@ impl Observer for Recounts {
                 .map_or(Ok(()), |it| check_cost(&it.command.request)),
             _ => return,
         };
-        if let Err(detail) = result {
-            out.fail(Rule::COUNTERS_MATCH_A_RECOUNT, detail);
-        }
+        out.require(Rule::COUNTERS_MATCH_A_RECOUNT, result);
     }
 }
 

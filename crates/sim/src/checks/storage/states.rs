@@ -109,17 +109,14 @@ impl Observer for States {
                     (*revision, *compacted, *key_count, leases.len()),
                     "the model",
                 );
-                out.record(
-                    compared.map_err(|detail| Violation::new(Check::StateIsReplayed, detail)),
-                );
+                out.require(Check::StateIsReplayed, compared);
             }
             Notice::Ended(id) => _ = self.checked.remove(&id),
             Notice::Stage(Stage::Verdict) => {
                 for id in world.members_in_use() {
-                    let checked = self.check_contents(world, id, out);
-                    out.record(checked.map_err(|it| {
-                        Violation::new(Check::StateIsReplayed, format!("server {id} {it}"))
-                    }));
+                    if let Err(detail) = self.check_contents(world, id, out) {
+                        out.fail(Check::StateIsReplayed, format!("server {id} {detail}"));
+                    }
                 }
             }
             _ => {}

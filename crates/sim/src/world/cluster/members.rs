@@ -30,7 +30,8 @@ impl World {
         let is_old =
             if is_newcomer { self.config.old_newcomers } else { id.0 <= self.config.old_servers };
         let disk = self.make_disk(id);
-        self.servers.insert(Server::new(id, disk, if is_old { Build::Old } else { Build::New }));
+        self.servers
+            .insert(id, Server::new(id, disk, if is_old { Build::Old } else { Build::New }));
         self.format(id, members.clone());
         self.ledger.add_server(id, members);
     }

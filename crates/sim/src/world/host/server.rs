@@ -402,6 +402,11 @@ fn write_of(input: &JournalIn) -> Option<Write> {
     if let JournalIn::Write(write) = input { Some(write.clone()) } else { None }
 }
 
+/// The outputs of a step that go to `Node`.
+pub(crate) fn node_inputs(outputs: &[LaneOutput]) -> impl Iterator<Item = &NodeIn> {
+    outputs.iter().filter_map(|it| if let LaneOutput::Node(it) = it { Some(it) } else { None })
+}
+
 /// The journal writes that a step requested.
 pub(crate) fn writes(outputs: &[LaneOutput]) -> impl Iterator<Item = &Write> {
     outputs.iter().filter_map(|output| match output {
