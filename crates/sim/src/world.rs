@@ -48,7 +48,7 @@ pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, co
 pub(crate) use edge::policies::own_info;
 pub(crate) use edge::requests::{Caller, as_server};
 pub(crate) use edge::scheduling::{SCHEDULER_OPTIONS, SchedulerEvent, Sender};
-pub(crate) use evidence::causes::{Cause, MEASUREMENT_LIFETIME};
+pub(crate) use evidence::causes::{Cause, MEASUREMENT_LIFETIME, REPORT_LIFETIME};
 pub(crate) use evidence::ledger::{ConfigStep, Configured, Ledger, Turn};
 pub(crate) use evidence::plan_notes::UNPLANNED;
 pub(crate) use evidence::shadow_log::ShadowLog;

@@ -143,9 +143,9 @@ struct DiskState {
     write_failure: Option<u64>,
     /// Reads left until one fails, including the failing one.
     read_failure: Option<u64>,
-    /// Whether an operation since the last power loss or process exit hit an injected failure or a
+    /// The operations since the last power loss or process exit that hit an injected failure or a
     /// full disk.
-    has_failed: bool,
+    failure_count: u64,
     /// Whether a read has failed.
     has_read_failed: bool,
     incidents: Vec<Incident>,
@@ -327,7 +327,13 @@ impl SimDisk {
     /// Whether an operation hit an injected failure or a full disk since the process started.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        lock(&self.state).has_failed
+        self.failure_count() > 0
+    }
+
+    /// The number of operations that count for [`Self::has_failed`].
+    #[must_use]
+    pub fn failure_count(&self) -> u64 {
+        lock(&self.state).failure_count
     }
 
     /// Makes all operations take `factor` times as long; 1 restores normal speed.
@@ -411,7 +417,7 @@ impl DiskState {
         self.powered = true;
         (self.crash_countdown, self.crash_kind, self.operation_countdown) = (None, None, None);
         (self.sync_failure, self.write_failure, self.read_failure) = (None, None, None);
-        self.has_failed = false;
+        self.failure_count = 0;
         self.incidents.iter_mut().for_each(|incident| incident.is_current = false);
         for file in self.files.values_mut() {
             file.open_count = 0;

@@ -101,7 +101,7 @@ impl DiskState {
         self.charge(self.costs.sync_ns);
         self.stats.sync_count += 1;
         if is_due(&mut self.sync_failure) {
-            self.has_failed = true;
+            self.failure_count += 1;
             return Err(IO_ERROR);
         }
         Ok(())
@@ -116,7 +116,7 @@ impl DiskState {
         let within_count = filled.partition_point(|page| *page < size / PAGE_SIZE_BYTES);
         let growth = (bytes.end.saturating_sub(size) + within_count * PAGE_SIZE_BYTES) as u64;
         if self.capacity_bytes.is_some_and(|it| growth > 0 && it < self.size_bytes() + growth) {
-            self.has_failed = true;
+            self.failure_count += 1;
             return Err(FULL);
         }
         filled.iter().for_each(|page| _ = self.file(id).holes.remove(page));
@@ -208,7 +208,7 @@ impl DiskState {
         let fails_once = is_due(&mut self.read_failure);
         let file = self.file(handle.file);
         if fails_once || !file.image.is_readable(offset, size) {
-            self.has_failed = true;
+            self.failure_count += 1;
             self.has_read_failed = true;
             return Err(IO_ERROR);
         }
@@ -229,7 +229,7 @@ impl DiskState {
         self.admit(handle.cycle, bytes.len())?;
         self.take_space(handle.file, offset..end)?;
         if is_due(&mut self.write_failure) {
-            self.has_failed = true;
+            self.failure_count += 1;
             return Err(IO_ERROR);
         }
         let power_lost = self.count_change(Some(ChangePoint::Write));

@@ -43,6 +43,10 @@ exemptions! {
     FOREIGN_FILES: "foreign-files",
     /// A small disk was enlarged, because its server had no space for entries or for a snapshot.
     ENLARGED_DISK: "enlarged-disk",
+    /// A table fitted on its disk only as a sparse file.
+    SPARSE_FILES: "sparse-files",
+    /// A key was written, so that another compaction could free a full follower of its tombstones.
+    KEPT_TOMBSTONES: "kept-tombstones",
     /// A quota was too small for the final write, even without keys.
     TINY_QUOTA: "tiny-quota",
     /// A clock ran faster than `clock-drift-max` allows, so leases were measured by that clock.
@@ -55,7 +59,7 @@ exemptions! {
     BREAKING_CONNECTIONS: "breaking-connections",
     /// A copy was accepted as a moved server, after its original had been absent for a while.
     ABSENT_ORIGINAL: "absent-original",
-    /// A file was kept for a snapshot transfer to an unreachable server.
+    /// A file was kept for a snapshot transfer to an unreachable server, or an interrupted one.
     OPEN_TRANSFER: "open-transfer",
 }
 

@@ -118,7 +118,7 @@ fn open_view(world: &mut World, id: MemberId, applied: Index, takes: Duration) {
         id,
         index: lanes.table.checkpointed(),
         view: lanes.table.begin_backup(),
-        had_bad_record: world.servers[&id].has_read_bad_record(),
+        opened_at: world.now,
     };
     let incarnation = world.servers[&id].incarnation;
     let left = world.config.faults_until.saturating_sub(world.now.since(Instant::ZERO));

@@ -12,9 +12,8 @@ use kvraft_replica::{LaneIn, Outcome, TableIn};
 
 use super::{flood, put, root_call};
 use crate::{
-    checks::{Reclaimed, may_exceed_quota},
-    model::Model,
-    model::State,
+    checks::{Reclaimed, exemptions, may_be_low, may_exceed_quota},
+    model::{Model, State},
     trace::brief,
     world::{Actor, CallRequest, LANE_DELAY, Registration, Signal, Stage, TICK, World},
 };
@@ -165,19 +164,20 @@ impl Cleanup {
 
 /// Whether a member has no space to catch up. A removed server receives no more deletions.
 fn has_full_member(world: &World) -> bool {
-    let mut members = world.members_in_use().into_iter().filter_map(|id| world.servers.lanes(id));
-    members.any(|lanes| lanes.table.lacks_space())
+    let lacks_space = |id| world.servers.lanes(id).is_some_and(|it| it.table.lacks_space());
+    world.members_in_use().into_iter().any(|id| lacks_space(id) && may_be_low(world, id))
 }
 
 /// An application's next write, if the tombstones alone are too large for a single small disk. The
 /// cluster accepts it, and keeps the tombstones for watchers until a later revision is compacted.
-fn next_write(world: &World) -> Option<Request> {
+fn next_write(world: &mut World) -> Option<Request> {
     let conditions = world.conditions();
     let capacity_bytes = conditions.small_server.and(conditions.capacity_bytes)?;
     let table_bytes = world.servers.lanes(world.leader()?)?.table.space().in_use_bytes;
     // Reclaiming tombstones takes several times their size.
-    (table_bytes * 8 + world.config.disk_reserve > capacity_bytes)
-        .then(|| Request::Put(put(flood::RANGE.0, "")))
+    let is_needed = table_bytes * 8 + world.config.disk_reserve > capacity_bytes;
+    world.counts.add_if(exemptions::KEPT_TOMBSTONES, is_needed);
+    is_needed.then(|| Request::Put(put(flood::RANGE.0, "")))
 }
 
 /// The request that removes the next alarm or prefix quota.

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_backup::{BackupError, BackupMembers, stream_backup};
-use kvraft_base::{Damage, Disk as _, Index, MemberId, Revision};
+use kvraft_base::{Damage, Disk as _, Index, Instant, MemberId, Revision};
 use kvraft_kv::{Kv, Metadata, Permission};
-use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_simdisk::{DiskCosts, Incident, SimDisk};
 use kvraft_store::{Table, TableView};
 
 use crate::{
@@ -23,8 +23,7 @@ pub(crate) struct Downloading {
     pub(crate) id: MemberId,
     pub(crate) index: Index,
     pub(crate) view: Result<TableView, Damage>,
-    /// Whether the server had read a damaged record when it opened the view.
-    pub(crate) had_bad_record: bool,
+    pub(crate) opened_at: Instant,
 }
 
 /// Reports a client's copy of the metadata after the entry at `index`.
@@ -53,13 +52,14 @@ impl Observer for OnlineBackups {
 impl Downloading {
     fn check(&self, world: &World, out: &mut Findings) -> Result<(), String> {
         let (model, server) = (&world.ledger.model, &world.servers[&self.id]);
+        // A repair does not reach a view that is already open.
         let has_read_damage = || {
-            self.had_bad_record || server.disk.has_incident(|it| it.is_current && it.is_bad_read())
+            world.had_disk_fault(self.id, self.opened_at)
+                && server.disk.has_incident(Incident::is_bad_read)
         };
         let (kv, table) = match self.restore(&SimDisk::new("restored", DiskCosts::FREE)) {
             Ok(restored) => restored,
             Err(_) if exemptions::exempt_if_unrepaired(server, &server.disk, out) => return Ok(()),
-            // A repair does not reach a view that is already open.
             Err(_) if out.counts.add_if(exemptions::UNREPAIRED_DISK, has_read_damage()) => {
                 return Ok(());
             }

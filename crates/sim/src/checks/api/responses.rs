@@ -295,7 +295,7 @@ fn check_read(
         && matches!(**query, Query::RangePage(_))
     {
         // A page counts only the keys that it visits, and also ends at a size in bytes.
-        all.count = found.count;
+        all.count = all.count.min(found.count);
         let size_bytes: usize =
             found.kvs.iter().map(|it| PAIR_OVERHEAD_BYTES + it.encode().len()).sum();
         if size_bytes >= world.open_options(MemberId(1), 0).machine.reads.page_size_bytes {

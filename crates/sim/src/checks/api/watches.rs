@@ -104,7 +104,9 @@ impl Stream {
                 self.unread_bytes > 0
                     && (self.read_at <= since || world.has_cause(id, &[Cause::Blocked], since))
             }
-            EvictionCause::Damaged => world.servers[&id].has_read_bad_record(),
+            EvictionCause::Damaged => {
+                world.servers[&id].has_read_bad_record() && world.had_disk_fault(id, world.now)
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! Checks that a follower acknowledges entries in the turn in which they become durable, and only
 //! the snapshot chunks that it has received. Retransmissions hide both mistakes from other checks.
 //!
-//! Not covered: the entries of a process that has received a snapshot, which cancels
+//! Not covered: the entries of a process that is receiving a snapshot, which cancels
 //! acknowledgements, and those of a term's first turn, which may come from the previous leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,7 +12,7 @@ use kvraft_replica::{LaneId, LaneOutput, NodeIn, SEQ_HELD, TableIn};
 
 use crate::{
     types::Rule,
-    world::{Findings, Notice, Observer, Turn, World},
+    world::{Cause, Findings, Notice, Observer, TICK, Turn, World},
 };
 
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl Observer for Acknowledgements {
         match *notice {
             Notice::Turn(turn) => {
                 let id = turn.status.id;
-                if let Some(index) = self.0.entry(id).or_default().on_turn(turn) {
+                if let Some(index) = self.0.entry(id).or_default().on_turn(world, turn) {
                     fail(format!("server {id} has synced entry {index} without acknowledging it"));
                 }
             }
@@ -71,9 +71,12 @@ impl Observer for Acknowledgements {
 
 impl Process {
     /// Returns an entry that the previous turn should have acknowledged.
-    fn on_turn(&mut self, Turn { status, writes, .. }: &Turn<'_>) -> Option<Index> {
+    fn on_turn(&mut self, world: &World, Turn { status, writes, .. }: &Turn<'_>) -> Option<Index> {
+        let causes = [Cause::Snapshot, Cause::PartialSnapshot, Cause::Damage];
+        let is_receiving =
+            !self.chunks.is_empty() && world.has_cause(status.id, &causes, world.ago(TICK));
         let is_covered =
-            status.role == RoleName::Follower && !status.log_incomplete && self.chunks.is_empty();
+            status.role == RoleName::Follower && !status.log_incomplete && !is_receiving;
         let overdue = self.unacknowledged.front().copied().filter(|it| *it <= self.durable);
         if is_covered && self.term == Some(status.term) {
             let ends = writes.iter().filter_map(|write| write.entries.last());

@@ -8,7 +8,7 @@ use kvraft_replica::{JournalIn, LaneId, LaneOutput, NodeIn};
 
 use crate::{
     types::Rule,
-    world::{Findings, Notice, Observer, World},
+    world::{Cause, Findings, Notice, Observer, World},
 };
 
 /// The payload bytes that each process has appended since its last measurement.
@@ -46,11 +46,12 @@ impl Reserves {
         outputs: &[LaneOutput],
     ) -> Option<String> {
         let (disk, reserve) = (&world.servers[&id].disk, world.config.disk_reserve);
+        let has_failed = world.has_cause(id, &[Cause::DiskFailure], world.now);
         for output in outputs.iter().rev() {
             if let LaneOutput::Node(NodeIn::Room(free_bytes)) = *output {
                 self.0.remove(&id);
                 // A failed allocation is retried only at the next measurement.
-                let has_space = free_bytes >= reserve && !disk.has_failed();
+                let has_space = free_bytes >= reserve && !has_failed;
                 let least = if has_space { reserve / 4 } else { 0 };
                 let size = disk.peek_size("reserve").unwrap_or(0);
                 return (!(least..=reserve).contains(&size))
@@ -60,7 +61,6 @@ impl Reserves {
         let has_synced =
             outputs.iter().any(|it| matches!(it, LaneOutput::Node(NodeIn::Durable(_))));
         let size = self.0.get(&id).filter(|size| has_synced && **size > reserve / 16)?;
-        (!disk.has_failed())
-            .then(|| format!("has appended {size} bytes without measuring its disk"))
+        (!has_failed).then(|| format!("has appended {size} bytes without measuring its disk"))
     }
 }

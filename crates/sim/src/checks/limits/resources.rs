@@ -9,7 +9,7 @@ use kvraft_kv::{Query, RangeRequest, ReadCursor, Stats, WorkBudget};
 
 use super::space::table_size_bytes_max;
 use crate::{
-    checks::storage::states::States,
+    checks::{exemptions, storage::states::States},
     types::{Check, Rule},
     world::{
         Findings, Notice, Observer, Server, Stage, World, as_server, files_size_bytes,
@@ -24,7 +24,7 @@ pub(crate) const COUNTERS: &[&str] = &[MEASURED];
 const EMPTY_FILE_BYTES: u64 = 2 << 20;
 
 /// The time after which a snapshot transfer without progress is abandoned.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The keys that a read may visit besides its pairs. This allows a few lookups in each run of an
 /// index on disk.
@@ -63,6 +63,8 @@ impl Observer for Resources {
             let work_bytes = key_count * (KEY_WORK_BYTES + size_bytes);
             for id in world.members_in_use() {
                 let server = &world.servers[&id];
+                let has_part = server.disk.peek_size("table.part").is_some();
+                out.counts.add_if(exemptions::OPEN_TRANSFER, has_part);
                 if exceeds_work(server, reclaimed, work_bytes) {
                     let detail = format!(
                         "server {id} visits compacted keys to read from {:?}",

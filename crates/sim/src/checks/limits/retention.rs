@@ -1,65 +1,65 @@
 //! Checks that a journal releases the segments that neither a restart nor a follower needs.
 //!
-//! Not covered: a journal that was truncated or damaged, where the log cannot begin at every
-//! segment, and the journal of a server that has sent a snapshot, which pins entries.
+//! The release may wait while the server is held up or damaged, and until the recipients of its
+//! snapshots have caught up.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use kvraft_base::{Index, Instant, MemberId};
-use kvraft_raft::Event as RaftEvent;
-use kvraft_replica::{LaneId, LaneOutput, NodeIn};
+use kvraft_replica::{JournalIn, LaneId, NodeIn};
 use kvraft_store::LAGGING_RETENTION_FACTOR;
 
 use crate::{
     types::Rule,
-    world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, World, segments},
+    world::{
+        Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, World, node_inputs, segments,
+    },
 };
 
 #[derive(Debug, Default)]
 struct Journal {
     checkpointed: Index,
+    /// The last segment that may contain a truncation. The log can begin at every later one.
+    truncated: Option<String>,
     /// The end of the log and the newest segment at each checkpoint, while they may be needed.
     ends: VecDeque<(Index, String)>,
-    /// The oldest segment that may be needed, and since when.
-    oldest: Option<(String, Instant)>,
+    /// Segments whose predecessors are not needed, and since when.
+    starts: VecDeque<(String, Instant)>,
+    /// The followers that may pin entries, and the time of the last snapshot chunk for each.
+    recipients: BTreeMap<MemberId, Instant>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Retention {
-    journals: BTreeMap<MemberId, Journal>,
-    uncovered: BTreeSet<MemberId>,
-    /// The servers whose current process has sent a snapshot.
-    exporters: BTreeSet<MemberId>,
-}
+pub(crate) struct Retention(BTreeMap<MemberId, Journal>);
 
 impl Observer for Retention {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
-            Notice::Stepped { id, lane: LaneId::Table, outputs } => {
-                for output in outputs {
-                    if let LaneOutput::Node(NodeIn::ExportOpened { .. }) = output {
-                        self.exporters.insert(id);
-                    } else if let LaneOutput::Node(NodeIn::Checkpointed(position)) = output {
-                        self.journals.entry(id).or_default().on_checkpoint(
-                            world,
-                            id,
-                            position.index,
-                        );
+            Notice::Stepping(id, LaneId::Journal) => {
+                let mut inputs =
+                    world.servers.lanes(id).into_iter().flat_map(|it| &it.inboxes.journal);
+                if inputs.any(|it| matches!(it, JournalIn::Write(it) if it.truncate_from.is_some()))
+                {
+                    self.0.entry(id).or_default().truncated = None;
+                }
+            }
+            Notice::Stepped { id, lane: LaneId::Journal | LaneId::Table, outputs } => {
+                let journal = self.0.entry(id).or_default();
+                if journal.truncated.is_none() {
+                    journal.truncated = segments(&world.servers[&id].disk).pop();
+                }
+                for input in node_inputs(outputs) {
+                    match *input {
+                        NodeIn::Checkpointed(at) => journal.on_checkpoint(world, id, at.index),
+                        NodeIn::ExportOpened { to, .. } | NodeIn::SnapshotChunk { to, .. } => {
+                            journal.recipients.insert(to, world.now);
+                        }
+                        _ => {}
                     }
                 }
             }
-            Notice::Ended(id) => {
-                self.journals.remove(&id);
-                self.exporters.remove(&id);
-            }
-            Notice::Raft(id, RaftEvent::LogTruncated { .. } | RaftEvent::SnapshotNeeded { .. }) => {
-                self.uncovered.insert(id);
-            }
-            Notice::Tick => {
-                self.journals
-                    .retain(|id, _| !self.uncovered.contains(id) && !self.exporters.contains(id));
-                self.journals.iter_mut().for_each(|(id, it)| it.check(world, *id, out));
-            }
+            Notice::Ended(id) => drop(self.0.remove(&id)),
+            Notice::Tick => self.0.iter_mut().for_each(|(id, it)| it.check(world, *id, out)),
             _ => {}
         }
     }
@@ -72,22 +72,37 @@ impl Journal {
         let is_needless =
             |(end, _): &mut (Index, String)| end.0.saturating_add(retained) < previous.0;
         while let Some((_, path)) = self.ends.pop_front_if(is_needless) {
-            self.oldest.get_or_insert((path, world.now));
+            self.starts.push_back((path, world.now));
         }
         let end = world.ledger.durable(id).last().index;
         self.ends.extend(segments(&world.servers[&id].disk).pop().map(|path| (end, path)));
     }
 
     fn check(&mut self, world: &World, id: MemberId, out: &mut Findings) {
+        use Cause::{Blocked, Damage, Lagging, Leaderless, SlowDisk, Snapshot};
         let due = world.ago(MEASUREMENT_LIFETIME + world.config.election_timeout);
-        let Some((oldest, since)) = self.oldest.take_if(|(_, since)| *since < due) else { return };
-        if !world.has_cause(id, &[Cause::Damage], Instant::ZERO)
-            && !world.has_cause(id, &[Cause::Blocked, Cause::SlowDisk, Cause::Snapshot], since)
-            && let Some(kept) =
-                segments(&world.servers[&id].disk).first().filter(|it| **it < oldest)
+        let has_led = || {
+            world.raft_views(id)[1].leader == Some(id) || world.has_cause(id, &[Leaderless], due)
+        };
+        let may_trail = |to| world.is_disrupted(to, due) || world.has_cause(to, &[Lagging], due);
+        self.recipients.retain(|to, sent_at| has_led() && (*sent_at >= due || may_trail(*to)));
+        // The repair after a failed read may wait for peers. `Integrity` requires it to end.
+        if world.servers.lanes(id).is_some_and(|it| !it.reports_intact_data()) {
+            self.starts.clear();
+        }
+        if !self.recipients.is_empty()
+            || world.has_cause(id, &[Blocked, SlowDisk, Snapshot, Damage], due)
         {
-            let detail = format!("server {id} keeps {kept}, but needs nothing before {oldest}");
-            out.fail(Rule::SPACE_FOLLOWS_LIVE_DATA, detail);
+            return;
+        }
+        while let Some((start, _)) = self.starts.pop_front_if(|(_, since)| *since < due) {
+            if self.truncated.as_ref() < Some(&start)
+                && let Some(kept) =
+                    segments(&world.servers[&id].disk).first().filter(|it| **it < start)
+            {
+                let detail = format!("server {id} keeps {kept}, but needs nothing before {start}");
+                out.fail(Rule::SPACE_FOLLOWS_LIVE_DATA, detail);
+            }
         }
     }
 }

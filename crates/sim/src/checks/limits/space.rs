@@ -6,23 +6,21 @@
 //!
 //! Not covered: how soon rejections must start. A table may exceed its quota until a checkpoint.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Ticket};
 use kvraft_kv::{Command, Response, Stats};
 use kvraft_replica::{ClientRequest, Failure, LaneId, LaneOutput, NodeIn, Outcome};
+use kvraft_simdisk::SimDisk;
 
 use crate::{
     checks::{exemptions, storage::states::States},
     model::adds_data,
     trace::brief,
     types::Check,
-    world::{Cause, Findings, Notice, Observer, Stage, World},
+    world::{Cause, Findings, Notice, Observer, REPORT_LIFETIME, Stage, World},
 };
-
-/// The longest time for which a server relies on a peer's measurement.
-const REPORT_LIFETIME: Duration = Duration::from_secs(8);
 
 /// The maximum space that a table row takes in addition to its content.
 const ROW_EXTRA_BYTES_MAX: u64 = 200;
@@ -91,6 +89,10 @@ impl Observer for SpaceRejections {
             Notice::Stepped { id, lane: LaneId::Table, outputs } => {
                 outputs.iter().for_each(|output| self.on_table_output(world, id, output));
             }
+            Notice::Tick => {
+                let is_spared = world.servers.values().any(|it| needs_sparse_table(&it.disk));
+                out.counts.add_if(exemptions::SPARSE_FILES, is_spared);
+            }
             Notice::Started(id) => {
                 self.stored.extend(world.servers.lanes(id).map(|it| (id, it.table.checkpointed())));
             }
@@ -112,6 +114,12 @@ impl Observer for SpaceRejections {
             _ => {}
         }
     }
+}
+
+/// Whether the holes in the table's file exceed the free space.
+fn needs_sparse_table(disk: &SimDisk) -> bool {
+    let holes_bytes = || disk.peek_size("table")?.checked_sub(disk.peek_used_bytes("table")?);
+    disk.peek_free_bytes().is_some_and(|free_bytes| holes_bytes() > Some(free_bytes))
 }
 
 fn may_be_full(world: &World) -> bool {

@@ -178,7 +178,8 @@ impl Failures {
             Outcome::Failed(Failure::StateMissing) => world.servers[&id].may_lack_table(),
             Outcome::Failed(Failure::Damaged) => out.counts.add_if(
                 exemptions::UNREPAIRED_DISK,
-                refusals::needs_damaged_record(world, id, &pending.request),
+                world.had_disk_fault(id, pending.since)
+                    && refusals::needs_damaged_record(world, id, &pending.request),
             ),
             Outcome::Changed(Err(refusal)) | Outcome::Transferred(Err(refusal)) => {
                 is_refused(refusal)

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::MemberId;
 use kvraft_raft::Status;
 
 use crate::{
@@ -49,16 +49,9 @@ pub(crate) fn may_be_low(world: &World, id: MemberId) -> bool {
 
 pub(crate) fn may_stall(world: &World, id: MemberId) -> bool {
     let since = world.ago(world.config.election_timeout + Duration::from_secs(2));
-    // An interrupted transfer leaves its recipient waiting for the rest.
-    let awaits_snapshot = world.has_cause(id, &[Cause::Snapshot], Instant::ZERO)
-        && world.has_cause(id, &[Cause::Lagging], since);
-    awaits_snapshot
-        || world.has_cause(
-            id,
-            &[Cause::Blocked, Cause::SlowDisk, Cause::Damage, Cause::Snapshot],
-            since,
-        )
-        || may_be_low(world, id)
+    let causes =
+        [Cause::Blocked, Cause::SlowDisk, Cause::Damage, Cause::Snapshot, Cause::PartialSnapshot];
+    world.has_cause(id, &causes, since) || may_be_low(world, id)
 }
 
 /// Whether a turn ends or transfers a leadership, although no member was disrupted.

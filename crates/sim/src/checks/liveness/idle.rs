@@ -13,7 +13,7 @@ use std::time::Duration;
 use kvraft_base::{Instant, MemberId, Term};
 
 use crate::{
-    checks::exemptions,
+    checks::{exemptions, limits::resources::TRANSFER_TIMEOUT},
     types::{Check, Violation},
     world::{Findings, Notice, Observer, Stage, World},
 };
@@ -134,9 +134,14 @@ fn check_leaks(world: &World, id: MemberId, out: &mut Findings) {
     let (waiting, left) = (lanes.node.waiting_count(), world.servers[&id].disk.leftover_files());
     // A server that has missed heartbeats starts a read of its own, even without clients.
     let expected = usize::from(world.is_confirming_permissions(id));
+    let may_receive = |peer: &MemberId| {
+        !world.members_in_use().contains(peer)
+            || world.is_disrupted(*peer, world.ago(TRANSFER_TIMEOUT))
+    };
+    let is_sending = lanes.node.is_sending_snapshots() && world.servers.keys().any(may_receive);
     if waiting > expected {
         out.fail(Check::NothingLeaks, format!("server {id} still has {waiting} pending requests"));
-    } else if !left.is_empty() && lanes.node.is_sending_snapshots() {
+    } else if !left.is_empty() && is_sending {
         out.counts.add(exemptions::OPEN_TRANSFER, 1);
     } else if !left.is_empty() {
         out.fail(

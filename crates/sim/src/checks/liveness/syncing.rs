@@ -41,7 +41,7 @@ impl Observer for Syncing {
             }
             let epoch =
                 (leader, term, world.servers[&leader].incarnation, world.servers[&id].incarnation);
-            let durable = status(id).durable;
+            let durable = status(id).durable.min(world.ledger.durable(id).last().index);
             let open = before.get(&id).filter(|goal| goal.epoch == epoch && durable < goal.index);
             let mut goal = open.copied().unwrap_or(Goal {
                 epoch,

@@ -39,7 +39,7 @@ impl Observer for Configurations {
         for entry in entries.filter(|entry| entry.kind == EntryKind::Config) {
             check_entry(&world.ledger, status.id, entry, out);
         }
-        check_active_members(&world.ledger, status, after, out);
+        check_active_members(world, status, after, out);
         steps.iter().for_each(|step| self.check_change(status.id, step, out));
     }
 }
@@ -92,20 +92,21 @@ fn check_entry(ledger: &Ledger, server: MemberId, entry: &Entry, out: &mut Findi
 /// state is checked too, unless it knows no configuration at all. In the middle of a snapshot
 /// install, the log does not determine the configuration.
 fn check_active_members(
-    ledger: &Ledger,
+    world: &World,
     status: &Status,
     (index, members): &Configured,
     out: &mut Findings,
 ) {
-    let knows_none = status.state_missing && status.membership.index == Index::ZERO;
-    out.counts.add_if(exemptions::DAMAGED_DISK, status.state_missing);
-    if knows_none || status.last != ledger.written(status.id).last() {
+    let lacks_state = status.state_missing && world.servers[&status.id].lacks_data();
+    let knows_none = lacks_state && status.membership.index == Index::ZERO;
+    out.counts.add_if(exemptions::DAMAGED_DISK, lacks_state);
+    if knows_none || status.last != world.ledger.written(status.id).last() {
         return;
     }
     out.sometimes.configurations_checked += 1;
     // A server that has lost its applied state may not know some members' names and addresses, so
     // compare only the roles.
-    let same = if status.state_missing { has_same_roles } else { Members::eq };
+    let same = if lacks_state { has_same_roles } else { Members::eq };
     if !same(&status.membership.members, members) {
         let detail = format!(
             "server {} uses configuration {}, but its log has {members} at {index}",

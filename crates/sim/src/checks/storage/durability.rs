@@ -38,14 +38,15 @@ impl Observer for Durability {
             Notice::Recovered(id, found) => {
                 check_recovery(world, id, found, out);
                 let mut committed = world.ledger.agreed().iter().map(Entry::position);
-                if !found.log_incomplete {
-                    self.owed.remove(&id);
-                } else if let Some(last) = committed.rfind(|it| world.ledger.durable(id).holds(*it))
+                if found.log_incomplete
+                    && let Some(last) = committed.rfind(|it| world.ledger.durable(id).holds(*it))
                 {
                     self.owed.entry(id).or_insert(last);
                 }
             }
-            Notice::Raft(id, Event::LogRepaired { .. }) => _ = self.owed.remove(&id),
+            Notice::Turn(turn) if !turn.status.log_incomplete => {
+                self.check_repair(world, turn.status.id, out)
+            }
             // A new term drops all delayed acknowledgements, and a leader never replaces its entries.
             Notice::Raft(id, Event::LogTruncated { first, promises_dropped: 1.. }) => {
                 let detail =
@@ -67,6 +68,18 @@ impl Observer for Durability {
 }
 
 impl Durability {
+    /// Checks that a server which reports a complete log has regained its committed entries. Only a
+    /// deposed leader's entries may have replaced them.
+    fn check_repair(&mut self, world: &World, id: MemberId, out: &mut Findings) {
+        let Some(owed) = self.owed.remove(&id) else { return };
+        let last = world.ledger.durable(id).last();
+        let is_prefix = last == Position::ZERO || world.ledger.is_committed_at(last);
+        if is_prefix && last < owed && world.servers[&id].lifecycle == Lifecycle::InUse {
+            let detail = format!("server {id} ends its log repair at {last}, before {owed}");
+            out.fail(Check::SyncedSurvives, detail);
+        }
+    }
+
     /// Checks that a server supports no candidate that lacks a committed entry which it has lost.
     fn check_support(&self, world: &World, id: MemberId, candidate: MemberId, out: &mut Findings) {
         if let Some(owed) = self.owed.get(&id)

@@ -1,21 +1,19 @@
 //! Checks that damage is detected and repaired, and that the `CORRUPT` alarm is raised for a real
 //! divergence and for nothing else.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, checksum_seeded};
 use kvraft_kv::AlarmKind;
-use kvraft_replica::{DamageStatus, Frame, IntegrityEvent};
+use kvraft_replica::{Frame, IntegrityEvent};
 
 use super::states::States;
 use crate::{
     types::{Check, Violation},
     world::{
-        Findings, Notice, Observer, Server, Stage, World, announces_rebuild, has_table_damage,
+        Findings, MEASUREMENT_LIFETIME, Notice, Observer, Server, Stage, World, announces_rebuild,
+        has_table_damage,
     },
 };
 
@@ -36,12 +34,17 @@ pub(crate) struct Integrity {
     diverging: Option<(MemberId, Instant)>,
     /// The scrub passes that each server has finished since the fault phase.
     pass_counts: BTreeMap<MemberId, u32>,
-    /// The running servers whose disk has had damage or a failure, and so may rebuild their table.
-    damaged: BTreeSet<MemberId>,
+    /// The last time at which each process had a reason to rebuild its table.
+    damaged_at: BTreeMap<MemberId, Instant>,
 }
 
 fn is_alarmed(world: &World) -> bool {
     world.ledger.model.newest().alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt)
+}
+
+/// Whether a server reports missing or damaged data. Its damage counts as a cause until it stops.
+fn reports_damage(world: &World, id: MemberId) -> bool {
+    world.servers.lanes(id).is_some_and(|lanes| !lanes.reports_intact_data())
 }
 
 impl Observer for Integrity {
@@ -62,14 +65,20 @@ impl Observer for Integrity {
                 *self.pass_counts.entry(id).or_default() += 1;
             }
             Notice::Wrote { id, outputs, .. } => {
-                let it = &world.servers[&id];
-                if it.is_damaged || it.has_flipped_records || it.disk.has_failed() {
-                    self.damaged.insert(id);
-                } else if announces_rebuild(outputs) && !self.damaged.contains(&id) {
+                // A rebuild that is under way continues after a repair.
+                let is_recent =
+                    |at: &Instant| *at >= world.knowledge_since(id, MEASUREMENT_LIFETIME);
+                if world.had_disk_fault(id, world.now)
+                    || (self.damaged_at.contains_key(&id) && reports_damage(world, id))
+                {
+                    self.damaged_at.insert(id, world.now);
+                } else if announces_rebuild(outputs)
+                    && !self.damaged_at.get(&id).is_some_and(is_recent)
+                {
                     out.fail(Check::Recovery, format!("server {id} rebuilds an undamaged table"));
                 }
             }
-            Notice::Ended(id) => _ = self.damaged.remove(&id),
+            Notice::Ended(id) => _ = self.damaged_at.remove(&id),
             Notice::Stage(Stage::Divergence) => {
                 let deadline = world.now + world.config.scrub_interval * ALARM_INTERVALS_MAX;
                 self.diverging = world
@@ -112,10 +121,7 @@ impl Observer for Integrity {
         {
             return Some((Check::DamageIsRepaired, "a damaged table is not scrubbed"));
         }
-        let reports_damage = |id: &MemberId| {
-            let status = world.servers.lanes(*id).map(|it| it.table.damage_status());
-            status.is_some_and(|status| status != DamageStatus::default())
-        };
+        let reports_damage = |id: &MemberId| reports_damage(world, *id);
         if world.stage == Stage::Drain && world.members_in_use().iter().any(reports_damage) {
             return Some((Check::DamageIsRepaired, "a server still reports damage"));
         }

@@ -213,8 +213,10 @@ impl States {
         let Some(lanes) = &server.lanes else { return Ok(()) };
         let (kv, table) = (lanes.machine.kv(), lanes.machine.reader());
         // This check reads the disk without the server's repair, so mend the bad sectors that the
-        // server never read. Damage that it detected must already be repaired.
-        if server.is_damaged && lanes.table.damage_status().piece_counts == [0; 3] {
+        // server never read. Damage that it detected must already be repaired, and a scrubber must
+        // have detected all of it.
+        let may_be_unread = server.is_damaged && world.config.scrub_interval.is_zero();
+        if may_be_unread && lanes.table.damage_status().piece_counts == [0; 3] {
             out.counts.add(exemptions::UNREAD_DAMAGE, 1);
             server.disk.mend_sectors();
         }

@@ -127,6 +127,17 @@ fn rejection_needs_a_recently_full_disk_that_the_quorum_needs() {
 }
 
 #[test]
+fn pause_does_not_revive_an_expired_cause() {
+    let mut it = Cluster::new();
+    it.world.record_cause(it.follower, Cause::LowSpace);
+    it.world.record_cause(it.follower, Cause::DiskFailure);
+    run(&mut it.world, 5);
+    it.world.pause(it.follower);
+    assert!(!may_be_low(&it.world, it.follower));
+    assert!(!it.world.had_disk_fault(it.follower, it.world.now));
+}
+
+#[test]
 fn exit_needs_the_error_that_the_disk_returned() {
     let mut it = Cluster::new();
     it.world.servers[&it.follower].disk.arm_write_failure(1);
@@ -165,6 +176,7 @@ fn damage_excuses_only_its_part_once_it_is_read() {
     ));
     disk.open("table").unwrap().read_at(0, &mut [0]).unwrap();
     assert!(it.accepts_exit(lost("table")));
+    assert!(!it.world.servers[&it.follower].has_read_bad_record());
     assert!(!it.accepts_exit(lost("journal/1.seg")));
     assert!(!it.accepts_exit(lost("records/1.rec")), "a record can be repaired");
 }

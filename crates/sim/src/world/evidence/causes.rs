@@ -21,6 +21,9 @@ use crate::{
 /// The longest time for which a server relies on a measurement of its free space.
 pub(crate) const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(3);
 
+/// The longest time for which a server relies on a peer's measurement.
+pub(crate) const REPORT_LIFETIME: Duration = Duration::from_secs(8);
+
 /// A condition of one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
@@ -42,6 +45,10 @@ pub(crate) enum Cause {
     Reconfiguring,
     /// The server is receiving or installing a snapshot.
     Snapshot,
+    /// The process has received part of a snapshot, and has not applied up to its index.
+    PartialSnapshot,
+    /// A disk operation has failed.
+    DiskFailure,
     /// The disk has injected damage, or the server lacks data.
     Damage,
     /// The disk's free space may be below the threshold for puts.
@@ -57,11 +64,15 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    const SAMPLED: [Self; 10] = [
+    /// The causes that hold up a server or its input.
+    const DELAYS: [Self; 3] = [Self::Blocked, Self::SlowDisk, Self::LateFrame];
+
+    const SAMPLED: [Self; 11] = [
         Self::Down,
         Self::Blocked,
         Self::Leaderless,
         Self::Reconfiguring,
+        Self::PartialSnapshot,
         Self::Damage,
         Self::LowSpace,
         Self::OverQuota,
@@ -70,9 +81,10 @@ impl Cause {
         Self::Reading,
     ];
 
-    /// Whether ordinary load on a healthy cluster never has this effect.
+    /// Whether this may cost a server its leader. Ordinary load on a healthy cluster never does.
     fn is_disruption(self) -> bool {
         !matches!(self, Self::OverQuota | Self::QueueFull | Self::Lagging | Self::Reading)
+            && !matches!(self, Self::PartialSnapshot | Self::DiskFailure)
     }
 }
 
@@ -100,6 +112,12 @@ pub(in crate::world) struct Causes {
     measured: BTreeMap<MemberId, (Instant, u64)>,
     /// The times of each server's latest replies, of which its node may not have learned yet.
     replies: BTreeMap<MemberId, Vec<Instant>>,
+    /// The index of the last snapshot of which each process has received a chunk.
+    pub(in crate::world) snapshots: BTreeMap<MemberId, Index>,
+    /// The failed disk operations of each process, up to its last step.
+    failure_counts: BTreeMap<MemberId, u64>,
+    /// The last time at which no server had been held up for the lifetime of a report.
+    calm_at: Instant,
 }
 
 impl World {
@@ -138,11 +156,18 @@ impl World {
     }
 
     /// The time of the oldest measurement or report that a server may still use, if each is valid
-    /// for `lifetime`. There is no bound while the server or its input is held up.
+    /// for `lifetime`. They do not age while the server or its input is held up.
     pub(crate) fn knowledge_since(&self, id: MemberId, lifetime: Duration) -> Instant {
-        let (since, delays) =
-            (self.ago(lifetime), [Cause::Blocked, Cause::SlowDisk, Cause::LateFrame]);
-        if self.has_cause(id, &delays, since) { Instant::ZERO } else { since }
+        let is_held_up = self.has_cause(id, &Cause::DELAYS, self.ago(lifetime));
+        let delay = if is_held_up { self.now.since(self.causes.calm_at) } else { Duration::ZERO };
+        self.ago(lifetime + delay)
+    }
+
+    /// Whether a read that began at `since` may have met damage or a failing disk.
+    pub(crate) fn had_disk_fault(&self, id: MemberId, since: Instant) -> bool {
+        let since = self.knowledge_since(id, self.now.since(since) + MEASUREMENT_LIFETIME);
+        self.has_cause(id, &[Cause::Damage, Cause::DiskFailure], since)
+            || self.servers.lanes(id).is_some_and(|lanes| lanes.machine.is_loading())
     }
 
     /// A server's Raft state before and after its last turn.
@@ -193,6 +218,9 @@ impl World {
         if !cost.is_zero() && cost * 4 > self.config.election_timeout {
             self.record_cause_until(id, Cause::SlowDisk, self.now + cost);
         }
+        self.sample_cause(id, Cause::Damage);
+        self.sample_cause(id, Cause::DiskFailure);
+        self.causes.failure_counts.insert(id, self.servers[&id].disk.failure_count());
         if lane == LaneId::Table {
             self.sample_cause(id, Cause::OverQuota);
         }
@@ -214,6 +242,8 @@ impl World {
 
     pub(in crate::world) fn record_start_causes(&mut self, id: MemberId) {
         self.causes.views.remove(&id);
+        self.causes.snapshots.remove(&id);
+        self.causes.failure_counts.remove(&id);
         self.record_cause(id, Cause::Down);
         self.sample_cause(id, Cause::OverQuota);
         self.record_measurement(id);
@@ -249,6 +279,10 @@ impl World {
             Cause::SAMPLED.into_iter().for_each(|cause| self.sample_cause(id, cause));
             self.causes.due.insert(id, self.ledger.written(id).last().index.max(self.ledger.end()));
         }
+        let since = self.ago(REPORT_LIFETIME + self.config.election_timeout);
+        if !self.servers.keys().any(|id| self.has_cause(*id, &Cause::DELAYS, since)) {
+            self.causes.calm_at = self.now;
+        }
     }
 
     fn holds(&self, id: MemberId, cause: Cause) -> bool {
@@ -264,6 +298,12 @@ impl World {
             Cause::Leaderless => !self.has_serving_leader(id),
             Cause::Reconfiguring => {
                 self.ledger.members_of(id).0 != self.ledger.committed_members().0
+            }
+            Cause::PartialSnapshot => {
+                self.causes.snapshots.get(&id) > Some(&self.raft_views(id)[1].applied)
+            }
+            Cause::DiskFailure => {
+                server.disk.failure_count() > *self.causes.failure_counts.get(&id).unwrap_or(&0)
             }
             Cause::Damage => server.lacks_data() || server.has_flipped_records,
             Cause::LowSpace => self.is_short_of_space(id),

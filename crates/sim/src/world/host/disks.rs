@@ -101,12 +101,7 @@ impl World {
     pub(crate) fn find_repaired(&mut self) {
         let mut candidates = Vec::new();
         for server in self.servers.values_mut().filter(|server| server.lacks_data()) {
-            let is_whole = server.lanes.as_ref().is_some_and(|lanes| {
-                let status = lanes.node.status();
-                !status.log_incomplete
-                    && !status.state_missing
-                    && lanes.table.damage_status() == kvraft_replica::DamageStatus::default()
-            });
+            let is_whole = server.lanes.as_ref().is_some_and(|lanes| lanes.reports_intact_data());
             server.has_discarded_table &= !is_whole;
             // An earlier process may have copied a damaged record to intact sectors. If loading
             // finds that record, the new process reports it only in the table lane's first step.
@@ -193,7 +188,8 @@ impl Server {
         let is_unrepaired = self.is_damaged || self.has_flipped_records || is_loading;
         self.disk.has_incident(|it| {
             // A table that has lost its last commit may refer to a removed segment.
-            let affects_records = it.path.starts_with("records/") || it.path == "table";
+            let affects_records =
+                it.path.starts_with("records/") || (it.path == "table" && self.has_dangling_rows);
             (it.is_current || is_unrepaired) && it.is_bad_read() && affects_records
         })
     }

@@ -325,6 +325,9 @@ impl World {
         {
             self.record_cause(id, Cause::Snapshot);
         }
+        if let LaneIn::Table(TableIn::Import { chunk, .. }) = input {
+            self.causes.snapshots.insert(id, chunk.position.index);
+        }
         let milestone = match input {
             LaneIn::Machine(MachineIn::Moved(_)) => {
                 self.sometimes.tables_rewritten += 1;

@@ -103,6 +103,9 @@ impl World {
             Ok(found) => found,
             Err(error) => return self.on_start_failed(id, cost, &error),
         };
+        let server = &self.servers[&id];
+        self.server(id).has_dangling_rows = server.is_damaged
+            && (server.has_dangling_rows || server.has_lost_record(self.open_options(id, 0), now));
         self.start_policies(id);
         self.publish(&Notice::Recovered(id, &found));
         let lanes = self.servers.lanes(id).expect("the process has started");

@@ -103,6 +103,8 @@ pub(crate) struct Server {
     pub(crate) newest_known: u32,
     /// Whether the disk has damage, or the server lacks data because of it.
     pub(crate) is_damaged: bool,
+    /// Whether damage had cost the table a record when the process started.
+    pub(in crate::world) has_dangling_rows: bool,
     /// Whether stored records have flipped bits.
     pub(crate) has_flipped_records: bool,
     /// For each revision with a flipped record, the voters that hold the only intact copies.
@@ -162,6 +164,7 @@ impl Server {
             build,
             newest_known: 0,
             is_damaged: false,
+            has_dangling_rows: false,
             has_flipped_records: false,
             intact_copies: BTreeMap::new(),
             has_discarded_table: false,
@@ -373,6 +376,13 @@ impl Deref for Lanes {
 }
 
 impl Lanes {
+    pub(crate) fn reports_intact_data(&self) -> bool {
+        let status = self.node.raft().own_status();
+        !status.log_incomplete
+            && !status.state_missing
+            && self.table.damage_status() == kvraft_replica::DamageStatus::default()
+    }
+
     pub(crate) fn has_input(&self, lane: LaneId) -> bool {
         self.inboxes.has_input(lane)
     }
