@@ -36,6 +36,7 @@ use crate::{
 };
 
 pub use clients::{CLIENT_MAX, ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
+pub(crate) use kinds::named_enum;
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
 pub use members::{MemberChange, MemberChoice};
 pub(crate) use policy::Policy;

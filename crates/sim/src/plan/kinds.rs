@@ -6,30 +6,41 @@ use kvraft_base::Prng;
 
 use crate::network::NetworkConfig;
 
-macro_rules! fault_kinds {
-    ($($(#[$doc:meta])* $kind:ident: $name:literal,)*) => {
-        /// A kind of fault that can be enabled or disabled by name.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum FaultKind {
-            $($(#[$doc])* $kind,)*
+/// Declares an enum whose variants have stable names.
+macro_rules! named_enum {
+    ($(#[$meta:meta])* pub enum $type:ident; $($(#[$doc:meta])* $item:ident: $name:literal,)*) => {
+        $(#[$meta])*
+        pub enum $type {
+            $($(#[$doc])* $item,)*
         }
 
-        impl FaultKind {
-            /// Every kind.
-            pub const ALL: &[Self] = &[$(Self::$kind,)*];
+        impl $type {
+            /// Every variant.
+            pub const ALL: &[Self] = &[$(Self::$item,)*];
 
-            /// The name in plans and options. It also seeds the kind's random generator.
+            /// The name in plans, options and reports.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
-                    $(Self::$kind => $name,)*
+                    $(Self::$item => $name,)*
                 }
+            }
+        }
+
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(self.name())
             }
         }
     };
 }
 
-fault_kinds! {
+pub(crate) use named_enum;
+
+named_enum! {
+    /// A kind of fault that can be enabled or disabled by name. The name also seeds its draws.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum FaultKind;
     /// One server loses power.
     Crash: "crash",
     /// All servers lose power at once.
@@ -127,12 +138,6 @@ fault_kinds! {
     Wipe: "wipe",
 }
 
-impl fmt::Display for FaultKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
 impl FromStr for FaultKind {
     type Err = String;
 
@@ -199,42 +204,26 @@ impl FromIterator<FaultKind> for FaultKinds {
     }
 }
 
-/// A named set of fault kinds that a seed may draw from.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Profile {
+named_enum! {
+    /// A named set of fault kinds that a seed may draw from.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub enum Profile;
     /// No faults.
-    Quiet,
+    Quiet: "quiet",
     /// Network faults.
-    Network,
+    Network: "network",
     /// Disk faults, and the crashes that expose what is on the disk.
-    Disk,
+    Disk: "disk",
     /// Clock faults and process pauses.
-    Clock,
+    Clock: "clock",
     /// Membership changes and leadership transfers, with faults that interfere with them.
-    Membership,
+    Membership: "membership",
     /// Every kind.
     #[default]
-    Everything,
+    Everything: "everything",
 }
 
 impl Profile {
-    /// Every profile.
-    pub const ALL: &[Self] =
-        &[Self::Quiet, Self::Network, Self::Disk, Self::Clock, Self::Membership, Self::Everything];
-
-    /// The profile's name.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Quiet => "quiet",
-            Self::Network => "network",
-            Self::Disk => "disk",
-            Self::Clock => "clock",
-            Self::Membership => "membership",
-            Self::Everything => "everything",
-        }
-    }
-
     /// The fault kinds that a seed may draw from.
     #[must_use]
     pub fn kinds(self) -> FaultKinds {

@@ -2,30 +2,12 @@
 
 use std::{fmt, str::FromStr};
 
-macro_rules! checks {
-    ($($(#[$doc:meta])* $check:ident: $name:literal,)*) => {
-        /// Names of the checks: stable, since recorded plans and planted bugs refer to them.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Check {
-            $($(#[$doc])* $check,)*
-        }
+use crate::plan::named_enum;
 
-        impl Check {
-            /// Every check.
-            pub const ALL: &[Self] = &[$(Self::$check,)*];
-
-            /// The name in reports, plans and headers of planted bugs.
-            #[must_use]
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Self::$check => $name,)*
-                }
-            }
-        }
-    };
-}
-
-checks! {
+named_enum! {
+    /// Names of the checks: stable, since recorded plans and planted bugs refer to them.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    pub enum Check;
     /// At most one leader per term, over all history (Raft §5.2).
     OneLeaderPerTerm: "one-leader-per-term",
     /// A server votes for one candidate per term, crashes included.
@@ -153,12 +135,6 @@ impl FromStr for Check {
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.iter().find(|check| check.name() == text);
         found.copied().ok_or_else(|| format!("no such check: {text}"))
-    }
-}
-
-impl fmt::Display for Check {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

@@ -55,11 +55,10 @@ impl Downloading {
         // A repair does not reach a view that is already open.
         let has_read_damage = || {
             world.had_disk_fault(self.id, self.opened_at)
-                && server.disk.has_incident(Incident::is_bad_read)
+                && (server.has_discarded_table || server.disk.has_incident(Incident::is_bad_read))
         };
         let (kv, table) = match self.restore(&SimDisk::new("restored", DiskCosts::FREE)) {
             Ok(restored) => restored,
-            Err(_) if exemptions::exempt_if_unrepaired(server, &server.disk, out) => return Ok(()),
             Err(_) if out.counts.add_if(exemptions::UNREPAIRED_DISK, has_read_damage()) => {
                 return Ok(());
             }

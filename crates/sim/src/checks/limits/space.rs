@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Ticket};
 use kvraft_kv::{Command, Response, Stats};
-use kvraft_replica::{ClientRequest, Failure, LaneId, LaneOutput, NodeIn, Outcome};
+use kvraft_replica::{ClientRequest, Failure, LaneId, NodeIn, Outcome};
 use kvraft_simdisk::SimDisk;
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
     model::adds_data,
     trace::brief,
     types::Check,
-    world::{Cause, Findings, Notice, Observer, REPORT_LIFETIME, Stage, World},
+    world::{Cause, Findings, Notice, Observer, REPORT_LIFETIME, Stage, World, node_inputs},
 };
 
 /// The maximum space that a table row takes in addition to its content.
@@ -87,7 +87,7 @@ impl Observer for SpaceRejections {
                 self.sizes.insert(index, table_size_bytes_max(&world.observer::<States>().stats()));
             }
             Notice::Stepped { id, lane: LaneId::Table, outputs } => {
-                outputs.iter().for_each(|output| self.on_table_output(world, id, output));
+                node_inputs(outputs).for_each(|output| self.on_table_output(world, id, output));
             }
             Notice::Tick => {
                 let is_spared = world.servers.values().any(|it| needs_sparse_table(&it.disk));
@@ -157,12 +157,12 @@ fn may_be_needed(world: &World, id: MemberId) -> bool {
 impl SpaceRejections {
     /// Sets `was_full` if the size at the previous checkpoint plus all growth since exceeds the
     /// quota. A checkpoint also writes compacted records, which are removed afterwards.
-    fn on_table_output(&mut self, world: &World, id: MemberId, output: &LaneOutput) {
+    fn on_table_output(&mut self, world: &World, id: MemberId, output: &NodeIn) {
         match output {
-            LaneOutput::Node(NodeIn::Installed { position, .. }) => {
+            NodeIn::Installed { position, .. } => {
                 self.stored.insert(id, position.index);
             }
-            LaneOutput::Node(NodeIn::Checkpointed(position)) => {
+            NodeIn::Checkpointed(position) => {
                 let first =
                     self.stored.insert(id, position.index).filter(|it| *it <= position.index);
                 let (mut before, mut size_bytes) = (0, 0);

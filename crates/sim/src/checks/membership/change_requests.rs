@@ -49,9 +49,6 @@ struct ChangeRequest {
     outcome: ChangeState,
     /// The transition attributed to this request.
     step_caused: Option<ConfigStep>,
-    /// Whether `step_caused` could also have occurred without a request, as an automatic promotion
-    /// can.
-    is_automatic: bool,
 }
 
 impl ChangeRequest {
@@ -102,7 +99,7 @@ impl Observer for ChangeRequests {
 impl ChangeRequests {
     fn on_sent(&mut self, changes: &[Change]) -> usize {
         let (changes, outcome) = (changes.to_vec(), ChangeState::Unknown);
-        self.0.push(ChangeRequest { changes, outcome, step_caused: None, is_automatic: false });
+        self.0.push(ChangeRequest { changes, outcome, step_caused: None });
         self.0.len() - 1
     }
 
@@ -121,11 +118,7 @@ impl ChangeRequests {
         if before.is_joint() {
             return Ok(()); // `Configurations` checks the exit from a joint configuration.
         }
-        let promoted = before.learners().iter().filter(|learner| learner.promote);
-        let mut promotions = promoted.map(|learner| [Change::Promote { id: learner.id }]);
-        let is_automatic =
-            promotions.any(|change| apply(before, &change).as_ref() == Some(&**next));
-        if self.attribute(step, is_automatic) {
+        if self.attribute(step) {
             return Ok(());
         }
         let detail =
@@ -135,18 +128,21 @@ impl ChangeRequests {
 
     /// Attributes a configuration change to a request that is neither rejected nor already matched.
     /// Returns false if no request matches and the transition is not automatic.
-    fn attribute(&mut self, step: &ConfigStep, is_automatic: bool) -> bool {
+    fn attribute(&mut self, step: &ConfigStep) -> bool {
         let Some(request) = self.0.iter_mut().find(|it| it.is_open() && it.produces(step)) else {
-            return is_automatic;
+            let ConfigStep { before, next, .. } = step;
+            let promoted = before.learners().iter().filter(|learner| learner.promote);
+            let mut promotions = promoted.map(|learner| [Change::Promote { id: learner.id }]);
+            return promotions.any(|change| apply(before, &change).as_ref() == Some(&**next));
         };
-        (request.step_caused, request.is_automatic) = (Some(step.clone()), is_automatic);
+        request.step_caused = Some(step.clone());
         true
     }
 
     fn on_refused(&mut self, number: usize) -> Result<(), Violation> {
         self.0[number].outcome = ChangeState::Refused;
         let Some(step) = self.0[number].step_caused.take() else { return Ok(()) };
-        if self.attribute(&step, self.0[number].is_automatic) {
+        if self.attribute(&step) {
             return Ok(());
         }
         let (changes, position) = (&self.0[number].changes, step.position);

@@ -2,7 +2,6 @@
 
 use std::fmt::Debug;
 
-use bytes::Bytes;
 use kvraft_base::{Records, Revision};
 use kvraft_kv::{Answer, AuthQuery, KeyValue, Kv, Query, RangeRequest};
 
@@ -27,18 +26,15 @@ pub(crate) fn contrast(found: &impl Debug, expected: &impl Debug) -> String {
 
 /// The queries that reveal everything that a backup preserves.
 fn queries(state: &State) -> Vec<Query> {
-    let all = Bytes::from_static(b"\0");
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let mut queries = vec![Query::HashKv { revision: Revision(0) }, Query::Leases];
     for (revision, limit) in
         [(0, 0), (0, 1), (state.compacted.max(1), 0), (state.compacted.max(1), 1)]
     {
-        let (key, range_end, revision) = (all.clone(), all.clone(), Revision(revision));
         queries.push(Query::Range(RangeRequest {
-            key,
-            range_end,
             limit,
-            revision,
-            ..Default::default()
+            revision: Revision(revision),
+            ..all.clone()
         }));
     }
     queries.extend(state.leases.keys().map(|lease| Query::Lease { lease: *lease }));
