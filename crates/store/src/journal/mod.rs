@@ -48,7 +48,7 @@ use self::layout::{
     BatchHeader, Parsed, SECTOR, SegmentHeader, SegmentKind, batch_size, encode_batch, parse_batch,
     segment_path,
 };
-use self::segment_files::{FILL_BYTES, create_segment};
+use self::segment_files::{FILL_BYTES, FIRST_BYTES, create_segment};
 pub use self::{
     bounds::LostTail,
     release::{LAGGING_RETENTION_FACTOR, RetentionBounds},
@@ -477,7 +477,9 @@ impl Journal {
         if let Some(members) = &header.members {
             self.bounds.admit_members(&*self.disk, members)?;
         }
-        let file = create_segment(&*self.disk, header, FILL_BYTES.min(self.segment_size))?;
+        // Releasing the active segment needs a new one, which must fit into the last free space.
+        let fill = if self.is_scarce { FIRST_BYTES } else { FILL_BYTES };
+        let file = create_segment(&*self.disk, header, fill.min(self.segment_size))?;
         newest::write(&*self.disk, number)?;
         self.filled = file.size()?;
         self.durable_file_size = self.filled;

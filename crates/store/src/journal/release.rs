@@ -57,6 +57,7 @@ impl Journal {
     /// The same as [`Journal::trim`].
     pub fn release_all(&mut self, upto: Index) -> Result<Position, DiskError> {
         self.guarded("release", |journal| {
+            journal.is_scarce = true;
             // A quorum has a newer state, which replaces any entries behind damage.
             journal.write_deferred_segment()?;
             if journal.released.index < upto && journal.last().index == upto {

@@ -95,6 +95,6 @@ pub(super) fn create_segment(
 /// Preallocation step: zeroes are written this far ahead of the log. A sync that changes the file's
 /// size or layout costs about twice as much, and happens only once per step.
 pub(super) const FILL_BYTES: u64 = 1024 * 1024;
-/// Initial size of a new data directory's first segment. It is small so that an empty store uses
-/// little space, and grows with the first batch.
-const FIRST_BYTES: u64 = 4096;
+/// Initial size of a new data directory's first segment, and of a segment on a nearly full disk.
+/// It is small to save space, and grows with the first batches.
+pub(super) const FIRST_BYTES: u64 = 4096;

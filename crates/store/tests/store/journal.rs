@@ -315,3 +315,12 @@ fn large_batches_are_not_preceded_by_zeroes() {
     assert!(disk.stats().written_bytes - before < 5_500_000, "{:?}", disk.stats());
     assert_eq!(opened(&disk.after_crash(Loss::All)).recovered.last, position(1, 40));
 }
+
+#[test]
+fn whole_log_is_released_on_a_nearly_full_disk() {
+    let disk = formatted();
+    let mut at = open(&disk, &Options::default(), None).unwrap();
+    append_synced(&mut at, hard_state(1, 1, 0), None, vec![entry(1, 1, 300)]);
+    disk.set_capacity(Some(disk.size_bytes() + (16 << 10)));
+    assert_eq!(at.journal.release_all(Index(1)), Ok(position(1, 1)));
+}
