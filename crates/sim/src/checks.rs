@@ -26,7 +26,7 @@ use self::{
     membership::{configurations, copies, decisions, rejoin, versions},
     storage::{discards, durability, exits, integrity, recounts, states},
     trials::{
-        backups, crash_trials, damage_trials, flights, salvage, start_trials, storage_trials,
+        backups, crash_trials, damage_trials, flights, offline, start_trials, storage_trials,
         table_trials,
     },
 };
@@ -59,7 +59,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     online_backups::COUNTERS,
     states::COUNTERS,
     flights::COUNTERS,
-    salvage::COUNTERS,
+    offline::COUNTERS,
     resources::COUNTERS,
     discards::COUNTERS,
     failures::COUNTERS,
@@ -112,7 +112,6 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(table_trials::TableTrials::new(&world.root)),
         only_if(config.is_rehearsed, crash_trials::CrashTrials::new(&world.root)),
         only_if(config.is_rehearsed, backups::Backups::new(&world.root)),
-        only_if(config.is_rehearsed, salvage::Salvage::default()),
         only_if(config.lease.is_some(), read_leases::ReadLeases::default()),
         only_if(world.plan.lines("record-flights").next().is_some(), flights::Flights),
         only_if(

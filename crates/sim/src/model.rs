@@ -51,7 +51,7 @@ pub(crate) struct State {
     pub(crate) compacted: i64,
     pub(crate) version: u32,
     pub(crate) key_count: u64,
-    txn_ops_max: usize,
+    pub(crate) txn_ops_max: usize,
     pub(crate) leases: Arc<BTreeMap<LeaseId, Lease>>,
     pub(crate) accounts: Arc<Accounts>,
     /// The limit of each prefix with a quota.

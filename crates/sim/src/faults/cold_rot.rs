@@ -25,7 +25,7 @@ use super::tolerance::{is_healthy, reachable_members, spare};
 use crate::{
     checks::exemptions,
     plan::Fault,
-    world::{Actor, Milestone, Registration, Signal, Stage, World, record_segments},
+    world::{Actor, Milestone, Registration, Server, Signal, Stage, World, record_segments},
 };
 
 pub(super) const REGISTRATION: Registration =
@@ -108,7 +108,7 @@ impl ColdRot {
             return Err(spare(world, "had no effect: a member is missing or already damaged"));
         }
         let mut prng = Prng::new(draw);
-        let stored = members.voters().iter().map(|id| records(&world.servers[id].disk));
+        let stored = members.voters().iter().map(|id| records(&world.servers[id]));
         let stored: Vec<_> = members.voters().iter().copied().zip(stored).collect();
         let mut chosen = BTreeSet::new();
         for _ in 0..prng.between(1, RECORD_COUNT_MAX) {
@@ -186,7 +186,7 @@ impl ColdRot {
             self.changed.insert(id, None);
             return;
         }
-        if is_intact(&disk) {
+        if is_intact(&world.servers[&id]) {
             world.server(id).has_flipped_records = false;
             world.server(id).intact_copies.clear();
             // A server that has caught up keeps an interrupted snapshot for up to an hour, and does
@@ -202,26 +202,24 @@ impl ColdRot {
 }
 
 /// Calls `read` with the table that a restart would find. This does not affect the run.
-fn with_table<T>(disk: &SimDisk, read: impl FnOnce(&TableView) -> Option<T>) -> Option<T> {
-    let copy = disk.copy();
-    copy.sever();
-    let copy = copy.reboot();
+fn with_table<T>(server: &Server, read: impl FnOnce(&TableView) -> Option<T>) -> Option<T> {
+    let copy = server.copy_disk();
     let opened = kvraft_store::inspect(&copy, &Options::default(), None).ok()?.read().ok()?;
     let result = read(&opened.table.reader().view().ok()?);
     copy.sever();
     result
 }
 
-fn is_intact(disk: &SimDisk) -> bool {
-    let verified = with_table(disk, |view| view.verify_records(&[], usize::MAX).ok());
+fn is_intact(server: &Server) -> bool {
+    let verified = with_table(server, |view| view.verify_records(&[], usize::MAX).ok());
     verified.is_some_and(|verified| verified.damaged.is_empty())
 }
 
 /// The revisions and bytes of a server's records. Deletions are omitted, because their bytes are
 /// not unique.
-fn records(disk: &SimDisk) -> Vec<(i64, Bytes)> {
+fn records(server: &Server) -> Vec<(i64, Bytes)> {
     let mut records = BTreeMap::new();
-    with_table(disk, |view| {
+    with_table(server, |view| {
         let scanned = view.scan(TableId::Records, &[], None, &mut |key, value| {
             let name = DamagedRecordName::guess(key, value);
             if let Some(revision) = name.revision.filter(|_| !name.is_tombstone) {

@@ -1,11 +1,13 @@
-//! An operator who holds the cluster version at that of the old build, and lifts the hold when all
-//! servers are repaired.
+//! An operator who holds the cluster version, and lifts the hold when all servers are repaired.
 
 use kvraft_base::MemberId;
+use kvraft_kv::VERSION_STORAGE;
+use kvraft_replica::VersionHold;
 
 use crate::{
-    plan::{FaultKind, Target, Words},
-    world::{Actor, Registration, Signal, Stage, World},
+    plan::{Build, FaultKind, Target, Words},
+    types::near,
+    world::{Actor, Registration, Signal, Stage, World, versions_of},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -15,19 +17,24 @@ pub(super) const REGISTRATION: Registration = Registration {
         world.set_version_holds(held);
         Some(Box::new(Hold))
     },
-    forms: &["hold SERVER|all"],
+    forms: &["hold SERVER|all", "hold SERVER|all VERSION"],
     validate: |line| parse(line).map(drop),
     draw: |draft, prng| {
         let one_in = if draft.kinds.has(FaultKind::Upgrade) { 4 } else { 16 };
         if draft.allows(FaultKind::Upgrade) && prng.chance(1, one_in) {
             let server = prng.between(1, draft.config.servers).to_string();
-            draft.lines.push(format!("hold {}", prng.one_of(&["all", &server])));
+            let versions =
+                [near(prng, VERSION_STORAGE.into()), versions_of(Build::Old).newest.into()];
+            let version = prng.one_of(&versions);
+            draft.lines.push(format!("hold {} {version}", prng.one_of(&["all", &server])));
         }
     },
-    ..Registration::EMPTY
+    counters: &[HELD],
 };
 
-fn parse(line: &str) -> Result<Target, String> {
+const HELD: &str = "cluster version held";
+
+fn parse(line: &str) -> Result<(Target, VersionHold), String> {
     let mut words = Words::after_keyword(line);
     let word = words.next("server or all")?;
     let target = match word.parse() {
@@ -35,7 +42,9 @@ fn parse(line: &str) -> Result<Target, String> {
         _ if word == "all" => Target::All,
         _ => return Err(format!("not a server or all: {word}")),
     };
-    words.end().map(|()| target)
+    let version = words.0.next().map_or(Ok(versions_of(Build::Old).newest), str::parse);
+    let hold = version.ok().and_then(VersionHold::at).ok_or("no such cluster version")?;
+    words.end().map(|()| (target, hold))
 }
 
 struct Hold;
@@ -43,9 +52,11 @@ struct Hold;
 impl Actor for Hold {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         let Signal::Stage(Stage::Recovery) = signal else { return };
+        let version = world.ledger.model.newest().version;
         // The repair that follows starts these servers again.
         for id in world.server_ids() {
-            if world.has_version_hold(id) {
+            if let Some(hold) = world.version_hold(id) {
+                world.counts.add_if(HELD, hold.version() == Some(version));
                 world.kill(id);
             }
         }

@@ -38,8 +38,13 @@ use crate::{
     },
 };
 
-pub(super) const REGISTRATION: Registration =
-    Registration { create: |world| Some(Box::new(Machines::new(world))), ..Registration::EMPTY };
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| Some(Box::new(Machines::new(world))),
+    counters: &[SET_ASIDE],
+    ..Registration::EMPTY
+};
+
+const SET_ASIDE: &str = "old data set aside";
 
 /// During the fault phase, one in this many responses to a replacement request is lost.
 const RESPONSE_LOST_ONE_IN: u64 = 4;
@@ -486,6 +491,7 @@ impl Machines {
         world.sometimes.rejoins += 1;
         world.retire(old);
         if matches!(self.all[&machine].volume, Volume::Data) {
+            world.counts.add(SET_ASIDE, 1);
             self.set_aside(world, old, new);
         }
         self.set_volume(world, machine, Volume::Data);

@@ -6,6 +6,7 @@
 //! that moment.
 
 mod chains;
+mod recipes;
 
 use std::time::Duration;
 
@@ -112,6 +113,7 @@ pub(crate) fn triggered_faults(plan: &Plan) -> impl Iterator<Item = Fault> {
 }
 
 fn draw(draft: &mut Draft, prng: &mut Prng) {
+    recipes::draw(draft, &mut prng.fork("recipes"));
     chains::draw(draft, &mut prng.fork("chains"));
     let enabled: Vec<_> = DRAWN.iter().filter(|(kind, ..)| draft.kinds.has(*kind)).collect();
     let timeout = draft.config.election_timeout;

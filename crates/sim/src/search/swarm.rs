@@ -212,16 +212,8 @@ fn draw_storage(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) 
     // With an index on disk, a server does not read old records at startup, so only the scrubber
     // finds damage to them.
     let needs_scrubber = has_cold_rot || DECAYS.into_iter().any(|kind| kinds.has(kind));
-    config.diverges = prng.chance(
-        1,
-        if has_cold_rot {
-            6
-        } else if config.servers == 2 {
-            2
-        } else {
-            4
-        },
-    );
+    let one_in = if config.servers == 2 { 2 } else { 4 };
+    config.diverges = prng.chance(1, if has_cold_rot { 6 } else { one_in });
     if needs_scrubber || config.diverges {
         config.scrub_interval =
             (config.election_timeout * prng.one_of(&[2, 6, 12])).min(Duration::from_secs(60));

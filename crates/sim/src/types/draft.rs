@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvraft_base::Prng;
 use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
 
 use super::config::{Choices, ClusterConfig};
@@ -45,6 +46,11 @@ pub(crate) struct ClientMix {
     pub(crate) fills_tables: bool,
     /// Whether some keys have leases.
     pub(crate) has_leased_keys: bool,
+}
+
+/// Draws `boundary` or one of its neighbours.
+pub(crate) fn near(prng: &mut Prng, boundary: i64) -> i64 {
+    boundary + prng.one_of(&[-1, 0, 1])
 }
 
 impl Draft {

@@ -17,12 +17,18 @@ use kvraft_replica::{Failure, Outcome};
 
 use self::syntax::{Context, Planned, Sequel};
 use super::{count_response, endpoints};
-use crate::world::{Actor, Call, CallRequest, Registration, Signal, Stage, World};
+use crate::{
+    model::Model,
+    world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
+};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| Api::new(world).map(|it| Box::new(it) as _),
     forms: syntax::FORMS,
-    validate: |line| syntax::parse(line, &Context::default()).map(drop),
+    validate: |line| {
+        syntax::parse(line, &Context { revision: 0, model: &Model::default(), next_op: None })
+            .map(drop)
+    },
     draw: draw::draw,
     counters: &[NEXT_PAGE],
 };
@@ -111,7 +117,7 @@ impl Api {
             }
             let context = Context {
                 revision: self.revision,
-                session: world.ledger.model.newest_session(),
+                model: &world.ledger.model,
                 next_op: self.next_op,
             };
             let planned = syntax::parse(line, &context).expect("the plan was validated");

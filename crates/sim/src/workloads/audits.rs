@@ -13,6 +13,7 @@ use kvraft_replica::Outcome;
 use super::endpoints;
 use crate::{
     plan::Words,
+    types::near,
     world::{Actor, Call, CallRequest, Milestone, Registration, Signal, Stage, World},
 };
 
@@ -76,7 +77,8 @@ impl Audits {
         let past = oldest + self.prng.between(0, state.revision.abs_diff(oldest)).cast_signed();
         let leases = state.leases.keys().take(3).map(|lease| Query::Lease { lease: *lease });
         let hash = Query::HashKv { revision: Revision(0) };
-        leases.chain([Query::Leases, hash, range(past), range(0)]).collect()
+        let edge = range(near(&mut self.prng, oldest));
+        leases.chain([Query::Leases, hash, edge, range(past), range(0)]).collect()
     }
 }
 

@@ -79,13 +79,8 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
         let is_single =
             |line: &String| line.starts_with("always small-disk") && line.split(' ').count() > 3;
         let size_bytes: u64 = match draft.lines.iter().any(is_single) {
-            true => {
-                if value_bytes > 1 {
-                    8 << 20
-                } else {
-                    2 << 20
-                }
-            }
+            true if value_bytes > 1 => 8 << 20,
+            true => 2 << 20,
             false => 20 << 20,
         };
         let count = size_bytes / (key_bytes + value_bytes);

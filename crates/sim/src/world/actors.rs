@@ -151,6 +151,8 @@ milestones! {
     Damage: "damage",
     /// The server has replaced damaged records, or the lost part of its log.
     Restore: "restore",
+    /// The server is about to discard its table for space.
+    Discard: "discard",
 }
 
 enum Pending {

@@ -1,45 +1,86 @@
-//! Checks that a server discards its table only on a limited disk, and only after a quorum of other
-//! voters has checkpointed more than the table holds.
+//! Counts the files that running servers remove, and checks that their data has another copy.
+//!
+//! The removals are read from the disk, so they include those of a step that lost power.
+//! `CrashTrials` checks that a table does not need a removed record segment.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kvraft_base::{Index, MemberId};
-use kvraft_replica::{Fatal, LaneId};
+use kvraft_replica::{Fatal, LaneId, LaneOutput, NodeIn};
 
 use crate::{
+    checks::may_be_low,
     types::Rule,
     world::{Findings, Notice, Observer, World},
 };
 
 const DISCARDED: &str = "table discarded for space";
-pub(crate) const COUNTERS: &[&str] = &[DISCARDED];
+const DAMAGED: &str = "damaged table deleted";
+const RELEASED: &str = "journal released";
+const SEGMENT: &str = "record segment removed";
+pub(crate) const COUNTERS: &[&str] = &[DISCARDED, DAMAGED, RELEASED, SEGMENT];
 
 #[derive(Debug, Default)]
 pub(crate) struct Discards {
     /// The applied index of each server's table, when the server last ran.
     tables: BTreeMap<MemberId, Index>,
-    /// The servers whose disk has had a size limit.
-    limited: BTreeSet<MemberId>,
+    /// The index after which each server's journal begins.
+    released: BTreeMap<MemberId, Index>,
+    /// The files before the current step of a table.
+    paths: Vec<String>,
 }
 
 impl Observer for Discards {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
-            Notice::Stepped { id, lane: LaneId::Table, .. } => {
-                self.tables.extend(world.servers.lanes(id).map(|it| (id, it.table.checkpointed())));
-                self.limited.extend(world.servers[&id].disk.trouble().is_bounded.then_some(id));
+            Notice::Recovered(id, found) => {
+                self.tables.insert(id, found.applied.index);
+                self.released.insert(id, found.released.index);
             }
-            Notice::Exiting(id, Fatal::TableDiscarded) => {
-                out.counts.add(DISCARDED, 1);
-                let own = self.tables.remove(&id);
-                let has_more = |other| self.tables.get(&other).copied() > own;
-                if !self.limited.contains(&id) || !world.ledger.members_of(id).1.is_quorum(has_more)
-                {
-                    let detail = format!("server {id} discarded its table: {}", world.describe());
-                    out.fail(Rule::DISCARD_NEEDS_A_QUORUM, detail);
-                }
+            Notice::Stepping(id, LaneId::Table) => self.paths = world.servers[&id].disk.paths(),
+            Notice::Wrote { id, lane: LaneId::Table, .. } => self.check_files(world, id, out),
+            Notice::Wrote { id, outputs, .. } => self.check_release(id, outputs, out),
+            Notice::Exiting(id, Fatal::TableDiscarded) if self.tables.contains_key(&id) => {
+                out.fail(Rule::DISCARD_NEEDS_A_QUORUM, format!("server {id} exits with its table"));
             }
             _ => {}
+        }
+    }
+}
+
+impl Discards {
+    fn check_release(&mut self, id: MemberId, outputs: &[LaneOutput], out: &mut Findings) {
+        for output in outputs {
+            if let LaneOutput::Node(NodeIn::Released(upto)) = output
+                && self.released.insert(id, upto.index) < Some(upto.index)
+            {
+                out.counts.add(RELEASED, 1);
+                if self.tables.get(&id) < Some(&upto.index) {
+                    let detail = format!("server {id} released {upto}, which its table lacks");
+                    out.fail(Rule::LAST_COPY_IS_KEPT, detail);
+                }
+            }
+        }
+    }
+
+    fn check_files(&mut self, world: &World, id: MemberId, out: &mut Findings) {
+        self.tables.extend(world.servers.lanes(id).map(|it| (id, it.table.checkpointed())));
+        self.paths.retain(|path| world.servers[&id].disk.peek_size(path).is_none());
+        out.counts.add_if(SEGMENT, self.paths.iter().any(|path| path.ends_with(".rec")));
+        let has_more = |other| self.tables.get(&other) > self.tables.get(&id);
+        if out.counts.add_if(DAMAGED, self.paths.iter().any(|path| path.contains(".damaged"))) {
+            let is_replaced = self.tables.get(&id) >= self.released.get(&id);
+            let is_in_the_way = may_be_low(world, id) && self.tables.keys().copied().any(has_more);
+            if !is_replaced && !is_in_the_way {
+                out.fail(Rule::LAST_COPY_IS_KEPT, format!("server {id} deleted {:?}", self.paths));
+            }
+        }
+        if out.counts.add_if(DISCARDED, self.paths.iter().any(|path| path == "table")) {
+            if !may_be_low(world, id) || !world.ledger.members_of(id).1.is_quorum(has_more) {
+                let detail = format!("server {id} discarded its table: {}", world.describe());
+                out.fail(Rule::DISCARD_NEEDS_A_QUORUM, detail);
+            }
+            self.tables.remove(&id);
         }
     }
 }

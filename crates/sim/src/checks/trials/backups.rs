@@ -6,6 +6,9 @@
 //! Invariant: backups do not affect the run. They use a copy of the disk, in the state in which a
 //! process killed at that moment would leave it.
 //!
+//! Some copies first become a new cluster, which must keep every synced entry. Some restores lose
+//! power, and must then leave a complete directory or one that no server starts on.
+//!
 //! A backup of a damaged disk may fail, but must not contain wrong data.
 //!
 //! `OnlineBackups` checks the backups that running servers send.
@@ -15,9 +18,10 @@ use std::time::Duration;
 use kvraft_backup::{BackupError, EtcdFile, NewCluster, RestoreOptions, export, restore, verify};
 use kvraft_base::{Disk, DiskFile, Index, MemberId, Position, Prng};
 use kvraft_kv::{Kv, Versions};
-use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table};
 
+use super::{Tried, offline};
 use crate::{
     checks::{exemptions, storage::contents},
     model::Model,
@@ -56,21 +60,24 @@ impl Observer for Backups {
         };
         let Some(server) = self.prng.pick(&servers).map(|id| &world.servers[id]) else { return };
         self.left -= 1;
-        if let Err(detail) = check_backup(world, server, out) {
+        if let Err(detail) = check_backup(world, server, &mut self.prng, out) {
             out.fail(Check::BackupIsWhole, format!("server {}: {detail}", server.id));
         }
     }
 }
 
 /// Fails if the backup or restore fails, or if the restored data differs.
-fn check_backup(world: &World, server: &Server, out: &mut Findings) -> Result<(), String> {
-    let copy = SimDisk::new("restored", DiskCosts::FREE);
-    let disk = server.copy_disk();
-    let (last, kv, table) = match save_and_restore(&disk, &copy) {
+fn check_backup(world: &World, server: &Server, prng: &mut Prng, out: &mut Findings) -> Tried {
+    let mut disk = server.copy_disk();
+    let (last, kv, table) = match save_and_restore(&mut disk, prng, out) {
         Ok(restored) => restored,
         Err(_) if exemptions::exempt_if_unrepaired(server, &disk, out) => return Ok(()),
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error),
     };
+    let synced = world.ledger.durable(server.id).last();
+    if last < synced && !out.counts.add_if(exemptions::UNREPAIRED_DISK, server.is_damaged) {
+        return Err(format!("the backup ends at {last}, but {synced} was synced").into());
+    }
     if last.index == Index::ZERO {
         return Ok(());
     }
@@ -86,16 +93,30 @@ fn check_backup(world: &World, server: &Server, out: &mut Findings) -> Result<()
     let state = model.at(last.index).expect("the model has applied the log");
     out.sometimes.backups += 1;
     contents::compare(&kv, &table.reader(), model, state)
-        .map_err(|detail| format!("the backup at {last} {detail}"))
+        .map_err(|detail| format!("the backup at {last} {detail}").into())
 }
 
 /// Backs up one disk and restores it as a new cluster on another. Returns the position of the last
 /// entry in the backup, and the restored store.
-fn save_and_restore(from: &SimDisk, to: &SimDisk) -> Result<(Position, Kv, Table), BackupError> {
-    let file = SimDisk::new("backup", DiskCosts::FREE).create("file")?;
-    let saved = export(from, ("http", "http"), &*file, &mut |_| true)?;
-    let (kv, table) = restore_file(&*file, to)?;
-    Ok((saved.last, kv, table))
+fn save_and_restore(
+    from: &mut SimDisk,
+    prng: &mut Prng,
+    out: &mut Findings,
+) -> Tried<(Position, Kv, Table)> {
+    let kept = prng.chance(1, 3).then(|| offline::force(from, prng, out)).transpose()?;
+    let file = SimDisk::default().create("file")?;
+    let last = kept.unwrap_or(export(from, ("http", "http"), &*file, &mut |_| true)?.last);
+    let mut to = SimDisk::default();
+    if prng.chance(1, 3) {
+        let command = |to: &SimDisk| Ok(restore_file(&*file, to).map(drop)?);
+        let is_interrupted = offline::interrupt(&mut to, prng, command)?;
+        out.counts.add_if(offline::INTERRUPTED, is_interrupted);
+        if !is_interrupted || kvraft_store::inspect(&to, &Options::default(), None).is_ok() {
+            return Ok(load(&to).map(|(kv, table)| (last, kv, table))?);
+        }
+    }
+    let (kv, table) = restore_file(&*file, &SimDisk::default())?;
+    Ok((last, kv, table))
 }
 
 /// Restores a backup as a new cluster, and returns its store.
@@ -109,6 +130,10 @@ pub(crate) fn restore_file(file: &dyn DiskFile, to: &SimDisk) -> Result<(Kv, Tab
     let file = EtcdFile::open(file)?;
     let restored = restore(to, &file, &new, RestoreOptions::default(), &mut |_| true)?;
     verify(to, &restored)?;
-    let table = kvraft_store::open(to, &Options::default(), None)?.table;
+    load(to)
+}
+
+fn load(disk: &SimDisk) -> Result<(Kv, Table), BackupError> {
+    let table = kvraft_store::open(disk, &Options::default(), None)?.table;
     Ok((Kv::load(&table.reader(), Versions::OF_BUILD)?, table))
 }

@@ -119,6 +119,8 @@ impl Observer for CrashTrials {
 
 /// The state that must survive a power loss.
 struct Expected<'a> {
+    world: &'a World,
+    id: MemberId,
     durable: &'a ShadowLog,
     /// The snapshot's position, if a snapshot install has reset the journal since `durable` was
     /// recorded.
@@ -173,8 +175,9 @@ impl CrashTrials {
         // disk, which may be mounted again.
         let is_empty = world.servers[&id].lifecycle == Lifecycle::DataLost;
         let before = if is_empty { ShadowLog::default() } else { world.ledger.durable(id).clone() };
-        let mut expected = Expected { durable: &before, reset, is_rebuilding, tried: Vec::new() };
-        copies.iter().try_for_each(|copy| self.try_crashes(world, id, copy, &mut expected))
+        let mut expected =
+            Expected { world, id, durable: &before, reset, is_rebuilding, tried: Vec::new() };
+        copies.iter().try_for_each(|copy| self.try_crashes(copy, &mut expected))
     }
 
     /// Checks that the state a server has just recovered is durable.
@@ -185,30 +188,30 @@ impl CrashTrials {
         }
         self.starts_left -= 1;
         let (copy, found) = (world.servers[&id].disk.copy(), world.ledger.durable(id).clone());
-        let mut expected =
-            Expected { durable: &found, reset: None, is_rebuilding: false, tried: Vec::new() };
-        self.try_crashes(world, id, &copy, &mut expected)
+        let mut expected = Expected {
+            world,
+            id,
+            durable: &found,
+            reset: None,
+            is_rebuilding: false,
+            tried: Vec::new(),
+        };
+        self.try_crashes(&copy, &mut expected)
     }
 
     fn try_crashes(
         &mut self,
-        world: &World,
-        id: MemberId,
         copy: &SimDisk,
         expected: &mut Expected<'_>,
     ) -> Result<(), Violation> {
         let judged = self
-            .lose_power_on(world, id, copy, expected, &LOSSES)
-            .and_then(|()| self.kill_on(world, id, copy, expected));
-        judged.map_err(|Violation { check, detail }| {
-            Violation::new(check, format!("server {id}, in a crash trial: {detail}"))
-        })
+            .lose_power_on(copy, expected, &LOSSES)
+            .and_then(|()| self.kill_on(copy, expected).map_err(prefixed("after a kill")));
+        judged.map_err(prefixed(format!("server {}, in a crash trial", expected.id)))
     }
 
     fn lose_power_on(
         &mut self,
-        world: &World,
-        id: MemberId,
         copy: &SimDisk,
         expected: &mut Expected<'_>,
         losses: &[CrashPolicy],
@@ -221,56 +224,42 @@ impl CrashTrials {
                 continue;
             }
             expected.tried.push(disk.copy());
-            let recovered = self.recover_on(world, id, &disk, expected, false).map(drop);
-            recovered.map_err(|Violation { check, detail }| {
-                Violation::new(check, format!("after a power loss with {policy:?}: {detail}"))
-            })?;
+            let recovered = self.recover_on(&disk, expected, false).map(drop);
+            recovered.map_err(prefixed(format!("after a power loss with {policy:?}")))?;
         }
         Ok(())
     }
 
     /// Kills the process without data loss. The next process recovers and possibly appends an
     /// entry, and then power fails.
-    fn kill_on(
-        &mut self,
-        world: &World,
-        id: MemberId,
-        copy: &SimDisk,
-        expected: &mut Expected<'_>,
-    ) -> Result<(), Violation> {
-        let told =
-            |Violation { check, detail }| Violation::new(check, format!("after a kill: {detail}"));
+    fn kill_on(&mut self, copy: &SimDisk, expected: &mut Expected<'_>) -> Result<(), Violation> {
         let disk = copy.copy();
         disk.sever();
         disk.keep_copies(CopyCounts { names: RECOVERY_COPIES_MAX, sizes: RECOVERY_COPIES_MAX });
         let writes = self.prng.chance(1, 2);
-        let (relied_on, completed) =
-            self.recover_on(world, id, &disk, expected, writes).map_err(told)?;
+        let (relied_on, completed) = self.recover_on(&disk, expected, writes)?;
         // Also test power loss during the recovery.
         let reset = expected.reset.or(completed);
-        let is_rebuilding = expected.is_rebuilding;
-        let mut anew =
-            Expected { durable: expected.durable, reset, is_rebuilding, tried: Vec::new() };
+        let mut anew = Expected { reset, tried: Vec::new(), ..*expected };
         let anew = if reset == expected.reset { expected } else { &mut anew };
         for copy in disk.take_copies().0 {
-            self.lose_power_on(world, id, &copy, anew, &LOSSES[..1]).map_err(told)?;
+            self.lose_power_on(&copy, anew, &LOSSES[..1])?;
         }
         let mut expected =
-            Expected { durable: &relied_on, reset: None, is_rebuilding, tried: Vec::new() };
-        self.lose_power_on(world, id, &disk, &mut expected, &LOSSES[..1]).map_err(told)
+            Expected { durable: &relied_on, reset: None, tried: Vec::new(), ..*anew };
+        self.lose_power_on(&disk, &mut expected, &LOSSES[..1])
     }
 
     /// Runs recovery on a disk copy, optionally writes an entry, and stops. Returns the durable log
     /// and, if recovery completed an interrupted snapshot install, the snapshot's position.
     fn recover_on(
         &mut self,
-        world: &World,
-        id: MemberId,
         disk: &SimDisk,
         expected: &Expected<'_>,
         writes: bool,
     ) -> Result<(ShadowLog, Option<Position>), Violation> {
         self.trial_count += 1;
+        let Expected { world, id, .. } = *expected;
         let server = &world.servers[&id];
         let options = world.open_options(id, 0);
         let was_damaged = server.has_flipped_records;
@@ -283,6 +272,10 @@ impl CrashTrials {
         }
         Ok((durable, completed))
     }
+}
+
+fn prefixed(prefix: impl std::fmt::Display) -> impl Fn(Violation) -> Violation {
+    move |Violation { check, detail }| Violation::new(check, format!("{prefix}: {detail}"))
 }
 
 /// Checks that the recovered log matches either the durable log or the log that a snapshot install

@@ -15,17 +15,17 @@
 mod cluster;
 mod harm;
 
-use std::{collections::BTreeMap, error::Error};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_base::{ClusterId, Disk as _, MemberId, Prng};
-use kvraft_simdisk::{CrashPolicy, SimDisk};
+use kvraft_base::{Disk as _, MemberId, Prng};
+use kvraft_simdisk::SimDisk;
 
 use self::{
     cluster::{Cluster, Machine, Read, SERVICE_TIMEOUT_COUNT},
     harm::{Files, Harm, files_of},
 };
-use super::table_trials::can_try;
+use super::{Tried, cut_power, offline, table_trials::can_try};
 use crate::{
     checks::exemptions,
     types::Rule,
@@ -44,8 +44,6 @@ const ONE_IN: u64 = 3;
 /// record segments, some in the table, and some only in the journal.
 const ROUND_COUNT: u64 = 3;
 
-type Tried<T = ()> = Result<T, Box<dyn Error>>;
-
 #[derive(Debug)]
 pub(crate) struct DamageTrials;
 
@@ -57,16 +55,17 @@ impl Observer for DamageTrials {
             return;
         }
         let Some(cluster) = copy_cluster(world, &mut prng) else { return };
-        let (harm, count) = (Harm::draw(&mut prng), cluster.machines.len());
+        let harm = Harm::draw(&mut prng);
         let mut trial = Trial { cluster, prng, harm, acknowledged: BTreeMap::new() };
         if let Err(error) = trial.run(out) {
+            let count = trial.cluster.machines.len();
             let detail = format!("with {harm:?} on {count} of {count} servers: {error}");
             out.fail(Rule::LAST_COPY_IS_KEPT, detail);
         }
     }
 }
 
-/// Copies all members, or makes one of them a cluster of its own.
+/// Copies all members, unless one is unfit for a trial.
 fn copy_cluster(world: &World, prng: &mut Prng) -> Option<Cluster> {
     let mut machines = BTreeMap::new();
     for id in world.ledger.committed_members().1.ids() {
@@ -79,13 +78,6 @@ fn copy_cluster(world: &World, prng: &mut Prng) -> Option<Cluster> {
         machines.insert(id, Machine::new(disk, world.open_options(id, prng.next_u64())));
     }
     let now = machines.keys().map(|id| world.servers[id].now(world.now)).next()?;
-    if machines.len() > 1 && prng.chance(1, 2) {
-        let (id, mut machine) = machines.pop_first()?;
-        let cluster = ClusterId(machine.options.cluster.0 + 1);
-        kvraft_backup::force_new_cluster(&machine.disk, &machine.options.store, cluster).ok()?;
-        machine.options.cluster = cluster;
-        machines = [(id, machine)].into();
-    }
     Some(Cluster::new(machines, now))
 }
 
@@ -98,6 +90,16 @@ struct Trial {
 
 impl Trial {
     fn run(&mut self, out: &mut Findings) -> Tried {
+        if self.cluster.machines.len() > 1 && self.prng.chance(1, 2) {
+            let (id, mut machine) = self.cluster.machines.pop_first().expect("there are several");
+            offline::force(&mut machine.disk, &mut self.prng, out)?;
+            machine.options.cluster = offline::FORCED_CLUSTER;
+            self.cluster.machines = [(id, machine)].into();
+        }
+        self.cluster.start_all()?;
+        if !self.cluster.await_service() {
+            return Err("no server serves before the damage".into());
+        }
         // The run may have ended with an alarm or a quota that rejects the trial's puts.
         let Some(outdated) = self.write_keys() else { return Ok(()) };
         let intact = self.each_disk(files_of);
@@ -134,8 +136,6 @@ impl Trial {
 
     /// Writes keys, and cuts the power. Returns the files as they were after the first round.
     fn write_keys(&mut self) -> Option<BTreeMap<MemberId, Files>> {
-        self.cluster.start_all().ok()?;
-        self.cluster.await_service().then_some(())?;
         let mut outdated = None;
         for round in 0..ROUND_COUNT {
             if round > 0 {
@@ -152,8 +152,7 @@ impl Trial {
             }
         }
         for machine in self.cluster.machines.values() {
-            let policy = CrashPolicy::draw(&mut self.prng);
-            machine.disk.crash(&mut self.prng, policy);
+            cut_power(&machine.disk, &mut self.prng);
         }
         self.cluster.stop_all();
         outdated.filter(|_| !self.acknowledged.is_empty())

@@ -4,55 +4,20 @@
 //!
 //! Salvage must return no wrong row or entry, and must report a loss if a row is missing.
 //!
-//! Not covered: runs in which a fault has damaged a disk.
+//! Not covered: disks that a fault has damaged.
 
-use std::{collections::BTreeSet, error::Error, ops::ControlFlow};
+use std::{collections::BTreeSet, ops::ControlFlow};
 
 use kvraft_base::{Damage, Disk as _, Index, Prng, Records, TableId};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table, salvage};
 
-use crate::{
-    types::Rule,
-    world::{Findings, Notice, Observer, Server, Stage, World, record_segments},
-};
-
-const SALVAGED: &str = "disk salvaged";
-pub(crate) const COUNTERS: &[&str] = &[SALVAGED];
-
-/// Runs with a larger log have no trial, because each reads all data three times.
-const LOG_SIZE_BYTES_MAX: u64 = 1 << 20;
+use super::Tried;
+use crate::world::{Server, World, record_segments};
 
 type Rows = BTreeSet<(TableId, Vec<u8>, Vec<u8>)>;
 
-#[derive(Debug, Default)]
-pub(crate) struct Salvage {
-    has_seen_damage: bool,
-}
-
-impl Observer for Salvage {
-    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
-        if let Notice::Tick | Notice::Started(_) = notice {
-            self.has_seen_damage |=
-                world.servers.values().any(|it| it.lacks_data() || it.has_flipped_records);
-        }
-        if !matches!(notice, Notice::Stage(Stage::Verdict))
-            || self.has_seen_damage
-            || world.ledger.size_bytes > LOG_SIZE_BYTES_MAX
-        {
-            return;
-        }
-        let mut prng = world.root.fork("salvage");
-        let Some(&id) = prng.pick(&world.members_in_use()) else { return };
-        out.counts.add(SALVAGED, 1);
-        if let Err(error) = try_salvage(world, &world.servers[&id], &mut prng) {
-            let detail = format!("server {id}: {error}");
-            out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, detail);
-        }
-    }
-}
-
-fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Result<(), Box<dyn Error>> {
+pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tried {
     let [reference, disk] = [(); 2].map(|()| server.copy_disk());
     [&reference, &disk].into_iter().for_each(SimDisk::mend);
     let table = Table::open(&reference, &Options::default())?;
@@ -86,7 +51,7 @@ fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Result<(), Bo
     compare(&disk, &rows, disk.damage(&path, offset, 1))
 }
 
-fn compare(disk: &SimDisk, expected: &Rows, is_damaged: bool) -> Result<(), Box<dyn Error>> {
+fn compare(disk: &SimDisk, expected: &Rows, is_damaged: bool) -> Tried {
     let (table, mut loss_count) = (salvage(disk)?.table, 0);
     table.for_each_loss(&mut |_| loss_count += 1);
     let rows = rows_of(&table)?;

@@ -4,16 +4,20 @@
 //!
 //! Not covered: disks that a fault has damaged.
 
-use std::{collections::BTreeSet, error::Error, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use kvraft_base::{Disk as _, MemberId, Prng, Term};
 use kvraft_replica::{
     JournalCheck, JournalIn, LaneOutput, MachineIn, NodeIn, Now, OpenOptions, Replica,
     SNAPSHOT_CHUNK_BYTES, TableIn,
 };
-use kvraft_simdisk::{CrashPolicy, SimDisk};
+use kvraft_simdisk::SimDisk;
 
-use super::table_trials::{can_try, check_table};
+use super::{
+    Tried, cut_power,
+    salvage::try_salvage,
+    table_trials::{can_try, check_table},
+};
 use crate::{
     checks::{consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, storage::durability::loss},
     types::Rule,
@@ -21,7 +25,8 @@ use crate::{
 };
 
 const TRIED: &str = "storage trial";
-pub(crate) const COUNTERS: &[&str] = &[TRIED];
+const SALVAGED: &str = "disk salvaged";
+pub(crate) const COUNTERS: &[&str] = &[TRIED, SALVAGED];
 
 /// The most steps that the lanes may take to become idle.
 const STEP_COUNT_MAX: usize = 10_000;
@@ -29,7 +34,6 @@ const STEP_COUNT_MAX: usize = 10_000;
 /// The number of snapshot chunks that a trial acknowledges. The window stays below its maximum.
 const CHUNK_COUNT: u64 = 12;
 
-type Tried<T = ()> = Result<T, Box<dyn Error>>;
 type Scenario = (&'static str, fn(&mut Trial<'_>) -> Tried);
 
 const SCENARIOS: [Scenario; 4] = [
@@ -54,6 +58,11 @@ impl Observer for StorageTrials {
         let (mut prng, mut ids) = (world.root.fork("storage trials"), world.members_in_use());
         ids.retain(|id| !self.damaged.contains(id) && can_try(world, &world.servers[id]));
         let Some(&id) = prng.pick(&ids) else { return };
+        if out.counts.add_if(SALVAGED, world.config.is_rehearsed)
+            && let Err(error) = try_salvage(world, &world.servers[&id], &mut prng)
+        {
+            out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, format!("server {id}: {error}"));
+        }
         let scenario = prng.one_of(&SCENARIOS);
         run(world, id, scenario, prng, out);
     }
@@ -115,10 +124,8 @@ impl Trial<'_> {
     /// Cuts the power, and checks that the log, the vote and the table are unchanged.
     fn check_restart(&mut self, replica: Replica) -> Tried {
         let (before, applied) = (replica.node.raft().own_status(), replica.table.checkpointed());
-        let policy = CrashPolicy::draw(&mut self.prng);
-        self.disk.crash(&mut self.prng, policy);
+        let disk = cut_power(&self.disk, &mut self.prng);
         drop(replica);
-        let disk = self.disk.reboot();
         let opened = kvraft_store::open(&disk, &self.options.store, None)?;
         let (recovered, expected) = (opened.recovered, (before.last, before.term, before.vote));
         loss(&recovered.notes).map_or(Ok(()), |note| Err(note.to_string()))?;

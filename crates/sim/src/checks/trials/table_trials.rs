@@ -16,9 +16,10 @@ use std::time::Duration;
 use kvraft_base::{Index, MemberId, Prng};
 use kvraft_kv::{Kv, Versions};
 use kvraft_replica::{LaneId, LaneOutput, MachineIn, OpenOptions, TableIn};
-use kvraft_simdisk::{CrashPolicy, SimDisk};
+use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table};
 
+use super::cut_power;
 use crate::{
     checks::{
         exemptions,
@@ -73,29 +74,15 @@ impl TableTrials {
     }
 }
 
-impl Observer for TableTrials {
-    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
-        if let Notice::Stepped { id, lane: LaneId::Table, outputs } = *notice {
-            self.try_table(world, id, outputs, out);
-        }
-    }
-}
-
 #[derive(Clone, Copy, Debug)]
 enum Interruption {
     PowerLoss,
     FullDisk,
 }
 
-impl TableTrials {
-    /// Runs the trials that are due after a step of a server's `TableLane`.
-    fn try_table(
-        &mut self,
-        world: &World,
-        id: MemberId,
-        outputs: &[LaneOutput],
-        out: &mut Findings,
-    ) {
+impl Observer for TableTrials {
+    fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        let Notice::Stepped { id, lane: LaneId::Table, outputs } = *notice else { return };
         let server = &world.servers[&id];
         let is_tried =
             can_try(world, server) && !outputs.iter().any(|it| matches!(it, LaneOutput::Fatal(_)));
@@ -134,7 +121,9 @@ impl TableTrials {
             }
         }
     }
+}
 
+impl TableTrials {
     /// Migrates a copy of a table that is at `applied`, cuts the power, and checks what is left.
     fn try_migration(
         &mut self,
@@ -167,13 +156,11 @@ impl TableTrials {
         }
         let is_interrupted = disk.has_lost_power() || disk.has_failed();
         out.sometimes.migrations_interrupted += u64::from(is_interrupted);
-        let policy = CrashPolicy::draw(prng);
-        disk.crash(prng, policy);
+        let disk = cut_power(&disk, prng);
         drop(replica);
         if let Some(fatal) = outputs.into_iter().find(is_fatal).filter(|_| !is_interrupted) {
             return Err(format!("the server exited before any fault: {fatal:?}"));
         }
-        let disk = disk.reboot();
         disk.mend();
         let opened = kvraft_store::open(&disk, &store, None).map_err(|error| error.to_string())?;
         check_table(world, &disk, opened.table, applied)

@@ -43,6 +43,16 @@ const OUTAGES: &[Template] = &[
     (&[K::Fuse], "fuse other 2 then LATER restart other"),
 ];
 
+/// Events after which a server removes or replaces files.
+const STORAGE_EVENTS: [&str; 5] = ["checkpoint", "compaction", "index", "chunk", "snapshot"];
+
+/// Power losses within that work.
+const AMBUSHES: &[Template] = &[
+    (&[K::Ambush], "ambush it remove 1 then ANY restart it then LATER restart it"),
+    (&[K::Ambush], "ambush it rename 1 then ANY restart it then LATER restart it"),
+    (&[K::Ambush], "ambush it sync-dir 1 then ANY restart it then LATER restart it"),
+];
+
 /// Faults that make a server read its disk again, or make the cluster depend on its data.
 const EXPOSURES: &[Template] = &[
     (&[K::Crash], "crash it then SOON restart it"),
@@ -63,15 +73,20 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         }
         lines.push(chain);
     }
+    let again = || ("start 1".to_owned(), EXPOSURES);
+    for (event, one_in) in [(prng.one_of(&STORAGE_EVENTS), 6), ("discard", 2)] {
+        if prng.chance(1, one_in) {
+            lines.push(vec![(format!("{event} 1"), AMBUSHES), again()]);
+        }
+    }
     if prng.chance(1, 4) {
-        let again = || ("start 1".to_owned(), EXPOSURES);
         lines.push(vec![(start(prng), OUTAGES), again(), again()]);
     }
     // Most runs lack these events, so most of these lines cost nothing.
-    for event in ["install", "rewrite", "damage", "restore", "truncation"] {
+    for event in ["install", "rewrite", "damage", "restore", "truncation", "discard"] {
         if prng.chance(1, 3) {
             let mut chain = vec![(format!("{event} {}", prng.one_of(&[1, 1, 2])), EXPOSURES)];
-            chain.extend(prng.chance(1, 3).then(|| ("start 1".to_owned(), EXPOSURES)));
+            chain.extend(prng.chance(1, 3).then(again));
             lines.push(chain);
         }
     }

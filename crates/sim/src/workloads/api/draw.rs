@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use kvraft_base::Prng;
 
-use crate::{time::seconds, types::Draft};
+use crate::{
+    time::seconds,
+    types::{Draft, near},
+};
 
 /// The number of requests, in multiples of the most operations that one of the plan's clients has.
 const COUNT_FACTORS: (u64, u64) = (4, 6);
@@ -156,12 +159,9 @@ impl Requests<'_> {
             Kind::Delete => (user, self.delete()),
             Kind::Get => (user, self.get()),
             Kind::Page => {
-                let (verb, limit) =
-                    (self.prng.one_of(&["list", "stream"]), self.prng.one_of(&[1, 3, 40, 500]));
-                (
-                    user,
-                    format!("{verb} {} limit={limit}{}", self.range(), self.maybe(4, " keys-only")),
-                )
+                let verb = self.prng.one_of(&["list", "stream"]);
+                let options = self.limit(&[1, 3, 3, 40, 500]) + &self.maybe(4, " keys-only");
+                (user, format!("{verb} {}{options}", self.range()))
             }
             Kind::Txn => (user, self.txn(0)),
             Kind::Lease => (user, self.lease_request()),
@@ -194,7 +194,10 @@ impl Requests<'_> {
             Kind::Scan => (user, self.scan()),
             Kind::Session => ("root", self.session_request()),
             Kind::LimitedDelete => {
-                let size_bytes = self.prng.one_of(&[0, 70, 150, 300, 2_000]);
+                // The space for deleting one key, as in the model.
+                let cost = 48 + 3 * self.key_size.max(7).cast_signed();
+                let count = self.prng.one_of(&[0, 1, 2, 4, 30]);
+                let size_bytes = near(self.prng, cost * count).max(0);
                 (user, format!("within {size_bytes} {}", self.deletion()))
             }
             Kind::Race => ("root", self.race()),
@@ -257,6 +260,17 @@ impl Requests<'_> {
         if self.prng.chance(1, one_in) { text.to_owned() } else { String::new() }
     }
 
+    /// Returns `number`, or a word for a value at or next to the boundary that applies at run time.
+    fn or_edge(&mut self, number: i64) -> String {
+        let edge = format!("edge{:+}", near(self.prng, 0));
+        if self.prng.chance(1, 4) { edge } else { number.to_string() }
+    }
+
+    fn limit(&mut self, usual: &[i64; 5]) -> String {
+        let limit = self.prng.one_of(usual);
+        format!(" limit={}", self.or_edge(limit))
+    }
+
     fn has(&self, kind: Kind) -> bool {
         self.kinds.contains(&kind)
     }
@@ -296,9 +310,10 @@ impl Requests<'_> {
     }
 
     /// A number of revisions back, which may be compacted or in the future.
-    fn back(&mut self) -> i64 {
+    fn back(&mut self) -> String {
         let most = self.prng.one_of(&[3, 15, 80]);
-        self.prng.below(most).cast_signed() - i64::from(self.prng.chance(1, 12)) * 4
+        let back = self.prng.below(most).cast_signed() - i64::from(self.prng.chance(1, 12)) * 4;
+        self.or_edge(back)
     }
 
     fn lease(&mut self) -> u64 {
@@ -308,7 +323,10 @@ impl Requests<'_> {
     fn value(&mut self) -> String {
         let size = match self.shape {
             Shape::LargeValues if self.prng.chance(1, 16) => self.prng.between(20_000, 200_000),
-            _ if self.prng.chance(1, 8) => self.prng.between(20, 400),
+            _ if self.prng.chance(1, 10) => self.prng.between(20, 400),
+            // A length takes a second byte from here on.
+            _ if self.prng.chance(1, 40) => near(self.prng, 128).unsigned_abs(),
+            _ if self.prng.chance(1, 40) => return "-".to_owned(),
             _ => return format!("v{}", self.number),
         };
         format!("v{}*{size}", self.number)
@@ -328,6 +346,8 @@ impl Requests<'_> {
         }
         let first = self.filled % self.key_count;
         self.filled += count;
+        let is_free = is_refill && size == 0;
+        let count = if is_free { self.or_edge(count.cast_signed()) } else { count.to_string() };
         Some(format!("fill {} {first} {count} v{}*{size}", self.prefix(first), self.number))
     }
 
@@ -369,7 +389,7 @@ impl Requests<'_> {
             format!("get {}", if self.prng.chance(1, 4) { self.key() } else { self.range() });
         // Reading a large store in full takes a long time.
         if self.prng.chance(if self.shape == Shape::Mass { 7 } else { 3 }, 8) {
-            text += &format!(" limit={}", self.prng.one_of(&[1, 1, 2, 5, 70]));
+            text += &self.limit(&[1, 1, 2, 5, 70]);
         }
         if self.prng.chance(1, 4) {
             text += &format!(
@@ -392,8 +412,7 @@ impl Requests<'_> {
 
     fn compare(&mut self) -> String {
         let (range, relation) = (self.key_or_range(5), self.prng.one_of(&["=", "!=", "<", ">"]));
-        let revision =
-            if self.prng.chance(1, 3) { "none".to_owned() } else { self.back().to_string() };
+        let revision = if self.prng.chance(1, 3) { "none".to_owned() } else { self.back() };
         let (field, operand) = match self.prng.below(5) {
             0 => ("version", self.prng.below(4).to_string()),
             1 => ("create", revision),
@@ -427,7 +446,8 @@ impl Requests<'_> {
     fn lease_request(&mut self) -> String {
         let lease = self.lease();
         match self.prng.below(12) {
-            0..=4 => format!("grant {lease} {}", self.prng.below(4)),
+            0 => format!("grant {lease} {}", near(self.prng, 0)),
+            1..=4 => format!("grant {lease} {}", self.prng.below(4)),
             5 => format!("revoke {lease}"),
             6..=8 => format!("keep-alive {lease}"),
             9 => format!("time-to-live {lease}"),
@@ -442,7 +462,7 @@ impl Requests<'_> {
         match self.prng.below(4) {
             0 => "quotas".to_owned(),
             1 => format!("quota {prefix} none"),
-            _ => format!("quota {prefix} {limit}"),
+            _ => format!("quota {prefix} {}", self.or_edge(limit.cast_signed())),
         }
     }
 }

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use kvraft_base::{ClientId, LeaseId, MemberId, Revision};
 use kvraft_kv::{
     Action as AuthAction, Alarm, AlarmKind, AuthQuery, CompactRequest, Compare, CompareTarget,
-    DeleteRangeRequest, PutRequest, Query, RangeRequest, Request, RequestOp, SessionOp, SortOrder,
-    SortTarget, TxnRequest,
+    DeleteRangeRequest, KeyValue, PutRequest, Query, RangeRequest, Request, RequestOp, SessionOp,
+    SortOrder, SortTarget, TxnRequest,
 };
 use kvraft_replica::LeaseRequest;
 
 use super::scan::Scan;
-use crate::{time::parse_time, workloads::put, world::CallRequest};
+use crate::{model::Model, time::parse_time, workloads::put, world::CallRequest};
 
 pub(super) const FORMS: &[&str] = &[
     "api TIME USER put KEY VALUE [OPTION]...",
@@ -42,12 +42,12 @@ const TTL_S_MAX: i64 = 600;
 const SESSION_TTL_MS: u64 = 5_000;
 const NESTING_MAX: usize = 16;
 
-/// The client's knowledge, which some words refer to.
-#[derive(Debug, Default)]
-pub(super) struct Context {
+/// The state that some words refer to.
+#[derive(Debug)]
+pub(super) struct Context<'a> {
     /// The newest revision that the client has seen.
     pub(super) revision: i64,
-    pub(super) session: Option<ClientId>,
+    pub(super) model: &'a Model,
     /// The next operation in the client's own session.
     pub(super) next_op: Option<SessionOp>,
 }
@@ -77,7 +77,7 @@ pub(super) fn time_of(line: &str) -> Duration {
     Duration::from_nanos(time.expect("the plan was validated"))
 }
 
-pub(super) fn parse(line: &str, context: &Context) -> Result<Planned, String> {
+pub(super) fn parse(line: &str, context: &Context<'_>) -> Result<Planned, String> {
     let mut parser = Parser { words: line.split_whitespace().peekable(), context };
     parser.word("api")?;
     parse_time(parser.word("time")?)?;
@@ -110,6 +110,12 @@ fn number(word: &str, least: i64, most: i64) -> Result<i64, String> {
     number.ok_or_else(|| format!("not a number from {least} to {most}: {word}"))
 }
 
+/// Parses a number, or an offset such as `edge-1` from the boundary that `edge` returns.
+fn relative(word: &str, least: i64, most: i64, edge: impl Fn() -> u64) -> Result<i64, String> {
+    let Some(offset) = word.strip_prefix("edge") else { return number(word, least, most) };
+    Ok(number(offset, -NUMBER_MAX, NUMBER_MAX)?.saturating_add_unsigned(edge()).clamp(least, most))
+}
+
 /// Expands `TEXT*N` to N bytes, with `suffix` after the text.
 fn padded(word: &str, suffix: &str, padding: u8) -> Result<Bytes, String> {
     let (text, size) = word.split_once('*').unwrap_or((word, "0"));
@@ -136,7 +142,7 @@ fn linearizable(query: Query) -> CallRequest {
 
 struct Parser<'a> {
     words: Peekable<SplitWhitespace<'a>>,
-    context: &'a Context,
+    context: &'a Context<'a>,
 }
 
 impl<'a> Parser<'a> {
@@ -164,7 +170,7 @@ impl<'a> Parser<'a> {
             "hash" => linearizable(Query::HashKv { revision: self.back()? }),
             "grant" => CallRequest::Write(Request::GrantLease {
                 lease: self.lease()?,
-                ttl_s: number(self.word("seconds")?, 0, TTL_S_MAX)?,
+                ttl_s: number(self.word("seconds")?, -1, TTL_S_MAX)?,
             }),
             "revoke" => CallRequest::Write(Request::RevokeLease { lease: self.lease()? }),
             "keep-alive" | "time-to-live" => CallRequest::Lease(LeaseRequest {
@@ -194,7 +200,9 @@ impl<'a> Parser<'a> {
             }
             "quota" => {
                 let (prefix, limit) = (bytes(self.word("prefix")?), self.word("bytes")?);
-                let limit = (limit != "none").then(|| number(limit, 0, i64::MAX)).transpose()?;
+                let used = || self.context.model.usage(&prefix, i64::MAX).1;
+                let limit =
+                    (limit != "none").then(|| relative(limit, 0, i64::MAX, used)).transpose()?;
                 let request =
                     Request::SetQuota { prefix, size_bytes_max: limit.map(i64::unsigned_abs) };
                 request.check(1).map_err(|error| error.to_string())?;
@@ -216,7 +224,7 @@ impl<'a> Parser<'a> {
             "users" => linearizable(Query::Auth(AuthQuery::Users)),
             "roles" => linearizable(Query::Auth(AuthQuery::Roles)),
             "close-session" => CallRequest::Write(Request::CloseSession {
-                client: self.context.session.unwrap_or(ClientId(1)),
+                client: self.context.model.newest_session().unwrap_or(ClientId(1)),
             }),
             "defragment" => CallRequest::Defragment,
             _ => return Err(format!("no such request: {verb}")),
@@ -275,11 +283,19 @@ impl<'a> Parser<'a> {
 
     fn back(&mut self) -> Result<Revision, String> {
         let word = self.word("back")?;
-        self.revision(word)
+        self.revision(word, Revision(self.context.model.newest().compacted))
+    }
+
+    /// The current pair of a key, whose fields are the boundaries of comparisons and filters.
+    fn pair(&self, key: &[u8]) -> KeyValue {
+        self.context.model.pairs(key, b"", i64::MAX).pop().cloned().unwrap_or_default()
     }
 
     /// Counts back from the newest revision that the client has seen. `none` is revision 0.
-    fn revision(&self, word: &str) -> Result<Revision, String> {
+    fn revision(&self, word: &str, edge: Revision) -> Result<Revision, String> {
+        if word.starts_with("edge") {
+            return relative(word, 1, i64::MAX, || edge.0.unsigned_abs()).map(Revision);
+        }
         let back = (word != "none").then(|| number(word, -NUMBER_MAX, NUMBER_MAX)).transpose()?;
         Ok(Revision(back.map_or(0, |back| (self.context.revision - back).max(1))))
     }
@@ -340,21 +356,25 @@ impl<'a> Parser<'a> {
             ("value", T::Value),
         ];
         let (key, range_end) = self.span()?;
+        let model = self.context.model;
+        let compacted = Revision(model.newest().compacted);
+        let KeyValue { mod_revision: modified, create_revision: created, .. } = self.pair(&key);
         let mut range = RangeRequest { key, range_end, ..RangeRequest::default() };
         while let Some(option) = self.option() {
+            let count = || model.pairs(&range.key, &range.range_end, i64::MAX).len() as u64;
             match option {
-                ("limit", word) => range.limit = number(word, 0, NUMBER_MAX)?,
-                ("back", word) => range.revision = self.revision(word)?,
+                ("limit", word) => range.limit = relative(word, 0, NUMBER_MAX, count)?,
+                ("back", word) => range.revision = self.revision(word, compacted)?,
                 ("sort", word) => range.sort_target = choice(word, &targets)?,
                 ("ascend", "") => range.sort_order = SortOrder::Ascend,
                 ("descend", "") => range.sort_order = SortOrder::Descend,
                 ("serializable", "") => range.serializable = true,
                 ("keys-only", "") => range.keys_only = true,
                 ("count-only", "") => range.count_only = true,
-                ("min-mod", word) => range.min_mod_revision = self.revision(word)?,
-                ("max-mod", word) => range.max_mod_revision = self.revision(word)?,
-                ("min-create", word) => range.min_create_revision = self.revision(word)?,
-                ("max-create", word) => range.max_create_revision = self.revision(word)?,
+                ("min-mod", word) => range.min_mod_revision = self.revision(word, modified)?,
+                ("max-mod", word) => range.max_mod_revision = self.revision(word, modified)?,
+                ("min-create", word) => range.min_create_revision = self.revision(word, created)?,
+                ("max-create", word) => range.max_create_revision = self.revision(word, created)?,
                 (name, _) => return Err(format!("no such option of a range: {name}")),
             }
         }
@@ -363,11 +383,13 @@ impl<'a> Parser<'a> {
 
     fn fill(&mut self) -> Result<TxnRequest, String> {
         let (prefix, first) = (self.word("key")?, number(self.word("first")?, 0, NUMBER_MAX)?);
-        let (count, value) =
-            (number(self.word("count")?, 1, FILL_COUNT_MAX)?, Self::value(self.word("value")?)?);
-        if count.unsigned_abs() * (key(prefix, "")?.len() + value.len()) as u64
-            > FILL_SIZE_BYTES_MAX
-        {
+        let word = self.word("count")?;
+        let ops_max = || self.context.model.newest().txn_ops_max as u64;
+        let count = relative(word, 1, FILL_COUNT_MAX, ops_max)?;
+        let value = Self::value(self.word("value")?)?;
+        // A line must be valid whatever the limit is when it is sent.
+        let count_max = word.parse().unwrap_or(FILL_COUNT_MAX.unsigned_abs());
+        if count_max * (key(prefix, "")?.len() + value.len()) as u64 > FILL_SIZE_BYTES_MAX {
             return Err(format!("a `fill` has at most {FILL_SIZE_BYTES_MAX} bytes"));
         }
         let op =
@@ -384,10 +406,11 @@ impl<'a> Parser<'a> {
         let relations = [("=", R::Equal), ("!=", R::NotEqual), ("<", R::Less), (">", R::Greater)];
         let (result, operand) =
             (choice(self.word("relation")?, &relations)?, self.word("operand")?);
+        let pair = self.pair(&key);
         let target = match field {
             "version" => CompareTarget::Version(number(operand, 0, NUMBER_MAX)?),
-            "create" => CompareTarget::Create(self.revision(operand)?),
-            "mod" => CompareTarget::Mod(self.revision(operand)?),
+            "create" => CompareTarget::Create(self.revision(operand, pair.create_revision)?),
+            "mod" => CompareTarget::Mod(self.revision(operand, pair.mod_revision)?),
             "value" => CompareTarget::Value(Self::value(operand)?),
             "lease" => CompareTarget::Lease(LeaseId(number(operand, 0, NUMBER_MAX)?)),
             _ => return Err(format!("not one of version, create, mod, value, lease: {field}")),

@@ -18,7 +18,7 @@ use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
 use kvraft_raft::{Event as RaftEvent, Membership, RoleName, Status};
 use kvraft_replica::{
     ClientRequest, ConnectionKind, Fatal, Host, IntegrityEvent, LaneId, LaneIn, LaneOutput,
-    MachineIn, NodeIn, NotSent, Reply, SEQ_HELD, TableIn, route,
+    MachineIn, NodeIn, NotSent, RepairIn, Reply, SEQ_HELD, TableIn, route,
 };
 
 use super::server::{Lanes, writes};
@@ -347,6 +347,7 @@ impl World {
             LaneIn::Node(NodeIn::ExportOpened { .. }) => Milestone::Export,
             LaneIn::Node(NodeIn::Installed { .. }) => Milestone::Install,
             LaneIn::Table(TableIn::Commit(_)) => Milestone::Checkpoint,
+            LaneIn::Table(TableIn::Repair(RepairIn::JournalReleased)) => Milestone::Discard,
             _ => return,
         };
         self.signal(Signal::Milestone(id, milestone));

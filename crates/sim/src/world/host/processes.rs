@@ -9,9 +9,9 @@ use kvraft_base::{MemberId, Prng};
 use kvraft_replica::{LaneId, LaneOutput, OpenOptions, VersionHold};
 use kvraft_simdisk::CrashPolicy;
 
-use super::server::{Lifecycle, versions_of};
+use super::server::Lifecycle;
 use crate::{
-    plan::{Build, Target},
+    plan::Target,
     types::{Check, Sizes, Violation},
     world::{
         CLUSTER, Purpose, RESTART_MIN, Stage, World,
@@ -25,8 +25,8 @@ pub(in crate::world) struct Processes {
     /// Seeds the processes that start with the run, and thus selects the first leader.
     seed_prng: Prng,
     sizes: Sizes,
-    /// The servers that start with a hold at the old build's cluster version.
-    held: Vec<Target>,
+    /// The servers that start with a hold on the cluster version.
+    held: Vec<(Target, VersionHold)>,
     /// The server and component whose code is running, to which a panic is attributed.
     pub(in crate::world) running: Option<(MemberId, &'static str)>,
     /// A reusable buffer for lane outputs.
@@ -49,20 +49,18 @@ impl World {
         self.processes.sizes.apply(&mut options);
         // A client needs a round trip to acknowledge a response. The third delay is a margin.
         options.watch.stall_timeout = options.watch.stall_timeout.max(self.frame_delay_max() * 3);
-        if self.has_version_hold(id) {
-            let hold = VersionHold::at(versions_of(Build::Old).newest);
-            options.version_hold = hold.expect("this build supports the previous version");
-        }
+        options.version_hold = self.version_hold(id).unwrap_or_default();
         options
     }
 
     /// Selects the servers that hold the cluster version from their next start on.
-    pub(crate) fn set_version_holds(&mut self, held: Vec<Target>) {
+    pub(crate) fn set_version_holds(&mut self, held: Vec<(Target, VersionHold)>) {
         self.processes.held = held;
     }
 
-    pub(crate) fn has_version_hold(&self, id: MemberId) -> bool {
-        [Target::All, Target::Server(id)].iter().any(|it| self.processes.held.contains(it))
+    pub(crate) fn version_hold(&self, id: MemberId) -> Option<VersionHold> {
+        let targets = [Target::All, Target::Server(id)];
+        self.processes.held.iter().find(|it| targets.contains(&it.0)).map(|(_, hold)| *hold)
     }
 
     /// The most payload that a leader puts into one Append.

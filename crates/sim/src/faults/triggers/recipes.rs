@@ -1,0 +1,69 @@
+//! Draws the settings, requests and faults that together make a server give up data. Independent
+//! draws rarely combine them. The run's other faults occur as usual.
+
+use std::time::Duration;
+
+use kvraft_base::Prng;
+
+use crate::{plan::FaultKind, time::seconds, types::Draft};
+
+/// A small reserve, so that a table of about this size is worth discarding.
+const RESERVE_BYTES: u64 = 1 << 20;
+
+pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
+    let is_limited = draft.has_line("always") || draft.config.quota > 0;
+    if draft.config.servers < 3 || is_limited || !draft.allows(FaultKind::NearlyFull) {
+        return;
+    }
+    let server = prng.between(1, draft.config.servers);
+    match prng.below(12) {
+        0..8 if draft.config.auto_rejoin => outdate_volume(draft, server),
+        0 if draft.choices.first_phase.is_none() => outdate_table(draft, server, prng),
+        1 if draft.allows(FaultKind::Rot) => damage_repeatedly(draft, server, prng),
+        _ => {}
+    }
+}
+
+/// Fills the disk of a server whose table has large values, which the others then delete.
+fn outdate_table(draft: &mut Draft, server: u64, prng: &mut Prng) {
+    draft.raise_election_timeout(Duration::from_millis(500));
+    draft.expect_data(1 << 20);
+    let timeout = draft.config.election_timeout;
+    draft.config.faults_until = timeout * 36;
+    draft.config.disk_reserve = RESERVE_BYTES;
+    draft.config.segment_size_bytes = RESERVE_BYTES / 16;
+    draft.config.checkpoint_interval = timeout * 2;
+    let at = |count| seconds(timeout * count);
+    for number in 0..prng.between(6, 10) {
+        draft.lines.push(format!("api {} root put !{number} v*100000", at(3)));
+    }
+    // The server first frees space by releasing its journal, so the disk is filled repeatedly.
+    let full = format!("full {server} {}", RESERVE_BYTES / prng.one_of(&[4, 5, 8, 32]));
+    draft.lines.extend([8, 11, 14].map(|count| format!("on start 1 {} {full}", at(count))));
+    for count in [14, 18] {
+        draft.lines.push(format!("api {} root delete !..!a", at(count)));
+        draft.lines.push(format!("api {} root compact 0", at(count + 1)));
+    }
+}
+
+/// Returns a volume to a machine that has rejoined without it. The machine sets that data aside,
+/// and deletes it once its disk is nearly full.
+fn outdate_volume(draft: &mut Draft, server: u64) {
+    let pause = seconds(draft.config.faults_until / 6);
+    let full = format!(" then {pause} full all {}", 128 << 20).repeat(4);
+    draft.lines.push(format!("on commit 5 0s unmount {server} then {pause} remount all{full}"));
+}
+
+/// Damages a server whose start reads little of its table, so that it finds the damage while it
+/// runs. Each rebuild sets a table aside, and makes the earlier ones obsolete.
+fn damage_repeatedly(draft: &mut Draft, server: u64, prng: &mut Prng) {
+    draft.config.quick_repair_bytes = 0;
+    draft.config.index_run_changes = 48;
+    draft.config.scrub_interval = draft.config.election_timeout * 2;
+    for count in 2..8 {
+        let at = seconds(draft.config.faults_until / 8 * count);
+        let part = prng.one_of(&["table", "table", "journal"]);
+        let rot = format!("rot {server} {part} {}", prng.next_u64());
+        draft.lines.push(format!("on start 1 {at} {rot} then 0.010s restart {server}"));
+    }
+}
