@@ -72,7 +72,7 @@ export const RULES = {
   "decisions-follow-their-rules": "Membership requests are decided as a model decides them. A leader notifies a removed member that campaigns, and an intact server rejects an outdated snapshot.",
   "reserve-is-maintained": "A server keeps its reserve file, and measures its free space after a burst of entries.",
   "storage-handles-rare-events": "On a copy of its disk, a server restores deleted files, keeps a table that it may not discard, resends a lost chunk at once, and removes all files of a damaged table that is replaced.",
-  "last-copy-is-kept": "With damage on a single server or on all members, a server returns the acknowledged value or fails. A start that does not serve reduces nothing that salvage saves, and putting the files back restores every key.",
+  "last-copy-is-kept": "A server deletes entries or a damaged table only if it has a replacement. With damage on a single server or on all members, a server returns the acknowledged value or fails. A start that does not serve reduces nothing that salvage saves, and putting the files back restores every key.",
   "flight-recording-replays": "A flight recording of consensus replays without a divergence, also when redacted.",
   "salvage-keeps-intact-data": "Salvage returns no wrong row, and reports a loss if one is missing.",
   "discard-needs-a-quorum": "A server discards its table for space only if a quorum of other voters has newer tables.",

@@ -86,6 +86,6 @@ fn root_call(world: &World, prng: &mut Prng, ask: CallRequest) -> Call {
 }
 
 /// A put without options.
-fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
+pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }

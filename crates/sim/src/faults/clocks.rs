@@ -3,31 +3,27 @@
 use crate::{
     clock::RATE_PPM,
     plan::Fault,
-    world::{Actor, Registration, Signal, World},
+    world::{Registration, Signal, World},
 };
 
 pub(super) const REGISTRATION: Registration =
-    Registration { create: |_| Some(Box::new(ClockFaults)), ..Registration::EMPTY };
+    Registration { create: |_| Some(Box::new(on_signal)), ..Registration::EMPTY };
 
-struct ClockFaults;
-
-impl Actor for ClockFaults {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        let Signal::Fault(_, fault @ (Fault::Jump { target, .. } | Fault::Drift { target, .. })) =
-            signal
-        else {
-            return;
-        };
-        world.each(*target, |world, id| {
-            let now = world.now;
-            fault.apply_to_clock(&mut world.server(id).clock, now);
-            world.on_clock_changed(id);
-            match fault {
-                Fault::Drift { rate_ppm, .. } => {
-                    world.sometimes.drifts += u64::from(*rate_ppm != RATE_PPM)
-                }
-                _ => world.sometimes.jumps += 1,
+fn on_signal(world: &mut World, signal: &Signal) {
+    let Signal::Fault(_, fault @ (Fault::Jump { target, .. } | Fault::Drift { target, .. })) =
+        signal
+    else {
+        return;
+    };
+    world.each(*target, |world, id| {
+        let now = world.now;
+        fault.apply_to_clock(&mut world.server(id).clock, now);
+        world.on_clock_changed(id);
+        match fault {
+            Fault::Drift { rate_ppm, .. } => {
+                world.sometimes.drifts += u64::from(*rate_ppm != RATE_PPM)
             }
-        });
-    }
+            _ => world.sometimes.jumps += 1,
+        }
+    });
 }

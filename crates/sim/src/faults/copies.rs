@@ -112,9 +112,11 @@ impl Actor for Copies {
 impl Copies {
     /// The result of probing a member's registered address from `server`.
     fn probe_original(&self, world: &World, server: MemberId, member: MemberId) -> Occupant {
-        let (here, there) = (Endpoint::Server(server), Endpoint::Server(member));
-        let is_reachable = world.network.is_open(here, there) && world.network.is_open(there, here);
-        match world.servers.get(&member).filter(|it| it.is_up() && is_reachable) {
+        match world
+            .servers
+            .get(&member)
+            .filter(|it| it.is_up() && world.can_connect(server, member))
+        {
             Some(it) if it.paused => Occupant::Unresponsive,
             // Even and odd numbers keep originals and copies apart.
             Some(_) => {

@@ -6,30 +6,26 @@ use kvraft_base::MemberId;
 
 use crate::{
     plan::Fault,
-    world::{Actor, Cause, Registration, Signal, World},
+    world::{Cause, Registration, Signal, World},
 };
 
 pub(super) const REGISTRATION: Registration =
-    Registration { create: |_| Some(Box::new(DiskFaults)), ..Registration::EMPTY };
+    Registration { create: |_| Some(Box::new(on_signal)), ..Registration::EMPTY };
 
 /// The longest wait for the disk operation during which a power loss is planned. If it has not
 /// occurred by then, the machine loses power anyway.
 const CRASH_POINT_WAIT_MAX: Duration = Duration::from_millis(500);
 
-struct DiskFaults;
-
-impl Actor for DiskFaults {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        let Signal::Fault(_, fault) = signal else { return };
-        let Some(target) = fault.target() else { return };
-        world.each(target, |world, id| match fault {
-            Fault::Hang(_) | Fault::Unhang(_) => {
-                world.set_disk_hangs(id, matches!(fault, Fault::Hang(_)))
-            }
-            _ if fault.apply_to_disk(&world.servers[&id].disk) => on_applied(world, id, fault),
-            _ => {}
-        });
-    }
+fn on_signal(world: &mut World, signal: &Signal) {
+    let Signal::Fault(_, fault) = signal else { return };
+    let Some(target) = fault.target() else { return };
+    world.each(target, |world, id| match fault {
+        Fault::Hang(_) | Fault::Unhang(_) => {
+            world.set_disk_hangs(id, matches!(fault, Fault::Hang(_)))
+        }
+        _ if fault.apply_to_disk(&world.servers[&id].disk) => on_applied(world, id, fault),
+        _ => {}
+    });
 }
 
 fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {

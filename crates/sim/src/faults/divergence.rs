@@ -4,12 +4,15 @@
 use std::time::Duration;
 
 use kvraft_base::{Entry, MemberId};
-use kvraft_kv::{Command, PutRequest, Request, VERSION_STORAGE};
+use kvraft_kv::{Command, Request, VERSION_STORAGE};
 
-use crate::world::{Actor, Registration, Signal, Stage, World};
+use crate::{
+    workloads::put,
+    world::{Registration, Signal, Stage, World},
+};
 
 pub(super) const REGISTRATION: Registration = Registration {
-    create: |world| world.config.diverges.then(|| Box::new(Divergence) as _),
+    create: |world| world.config.diverges.then(|| Box::new(on_signal) as _),
     ..Registration::EMPTY
 };
 
@@ -18,21 +21,17 @@ const KEY: &str = "diverged";
 /// The interval of the write that makes a server diverge.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
-struct Divergence;
-
-impl Actor for Divergence {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        let Signal::Stage(Stage::Divergence) = signal else { return };
-        let ids = world.members_in_use();
-        let is_compared = world.config.compares_hashes
-            && !world.config.scrub_interval.is_zero()
-            && world.ledger.model.newest().version >= VERSION_STORAGE
-            && ids.len() >= 2;
-        if is_compared {
-            let id = ids[world.ledger.agreed().len() % ids.len()];
-            world.server(id).tamper = Some(tamper);
-            provoke(world, id);
-        }
+fn on_signal(world: &mut World, signal: &Signal) {
+    let Signal::Stage(Stage::Divergence) = signal else { return };
+    let ids = world.members_in_use();
+    let is_compared = world.config.compares_hashes
+        && !world.config.scrub_interval.is_zero()
+        && world.ledger.model.newest().version >= VERSION_STORAGE
+        && ids.len() >= 2;
+    if is_compared {
+        let id = ids[world.ledger.agreed().len() % ids.len()];
+        world.server(id).tamper = Some(tamper);
+        provoke(world, id);
     }
 }
 
@@ -45,15 +44,7 @@ fn provoke(world: &mut World, id: MemberId) {
     let is_equal = |other: &MemberId| *other != id && hash(*other) == hash(id);
     if let Some(leader) = world.leader().filter(|_| world.members_in_use().iter().any(is_equal)) {
         let ticket = world.ticket(leader, |_, _| ());
-        world.propose(
-            leader,
-            ticket,
-            Request::Put(PutRequest {
-                key: KEY.into(),
-                value: "right".into(),
-                ..PutRequest::default()
-            }),
-        );
+        world.propose(leader, ticket, Request::Put(put(KEY, "right")));
     }
     world.after(WRITE_INTERVAL, move |world| provoke(world, id));
 }

@@ -7,7 +7,7 @@ use kvraft_replica::VersionHold;
 use crate::{
     plan::{Build, FaultKind, Target, Words},
     types::near,
-    world::{Actor, Registration, Signal, Stage, World, versions_of},
+    world::{Registration, Signal, Stage, World, versions_of},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -15,7 +15,7 @@ pub(super) const REGISTRATION: Registration = Registration {
         let held: Result<Vec<_>, _> = world.plan.lines("hold").map(parse).collect();
         let held = Some(held.expect("the plan was validated")).filter(|it| !it.is_empty())?;
         world.set_version_holds(held);
-        Some(Box::new(Hold))
+        Some(Box::new(on_signal))
     },
     forms: &["hold SERVER|all", "hold SERVER|all VERSION"],
     validate: |line| parse(line).map(drop),
@@ -47,19 +47,15 @@ fn parse(line: &str) -> Result<(Target, VersionHold), String> {
     words.end().map(|()| (target, hold))
 }
 
-struct Hold;
-
-impl Actor for Hold {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        let Signal::Stage(Stage::Recovery) = signal else { return };
-        let version = world.ledger.model.newest().version;
-        // The repair that follows starts these servers again.
-        for id in world.server_ids() {
-            if let Some(hold) = world.version_hold(id) {
-                world.counts.add_if(HELD, hold.version() == Some(version));
-                world.kill(id);
-            }
+fn on_signal(world: &mut World, signal: &Signal) {
+    let Signal::Stage(Stage::Recovery) = signal else { return };
+    let version = world.ledger.model.newest().version;
+    // The repair that follows starts these servers again.
+    for id in world.server_ids() {
+        if let Some(hold) = world.version_hold(id) {
+            world.counts.add_if(HELD, hold.version() == Some(version));
+            world.kill(id);
         }
-        world.set_version_holds(Vec::new());
     }
+    world.set_version_holds(Vec::new());
 }

@@ -4,45 +4,39 @@ use std::time::Duration;
 
 use crate::{
     plan::Fault,
-    world::{Actor, Registration, Signal, World},
+    world::{Registration, Signal, World},
 };
 
 pub(super) const REGISTRATION: Registration =
-    Registration { create: |_| Some(Box::new(LinkFaults)), ..Registration::EMPTY };
+    Registration { create: |_| Some(Box::new(on_signal)), ..Registration::EMPTY };
 
-struct LinkFaults;
-
-impl Actor for LinkFaults {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        let Signal::Fault(_, fault) = signal else { return };
-        match *fault {
-            Fault::Heal => return world.heal_links(),
-            Fault::Disconnect(target) => return world.each(target, World::disconnect),
-            Fault::Reconnect(target) => return world.each(target, World::reconnect),
-            _ => {}
+fn on_signal(world: &mut World, signal: &Signal) {
+    let Signal::Fault(_, fault) = signal else { return };
+    match *fault {
+        Fault::Heal => return world.heal_links(),
+        Fault::Disconnect(target) => return world.each(target, World::disconnect),
+        Fault::Reconnect(target) => return world.each(target, World::reconnect),
+        _ => {}
+    }
+    let targets = fault.target().map(|target| world.targets(target)).unwrap_or_default();
+    let servers = world.server_ids();
+    fault.apply_to_network(&mut world.network, world.now, &servers, &targets);
+    let counts = &mut world.sometimes;
+    match *fault {
+        Fault::Isolate(_) | Fault::Partition(_) => counts.partitions += 1,
+        Fault::Block { from, to } if from.is_server() && to.is_server() => counts.blocks += 1,
+        Fault::Block { .. } => counts.client_cuts += 1,
+        Fault::Clog { .. } => counts.clogs += 1,
+        Fault::Lag { mean, .. } => counts.lags += u64::from(!mean.is_zero()),
+        Fault::Throttle { .. } => counts.throttles += 1,
+        _ => {}
+    }
+    match *fault {
+        Fault::Isolate(_) | Fault::Partition(_) | Fault::Block { .. } => world.on_links_stopped(),
+        Fault::Unblock { .. } => world.connect_all(),
+        Fault::Lag { from, to, mean: Duration::ZERO } | Fault::Unthrottle { from, to } => {
+            world.relieve((from, to))
         }
-        let targets = fault.target().map(|target| world.targets(target)).unwrap_or_default();
-        let servers = world.server_ids();
-        fault.apply_to_network(&mut world.network, world.now, &servers, &targets);
-        let counts = &mut world.sometimes;
-        match *fault {
-            Fault::Isolate(_) | Fault::Partition(_) => counts.partitions += 1,
-            Fault::Block { from, to } if from.is_server() && to.is_server() => counts.blocks += 1,
-            Fault::Block { .. } => counts.client_cuts += 1,
-            Fault::Clog { .. } => counts.clogs += 1,
-            Fault::Lag { mean, .. } => counts.lags += u64::from(!mean.is_zero()),
-            Fault::Throttle { .. } => counts.throttles += 1,
-            _ => {}
-        }
-        match *fault {
-            Fault::Isolate(_) | Fault::Partition(_) | Fault::Block { .. } => {
-                world.on_links_stopped()
-            }
-            Fault::Unblock { .. } => world.connect_all(),
-            Fault::Lag { from, to, mean: Duration::ZERO } | Fault::Unthrottle { from, to } => {
-                world.relieve((from, to))
-            }
-            _ => {}
-        }
+        _ => {}
     }
 }

@@ -146,12 +146,7 @@ impl Operators {
 
     /// Ends the task, whether or not it succeeded.
     fn end_task(&mut self, world: &mut World, task: &Task) {
-        let changes = if let Some(CallRequest::Members(changes)) = &task.request {
-            &changes[..]
-        } else {
-            &[]
-        };
-        for change in changes {
+        for change in task.changes().unwrap_or_default() {
             // Shut down one in three removed servers. The others keep running, and may detect their
             // removal themselves.
             if let Change::Remove { id } = *change
@@ -229,8 +224,7 @@ impl Operators {
             }
             None | Some(Outcome::Unknown(_)) => {
                 task.maybe_done = true;
-                world.sometimes.change_unknown +=
-                    u64::from(matches!(task.request, Some(CallRequest::Members(_))));
+                world.sometimes.change_unknown += u64::from(task.changes().is_some());
             }
             Some(_) => {}
         }
@@ -327,9 +321,9 @@ impl Operators {
     ) -> Vec<Change> {
         let mut changes: Vec<Change> = Vec::new();
         for change in planned {
-            let named: Vec<MemberId> = changes.iter().map(Change::id).collect();
-            let free = |ids: Vec<MemberId>| -> Vec<MemberId> {
-                ids.into_iter().filter(|id| !named.contains(id)).collect()
+            let choose = |whom: &MemberChoice, mut ids: Vec<MemberId>| {
+                ids.retain(|id| changes.iter().all(|earlier| earlier.id() != *id));
+                whom.choose(&ids, leader)
             };
             let learners = known.learners().iter().map(|learner| learner.id);
             let change = match change {
@@ -341,15 +335,15 @@ impl Operators {
                     let (id, info) = self.new_member(known);
                     Some(Change::AddLearner { id, info, promote: *promote })
                 }
-                MemberChange::Remove(whom) => whom
-                    .choose(&free(known.ids().into_iter().collect()), leader)
-                    .map(|id| Change::Remove { id }),
-                MemberChange::Promote(whom) => {
-                    whom.choose(&free(learners.collect()), leader).map(|id| Change::Promote { id })
+                MemberChange::Remove(whom) => {
+                    choose(whom, known.ids().into_iter().collect()).map(|id| Change::Remove { id })
                 }
-                MemberChange::Demote(whom) => whom
-                    .choose(&free(known.voters().to_vec()), leader)
-                    .map(|id| Change::Demote { id }),
+                MemberChange::Promote(whom) => {
+                    choose(whom, learners.collect()).map(|id| Change::Promote { id })
+                }
+                MemberChange::Demote(whom) => {
+                    choose(whom, known.voters().to_vec()).map(|id| Change::Demote { id })
+                }
             };
             changes.extend(change);
         }
@@ -365,13 +359,14 @@ impl Operators {
 }
 
 impl Task {
+    fn changes(&self) -> Option<&[Change]> {
+        if let Some(CallRequest::Members(changes)) = &self.request { Some(changes) } else { None }
+    }
+
     /// Whether an earlier attempt had an unknown outcome, and `known` shows that the requested
     /// changes are already in effect.
     fn is_fulfilled(&self, known: &Members) -> bool {
-        let Some(CallRequest::Members(changes)) = self.request.as_ref().filter(|_| self.maybe_done)
-        else {
-            return false;
-        };
+        let Some(changes) = self.changes().filter(|_| self.maybe_done) else { return false };
         changes.iter().all(|change| match change {
             Change::AddVoter { id, .. } | Change::AddLearner { id, .. } => known.contains(*id),
             Change::Remove { id } => !known.contains(*id),
@@ -384,12 +379,8 @@ impl Task {
 
 fn send(world: &mut World, mut task: Task, server: MemberId, ask: CallRequest) {
     world.record_world("Operator", format_args!("asks server{server}: {}", describe(&ask)));
-    let number = if let CallRequest::Members(changes) = &ask {
-        Some(ChangeReport::send(world, changes))
-    } else {
-        None
-    };
     task.request = Some(ask.clone());
+    let number = task.changes().map(|changes| ChangeReport::send(world, changes));
     let (client, timeout) =
         (ENDPOINT_FIRST + task.operator as u64, world.config.election_timeout * 2 + TIMEOUT_EXTRA);
     world.call(

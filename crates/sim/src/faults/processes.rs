@@ -7,42 +7,38 @@ use kvraft_replica::ClientRequest;
 use crate::{
     checks::exemptions,
     plan::{Build, Fault, Target},
-    world::{Actor, Caller, Lifecycle, Registration, Signal, Stage, World},
+    world::{Caller, Lifecycle, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration =
-    Registration { create: |_| Some(Box::new(ProcessFaults)), ..Registration::EMPTY };
+    Registration { create: |_| Some(Box::new(on_signal)), ..Registration::EMPTY };
 
 /// A sleeping machine wakes after this many election timeouts, even if no other leader was elected
 /// or no request arrived.
 const SLEEP_ELECTION_TIMEOUTS: u32 = 8;
 
-struct ProcessFaults;
-
-impl Actor for ProcessFaults {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        let Signal::Fault(_, fault) = signal else { return };
-        match *fault {
-            Fault::Crash(target) => {
-                world.sometimes.power_losses += u64::from(target == Target::All);
-                world.each(target, World::crash);
-            }
-            Fault::Kill(target) => world.each(target, World::kill),
-            Fault::Stop(target) => world.each(target, stop),
-            Fault::Restart(target) => world.each(target, World::start),
-            Fault::Pause(target) => world.each(target, World::pause),
-            Fault::Suspend(target) => world.each(target, suspend),
-            Fault::Sleep(target) => world.each(target, sleep),
-            Fault::Resume(target) => world.each(target, |world, id| {
-                if !world.servers[&id].sleeps {
-                    world.resume(id);
-                }
-            }),
-            Fault::Install { target, build } => {
-                world.each(target, |world, id| install(world, id, build))
-            }
-            _ => {}
+fn on_signal(world: &mut World, signal: &Signal) {
+    let Signal::Fault(_, fault) = signal else { return };
+    match *fault {
+        Fault::Crash(target) => {
+            world.sometimes.power_losses += u64::from(target == Target::All);
+            world.each(target, World::crash);
         }
+        Fault::Kill(target) => world.each(target, World::kill),
+        Fault::Stop(target) => world.each(target, stop),
+        Fault::Restart(target) => world.each(target, World::start),
+        Fault::Pause(target) => world.each(target, World::pause),
+        Fault::Suspend(target) => world.each(target, suspend),
+        Fault::Sleep(target) => world.each(target, sleep),
+        Fault::Resume(target) => world.each(target, |world, id| {
+            if !world.servers[&id].sleeps {
+                world.resume(id);
+            }
+        }),
+        Fault::Install { target, build } => {
+            world.each(target, |world, id| install(world, id, build))
+        }
+        _ => {}
     }
 }
 

@@ -372,11 +372,7 @@ impl Machines {
 
     fn can_reach(&self, world: &World, machine: MemberId, peer: MemberId) -> bool {
         let own = self.all[&machine].server;
-        let (here, there) = (Endpoint::Server(own), Endpoint::Server(peer));
-        self.of(peer) != machine
-            && !world.servers[&peer].paused
-            && world.network.is_open(here, there)
-            && world.network.is_open(there, here)
+        self.of(peer) != machine && !world.servers[&peer].paused && world.can_connect(own, peer)
     }
 
     pub(crate) fn query_peers(&self, world: &World, machine: MemberId) -> Responses {

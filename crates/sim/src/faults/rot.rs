@@ -282,15 +282,10 @@ fn each_pair(
 fn lose_writes(disk: &SimDisk, place: &Place, prng: &mut Prng) -> bool {
     let mut written = disk.written_last(&place.path);
     written.retain(|offset| offset + SECTOR <= place.size);
-    if written.is_empty() {
-        return false;
-    }
-    let first = usize::try_from(prng.below(written.len() as u64))
-        .expect("the value is bounded by the size of a slice");
-    let count = usize::try_from(prng.between(1, SECTOR_COUNT_MAX))
-        .expect("the count is at most `SECTOR_COUNT_MAX`");
+    let Some(first) = prng.pick(&written) else { return false };
+    let count = prng.between(1, SECTOR_COUNT_MAX);
     let mut is_hit = false;
-    for offset in written[first..].iter().take(count) {
+    for (offset, _) in written.iter().skip_while(|it| *it != first).zip(0..count) {
         is_hit |= disk.lose_write(&place.path, *offset);
     }
     is_hit

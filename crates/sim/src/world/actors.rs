@@ -45,6 +45,13 @@ pub(crate) trait Actor: Any + Send {
     }
 }
 
+/// An actor without state.
+impl<F: Fn(&mut World, &Signal) + Send + 'static> Actor for F {
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        self(world, signal);
+    }
+}
+
 /// Everything that the simulator needs to know about a workload or a fault.
 pub(crate) struct Registration {
     /// Creates the actor, unless the run does not use it.

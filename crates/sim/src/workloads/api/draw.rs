@@ -174,18 +174,12 @@ impl Requests<'_> {
             }
             Kind::Maintenance => {
                 let hash = format!("hash {}", self.back());
-                (
-                    mostly_root,
-                    self.prng
-                        .one_of(&[&*hash, "hash none", "hash-all", "defragment", "close-session"])
-                        .to_owned(),
-                )
+                let all = [&*hash, "hash none", "hash-all", "defragment", "close-session"];
+                (mostly_root, self.prng.one_of(&all).to_owned())
             }
             Kind::Accounts => {
-                let (watch, renew) = (
-                    format!("may-watch {}", self.range()),
-                    format!("may-keep-alive {}", self.lease()),
-                );
+                let watch = format!("may-watch {}", self.range());
+                let renew = format!("may-keep-alive {}", self.lease());
                 let reads = ["users", "roles", "user u0", "role r1", "leases", "auth-status"];
                 let checks = [&*watch, &*watch, &*watch, &*renew, "may-connect", "may-administer"];
                 let all = if self.prng.chance(1, 2) { reads } else { checks };

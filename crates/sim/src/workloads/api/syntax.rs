@@ -136,10 +136,6 @@ fn choice<T: Copy>(word: &str, choices: &[(&str, T)]) -> Result<T, String> {
     found.ok_or_else(|| format!("not one of {}: {word}", names()))
 }
 
-fn linearizable(query: Query) -> CallRequest {
-    CallRequest::Read { query, linearizable: true }
-}
-
 struct Parser<'a> {
     words: Peekable<SplitWhitespace<'a>>,
     context: &'a Context<'a>,
@@ -151,52 +147,30 @@ impl<'a> Parser<'a> {
     }
 
     fn request(&mut self, verb: &str) -> Result<CallRequest, String> {
-        Ok(match verb {
-            "put" => CallRequest::Write(Request::Put(self.put()?)),
-            "delete" => CallRequest::Write(Request::DeleteRange(self.delete()?)),
-            "get" | "list" | "stream" => self.read(verb)?,
+        Ok(CallRequest::Write(match verb {
+            "put" => Request::Put(self.put()?),
+            "delete" => Request::DeleteRange(self.delete()?),
             "txn" => match self.txn(0)? {
-                txn if txn.is_readonly() => CallRequest::Read {
-                    linearizable: !txn.is_serializable(),
-                    query: Query::Txn(txn),
-                },
-                txn => CallRequest::Write(Request::Txn(txn)),
+                txn if txn.is_readonly() => {
+                    let linearizable = !txn.is_serializable();
+                    return Ok(CallRequest::Read { query: Query::Txn(txn), linearizable });
+                }
+                txn => Request::Txn(txn),
             },
-            "fill" => CallRequest::Write(Request::Txn(self.fill()?)),
-            "compact" => CallRequest::Write(Request::Compact(CompactRequest {
-                revision: self.back()?,
-                physical: false,
-            })),
-            "hash" => linearizable(Query::HashKv { revision: self.back()? }),
-            "grant" => CallRequest::Write(Request::GrantLease {
+            "fill" => Request::Txn(self.fill()?),
+            "compact" => {
+                Request::Compact(CompactRequest { revision: self.back()?, physical: false })
+            }
+            "grant" => Request::GrantLease {
                 lease: self.lease()?,
                 ttl_s: number(self.word("seconds")?, -1, TTL_S_MAX)?,
-            }),
-            "revoke" => CallRequest::Write(Request::RevokeLease { lease: self.lease()? }),
-            "keep-alive" | "time-to-live" => CallRequest::Lease(LeaseRequest {
-                lease: self.lease()?,
-                renew: verb == "keep-alive",
-            }),
-            "lease-keys" => linearizable(Query::Lease { lease: self.lease()? }),
-            "may-keep-alive" => {
-                linearizable(Query::CheckAccess(AuthAction::KeepAlive { lease: self.lease()? }))
-            }
-            "may-watch" => linearizable(Query::CheckAccess(AuthAction::Watch(vec![self.span()?]))),
-            "user" => {
-                linearizable(Query::Auth(AuthQuery::User { name: bytes(self.word("name")?) }))
-            }
-            "role" => {
-                linearizable(Query::Auth(AuthQuery::Role { name: bytes(self.word("name")?) }))
-            }
+            },
+            "revoke" => Request::RevokeLease { lease: self.lease()? },
             "raise" | "disarm" => {
-                let kind = choice(
-                    self.word("alarm")?,
-                    &[("nospace", AlarmKind::NoSpace), ("corrupt", AlarmKind::Corrupt)],
-                )?;
-                CallRequest::Write(Request::SetAlarm {
-                    alarm: Alarm { member: MemberId(1), kind },
-                    is_raised: verb == "raise",
-                })
+                let kinds = [("nospace", AlarmKind::NoSpace), ("corrupt", AlarmKind::Corrupt)];
+                let kind = choice(self.word("alarm")?, &kinds)?;
+                let alarm = Alarm { member: MemberId(1), kind };
+                Request::SetAlarm { alarm, is_raised: verb == "raise" }
             }
             "quota" => {
                 let (prefix, limit) = (bytes(self.word("prefix")?), self.word("bytes")?);
@@ -206,27 +180,38 @@ impl<'a> Parser<'a> {
                 let request =
                     Request::SetQuota { prefix, size_bytes_max: limit.map(i64::unsigned_abs) };
                 request.check(1).map_err(|error| error.to_string())?;
-                CallRequest::Write(request)
+                request
             }
-            _ => self.request_without_arguments(verb)?,
-        })
+            "open-session" => Request::OpenSession { ttl_ms: SESSION_TTL_MS },
+            "close-session" => Request::CloseSession {
+                client: self.context.model.newest_session().unwrap_or(ClientId(1)),
+            },
+            "keep-alive" | "time-to-live" => {
+                let renew = verb == "keep-alive";
+                return Ok(CallRequest::Lease(LeaseRequest { lease: self.lease()?, renew }));
+            }
+            "defragment" => return Ok(CallRequest::Defragment),
+            "get" | "list" | "stream" => return self.read(verb),
+            _ => return Ok(CallRequest::Read { query: self.query(verb)?, linearizable: true }),
+        }))
     }
 
-    fn request_without_arguments(&self, verb: &str) -> Result<CallRequest, String> {
+    fn query(&mut self, verb: &str) -> Result<Query, String> {
         Ok(match verb {
-            "hash-all" => linearizable(Query::Hash),
-            "auth-status" => linearizable(Query::Auth(AuthQuery::Status)),
-            "may-connect" => linearizable(Query::CheckAccess(AuthAction::Any)),
-            "may-administer" => linearizable(Query::CheckAccess(AuthAction::Admin)),
-            "open-session" => CallRequest::Write(Request::OpenSession { ttl_ms: SESSION_TTL_MS }),
-            "leases" => linearizable(Query::Leases),
-            "quotas" => linearizable(Query::Quotas),
-            "users" => linearizable(Query::Auth(AuthQuery::Users)),
-            "roles" => linearizable(Query::Auth(AuthQuery::Roles)),
-            "close-session" => CallRequest::Write(Request::CloseSession {
-                client: self.context.model.newest_session().unwrap_or(ClientId(1)),
-            }),
-            "defragment" => CallRequest::Defragment,
+            "hash" => Query::HashKv { revision: self.back()? },
+            "hash-all" => Query::Hash,
+            "lease-keys" => Query::Lease { lease: self.lease()? },
+            "leases" => Query::Leases,
+            "quotas" => Query::Quotas,
+            "may-keep-alive" => Query::CheckAccess(AuthAction::KeepAlive { lease: self.lease()? }),
+            "may-watch" => Query::CheckAccess(AuthAction::Watch(vec![self.span()?])),
+            "may-connect" => Query::CheckAccess(AuthAction::Any),
+            "may-administer" => Query::CheckAccess(AuthAction::Admin),
+            "auth-status" => Query::Auth(AuthQuery::Status),
+            "user" => Query::Auth(AuthQuery::User { name: bytes(self.word("name")?) }),
+            "role" => Query::Auth(AuthQuery::Role { name: bytes(self.word("name")?) }),
+            "users" => Query::Auth(AuthQuery::Users),
+            "roles" => Query::Auth(AuthQuery::Roles),
             _ => return Err(format!("no such request: {verb}")),
         })
     }

@@ -64,6 +64,12 @@ impl Links {
 }
 
 impl World {
+    /// Whether the links between two servers are open in both directions.
+    pub(crate) fn can_connect(&self, one: MemberId, other: MemberId) -> bool {
+        let [one, other] = [one, other].map(Endpoint::Server);
+        self.network.is_open(one, other) && self.network.is_open(other, one)
+    }
+
     /// Whether a process has known for longer than `span` that it is connected with a peer.
     pub(crate) fn is_settled_link(&self, at: MemberId, peer: MemberId, span: Duration) -> bool {
         let span = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);

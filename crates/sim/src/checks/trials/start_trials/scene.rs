@@ -11,10 +11,7 @@ use kvraft_replica::{
 };
 use kvraft_store::{Directories, Identity};
 
-use crate::{
-    network::Endpoint,
-    world::{CLUSTER, World, first_directory, initial_members},
-};
+use crate::world::{CLUSTER, World, first_directory, initial_members};
 
 /// A cluster whose id differs from the simulated one by more than a salt.
 pub(super) const OTHER_CLUSTER: ClusterId = ClusterId(CLUSTER.0 + 1);
@@ -60,10 +57,7 @@ impl<'a> Scene<'a> {
     pub(super) fn draw(world: &'a World, with_log: &BTreeSet<MemberId>, prng: &mut Prng) -> Self {
         let own = MemberId(prng.between(1, world.config.servers));
         let founders = with_infos(&initial_members(world.config.servers));
-        let is_reachable = |id| {
-            let (here, there) = (Endpoint::Server(own), Endpoint::Server(id));
-            id != own && world.network.is_open(here, there) && world.network.is_open(there, here)
-        };
+        let is_reachable = |id| id != own && world.can_connect(own, id);
         let reachable =
             world.servers.running().filter(|(id, _)| is_reachable(*id) && prng.chance(5, 6));
         let peers = reachable.map(|(member, lanes)| {
