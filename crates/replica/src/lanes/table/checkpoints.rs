@@ -5,9 +5,9 @@
 //!
 //! Invariant: with a disk reserve, a checkpoint starts only if it fits.
 
-use kvraft_base::{Damage, Instant};
+use kvraft_base::{Damage, Instant, TableOp};
 use kvraft_kv::{PendingCheckpoint, VERSION_STORAGE};
-use kvraft_store::TableError;
+use kvraft_store::{Table, TableError};
 
 use super::{WRITE_RETRY_INTERVAL, storage::Storage};
 use crate::messages::{Fatal, LaneOutput, MachineIn, NodeIn};
@@ -54,13 +54,28 @@ impl Checkpoints {
     }
 }
 
+/// The space that a checkpoint's records leave unused in the pages of the table's file. It can be as
+/// large as the records.
+fn padding_bytes(table: &Table, pending: &PendingCheckpoint) -> u64 {
+    if table.has_segments() && !table.is_migrating() {
+        return 0;
+    }
+    let padding = |op| match op {
+        TableOp::Put { key, value, .. } => {
+            table.record_space(&key, value.len()).saturating_sub((key.len() + value.len()) as u64)
+        }
+        TableOp::Delete { .. } => 0,
+    };
+    pending.records().map(padding).sum()
+}
+
 /// Commits a checkpoint. Returns false if it lacks space, which leaves the table usable.
 fn try_commit(
     storage: &mut Storage,
     pending: &PendingCheckpoint,
     has_import: bool,
 ) -> Result<bool, TableError> {
-    if !storage.admit_commit(pending.disk_bytes())? {
+    if !storage.admit_commit(pending.disk_bytes() + padding_bytes(&storage.table, pending))? {
         return Ok(false);
     }
     let table = &mut storage.table;

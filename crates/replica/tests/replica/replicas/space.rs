@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvraft_base::{LeaseId, MemberId};
 use kvraft_kv::{
     CompactRequest, DeleteRangeRequest, PutRequest, Request, RequestError, RequestOp, Response,
-    TxnRequest, Versions,
+    TxnRequest, VERSION_STORAGE, Versions,
 };
 use kvraft_replica::{Failure, OpenOptions, Outcome};
 
@@ -226,6 +226,27 @@ fn minority_without_space_limits_no_deletion_and_postpones_its_checkpoint() {
     wait(&mut group, 5000);
     restart(&mut group, &[C]);
     assert_eq!(group.kv(C).stats().key_count, 0);
+    assert!(group.replica(C).table.checkpointed() < index);
+    group.disks[&C].set_capacity(None);
+    until(&mut group, |it| it.replica(C).table.checkpointed() >= index);
+}
+
+#[test]
+fn checkpoint_without_segments_waits_until_its_pages_fit() {
+    let mut group = Group::led_by_a_tuned(|options| {
+        set_reserve(options);
+        options.versions.newest = VERSION_STORAGE - 1;
+        options.machine.checkpoint_size_bytes = 4 << 20;
+    });
+    wait(&mut group, 5000);
+    // The value takes 1 MiB of pages.
+    let value = vec![7; 530_000].into();
+    let put = Request::Put(PutRequest { key: "k".into(), value, ..PutRequest::default() });
+    group.disks[&C].allow_sparse_files();
+    execute(&mut group, &put).unwrap();
+    let index = group.kv(B).applied().index;
+    leave_free(&group, C, 800_000 - kvraft_store::reserved_bytes(&group.disks[&C]));
+    wait(&mut group, 5000);
     assert!(group.replica(C).table.checkpointed() < index);
     group.disks[&C].set_capacity(None);
     until(&mut group, |it| it.replica(C).table.checkpointed() >= index);
