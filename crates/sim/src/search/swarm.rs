@@ -112,6 +112,7 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         ops_max,
         mix,
         kinds,
+        faults_from: Duration::ZERO,
         drift_ppm,
         policies,
         lines,
@@ -299,7 +300,7 @@ fn draw_faults(seed: u64, draft: &Draft) -> Vec<TimedFault> {
         newcomer_count: if changes_members(draft.kinds) { NEWCOMER_COUNT } else { 0 },
         client_count: draft.clients,
         drift_ppm: draft.drift_ppm,
-        faults_from: Instant::ZERO,
+        faults_from: Instant::ZERO + draft.faults_from,
         faults_until: Instant::ZERO + draft.config.faults_until,
         fault_interval_mean: timeout * prng.one_of(&[1, 2, 4]) / 2,
         // A leader that returns within two election timeouts is not replaced.

@@ -20,6 +20,8 @@ pub(crate) struct Draft {
     pub(crate) mix: ClientMix,
     /// The enabled fault kinds.
     pub(crate) kinds: FaultKinds,
+    /// The time before which there is no timed fault.
+    pub(crate) faults_from: Duration,
     /// The slowest and fastest clock rates.
     pub(crate) drift_ppm: (u64, u64),
     /// The enabled server policies.

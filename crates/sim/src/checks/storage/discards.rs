@@ -1,12 +1,13 @@
-//! Counts the files that running servers remove, and checks that their data has another copy.
+//! Counts the files that servers remove, and checks that their data has another copy.
 //!
 //! The removals are read from the disk, so they include those of a step that lost power.
-//! `CrashTrials` checks that a table does not need a removed record segment.
+//! `CrashTrials` and `Durability` check that no recovery misses a removed segment or write.
 
 use std::collections::BTreeMap;
 
 use kvraft_base::{Index, MemberId};
 use kvraft_replica::{Fatal, LaneId, LaneOutput, NodeIn};
+use kvraft_store::Note;
 
 use crate::{
     checks::may_be_low,
@@ -18,7 +19,9 @@ const DISCARDED: &str = "table discarded for space";
 const DAMAGED: &str = "damaged table deleted";
 const RELEASED: &str = "journal released";
 const SEGMENT: &str = "record segment removed";
-pub(crate) const COUNTERS: &[&str] = &[DISCARDED, DAMAGED, RELEASED, SEGMENT];
+const TORN: &str = "torn write discarded";
+const LEFTOVER: &str = "leftover file removed";
+pub(crate) const COUNTERS: &[&str] = &[DISCARDED, DAMAGED, RELEASED, SEGMENT, TORN, LEFTOVER];
 
 #[derive(Debug, Default)]
 pub(crate) struct Discards {
@@ -36,6 +39,10 @@ impl Observer for Discards {
             Notice::Recovered(id, found) => {
                 self.tables.insert(id, found.applied.index);
                 self.released.insert(id, found.released.index);
+                for note in &found.notes {
+                    out.counts.add_if(TORN, matches!(note, Note::TornTail { .. }));
+                    out.counts.add_if(LEFTOVER, matches!(note, Note::LeftoverRemoved { .. }));
+                }
             }
             Notice::Stepping(id, LaneId::Table) => self.paths = world.servers[&id].disk.paths(),
             Notice::Wrote { id, lane: LaneId::Table, .. } => self.check_files(world, id, out),

@@ -1,5 +1,5 @@
 //! Draws the settings, requests and faults that together make a server give up data. Independent
-//! draws rarely combine them. The run's other faults occur as usual.
+//! draws rarely combine them.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         return;
     }
     let server = prng.between(1, draft.config.servers);
-    match prng.below(12) {
-        0..8 if draft.config.auto_rejoin => outdate_volume(draft, server),
+    match prng.below(9) {
+        0..6 if draft.config.auto_rejoin => outdate_volume(draft, server),
         0 if draft.choices.first_phase.is_none() => outdate_table(draft, server, prng),
         1 if draft.allows(FaultKind::Rot) => damage_repeatedly(draft, server, prng),
         _ => {}
@@ -29,18 +29,22 @@ fn outdate_table(draft: &mut Draft, server: u64, prng: &mut Prng) {
     draft.raise_election_timeout(Duration::from_millis(500));
     draft.expect_data(1 << 20);
     let timeout = draft.config.election_timeout;
-    draft.config.faults_until = timeout * 36;
+    // While the quorum needs this server, it would accept the deletion.
+    draft.faults_from = timeout * 16;
+    draft.config.faults_until = timeout * 32;
     draft.config.disk_reserve = RESERVE_BYTES;
     draft.config.segment_size_bytes = RESERVE_BYTES / 16;
     draft.config.checkpoint_interval = timeout * 2;
+    // A quarter of the reserve must cover the entries in flight.
+    draft.lines.extend(["size appends-in-flight 1", "size append-bytes 4096"].map(String::from));
     let at = |count| seconds(timeout * count);
-    for number in 0..prng.between(6, 10) {
-        draft.lines.push(format!("api {} root put !{number} v*100000", at(3)));
+    for number in 0..prng.between(20, 28) {
+        draft.lines.push(format!("api {} root put !{number} v*40000", at(3)));
     }
     // The server first frees space by releasing its journal, so the disk is filled repeatedly.
     let full = format!("full {server} {}", RESERVE_BYTES / prng.one_of(&[4, 5, 8, 32]));
-    draft.lines.extend([8, 11, 14].map(|count| format!("on start 1 {} {full}", at(count))));
-    for count in [14, 18] {
+    draft.lines.extend([8, 10, 12, 14].map(|count| format!("on start 1 {} {full}", at(count))));
+    for count in [11, 14] {
         draft.lines.push(format!("api {} root delete !..!a", at(count)));
         draft.lines.push(format!("api {} root compact 0", at(count + 1)));
     }
@@ -60,9 +64,11 @@ fn damage_repeatedly(draft: &mut Draft, server: u64, prng: &mut Prng) {
     draft.config.quick_repair_bytes = 0;
     draft.config.index_run_changes = 48;
     draft.config.scrub_interval = draft.config.election_timeout * 2;
-    for count in 2..8 {
-        let at = seconds(draft.config.faults_until / 8 * count);
-        let part = prng.one_of(&["table", "table", "journal"]);
+    draft.config.checkpoint_interval = draft.config.election_timeout / 2;
+    for count in 3..12 {
+        let at = seconds(draft.config.faults_until / 12 * count);
+        // Once the load has ended, a damaged log may end before the table, and is then dropped.
+        let part = if count < 8 { "table" } else { "journal" };
         let rot = format!("rot {server} {part} {}", prng.next_u64());
         draft.lines.push(format!("on start 1 {at} {rot} then 0.010s restart {server}"));
     }
