@@ -9,7 +9,10 @@ mod draw;
 mod scan;
 mod syntax;
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use kvraft_base::{Instant, MemberId, OpId, Prng};
 use kvraft_kv::{Answer, Query, RangeResponse, Response, SessionOp};
@@ -19,7 +22,8 @@ use self::syntax::{Context, Planned, Sequel};
 use super::{count_response, endpoints};
 use crate::{
     model::Model,
-    world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
+    trace::digest,
+    world::{Actor, Call, CallRequest, Purpose, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -59,7 +63,8 @@ struct Api {
     revision: i64,
     /// The next operation in the session that the client opened last.
     next_op: Option<SessionOp>,
-    prng: Prng,
+    /// How often each request has been sent, by its digest.
+    sent_counts: BTreeMap<u64, u64>,
 }
 
 impl Actor for Api {
@@ -91,14 +96,14 @@ impl Api {
             client: endpoints::API + number,
             server: MemberId(1 + number % world.config.servers),
         };
-        let (idle, prng) = ((0..CONNECTION_COUNT).map(connect).collect(), world.root.fork("api"));
+        let idle = (0..CONNECTION_COUNT).map(connect).collect();
         (!lines.is_empty()).then(|| Self {
             lines: lines.into(),
             idle,
             is_timer_set: false,
             revision: 1,
             next_op: None,
-            prng,
+            sent_counts: BTreeMap::new(),
         })
     }
 
@@ -121,14 +126,25 @@ impl Api {
                 next_op: self.next_op,
             };
             let planned = syntax::parse(line, &context).expect("the plan was validated");
+            let request = digest(line.splitn(3, ' ').nth(2).unwrap_or_default().as_bytes());
             self.lines.pop_front();
             if let (Sequel::Repeat, Some(next)) = (&planned.sequel, &mut self.next_op) {
                 // This may acknowledge a delayed operation, which must then be rejected.
                 (next.acked, next.op) = (OpId(next.op.0.saturating_sub(2)), OpId(next.op.0 + 1));
             }
-            let connection = self.idle.remove(0);
+            let connection = self.take_connection(request);
             Self::send(world, connection, planned, 1);
         }
+    }
+
+    /// Selects an idle connection by the request's digest, so that removing a line does not move
+    /// all later requests to other servers. Equal requests use the connections in turn.
+    fn take_connection(&mut self, request: u64) -> Connection {
+        let count = self.sent_counts.entry(request).or_default();
+        *count += 1;
+        let client = endpoints::API + request.wrapping_add(*count) % CONNECTION_COUNT;
+        let place = self.idle.iter().position(|it| it.client == client);
+        self.idle.remove(place.unwrap_or(0))
     }
 
     fn send(world: &mut World, connection: Connection, planned: Planned, page: u64) {
@@ -150,18 +166,19 @@ impl Api {
         (mut planned, page): (Planned, u64),
         outcome: Option<Outcome>,
     ) {
+        let mut prng = Prng::new(world.prng(Purpose::Client(connection.client)).next_u64());
         let is_served =
             matches!(outcome, Some(Outcome::Done(_) | Outcome::Answered(_) | Outcome::Lease(_)));
-        if !is_served || self.prng.chance(1, MOVE_ONE_IN) {
+        if !is_served || prng.chance(1, MOVE_ONE_IN) {
             connection.server =
-                self.prng.pick(&world.servers_in_use()).copied().unwrap_or(connection.server);
+                prng.pick(&world.servers_in_use()).copied().unwrap_or(connection.server);
         }
         outcome.iter().for_each(|outcome| count_response(world, outcome));
         match outcome {
             _ if world.stage > Stage::Faults => {}
             Some(Outcome::Failed(Failure::NoRoom | Failure::TooLarge)) => {}
             Some(Outcome::Failed(_)) => {
-                let pause = self.prng.duration(Duration::ZERO, world.config.election_timeout / 2);
+                let pause = prng.duration(Duration::ZERO, world.config.election_timeout / 2);
                 return world
                     .after(pause, move |world| Self::send(world, connection, planned, page));
             }
@@ -183,7 +200,7 @@ impl Api {
         }
         if matches!(planned.sequel, Sequel::Repeat) && world.stage == Stage::Faults {
             // After a pause, the stored result may have to be read from the table.
-            let pause = self.prng.duration(Duration::ZERO, world.config.election_timeout);
+            let pause = prng.duration(Duration::ZERO, world.config.election_timeout);
             planned.sequel = Sequel::None;
             return world.after(pause, move |world| Self::send(world, connection, planned, page));
         }

@@ -27,8 +27,8 @@ pub(crate) enum Purpose {
     Corruption(MemberId),
     /// The time until a server's connections are reported as open or closed.
     Connection(MemberId),
-    /// The time until a client notices a closed connection.
-    Reset(u64),
+    /// A client's pauses and choices of servers.
+    Client(u64),
     /// Whether servers detect blocked links.
     Silence,
     /// The pace at which clients read a server's large responses.
@@ -56,7 +56,7 @@ impl Purpose {
             Self::Frame(from, to) => (0, number(from) << 28 | number(to), SHORT_PERIOD_NS),
             Self::Corruption(id) => (1, id.0, SHORT_PERIOD_NS),
             Self::Connection(id) => (2, id.0, LONG_PERIOD_NS),
-            Self::Reset(client) => (3, client, LONG_PERIOD_NS),
+            Self::Client(client) => (3, client, LONG_PERIOD_NS),
             Self::Silence => (4, 0, SHORT_PERIOD_NS),
             Self::Response(id) => (5, id.0, SHORT_PERIOD_NS),
             Self::Backlog(id) => (6, id.0, LONG_PERIOD_NS),

@@ -68,7 +68,7 @@ impl World {
 
     /// Draws the time that a client takes to notice a closed connection.
     pub(crate) fn notice_delay(&mut self, client: u64) -> Duration {
-        self.prng(Purpose::Reset(client)).duration(Duration::ZERO, NOTICE_MAX)
+        self.prng(Purpose::Client(client)).duration(Duration::ZERO, NOTICE_MAX)
     }
 
     /// Sends a request. `on_end` is called exactly once, with `None` if there is no response.
