@@ -18,6 +18,9 @@ use serde::{Deserialize, Serialize};
 /// Keeps a very large reserve from stopping checkpoints, and with them backups.
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
 
+/// The pages that a commit copies, however little it writes.
+const COMMIT_BYTES: u64 = 64 << 10;
+
 /// From this size, the margin in a snapshot's estimated size exceeds the default log window.
 const LARGE_SNAPSHOT_BYTES: u64 = 4 << 30;
 
@@ -65,7 +68,7 @@ impl SpaceBudget {
         let reserve = self.reserve_bytes;
         let pending = self.demand.pending_bytes;
         let (margin, set_aside) = match purpose {
-            Purpose::Checkpoint => ((reserve / 64).min(MARGIN_BYTES_MAX), 0),
+            Purpose::Checkpoint => (self.negligible_bytes().max(COMMIT_BYTES).min(reserve / 16), 0),
             Purpose::Entry => (reserve / 16, 0),
             Purpose::Reclaim => (reserve / 8, 0),
             Purpose::Deletion => (reserve / 8, pending),
@@ -107,7 +110,7 @@ impl SpaceBudget {
 
     /// The size of a change that the margins absorb.
     pub(crate) fn negligible_bytes(&self) -> u64 {
-        self.floor(Purpose::Checkpoint)
+        (self.reserve_bytes / 64).min(MARGIN_BYTES_MAX)
     }
 
     /// The free bytes in the table's file minus the reserve. `None` if that is negative, or the

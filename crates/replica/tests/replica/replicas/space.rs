@@ -6,12 +6,12 @@ mod small_disk;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::{LeaseId, MemberId};
+use kvraft_base::{Disk as _, LeaseId, MemberId};
 use kvraft_kv::{
     CompactRequest, DeleteRangeRequest, PutRequest, Request, RequestError, RequestOp, Response,
     TxnRequest, VERSION_STORAGE, Versions,
 };
-use kvraft_replica::{Failure, OpenOptions, Outcome};
+use kvraft_replica::{Failure, OpenOptions, Outcome, TableIn};
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
 
@@ -250,6 +250,35 @@ fn checkpoint_without_segments_waits_until_its_pages_fit() {
     assert!(group.replica(C).table.checkpointed() < index);
     group.disks[&C].set_capacity(None);
     until(&mut group, |it| it.replica(C).table.checkpointed() >= index);
+}
+
+#[test]
+fn checkpoint_with_a_small_reserve_waits_until_its_commit_fits() {
+    let mut group = start_tuned(|options| {
+        set_reserve(options);
+        options.machine.checkpoint_size_bytes = 4 << 20;
+    });
+    group.disks[&C].allow_sparse_files();
+    let leases = (100..1100).map(LeaseId);
+    for lease in leases.clone() {
+        group.propose(A, Request::GrantLease { lease, ttl_s: 100_000 });
+    }
+    wait(&mut group, 5000);
+    // A rewritten table has no allocated pages to reuse.
+    group.replica(C).inboxes.table.push(TableIn::Defragment);
+    wait(&mut group, 5000);
+    // Each of these small changes copies a page.
+    for lease in leases.step_by(120) {
+        group.propose(A, Request::RevokeLease { lease });
+    }
+    assert!(put_batch(&mut group, 10, 20_000));
+    let index = group.kv(B).applied().index;
+    group.disks[&C].remove("reserve").unwrap();
+    for free_bytes in (300_000..450_000).step_by(4096) {
+        leave_free(&group, C, free_bytes - kvraft_store::reserved_bytes(&group.disks[&C]));
+        wait(&mut group, 2000);
+    }
+    assert!(group.replica(C).table.checkpointed() >= index);
 }
 
 #[test]
