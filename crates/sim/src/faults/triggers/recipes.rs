@@ -16,10 +16,11 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         return;
     }
     let server = prng.between(1, draft.config.servers);
-    match prng.below(9) {
-        0..6 if draft.config.auto_rejoin => outdate_volume(draft, server),
+    let may_damage = draft.allows(FaultKind::Rot) && draft.allows(FaultKind::Disconnect);
+    match prng.below(8) {
+        0..7 if draft.config.auto_rejoin => outdate_volume(draft, server),
         0 if draft.choices.first_phase.is_none() => outdate_table(draft, server, prng),
-        1 if draft.allows(FaultKind::Rot) => damage_repeatedly(draft, server, prng),
+        1 if may_damage => damage_repeatedly(draft, server, prng),
         _ => {}
     }
 }
@@ -65,11 +66,13 @@ fn damage_repeatedly(draft: &mut Draft, server: u64, prng: &mut Prng) {
     draft.config.index_run_changes = 48;
     draft.config.scrub_interval = draft.config.election_timeout * 2;
     draft.config.checkpoint_interval = draft.config.election_timeout / 2;
-    for count in 3..12 {
+    let pause = seconds(draft.config.election_timeout * 2 / 3);
+    for count in 2..12 {
         let at = seconds(draft.config.faults_until / 12 * count);
-        // Once the load has ended, a damaged log may end before the table, and is then dropped.
-        let part = if count < 8 { "table" } else { "journal" };
-        let rot = format!("rot {server} {part} {}", prng.next_u64());
-        draft.lines.push(format!("on start 1 {at} {rot} then 0.010s restart {server}"));
+        let part = prng.one_of(&["table", "journal"]);
+        let rot = format!("rot {server} {part} {} then 0s restart {server}", prng.next_u64());
+        // The table catches up meanwhile, so a damaged log may end before it, and be dropped.
+        let faults = format!("disconnect {server} then {pause} {rot} then 0s reconnect {server}");
+        draft.lines.push(format!("on start 1 {at} {faults}"));
     }
 }

@@ -432,3 +432,13 @@ impl<'a> Parser<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn edge_counts_from_the_boundary_within_the_valid_range() {
+        let parse = |word| super::relative(word, 1, 9, || 5).ok();
+        let parsed = ["edge-1", "edge+0", "edge+7", "3", "edge"].map(parse);
+        assert_eq!(parsed, [Some(4), Some(5), Some(9), Some(3), None]);
+    }
+}
