@@ -259,7 +259,7 @@ fn checkpoint_with_a_small_reserve_waits_until_its_commit_fits() {
         options.machine.checkpoint_size_bytes = 4 << 20;
     });
     group.disks[&C].allow_sparse_files();
-    let leases = (100..1100).map(LeaseId);
+    let leases = (100..2100).map(LeaseId);
     for lease in leases.clone() {
         group.propose(A, Request::GrantLease { lease, ttl_s: 100_000 });
     }
@@ -268,7 +268,7 @@ fn checkpoint_with_a_small_reserve_waits_until_its_commit_fits() {
     group.replica(C).inboxes.table.push(TableIn::Defragment);
     wait(&mut group, 5000);
     // Each of these small changes copies a page.
-    for lease in leases.step_by(120) {
+    for lease in leases.step_by(200) {
         group.propose(A, Request::RevokeLease { lease });
     }
     assert!(put_batch(&mut group, 10, 20_000));

@@ -17,10 +17,10 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
     }
     let server = prng.between(1, draft.config.servers);
     let may_damage = draft.allows(FaultKind::Rot) && draft.allows(FaultKind::Disconnect);
-    match prng.below(8) {
-        0..7 if draft.config.auto_rejoin => outdate_volume(draft, server),
-        0 if draft.choices.first_phase.is_none() => outdate_table(draft, server, prng),
-        1 if may_damage => damage_repeatedly(draft, server, prng),
+    match prng.below(10) {
+        0..8 if draft.config.auto_rejoin => outdate_volume(draft, server),
+        0 | 1 if draft.choices.first_phase.is_none() => outdate_table(draft, server, prng),
+        2 if may_damage => damage_repeatedly(draft, server, prng),
         _ => {}
     }
 }
@@ -54,8 +54,10 @@ fn outdate_table(draft: &mut Draft, server: u64, prng: &mut Prng) {
 /// Returns a volume to a machine that has rejoined without it. The machine sets that data aside,
 /// and deletes it once its disk is nearly full.
 fn outdate_volume(draft: &mut Draft, server: u64) {
-    let pause = seconds(draft.config.faults_until / 6);
-    let full = format!(" then {pause} full all {}", 128 << 20).repeat(4);
+    draft.faults_from = draft.config.faults_until / 4;
+    let pause = seconds(draft.faults_from);
+    let interval = seconds(draft.config.faults_until / 12);
+    let full = format!(" then {interval} full all {}", 128 << 20).repeat(8);
     draft.lines.push(format!("on commit 5 0s unmount {server} then {pause} remount all{full}"));
 }
 
