@@ -131,8 +131,10 @@ fn failover_recipe_shows_the_coordinator_and_equal_logs() {
     let root = folder("readme-failover");
     let output = run_script(&root, &with_free_tracing_port(&script, "--trace", ""));
     assert!(output.contains("coord    | server failure detected"), "{output}");
-    let ends: Vec<_> = output.lines().filter(|line| line.contains(". Term=")).collect();
-    assert_eq!(ends, ends[..2].repeat(3), "{output}");
+    let puts: Vec<_> = output.lines().filter(|line| line.contains(". Term=")).collect();
+    assert!(puts.last().is_some_and(|put| put.contains("Put(color,green)")), "{output}");
+    // A retried put has several entries.
+    assert_eq!(puts, puts[..puts.len() / 3].repeat(3), "{output}");
     assert!(checked_trace(&root).matches("BecameLeader").count() >= 2);
 }
 
