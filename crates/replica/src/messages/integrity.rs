@@ -113,6 +113,8 @@ impl From<IntegrityEvent> for LaneOutput {
 pub enum RepairIn {
     /// The configuration in force.
     Members(Members),
+    /// The current leader, which an outdated configuration may lack.
+    Leader(Option<MemberId>),
     /// A peer's message.
     Message { from: MemberId, bytes: Bytes },
     /// The machine has failed to read a damaged record.

@@ -10,10 +10,11 @@ use crate::{
     messages::{ComparisonIn, LaneOutput, MachineIn, Now, RepairIn, TableIn},
 };
 
-/// Passes the configuration and this server's role to the other lanes.
+/// Passes the configuration, the leader and this server's role to the other lanes.
 pub(super) fn announce_cluster(cx: &Context, out: &mut Vec<LaneOutput>) {
     let members = cx.raft.members().clone();
     let is_leader = cx.is_leading();
+    out.push(LaneOutput::Table(TableIn::Repair(RepairIn::Leader(cx.raft.leader()))));
     out.push(LaneOutput::Table(TableIn::Repair(RepairIn::Members(members.clone()))));
     let cluster = ComparisonIn::Cluster { members, is_leader };
     out.push(LaneOutput::Machine(MachineIn::Comparison(cluster)));

@@ -13,6 +13,8 @@ mod discard;
 mod file_check;
 mod lost;
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, MemberId, Members, Records, TableId};
 use kvraft_kv::{Kv, StateError};
@@ -43,6 +45,7 @@ pub(super) struct Repair {
     me: MemberId,
     options: IntegrityOptions,
     members: Option<Members>,
+    leader: Option<MemberId>,
     scrubber: Scrubber,
     records: DamagedRecords,
     lost: Lost,
@@ -98,6 +101,7 @@ impl Repair {
             me,
             options,
             members: None,
+            leader: None,
             scrubber: Scrubber::new(&options, now),
             records: DamagedRecords::default(),
             lost: Lost::default(),
@@ -137,9 +141,17 @@ impl Repair {
         }
     }
 
+    /// The other members, and the leader. A server that cannot apply entries also stops receiving
+    /// them, so its configuration may list only members that have been replaced since.
+    fn peers(&self) -> BTreeSet<MemberId> {
+        let members = self.members.iter().flat_map(Members::ids);
+        members.chain(self.leader).filter(|id| *id != self.me).collect()
+    }
+
     fn broadcast(&self, message: &Message, out: &mut Vec<LaneOutput>) {
-        let ids = self.members.iter().flat_map(Members::ids);
-        ids.filter(|id| *id != self.me).for_each(|id| message.send(id, out));
+        for peer in self.peers() {
+            message.send(peer, out);
+        }
     }
 
     /// Whether the machine or the indexer cannot continue without a damaged record. A compaction
@@ -229,6 +241,7 @@ impl Repair {
                 self.discard_requests.retain(|id| members.contains(id));
                 self.members = Some(members);
             }
+            RepairIn::Leader(leader) => self.leader = leader,
             RepairIn::Message { from, bytes } => {
                 if let Ok(message) = Message::decode(bytes) {
                     self.on_message(storage, receiver, now, from, message, out)?;

@@ -122,6 +122,40 @@ fn get(group: &mut Group, id: MemberId, key: String) -> Result<String, Failure> 
     }
 }
 
+#[test]
+fn follower_with_an_outdated_configuration_gets_copies_from_its_leader() {
+    use kvraft_raft::{Body, Change};
+    use kvraft_replica::Frame;
+
+    use crate::harness::D;
+
+    let mut group = filled(unscrubbed);
+    // C receives no more entries, like a server whose window is full.
+    group.pass = Box::new(|sent| match &sent.frame {
+        Frame::Raft(message) => sent.to != C || matches!(message.body, Body::Heartbeat { .. }),
+        Frame::SnapshotChunk(_) => sent.to != C,
+        _ => true,
+    });
+    let info = kvraft_base::MemberInfo::default();
+    let joining = group.change(A, vec![Change::AddLearner { id: D, info, promote: true }]);
+    group.start_new(D, joining);
+    until(&mut group, |it| it.members(D) == "(1 2 3 4)");
+    group.rounds(20);
+    group.change(A, vec![Change::Demote { id: C }]);
+    group.change(A, vec![Change::Remove { id: A }, Change::Remove { id: B }]);
+    until(&mut group, |it| it.follows(C, D));
+    for id in [A, B] {
+        if group.is_running(id) {
+            group.stop(id);
+        }
+    }
+    assert_eq!(group.members(C), "(1 2 3)");
+
+    flip(&group, C, "records/", &value(A));
+    assert_eq!(get(&mut group, C, key(A)), Ok(value(A)));
+    assert_eq!(repaired_count(&group, C, StoredPart::Records), 1);
+}
+
 /// Watches a key on A from the first revision, and returns the first output after the creation.
 fn watch(group: &mut Group, key: String) -> LaneOutput {
     let request = WatchRequest { key: key.into(), start_revision: 1, ..WatchRequest::default() };
