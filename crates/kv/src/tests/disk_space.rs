@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvraft_base::{EntryKind, LeaseId, Prng, Reader, Writer};
 
 use super::{
-    harness::{Machine, put, range_all},
+    harness::{Machine, compact, put, range_all},
     script::parse_request,
 };
 use crate::{
@@ -91,4 +91,22 @@ fn keys_are_measured_exactly_while_they_change() {
     (0..30).for_each(|_| change(&mut machine));
     let keys = machine.range(range_all()).kvs.into_iter().map(|kv| kv.key.len() as u64);
     assert_eq!(machine.kv.index.key_sizes.size_bytes, keys.sum::<u64>());
+}
+
+#[test]
+fn demand_covers_merging_and_cleaning_until_deleted_keys_are_compacted() {
+    let mut machine = Machine::default();
+    for number in 0..20 {
+        machine.request(put(format!("a{number:x>4000}"), "v".repeat(6_000))).result.unwrap();
+    }
+    while !machine.kv.measure_keys(&machine.memory, &mut WorkBudget::of_bytes(1)).unwrap() {}
+    for line in ["put b v", "del a b", "put b w"] {
+        machine.run(line).result.unwrap();
+        let demand = machine.kv.disk_demand();
+        assert!(demand.reclaim_bytes >= 2 * 20 * 4_000, "{line}: {demand:?}");
+        assert!(demand.cleaning_bytes >= 20 * 6_000, "{line}: {demand:?}");
+    }
+    machine.request(compact(machine.kv.revision())).result.unwrap();
+    let demand = machine.kv.disk_demand();
+    assert_eq!((demand.reclaim_bytes, demand.cleaning_bytes), (0, 0));
 }

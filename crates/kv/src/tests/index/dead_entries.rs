@@ -201,6 +201,27 @@ fn head_of_a_queue_is_found_without_visiting_the_deleted_keys() {
     }
 }
 
+#[test]
+fn skipping_deleted_keys_costs_no_more_than_visiting_them() {
+    let mut pair = filled(100, 200);
+    pair.request(parse_request("del k0000 k0020"));
+    let budgets = Vec::from_iter(0..100_000);
+    let cost = |deleted_count: usize| {
+        let key = format!("k{:04}", 20 - deleted_count).into();
+        let query = Query::Range(RangeRequest { key, range_end: "k0022".into(), ..range_all() });
+        budgets.partition_point(|size_bytes| {
+            let mut reading = ReadCursor::new(query.clone());
+            let mut budget = WorkBudget::of_bytes(*size_bytes);
+            pair.kv.read_within(&pair.memory, &mut reading, &mut budget).unwrap().is_none()
+        })
+    };
+    let (base, visit) = (cost(0), cost(1) - cost(0));
+    for count in 2..20 {
+        assert!(cost(count) <= base + count * visit, "{count} deleted keys");
+    }
+    assert!(cost(20) < base + 20 * visit, "no key was skipped");
+}
+
 /// Compares with the set of live keys at each revision, because the oracle also skips keys.
 #[test]
 fn skipping_in_memtables_misses_no_live_key() {
@@ -231,4 +252,36 @@ fn skipping_in_memtables_misses_no_live_key() {
             }
         }
     }
+}
+
+#[test]
+fn one_step_deletes_as_many_replaced_runs_as_one_step_merges() {
+    const STEP_BYTES: usize = 1 << 20;
+    let mut pair = filled(50, 50);
+    pair.room_bytes = NO_MERGE_BYTES;
+    pair.put_keys(50..300);
+    pair.settle();
+    pair.room_bytes = u64::MAX;
+    assert!(pair.work(STEP_BYTES) && pair.deliver());
+    assert!(pair.indexer.has_temporary_rows());
+    assert!(pair.work(STEP_BYTES));
+    assert!(!pair.indexer.has_temporary_rows());
+}
+
+/// The inputs have only leaves. The output also has inner blocks, which repeat the long prefix.
+#[test]
+fn merge_that_outgrows_its_estimate_is_abandoned_until_it_fits() {
+    let mut pair = filled(2, 2);
+    pair.room_bytes = NO_MERGE_BYTES;
+    for number in 0..16 {
+        pair.request(put(format!("{number:x>1100}"), "v"));
+    }
+    pair.settle();
+    pair.room_bytes = 2 * pair.index_size_bytes() + 1;
+    let step_count = (0..10).take_while(|_| pair.work(usize::MAX)).count();
+    assert!((1..10).contains(&step_count), "{step_count}");
+    assert_eq!(pair.merged_bytes, 0);
+    pair.room_bytes *= 3;
+    pair.compare_tables();
+    assert_eq!(pair.indexer.status().run_count, 1);
 }

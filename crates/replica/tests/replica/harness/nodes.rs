@@ -9,7 +9,7 @@ use kvraft_kv::{Command, LeaseTime, PutRequest, Request, Versions};
 use kvraft_raft::{Change, Config, Raft, Start};
 use kvraft_replica::{
     ClientRequest, Failure, Fatal, JournalIn, LaneIn, MachineIn, Node, NodeIn, NodeOptions,
-    Outcome, TableIn, route,
+    Outcome, RepairIn, TableIn, route,
 };
 
 use super::{A, B, C, Group, Member, Servers, founders};
@@ -80,6 +80,7 @@ impl Servers for Nodes {
                 self.noted.push(id);
                 inbox.push(NodeIn::Remembered(directories));
             }
+            LaneIn::Journal(JournalIn::Release { .. }) if self.hung.contains(&id) => {}
             LaneIn::Journal(JournalIn::Release { needs, .. }) => {
                 let index = needs.useful_after;
                 let term = self.nodes[&id].raft().term_at(index).expect("it was applied");
@@ -87,7 +88,8 @@ impl Servers for Nodes {
             }
             LaneIn::Machine(MachineIn::Committed(entries)) => self.apply(id, entries),
             LaneIn::Machine(MachineIn::Cancel(ticket)) => self.cancelled.push((id, ticket)),
-            LaneIn::Table(TableIn::Repair(_)) => {}
+            LaneIn::Table(TableIn::Repair(input)) if !matches!(input, RepairIn::Message { .. }) => {
+            }
             LaneIn::Table(input) => self.table.push(input),
             LaneIn::Journal(_) | LaneIn::Machine(_) | LaneIn::Watch(_) => {}
         }

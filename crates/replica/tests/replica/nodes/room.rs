@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvraft_base::MemberId;
 use kvraft_kv::{DeleteRangeRequest, Request};
 use kvraft_raft::Change;
-use kvraft_replica::{Failure, Frame, NodeIn, Stall};
+use kvraft_replica::{Failure, Frame, NodeIn, NodeOptions, Stall};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
@@ -182,5 +182,37 @@ fn a_follower_without_room_takes_no_entries() {
     assert!(group.follows(C, A), "heartbeats still arrive");
     measure(&mut group, C, u64::MAX);
     group.advance(Duration::from_secs(3));
+    assert_eq!(group.status(C).last, group.status(A).last);
+}
+
+#[test]
+fn full_member_blocks_writes_only_until_its_disk_hangs() {
+    let mut group = Group::led_by_a();
+    group.input_and_settle(C, vec![NodeIn::OverQuota(true)]);
+    group.advance(10 * SECOND);
+    assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
+    group.hung.push(C);
+    group.advance(5 * SECOND);
+    assert_eq!(put(&mut group, A), Ok(()));
+}
+
+/// An entry takes up to three times its size, in the journal and the table.
+#[test]
+fn follower_accepts_no_more_unsynced_entries_than_its_disk_holds() {
+    let options = NodeOptions { reserve_size_bytes: 16_000, ..NodeOptions::default() };
+    let mut group = Group::led_by_a_with(options, |_| {});
+    measure(&mut group, C, 100_000);
+    let before = group.status(C).last.index;
+    group.hung.push(C);
+    for _ in 0..12 {
+        group.propose(A, Group::put_of(vec![7; 10_000]));
+        group.settle();
+    }
+    assert_eq!(group.status(C).last.index.0 - before.0, 3);
+
+    group.hung.clear();
+    let write = group.hung_writes[&C];
+    group.input_and_settle(C, vec![NodeIn::Durable(write)]);
+    group.advance(3 * SECOND);
     assert_eq!(group.status(C).last, group.status(A).last);
 }

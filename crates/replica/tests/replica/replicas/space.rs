@@ -11,7 +11,7 @@ use kvraft_kv::{
     CompactRequest, DeleteRangeRequest, PutRequest, Request, RequestError, RequestOp, Response,
     TxnRequest, Versions,
 };
-use kvraft_replica::{Failure, OpenOptions, Outcome};
+use kvraft_replica::{Failure, Frame, OpenOptions, Outcome};
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
 
@@ -243,4 +243,26 @@ fn quota_of_the_file_system_rejects_puts_until_space_is_freed() {
     delete_as_advised(&mut group);
     assert!(put_batch(&mut group, 10, 0));
     assert!(group.disks.values().all(|disk| disk.peek_size("probe").is_none()));
+}
+
+#[test]
+fn follower_without_its_table_saves_space_for_the_snapshot() {
+    let mut group = start_tuned(|options| {
+        set_reserve(options);
+        options.raft.window_bytes_max = 16 << 20;
+    });
+    (0..5).for_each(|_| assert!(put_batch(&mut group, 10, 1000)));
+    wait(&mut group, 5000);
+    group.stop(C);
+    assert!(group.disks[&C].damage("table", 20, 1));
+    leave_free(&group, C, 8 * RESERVE_BYTES);
+    group.pass = Box::new(|sent| !matches!(sent.frame, Frame::SnapshotChunk(_)));
+    group.start(C);
+    (0..10).for_each(|_| assert!(put_batch(&mut group, 10, 6000)));
+    wait(&mut group, 2000);
+    assert!(group.status(C).state_missing);
+    let log_bytes = group.replica(C).node.raft().window_size_bytes() as u64;
+    assert!((RESERVE_BYTES / 4..RESERVE_BYTES / 2).contains(&log_bytes), "{log_bytes}");
+    group.heal();
+    until(&mut group, |it| it.kv(C).applied() == it.kv(B).applied());
 }

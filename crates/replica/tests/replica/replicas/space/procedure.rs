@@ -125,9 +125,7 @@ fn full_follower_recovers_once_the_data_fits_and_a_quorum_holds_it() {
     assert!(!discards(&mut group), "the data does not fit");
     assert!(matches!(group.replica(C).node.stall(), Some(Stall::DiskFull | Stall::Snapshot)));
 
-    group.pass = Box::new(|sent| {
-        sent.from != B || !matches!(sent.frame, kvraft_replica::Frame::Integrity(_))
-    });
+    group.pass = Box::new(|sent| sent.from != B || !matches!(sent.frame, Frame::Integrity(_)));
     execute(&mut group, &Request::DeleteRange(delete("k".into(), "k00054".into()))).unwrap();
     compact(&mut group, &[A, B]);
     assert!(!discards(&mut group), "only one voter has confirmed its data");
