@@ -12,7 +12,8 @@ use super::{
     script::{parse_query, parse_request},
 };
 use crate::{
-    Answer, Query, RangeRequest, ReadCursor, Request, RequestError, SortTarget, WorkBudget,
+    Answer, KeyValue, Query, RangeRequest, RangeStream, ReadCursor, Request, RequestError,
+    SortTarget, WorkBudget,
 };
 
 fn key(n: u64) -> Bytes {
@@ -139,6 +140,20 @@ fn compaction_restarts_a_query() {
     }
 }
 
+/// No state has both the old branch and the compaction, so `Compacted` would not be linearizable.
+#[test]
+fn transaction_chooses_its_branch_again_after_a_compaction() {
+    let line = r"read txn if version:k50>0 then ( get k50 ) else ( get \0 \0 ) ( get k01 rev=30 )";
+    let (mut machine, query) = (filled(), parse_query(line));
+    let (sliced, _) = read(&mut machine, &query, |machine, count| {
+        if count == 10 {
+            machine.request(put(key(50), "newer"));
+            machine.request(compact(Revision(31)));
+        }
+    });
+    assert_eq!(sliced, Ok(machine.query(&query).unwrap()));
+}
+
 /// The memory for selecting pairs is limited. Values count toward the limit only if the range is
 /// sorted by value.
 #[test]
@@ -199,6 +214,28 @@ fn range_page_is_bounded_in_bytes() {
         (kvs.len(), part.more)
     };
     assert_eq!((part(0), part(2), part(4)), ((2, true), (2, true), (0, false)));
+}
+
+/// The last key also fills the second page.
+#[test]
+fn range_stream_reports_more_only_if_a_key_follows() {
+    let mut machine = Machine::default();
+    for n in 0..12 {
+        machine.request(put(key(n), "v".repeat(if n < 10 { 1 } else { 1 << 20 })));
+    }
+    for limit in 10..=13 {
+        let mut stream = RangeStream::new(RangeRequest { limit, ..range_all() }, 1 << 20);
+        let end = (0..3).find_map(|_| {
+            let Ok(Answer::Range(mut part)) = machine.query(&stream.next_query().0) else {
+                panic!()
+            };
+            if let Some(mut deferred) = part.deferred.take() {
+                part.kvs = read_all(&machine, &mut deferred).unwrap();
+            }
+            stream.on_part(&part, &Vec::from_iter(part.kvs.iter().map(KeyValue::encode))).unwrap()
+        });
+        assert_eq!(end.map(|it| (it.count, it.more)), Some((12, limit < 12)), "limit {limit}");
+    }
 }
 
 /// A table that records which rows are read.

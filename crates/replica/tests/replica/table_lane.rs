@@ -1,5 +1,8 @@
 //! Tests of snapshot transfer between two servers' tables, on simulated disks.
 
+mod bad_sectors;
+mod space;
+
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
@@ -588,4 +591,17 @@ fn transfer_resumes_from_another_leader() {
     let emitted = step(&mut receiver, TableIn::Install { position: position(25), keeps_log: true });
     assert!(matches!(emitted[..], [NodeIn::Installed { .. }]), "{emitted:?}");
     assert!(size_bytes < 700_000, "only the first window and the rest are sent: {size_bytes}");
+}
+
+#[test]
+fn duplicate_first_chunk_that_waited_for_the_disk_restarts_no_import() {
+    let start = TableIn::Export { to: C, term: Term(1) };
+    let parts = chunks(step(&mut lane_with_segments(A, 21), start));
+    let mut receiver = lane(C);
+    import(&mut receiver, A, &parts[0]);
+    import(&mut receiver, A, &parts[1]);
+    let now = Now { instant: Instant::ZERO + Duration::from_secs(60), wall_ms: 0 };
+    let again = TableIn::Import { from: A, chunk: parts[0].clone(), received_at: Instant::ZERO };
+    receiver.step(now, &mut vec![again], &mut Vec::new());
+    assert!(is_taken(&import(&mut receiver, A, &parts[2]), 2));
 }

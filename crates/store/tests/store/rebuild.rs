@@ -1,10 +1,13 @@
 //! A damaged table is never used to serve reads. It is moved aside, and the journal and hard state
 //! are kept.
 
-use kvraft_base::{Damage, Disk, Entry, Index, MemberId, Members, Position};
+use kvraft_base::{
+    Damage, Disk, Entry, Index, META_APPLIED, MemberId, Members, Position, TableId, TableOp,
+};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{
-    Identity, Note, OpenError, Opened, Options, SetAside, format, inspect, inspect_damaged, open,
+    Identity, Note, OpenError, Opened, Options, SetAside, Table, TableError, format, inspect,
+    inspect_damaged, open,
 };
 
 use crate::{
@@ -42,7 +45,7 @@ fn used_by(members: &[u64], later: Option<&[u64]>, released: u64) -> (SimDisk, V
 fn start(disk: &SimDisk) -> Result<Opened, OpenError> {
     let inspection = inspect(disk, &OPTIONS, None)?;
     let visit = &mut |_: &[u8], _: &[u8]| std::ops::ControlFlow::Continue(());
-    let id = kvraft_base::TableId::Records;
+    let id = TableId::Records;
     let read =
         inspection.table().map(|it| kvraft_base::Records::scan(&it.reader(), id, &[], None, visit));
     match read {
@@ -318,4 +321,39 @@ fn table_of_an_unused_directory_is_rebuilt_empty() {
     let disk = formatted();
     corrupt_and_rebuild(&disk);
     assert_eq!(opened(&disk).recovered.applied, Position::ZERO);
+}
+
+/// Runs `reports_failure` on copies of `disk`, with a failure of each of its syncs in turn.
+fn fail_each_sync(disk: &SimDisk, reports_failure: impl Fn(&SimDisk) -> bool) {
+    for sync_count in 1.. {
+        let disk = disk.copy();
+        disk.arm_sync_failure(sync_count, true);
+        assert_eq!(reports_failure(&disk), disk.has_failed(), "sync {sync_count}");
+        if !disk.has_failed() {
+            assert!(sync_count > 1, "nothing was synced");
+            break;
+        }
+    }
+}
+
+#[test]
+fn any_failed_sync_ends_a_rebuild() {
+    let (disk, _) = used(&[1, 2, 3], 10);
+    opened(&disk).table.reader().mark_damaged(&lost_row());
+    fail_each_sync(&disk, |disk| {
+        let Ok(started) = start(disk) else { return true };
+        assert!(!disk.has_failed(), "the start ignored a failed sync");
+        started.table.close().is_err()
+    });
+}
+
+/// A caller may continue after damage, but not after a failed sync.
+#[test]
+fn failed_sync_of_a_damaged_table_is_reported_as_a_disk_failure() {
+    let (disk, _) = used(&[1, 2, 3], 10);
+    let row = TableOp::Put { table: TableId::Meta, key: META_APPLIED.into(), value: "?".into() };
+    opened(&disk).table.write_rows(&[row]).unwrap();
+    fail_each_sync(&disk, |disk| {
+        matches!(Table::open(disk, &OPTIONS).unwrap_err(), TableError::Damage(Damage::Disk(_)))
+    });
 }

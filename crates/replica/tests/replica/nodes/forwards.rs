@@ -80,6 +80,18 @@ fn deposed_leader_reports_lost_forwards() {
     assert!(group.is_unknown(ticket), "{:?}", group.reply(ticket));
 }
 
+/// The next leader's log ends before the last two writes.
+#[test]
+fn deposed_leader_fails_all_its_writes_once_a_later_term_commits() {
+    let mut group = Group::led_by_a();
+    group.isolate(A);
+    let tickets = [A; 3].map(|id| group.put_and_settle(id));
+    group.advance(SECOND * 3);
+    group.heal();
+    group.advance(SECOND);
+    assert_eq!(tickets.map(|it| group.failure(it)), [Some(Failure::LeaderChanged); 3]);
+}
+
 /// A server that sees a new term abandons its forwarded commands, even if the old leader is still
 /// connected but silent.
 #[test]

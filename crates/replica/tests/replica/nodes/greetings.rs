@@ -6,7 +6,7 @@ use kvraft_base::{Entry, EntryKind, Index, MemberId, Members, Position, Term};
 use kvraft_raft::{Body, Change, Event, Message};
 use kvraft_replica::{Fatal, Frame, NodeIn, NodeOptions};
 
-use crate::harness::{A, B, C, NodeGroup as Group, Sent, founders, frame_from};
+use crate::harness::{A, B, C, D, NodeGroup as Group, Sent, founders, frame_from};
 
 /// A group in which A leads, and A, B and C know each other's data directories.
 fn greeted_group() -> Group {
@@ -112,6 +112,23 @@ fn auto_rejoin_founds_no_cluster_if_a_later_member_connects() {
     assert!(![A, B, C].iter().any(|id| is_admitted(&group, *id)));
 }
 
+/// The fifth member never starts.
+#[test]
+fn auto_rejoin_admits_a_late_founder_before_the_cluster_has_a_founding_id() {
+    let mut group = empty_with_auto_rejoin(&[]);
+    let members = Members::new((1..=5).map(MemberId)).unwrap();
+    for id in [A, B, C] {
+        group.start(id, &members);
+        group.introduce(id, id.0, 0, false);
+    }
+    group.advance(Duration::from_secs(5));
+    group.insert(D, &members);
+    group.introduce(D, D.0, 0, true);
+    connect(&mut group, &[(A, D), (B, D), (C, D)]);
+    group.advance(Duration::from_secs(5));
+    assert!(is_admitted(&group, D));
+}
+
 fn recreate_volume(group: &mut Group, id: MemberId) {
     for peer in [A, B, C].into_iter().filter(|peer| *peer != id) {
         group.input(peer, vec![NodeIn::Disconnected(id)]);
@@ -163,6 +180,22 @@ fn server_with_a_replaced_disk_exits() {
         assert!(ended.len() == 1 && ended.iter().all(is_replaced), "{ended:?}");
         assert!(!is_admitted(&group, B));
     }
+}
+
+#[test]
+fn peer_is_accepted_again_after_a_delayed_greeting_from_another_disk() {
+    let mut group = greeted_group();
+    group.advance(Duration::from_secs(2));
+    let greeting = group.sent.drain(..).find_map(|sent| match sent.frame {
+        Frame::DiskIdentity(greeting) if (sent.from, sent.to) == (B, A) => Some(greeting),
+        _ => None,
+    });
+    let mut delayed = greeting.unwrap();
+    delayed.directory = 99;
+    group.input_and_settle(A, vec![frame_from(B, &Frame::DiskIdentity(delayed))]);
+    assert!(group.events.contains(&(A, Event::StrangerMet { peer: B, is_other_state: false })));
+    group.advance(Duration::from_secs(2));
+    group.assert_put_succeeds(B);
 }
 
 /// If the only initial member's disk was replaced, members that joined later detect it. If none of

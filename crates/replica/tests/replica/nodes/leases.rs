@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvraft_base::{Index, Instant, LeaseId, MemberId};
 use kvraft_kv::{Command, LeaseTime, Request};
-use kvraft_replica::{ClientRequest, LeaseRequest, Outcome};
+use kvraft_replica::{ClientRequest, LeaseRequest, NodeOptions, Outcome};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
@@ -68,6 +68,15 @@ fn lease_expires_without_keep_alives() {
     let left: Vec<u64> = tended(&group).iter().flat_map(|(left, _)| left).map(|l| l.1).collect();
     let whole: Vec<u64> = left.iter().map(|left_ms| (left_ms + 500) / 1000).collect();
     assert_eq!(whole, [8, 4, 2, 1]);
+}
+
+#[test]
+fn drift_allowance_is_added_once() {
+    let options = NodeOptions { clock_drift_ppm_max: 50_000, ..NodeOptions::default() };
+    let mut group = Group::led_by_a_with(options, |_| {});
+    grant(&mut group, LeaseId(7), 20);
+    let expiry = group.now + SECOND * 22;
+    assert!(end_of(&mut group, expiry + SECOND / 2) >= expiry);
 }
 
 /// The reported remaining time counts down from the grant, although the lease may last slightly

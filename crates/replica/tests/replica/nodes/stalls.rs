@@ -2,7 +2,7 @@
 
 use kvraft_base::{Index, MemberId, Position};
 use kvraft_raft::Event;
-use kvraft_replica::{Failure, Frame, NodeIn, Outcome, Stall};
+use kvraft_replica::{Failure, Frame, NodeIn, NodeOptions, Outcome, Stall};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
@@ -60,6 +60,29 @@ fn stalled_server_steps_aside_and_returns() {
             assert!(!group.sent.iter().any(|sent| matches!(sent.frame, Frame::Health(_))));
         }
     }
+}
+
+#[test]
+fn hung_leader_is_replaced_after_two_election_timeouts() {
+    let mut group = Group::led_by_a();
+    stall(&mut group, A, Stall::Journal);
+    group.advance(SECOND * 3 / 2);
+    assert!(group.leads(A));
+    group.advance(SECOND);
+    assert!(group.leads(B) || group.leads(C));
+}
+
+/// C needs entries that have left A's memory, and the harness completes no journal read.
+#[test]
+fn idle_leader_is_replaced_if_a_journal_read_hangs() {
+    let mut group = Group::led_by_a_with(NodeOptions::default(), |it| it.window_bytes_max = 1);
+    group.isolate(C);
+    (0..5).for_each(|_| group.assert_put_succeeds(A));
+    group.heal();
+    group.advance(SECOND * 3 / 2);
+    assert!(group.leads(A));
+    group.advance(SECOND * 2);
+    assert!(group.leads(B));
 }
 
 #[test]

@@ -99,6 +99,22 @@ fn deposed_leader_does_not_restart_a_snapshot() {
     assert_eq!(exports(&group), [(C, status.term)]);
 }
 
+/// The snapshot ends before the last two writes.
+#[test]
+fn snapshot_of_a_later_term_ends_all_writes_of_a_deposed_leader() {
+    let mut group =
+        Group::led_by_a_with(NodeOptions { retain_count: 0, ..NodeOptions::default() }, |_| {});
+    let term = Term(9);
+    let position = Position::new(term, group.status(A).last.index.next());
+    group.isolate(A);
+    let tickets = [A; 3].map(|id| group.put_and_settle(id));
+    let chunk = SnapshotChunk { term, position, seq: 0, bytes: Bytes::new() };
+    group.input_and_settle(A, vec![frame_from(B, &Frame::SnapshotChunk(chunk))]);
+    group.input(A, vec![NodeIn::ImportReady { from: B, term, position }]);
+    group.input(A, vec![NodeIn::Reloaded { position, members: None }]);
+    assert_eq!(tickets.map(|it| group.is_unknown(it)), [true; 3]);
+}
+
 /// A follower keeps a partial snapshot while its leader may resume the transfer. It discards it
 /// when another server leads, because the rest will never arrive.
 #[test]

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Disk as _, MemberId};
+use kvraft_base::{Disk as _, Instant, MemberId};
 use kvraft_kv::{
-    Answer, EvictionCause, PutRequest, Query, RangeRequest, Request, Response, Versions, WatchIn,
-    WatchRequest, decode_events,
+    Answer, CompactRequest, EvictionCause, PutRequest, Query, RangeRequest, Request, Response,
+    Versions, WatchIn, WatchRequest, decode_events,
 };
 use kvraft_replica::{
-    ClientRequest, Failure, Host, IntegrityEvent, IntegrityOptions, LaneId, LaneIn, LaneOutput,
-    Now, OpenOptions, Outcome, StoredPart, route,
+    ClientRequest, Failure, Frame, Host, IntegrityEvent, IntegrityOptions, LaneId, LaneIn,
+    LaneOutput, Now, OpenOptions, Outcome, StoredPart, route,
 };
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
@@ -132,7 +132,9 @@ fn follower_with_an_outdated_configuration_gets_copies_from_its_leader() {
     let mut group = filled(unscrubbed);
     // C receives no more entries, like a server whose window is full.
     group.pass = Box::new(|sent| match &sent.frame {
-        Frame::Raft(message) => sent.to != C || matches!(message.body, Body::Heartbeat { .. }),
+        Frame::Raft(messages) => {
+            sent.to != C || messages.iter().all(|it| matches!(it.body, Body::Heartbeat { .. }))
+        }
         Frame::SnapshotChunk(_) => sent.to != C,
         _ => true,
     });
@@ -249,6 +251,69 @@ fn entry_waits_for_the_repair() {
     assert_eq!(done.prev_kv.as_ref().map(|old| old.value.clone()), Some(value(B).into()));
     assert_intact(&mut group);
     assert_eq!(group.kv(A).state_hash(), group.kv(B).state_hash());
+}
+
+/// A cluster in which C has a damaged record, and gets no copy until the network heals.
+fn c_awaits_a_copy() -> Group {
+    let mut group = filled(|options| {
+        only_reads(options);
+        options.machine.index.memtable_count_max = 64;
+    });
+    flip(&group, C, "records/", &value(B));
+    group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Integrity(_)));
+    group
+}
+
+#[test]
+fn machine_sleeps_while_a_query_waits_for_a_suspended_entry() {
+    let mut group = c_awaits_a_copy();
+    group.propose(C, put(key(B), value(B)));
+    until(&mut group, |it| it.kv(C).is_applying());
+    let query = Box::new(Query::Leases);
+    let ticket = group.request(C, ClientRequest::Query { query, linearizable: false });
+    group.rounds(2);
+    assert!(group.reply(ticket).is_none());
+    assert!(group.replica(C).deadline(LaneId::Machine) > Instant::ZERO);
+    group.heal();
+    until(&mut group, |it| matches!(it.reply(ticket), Some(Outcome::Answered(Ok(_)))));
+}
+
+/// Overwrites and compacts the record of [`c_awaits_a_copy`], and expects C to rebuild its table.
+fn assert_rebuilt_after_compaction(mut group: Group) {
+    let blind = PutRequest { key: key(B).into(), value: value(B).into(), ..PutRequest::default() };
+    let ticket = group.propose(A, Request::Put(blind));
+    until(&mut group, |it| it.reply(ticket).is_some());
+    let revision = group.kv(A).revision();
+    let ticket = group.propose(A, Request::Compact(CompactRequest { revision, physical: true }));
+    until(&mut group, |it| it.reply(ticket).is_some());
+    let index = group.kv(A).applied().index;
+    until(&mut group, |it| [A, B].iter().all(|id| it.replica(*id).table.is_compacted(index)));
+    group.heal();
+    group.advance(RETRY_INTERVAL * 50);
+    assert!(matches!(group.fatals[..], [(C, _)]), "{:?}", group.integrity);
+    group.fatals.clear();
+    group.start(C);
+    until(&mut group, |it| it.kv(C).applied() == it.kv(A).applied());
+    assert_intact(&mut group);
+}
+
+#[test]
+fn table_is_rebuilt_if_the_index_needs_a_record_that_peers_have_compacted() {
+    let mut group = c_awaits_a_copy();
+    until(&mut group, |it| {
+        it.put(A, 1);
+        it.kv(C).is_index_on_disk()
+    });
+    assert_rebuilt_after_compaction(group);
+}
+
+#[test]
+fn table_is_rebuilt_if_a_start_needs_a_record_that_peers_have_compacted() {
+    let mut group = c_awaits_a_copy();
+    group.stop(C);
+    group.start(C);
+    assert!(group.replica(C).machine.is_loading());
+    assert_rebuilt_after_compaction(group);
 }
 
 #[test]

@@ -270,7 +270,7 @@ fn corrupt_page_format_version_is_damage_and_can_be_salvaged() {
 }
 
 /// The minimum length in the header excludes unsynced growth of the file, because a crash may lose
-/// that growth but keep the header.
+/// all or part of that growth but keep the header.
 #[test]
 fn header_does_not_require_unsynced_growth() {
     let disk = SimDisk::default();
@@ -281,8 +281,10 @@ fn header_does_not_require_unsynced_growth() {
     let before = file.size().unwrap();
     table.set_len(8 * BLOCK_SIZE).unwrap();
     table.write(0, &[1; 320]).unwrap();
-    file.set_len(before).unwrap();
-    assert!(reopened(&disk).is_ok());
+    for kept_bytes in [BLOCK_SIZE + 512, BLOCK_SIZE, 512, 0] {
+        file.set_len(before + kept_bytes).unwrap();
+        assert_eq!(reopened(&disk).err(), None, "{kept_bytes} bytes were kept");
+    }
 }
 
 /// The logical length is derived from the file size, including at group boundaries. An interrupted
