@@ -18,5 +18,6 @@ mod random;
 mod read_lease;
 mod reference;
 mod scripts;
+mod state_missing;
 mod text;
 mod world;

@@ -26,6 +26,23 @@ fn read_lease_expires_before_another_leader_commits() {
     assert!(read_by_lease > 1000, "too few reads were served by the read lease");
 }
 
+/// During a suspend, only the wall clock advances.
+#[test]
+fn suspend_invalidates_the_read_lease() {
+    let mut world = World::new(3, 1, |config| {
+        config.lease = Some(LeaseReads { drift_ppm_max: 1000, margin: Duration::ZERO });
+    });
+    world.start_with_leader();
+    world.run_for(200);
+    let now = world.clock(LEADER);
+    for (suspended_ms, is_served) in [(0, true), (50, false)] {
+        let raft = world.node(LEADER).raft.as_mut().unwrap();
+        raft.observe_wall_clock(now, now.0 / 1_000_000 + suspended_ms);
+        let ticket = world.read(LEADER);
+        assert_eq!(world.reads.contains_key(&ticket), is_served, "{suspended_ms} ms");
+    }
+}
+
 /// Returns the number of reads that the partitioned leader served, and whether another leader has
 /// committed.
 fn run(seed: u64, delay_ms: u64) -> (usize, bool) {

@@ -9,7 +9,7 @@ use crate::{
     disk::{DiskExt, Loss},
     world::{
         OPTIONS, Rows, append_all, append_synced, applied_row, checkpoint, entry, formatted,
-        hard_state, open_error, open_with_flipped_bytes, opened, release, rows,
+        hard_state, identity, open_error, open_with_flipped_bytes, opened, release, rows,
     },
 };
 
@@ -104,6 +104,27 @@ fn damage_to_checkpointed_entries_loses_nothing() {
         assert_eq!(at.recovered.tail, tail, "{context}");
     });
     assert!(whole > 0 && incomplete > 0, "{whole} whole, {incomplete} incomplete");
+}
+
+/// Raft treats released entries as committed, so the log may start only at a committed entry.
+#[test]
+fn damaged_start_counts_as_released_only_if_committed() {
+    // The first segment holds its header, entries 1 and 2, and entries 3 and 4.
+    for (offsets, lost) in [(&[100, 700][..], 2), (&[100, 700, 2200], 4)] {
+        for (commit, released, last) in [(lost - 1, 0, 0), (lost, lost, 6)] {
+            let disk = formatted();
+            let batches = [1, 3, 5].map(|at| vec![entry(1, at, 600), entry(1, at + 1, 600)]);
+            append_all(&mut opened(&disk), hard_state(1, 1, commit), batches);
+            for offset in offsets {
+                disk.flip(&disk.segments()[0], *offset, 1);
+            }
+            let found = opened(&disk).recovered;
+            let context = format!("{lost} lost, {commit} committed");
+            assert_eq!((found.released.index.0, found.last.index.0), (released, last), "{context}");
+            assert_eq!(found.attested.max(found.last.index), Index(6), "{context}");
+            assert_eq!(found.members_at_base, Some(identity().members), "{context}");
+        }
+    }
 }
 
 /// The second segment follows entry 4 of term 1, which its first batch replaces.

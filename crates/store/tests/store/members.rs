@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use kvraft_base::{Entry, Index, MemberId, MemberInfo, Members, MembersDraft, Prng};
+use kvraft_base::{
+    Entry, EntryKind, Index, MemberId, MemberInfo, Members, MembersDraft, Prng, Term,
+};
 use kvraft_store::{Identity, Opened, format};
 
 use crate::{
@@ -134,4 +136,12 @@ fn a_large_configuration_fits_into_a_header() {
     drop(at);
     let at = opened(&disk.after_crash(Loss::All));
     assert_eq!(at.recovered.members_at_base, Some(voters));
+}
+
+#[test]
+fn undecodable_configuration_keeps_the_base_configuration() {
+    let mut at = opened(&formatted());
+    let undecodable = Entry::new(Term(1), Index(1), EntryKind::Config, "?".into());
+    at.journal.append(&write(hard_state(1, 1, 0), None, vec![undecodable])).unwrap();
+    assert_eq!(at.journal.base_members(), Some(&identity().members));
 }

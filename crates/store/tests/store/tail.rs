@@ -56,6 +56,16 @@ fn foreign_sector_that_begins_with_zeroes_is_not_blank() {
 }
 
 #[test]
+fn unreadable_sector_in_a_torn_batch_is_damage() {
+    let disk = fill(formatted(), 2);
+    let mut bytes = disk.contents(PATH);
+    bytes[1024..1536].fill(0);
+    disk.set_contents(PATH, &bytes);
+    assert!(disk.break_sector(PATH, 2048));
+    assert!(opened(&disk).journal.lost_tail().is_some());
+}
+
+#[test]
 fn torn_write_is_not_damage() {
     let disk = fill(formatted(), 2);
     for unwritten in 1..16 {

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use kvraft_base::{DecodeError, Entry, EntryKind, Index, MemberId, MemberInfo, Members, Ticket};
 use kvraft_raft::{Body, Change, ChangeError, Event, Membership, Refusal, RoleName, TransferError};
-use kvraft_replica::{Attempt, ClientRequest, Failure, Frame, NodeIn, NotSent, Outcome};
+use kvraft_replica::{
+    Attempt, ClientRequest, Failure, Frame, NodeIn, NotSent, Outcome, RepairIn, TableIn,
+};
 
 use crate::harness::{A, B, C, D, NodeGroup as Group, SECOND, Sent, frame_from, incarnation};
 
@@ -392,4 +394,51 @@ fn a_frame_of_too_many_changes_is_refused() {
     assert!(decode(30).is_ok());
     let error = decode(31).map(drop).unwrap_err();
     assert!(matches!(error, DecodeError::TooLarge { value: 31, limit: 30, .. }), "{error}");
+}
+
+/// Starts a change on A that stays uncommitted, because `needed` receives no entries.
+fn with_pending_change(changes: Vec<Change>, needed: MemberId) -> Group {
+    let mut group = Group::led_by_a();
+    group.pass = Box::new(move |sent| {
+        sent.to != needed || !has_message(sent, |body| matches!(body, Body::Append { .. }))
+    });
+    group.change_and_settle(A, changes);
+    assert!(!group.status(B).membership.committed);
+    group
+}
+
+#[track_caller]
+fn assert_table_stall_transfers_leadership(group: &mut Group, to: MemberId) {
+    group.input(A, vec![NodeIn::CheckpointStarted { index: Index(1), size_bytes: 0 }]);
+    group.advance(SECOND * 12);
+    assert!(group.events.contains(&(A, Event::TransferBegun { to })));
+    assert!(group.leads(to));
+}
+
+#[test]
+fn only_a_stall_transfers_leadership_to_an_outgoing_voter() {
+    let add = Change::AddVoter { id: D, info: MemberInfo::default() };
+    let changes = vec![add, Change::Remove { id: B }, Change::Remove { id: C }];
+    let mut group = with_pending_change(changes, D);
+    let bootstrap = joining(&group, D);
+    group.start(D, &bootstrap);
+    let ticket = group.request(A, ClientRequest::Transfer { to: Some(B) });
+    let refusal = Refusal::from(TransferError::NotAVoter(B));
+    assert!(matches!(group.reply(ticket), Some(Outcome::Transferred(Err(it))) if *it == refusal));
+    assert_table_stall_transfers_leadership(&mut group, B);
+}
+
+#[test]
+fn stalled_leader_transfers_leadership_during_its_removal() {
+    let mut group = with_pending_change(vec![Change::Remove { id: A }], C);
+    assert_table_stall_transfers_leadership(&mut group, B);
+}
+
+#[test]
+fn leader_may_request_repairs_during_its_removal() {
+    let mut group = with_pending_change(vec![Change::Remove { id: A }], C);
+    group.table.clear();
+    let request = Frame::Integrity("request".into());
+    group.input(B, vec![frame_from(A, &request), frame_from(E, &request)]);
+    assert!(matches!(group.table[..], [TableIn::Repair(RepairIn::Message { from: A, .. })]));
 }
