@@ -76,7 +76,7 @@ export default {
         view: [request],
         text: `The request is committed as entries ${indexes}, and the servers execute the
           duplicate instead of returning the first result. Once the bug is fixed, this small plan
-          becomes a regression test.`,
+          is the basis of a regression test.`,
       };
     },
   },

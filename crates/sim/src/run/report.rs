@@ -6,7 +6,7 @@ use kvraft_base::{Instant, Members};
 use kvraft_history::{History, OpName, Searched};
 use kvraft_trace::run::Run;
 
-use super::{scenario::Scenario, simulation::Simulation};
+use super::{registry::counter_names, scenario::Scenario, simulation::Simulation};
 use crate::{
     types::{Check, Counts, Sometimes, Violation},
     world::{Findings, initial_members},
@@ -93,6 +93,16 @@ pub struct PlanRun {
     /// One message for each item of the plan that was not carried out as written.
     pub notes: Vec<String>,
     counts: Counts,
+}
+
+impl PlanRun {
+    /// Returns the value of a coverage counter, or `None` if no counter has this name.
+    #[must_use]
+    pub fn counter(&self, name: &str) -> Option<u64> {
+        let named = counter_names().map(|name| (name, self.counts.get(name)));
+        let mut rows = self.report.sometimes.rows().into_iter().chain(named);
+        rows.find(|(known, _)| *known == name).map(|(_, count)| count)
+    }
 }
 
 /// Runs a scenario as [`run_scenario`] does, and also reports the items that had no effect.

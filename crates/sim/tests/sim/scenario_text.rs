@@ -22,6 +22,13 @@ fn printed_scenario_replays_identically() {
 }
 
 #[test]
+fn released_syntax_is_accepted() {
+    let text = include_str!("../../../../testdata/released/syntax.plan");
+    let scenario: Scenario = text.parse().unwrap();
+    assert_eq!(scenario.to_string().parse(), Ok(scenario));
+}
+
+#[test]
 fn same_plan_with_another_seed_gives_another_trace() {
     let scenario: Scenario = "seed 1\nclient 1 home 1\nclient 1 after 1s put k v".parse().unwrap();
     let other = Scenario { seed: 2, ..scenario.clone() };
