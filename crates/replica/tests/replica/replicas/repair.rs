@@ -241,6 +241,29 @@ fn unrepaired_record_ends_the_watch_stream_instead_of_reporting_a_compaction() {
     assert!(matches!(output, LaneOutput::WatchEvicted(1, EvictionCause::Damaged)), "{output:?}");
 }
 
+/// The table lane never runs, so it neither repairs the record nor reports it as lost.
+#[test]
+fn stalled_repair_ends_the_watch_stream() {
+    let mut group = filled(only_reads);
+    flip(&group, A, "records/", &value(B));
+    let request = WatchRequest { key: key(B).into(), start_revision: 1, ..WatchRequest::default() };
+    let create = WatchIn::Create { stream: 1, request, revision: group.kv(A).revision() };
+    let mut now = Now { instant: group.now, wall_ms: 1 };
+    let replica = group.replica(A);
+    replica.inboxes.deliver(LaneIn::Watch(create));
+    let mut outputs = Vec::new();
+    for lane in [LaneId::Watch, LaneId::Machine].repeat(100) {
+        now.instant = now.instant + RETRY_INTERVAL * 10;
+        replica.step(lane, now, &mut outputs);
+        let internal = outputs
+            .extract_if(.., |it| matches!(it, LaneOutput::Machine(_) | LaneOutput::Watch(_)));
+        internal.for_each(|output| route(output, &mut replica.inboxes));
+    }
+    let is_eviction =
+        |it: &LaneOutput| matches!(it, LaneOutput::WatchEvicted(1, EvictionCause::Damaged));
+    assert!(outputs.iter().any(is_eviction), "{outputs:?}");
+}
+
 #[test]
 fn entry_waits_for_the_repair() {
     let mut group = filled(only_reads);
