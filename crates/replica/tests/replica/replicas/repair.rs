@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Disk as _, MemberId};
+use kvraft_base::{Disk as _, Instant, MemberId};
 use kvraft_kv::{
-    Answer, EvictionCause, PutRequest, Query, RangeRequest, Request, Response, Versions, WatchIn,
-    WatchRequest, decode_events,
+    Answer, CompactRequest, EvictionCause, PutRequest, Query, RangeRequest, Request, Response,
+    Versions, WatchIn, WatchRequest, decode_events,
 };
 use kvraft_replica::{
-    ClientRequest, Failure, Host, IntegrityEvent, IntegrityOptions, LaneId, LaneIn, LaneOutput,
-    Now, OpenOptions, Outcome, StoredPart, route,
+    ClientRequest, Failure, Frame, Host, IntegrityEvent, IntegrityOptions, LaneId, LaneIn,
+    LaneOutput, Now, OpenOptions, Outcome, StoredPart, route,
 };
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
@@ -122,6 +122,42 @@ fn get(group: &mut Group, id: MemberId, key: String) -> Result<String, Failure> 
     }
 }
 
+#[test]
+fn follower_with_an_outdated_configuration_gets_copies_from_its_leader() {
+    use kvraft_raft::{Body, Change};
+    use kvraft_replica::Frame;
+
+    use crate::harness::D;
+
+    let mut group = filled(unscrubbed);
+    // C receives no more entries, like a server whose window is full.
+    group.pass = Box::new(|sent| match &sent.frame {
+        Frame::Raft(messages) => {
+            sent.to != C || messages.iter().all(|it| matches!(it.body, Body::Heartbeat { .. }))
+        }
+        Frame::SnapshotChunk(_) => sent.to != C,
+        _ => true,
+    });
+    let info = kvraft_base::MemberInfo::default();
+    let joining = group.change(A, vec![Change::AddLearner { id: D, info, promote: true }]);
+    group.start_new(D, joining);
+    until(&mut group, |it| it.members(D) == "(1 2 3 4)");
+    group.rounds(20);
+    group.change(A, vec![Change::Demote { id: C }]);
+    group.change(A, vec![Change::Remove { id: A }, Change::Remove { id: B }]);
+    until(&mut group, |it| it.follows(C, D));
+    for id in [A, B] {
+        if group.is_running(id) {
+            group.stop(id);
+        }
+    }
+    assert_eq!(group.members(C), "(1 2 3)");
+
+    flip(&group, C, "records/", &value(A));
+    assert_eq!(get(&mut group, C, key(A)), Ok(value(A)));
+    assert_eq!(repaired_count(&group, C, StoredPart::Records), 1);
+}
+
 /// Watches a key on A from the first revision, and returns the first output after the creation.
 fn watch(group: &mut Group, key: String) -> LaneOutput {
     let request = WatchRequest { key: key.into(), start_revision: 1, ..WatchRequest::default() };
@@ -205,6 +241,29 @@ fn unrepaired_record_ends_the_watch_stream_instead_of_reporting_a_compaction() {
     assert!(matches!(output, LaneOutput::WatchEvicted(1, EvictionCause::Damaged)), "{output:?}");
 }
 
+/// The table lane never runs, so it neither repairs the record nor reports it as lost.
+#[test]
+fn stalled_repair_ends_the_watch_stream() {
+    let mut group = filled(only_reads);
+    flip(&group, A, "records/", &value(B));
+    let request = WatchRequest { key: key(B).into(), start_revision: 1, ..WatchRequest::default() };
+    let create = WatchIn::Create { stream: 1, request, revision: group.kv(A).revision() };
+    let mut now = Now { instant: group.now, wall_ms: 1 };
+    let replica = group.replica(A);
+    replica.inboxes.deliver(LaneIn::Watch(create));
+    let mut outputs = Vec::new();
+    for lane in [LaneId::Watch, LaneId::Machine].repeat(100) {
+        now.instant = now.instant + RETRY_INTERVAL * 10;
+        replica.step(lane, now, &mut outputs);
+        let internal = outputs
+            .extract_if(.., |it| matches!(it, LaneOutput::Machine(_) | LaneOutput::Watch(_)));
+        internal.for_each(|output| route(output, &mut replica.inboxes));
+    }
+    let is_eviction =
+        |it: &LaneOutput| matches!(it, LaneOutput::WatchEvicted(1, EvictionCause::Damaged));
+    assert!(outputs.iter().any(is_eviction), "{outputs:?}");
+}
+
 #[test]
 fn entry_waits_for_the_repair() {
     let mut group = filled(only_reads);
@@ -215,6 +274,69 @@ fn entry_waits_for_the_repair() {
     assert_eq!(done.prev_kv.as_ref().map(|old| old.value.clone()), Some(value(B).into()));
     assert_intact(&mut group);
     assert_eq!(group.kv(A).state_hash(), group.kv(B).state_hash());
+}
+
+/// A cluster in which C has a damaged record, and gets no copy until the network heals.
+fn c_awaits_a_copy() -> Group {
+    let mut group = filled(|options| {
+        only_reads(options);
+        options.machine.index.memtable_count_max = 64;
+    });
+    flip(&group, C, "records/", &value(B));
+    group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Integrity(_)));
+    group
+}
+
+#[test]
+fn machine_sleeps_while_a_query_waits_for_a_suspended_entry() {
+    let mut group = c_awaits_a_copy();
+    group.propose(C, put(key(B), value(B)));
+    until(&mut group, |it| it.kv(C).is_applying());
+    let query = Box::new(Query::Leases);
+    let ticket = group.request(C, ClientRequest::Query { query, linearizable: false });
+    group.rounds(2);
+    assert!(group.reply(ticket).is_none());
+    assert!(group.replica(C).deadline(LaneId::Machine) > Instant::ZERO);
+    group.heal();
+    until(&mut group, |it| matches!(it.reply(ticket), Some(Outcome::Answered(Ok(_)))));
+}
+
+/// Overwrites and compacts the record of [`c_awaits_a_copy`], and expects C to rebuild its table.
+fn assert_rebuilt_after_compaction(mut group: Group) {
+    let blind = PutRequest { key: key(B).into(), value: value(B).into(), ..PutRequest::default() };
+    let ticket = group.propose(A, Request::Put(blind));
+    until(&mut group, |it| it.reply(ticket).is_some());
+    let revision = group.kv(A).revision();
+    let ticket = group.propose(A, Request::Compact(CompactRequest { revision, physical: true }));
+    until(&mut group, |it| it.reply(ticket).is_some());
+    let index = group.kv(A).applied().index;
+    until(&mut group, |it| [A, B].iter().all(|id| it.replica(*id).table.is_compacted(index)));
+    group.heal();
+    group.advance(RETRY_INTERVAL * 50);
+    assert!(matches!(group.fatals[..], [(C, _)]), "{:?}", group.integrity);
+    group.fatals.clear();
+    group.start(C);
+    until(&mut group, |it| it.kv(C).applied() == it.kv(A).applied());
+    assert_intact(&mut group);
+}
+
+#[test]
+fn table_is_rebuilt_if_the_index_needs_a_record_that_peers_have_compacted() {
+    let mut group = c_awaits_a_copy();
+    until(&mut group, |it| {
+        it.put(A, 1);
+        it.kv(C).is_index_on_disk()
+    });
+    assert_rebuilt_after_compaction(group);
+}
+
+#[test]
+fn table_is_rebuilt_if_a_start_needs_a_record_that_peers_have_compacted() {
+    let mut group = c_awaits_a_copy();
+    group.stop(C);
+    group.start(C);
+    assert!(group.replica(C).machine.is_loading());
+    assert_rebuilt_after_compaction(group);
 }
 
 #[test]
