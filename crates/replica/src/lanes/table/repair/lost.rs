@@ -24,7 +24,8 @@ pub(super) struct Lost {
 impl Repair {
     /// Whether this server is the only member, learners included.
     pub(super) fn is_sole(&self) -> bool {
-        self.members.is_some() && self.peers().is_empty()
+        let is_member = self.members.as_ref().is_some_and(|members| members.contains(self.me));
+        is_member && self.peers().is_empty()
     }
 
     /// Sends the lost records to the machine if they have changed.
