@@ -202,7 +202,7 @@ impl Outcome {
         self.costs.sort_by(|a, b| a.0.total_cmp(&b.0));
         if let Some(shrunk) = found["shrunk"].as_object() {
             self.shrunk =
-                format!("{} operations, {} faults", shrunk["operations"], shrunk["faults"]);
+                format!("{} requests and faults, {} lines", shrunk["items"], shrunk["lines"]);
         }
         Ok(())
     }

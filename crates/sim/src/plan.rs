@@ -427,6 +427,8 @@ pub struct Plan {
     pub(crate) policies: Vec<Policy>,
     /// The valid lines of workloads and faults that define their own syntax.
     pub(crate) extras: Vec<String>,
+    /// The valid name in a scenario's `rule` line. `Scenario` itself cannot gain a field.
+    pub(crate) rule: Option<String>,
 }
 
 impl RunConfig {
@@ -474,7 +476,7 @@ impl Plan {
     pub fn new(mut clients: Vec<ClientPlan>, mut faults: Vec<TimedFault>) -> Self {
         clients.sort_by_key(|client| client.id);
         faults.sort_by_key(|timed| timed.at);
-        Self { clients, faults, policies: Vec::new(), extras: Vec::new() }
+        Self { clients, faults, policies: Vec::new(), extras: Vec::new(), rule: None }
     }
 
     /// Generates a run's faults from `config` and the state of `prng`, without advancing `prng`.
@@ -517,7 +519,8 @@ impl Plan {
     /// Replaces the timed faults, and keeps everything else.
     #[must_use]
     pub fn with_faults(self, faults: Vec<TimedFault>) -> Self {
-        Self::new(self.clients, faults).with_private(self.policies, self.extras)
+        let Self { clients, faults, .. } = Self::new(self.clients, faults);
+        Self { clients, faults, ..self }
     }
 
     pub(crate) fn with_private(self, policies: Vec<Policy>, extras: Vec<String>) -> Self {

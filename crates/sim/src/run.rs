@@ -1,5 +1,6 @@
 //! One run: assembles the world with its workloads, faults and checks, and drives it to a verdict.
 
+mod failure;
 mod live;
 mod registry;
 mod report;
@@ -8,6 +9,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use failure::{Failure, Horizon};
 pub use live::{Ending, Live};
 pub(crate) use registry::{counter_names, registrations, validate_line};
 pub(crate) use report::{EVENTS_BETWEEN_POLLS, run_counted};

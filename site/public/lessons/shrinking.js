@@ -87,6 +87,6 @@ export default {
   rules: {
     "the bug": "source/bugs/dedup-off.patch.html",
     deduplication: "source/crates/kv/src/state/sessions.rs.html",
-    shrinking: "source/crates/sim/src/shrink.rs.html",
+    shrinking: "source/crates/sim/src/search/sweep/minimize.rs.html",
   },
 };

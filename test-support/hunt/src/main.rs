@@ -10,6 +10,7 @@
 //! - the program exits with code 3 if a server's `step` function loops forever.
 
 use std::{
+    cell::RefCell,
     path::{Path, PathBuf},
     process::ExitCode,
     str::FromStr,
@@ -20,7 +21,7 @@ use std::{
 use clap::Parser;
 use cpu_time::ProcessTime;
 use kvraft_sim::{
-    Check, Choices, Report, Scenario, Sometimes, page, record_scenario,
+    Check, Choices, Report, Scenario, Shrink as _, Sometimes, page, record_scenario,
     sweep::{Executor, Minimized, Sweep, SweepOptions, Totals, minimize},
 };
 use serde_json::{Value, json};
@@ -31,6 +32,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The CPU seconds of the process when a run last checked for cancellation.
 static POLLED_AT_SECONDS: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    /// The location of this thread's last panic.
+    static PANIC_LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
+}
 
 /// Searches consecutive seeds for a violation of one check.
 #[derive(Parser)]
@@ -142,6 +148,10 @@ impl Executor for Threads {
         POLLED_AT_SECONDS.store(cpu_seconds(), Ordering::Relaxed);
         self.elapsed().as_secs() >= self.seconds_max
     }
+
+    fn panic_location(&self) -> Option<String> {
+        PANIC_LOCATION.with_borrow(Clone::clone)
+    }
 }
 
 impl Arguments {
@@ -186,7 +196,7 @@ fn exit_when_stuck(seconds_max: u64) {
 fn hunt(arguments: &Arguments) -> Result<Value, String> {
     // Silence panic messages. The simulator catches a panic inside a run and reports it as a
     // failure.
-    std::panic::set_hook(Box::new(|_| {}));
+    std::panic::set_hook(Box::new(|it| PANIC_LOCATION.set(it.location().map(ToString::to_string))));
     if let (Some(plan), Some(folder)) = (&arguments.plan, &arguments.out) {
         return replay(plan, folder);
     }
@@ -216,6 +226,7 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
     }
     let found = totals.failures.first();
     let shrunk = found.and_then(|report| shrink(arguments, report));
+    let shrink_seconds = threads.elapsed().as_secs_f64() - seconds;
     let smallest = shrunk.as_ref().map(|shrunk| &shrunk.scenario);
     let whole = found.map(|report| &report.scenario);
     if let (Some(folder), Some(run)) = (&arguments.out, smallest.or(whole)) {
@@ -232,9 +243,12 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
         "detail": detail,
         "others": others,
         "trace_hash": format!("{:016x}", totals.trace_hash),
-        "shrunk": shrunk.map(|Minimized { scenario, is_minimal, .. }| json!({
-            "operations": scenario.plan.operation_count(),
-            "faults": scenario.plan.faults().len(),
+        "shrunk": shrunk.map(|Minimized { scenario, is_minimal, tried_count, .. }| json!({
+            "items": scenario.item_count(),
+            "items_before": whole.map(Scenario::item_count),
+            "lines": scenario.to_string().lines().count(),
+            "runs": tried_count,
+            "seconds": shrink_seconds,
             "is_minimal": is_minimal,
             "plan": scenario.to_string(),
         })),
@@ -255,10 +269,10 @@ fn shrink(arguments: &Arguments, report: &Report) -> Option<Minimized> {
         return None;
     }
     let mut printed = None;
-    minimize(report, &arguments.threads(arguments.shrink_seconds), |Scenario { plan, .. }, _| {
-        let left = (plan.operation_count(), plan.faults().len());
+    minimize(report, &arguments.threads(arguments.shrink_seconds), |smallest, _| {
+        let left = smallest.item_count();
         if arguments.progress && printed.replace(left) != Some(left) {
-            eprintln!("  shrunk to {} operations and {} faults", left.0, left.1);
+            eprintln!("  shrunk to {left} requests and faults");
         }
     })
 }

@@ -384,10 +384,13 @@ fn shrink_one(args: &SimArgs, original: &Report, origin: &Origin) -> Result<Exit
     shrinking::write_bundle(&folder, original, &mut found, origin)?;
     let replay = Origin::File(shrinking::plan_path(&folder)).replay();
     let plan = &found.report.scenario.plan;
+    let whole = &original.scenario.plan;
     if args.json {
         let mut json = json_of(args, replay, &found.report);
         json["plan_lines"] = json!(plan.len());
-        json["plan_lines_before"] = json!(original.scenario.plan.len());
+        json["plan_lines_before"] = json!(whole.len());
+        json["plan_items"] = json!(plan.len() + plan.other_line_count());
+        json["plan_items_before"] = json!(whole.len() + whole.other_line_count());
         json["minimal"] = json!(found.is_minimal);
         json["shrink_seconds"] = json!(found.took.as_secs_f64());
         println!("{json}");

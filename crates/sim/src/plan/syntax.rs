@@ -5,7 +5,7 @@
 use super::Fault;
 
 /// Lines that apply to the whole run.
-pub(crate) const HEADER_FORMS: &[&str] = &["seed N", "check NAME", "set NAME VALUE"];
+pub(crate) const HEADER_FORMS: &[&str] = &["seed N", "check NAME", "rule NAME", "set NAME VALUE"];
 
 pub(super) const FAULT_FORM: &str = "at TIME FAULT";
 

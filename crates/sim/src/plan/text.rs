@@ -65,7 +65,7 @@ impl fmt::Display for PlanError {
 
 impl std::error::Error for PlanError {}
 
-/// Appends the expected form of a `seed`, `check` or `set` line to an error.
+/// Appends the expected form of a `seed`, `check`, `rule` or `set` line to an error.
 pub(crate) fn header_error(reason: &str, words: &[&str]) -> String {
     with_expected(reason, "", &matching(HEADER_FORMS, words))
 }

@@ -90,7 +90,8 @@ pub struct PlanRun {
     pub report: Report,
     /// The recording, if one was requested and the cluster could be set up.
     pub recording: Option<Run>,
-    /// One message for each item of the plan that was not carried out as written.
+    /// One message for each item of the plan that was not carried out as written, and for a
+    /// violation that differs from the `rule` line.
     pub notes: Vec<String>,
     counts: Counts,
 }
@@ -146,7 +147,16 @@ fn run_and_record(
         sometimes,
         last_events: world.trace.lines().map(ToString::to_string).collect(),
     };
-    PlanRun { report, recording, notes: world.notes.finish(&world.plan), counts }
+    let notes = rule_note(&report).into_iter().chain(world.notes.finish(&world.plan)).collect();
+    PlanRun { report, recording, notes, counts }
+}
+
+/// Notes that a run ends with another violation than its plan names.
+fn rule_note(report: &Report) -> Option<String> {
+    let rule = report.scenario.rule()?;
+    let is_different = report.violation.as_ref()?.rule() != Some(rule);
+    is_different
+        .then(|| format!("the plan names {rule}, but the run ends with a different violation"))
 }
 
 fn finish(simulation: &mut Simulation, may_continue: &dyn Fn() -> bool) -> Result<(), Violation> {

@@ -29,7 +29,7 @@ use crate::{
     faults::{THIN_LINK_BYTES, conditions_of, triggered_faults},
     plan::{Fault, Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
     time::seconds,
-    types::{Check, ClusterConfig, election_timeout_min},
+    types::{Check, ClusterConfig, Rule, Violation, election_timeout_min},
     workloads::{validate_client, validate_intent},
     world::CLUSTER,
 };
@@ -48,6 +48,19 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    /// The rule that this run violates, or violated before a bug was fixed.
+    #[must_use]
+    pub fn rule(&self) -> Option<Rule> {
+        self.plan.rule.as_ref()?.parse().ok()
+    }
+
+    /// Whether a violation matches the `check` and `rule` lines. An absent line matches any.
+    #[must_use]
+    pub fn expects(&self, violation: &Violation) -> bool {
+        self.check.is_none_or(|check| check == violation.check)
+            && self.rule().is_none_or(|rule| Some(rule) == violation.rule())
+    }
+
     /// Checks that the scenario can be run.
     ///
     /// # Errors
@@ -110,6 +123,9 @@ impl fmt::Display for Scenario {
         if let Some(check) = self.check {
             writeln!(f, "check {check}")?;
         }
+        if let Some(rule) = self.rule() {
+            writeln!(f, "rule {rule}")?;
+        }
         writeln!(f, "seed {}", self.seed)?;
         let plain = ClusterConfig::plain().settings();
         for ((name, word), (_, plain)) in self.config.settings().into_iter().zip(plain) {
@@ -153,7 +169,9 @@ impl FromStr for Scenario {
                 PlanLine::Fault(timed) => validate_fault(timed, &scenario.config),
             }
         })?;
+        let rule = scenario.plan.rule.take();
         scenario.plan = reader.finish();
+        scenario.plan.rule = rule;
         Ok(scenario)
     }
 }
@@ -162,14 +180,14 @@ impl FromStr for Scenario {
 const TIMINGS: [&str; 3] = ["set election-timeout", "set heartbeat", "set lease-drift"];
 
 impl Scenario {
-    /// Describes each `seed`, `check` or `set` line of `text` that a later line overrides.
+    /// Describes each `seed`, `check`, `rule` or `set` line of `text` that a later line overrides.
     #[must_use]
     pub fn overridden_lines(text: &str) -> Vec<String> {
         let mut latest = BTreeMap::new();
         let mut notes = Vec::new();
         let read = read_lines(text, |statement| {
             let words: Vec<&str> = statement.split_whitespace().collect();
-            if let [name @ ("seed" | "check"), _] | ["set", name, _] = words[..] {
+            if let [name @ ("seed" | "check" | "rule"), _] | ["set", name, _] = words[..] {
                 let line = words.join(" ");
                 let earlier = latest.insert(name.to_owned(), line.clone());
                 if let Some(earlier) = earlier.filter(|earlier| *earlier != line) {
@@ -182,7 +200,7 @@ impl Scenario {
         notes
     }
 
-    /// Parses a `seed`, `check` or `set` line. Returns false for any other line.
+    /// Parses a `seed`, `check`, `rule` or `set` line. Returns false for any other line.
     fn read_header(&mut self, statement: &str) -> Result<bool, String> {
         let words: Vec<&str> = statement.split_whitespace().collect();
         match words[..] {
@@ -195,8 +213,13 @@ impl Scenario {
                 let wrong = |reason| format!("{reason}\nexpected one of {}", names.join(", "));
                 self.check = Some(word.parse().map_err(wrong)?);
             }
+            ["rule", word] => {
+                let names: Vec<_> = Rule::ALL.iter().map(Rule::to_string).collect();
+                let wrong = |reason| format!("{reason}\nexpected one of {}", names.join(", "));
+                self.plan.rule = Some(word.parse::<Rule>().map_err(wrong)?.to_string());
+            }
             ["set", name, word] => self.config.set(name, word)?,
-            ["seed" | "check" | "set", ..] => {
+            ["seed" | "check" | "rule" | "set", ..] => {
                 return Err(header_error("wrong number of words", &words));
             }
             _ => return Ok(false),

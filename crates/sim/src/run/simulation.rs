@@ -41,6 +41,8 @@ const STAGES: [Stage; 10] = [
 
 pub(super) struct Simulation {
     pub(super) world: World,
+    /// The run ends after this stage.
+    pub(super) last_stage: Stage,
     has_begun: bool,
     /// The start of the current stage, and its time limit.
     stage_began: Instant,
@@ -63,7 +65,13 @@ impl Simulation {
         if is_recorded {
             world.start_recording();
         }
-        Ok(Self { world, has_begun: false, stage_began: Instant::ZERO, limit: Duration::ZERO })
+        Ok(Self {
+            world,
+            last_stage: Stage::Done,
+            has_begun: false,
+            stage_began: Instant::ZERO,
+            limit: Duration::ZERO,
+        })
     }
 
     /// Starts the run, or handles one event. Returns false if the run is over, and fails with the
@@ -85,6 +93,10 @@ impl Simulation {
             return Ok(());
         }
         if self.is_stage_over()? {
+            if self.world.stage == self.last_stage {
+                self.world.stage = Stage::Done;
+                return Ok(());
+            }
             // Begin a new step in the recording, so that a violation at the start of a stage is not
             // attributed to the last event.
             self.world.record_step();

@@ -1,7 +1,17 @@
-//! Shrinks a failing run while the same check still fails: fewer operations, faults, clients,
-//! servers and keys, default settings, and rounder times.
+//! The smaller variants of a run: fewer operations, faults, clients, servers and keys, default
+//! settings, and rounder times.
 
-use std::{cell::Cell, collections::BTreeSet, time::Duration};
+pub(super) mod cuts;
+mod items;
+mod lines;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId};
@@ -14,11 +24,10 @@ use crate::{
     types::{Check, ClusterConfig},
 };
 
+pub(super) use items::Family;
+
 /// Settings that are not reset to their defaults, because each has its own shrinking strategy.
 const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
-
-/// The most words that one step removes from a line. A comparison in a transaction has five.
-const WORD_COUNT_MAX: usize = 5;
 
 /// The criteria for deciding whether a smaller run reproduces a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,8 +36,8 @@ pub struct Trial {
     pub check: Check,
     /// A run with more events than this does not count as a reproduction.
     pub event_count_max: u64,
-    /// The number of seeds tried besides the run's own. Removing an item shifts all later random
-    /// draws, so the same failure may need another seed.
+    /// The number of seeds tried besides the run's own. Removing an item changes the timing of
+    /// others, so the same failure may need another seed.
     pub seed_count: u64,
 }
 
@@ -42,7 +51,8 @@ impl Trial {
         Some(Self { check, event_count_max, seed_count: 2 })
     }
 
-    /// Returns the candidate if it fails the same check, possibly with another seed.
+    /// Returns the candidate if it fails the same check, and the rule that it names, possibly with
+    /// another seed.
     #[must_use]
     pub fn fails(&self, candidate: &Scenario) -> Option<Scenario> {
         let own = std::iter::once(candidate.seed);
@@ -57,7 +67,8 @@ impl Trial {
             polls_left.set(polls_left.get().saturating_sub(1));
             polls_left.get() > 0
         });
-        report.violation.is_some_and(|violation| violation.check == self.check)
+        let expected = Scenario { check: Some(self.check), ..report.scenario };
+        report.violation.is_some_and(|violation| expected.expects(&violation))
     }
 }
 
@@ -69,20 +80,7 @@ impl Shrink for Scenario {
     /// Removes the items `first..end`. Items are numbered with the operations first, client by
     /// client, then the faults, and then the other lines.
     fn without(&self, first: usize, end: usize) -> Self {
-        let mut number = 0;
-        let mut is_kept = || {
-            number += 1;
-            !(first..end).contains(&(number - 1))
-        };
-        let mut clients = self.plan.clients().to_vec();
-        for client in &mut clients {
-            client.operations.retain(|_| is_kept());
-        }
-        clients.retain(|client| !client.operations.is_empty());
-        let faults = self.plan.faults().iter().filter(|_| is_kept()).cloned().collect();
-        let mut smaller = self.with_plan(clients, faults);
-        smaller.plan.extras.retain(|_| is_kept());
-        smaller
+        self.without_items(|index| (first..end).contains(&index))
     }
 
     fn simpler(&self) -> Vec<(String, Self)> {
@@ -98,7 +96,9 @@ impl Shrink for Scenario {
         all.extend(self.with_rounder_times());
         all.extend(self.with_simpler_clients());
         all.extend(self.with_simpler_faults());
-        all.extend(self.with_shorter_lines());
+        all.extend(self.with_each_line(lines::shorter));
+        all.extend(self.with_each_line(lines::earlier));
+        all.extend(self.with_each_line(lines::rounder));
         // Outside the simulator's assumptions any check may fail, which would mask the original
         // bug.
         if self.beyond_assumptions().is_empty() {
@@ -112,9 +112,10 @@ type Simpler = Vec<(String, Scenario)>;
 
 impl Scenario {
     fn with_plan(&self, clients: Vec<ClientPlan>, faults: Vec<TimedFault>) -> Self {
-        let plan = Plan::new(clients, faults)
+        let mut plan = Plan::new(clients, faults)
             .with_private(self.plan.policies.clone(), self.plan.extras.clone());
-        Self { plan, ..self.clone() }
+        plan.rule.clone_from(&self.plan.rule);
+        Self { plan, config: self.config.clone(), ..*self }
     }
 
     fn with_clients(&self, clients: Vec<ClientPlan>) -> Self {
@@ -149,36 +150,31 @@ impl Scenario {
         self.plan.clients().iter().map(without).collect()
     }
 
-    /// Resets all settings at once, and then each one individually.
+    /// The settings that can be reset to their defaults.
+    fn changed_settings(&self) -> Vec<&'static str> {
+        let pairs = self.config.settings().into_iter().zip(ClusterConfig::plain().settings());
+        let names = pairs.filter(|(own, plain)| own != plain).map(|((name, _), _)| name);
+        names.filter(|name| !SHRUNK_SEPARATELY.contains(name)).collect()
+    }
+
+    fn with_defaults(&self, names: &[&str]) -> Self {
+        let plain = BTreeMap::from_iter(ClusterConfig::plain().settings());
+        let mut config = self.config.clone();
+        for name in names {
+            config.set(name, &plain[name]).expect("default settings are valid");
+        }
+        self.with_config(config)
+    }
+
+    /// Resets all settings, the timings, which depend on each other, and then each setting.
     fn with_plainer_settings(&self) -> Simpler {
-        let plain = ClusterConfig::plain().settings().into_iter();
-        let pairs = self.config.settings().into_iter().zip(plain);
-        let odd = pairs.filter(|((name, word), (_, plain))| {
-            word != plain && !SHRUNK_SEPARATELY.contains(name)
-        });
-        let odd: Vec<(&str, String)> = odd.map(|(_, plain)| plain).collect();
-        let with = |changes: &[(&str, String)]| {
-            let mut config = self.config.clone();
-            for (name, word) in changes {
-                config.set(name, word).expect("default settings are valid");
-            }
-            self.with_config(config)
-        };
-        let mut all = Vec::new();
-        if odd.len() > 1 {
-            all.push(("settings".to_owned(), with(&odd)));
-        }
-        // Also try resetting the timing settings together, because they must stay consistent with
-        // each other.
-        let timings: Vec<_> =
-            odd.iter().filter(|(name, _)| TIMINGS.contains(name)).cloned().collect();
-        if !timings.is_empty() {
-            all.push(("timings".to_owned(), with(&timings)));
-        }
-        let each =
-            odd.iter().map(|change| (change.0.to_owned(), with(std::slice::from_ref(change))));
-        all.extend(each);
-        all.retain(|(_, simpler)| simpler.validate().is_ok());
+        let names = self.changed_settings();
+        let mut all = vec![
+            ("settings".to_owned(), self.with_defaults(&names)),
+            ("timings".to_owned(), self.with_defaults(&TIMINGS)),
+        ];
+        all.extend(names.into_iter().map(|name| (name.to_owned(), self.with_defaults(&[name]))));
+        all.retain(|(_, simpler)| simpler != self && simpler.validate().is_ok());
         all
     }
 
@@ -252,20 +248,14 @@ impl Scenario {
         all
     }
 
-    /// Removes a few consecutive words from one of the other lines, such as an option or a step of a
-    /// transaction, wherever that leaves a valid line.
-    fn with_shorter_lines(&self) -> Simpler {
+    /// Replaces one of the other lines with each of its valid variants.
+    fn with_each_line(&self, variants: fn(&[&str]) -> Vec<String>) -> Simpler {
         let mut all = Vec::new();
         for (at, line) in self.plan.extras.iter().enumerate() {
-            let words: Vec<_> = line.split(' ').collect();
-            let spans = (1..words.len()).flat_map(|first| {
-                (first + 1..=words.len().min(first + WORD_COUNT_MAX)).map(move |end| (first, end))
-            });
-            for (first, end) in spans {
-                let shorter = [&words[..first], &words[end..]].concat().join(" ");
-                if validate_line(&shorter) == Some(Ok(())) {
+            for variant in variants(&line.split(' ').collect::<Vec<_>>()) {
+                if variant != *line && validate_line(&variant) == Some(Ok(())) {
                     let mut simpler = self.clone();
-                    simpler.plan.extras[at] = shorter;
+                    simpler.plan.extras[at] = variant;
                     all.push((line.clone(), simpler));
                 }
             }

@@ -185,6 +185,11 @@ impl Clients {
         self.all.values().filter_map(Client::pinned_to).collect()
     }
 
+    /// The number of operations that each client has not started.
+    pub(crate) fn unstarted_counts(&self) -> BTreeMap<u64, usize> {
+        self.all.iter().map(|(id, client)| (*id, client.unstarted_count())).collect()
+    }
+
     fn client(&mut self, id: u64) -> &mut Client {
         self.all.get_mut(&id).expect("the client exists")
     }

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Prng};
 use kvraft_kv::WatchResponse;
 
-use super::{Stage, Task, World};
+use super::{Stage, Task, UNPLANNED, World};
 use crate::{
-    plan::Fault,
+    plan::{Fault, TimedFault},
     types::{Draft, Rule},
 };
 
@@ -218,6 +218,9 @@ impl World {
         if self.stage == Stage::Faults {
             self.trace.record(self.now, None, "fault", item as u64, || fault.to_string());
             self.record_world("Fault", &fault);
+            if item == UNPLANNED {
+                self.notes.unplanned.push(TimedFault { at: self.now, fault: fault.clone() });
+            }
             self.signal(Signal::Fault(item, fault));
         }
     }

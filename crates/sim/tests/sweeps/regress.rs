@@ -42,8 +42,8 @@ fn regression_plans_run_clean() {
 fn check_open_plan(text: &str) -> Result<(), String> {
     let scenario: Scenario = text.parse().map_err(|error| format!("{error}"))?;
     let check = scenario.check.ok_or("the plan lacks a line 'check NAME'")?;
-    match run_scenario(scenario, &|| true).violation {
-        Some(violation) if violation.check == check => Ok(()),
+    match run_scenario(scenario.clone(), &|| true).violation {
+        Some(violation) if scenario.expects(&violation) => Ok(()),
         Some(violation) => Err(format!("the plan names {check}, but violates {violation}")),
         None => Err("the plan passes; if its cause is fixed, move it to testdata/regress, \
                      and otherwise find a seed with which it fails"

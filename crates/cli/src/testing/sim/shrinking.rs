@@ -109,7 +109,7 @@ fn about(folder: &Path, original: &Report, found: &ShrunkRun, origin: &Origin) -
         ("trace hash", format!("{:016x}", found.report.trace_hash)),
         (
             "lines of the plan",
-            format!("{} of {}", found.report.scenario.item_count(), original.scenario.plan.len()),
+            format!("{} of {}", found.report.scenario.item_count(), original.scenario.item_count()),
         ),
         ("shrunk", format!("{} runs in {:.1?}; {shrunk}", found.tried_count, found.took)),
     ];

@@ -157,6 +157,6 @@ pub(crate) fn explain_stall(world: &World, violation: Violation) -> Violation {
     else {
         return violation;
     };
-    let detail = format!("server {id} still has damaged records; {}", violation.detail);
+    let detail = format!("{}; server {id} still has damaged records", violation.detail);
     Violation::new(Check::DamageIsRepaired, detail)
 }

@@ -66,8 +66,8 @@ fn seed_is_stuck_after_the_timeout_without_a_cancellation_check() {
 fn candidates_are_tried_until_one_fails_or_the_executor_is_cancelled() {
     let executor = Sequential::default();
     let first_even = |all: &[u64]| first_failing(all, &executor, &|n| (n & 1 == 0).then_some(*n));
-    assert_eq!(first_even(&[1, 2, 4]), (Judged::Fails(1, 2), 2));
-    assert_eq!(first_even(&[1, 3]), (Judged::NoneFails, 2));
+    assert_eq!(first_even(&[1, 2, 4]), Judged::Fails(1, 2));
+    assert_eq!(first_even(&[1, 3]), Judged::NoneFails);
     executor.0.store(true, Ordering::Relaxed);
-    assert_eq!(first_even(&[2]), (Judged::Stop, 0));
+    assert_eq!(first_even(&[2]), Judged::Stop);
 }

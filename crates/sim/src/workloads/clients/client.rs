@@ -161,6 +161,10 @@ impl Client {
         !self.reserve.is_empty()
     }
 
+    pub(super) fn unstarted_count(&self) -> usize {
+        self.operations.len() + self.reserve.len()
+    }
+
     /// The number of remaining operations, including the current one.
     pub(super) fn left(&self) -> usize {
         self.operations.len() + usize::from(self.current.is_some())

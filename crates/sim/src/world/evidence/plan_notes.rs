@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::plan::Plan;
+use crate::plan::{Plan, TimedFault};
 
 /// The item of a fault that has no line of its own in the plan. It gets no notes.
 pub(crate) const UNPLANNED: usize = usize::MAX;
@@ -16,6 +16,8 @@ pub(crate) struct PlanNotes {
     faults: BTreeMap<usize, String>,
     /// Notes on other lines, by their subject.
     others: BTreeMap<(&'static str, u64), String>,
+    /// The injected faults that have no `at` line.
+    pub(crate) unplanned: Vec<TimedFault>,
 }
 
 impl PlanNotes {
@@ -37,6 +39,11 @@ impl PlanNotes {
     pub(crate) fn set(&mut self, subject: (&'static str, u64), note: Option<String>) {
         self.others.remove(&subject);
         self.others.extend(note.map(|note| (subject, note)));
+    }
+
+    /// The indexes of the faults that have a note.
+    pub(crate) fn noted_faults(&self) -> impl Iterator<Item = usize> {
+        self.faults.keys().copied()
     }
 
     /// Returns all notes: those on faults in the order of the plan, then the others.

@@ -1,0 +1,149 @@
+//! The removable lines of a plan as one list: the operations, client by client, then the timed
+//! faults, and then the other lines.
+
+use std::time::Duration;
+
+use kvraft_base::Instant;
+use kvraft_history::Action;
+
+use crate::{
+    plan::{Intent, TimedFault},
+    run::Scenario,
+    time::{parse_time, seconds},
+};
+
+/// The usual `api` requests that change keys or leases.
+const WRITES: [&str; 10] = [
+    "put",
+    "delete",
+    "txn",
+    "fill",
+    "compact",
+    "grant",
+    "revoke",
+    "open-session",
+    "twice",
+    "within",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::search) enum Family {
+    Operation,
+    Api,
+    TimedFault,
+    TriggeredFault,
+    /// A line that enables a workload, a fault or a check for the whole run.
+    Feature,
+    Size,
+}
+
+pub(super) struct Item {
+    pub(super) family: Family,
+    /// The client of an operation, or the word that names the request or fault.
+    pub(super) kind: String,
+    pub(super) is_read: bool,
+    /// The earliest time at which the item can act, if the plan gives one.
+    pub(super) at: Option<Duration>,
+}
+
+fn word(line: &str, index: usize) -> &str {
+    line.split(' ').nth(index).unwrap_or_default()
+}
+
+fn item_of(line: &str) -> Item {
+    let at = parse_time(word(line, 1)).ok().map(Duration::from_nanos);
+    let (family, kind_index, at) = match word(line, 0) {
+        "api" => (Family::Api, 3, at),
+        "at" => (Family::TimedFault, 2, at),
+        "on" => (Family::TriggeredFault, 0, None),
+        "size" => (Family::Size, 0, None),
+        _ => (Family::Feature, 0, None),
+    };
+    let kind = word(line, kind_index);
+    Item {
+        family,
+        kind: kind.to_owned(),
+        is_read: family == Family::Api && !WRITES.contains(&kind),
+        at,
+    }
+}
+
+impl Scenario {
+    pub(super) fn items(&self) -> Vec<Item> {
+        let mut items = Vec::new();
+        for client in self.plan.clients() {
+            let mut at = Duration::ZERO;
+            for operation in &client.operations {
+                at += operation.after;
+                let at = (!operation.is_reserve).then_some(at);
+                let is_read = matches!(
+                    operation.intent,
+                    Intent::One(Action::Range { .. }) | Intent::Stale(_) | Intent::Past { .. }
+                );
+                items.push(Item {
+                    family: Family::Operation,
+                    kind: client.id.to_string(),
+                    is_read,
+                    at,
+                });
+            }
+        }
+        items.extend(self.plan.faults().iter().map(|timed| item_of(&timed.to_string())));
+        items.extend(self.plan.extras.iter().map(|line| item_of(line)));
+        items
+    }
+
+    /// Removes items by their index. An operation leaves its delay to the next one, which thus
+    /// still meets the same faults.
+    pub(super) fn without_items(&self, is_removed: impl Fn(usize) -> bool) -> Self {
+        let mut indexes = 0..;
+        let mut is_kept = || !indexes.next().is_some_and(&is_removed);
+        let mut clients = self.plan.clients().to_vec();
+        for client in &mut clients {
+            let mut delay = Duration::ZERO;
+            client.operations.retain_mut(|operation| {
+                let is_kept = is_kept();
+                match (operation.is_reserve, is_kept) {
+                    (true, _) => {}
+                    (false, true) => operation.after += std::mem::take(&mut delay),
+                    (false, false) => delay += operation.after,
+                }
+                is_kept
+            });
+        }
+        clients.retain(|client| !client.operations.is_empty());
+        let faults = self.plan.faults().iter().filter(|_| is_kept()).cloned().collect();
+        let mut smaller = self.with_plan(clients, faults);
+        smaller.plan.extras.retain(|_| is_kept());
+        smaller
+    }
+
+    /// Removes a period with its items, and moves everything after it forward.
+    pub(super) fn without_period(&self, start: Duration, end: Duration) -> Self {
+        let items = self.items();
+        let is_within = |at| (start..end).contains(&at);
+        let rest = self.without_items(|index| items[index].at.is_some_and(is_within));
+        let moved = |at: Duration| at.min(start) + at.saturating_sub(end);
+        let mut clients = rest.plan.clients().to_vec();
+        for client in &mut clients {
+            let mut at = Duration::ZERO;
+            for operation in client.operations.iter_mut().filter(|it| !it.is_reserve) {
+                let previous = at;
+                at += operation.after;
+                operation.after = moved(at) - moved(previous);
+            }
+        }
+        let faults = rest.plan.faults().iter().map(|timed| TimedFault {
+            at: Instant::ZERO + moved(timed.at.since(Instant::ZERO)),
+            fault: timed.fault.clone(),
+        });
+        let mut shorter = rest.with_plan(clients, faults.collect());
+        for line in &mut shorter.plan.extras {
+            if let Some(at) = item_of(line).at {
+                *line = line.replacen(word(line, 1), &seconds(moved(at)), 1);
+            }
+        }
+        shorter.config.faults_until = moved(self.config.faults_until);
+        shorter
+    }
+}
