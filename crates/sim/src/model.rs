@@ -131,11 +131,6 @@ impl Model {
         self.keys.usage(prefix, revision)
     }
 
-    /// The first live key of a range.
-    pub(crate) fn first_key(&self, key: &[u8], end: &[u8]) -> Option<&Bytes> {
-        self.keys.range(key, end, i64::MAX).first().map(|pair| &pair.key)
-    }
-
     /// The pairs of a range at a revision, even if that is compacted.
     pub(crate) fn pairs(&self, key: &[u8], end: &[u8], revision: i64) -> Vec<&KeyValue> {
         self.keys.range(key, end, revision)

@@ -52,6 +52,9 @@ pub(crate) const DISK_RESERVE_BYTES: u64 = 8 << 20;
 /// The slowest and fastest clock rates ever drawn, from a starved machine to a runaway clock.
 pub const DRIFT_PPM_MAX: (u64, u64) = (250_000, 4_000_000);
 
+/// Parses the words after a line's keyword.
+type Parse<T> = fn(&mut Words<'_>) -> Result<T, String>;
+
 /// The servers that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
@@ -296,42 +299,6 @@ pub enum Fault {
     },
 }
 
-impl Fault {
-    /// The affected servers, if the fault has a [`Target`].
-    pub(crate) fn target(&self) -> Option<Target> {
-        match self {
-            Self::Crash(target)
-            | Self::Kill(target)
-            | Self::Fuse { target, .. }
-            | Self::Ambush { target, .. }
-            | Self::Restart(target)
-            | Self::Pause(target)
-            | Self::Suspend(target)
-            | Self::Sleep(target)
-            | Self::Resume(target)
-            | Self::Jump { target, .. }
-            | Self::Drift { target, .. }
-            | Self::Slow { target, .. }
-            | Self::Stall { target, .. }
-            | Self::Hang(target)
-            | Self::Unhang(target)
-            | Self::SyncError { target, .. }
-            | Self::FalseClean { target, .. }
-            | Self::WriteError { target, .. }
-            | Self::ReadError { target, .. }
-            | Self::Full { target, .. }
-            | Self::Space(target)
-            | Self::GoodSectors(target)
-            | Self::Disconnect(target)
-            | Self::Reconnect(target)
-            | Self::Isolate(target)
-            | Self::Stop(target)
-            | Self::Install { target, .. } => Some(*target),
-            _ => None,
-        }
-    }
-}
-
 /// A coordinator fault or repair. Has no effect in a run without a coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoordinatorFault {
@@ -533,6 +500,12 @@ impl Plan {
             .iter()
             .map(String::as_str)
             .filter(move |line| line.split(' ').next() == Some(keyword))
+    }
+
+    /// Parses the lines that start with `keyword`, which have been validated.
+    pub(crate) fn parsed<T>(&self, keyword: &str, parse: Parse<T>) -> Vec<T> {
+        let parsed = self.lines(keyword).map(|line| parse(&mut Words::after_keyword(line)));
+        parsed.map(|it| it.expect("the plan was validated")).collect()
     }
 
     /// The number of lines besides policies, clients and timed faults, such as `api` requests and

@@ -1,7 +1,7 @@
 //! The text form of a run's settings: `set network-loss 20000`.
 //!
-//! A configuration declares its settings with [`settings!`]: their names, fields and allowed
-//! values.
+//! A configuration declares its settings with [`settings!`]: their names, fields, defaults and
+//! allowed values.
 
 use std::time::Duration;
 
@@ -70,13 +70,24 @@ pub(crate) fn is_delay(delay: &Duration) -> bool {
     *delay <= Duration::from_secs(60)
 }
 
-/// Generates `settings()` and `set()` for a configuration. The `and its network` form adds the
-/// network's settings.
+/// Generates `plain()`, `settings()` and `set()` for a configuration, including the settings of its
+/// network. The braces hold the defaults of the fields that are not settings.
 macro_rules! settings {
-    ($config:ty, $all:ident, and its network; $($own:tt)*) => {
+    (
+        $(#[$doc:meta])* $config:ident { $($other:tt)* }, $all:ident;
+        $($name:literal: $field:ident = $default:expr, $hint:literal, $is_allowed:expr;)*
+    ) => {
+        impl $config {
+            $(#[$doc])*
+            #[must_use]
+            pub fn plain() -> Self {
+                Self { $($field: $default,)* network: $crate::network::NetworkConfig::CALM, $($other)* }
+            }
+        }
+
         $crate::settings::settings! {
             $config, $all;
-            $($own)*
+            $($name: ($field), $hint, $is_allowed;)*
             "network-delay": (network.delay_min), "a time such as 0.001s, up to 60s",
                 $crate::settings::is_delay;
             "network-delay-extra": (network.delay_extra_mean), "a time such as 0.001s, up to 60s",

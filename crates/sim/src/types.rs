@@ -14,7 +14,7 @@ pub(crate) use config::{
     election_timeout_min,
 };
 pub(crate) use counts::Counts;
-pub(crate) use draft::{ClientMix, Draft, near};
+pub(crate) use draft::{ClientMix, Draft, draw_index, near};
 pub(crate) use sizes::Sizes;
 pub use sometimes::Sometimes;
 pub(crate) use violation::Property;

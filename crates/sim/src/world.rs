@@ -28,7 +28,7 @@ use self::{
     cluster::{peers::Links, servers::Servers},
     draws::Draws,
     evidence::{causes::Causes, plan_notes::PlanNotes},
-    host::{disks::Disks, processes::Processes},
+    host::processes::Processes,
     observers::Observers,
 };
 use crate::{
@@ -149,7 +149,8 @@ pub(crate) struct World {
     pub(crate) network: Network,
     links: Links,
     processes: Processes,
-    disks: Disks,
+    disk_prng: Prng,
+    conditions: Conditions,
     slow_reads: Option<host::slow_reads::SlowReads>,
     pub(crate) repairs: Repairs,
     pub(crate) ledger: Ledger,
@@ -180,7 +181,8 @@ impl World {
             links: Links::default(),
             draws: Draws::new(&root),
             processes: Processes::new(&root, Sizes::of(&plan)),
-            disks: Disks::new(root.fork("disk costs")),
+            disk_prng: root.fork("disk costs"),
+            conditions: Conditions::default(),
             slow_reads: None,
             repairs: Repairs::default(),
             ledger: Ledger::new(initial_members(config.servers)),

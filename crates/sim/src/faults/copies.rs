@@ -21,13 +21,12 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let copies: Vec<_> =
-            world.plan.lines("copy").map(|it| parse(it).expect("the plan was validated")).collect();
+        let copies = world.plan.parsed("copy", parse);
         let (started_at, views) = Default::default();
         (!copies.is_empty()).then(|| Box::new(Copies { copies, started_at, views }) as _)
     },
     forms: &["copy SERVER TIME [standalone]"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         if draft.allows(FaultKind::Replace) && draft.config.servers > 1 && prng.chance(1, 12) {
             let (server, at) = (
@@ -60,11 +59,10 @@ struct StartedCopy {
     is_standalone: bool,
 }
 
-fn parse(line: &str) -> Result<StartedCopy, String> {
-    let mut words = Words::after_keyword(line);
+fn parse(words: &mut Words<'_>) -> Result<StartedCopy, String> {
     let (member, at) = (words.server()?, Instant::ZERO + words.duration()?);
     let is_standalone = words.0.clone().next() == Some("standalone") && words.0.next().is_some();
-    words.end().map(|()| StartedCopy { member, at, is_standalone })
+    Ok(StartedCopy { member, at, is_standalone })
 }
 
 /// One process's knowledge of a peer.

@@ -12,13 +12,12 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let held: Result<Vec<_>, _> = world.plan.lines("hold").map(parse).collect();
-        let held = Some(held.expect("the plan was validated")).filter(|it| !it.is_empty())?;
+        let held = Some(world.plan.parsed("hold", parse)).filter(|it| !it.is_empty())?;
         world.set_version_holds(held);
         Some(Box::new(on_signal))
     },
     forms: &["hold SERVER|all", "hold SERVER|all VERSION"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         let one_in = if draft.kinds.has(FaultKind::Upgrade) { 4 } else { 16 };
         if draft.allows(FaultKind::Upgrade) && prng.chance(1, one_in) {
@@ -34,17 +33,16 @@ pub(super) const REGISTRATION: Registration = Registration {
 
 const HELD: &str = "cluster version held";
 
-fn parse(line: &str) -> Result<(Target, VersionHold), String> {
-    let mut words = Words::after_keyword(line);
+fn parse(words: &mut Words<'_>) -> Result<(Target, VersionHold), String> {
     let word = words.next("server or all")?;
     let target = match word.parse() {
         Ok(id @ 1..) => Target::Server(MemberId(id)),
         _ if word == "all" => Target::All,
         _ => return Err(format!("not a server or all: {word}")),
     };
-    let version = words.0.next().map_or(Ok(versions_of(Build::Old).newest), str::parse);
+    let version = words.0.next().map_or_else(|| Ok(versions_of(Build::Old).newest), str::parse);
     let hold = version.ok().and_then(VersionHold::at).ok_or("no such cluster version")?;
-    words.end().map(|()| (target, hold))
+    Ok((target, hold))
 }
 
 fn on_signal(world: &mut World, signal: &Signal) {

@@ -19,14 +19,13 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let line = world.plan.lines("late-frames").last()?;
-        let term_count = parse(line).expect("the plan was validated");
+        let term_count = world.plan.parsed("late-frames", parse).pop()?;
         world.signal_sent_frames();
         let prng = world.root.fork("late frames");
         Some(Box::new(LateFrames { term_count, kept: BTreeMap::new(), prng }))
     },
     forms: &["late-frames TERMS"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         let is_allowed = draft.allows(FaultKind::Duplicate) && draft.allows(FaultKind::Reorder);
         if is_allowed && prng.chance(1, 3) {
@@ -44,10 +43,8 @@ const KEPT_COUNT_MAX: usize = 64;
 /// The maximum number of frames delivered at one event.
 const BURST_COUNT_MAX: usize = 8;
 
-fn parse(line: &str) -> Result<u64, String> {
-    let mut words = Words::after_keyword(line);
-    let count = words.positive("number of terms")?;
-    words.end().map(|()| count)
+fn parse(words: &mut Words<'_>) -> Result<u64, String> {
+    words.positive("number of terms")
 }
 
 /// The last frame for each sender's term, sender and kind. Rare kinds are thus delivered as often as

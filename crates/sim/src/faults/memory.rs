@@ -6,17 +6,16 @@ use kvraft_base::Prng;
 
 use crate::{
     plan::{FaultKind, Words},
-    world::{Actor, Registration, Signal, Stage, World},
+    world::{Actor, Registration, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let line = world.plan.lines("memory-pressure").last()?;
-        let limit_bytes = parse(line).expect("the plan was validated");
+        let limit_bytes = world.plan.parsed("memory-pressure", parse).pop()?;
         Some(Box::new(Pressure { limit_bytes, prng: world.root.fork("memory pressure") }))
     },
     forms: &["memory-pressure BYTES"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         if draft.allows(FaultKind::Pause) && prng.chance(1, 12) {
             draft
@@ -32,10 +31,8 @@ const PERCENTS: [u64; 7] = [10, 10, 74, 75, 84, 85, 99];
 
 const INTERVAL_MAX: Duration = Duration::from_secs(3);
 
-fn parse(line: &str) -> Result<u64, String> {
-    let mut words = Words::after_keyword(line);
-    let limit_bytes = words.bounded("limit", 1 << 40)?;
-    words.end().map(|()| limit_bytes)
+fn parse(words: &mut Words<'_>) -> Result<u64, String> {
+    words.bounded("limit", 1 << 40)
 }
 
 struct Pressure {
@@ -44,10 +41,8 @@ struct Pressure {
 }
 
 impl Actor for Pressure {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        if let Signal::Stage(Stage::Faults) = signal {
-            self.measure(world);
-        }
+    fn start(&mut self, world: &mut World) {
+        self.measure(world);
     }
 }
 

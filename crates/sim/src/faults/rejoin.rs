@@ -299,8 +299,7 @@ impl Machines {
             self.reclaim_space(world, machine);
             let is_active = self.observe(world, machine);
             let Machine { startup, request, .. } = &self.all[&machine];
-            let is_pending =
-                |it: Request| world.servers[&it.leader].tickets.contains_key(&it.ticket);
+            let is_pending = |it: Request| world.is_pending(it.leader, it.ticket);
             if !is_active || startup.query() == Query::Skip || request.is_some_and(is_pending) {
                 continue;
             }

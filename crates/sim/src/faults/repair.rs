@@ -15,6 +15,7 @@ use crate::{
     checks::exemptions,
     clock::RATE_PPM,
     network::{Endpoint, Partition},
+    plan::named_enum,
     workloads::Clients,
     world::{Actor, Lifecycle, Registration, Repairs, Signal, Stage, World},
 };
@@ -24,44 +25,32 @@ pub(super) const REGISTRATION: Registration = Registration {
     ..Registration::EMPTY
 };
 
-/// The permanent fault of a server.
-#[derive(Clone, Copy, Debug)]
-enum Fate {
+named_enum! {
+    /// The permanent fault of a server.
+    #[derive(Clone, Copy, Debug)]
+    enum Fate;
     /// The process is down.
-    Down,
+    Down: "Down",
     /// The process is paused.
-    Paused,
+    Paused: "Paused",
     /// The server is fully disconnected.
-    Cut,
+    Cut: "Cut",
     /// The server receives nothing from its peers.
-    Deaf,
+    Deaf: "Deaf",
     /// The server's peers receive nothing from it.
-    Mute,
+    Mute: "Mute",
     /// Some of the server's links are blocked in one direction.
-    OneWay,
+    OneWay: "OneWay",
     /// The server is repeatedly disconnected and reconnected.
-    Flapping,
+    Flapping: "Flapping",
     /// The disk is very slow.
-    Slow,
+    Slow: "Slow",
     /// The disk hangs.
-    Hung,
+    Hung: "Hung",
     /// The server keeps its faults from the fault phase, except link faults. Its `TableLane` or
     /// `MachineLane` may also hang.
-    Left,
+    Left: "Left",
 }
-
-const FATES: [Fate; 10] = [
-    Fate::Down,
-    Fate::Paused,
-    Fate::Cut,
-    Fate::Deaf,
-    Fate::Mute,
-    Fate::OneWay,
-    Fate::Flapping,
-    Fate::Slow,
-    Fate::Hung,
-    Fate::Left,
-];
 
 /// The latency multiplier of a slow disk.
 const SLOWNESS: u64 = 50;
@@ -105,8 +94,9 @@ impl Repair {
             } else if members.contains(&id) {
                 // Hang the leader's disk more often, because the cluster depends on it most.
                 let hangs = leader == Some(id) && self.0.chance(1, 3);
-                let fate = if hangs { Fate::Hung } else { self.0.one_of(&FATES) };
-                self.leave(world, id, fate);
+                let fate =
+                    if hangs { &Fate::Hung } else { self.0.pick(Fate::ALL).expect("not empty") };
+                self.leave(world, id, *fate);
             }
         }
         world.repairs.repaired = repaired;
@@ -141,8 +131,8 @@ impl Repair {
 
     fn leave(&mut self, world: &mut World, id: MemberId, fate: Fate) {
         world.sometimes.left_behind += 1;
-        world.trace.record(world.now, None, "leave", id.0, || format!("s{id} {fate:?}"));
-        world.record_world("LeftBroken", format_args!("server{id} {fate:?}"));
+        world.trace.record(world.now, None, "leave", id.0, || format!("s{id} {fate}"));
+        world.record_world("LeftBroken", format_args!("server{id} {fate}"));
         let servers = world.server_ids();
         match fate {
             Fate::Down => world.kill(id),

@@ -35,8 +35,7 @@ impl Actor for Interruptions {
         {
             self.left -= 1;
             world.crash(id);
-            let pause = world.restart_pause(id);
-            world.restart_after(pause, id);
+            world.restart_later(id);
         }
     }
 }

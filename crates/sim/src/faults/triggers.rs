@@ -88,8 +88,8 @@ fn parse(line: &str) -> Result<Vec<Trigger>, String> {
 fn parse_trigger(line: &str) -> Result<Trigger, String> {
     let mut words = Words::after_keyword(line);
     let name = words.next("event")?;
-    let Some(&(milestone, _)) = Milestone::ALL.iter().find(|(_, it)| *it == name) else {
-        let names: Vec<_> = Milestone::ALL.iter().map(|(_, name)| *name).collect();
+    let Some(&milestone) = Milestone::ALL.iter().find(|it| it.name() == name) else {
+        let names: Vec<_> = Milestone::ALL.iter().map(|it| it.name()).collect();
         return Err(format!("no such event: {name}; there are {}", names.join(", ")));
     };
     let (number, mut faults, mut delay) = (words.positive("number")?, Vec::new(), Duration::ZERO);
@@ -125,7 +125,7 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
     }
     for _ in 0..prng.one_of(&[0, 2, 4, 8]) {
         let Some((_, fault, repair)) = prng.pick(&enabled) else { return };
-        let &(milestone, name) = prng.pick(Milestone::ALL).expect("there are milestones");
+        let milestone = prng.pick(Milestone::ALL).expect("there are milestones");
         let most = match milestone {
             Milestone::Commit => 100,
             Milestone::Checkpoint | Milestone::Index | Milestone::Chunk => 20,
@@ -136,7 +136,7 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
         let (delay, lasts) =
             (prng.duration(Duration::ZERO, delay_max), prng.duration(timeout / 50, timeout * 3));
         let (number, delay, lasts) = (prng.between(1, most), seconds(delay), seconds(lasts));
-        draft.lines.push(format!("on {name} {number} {delay} {fault} then {lasts} {repair}"));
+        draft.lines.push(format!("on {milestone} {number} {delay} {fault} then {lasts} {repair}"));
     }
 }
 

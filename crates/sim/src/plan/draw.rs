@@ -44,7 +44,7 @@ pub(super) fn draw_kind(
     }
     // The frequency of a kind varies between runs.
     let rarity = prng.one_of(&[1, 2, 6]);
-    let interval = config.fault_interval_mean * (rarity * weight(kind));
+    let interval = config.fault_interval_mean * (rarity * kind.rarity());
     let mut at = config.faults_from;
     loop {
         at = at + prng.duration(Duration::from_nanos(1), interval * 2);
@@ -60,9 +60,8 @@ pub(super) fn draw_kind(
         };
         if kind == FaultKind::Rolling {
             let pause = repaired_at.since(at) / 4;
-            for (number, server) in config.servers().into_iter().enumerate() {
-                let down = at
-                    + pause * 2 * u32::try_from(number).expect("there are at most seven servers");
+            for (number, server) in (0..).zip(config.servers()) {
+                let down = at + pause * 2 * number;
                 push(down, Fault::Kill(Target::Server(server)));
                 push(down + pause, Fault::Restart(Target::Server(server)));
             }
@@ -102,27 +101,6 @@ pub(super) fn draw_kind(
 fn is_decay(kind: FaultKind) -> bool {
     use FaultKind as K;
     matches!(kind, K::Rot | K::ColdRot | K::Misdirect | K::LostWrite | K::Misread)
-}
-
-/// The factor by which the mean interval between faults of this kind is multiplied. Kinds that
-/// affect all servers, or end a process, are rarer.
-fn weight(kind: FaultKind) -> u32 {
-    match kind {
-        FaultKind::Power | FaultKind::Rolling => 8,
-        FaultKind::SyncError
-        | FaultKind::FalseClean
-        | FaultKind::WriteError
-        | FaultKind::Full
-        | FaultKind::ReadError => 3,
-        FaultKind::Members
-        | FaultKind::Transfer
-        | FaultKind::Stop
-        | FaultKind::ClientCrash
-        | FaultKind::ClientPause => 2,
-        FaultKind::Replace => 6,
-        FaultKind::Wipe => 2,
-        _ => 1,
-    }
 }
 
 /// Generates one fault of a kind that consists of a single event.

@@ -1,6 +1,6 @@
 //! The text form of faults: name, target and parameters.
 
-use std::{fmt, time::Duration};
+use std::{any::Any, fmt, time::Duration};
 
 use kvraft_base::MemberId;
 use kvraft_simdisk::ChangePoint;
@@ -123,6 +123,17 @@ macro_rules! faults {
             pub const NAMES: &str = joined!($($name),*);
 
             pub(super) const FORMS: &[&str] = &[$($(concat!($name, $form)),+),*];
+
+            /// The affected servers, if the fault has a [`Target`]. Volume faults affect machines.
+            pub(crate) fn target(&self) -> Option<Target> {
+                let find = |all: &[&dyn Any]| all.iter().find_map(|it| it.downcast_ref().copied());
+                match self {
+                    _ if matches!(self, Self::Wipe(_) | Self::Unmount(_) | Self::Remount(_)) => None,
+                    $(Self::$fault { $(decay: Decay::$decay,)? $(0: $one,)? $($($field,)*)? } => {
+                        find(&[$($one)? $($($field),*)?])
+                    })*
+                }
+            }
         }
 
         impl fmt::Display for Fault {

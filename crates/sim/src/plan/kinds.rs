@@ -1,6 +1,6 @@
 //! Named fault kinds, sets of them, and profiles.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{str::FromStr, time::Duration};
 
 use kvraft_base::Prng;
 
@@ -8,27 +8,27 @@ use crate::network::NetworkConfig;
 
 /// Declares an enum whose variants have stable names.
 macro_rules! named_enum {
-    ($(#[$meta:meta])* pub enum $type:ident; $($(#[$doc:meta])* $item:ident: $name:literal,)*) => {
+    ($(#[$meta:meta])* $vis:vis enum $type:ident; $($(#[$doc:meta])* $item:ident: $name:literal,)*) => {
         $(#[$meta])*
-        pub enum $type {
+        $vis enum $type {
             $($(#[$doc])* $item,)*
         }
 
         impl $type {
             /// Every variant.
-            pub const ALL: &[Self] = &[$(Self::$item,)*];
+            $vis const ALL: &[Self] = &[$(Self::$item,)*];
 
             /// The name in plans, options and reports.
             #[must_use]
-            pub fn name(self) -> &'static str {
+            $vis fn name(self) -> &'static str {
                 match self {
                     $(Self::$item => $name,)*
                 }
             }
         }
 
-        impl fmt::Display for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        impl std::fmt::Display for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str(self.name())
             }
         }
@@ -37,105 +37,128 @@ macro_rules! named_enum {
 
 pub(crate) use named_enum;
 
-named_enum! {
-    /// A kind of fault that can be enabled or disabled by name. The name also seeds its draws.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-    pub enum FaultKind;
+/// Declares the fault kinds. Each row has a name, a rarity, and the profiles that include the kind.
+macro_rules! fault_kinds {
+    ($($(#[$doc:meta])* $kind:ident: $name:literal, $rarity:literal, [$($profile:ident),*];)*) => {
+        named_enum! {
+            /// A kind of fault that can be enabled or disabled by name. The name also seeds its draws.
+            #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+            pub enum FaultKind;
+            $($(#[$doc])* $kind: $name,)*
+        }
+
+        impl FaultKind {
+            /// The factor by which the mean interval between faults of this kind is multiplied.
+            /// Kinds that affect all servers, or end a process, are rarer.
+            pub(super) fn rarity(self) -> u32 {
+                [$($rarity),*][self as usize]
+            }
+
+            fn profiles(self) -> &'static [Profile] {
+                match self {
+                    $(Self::$kind => &[Profile::Everything, $(Profile::$profile),*],)*
+                }
+            }
+        }
+    };
+}
+
+fault_kinds! {
     /// One server loses power.
-    Crash: "crash",
+    Crash: "crash", 1, [Disk, Membership];
     /// All servers lose power at once.
-    Power: "power",
+    Power: "power", 8, [Disk, Membership];
     /// A process exits while its machine stays up.
-    Kill: "kill",
+    Kill: "kill", 1, [Disk, Membership];
     /// A rolling restart of all servers.
-    Rolling: "rolling",
+    Rolling: "rolling", 8, [Disk];
     /// Power is lost during an operation that modifies the disk.
-    Fuse: "fuse",
+    Fuse: "fuse", 1, [Disk, Membership];
     /// A process pauses for a while; its clock keeps running.
-    Pause: "pause",
+    Pause: "pause", 1, [Clock, Membership];
     /// A machine and its clock stop for a while.
-    Suspend: "suspend",
+    Suspend: "suspend", 1, [Clock];
     /// The wall clock of a server jumps, either way.
-    Jump: "jump",
+    Jump: "jump", 1, [Clock];
     /// The clocks of a server run at another rate.
-    Drift: "drift",
+    Drift: "drift", 1, [Clock, Membership];
     /// A disk becomes slower.
-    Slow: "slow",
+    Slow: "slow", 1, [Disk];
     /// One operation of a disk takes very long, or all do until it is repaired.
-    Stall: "stall",
+    Stall: "stall", 1, [Disk];
     /// A sync fails, once.
-    SyncError: "sync-error",
+    SyncError: "sync-error", 3, [Disk];
     /// A write fails, once.
-    WriteError: "write-error",
+    WriteError: "write-error", 3, [Disk];
     /// A disk is full for a while.
-    Full: "full",
+    Full: "full", 3, [Disk];
     /// A server is cut off from everything.
-    Disconnect: "disconnect",
+    Disconnect: "disconnect", 1, [Network, Membership];
     /// The servers are partitioned, in any shape.
-    Partition: "partition",
+    Partition: "partition", 1, [Network, Membership];
     /// One directed link is blocked.
-    Block: "block",
+    Block: "block", 1, [Network, Membership];
     /// One directed link holds back all frames.
-    Clog: "clog",
+    Clog: "clog", 1, [Network, Membership];
     /// Frames are lost at random.
-    Loss: "loss",
+    Loss: "loss", 1, [Network, Membership];
     /// Frames are duplicated at random.
-    Duplicate: "duplicate",
+    Duplicate: "duplicate", 1, [Network, Membership];
     /// Links do not keep the order of frames.
-    Reorder: "reorder",
+    Reorder: "reorder", 1, [Network, Membership];
     /// Bits of frames flip at random, or a broken connection truncates a frame.
-    Corrupt: "corrupt",
+    Corrupt: "corrupt", 1, [Network];
     /// Bits on a server's disk flip, and the server recovers the data from its peers.
-    Rot: "rot",
+    Rot: "rot", 1, [Disk];
     /// Servers are added, removed, promoted and demoted.
-    Members: "members",
+    Members: "members", 2, [Membership];
     /// The cluster migrates to new servers step by step, with a power loss in each step.
-    Regrow: "regrow",
+    Regrow: "regrow", 1, [Membership];
     /// Leadership is transferred to a given server or to the most up-to-date voter.
-    Transfer: "transfer",
+    Transfer: "transfer", 2, [Membership];
     /// A disk is lost completely, and its server is replaced with a new one.
-    Replace: "replace",
+    Replace: "replace", 6, [Membership];
     /// A graceful shutdown: a leader transfers leadership first.
-    Stop: "stop",
+    Stop: "stop", 2, [Membership];
     /// A leader with a slow clock is cut off from its peers, whose clocks are fast, but stays
     /// reachable for clients. This stresses lease reads.
-    Usurp: "usurp",
+    Usurp: "usurp", 1, [Clock, Membership];
     /// A read fails, once; or a sector cannot be read, for a while or permanently.
-    ReadError: "read-error",
+    ReadError: "read-error", 3, [Disk];
     /// A write goes to the wrong location on the disk.
-    Misdirect: "misdirect",
+    Misdirect: "misdirect", 1, [Disk];
     /// A synced write is lost.
-    LostWrite: "lost-write",
+    LostWrite: "lost-write", 1, [Disk];
     /// A read returns data from the wrong location, once.
-    Misread: "misread",
+    Misread: "misread", 1, [Disk];
     /// A sync fails, once, and its unwritten pages are marked clean.
-    FalseClean: "false-clean",
+    FalseClean: "false-clean", 3, [Disk];
     /// Power is lost during a specific kind of disk operation, such as a sync, a rename or a
     /// removal.
-    Ambush: "ambush",
+    Ambush: "ambush", 1, [Disk];
     /// One directed link is slower than the others.
-    Lag: "lag",
+    Lag: "lag", 1, [Network];
     /// One directed link has low bandwidth, and drops frames that overflow its queue.
-    Throttle: "throttle",
+    Throttle: "throttle", 1, [Network];
     /// The links between a client and some servers are blocked, in one or both directions.
-    ClientCut: "client-cut",
+    ClientCut: "client-cut", 1, [Network];
     /// A client process crashes and is replaced.
-    ClientCrash: "client-crash",
+    ClientCrash: "client-crash", 2, [Network];
     /// A client process pauses for a while.
-    ClientPause: "client-pause",
+    ClientPause: "client-pause", 2, [Network, Clock];
     /// A coordinator runs, and it crashes, pauses, is cut off, is delayed, or sends false reports.
-    Coordinator: "coordinator",
+    Coordinator: "coordinator", 1, [];
     /// Servers start with an older build and are upgraded one by one.
-    Upgrade: "upgrade",
+    Upgrade: "upgrade", 1, [Membership];
     /// A disk's free space is slightly above or below the amount that its server must keep free.
-    NearlyFull: "nearly-full",
+    NearlyFull: "nearly-full", 1, [Disk];
     /// A leader's machine and clock stop until another leader has committed an entry and a client
     /// sends the old leader a request.
-    StaleLeader: "stale-leader",
+    StaleLeader: "stale-leader", 1, [Clock];
     /// Bits of stored records flip on all servers at once, and each record stays intact on one.
-    ColdRot: "cold-rot",
+    ColdRot: "cold-rot", 1, [Disk];
     /// Disks are lost or unmounted for a while, and their servers rejoin automatically.
-    Wipe: "wipe",
+    Wipe: "wipe", 2, [Membership];
 }
 
 impl FromStr for FaultKind {
@@ -227,74 +250,7 @@ impl Profile {
     /// The fault kinds that a seed may draw from.
     #[must_use]
     pub fn kinds(self) -> FaultKinds {
-        use FaultKind as K;
-        let kinds: &[K] = match self {
-            Self::Quiet => &[],
-            Self::Network => &[
-                K::Disconnect,
-                K::Partition,
-                K::Block,
-                K::Clog,
-                K::Loss,
-                K::Duplicate,
-                K::Reorder,
-                K::Corrupt,
-                K::Lag,
-                K::Throttle,
-                K::ClientCut,
-                K::ClientCrash,
-                K::ClientPause,
-            ],
-            Self::Disk => &[
-                K::Crash,
-                K::Power,
-                K::Kill,
-                K::Rolling,
-                K::Fuse,
-                K::Slow,
-                K::Stall,
-                K::SyncError,
-                K::FalseClean,
-                K::WriteError,
-                K::Full,
-                K::NearlyFull,
-                K::Rot,
-                K::ColdRot,
-                K::ReadError,
-                K::Misdirect,
-                K::LostWrite,
-                K::Misread,
-                K::Ambush,
-            ],
-            Self::Clock => {
-                &[K::Pause, K::Suspend, K::Jump, K::Drift, K::Usurp, K::ClientPause, K::StaleLeader]
-            }
-            Self::Membership => &[
-                K::Members,
-                K::Regrow,
-                K::Transfer,
-                K::Replace,
-                K::Wipe,
-                K::Stop,
-                K::Upgrade,
-                K::Usurp,
-                K::Crash,
-                K::Power,
-                K::Kill,
-                K::Fuse,
-                K::Pause,
-                K::Drift,
-                K::Disconnect,
-                K::Partition,
-                K::Block,
-                K::Clog,
-                K::Loss,
-                K::Duplicate,
-                K::Reorder,
-            ],
-            Self::Everything => K::ALL,
-        };
-        kinds.iter().copied().collect()
+        FaultKind::ALL.iter().copied().filter(|kind| kind.profiles().contains(&self)).collect()
     }
 }
 

@@ -250,6 +250,13 @@ impl<'a> Words<'a> {
         Self(words)
     }
 
+    /// Checks that `parse` accepts and consumes all words after the keyword.
+    pub(crate) fn validate<T>(line: &'a str, parse: super::Parse<T>) -> Result<(), String> {
+        let mut words = Self::after_keyword(line);
+        parse(&mut words)?;
+        words.end()
+    }
+
     pub(crate) fn next(&mut self, what: &str) -> Result<&'a str, String> {
         self.0.next().ok_or_else(|| format!("missing: {what}"))
     }

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use crate::{
     checks, faults,
-    plan::{Plan, PlanError, PlanReader, read_lines, with_expected},
+    plan::{Plan, PlanError, PlanReader, Words, read_lines, with_expected},
     types::Sizes,
     workloads,
     world::{Registration, SLOW_READS},
@@ -12,7 +12,7 @@ use crate::{
 
 const SIZES: Registration = Registration {
     forms: Sizes::FORMS,
-    validate: |line| Sizes::parse(line).map(drop),
+    validate: |line| Words::validate(line, Sizes::parse),
     draw: Sizes::draw,
     ..Registration::EMPTY
 };

@@ -246,7 +246,7 @@ impl<'s, S: System> Stage<'s, S> {
         };
         let is_delivered = is_up && self.network.is_open(from, to);
         if let (Some(recording), Some(sent)) = (&mut self.recording, sent) {
-            recording.on_arrived(self.now, to, sent, is_delivered);
+            recording.on_arrived(self.now, to, sent, !is_delivered);
         }
         if !is_delivered {
             return;
@@ -515,12 +515,6 @@ impl<'s, S: System> Stage<'s, S> {
         self.serve_waiting(id);
     }
 
-    fn set_rate(&mut self, id: MemberId, rate_ppm: u64) {
-        let now = self.now;
-        self.host(id).clock.set_rate(now, rate_ppm);
-        self.schedule_wake(id);
-    }
-
     fn mend(&mut self) {
         self.is_repaired = true;
         self.trace.record(self.now, None, "mend", 0, String::new);
@@ -530,7 +524,7 @@ impl<'s, S: System> Stage<'s, S> {
             self.network.reconnect(Endpoint::Server(id));
             self.hosts[&id].disk.clear_crash_point();
             self.hosts[&id].disk.mend();
-            self.set_rate(id, RATE_PPM);
+            self.inject(&Fault::Drift { target: Target::Server(id), rate_ppm: RATE_PPM });
             self.resume(id);
             self.start(id);
         }

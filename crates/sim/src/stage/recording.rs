@@ -1,15 +1,12 @@
 //! Records a play for the viewer.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use kvraft_base::{Instant, MemberId};
-use kvraft_trace::run::{
-    Change, Clock, Event, EventId, Fate, NodeId, NodeKind, Operation, Outcome, Power, Run,
-    Violation,
-};
+use kvraft_trace::run::{Change, Event, EventId, Operation, Outcome, Power, Run, Violation};
 
 use super::{BrokenRule, ClientCall, System};
-use crate::network::Endpoint;
+use crate::{network::Endpoint, world};
 
 /// A message's send event; `None` if the play is not recorded or the recording is full.
 pub(super) type Sent = Option<EventId>;
@@ -18,39 +15,16 @@ pub(super) type Sent = Option<EventId>;
 const EVENT_COUNT_MAX: usize = 200_000;
 
 pub(super) struct Recording {
-    run: Run,
-    world: NodeId,
-    nodes: BTreeMap<Endpoint, NodeId>,
-    names: BTreeMap<Endpoint, Arc<str>>,
+    events: world::Recording,
     /// The number of operations per client so far.
     numbers: BTreeMap<u64, u64>,
-    omitted_count: u64,
 }
 
 impl Recording {
     pub(super) fn new(servers: &[MemberId], clients: impl Iterator<Item = u64>) -> Self {
-        let mut run = Run::new("a play", Clock::Virtual);
-        let world = run.add_node("world", NodeKind::World);
-        let mut nodes = BTreeMap::new();
-        let mut names = BTreeMap::new();
-        let servers = servers.iter().map(|id| Endpoint::Server(*id));
-        for end in servers.chain(clients.map(Endpoint::Client)) {
-            let (name, kind) = match end {
-                Endpoint::Server(id) => (format!("server{id}"), NodeKind::Server),
-                Endpoint::Client(id) => (format!("client{id}"), NodeKind::Client),
-            };
-            nodes.insert(end, run.add_node(name.clone(), kind));
-            names.insert(end, name.into());
-        }
-        Self { run, world, nodes, names, numbers: BTreeMap::new(), omitted_count: 0 }
-    }
-
-    fn push(&mut self, event: Event) -> Sent {
-        if self.run.events.len() >= EVENT_COUNT_MAX {
-            self.omitted_count += 1;
-            return None;
-        }
-        Some(self.run.add_event(event))
+        let mut events = world::Recording::new(servers, &Vec::from_iter(clients));
+        events.event_count_max = EVENT_COUNT_MAX;
+        Self { events, numbers: BTreeMap::new() }
     }
 
     /// Records an event on an endpoint, or a global event.
@@ -61,7 +35,7 @@ impl Recording {
         kind: &'static str,
         text: &str,
     ) {
-        let node = end.map_or(self.world, |end| self.nodes[&end]);
+        let node = end.map_or(self.events.world, |end| self.events.nodes[&end]);
         let mut event = Event::new(now.0, node, kind);
         if !text.is_empty() {
             event = event.with("what", text);
@@ -70,7 +44,7 @@ impl Recording {
             let power = if kind == "Start" { Power::Up } else { Power::Down };
             event.changes.push(Change::Power(power));
         }
-        self.push(event);
+        self.events.push(event);
     }
 
     pub(super) fn on_sent(
@@ -82,39 +56,23 @@ impl Recording {
         is_lost: bool,
     ) -> Sent {
         let kind = text.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or("Message");
-        let to = self.names.get(&to).cloned().unwrap_or_else(|| to.to_string().into());
-        let event = Event::new(now.0, self.nodes[&from], kind.to_owned());
-        let mut event = event.with("to", to).with("what", text);
-        event.fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
-        self.push(event)
+        let is_known = self.events.nodes.contains_key(&to);
+        let to = if is_known { self.events.name(to) } else { to.to_string().into() };
+        let event = Event::new(now.0, self.events.nodes[&from], kind.to_owned());
+        self.events.send(event.with("to", to).with("what", text), is_lost)
     }
 
-    pub(super) fn on_arrived(
-        &mut self,
-        now: Instant,
-        to: Endpoint,
-        sent: EventId,
-        is_delivered: bool,
-    ) {
-        let send = &mut self.run.events[sent.0 as usize];
-        if !is_delivered {
-            // Mark the message as lost only if no duplicate of it has already arrived.
-            if send.fate == Some(Fate::Pending) {
-                send.fate = Some(Fate::Lost);
-            }
-            return;
-        }
-        send.fate = Some(Fate::Delivered);
-        let kind = send.kind.clone();
-        let node = self.nodes[&to];
-        self.push(Event { cause: Some(sent), ..Event::new(now.0, node, kind) });
+    pub(super) fn on_arrived(&mut self, now: Instant, to: Endpoint, sent: EventId, is_lost: bool) {
+        // A message to an unknown endpoint is always lost, so its node is not used.
+        let node = self.events.nodes.get(&to).copied().unwrap_or(self.events.world);
+        self.events.arrive(now, node, sent, is_lost);
     }
 
     pub(super) fn on_invoked(&mut self, now: Instant, client: u64, text: String) {
         let number = self.numbers.entry(client).or_default();
         *number += 1;
         let operation = Operation {
-            client: self.nodes[&Endpoint::Client(client)],
+            client: self.events.nodes[&Endpoint::Client(client)],
             number: *number,
             text: text.into(),
             keys: Vec::new(),
@@ -124,33 +82,33 @@ impl Recording {
             answer: "".into(),
             point: None,
         };
-        self.run.operations.push(operation);
+        self.events.run.operations.push(operation);
     }
 
     /// Records the answer to the call with this zero-based index.
     pub(super) fn on_completed(&mut self, now: Instant, call: usize, text: String) {
-        let operation = &mut self.run.operations[call];
+        let operation = &mut self.events.run.operations[call];
         (operation.to, operation.outcome) = (Some(now.0), Outcome::Ok);
         operation.answer = text.into();
     }
 
     pub(super) fn finish<S: System>(
-        mut self,
+        self,
         now: Instant,
         seed: u64,
         calls: &[ClientCall<S>],
         broken: Option<&BrokenRule>,
     ) -> Run {
-        assert_eq!(self.run.operations.len(), calls.len(), "every call is recorded");
-        self.run.title = format!("seed {seed}");
-        self.run.seed = Some(seed);
+        let world::Recording { mut run, left_out, .. } = self.events;
+        assert_eq!(run.operations.len(), calls.len(), "every call is recorded");
+        run.title = format!("seed {seed}");
+        run.seed = Some(seed);
         if let Some(BrokenRule { check, detail }) = broken {
-            self.run.violations.push(Violation::new(now.0, check.as_str(), detail.as_str()));
+            run.violations.push(Violation::new(now.0, check.as_str(), detail.as_str()));
         }
-        if self.omitted_count > 0 {
-            let omitted_count = self.omitted_count;
-            self.run.truncated = Some(format!("the last {omitted_count} events are omitted"));
+        if left_out > 0 {
+            run.truncated = Some(format!("the last {left_out} events are omitted"));
         }
-        self.run
+        run
     }
 }

@@ -29,25 +29,13 @@ pub struct StageConfig {
     pub network: NetworkConfig,
 }
 
-impl StageConfig {
-    /// The default settings: three servers on a healthy network.
-    #[must_use]
-    pub fn plain() -> Self {
-        Self {
-            servers: 3,
-            faults_until: Duration::from_secs(5),
-            free_disks: true,
-            network: NetworkConfig::CALM,
-        }
-    }
-}
-
 settings! {
-    StageConfig, STAGE_SETTINGS, and its network;
-    "servers": (servers), "1 to 64", |count| (1..=64).contains(count);
-    "first-phase": (faults_until), "a time such as 4.000s, up to 600s",
+    /// The default settings: three servers on a healthy network.
+    StageConfig {}, STAGE_SETTINGS;
+    "servers": servers = 3, "1 to 64", |count| (1..=64).contains(count);
+    "first-phase": faults_until = Duration::from_secs(5), "a time such as 4.000s, up to 600s",
         |time: &Duration| *time <= Duration::from_secs(600);
-    "free-disks": (free_disks), "yes or no", |_| true;
+    "free-disks": free_disks = true, "yes or no", |_| true;
 }
 
 /// An operation of a script.

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use kvraft_base::{ClusterId, MemberId, Prng};
+use kvraft_base::{ClusterId, MemberId};
 use kvraft_kv::{IndexOptions, ReadOptions, Versions};
 use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT, LeaseReads};
-use kvraft_replica::{
-    IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, SNAPSHOT_CHUNK_BYTES, VersionHold,
-};
-use kvraft_simdisk::DiskCosts;
+use kvraft_replica::{IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, VersionHold};
 use kvraft_store::Options;
 
 use crate::{network::NetworkConfig, plan::FaultChoice};
@@ -179,58 +176,6 @@ pub(crate) fn election_timeout_min(
 }
 
 impl ClusterConfig {
-    /// The default configuration: three healthy servers without small limits or delays.
-    #[must_use]
-    pub fn plain() -> Self {
-        let millis = Duration::from_millis;
-        Self {
-            servers: 3,
-            searched: false,
-            network: NetworkConfig::CALM,
-            faults_until: millis(8_000),
-            leave_broken: false,
-            free_disks: true,
-            election_timeout: millis(300),
-            heartbeat_interval: millis(30),
-            window_size_bytes: 1 << 20,
-            segment_size_bytes: 1 << 20,
-            record_segment_size_bytes: Options::default().record_segment_size_bytes,
-            scrub_interval: Duration::ZERO,
-            compares_hashes: true,
-            diverges: false,
-            index_run_changes: 0,
-            index_lag: Duration::ZERO,
-            interrupts_snapshots: false,
-            retain_count: 1_000,
-            disk_reserve: 0,
-            quota: 0,
-            value_size_bytes: 0,
-            checkpoint_size_bytes: 1 << 20,
-            checkpoint_interval: millis(2_000),
-            quick_repair_bytes: Options::default().quick_repair_from_bytes,
-            rewrite_bytes: Options::default().rewrite_from_bytes,
-            catch_up_size_bytes: 4 << 20,
-            waiting_count_max: WAITING_COUNT_MAX,
-            unapplied_count_max: UNAPPLIED_COUNT_MAX,
-            overlay_size_bytes_max: OVERLAY_SIZE_BYTES_MAX,
-            old_servers: 0,
-            old_newcomers: false,
-            is_steady: false,
-            is_rehearsed: false,
-            chunk_size_bytes: SNAPSHOT_CHUNK_BYTES,
-            operators: 1,
-            watchers: 0,
-            holders: 0,
-            greedy_clients: 0,
-            accounts: false,
-            coordinator: false,
-            auto_rejoin: false,
-            leader_priorities: Vec::new(),
-            lease: None,
-            trace_line_count: 0,
-        }
-    }
-
     /// The time after which a server times out a client request, as in production.
     pub(crate) fn request_time_max(&self) -> Duration {
         Duration::from_secs(5) + self.election_timeout * 2
@@ -258,10 +203,6 @@ impl ClusterConfig {
         let at = usize::try_from(id.0.saturating_sub(1)).unwrap_or_default();
         let at = at.checked_rem(self.leader_priorities.len());
         at.map_or(LEADER_PRIORITY_DEFAULT, |at| self.leader_priorities[at])
-    }
-
-    pub(crate) fn disk_costs(&self, prng: &mut Prng) -> DiskCosts {
-        if self.free_disks { DiskCosts::FREE } else { DiskCosts::draw(prng) }
     }
 
     fn integrity_options(&self) -> IntegrityOptions {

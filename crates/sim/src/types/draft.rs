@@ -55,6 +55,11 @@ pub(crate) fn near(prng: &mut Prng, boundary: i64) -> i64 {
     boundary + prng.one_of(&[-1, 0, 1])
 }
 
+/// Draws an index below `length`.
+pub(crate) fn draw_index(prng: &mut Prng, length: usize) -> usize {
+    usize::try_from(prng.below(length as u64)).expect("the index is below a usize")
+}
+
 impl Draft {
     /// Whether the user's choice of faults permits this kind.
     pub(crate) fn allows(&self, kind: FaultKind) -> bool {

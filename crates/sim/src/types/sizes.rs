@@ -78,16 +78,11 @@ impl Sizes {
 
     /// The sizes of a valid plan.
     pub(crate) fn of(plan: &Plan) -> Self {
-        Self(
-            plan.lines("size")
-                .map(|line| Self::parse(line).expect("the plan was validated"))
-                .collect(),
-        )
+        Self(plan.parsed("size", Self::parse))
     }
 
     /// Parses a line. A size stays within the range of its drawn values.
-    pub(crate) fn parse(line: &str) -> Result<(usize, usize), String> {
-        let mut words = Words::after_keyword(line);
+    pub(crate) fn parse(words: &mut Words<'_>) -> Result<(usize, usize), String> {
         let name = words.next("name")?;
         let names = || SIZES.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ");
         let place = SIZES
@@ -99,7 +94,7 @@ impl Sizes {
         let size = size
             .and_then(|it| usize::try_from(it).ok())
             .ok_or_else(|| format!("{name} must be {least} to {most}"))?;
-        words.end().map(|()| (place, size))
+        Ok((place, size))
     }
 
     /// Sets few, some or most sizes, because many paths need several small ones at once. Runs with

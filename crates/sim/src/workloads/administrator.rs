@@ -9,7 +9,7 @@ use kvraft_kv::{AuthRequest, Password, Permission, PermissionKind, Request};
 
 use crate::{
     model::Accounts,
-    world::{Actor, Registration, Signal, Stage, World},
+    world::{Actor, Registration, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -97,10 +97,8 @@ fn many_roles(user: &Bytes, prng: &mut Prng) -> Vec<AuthRequest> {
 struct Administrator(Prng);
 
 impl Actor for Administrator {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        if let Signal::Stage(Stage::Faults) = signal {
-            self.on_wake(world);
-        }
+    fn start(&mut self, world: &mut World) {
+        self.on_wake(world);
     }
 }
 

@@ -19,11 +19,11 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let left = parse(world.plan.lines("audit").last()?).expect("the plan was validated");
+        let left = world.plan.parsed("audit", parse).pop()?;
         Some(Box::new(Audits { left, prng: world.root.fork("audits") }))
     },
     forms: &["audit N"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         // Audits fill caches and find damage, which hides other bugs. So many runs have none.
         if draft.data_bytes < 1 << 20 && prng.chance(1, 2) {
@@ -35,10 +35,8 @@ pub(super) const REGISTRATION: Registration = Registration {
 
 const ANSWERED: &str = "state read after a recovery";
 
-fn parse(line: &str) -> Result<u64, String> {
-    let mut words = Words::after_keyword(line);
-    let count = words.bounded("count", 1_000)?;
-    words.end().map(|()| count)
+fn parse(words: &mut Words<'_>) -> Result<u64, String> {
+    words.bounded("count", 1_000)
 }
 
 struct Audits {

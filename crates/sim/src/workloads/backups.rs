@@ -13,17 +13,16 @@ use crate::{
     plan::Words,
     time::seconds,
     types::Draft,
-    world::{Actor, CallRequest, LANE_DELAY, Registration, Signal, Stage, TICK, World},
+    world::{Actor, CallRequest, LANE_DELAY, Registration, Stage, TICK, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let lines: Result<Vec<_>, _> = world.plan.lines("backup").map(parse).collect();
-        let lines = Some(lines.expect("the plan was validated")).filter(|it| !it.is_empty())?;
+        let lines = Some(world.plan.parsed("backup", parse)).filter(|it| !it.is_empty())?;
         Some(Box::new(Backups { lines, prng: world.root.fork("online backups") }))
     },
     forms: &["backup snapshot TIME TIME", "backup metadata TIME"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw,
     ..Registration::EMPTY
 };
@@ -34,14 +33,12 @@ enum Line {
     Metadata { interval: Duration },
 }
 
-fn parse(line: &str) -> Result<Line, String> {
-    let mut words = Words::after_keyword(line);
-    let line = match words.next("snapshot or metadata")? {
+fn parse(words: &mut Words<'_>) -> Result<Line, String> {
+    Ok(match words.next("snapshot or metadata")? {
         "snapshot" => Line::Snapshot { at: words.duration()?, takes: words.duration()? },
         "metadata" => Line::Metadata { interval: words.duration()?.max(Duration::from_millis(1)) },
         other => return Err(format!("not snapshot or metadata: {other}")),
-    };
-    words.end().map(|()| line)
+    })
 }
 
 fn draw(draft: &mut Draft, prng: &mut Prng) {
@@ -63,8 +60,7 @@ struct Backups {
 }
 
 impl Actor for Backups {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        let Signal::Stage(Stage::Faults) = signal else { return };
+    fn start(&mut self, world: &mut World) {
         for line in &self.lines {
             match *line {
                 Line::Snapshot { at, takes } => {

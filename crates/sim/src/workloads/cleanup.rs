@@ -91,7 +91,7 @@ impl Cleanup {
     fn next_request(&self, model: &Model) -> Option<Request> {
         let state = model.newest();
         let Reclaimed { key, range_end, .. } = self.range.clone()?;
-        let first = model.first_key(&key, &range_end);
+        let first = model.pairs(&key, &range_end, i64::MAX).first().copied();
         if state.compacted < state.revision && (self.has_deleted || first.is_none()) {
             return Some(Request::Compact(CompactRequest {
                 revision: Revision(state.revision),

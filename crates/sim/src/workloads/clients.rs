@@ -143,7 +143,7 @@ impl Actor for Clients {
             let refused = if is_limited { it.operation_timeout() } else { Duration::ZERO };
             let for_one =
                 OPERATION_TIME_MAX + round_time(world) * 4 + it.timeout() * lost + refused;
-            let paused = it.idle_until().max(world.now).since(world.now) + it.pauses_left();
+            let paused = it.idle_until().since(world.now) + it.pauses_left();
             paused + for_one.saturating_mul(u32::try_from(it.left()).unwrap_or(u32::MAX))
         };
         self.all.values().map(for_client).max().unwrap_or_default()
@@ -242,7 +242,7 @@ impl Clients {
     fn on_wake(&mut self, world: &mut World, id: u64) {
         let Some(attempt) = self.client(id).wake(world.now, &mut world.history) else { return };
         // The deadline may already have passed if the client was paused.
-        let time_left = attempt.deadline.max(world.now).since(world.now);
+        let time_left = attempt.deadline.since(world.now);
         schedule(world, time_left, id, ClientEvent::Timeout(attempt.number));
         let delay = world.send(Endpoint::Client(id), Endpoint::Server(attempt.server));
         if let Some(recording) = &mut world.recording {
@@ -313,7 +313,7 @@ impl Clients {
             Step::Stale => {}
             Step::Retry(at) => {
                 world.sometimes.repeated += 1;
-                schedule(world, at.max(world.now).since(world.now), id, ClientEvent::Wake);
+                schedule(world, at.since(world.now), id, ClientEvent::Wake);
             }
             Step::Ended => {
                 if let AttemptResult::Reply(reply) = result {

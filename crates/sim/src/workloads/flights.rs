@@ -9,22 +9,19 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let line = world.plan.lines("record-flights").last()?;
-        let left = parse(line).expect("the plan was validated");
+        let left = world.plan.parsed("record-flights", parse).pop()?;
         Some(Box::new(Flights { left, prng: world.root.fork("flights") }))
     },
     forms: &["record-flights N"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| draft.lines.extend(prng.chance(1, 4).then(|| "record-flights 6".into())),
     ..Registration::EMPTY
 };
 
 const TURN_COUNT_MAX: u64 = 300;
 
-fn parse(line: &str) -> Result<u64, String> {
-    let mut words = Words::after_keyword(line);
-    let count = words.bounded("count", 1_000)?;
-    words.end().map(|()| count)
+fn parse(words: &mut Words<'_>) -> Result<u64, String> {
+    words.bounded("count", 1_000)
 }
 
 struct Flights {

@@ -13,12 +13,12 @@ use super::{put, root_call};
 use crate::{
     plan::Words,
     types::Draft,
-    world::{Actor, CallRequest, Registration, Signal, Stage, TICK, World},
+    world::{Actor, CallRequest, Registration, Stage, TICK, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let flood = parse(world.plan.lines("flood").last()?).expect("the plan was validated");
+        let flood = world.plan.parsed("flood", parse).pop()?;
         Some(Box::new(Flooder {
             flood,
             written: 0,
@@ -27,7 +27,7 @@ pub(super) const REGISTRATION: Registration = Registration {
         }))
     },
     forms: &["flood SMALL_KEYS LONG_KEYS BYTES", "flood SMALL_KEYS LONG_KEYS BYTES VALUE_BYTES"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw,
     counters: &[REFUSED],
 };
@@ -52,19 +52,18 @@ struct Flood {
     value_size_bytes: usize,
 }
 
-fn parse(line: &str) -> Result<Flood, String> {
-    let mut words = Words::after_keyword(line);
+fn parse(words: &mut Words<'_>) -> Result<Flood, String> {
     let (small_count, long_count) =
         (words.bounded("count", 100_000)?, words.bounded("count", 100_000)?);
     let key_size_bytes =
         usize::try_from(words.bounded("size of a key", 16_384)?).unwrap_or_default();
-    let has_values = line.split_whitespace().count() > 4;
+    let has_values = words.0.clone().next().is_some();
     let values_bytes = has_values.then(|| words.bounded("size of a value", 16_384)).transpose()?;
     let value_size_bytes = usize::try_from(values_bytes.unwrap_or(1)).unwrap_or_default();
     if long_count * (key_size_bytes as u64 + values_bytes.unwrap_or(0)) > SIZE_BYTES_MAX {
         return Err(format!("the long keys may have at most {SIZE_BYTES_MAX} bytes in total"));
     }
-    words.end().map(|()| Flood { small_count, long_count, key_size_bytes, value_size_bytes })
+    Ok(Flood { small_count, long_count, key_size_bytes, value_size_bytes })
 }
 
 /// Fills a small disk, or in some other runs a quota.
@@ -111,10 +110,8 @@ struct Flooder {
 }
 
 impl Actor for Flooder {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        if let Signal::Stage(Stage::Faults) = signal {
-            self.send(world);
-        }
+    fn start(&mut self, world: &mut World) {
+        self.send(world);
     }
 
     fn awaits(&self, world: &World) -> Option<&'static str> {

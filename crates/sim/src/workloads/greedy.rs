@@ -14,7 +14,7 @@ use kvraft_kv::{
 };
 use kvraft_replica::{ClientRequest, policy::fairness::TICK_INTERVAL};
 
-use crate::world::{Actor, Caller, Registration, Sender, Signal, Stage, World, as_server};
+use crate::world::{Actor, Caller, Registration, Sender, Stage, World, as_server};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
@@ -64,11 +64,9 @@ impl Kind {
 }
 
 impl Actor for Greedy {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        if let Signal::Stage(Stage::Faults) = signal {
-            world.later(TICK_INTERVAL, Self::send_light_request);
-            world.later(world.config.election_timeout * 2, Self::send_bursts);
-        }
+    fn start(&mut self, world: &mut World) {
+        world.later(TICK_INTERVAL, Self::send_light_request);
+        world.later(world.config.election_timeout * 2, Self::send_bursts);
     }
 }
 

@@ -16,12 +16,11 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let (left, size_bytes) =
-            parse(world.plan.lines("large-values").last()?).expect("the plan was validated");
+        let (left, size_bytes) = world.plan.parsed("large-values", parse).pop()?;
         Some(Box::new(LargeValues { left, size_bytes, prng: world.root.fork("large values") }))
     },
     forms: &["large-values N BYTES"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         if draft.has_line("always thin-link") && prng.chance(1, 2) {
             draft.expect_data(4 << 20);
@@ -33,13 +32,10 @@ pub(super) const REGISTRATION: Registration = Registration {
 
 const WRITTEN: &str = "large value written";
 
-fn parse(line: &str) -> Result<(u32, usize), String> {
-    let mut words = Words::after_keyword(line);
+fn parse(words: &mut Words<'_>) -> Result<(u32, usize), String> {
     let (count, size_bytes) =
         (words.bounded("count", 100)?, words.bounded("size of a value", 1 << 20)?);
-    words.end().map(|()| {
-        (u32::try_from(count).unwrap_or_default(), usize::try_from(size_bytes).unwrap_or_default())
-    })
+    Ok((u32::try_from(count).unwrap_or_default(), usize::try_from(size_bytes).unwrap_or_default()))
 }
 
 struct LargeValues {

@@ -10,7 +10,7 @@ use kvraft_kv::Request;
 use kvraft_replica::{LeaseRequest, Outcome};
 
 use super::{endpoints, locks::LOCK_COUNT};
-use crate::world::{Actor, Call, CallRequest, Registration, Signal, Stage, World};
+use crate::world::{Actor, Call, CallRequest, Registration, Stage, World};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| (world.config.holders > 0).then(|| Box::new(LateRenewers::new(world)) as _),
@@ -58,16 +58,10 @@ enum Kind {
 }
 
 impl Actor for LateRenewers {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        if let Signal::Stage(Stage::Faults) = signal {
-            for number in 1..=world.config.holders.cast_signed() {
-                let (lease, ttl_s) = (LeaseId(LOCK_COUNT + number), self.prng.one_of(&TTLS_S));
-                schedule(
-                    world,
-                    Duration::ZERO,
-                    Renewal { lease, ttl_s, round: 0, kind: Kind::Grant },
-                );
-            }
+    fn start(&mut self, world: &mut World) {
+        for number in 1..=world.config.holders.cast_signed() {
+            let (lease, ttl_s) = (LeaseId(LOCK_COUNT + number), self.prng.one_of(&TTLS_S));
+            schedule(world, Duration::ZERO, Renewal { lease, ttl_s, round: 0, kind: Kind::Grant });
         }
     }
 }

@@ -22,14 +22,14 @@ use crate::{
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let count = parse(world.plan.lines("contenders").last()?).expect("the plan was validated");
+        let count = world.plan.parsed("contenders", parse).pop()?;
         let mut prng = world.root.fork("contenders");
         let (all, calls) =
             ((0..count).map(|_| Contender::default()).collect(), Calls::new(&mut prng));
         Some(Box::new(Contenders { all, calls, prng, last_lease: LEASE_BASE }))
     },
     forms: &["contenders N"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         if prng.chance(1, 6) {
             draft.lines.push(format!("contenders {}", prng.between(2, 4)));
@@ -44,10 +44,8 @@ const LEASE_BASE: LeaseId = LeaseId(1 << 40);
 /// The maximum number of concurrent calls of one client.
 const CALL_COUNT_MAX: usize = 2;
 
-fn parse(line: &str) -> Result<u64, String> {
-    let mut words = Words::after_keyword(line);
-    let count = words.bounded("number of clients", 100)?;
-    words.end().map(|()| count)
+fn parse(words: &mut Words<'_>) -> Result<u64, String> {
+    words.bounded("number of clients", 100)
 }
 
 #[derive(Clone, Debug, Default)]

@@ -8,10 +8,13 @@ use kvraft_kv::Request;
 use kvraft_replica::{LeaseRequest, Outcome};
 
 use super::endpoints;
-use crate::world::{Actor, Call, CallRequest, Registration, Signal, Stage, World};
+use crate::world::{Actor, Call, CallRequest, Registration, Stage, World};
 
 pub(super) const REGISTRATION: Registration = Registration {
-    create: |world| (world.config.holders > 0).then(|| Box::new(Holders::new(world)) as _),
+    create: |world| {
+        let holders = Holders { prng: world.root.fork("lock holders"), held: BTreeMap::new() };
+        (world.config.holders > 0).then(|| Box::new(holders) as _)
+    },
     ..Registration::EMPTY
 };
 
@@ -37,18 +40,12 @@ struct Holders {
 }
 
 impl Actor for Holders {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        if let Signal::Stage(Stage::Faults) = signal {
-            (0..world.config.holders).for_each(|holder| self.on_wake(world, holder));
-        }
+    fn start(&mut self, world: &mut World) {
+        (0..world.config.holders).for_each(|holder| self.on_wake(world, holder));
     }
 }
 
 impl Holders {
-    fn new(world: &World) -> Self {
-        Self { prng: world.root.fork("lock holders"), held: BTreeMap::new() }
-    }
-
     fn on_wake(&mut self, world: &mut World, holder: u64) {
         let Some(&server) =
             self.prng.pick(&world.servers_in_use()).filter(|_| world.stage < Stage::Recovery)

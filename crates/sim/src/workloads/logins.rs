@@ -21,17 +21,17 @@ use crate::{
     checks::{Issued, TokenReport},
     network::Endpoint,
     plan::Words,
-    world::{Actor, Registration, Signal, Stage, World},
+    world::{Actor, Registration, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let ttl = parse(world.plan.lines("logins").last()?).expect("the plan was validated");
+        let ttl = world.plan.parsed("logins", parse).pop()?;
         let (prng, (tokens, caches)) = (world.root.fork("logins"), Default::default());
         Some(Box::new(Logins { ttl, prng, tokens, caches }))
     },
     forms: &["logins TIME"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         if draft.config.accounts {
             let ttl = draft.config.faults_until / prng.one_of(&[4, 8, 16]);
@@ -47,13 +47,12 @@ const TOKEN_COUNT_MAX: u64 = 6;
 /// A key that the administrator's roles permit at first.
 const KEY: &str = "/a/token";
 
-fn parse(line: &str) -> Result<Duration, String> {
-    let mut words = Words::after_keyword(line);
+fn parse(words: &mut Words<'_>) -> Result<Duration, String> {
     let ttl = words.duration()?;
     if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
         return Err("not a whole number of milliseconds".to_owned());
     }
-    words.end().map(|()| ttl)
+    Ok(ttl)
 }
 
 struct Checksum;
@@ -95,10 +94,8 @@ struct Logins {
 }
 
 impl Actor for Logins {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
-        if let Signal::Stage(Stage::Faults) = signal {
-            self.on_wake(world);
-        }
+    fn start(&mut self, world: &mut World) {
+        self.on_wake(world);
     }
 }
 

@@ -15,13 +15,16 @@ use kvraft_kv::WatchResponse;
 
 use super::{Stage, Task, UNPLANNED, World};
 use crate::{
-    plan::{Fault, TimedFault},
+    plan::{Fault, TimedFault, named_enum},
     types::{Draft, Rule},
 };
 
 /// A workload or a fault.
 pub(crate) trait Actor: Any + Send {
-    fn on_signal(&mut self, world: &mut World, signal: &Signal);
+    /// Called at the start of the run, before the first [`Signal::Stage`].
+    fn start(&mut self, _world: &mut World) {}
+
+    fn on_signal(&mut self, _world: &mut World, _signal: &Signal) {}
 
     /// Returns `Some` while the current stage must wait for this actor. The text is the violation
     /// reported at the time limit, such as "a client is not served".
@@ -103,23 +106,11 @@ pub(crate) enum Signal {
     },
 }
 
-macro_rules! milestones {
-    ($($(#[$doc:meta])* $milestone:ident: $name:literal,)*) => {
-        /// A moment in a server's work at which a fault is most likely to expose a bug.
-        /// Plans call it an EVENT, in `on` lines.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub(crate) enum Milestone {
-            $($(#[$doc])* $milestone,)*
-        }
-
-        impl Milestone {
-            /// Every milestone, with its name in plans.
-            pub(crate) const ALL: &[(Self, &str)] = &[$((Self::$milestone, $name),)*];
-        }
-    };
-}
-
-milestones! {
+named_enum! {
+    /// A moment in a server's work at which a fault is most likely to expose a bug.
+    /// Plans call it an EVENT, in `on` lines.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub(crate) enum Milestone;
     /// The process has started.
     Start: "start",
     /// The server grants a vote.
@@ -162,16 +153,11 @@ milestones! {
     Discard: "discard",
 }
 
-enum Pending {
-    Signal(Signal),
-    Task(Task),
-}
-
 #[derive(Default)]
 pub(super) struct Actors {
     /// A slot is empty while its actor runs.
     slots: Vec<(TypeId, Option<Box<dyn Actor>>)>,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<Task>,
 }
 
 impl World {
@@ -205,12 +191,21 @@ impl World {
     }
 
     pub(crate) fn signal(&mut self, signal: Signal) {
-        self.actors.pending.push_back(Pending::Signal(signal));
+        self.defer(move |world| {
+            for slot in 0..world.actors.slots.len() {
+                let mut actor = world.actors.slots[slot].1.take().expect("actors do not nest");
+                if let Signal::Stage(Stage::Faults) = signal {
+                    actor.start(world);
+                }
+                actor.on_signal(world, &signal);
+                world.actors.slots[slot].1 = Some(actor);
+            }
+        });
     }
 
     /// Runs `task` once the current event has been handled.
     pub(super) fn defer(&mut self, task: impl FnOnce(&mut Self) + Send + 'static) {
-        self.actors.pending.push_back(Pending::Task(Box::new(task)));
+        self.actors.pending.push_back(Box::new(task));
     }
 
     /// Injects a fault or a repair, unless the fault phase is over.
@@ -226,18 +221,8 @@ impl World {
     }
 
     pub(super) fn run_actors(&mut self) {
-        while let Some(pending) = self.actors.pending.pop_front() {
-            match pending {
-                Pending::Task(task) => task(self),
-                Pending::Signal(signal) => {
-                    for slot in 0..self.actors.slots.len() {
-                        let mut actor =
-                            self.actors.slots[slot].1.take().expect("actors do not nest");
-                        actor.on_signal(self, &signal);
-                        self.actors.slots[slot].1 = Some(actor);
-                    }
-                }
-            }
+        while let Some(task) = self.actors.pending.pop_front() {
+            task(self);
         }
     }
 }

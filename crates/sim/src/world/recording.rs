@@ -47,11 +47,11 @@ impl Sent {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Recording {
-    run: Run,
-    world: NodeId,
+    pub(crate) run: Run,
+    pub(crate) world: NodeId,
     /// The coordinator's node, added on its first event.
     coordinator: Option<NodeId>,
-    nodes: BTreeMap<Endpoint, NodeId>,
+    pub(crate) nodes: BTreeMap<Endpoint, NodeId>,
     names: Vec<Arc<str>>,
     shown: BTreeMap<MemberId, Shown>,
     entries: BTreeMap<Position, (Arc<str>, Arc<str>)>,
@@ -63,11 +63,11 @@ pub(crate) struct Recording {
     bands: Bands,
     /// The index of the first event of the current simulation step.
     step: usize,
-    event_count_max: usize,
+    pub(crate) event_count_max: usize,
     /// If true, events update the tracked server state but are not stored.
     leaves_out: bool,
     /// The number of discarded events.
-    left_out: u64,
+    pub(crate) left_out: u64,
 }
 
 /// The maximum number of recorded events. Further events are dropped, and the recording notes that.
@@ -78,12 +78,11 @@ impl Recording {
     pub(crate) fn new(servers: &[MemberId], clients: &[u64]) -> Self {
         let mut run = Run::new("", Clock::Virtual);
         let world = run.add_node("world", NodeKind::World);
-        let names = vec!["world".into()];
         let mut recording = Self {
             run,
             world,
             nodes: BTreeMap::new(),
-            names,
+            names: vec!["world".into()],
             coordinator: None,
             shown: BTreeMap::new(),
             entries: BTreeMap::new(),
@@ -123,12 +122,12 @@ impl Recording {
         self.node(Endpoint::Server(id))
     }
 
-    fn name(&mut self, end: Endpoint) -> Arc<str> {
+    pub(crate) fn name(&mut self, end: Endpoint) -> Arc<str> {
         let node = self.node(end);
         Arc::clone(&self.names[usize::from(node.0)])
     }
 
-    fn push(&mut self, event: Event) -> Option<EventId> {
+    pub(crate) fn push(&mut self, event: Event) -> Option<EventId> {
         if self.leaves_out || self.event_count_max <= self.run.events.len() {
             self.left_out += 1;
             return None;
@@ -140,16 +139,14 @@ impl Recording {
         self.run.events.len()
     }
 
-    fn event(&mut self, id: EventId) -> &mut Event {
-        &mut self.run.events[id.0 as usize]
+    /// Records the send event of a message. `is_lost` means that it will not arrive.
+    pub(crate) fn send(&mut self, event: Event, is_lost: bool) -> Option<EventId> {
+        let fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
+        self.push(Event { fate, ..event })
     }
 
     pub(crate) fn begin_step(&mut self) {
         self.step = self.run.events.len();
-    }
-
-    pub(crate) fn on_world(&mut self, now: Instant, kind: &'static str, text: String) {
-        self.push(Event::new(now.0, self.world, kind).with("what", text));
     }
 
     pub(crate) fn on_coordinator(&mut self, now: Instant, kind: &'static str, text: String) {
@@ -171,9 +168,8 @@ impl Recording {
         let node = self.server(ends.0);
         let to = self.name(Endpoint::Server(ends.1));
         let first = u32::try_from(self.run.events.len()).expect("the event count is bounded");
-        for mut event in describe_frame(now, node, &to, frame) {
-            event.fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
-            self.push(event);
+        for event in describe_frame(now, node, &to, frame) {
+            self.send(event, is_lost);
         }
         let end = u32::try_from(self.run.events.len()).expect("the event count is bounded");
         Sent { first, count: end - first }
@@ -193,8 +189,8 @@ impl Recording {
         }
     }
 
-    fn arrive(&mut self, now: Instant, node: NodeId, cause: EventId, is_lost: bool) {
-        let send = self.event(cause);
+    pub(crate) fn arrive(&mut self, now: Instant, node: NodeId, cause: EventId, is_lost: bool) {
+        let send = &mut self.run.events[cause.0 as usize];
         if is_lost {
             // Mark the message as lost only if no duplicate of it has already arrived.
             if send.fate == Some(Fate::Pending) {
@@ -236,13 +232,12 @@ impl Recording {
     ) {
         let client = self.node(Endpoint::Client(name.client));
         let to = self.name(Endpoint::Server(server));
-        let mut event = Event::new(now.0, client, "Request")
+        let event = Event::new(now.0, client, "Request")
             .with("to", to)
             .with("operation", name.op)
             .with("attempt", attempt)
             .with("what", what);
-        event.fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
-        if let Some(id) = self.push(event) {
+        if let Some(id) = self.send(event, is_lost) {
             self.requests.insert((name.client, attempt), id);
         }
     }
@@ -271,12 +266,11 @@ impl Recording {
     ) {
         let node = self.server(from);
         let to = self.name(Endpoint::Client(client));
-        let mut event = Event::new(now.0, node, "Reply")
+        let event = Event::new(now.0, node, "Reply")
             .with("to", to)
             .with("attempt", attempt)
             .with("what", messages::describe_outcome(outcome));
-        event.fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
-        if let Some(id) = self.push(event) {
+        if let Some(id) = self.send(event, is_lost) {
             self.replies.insert((client, attempt), id);
         }
     }
@@ -430,7 +424,8 @@ impl World {
 
     pub(crate) fn record_world(&mut self, kind: &'static str, text: impl std::fmt::Display) {
         if let Some(recording) = &mut self.recording {
-            recording.on_world(self.now, kind, text.to_string());
+            let event = Event::new(self.now.0, recording.world, kind);
+            recording.push(event.with("what", text.to_string()));
         }
     }
 

@@ -121,7 +121,7 @@ fn leader_view(world: &World, id: MemberId) -> Option<LeaderView> {
     let is_free = !world.servers[&id].paused
         && !lanes.busy[LaneId::Node as usize]
         && !lanes.node.raft().disk_hangs()
-        && !lanes.has_input(LaneId::Node)
+        && !lanes.inboxes.has_input(LaneId::Node)
         && world.local_time(id) < lanes.node.deadline();
     let (status, deadline) = (lanes.node.raft().own_status(), lanes.node.raft().deadline());
     is_free.then_some(LeaderView { role: status.role, term: status.term, deadline })

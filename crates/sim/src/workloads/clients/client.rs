@@ -63,8 +63,8 @@ struct Current {
     name: OpName,
     request: WorkloadRequest,
     operation: SessionOperation,
-    /// The number, endpoint and deadline of the attempt in flight.
-    waiting: Option<(u64, EndpointId, Instant)>,
+    /// The number and endpoint of the attempt in flight.
+    waiting: Option<(u64, EndpointId)>,
 }
 
 #[derive(Debug)]
@@ -74,7 +74,6 @@ pub(super) struct Client {
     /// The server behind each entry of the client's endpoint list. The length is fixed, but an
     /// entry may resolve to another server later, like a DNS name.
     places: Vec<MemberId>,
-    is_pinned: bool,
     /// The remaining operations.
     operations: VecDeque<PlannedOperation>,
     /// The operations that run only after the fault phase.
@@ -123,7 +122,6 @@ impl Client {
             id: plan.id,
             home,
             places: (1..=servers).map(MemberId).collect(),
-            is_pinned: plan.is_pinned,
             operations,
             reserve,
             session_ttl_ms: plan.session.map(ttl_ms),
@@ -172,7 +170,7 @@ impl Client {
 
     /// The server to which the client is pinned, if any.
     pub(super) fn pinned_to(&self) -> Option<MemberId> {
-        self.is_pinned.then(|| self.places[self.home.0])
+        matches!(self.config.mode, Mode::Pinned(_)).then(|| self.places[self.home.0])
     }
 
     /// Whether every server that the client may contact is in `servers`.
@@ -261,7 +259,7 @@ impl Client {
         let attempt = attempt.expect("the session outlives its only operation");
         let number = self.attempt_next;
         self.attempt_next += 1;
-        current.waiting = Some((number, attempt.endpoint, attempt.deadline));
+        current.waiting = Some((number, attempt.endpoint));
         Some(Attempt {
             client: self.id,
             number,
@@ -315,7 +313,7 @@ impl Client {
             return Step::Stale;
         }
         let mut current = self.current.take().expect("an attempt is in flight");
-        let (_, endpoint, _) = current.waiting.take().expect("an attempt is in flight");
+        let (_, endpoint) = current.waiting.take().expect("an attempt is in flight");
         let (failure, words) = match classify(result) {
             Verdict::Opened(session) => {
                 self.session.succeed(current.operation);
@@ -325,7 +323,7 @@ impl Client {
             Verdict::Seen { seen, index } => {
                 self.session.succeed(current.operation);
                 self.memory.learn(&seen);
-                if !current.request.is_write() {
+                if matches!(&current.request, WorkloadRequest::Do(it) if !it.may_write()) {
                     let place = Place { order: index.0, role: Role::Looked };
                     history.place(now, current.name, place);
                 }
@@ -367,19 +365,16 @@ fn classify(result: &AttemptResult) -> Verdict {
         AttemptResult::NoAnswer => return failed(Failure::Unknown, "no answer"),
     };
     let index = reply.index;
-    let unexpected = || unreachable!("unexpected reply to a workload request: {reply:?}");
+    let seen = |seen: Option<Seen>| {
+        let seen = seen.unwrap_or_else(|| unreachable!("unexpected reply to a request: {reply:?}"));
+        Verdict::Seen { seen, index }
+    };
     match &reply.outcome {
         ReplicaOutcome::Done(Ok(Response::SessionOpened { client, .. })) => {
             Verdict::Opened(*client)
         }
-        ReplicaOutcome::Done(Ok(response)) => {
-            let seen = seen_of_response(response).unwrap_or_else(unexpected);
-            Verdict::Seen { seen, index }
-        }
-        ReplicaOutcome::Answered(Ok(answer)) => {
-            let seen = seen_of_answer(answer).unwrap_or_else(unexpected);
-            Verdict::Seen { seen, index }
-        }
+        ReplicaOutcome::Done(Ok(response)) => seen(seen_of_response(response)),
+        ReplicaOutcome::Answered(Ok(answer)) => seen(seen_of_answer(answer)),
         ReplicaOutcome::Done(Err(refused)) | ReplicaOutcome::Answered(Err(refused)) => {
             match seen_of_refused(refused) {
                 Some(seen) => Verdict::Seen { seen, index },

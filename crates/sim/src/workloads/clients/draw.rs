@@ -141,8 +141,7 @@ impl OperationDraw {
             let after = if number == 0 { Duration::from_millis(1) } else { pause };
             let frees_space = self.mix.fills_tables && number == budget;
             let intent = if frees_space { Intent::Compact { back: 0 } } else { self.draw() };
-            operations
-                .push(PlannedOperation { is_reserve, ..PlannedOperation::new(after, intent) });
+            operations.push(PlannedOperation { after, is_reserve, intent });
         }
         operations
     }

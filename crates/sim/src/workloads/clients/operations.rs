@@ -16,7 +16,7 @@ use kvraft_kv::{
     Response, ResponseOp, TxnRequest,
 };
 
-use crate::plan::Intent;
+use crate::{plan::Intent, workloads::put};
 
 /// A client's request to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,14 +36,6 @@ impl WorkloadRequest {
         match self {
             Self::OpenSession { .. } => "open a session".to_owned(),
             Self::Do(operation) => describe_operation(operation),
-        }
-    }
-
-    /// Whether the request goes through the log.
-    pub(super) fn is_write(&self) -> bool {
-        match self {
-            Self::OpenSession { .. } => true,
-            Self::Do(operation) => operation.may_write(),
         }
     }
 }
@@ -115,10 +107,10 @@ pub(super) fn request(request: &WorkloadRequest) -> Request {
     match request {
         WorkloadRequest::OpenSession { ttl_ms } => Request::OpenSession { ttl_ms: *ttl_ms },
         WorkloadRequest::Do(Operation::One(Action::Put { key, value })) => {
-            Request::Put(put(key, value))
+            Request::Put(put(key.clone(), value.clone()))
         }
         WorkloadRequest::Do(Operation::One(Action::Delete { key, end })) => {
-            Request::DeleteRange(delete(key, end.as_ref()))
+            Request::DeleteRange(delete(key, end))
         }
         WorkloadRequest::Do(Operation::Txn { conditions, then, otherwise }) => {
             Request::Txn(TxnRequest {
@@ -162,56 +154,43 @@ pub(super) fn pad_values(request: &mut Request, size_bytes: usize) {
 /// Converts a read to its query, and returns whether it must be linearizable.
 pub(super) fn query(operation: &Operation) -> (Query, bool) {
     match operation {
-        Operation::One(Action::Range { key, end }) => {
-            (Query::Range(range(key, end.as_ref())), true)
-        }
+        Operation::One(Action::Range { key, end }) => (Query::Range(range(key, end)), true),
         Operation::Serializable(Action::Range { key, end }) => {
-            (Query::Range(range(key, end.as_ref())), false)
+            (Query::Range(range(key, end)), false)
         }
         Operation::Past { key, end, revision } => {
             let revision = Revision(*revision);
-            (Query::Range(RangeRequest { revision, ..range(key, end.as_ref()) }), true)
+            (Query::Range(RangeRequest { revision, ..range(key, end) }), true)
         }
         _ => unreachable!("only range reads are queries"),
     }
 }
 
-fn put(key: &Bytes, value: &Bytes) -> PutRequest {
-    PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() }
-}
-
-fn delete(key: &Bytes, end: Option<&Bytes>) -> DeleteRangeRequest {
-    let range_end = end.cloned().unwrap_or_default();
+fn delete(key: &Bytes, end: &Option<Bytes>) -> DeleteRangeRequest {
+    let range_end = end.clone().unwrap_or_default();
     DeleteRangeRequest { key: key.clone(), range_end, ..DeleteRangeRequest::default() }
 }
 
-fn range(key: &Bytes, end: Option<&Bytes>) -> RangeRequest {
-    let range_end = end.cloned().unwrap_or_default();
+fn range(key: &Bytes, end: &Option<Bytes>) -> RangeRequest {
+    let range_end = end.clone().unwrap_or_default();
     RangeRequest { key: key.clone(), range_end, ..RangeRequest::default() }
 }
 
 fn request_op(action: &Action) -> RequestOp {
     match action {
-        Action::Put { key, value } => RequestOp::Put(put(key, value)),
-        Action::Range { key, end } => RequestOp::Range(range(key, end.as_ref())),
-        Action::Delete { key, end } => RequestOp::DeleteRange(delete(key, end.as_ref())),
+        Action::Put { key, value } => RequestOp::Put(put(key.clone(), value.clone())),
+        Action::Range { key, end } => RequestOp::Range(range(key, end)),
+        Action::Delete { key, end } => RequestOp::DeleteRange(delete(key, end)),
     }
 }
 
 fn compare(condition: &Condition) -> Compare {
-    let target = match &condition.operand {
-        Operand::Version(version) => CompareTarget::Version(*version),
-        Operand::Create(revision) => CompareTarget::Create(Revision(*revision)),
-        Operand::Mod(revision) => CompareTarget::Mod(Revision(*revision)),
-        Operand::Value(value) => CompareTarget::Value(value.clone()),
+    let Condition { key, relation: Relation::Equal, operand: Operand::Mod(revision) } = condition
+    else {
+        unreachable!("only a swap has a condition")
     };
-    let result = match condition.relation {
-        Relation::Equal => CompareResult::Equal,
-        Relation::NotEqual => CompareResult::NotEqual,
-        Relation::Greater => CompareResult::Greater,
-        Relation::Less => CompareResult::Less,
-    };
-    Compare { result, target, key: condition.key.clone(), range_end: Bytes::new() }
+    let target = CompareTarget::Mod(Revision(*revision));
+    Compare { result: CompareResult::Equal, target, key: key.clone(), range_end: Bytes::new() }
 }
 
 /// Converts a write response to a client observation. Returns `None` if it is not a store

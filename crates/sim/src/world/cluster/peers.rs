@@ -15,6 +15,7 @@ use kvraft_replica::{ConnectionKind, Frame, LaneIn, NodeIn, NotSent};
 use crate::{
     network::Endpoint,
     trace::brief,
+    types::draw_index,
     world::{
         Event, LANE_DELAY, NOTICE_MAX, Purpose, Signal, Stage, World, observers::Notice,
         recording::Sent,
@@ -52,11 +53,6 @@ impl Links {
         self.reported.get(&(at, peer)).is_some_and(|(is_up, _)| *is_up)
     }
 
-    /// Whether server `at` has known of its connection to `peer` since before the time `by`.
-    fn is_up_since(&self, at: MemberId, peer: MemberId, by: Instant) -> bool {
-        self.reported.get(&(at, peer)).is_some_and(|(is_up, on)| *is_up && *on < by)
-    }
-
     /// Discards the notification state of a process that has ended.
     pub(in crate::world) fn forget(&mut self, at: MemberId) {
         self.reported.retain(|(other, _), _| *other != at);
@@ -72,8 +68,8 @@ impl World {
 
     /// Whether a process has known for longer than `span` that it is connected with a peer.
     pub(crate) fn is_settled_link(&self, at: MemberId, peer: MemberId, span: Duration) -> bool {
-        let span = u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
-        self.links.is_up_since(at, peer, Instant(self.now.0.saturating_sub(span)))
+        let reported = self.links.reported.get(&(at, peer));
+        reported.is_some_and(|(is_up, on)| *is_up && self.now.since(*on) > span)
     }
 
     /// Enables [`Signal::FrameSent`], which is too frequent for runs that do not need it.
@@ -172,14 +168,10 @@ impl World {
         let mut damaged = bytes.to_vec();
         let prng = self.prng(Purpose::Corruption(to));
         if prng.chance(1, 4) {
-            let left = prng.below(damaged.len() as u64);
-            damaged.truncate(
-                usize::try_from(left).expect("the value is bounded by the size of a slice"),
-            );
+            damaged.truncate(draw_index(prng, bytes.len()));
         } else {
             for _ in 0..prng.between(1, 3) {
-                let bit = usize::try_from(prng.below(damaged.len() as u64 * 8));
-                let bit = bit.expect("the value is bounded by the size of a slice");
+                let bit = draw_index(prng, bytes.len() * 8);
                 damaged[bit / 8] ^= 1 << (bit % 8);
             }
         }
@@ -279,12 +271,9 @@ impl World {
     /// one end has dropped is also re-established at the other end.
     pub(crate) fn connect_all(&mut self) {
         for (one, other) in self.pairs() {
-            let ends = (Endpoint::Server(one), Endpoint::Server(other));
-            let is_open =
-                self.network.is_open(ends.0, ends.1) && self.network.is_open(ends.1, ends.0);
             let are_up = self.servers[&one].is_up() && self.servers[&other].is_up();
             let are_notified = self.links.is_up(one, other) && self.links.is_up(other, one);
-            if !is_open || !are_up || are_notified {
+            if !self.can_connect(one, other) || !are_up || are_notified {
                 continue;
             }
             let delay = self.prng(Purpose::Connection(one)).duration(Duration::ZERO, NOTICE_MAX);

@@ -82,7 +82,7 @@ impl World {
         let end = move |world: &mut Self, outcome: Option<Outcome>| {
             let (delay, outcome) = match world.send(server, client) {
                 Some(delay) => (delay, outcome),
-                None => (deadline.max(world.now).since(world.now), None),
+                None => (deadline.since(world.now), None),
             };
             world.later(delay, |actor, world| on_end(actor, world, outcome));
         };

@@ -3,7 +3,7 @@
 //! The pool holds only a few batches, so that one paused client makes others wait. Responses are
 //! spread over a few connections by their request ids.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Index, Instant, MemberId, Ticket};
 use kvraft_kv::{Command, Request};
@@ -58,12 +58,6 @@ pub(crate) struct Memory {
     /// The traffic of each connection. Batches are tiny here, so each counts as progress.
     sent_bytes: BTreeMap<u64, u64>,
     governor: Option<MemoryGovernor>,
-}
-
-impl fmt::Debug for Memory {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Memory").field("pools", &self.pools).finish_non_exhaustive()
-    }
 }
 
 impl Memory {

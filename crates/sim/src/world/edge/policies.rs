@@ -30,10 +30,8 @@ pub(crate) struct Policies {
     announcer: Announcer,
     /// `None` unless the plan has the policy `catch-up`.
     gate: Option<PermissionGate>,
-    /// The round in which the gate's last read began.
-    read_round: Option<GateRound>,
-    /// The simulated time at which that read began.
-    read_began_at: Instant,
+    /// The round and the simulated time in which the gate's last read began.
+    read: Option<(GateRound, Instant)>,
     pace: UpkeepPace,
     compactor: Option<(Retention, Compactor)>,
     /// The policies that have a pending request.
@@ -45,8 +43,7 @@ impl Policies {
         Self {
             announcer: Announcer::new(id, |_| false),
             gate: None,
-            read_round: None,
-            read_began_at: Instant::ZERO,
+            read: None,
             pace: UpkeepPace::default(),
             compactor: None,
             waiting: Vec::new(),
@@ -141,10 +138,8 @@ impl World {
         let gate = self.servers.lanes(id).and_then(|lanes| lanes.policies.gate);
         let Some(round) = gate.and_then(|gate| gate.wanted_read()) else { return };
         let Some(ticket) = self.policy_ticket(id, Policy::CatchUp) else { return };
-        let now = self.now;
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
-        lanes.policies.read_round = Some(round);
-        lanes.policies.read_began_at = now;
+        lanes.policies.read = Some((round, self.now));
         let range = RangeRequest { key: "\0".into(), ..Default::default() };
         let query = Box::new(as_server(Query::Range(range)));
         let read = ClientRequest::Query { query, linearizable: true };
@@ -154,8 +149,8 @@ impl World {
     /// Whether a server's permission gate waits for a read whose deadline has not passed.
     pub(crate) fn is_confirming_permissions(&self, id: MemberId) -> bool {
         let Some(Lanes { policies, .. }) = self.servers.lanes(id) else { return false };
-        let deadline = policies.read_began_at + self.config.request_time_max();
-        policies.waiting.contains(&Policy::CatchUp) && self.now < deadline
+        let deadline = policies.read.map(|(_, at)| at + self.config.request_time_max());
+        policies.waiting.contains(&Policy::CatchUp) && deadline.is_some_and(|at| self.now < at)
     }
 
     /// Allocates a request id for a policy. Returns `None` if the policy's previous request is
@@ -174,7 +169,7 @@ impl World {
             policies.waiting.retain(|it| *it != policy);
             match (policy, reply.map(|reply| reply.outcome)) {
                 (Policy::CatchUp, Some(Outcome::Answered(Ok(_)))) => {
-                    if let Some((gate, round)) = policies.gate.as_mut().zip(policies.read_round) {
+                    if let Some((gate, (round, _))) = policies.gate.as_mut().zip(policies.read) {
                         gate.on_caught_up(round);
                     }
                 }

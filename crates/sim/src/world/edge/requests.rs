@@ -36,7 +36,11 @@ impl World {
         id: MemberId,
         on_end: impl FnOnce(&mut Self, Option<Reply>) + Send + 'static,
     ) -> Ticket {
-        self.server(id).ticket(Box::new(on_end))
+        let server = self.server(id);
+        let ticket = server.ticket_next;
+        server.ticket_next = ticket.next();
+        server.tickets.insert(ticket, Box::new(on_end));
+        ticket
     }
 
     /// A user's identity according to this server. Anonymous if authentication is disabled.

@@ -12,7 +12,10 @@ use kvraft_base::{MemberId, Ticket};
 use kvraft_raft::RoleName;
 use kvraft_replica::{LaneId, LaneIn, NodeIn};
 
-use crate::world::{LANE_DELAY, Purpose, World};
+use crate::{
+    types::draw_index,
+    world::{LANE_DELAY, Purpose, World},
+};
 
 /// A source of buffered input. Input from one source is delivered in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,10 +90,8 @@ impl World {
         let prng = self.prng(Purpose::Backlog(id));
         let [for_requests, for_peers] = [(); 2].map(|()| prng.one_of(&READ_LATE_MAX));
         while !sources.is_empty() {
-            let place = self.prng(Purpose::Backlog(id)).below(sources.len() as u64);
-            let source = sources.swap_remove(
-                usize::try_from(place).expect("the value is bounded by the size of a slice"),
-            );
+            let place = draw_index(self.prng(Purpose::Backlog(id)), sources.len());
+            let source = sources.swap_remove(place);
             let late_max = match source {
                 Source::Request(_) => for_requests,
                 Source::Peer(_) => for_peers,
@@ -115,11 +116,8 @@ impl World {
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         let Some(mut waiting) = lanes.backlog.0.remove(&source) else { return };
         let prng = self.draws.stream(self.now, Purpose::Backlog(id));
-        let count = prng.between(1, 2 * waiting.len() as u64);
-        let count = usize::try_from(count)
-            .expect("the value is at most twice the length of a slice")
-            .min(waiting.len());
-        let rest = waiting.split_off(count);
+        let count = 1 + draw_index(prng, 2 * waiting.len());
+        let rest = waiting.split_off(count.min(waiting.len()));
         if !rest.is_empty() {
             lanes.backlog.0.insert(source, rest);
             let late = prng.duration(Duration::from_nanos(1), READ_LATE_MAX[1]);

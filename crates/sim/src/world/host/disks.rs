@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvraft_base::{Index, Instant, MemberId, Prng};
-use kvraft_simdisk::{Incident, SimDisk};
+use kvraft_base::{Index, Instant, MemberId};
+use kvraft_simdisk::{DiskCosts, Incident, SimDisk};
 
 use crate::world::{LANE_DELAY, Server, World};
 
@@ -39,33 +39,22 @@ impl Conditions {
     }
 }
 
-#[derive(Debug)]
-pub(in crate::world) struct Disks {
-    cost_prng: Prng,
-    conditions: Conditions,
-}
-
-impl Disks {
-    pub(in crate::world) fn new(cost_prng: Prng) -> Self {
-        Self { cost_prng, conditions: Conditions::default() }
-    }
-}
-
 impl World {
     pub(crate) fn conditions(&self) -> &Conditions {
-        &self.disks.conditions
+        &self.conditions
     }
 
     pub(crate) fn set_conditions(&mut self, conditions: Conditions) {
         self.network.limit_connections(conditions.rate_bytes);
-        self.disks.conditions = conditions;
+        self.conditions = conditions;
         self.servers.keys().for_each(|id| self.impose_conditions(*id));
     }
 
     /// Creates a disk with sparse files and this run's latencies.
     pub(in crate::world) fn make_disk(&mut self, id: MemberId) -> SimDisk {
-        let disk =
-            SimDisk::new(&format!("s{id}"), self.config.disk_costs(&mut self.disks.cost_prng));
+        let prng = &mut self.disk_prng;
+        let costs = if self.config.free_disks { DiskCosts::FREE } else { DiskCosts::draw(prng) };
+        let disk = SimDisk::new(&format!("s{id}"), costs);
         disk.allow_sparse_files();
         disk
     }

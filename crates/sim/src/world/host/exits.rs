@@ -98,8 +98,7 @@ impl World {
         self.sometimes.read_failures += u64::from(self.servers[&id].disk.take_read_failure());
         let loses_power = self.prng(Purpose::Exit(id)).chance(1, 2);
         self.end_process(id, loses_power, "DiskFailed");
-        let pause = self.restart_pause(id);
-        self.restart_after(pause, id);
+        self.restart_later(id);
     }
 
     /// Restarts a server that reports an unsupported cluster version with the new build.
@@ -108,8 +107,7 @@ impl World {
         self.trace_server(id, "refuse", id.0, || unsupported.to_string());
         self.kill(id);
         self.server(id).build = Build::New;
-        let pause = self.restart_pause(id);
-        self.restart_after(pause, id);
+        self.restart_later(id);
     }
 
     /// Handles a server that exits because it was removed. A supervisor may restart it a few times.
@@ -121,7 +119,6 @@ impl World {
             return self.discard(id, Lifecycle::Retired);
         }
         self.kill(id);
-        let pause = self.restart_pause(id);
-        self.restart_after(pause, id);
+        self.restart_later(id);
     }
 }

@@ -21,7 +21,7 @@ const FILE_COUNT: usize = 2;
 
 /// A flight recording. It is reported to the checks when it is full, a snapshot is installed, or the
 /// process ends.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Flight {
     pub(crate) id: MemberId,
     pub(crate) files: Vec<Vec<u8>>,
@@ -70,15 +70,8 @@ impl World {
     /// Starts to record a running server, unless it is being recorded.
     pub(crate) fn start_flight(&mut self, id: MemberId, turn_count: u64) {
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
-        let (turns_per_file, writer) =
-            (turn_count.div_ceil(FILE_COUNT as u64), TurnWriter::default());
-        lanes.flight.get_or_insert(Flight {
-            id,
-            files: Vec::new(),
-            turn_count: 0,
-            turns_per_file,
-            writer,
-        });
+        let turns_per_file = turn_count.div_ceil(FILE_COUNT as u64);
+        lanes.flight.get_or_insert_with(|| Flight { id, turns_per_file, ..Flight::default() });
     }
 
     pub(in crate::world) fn begin_flight_turn(&mut self, id: MemberId) {

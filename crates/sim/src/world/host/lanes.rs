@@ -54,9 +54,7 @@ impl World {
         let lane = input.lane();
         let Some(input) = lanes.backlog.keep(input, is_paused) else { return };
         self.enqueue_input(id, input);
-        if !is_paused {
-            self.run_if_ready(id, lane);
-        }
+        self.run_if_ready(id, lane);
     }
 
     /// Adds input to its lane's inbox, for the next step.
@@ -84,7 +82,7 @@ impl World {
     /// Steps a lane if it has pending input and is not busy.
     pub(in crate::world) fn run_if_ready(&mut self, id: MemberId, lane: LaneId) {
         let server = &self.servers[&id];
-        let has_time = |it: &Lanes| it.has_input(lane) && !it.busy[lane as usize];
+        let has_time = |it: &Lanes| it.inboxes.has_input(lane) && !it.busy[lane as usize];
         if server.lanes.as_ref().is_some_and(has_time) && !server.is_blocked(lane) {
             self.run_lane(id, lane);
         }
@@ -97,7 +95,7 @@ impl World {
         if is_blocked {
             return; // The lane is checked again on resume.
         }
-        if lanes.has_input(lane) {
+        if lanes.inboxes.has_input(lane) {
             self.run_lane(id, lane);
         } else {
             self.schedule_wake(id, lane);

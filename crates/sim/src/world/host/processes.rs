@@ -129,9 +129,10 @@ impl World {
         self.after(delay, move |world| world.start(id));
     }
 
-    /// Draws the time after which a supervisor restarts a process.
-    pub(crate) fn restart_pause(&mut self, id: MemberId) -> Duration {
-        self.prng(Purpose::Exit(id)).duration(RESTART_MIN, RESTART_MIN * 20)
+    /// Restarts a server after a random pause, as a supervisor would.
+    pub(crate) fn restart_later(&mut self, id: MemberId) {
+        let pause = self.prng(Purpose::Exit(id)).duration(RESTART_MIN, RESTART_MIN * 20);
+        self.restart_after(pause, id);
     }
 
     /// Cuts a server's power after `delay`, unless that process or the fault phase has ended.

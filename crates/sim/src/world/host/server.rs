@@ -32,7 +32,6 @@ const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
 const LANE_COUNT: usize = LaneId::ALL.len();
 
 /// The state machines (lanes) of a running server, and the state needed to schedule them.
-#[derive(Debug)]
 pub(crate) struct Lanes {
     pub(crate) replica: Replica,
     /// Input buffered in connections while the process was paused.
@@ -87,7 +86,7 @@ pub(crate) struct Server {
     pub(crate) members: Option<Arc<Members>>,
     /// The requester of each pending request, by request id.
     pub(crate) tickets: BTreeMap<Ticket, Waiter>,
-    ticket_next: Ticket,
+    pub(in crate::world) ticket_next: Ticket,
     pub(crate) clock: Clock,
     /// Whether the process is paused.
     pub(crate) paused: bool,
@@ -307,13 +306,6 @@ impl Server {
         (self.paused, self.sleeps) = (false, false);
         std::mem::take(&mut self.tickets).into_values().collect()
     }
-
-    pub(crate) fn ticket(&mut self, waiter: Waiter) -> Ticket {
-        let ticket = self.ticket_next;
-        self.ticket_next = ticket.next();
-        self.tickets.insert(ticket, waiter);
-        ticket
-    }
 }
 
 /// Describes the first record that a recovered table has lost. Recovery does not fail on one,
@@ -383,10 +375,6 @@ impl Lanes {
             && self.table.damage_status() == kvraft_replica::DamageStatus::default()
     }
 
-    pub(crate) fn has_input(&self, lane: LaneId) -> bool {
-        self.inboxes.has_input(lane)
-    }
-
     /// Steps one lane with all its pending input.
     pub(crate) fn step(&mut self, lane: LaneId, now: Now, outputs: &mut Vec<LaneOutput>) -> Synced {
         let mut synced = Synced { writes: Vec::new(), reset: None };
@@ -394,22 +382,19 @@ impl Lanes {
             self.replica.step(lane, now, outputs);
             return synced;
         }
+        let write_of =
+            |it: &JournalIn| if let JournalIn::Write(it) = it { Some(it.clone()) } else { None };
         let requested: Vec<Write> = self.inboxes.journal.iter().filter_map(write_of).collect();
         self.replica.step(lane, now, outputs);
-        for output in outputs.iter() {
-            if let LaneOutput::Node(NodeIn::Durable(id)) = output {
+        for input in node_inputs(outputs) {
+            if let NodeIn::Durable(id) = input {
                 synced.writes = requested.iter().filter(|write| write.id <= *id).cloned().collect();
-            }
-            if let LaneOutput::Node(NodeIn::ResetDone(position)) = output {
+            } else if let NodeIn::ResetDone(position) = input {
                 synced.reset = Some(*position);
             }
         }
         synced
     }
-}
-
-fn write_of(input: &JournalIn) -> Option<Write> {
-    if let JournalIn::Write(write) = input { Some(write.clone()) } else { None }
 }
 
 /// The outputs of a step that go to `Node`.

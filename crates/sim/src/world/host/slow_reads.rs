@@ -24,13 +24,12 @@ use crate::{
 
 pub(crate) const SLOW_READS: Registration = Registration {
     create: |world| {
-        let pause_max =
-            parse(world.plan.lines("slow-reads").last()?).expect("the plan was validated");
+        let pause_max = world.plan.parsed("slow-reads", parse).pop()?;
         world.slow_reads = Some(SlowReads { pause_max, machines: BTreeMap::new() });
         None
     },
     forms: &["slow-reads TIME"],
-    validate: |line| parse(line).map(drop),
+    validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         if draft.allows(FaultKind::Slow) && prng.chance(1, 2) {
             let pause_max = draft.config.heartbeat_interval * prng.one_of(&[1, 3]);
@@ -54,8 +53,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// One call of `step` in this many misses the page cache.
 const MISS_ONE_IN: u64 = 16;
 
-fn parse(line: &str) -> Result<Duration, String> {
-    let mut words = Words::after_keyword(line);
+fn parse(words: &mut Words<'_>) -> Result<Duration, String> {
     let pause = Some(words.duration()?).filter(|it| *it <= PAUSE_MAX);
     words.end()?;
     pause.ok_or_else(|| format!("a pause lasts at most {PAUSE_MAX:?}"))

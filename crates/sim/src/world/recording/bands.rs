@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_base::{Instant, MemberId};
-use kvraft_trace::run::{Band, BandKind, Change, Event, NodeId, Power};
+use kvraft_trace::run::{Band, BandKind, Change, Event, Power};
 
 use super::Recording;
 use crate::{
@@ -16,51 +16,20 @@ use crate::{
     world::{World, host::server::Server},
 };
 
-/// A server and a kind of fault band.
-type Key = (Endpoint, BandKind);
-
 /// The faults that are still active. The viewer shows each as a band over its time interval.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bands {
-    open: BTreeMap<Key, Open>,
+    open: BTreeMap<(Endpoint, BandKind), Band>,
     paused: BTreeSet<MemberId>,
     up: BTreeSet<MemberId>,
 }
 
-#[derive(Clone, Debug)]
-struct Open {
-    node: NodeId,
-    from: u64,
-    text: String,
-}
-
 impl Bands {
-    /// Sets the description of the active fault for `key`, ending its previous band (time interval)
-    /// if the text changes. `None` means that there is no fault.
-    fn set(&mut self, now: u64, key: Key, node: NodeId, text: Option<String>, to: &mut Vec<Band>) {
-        if self.open.get(&key).map(|open| &open.text) == text.as_ref() {
-            return;
-        }
-        if let Some(open) = self.open.remove(&key) {
-            to.push(open.close(key.1, now));
-        }
-        if let Some(text) = text {
-            self.open.insert(key, Open { node, from: now, text });
-        }
-    }
-
     pub(super) fn close_all(&mut self, now: u64, to: &mut Vec<Band>) {
-        for (key, open) in std::mem::take(&mut self.open) {
-            to.push(open.close(key.1, now));
-        }
+        to.extend(
+            std::mem::take(&mut self.open).into_values().map(|band| Band { to: now, ..band }),
+        );
         to.sort_by_key(|band| band.from);
-    }
-}
-
-impl Open {
-    fn close(self, kind: BandKind, now: u64) -> Band {
-        let Self { node, from, text } = self;
-        Band { nodes: vec![node], kind, from, to: now, text: text.into() }
     }
 }
 
@@ -123,9 +92,21 @@ impl Recording {
         }
     }
 
+    /// Sets the description of an active fault, ending its previous band if the text changes.
+    /// `None` means that there is no fault.
     fn set(&mut self, now: Instant, end: Endpoint, kind: BandKind, text: Option<String>) {
         let node = self.node(end);
-        self.bands.set(now.0, (end, kind), node, text, &mut self.run.bands);
+        let open = &mut self.bands.open;
+        if open.get(&(end, kind)).map(|band| &*band.text) == text.as_deref() {
+            return;
+        }
+        if let Some(band) = open.remove(&(end, kind)) {
+            self.run.bands.push(Band { to: now.0, ..band });
+        }
+        if let Some(text) = text {
+            let band = Band { nodes: vec![node], kind, from: now.0, to: now.0, text: text.into() };
+            open.insert((end, kind), band);
+        }
     }
 }
 

@@ -196,7 +196,8 @@ pub(super) fn describe_entry(entry: &Entry) -> (Arc<str>, Arc<str>) {
         }
         EntryKind::Command => {
             let command = Command::decode(entry.payload.clone());
-            let key = command.ok().and_then(|command| key_of(&command.request));
+            let key = command.as_ref().ok().and_then(|command| key_of(&command.request));
+            let key = key.map(|key| Escaped(key).to_string());
             (kvraft_kv::describe(&entry.payload), key.unwrap_or_default())
         }
     };
@@ -218,15 +219,15 @@ pub(super) fn describe_outcome(outcome: &Outcome) -> String {
     }
 }
 
-fn key_of(request: &Request) -> Option<String> {
+fn key_of(request: &Request) -> Option<&Bytes> {
     match request {
-        Request::Put(put) => Some(shown(&put.key)),
-        Request::DeleteRange(delete) if delete.range_end.is_empty() => Some(shown(&delete.key)),
+        Request::Put(put) => Some(&put.key),
+        Request::DeleteRange(delete) if delete.range_end.is_empty() => Some(&delete.key),
         Request::Txn(txn) => {
             let ops = txn.success.iter().chain(&txn.failure);
             let mut keys = ops.filter_map(|op| match op {
-                RequestOp::Put(put) => Some(shown(&put.key)),
-                RequestOp::DeleteRange(delete) => Some(shown(&delete.key)),
+                RequestOp::Put(put) => Some(&put.key),
+                RequestOp::DeleteRange(delete) => Some(&delete.key),
                 RequestOp::Range(_) | RequestOp::Txn(_) => None,
             });
             let first = keys.next()?;
@@ -234,8 +235,4 @@ fn key_of(request: &Request) -> Option<String> {
         }
         _ => None,
     }
-}
-
-fn shown(key: &Bytes) -> String {
-    Escaped(key).to_string()
 }
