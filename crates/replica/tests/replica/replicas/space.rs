@@ -259,19 +259,20 @@ fn checkpoint_with_a_small_reserve_waits_until_its_commit_fits() {
         options.machine.checkpoint_size_bytes = 4 << 20;
     });
     group.disks[&C].allow_sparse_files();
-    let leases = (100..2100).map(LeaseId);
+    let leases = (100..1100).map(LeaseId);
     for lease in leases.clone() {
-        group.propose(A, Request::GrantLease { lease, ttl_s: 100_000 });
+        execute(&mut group, &Request::GrantLease { lease, ttl_s: 100_000 }).unwrap();
     }
     wait(&mut group, 5000);
     // A rewritten table has no allocated pages to reuse.
     group.replica(C).inboxes.table.push(TableIn::Defragment);
     wait(&mut group, 5000);
     // Each of these small changes copies a page.
-    for lease in leases.step_by(200) {
-        group.propose(A, Request::RevokeLease { lease });
+    for lease in leases.step_by(120) {
+        group.propose(B, Request::RevokeLease { lease });
     }
-    assert!(put_batch(&mut group, 10, 20_000));
+    let put = PutRequest { key: "k".into(), value: vec![7; 320_000].into(), ..Default::default() };
+    execute(&mut group, &Request::Put(put)).unwrap();
     let index = group.kv(B).applied().index;
     group.disks[&C].remove("reserve").unwrap();
     for free_bytes in (300_000..450_000).step_by(4096) {
