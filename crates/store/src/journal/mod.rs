@@ -305,6 +305,7 @@ impl Journal {
             file_size: self.durable_file_size,
         };
         let is_bulk = self.is_bulk(size);
+        let fill_bytes = self.fill_bytes();
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
         assert!(self.batch.len() as u64 == size, "the batch must have its computed size");
@@ -312,7 +313,7 @@ impl Journal {
         // size, which makes their syncs cheaper, and the bytes after the last batch are known to be
         // zero.
         if self.filled < self.end + size {
-            let step = (self.end + size).next_multiple_of(FILL_BYTES).min(self.segment_size);
+            let step = (self.end + size).next_multiple_of(fill_bytes).min(self.segment_size);
             self.filled = if is_bulk { self.end + size } else { step.max(self.end + size) };
             let room = usize::try_from(self.filled - self.end).expect("segments fit in memory");
             self.batch.pad_to(room);
@@ -431,6 +432,11 @@ impl Journal {
         self.continue_in_new_segment()
     }
 
+    /// The preallocation step. A nearly full disk may not have the usual one.
+    fn fill_bytes(&self) -> u64 {
+        if self.is_scarce { FIRST_BYTES } else { FILL_BYTES }
+    }
+
     fn continue_in_new_segment(&mut self) -> Result<(), DiskError> {
         let members = self.configurations.newest().cloned();
         let prev = self.last;
@@ -477,9 +483,7 @@ impl Journal {
         if let Some(members) = &header.members {
             self.bounds.admit_members(&*self.disk, members)?;
         }
-        // Releasing the active segment needs a new one, which must fit into the last free space.
-        let fill = if self.is_scarce { FIRST_BYTES } else { FILL_BYTES };
-        let file = create_segment(&*self.disk, header, fill.min(self.segment_size))?;
+        let file = create_segment(&*self.disk, header, self.fill_bytes().min(self.segment_size))?;
         newest::write(&*self.disk, number)?;
         self.filled = file.size()?;
         self.durable_file_size = self.filled;

@@ -323,4 +323,6 @@ fn whole_log_is_released_on_a_nearly_full_disk() {
     append_synced(&mut at, hard_state(1, 1, 0), None, vec![entry(1, 1, 300)]);
     disk.set_capacity(Some(disk.size_bytes() + (16 << 10)));
     assert_eq!(at.journal.release_all(Index(1)), Ok(position(1, 1)));
+    disk.set_capacity(Some(disk.size_bytes() + (16 << 10)));
+    append_synced(&mut at, hard_state(1, 1, 1), None, vec![entry(1, 2, 5000)]);
 }
