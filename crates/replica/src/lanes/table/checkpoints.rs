@@ -7,7 +7,7 @@
 
 use kvraft_base::{Damage, Instant, TableOp};
 use kvraft_kv::{PendingCheckpoint, VERSION_STORAGE};
-use kvraft_store::{Table, TableError};
+use kvraft_store::TableError;
 
 use super::{WRITE_RETRY_INTERVAL, storage::Storage};
 use crate::messages::{Fatal, LaneOutput, MachineIn, NodeIn};
@@ -56,8 +56,10 @@ impl Checkpoints {
 
 /// The space that a checkpoint's records leave unused in the pages of the table's file. It can be as
 /// large as the records.
-fn padding_bytes(table: &Table, pending: &PendingCheckpoint) -> u64 {
-    if table.has_segments() && !table.is_migrating() {
+fn padding_bytes(storage: &Storage, pending: &PendingCheckpoint) -> u64 {
+    let table = &storage.table;
+    // Puts are accepted into free pages, so their checkpoint must not need more disk space.
+    if (table.has_segments() && !table.is_migrating()) || storage.has_free_pages() {
         return 0;
     }
     let padding = |op| match op {
@@ -75,7 +77,7 @@ fn try_commit(
     pending: &PendingCheckpoint,
     has_import: bool,
 ) -> Result<bool, TableError> {
-    if !storage.admit_commit(pending.disk_bytes() + padding_bytes(&storage.table, pending))? {
+    if !storage.admit_commit(pending.disk_bytes() + padding_bytes(storage, pending))? {
         return Ok(false);
     }
     let table = &mut storage.table;

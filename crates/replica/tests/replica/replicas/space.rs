@@ -11,7 +11,7 @@ use kvraft_kv::{
     CompactRequest, DeleteRangeRequest, PutRequest, Request, RequestError, RequestOp, Response,
     TxnRequest, VERSION_STORAGE, Versions,
 };
-use kvraft_replica::{Failure, OpenOptions, Outcome, TableIn};
+use kvraft_replica::{Failure, OpenOptions, Outcome};
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
 
@@ -253,33 +253,20 @@ fn checkpoint_without_segments_waits_until_its_pages_fit() {
 }
 
 #[test]
-fn checkpoint_with_a_small_reserve_waits_until_its_commit_fits() {
+fn checkpoint_with_a_small_reserve_leaves_room_for_copied_pages() {
     let mut group = start_tuned(|options| {
         set_reserve(options);
         options.machine.checkpoint_size_bytes = 4 << 20;
     });
-    group.disks[&C].allow_sparse_files();
-    let leases = (100..1100).map(LeaseId);
-    for lease in leases.clone() {
-        execute(&mut group, &Request::GrantLease { lease, ttl_s: 100_000 }).unwrap();
-    }
     wait(&mut group, 5000);
-    // A rewritten table has no allocated pages to reuse.
-    group.replica(C).inboxes.table.push(TableIn::Defragment);
-    wait(&mut group, 5000);
-    // Each of these small changes copies a page.
-    for lease in leases.step_by(120) {
-        group.propose(B, Request::RevokeLease { lease });
-    }
-    let put = PutRequest { key: "k".into(), value: vec![7; 320_000].into(), ..Default::default() };
-    execute(&mut group, &Request::Put(put)).unwrap();
+    assert!(put_batch(&mut group, 10, 20_000));
     let index = group.kv(B).applied().index;
     group.disks[&C].remove("reserve").unwrap();
-    for free_bytes in (300_000..450_000).step_by(4096) {
-        leave_free(&group, C, free_bytes - kvraft_store::reserved_bytes(&group.disks[&C]));
-        wait(&mut group, 2000);
+    for (free_bytes, fits) in [(360_000, false), (400_000, true)] {
+        leave_free(&group, C, free_bytes);
+        wait(&mut group, 5000);
+        assert_eq!(group.replica(C).table.checkpointed() >= index, fits);
     }
-    assert!(group.replica(C).table.checkpointed() >= index);
 }
 
 #[test]
