@@ -89,6 +89,11 @@ impl Scenario {
         if let Some(rate) = conditions_of(&self.plan).rate_bytes.filter(is_thin) {
             beyond.push(format!("at {rate} bytes per second, a link carries less than {THIN_LINK_BYTES} bytes in an election timeout"));
         }
+        let is_set = |name| self.plan.lines("size").any(|line| line.contains(name));
+        let is_paced = is_set("append-bytes") && is_set("appends-in-flight");
+        if (1..=1 << 20).contains(&self.config.disk_reserve) && !is_paced {
+            beyond.push("the disk reserve does not cover the appends in flight".to_owned());
+        }
         let timed = self.plan.faults().iter().map(|timed| timed.fault.clone());
         let rates = timed.chain(triggered_faults(&self.plan)).filter_map(|fault| match fault {
             Fault::Drift { rate_ppm, .. } => Some(rate_ppm),

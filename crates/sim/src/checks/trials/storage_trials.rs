@@ -16,7 +16,7 @@ use kvraft_simdisk::SimDisk;
 use super::{
     Tried, cut_power,
     salvage::try_salvage,
-    table_trials::{can_try, check_table},
+    table_trials::{LOG_SIZE_BYTES_MAX, can_try, check_table},
 };
 use crate::{
     checks::{consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, storage::durability::loss},
@@ -56,15 +56,18 @@ impl Observer for StorageTrials {
         }
         let Notice::Stage(Stage::Verdict) = notice else { return };
         let (mut prng, mut ids) = (world.root.fork("storage trials"), world.members_in_use());
-        ids.retain(|id| !self.damaged.contains(id) && can_try(world, &world.servers[id]));
+        ids.retain(|id| !self.damaged.contains(id));
         let Some(&id) = prng.pick(&ids) else { return };
-        if out.counts.add_if(SALVAGED, world.config.is_rehearsed)
+        let is_small = world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX;
+        if out.counts.add_if(SALVAGED, world.config.is_rehearsed && is_small)
             && let Err(error) = try_salvage(world, &world.servers[&id], &mut prng)
         {
             out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, format!("server {id}: {error}"));
         }
-        let scenario = prng.one_of(&SCENARIOS);
-        run(world, id, scenario, prng, out);
+        if can_try(world, &world.servers[&id]) {
+            let scenario = prng.one_of(&SCENARIOS);
+            run(world, id, scenario, prng, out);
+        }
     }
 }
 

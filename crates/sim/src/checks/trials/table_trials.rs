@@ -41,7 +41,7 @@ const MIGRATION_TRIAL_COUNT_MAX: u64 = 3;
 
 /// No trial starts once the log is larger than this, because each replays the log.
 const ENTRY_COUNT_MAX: usize = 1_000;
-const LOG_SIZE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const LOG_SIZE_BYTES_MAX: u64 = 1 << 20;
 
 /// The bytes that one step of a migration trial moves: one or two records.
 const SLICE_BYTES: usize = 128;

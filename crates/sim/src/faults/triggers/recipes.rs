@@ -23,6 +23,10 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         2 if may_damage => damage_repeatedly(draft, server, prng),
         _ => {}
     }
+    // Faults during the preparation often prevent the goal, so only some runs have them.
+    if prng.chance(1, 3) {
+        draft.faults_from = Duration::ZERO;
+    }
 }
 
 /// Fills the disk of a server whose table has large values, which the others then delete.
