@@ -106,7 +106,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(resources::Resources::default()),
         always(retention::Retention::default()),
         always(syncing::Syncing::default()),
-        always(progress::Progress),
+        always(progress::Progress::default()),
         always(idle::Idle::default()),
         always(placement::Placement::default()),
         always(table_trials::TableTrials::new(&world.root)),
@@ -133,7 +133,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(decisions::Decisions),
         // A quarter of a smaller reserve is 0 bytes, which disables it.
         only_if(config.disk_reserve >= 4, reserves::Reserves::default()),
-        always(storage_trials::StorageTrials::default()),
+        always(storage_trials::StorageTrials),
         always(damage_trials::DamageTrials),
         always(memory::MemoryShares::default()),
     ];

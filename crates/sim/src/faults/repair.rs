@@ -245,7 +245,9 @@ fn abandon_stranded_founders(world: &mut World) {
     }
     let founders = (1..=world.config.servers).map(MemberId);
     for id in founders.clone() {
-        if !world.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission()) {
+        if world.ledger.has_log(id)
+            || !world.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission())
+        {
             continue;
         }
         let (members, count) = (world.members_in_use(), founders.clone().count());

@@ -70,10 +70,12 @@ fn check_damage_is_tolerable(
         // A server with a damaged table still votes, but cannot lead. The damage is thus
         // tolerable even in a cluster of two, if the other server can lead. The journal must be
         // intact: without the table, a gap in it leaves the log incomplete, and the server
-        // cannot vote.
+        // cannot vote. Repeated damage ends with the replacement of the disk.
         Part::Table => {
             may_lose(world, id)
-                || can_others_lead(world, id) && !has_journal_damage(&world.servers[&id].disk)
+                || can_others_lead(world, id)
+                    && !has_journal_damage(&world.servers[&id].disk)
+                    && world.servers[&id].set_aside_count() < 8
         }
     };
     if !may_hit {

@@ -19,7 +19,7 @@ use kvraft_replica::{LaneId, LaneOutput, NodeIn, Outcome, Reply};
 use crate::{
     checks::storage::contents::contrast,
     types::{Check, Rule},
-    world::{DefragmentRequested, Findings, Notice, Observer, PairsReport, Stage, World},
+    world::{Cause, DefragmentRequested, Findings, Notice, Observer, PairsReport, Stage, World},
 };
 
 const MERGED: &str = "watch responses merged";
@@ -75,7 +75,14 @@ impl Observer for Delivery {
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
         let is_busy = |id: &MemberId| {
-            world.servers.lanes(*id).is_some_and(|it| it.table.defragmented().is_none())
+            // A partial snapshot may use the same file, and is kept for an hour.
+            let since = world.ago(Duration::from_secs(3_600));
+            let is_rewriting = world.servers[id].disk.peek_size("table.new").is_some()
+                && !world.has_cause(*id, &[Cause::Snapshot], since);
+            world
+                .servers
+                .lanes(*id)
+                .is_some_and(|it| is_rewriting || it.table.defragmented().is_none())
                 && world.members_in_use().contains(id)
         };
         (world.stage == Stage::Drain && self.defragmenting.iter().any(is_busy))

@@ -30,6 +30,10 @@ impl Observer for Elections {
             Notice::Message(Message { from, to, term, body }) => match body {
                 Body::VoteRequest { .. } => self.on_vote(world, (*from, *term), *from, out),
                 Body::VoteAnswer { granted: true } => self.on_vote(world, (*from, *term), *to, out),
+                // A server that acts as a leader is checked even if it reports no election.
+                Body::Append { .. } | Body::Heartbeat { .. } if !self.has_won(*from, *term) => {
+                    self.on_leader(world, *from, *term, out)
+                }
                 _ => {}
             },
             Notice::Committing(id, entry) if entry.index == world.ledger.end().next() => {
@@ -44,6 +48,10 @@ impl Observer for Elections {
 }
 
 impl Elections {
+    pub(crate) fn has_won(&self, id: MemberId, term: Term) -> bool {
+        self.leaders.get(&term) == Some(&id)
+    }
+
     fn on_vote(
         &mut self,
         world: &World,

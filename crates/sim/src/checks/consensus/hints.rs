@@ -11,7 +11,7 @@ use kvraft_replica::{Frame, LaneId};
 use crate::{
     checks::exemptions,
     types::Check,
-    world::{Findings, Notice, Observer, World},
+    world::{Findings, MEASUREMENT_LIFETIME, Notice, Observer, World},
 };
 
 /// The number of heartbeats that a leader may miss before it is suspected.
@@ -118,9 +118,11 @@ impl Hints {
 /// other work together with the hint, because a change could then have another cause.
 fn leader_view(world: &World, id: MemberId) -> Option<LeaderView> {
     let lanes = world.servers.lanes(id)?;
+    let is_stalled =
+        lanes.node.raft().disk_hangs() && world.is_disrupted(id, world.ago(MEASUREMENT_LIFETIME));
     let is_free = !world.servers[&id].paused
         && !lanes.busy[LaneId::Node as usize]
-        && !lanes.node.raft().disk_hangs()
+        && !is_stalled
         && !lanes.inboxes.has_input(LaneId::Node)
         && world.local_time(id) < lanes.node.deadline();
     let (status, deadline) = (lanes.node.raft().own_status(), lanes.node.raft().deadline());

@@ -4,11 +4,11 @@
 //! the overlap. The violation is reported at the end of the run, so that an actual stale read takes
 //! precedence.
 //!
-//! Not covered: plans whose clocks drift by more than the lease tolerates.
+//! Not covered: leases during which clocks drift by more than they tolerate.
 
 use std::collections::BTreeMap;
 
-use kvraft_base::{Index, MemberId};
+use kvraft_base::{Index, Instant, MemberId};
 
 use crate::{
     clock::RATE_PPM,
@@ -20,6 +20,8 @@ use crate::{
 pub(crate) struct ReadLeases {
     overlap: Option<String>,
     has_excess_drift: bool,
+    /// The time by which the leases from a period of excess drift have expired.
+    excused_until: Instant,
     /// Each lease holder's [`wall_offset_ms`] in its last turn.
     offsets: BTreeMap<MemberId, u64>,
 }
@@ -27,11 +29,19 @@ pub(crate) struct ReadLeases {
 impl Observer for ReadLeases {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match (*notice, &self.overlap) {
-            (Notice::ClockRateChanged, _) => self.has_excess_drift |= has_excess_drift(world),
+            (Notice::ClockRateChanged, _) => {
+                if self.has_excess_drift {
+                    // The slowest clock runs at a quarter of real time.
+                    self.excused_until = world.now + world.config.election_timeout * 4;
+                }
+                self.has_excess_drift = has_excess_drift(world);
+            }
             (Notice::Turn(turn), _) if turn.status.lease_until.is_some() => {
                 self.offsets.insert(turn.status.id, wall_offset_ms(world, turn.status.id));
             }
-            (Notice::Committed(index), None) if !self.has_excess_drift => {
+            (Notice::Committed(index), None)
+                if !self.has_excess_drift && world.now >= self.excused_until =>
+            {
                 self.overlap = find_overlap(world, &self.offsets, index)
             }
             (Notice::Stage(Stage::Verdict), Some(detail)) => {

@@ -1,7 +1,7 @@
 //! Checks that a journal releases the segments that neither a restart nor a follower needs.
 //!
 //! The release may wait while the server is held up or damaged, and until the recipients of its
-//! snapshots have caught up.
+//! snapshots have caught up or timed out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,6 +9,7 @@ use kvraft_base::{Index, Instant, MemberId};
 use kvraft_replica::{JournalIn, LaneId, NodeIn};
 use kvraft_store::LAGGING_RETENTION_FACTOR;
 
+use super::resources::TRANSFER_TIMEOUT;
 use crate::{
     types::Rule,
     world::{
@@ -25,8 +26,11 @@ struct Journal {
     ends: VecDeque<(Index, String)>,
     /// Segments whose predecessors are not needed, and since when.
     starts: VecDeque<(String, Instant)>,
-    /// The followers that may pin entries, and the time of the last snapshot chunk for each.
-    recipients: BTreeMap<MemberId, Instant>,
+    /// The followers that may pin entries, with the time of the last chunk and of the last
+    /// possible progress.
+    recipients: BTreeMap<MemberId, [Instant; 2]>,
+    /// Whether the server has reported damage ever since a disk fault.
+    is_repairing: bool,
 }
 
 #[derive(Debug, Default)]
@@ -52,7 +56,7 @@ impl Observer for Retention {
                     match *input {
                         NodeIn::Checkpointed(at) => journal.on_checkpoint(world, id, at.index),
                         NodeIn::ExportOpened { to, .. } | NodeIn::SnapshotChunk { to, .. } => {
-                            journal.recipients.insert(to, world.now);
+                            journal.recipients.insert(to, [world.now; 2]);
                         }
                         _ => {}
                     }
@@ -79,15 +83,25 @@ impl Journal {
     }
 
     fn check(&mut self, world: &World, id: MemberId, out: &mut Findings) {
-        use Cause::{Blocked, Damage, Lagging, Leaderless, SlowDisk, Snapshot};
+        use Cause::{Blocked, Damage, Lagging, LateFrame, Leaderless, SlowDisk, Snapshot};
         let due = world.ago(MEASUREMENT_LIFETIME + world.config.election_timeout);
         let has_led = || {
             world.raft_views(id)[1].leader == Some(id) || world.has_cause(id, &[Leaderless], due)
         };
         let may_trail = |to| world.is_disrupted(to, due) || world.has_cause(to, &[Lagging], due);
-        self.recipients.retain(|to, sent_at| has_led() && (*sent_at >= due || may_trail(*to)));
+        self.recipients.retain(|to, [sent_at, active_at]| {
+            let is_up = world.servers.lanes(*to).is_some();
+            if is_up || world.has_cause(id, &[Blocked, SlowDisk, LateFrame], due) {
+                *active_at = world.now;
+            }
+            // The transfer and the pin after it each have a timeout.
+            let has_expired = *active_at + TRANSFER_TIMEOUT * 2 < due;
+            has_led() && !has_expired && (*sent_at >= due || may_trail(*to))
+        });
         // The repair after a failed read may wait for peers. `Integrity` requires it to end.
-        if world.servers.lanes(id).is_some_and(|it| !it.reports_intact_data()) {
+        self.is_repairing = world.servers.lanes(id).is_some_and(|it| !it.reports_intact_data())
+            && (self.is_repairing || world.had_disk_fault(id, world.now));
+        if self.is_repairing {
             self.starts.clear();
         }
         if !self.recipients.is_empty()

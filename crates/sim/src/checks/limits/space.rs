@@ -139,7 +139,9 @@ fn reporters(world: &World, id: MemberId, cause: Cause) -> impl Iterator<Item = 
 
 /// Whether server `id` may know of a server that is low on space or over its quota.
 pub(crate) fn may_lack_space(world: &World, id: MemberId) -> bool {
-    reporters(world, id, Cause::LowSpace).chain(reporters(world, id, Cause::OverQuota)).count() > 0
+    let is_reported = |cause| reporters(world, id, cause).count() > 0;
+    is_reported(Cause::LowSpace)
+        || (world.observer::<SpaceRejections>().was_full && is_reported(Cause::OverQuota))
 }
 
 /// Whether the cluster may have been unable to commit without this server.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kvraft_base::Index;
 use kvraft_raft::RoleName;
 use kvraft_replica::LaneId;
 
@@ -53,18 +54,25 @@ pub(crate) fn time_limit(world: &World) -> Duration {
         + unfinished
 }
 
-pub(crate) struct Progress;
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    /// The end of the committed log when the fault phase ended.
+    committed: Index,
+}
 
 impl Observer for Progress {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         if let Notice::Stage(Stage::Quorum) = notice {
+            self.committed = world.ledger.end();
             out.counts.add(exemptions::ONE_WAY_LINKS, u64::from(world.repairs.is_partial));
         }
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
         match world.stage {
-            Stage::Quorum => quorum_lacks(world).map(|text| (Check::Progress, text)),
+            Stage::Quorum => {
+                quorum_lacks(world, self.committed).map(|text| (Check::Progress, text))
+            }
             Stage::Recovery | Stage::Cleanup | Stage::Service => {
                 cluster_lacks(world).map(|text| (Check::Convergence, text))
             }
@@ -76,7 +84,7 @@ impl Observer for Progress {
 /// The repaired servers must apply all committed entries. The leader must too, since only it can
 /// renew leases. If a broken server has one-way links, it may be the leader, and then only has to
 /// commit its whole log.
-fn quorum_lacks(world: &World) -> Option<&'static str> {
+fn quorum_lacks(world: &World, committed: Index) -> Option<&'static str> {
     let Some(leader) = world.leader() else { return Some("the healthy servers have no leader") };
     let status = |id| world.servers.lanes(id).map(|lanes| lanes.node.raft().own_status());
     if world.repairs.is_partial {
@@ -90,7 +98,7 @@ fn quorum_lacks(world: &World) -> Option<&'static str> {
     // A server applies only durable entries. Under steady writes, a slow disk always lacks a few.
     let keeps_up = world.has_slow_fault(leader)
         && !world.servers[&leader].disk_hangs
-        && status(leader).is_some_and(|it| it.applied == it.durable);
+        && status(leader).is_some_and(|it| it.applied == it.durable && it.applied >= committed);
     if !(keeps_up || world.has_applied_all(leader)) || !repaired.all(|id| world.has_applied_all(id))
     {
         return Some("a healthy server does not apply the log");

@@ -6,6 +6,7 @@ use kvraft_base::{MemberId, Members};
 use kvraft_replica::startup::{self, ForeignData, PeerReport, Provenance};
 
 use crate::{
+    checks::consensus::elections::Elections,
     types::Check,
     world::{ConfigStep, Findings, Notice, Observer, World, first_directory},
 };
@@ -88,8 +89,8 @@ fn objection(world: &World, report: &RejoinReport) -> Option<String> {
                 .then(|| format!("server {server} refuses its own volume: {foreign}"))
         }
         RejoinReport::Deleting { server, responding_count } => {
-            let has_leader =
-                world.servers.lanes(*server).is_some_and(|it| it.node.raft().knows_leader());
+            let ([_, view], elections) = (world.raft_views(*server), world.observer::<Elections>());
+            let has_leader = view.leader.is_some_and(|id| elections.has_won(id, view.term));
             let reason = match world.servers[server].disk.peek_free_bytes() {
                 None => "its disk has ample space",
                 Some(_) if !has_leader => "it knows no leader",

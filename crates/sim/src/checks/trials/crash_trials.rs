@@ -285,7 +285,7 @@ fn judge(
     found: &RecoveredState,
     expected: &Expected<'_>,
 ) -> Result<(ShadowLog, Option<Position>), Violation> {
-    let Expected { durable, reset, is_rebuilding, .. } = *expected;
+    let Expected { world, durable, reset, is_rebuilding, .. } = *expected;
     let mut notes = found.notes.clone();
     if is_rebuilding {
         notes.retain(|note| !is_about_table(note));
@@ -294,7 +294,9 @@ fn judge(
         return Err(Violation::new(Check::SyncedSurvives, note.to_string()));
     }
     let completed = found.notes.iter().find_map(|note| match note {
-        Note::InstallRolledForward { position } => Some(*position),
+        Note::InstallRolledForward { position } if world.ledger.is_committed_at(*position) => {
+            Some(*position)
+        }
         _ => None,
     });
     let mut kept = durable.clone();

@@ -57,7 +57,7 @@ impl Observer for DamageTrials {
         let Some(cluster) = copy_cluster(world, &mut prng) else { return };
         let harm = Harm::draw(&mut prng);
         let mut trial = Trial { cluster, prng, harm, acknowledged: BTreeMap::new() };
-        if let Err(error) = trial.run(out) {
+        if let Err(error) = trial.run(world, out) {
             let count = trial.cluster.machines.len();
             let detail = format!("with {harm:?} on {count} of {count} servers: {error}");
             out.fail(Rule::LAST_COPY_IS_KEPT, detail);
@@ -89,7 +89,7 @@ struct Trial {
 }
 
 impl Trial {
-    fn run(&mut self, out: &mut Findings) -> Tried {
+    fn run(&mut self, world: &World, out: &mut Findings) -> Tried {
         if self.cluster.machines.len() > 1 && self.prng.chance(1, 2) {
             let (id, mut machine) = self.cluster.machines.pop_first().expect("there are several");
             offline::force(&mut machine.disk, &mut self.prng, out)?;
@@ -100,8 +100,13 @@ impl Trial {
         if !self.cluster.await_service() {
             return Err("no server serves before the damage".into());
         }
-        // The run may have ended with an alarm or a quota that rejects the trial's puts.
-        let Some(outdated) = self.write_keys() else { return Ok(()) };
+        let Some(outdated) = self.write_keys() else {
+            let state = world.ledger.model.newest();
+            let may_reject = !state.alarms.is_empty() || !state.quotas.is_empty();
+            return may_reject
+                .then_some(())
+                .ok_or_else(|| "every put fails before the damage".into());
+        };
         let intact = self.each_disk(files_of);
         let mut damaged = BTreeMap::new();
         for (id, machine) in &self.cluster.machines {

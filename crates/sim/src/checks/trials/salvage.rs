@@ -4,7 +4,7 @@
 //!
 //! Salvage must return no wrong row or entry, and must report a loss if a row is missing.
 //!
-//! Not covered: disks that a fault has damaged.
+//! Not covered: disks that still hold damaged files.
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 

@@ -2,9 +2,9 @@
 //! event that plans seldom or never produce. Nothing else happens meanwhile, so the expected
 //! reaction is exact.
 //!
-//! Not covered: disks that a fault has damaged.
+//! Not covered: disks that still hold damaged files.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use kvraft_base::{Disk as _, MemberId, Prng, Term};
 use kvraft_replica::{
@@ -21,7 +21,7 @@ use super::{
 use crate::{
     checks::{consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, storage::durability::loss},
     types::Rule,
-    world::{Findings, Notice, Observer, Server, Stage, World},
+    world::{Findings, Notice, Observer, Server, Stage, World, has_table_damage},
 };
 
 const TRIED: &str = "storage trial";
@@ -44,19 +44,13 @@ const SCENARIOS: [Scenario; 4] = [
 ];
 
 #[derive(Debug, Default)]
-pub(crate) struct StorageTrials {
-    damaged: BTreeSet<MemberId>,
-}
+pub(crate) struct StorageTrials;
 
 impl Observer for StorageTrials {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
-        if let Notice::Tick | Notice::Started(_) = notice {
-            let is_damaged = |it: &&Server| it.lacks_data() || it.has_flipped_records;
-            self.damaged.extend(world.servers.values().filter(is_damaged).map(|it| it.id));
-        }
         let Notice::Stage(Stage::Verdict) = notice else { return };
         let (mut prng, mut ids) = (world.root.fork("storage trials"), world.members_in_use());
-        ids.retain(|id| !self.damaged.contains(id));
+        ids.retain(|id| is_intact(&world.servers[id]));
         let Some(&id) = prng.pick(&ids) else { return };
         let is_small = world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX;
         if out.counts.add_if(SALVAGED, world.config.is_rehearsed && is_small)
@@ -69,6 +63,14 @@ impl Observer for StorageTrials {
             run(world, id, scenario, prng, out);
         }
     }
+}
+
+fn is_intact(server: &Server) -> bool {
+    let has_set_aside = server.disk.paths().iter().any(|path| path.contains(".damaged"));
+    !(server.lacks_data()
+        || server.has_flipped_records
+        || has_table_damage(&server.disk)
+        || has_set_aside)
 }
 
 fn run(world: &World, id: MemberId, (name, scenario): Scenario, prng: Prng, out: &mut Findings) {

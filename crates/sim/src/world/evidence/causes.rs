@@ -166,8 +166,10 @@ impl World {
     /// Whether a read that began at `since` may have met damage or a failing disk.
     pub(crate) fn had_disk_fault(&self, id: MemberId, since: Instant) -> bool {
         let since = self.knowledge_since(id, self.now.since(since) + MEASUREMENT_LIFETIME);
+        // Loading outlasts the repair of the disk. `Progress` requires it to end.
+        let is_loading = self.servers.lanes(id).is_some_and(|lanes| lanes.machine.is_loading());
+        let since = if is_loading { Instant::ZERO } else { since };
         self.has_cause(id, &[Cause::Damage, Cause::DiskFailure], since)
-            || self.servers.lanes(id).is_some_and(|lanes| lanes.machine.is_loading())
     }
 
     /// A server's Raft state before and after its last turn.

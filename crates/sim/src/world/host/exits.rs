@@ -17,6 +17,9 @@ use crate::{
 /// A removed server is not restarted once it has been started this many times.
 const REMOVED_START_COUNT_MAX: u64 = 3;
 
+/// The documented number of damaged tables after which the operator must replace a disk.
+const SET_ASIDE_COUNT_MAX: usize = 16;
+
 impl World {
     pub(in crate::world) fn on_fatal(&mut self, id: MemberId, fatal: &Fatal) {
         self.publish(&Notice::Exiting(id, fatal));
@@ -74,6 +77,10 @@ impl World {
             // The operator follows the advice.
             self.enlarge_disk(id);
             self.stop_on_failure(id, error);
+        } else if error.to_string().contains("replace this disk")
+            && server.set_aside_count() >= SET_ASIDE_COUNT_MAX
+        {
+            self.lose_volume(id);
         } else if server.disk.has_failed() {
             self.stop_on_failure(id, error);
         } else {

@@ -190,6 +190,11 @@ impl Server {
         copy.reboot()
     }
 
+    /// The number of damaged tables that the disk keeps for salvage.
+    pub(crate) fn set_aside_count(&self) -> usize {
+        self.disk.paths().iter().filter(|path| path.starts_with("table.damaged")).count()
+    }
+
     pub(crate) fn versions(&self) -> Versions {
         versions_of(self.build)
     }
