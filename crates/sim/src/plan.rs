@@ -394,7 +394,7 @@ pub struct Plan {
     pub(crate) policies: Vec<Policy>,
     /// The valid lines of workloads and faults that define their own syntax.
     pub(crate) extras: Vec<String>,
-    /// The valid name in a scenario's `rule` line. `Scenario` itself cannot gain a field.
+    /// The validated name in the `rule` line. A new field in `Scenario` would break its API.
     pub(crate) rule: Option<String>,
 }
 

@@ -16,7 +16,7 @@ use kvraft_simdisk::{CrashPolicy, SimDisk};
 /// The result of a trial. The error describes the violation.
 type Tried<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
-/// Cuts the power with a random loss, and returns the disk for the next process.
+/// Cuts the power with a random crash policy, and returns the disk for the next process.
 fn cut_power(disk: &SimDisk, prng: &mut Prng) -> SimDisk {
     let policy = CrashPolicy::draw(prng);
     disk.crash(prng, policy);

@@ -70,7 +70,7 @@ fn check_damage_is_tolerable(
         // A server with a damaged table still votes, but cannot lead. The damage is thus
         // tolerable even in a cluster of two, if the other server can lead. The journal must be
         // intact: without the table, a gap in it leaves the log incomplete, and the server
-        // cannot vote. Repeated damage ends with the replacement of the disk.
+        // cannot vote. A server with too many damaged tables refuses to start, so limit them.
         Part::Table => {
             may_lose(world, id)
                 || can_others_lead(world, id)

@@ -161,7 +161,7 @@ fn run_and_record(
     PlanRun { report, recording, notes, counts }
 }
 
-/// Notes that a run ends with another violation than its plan names.
+/// Returns a note if the run's violation does not match the plan's `rule` line.
 fn rule_note(report: &Report) -> Option<String> {
     let rule = report.scenario.rule()?;
     let is_different = report.violation.as_ref()?.rule() != Some(rule);

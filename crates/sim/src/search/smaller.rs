@@ -166,7 +166,7 @@ impl Scenario {
         self.with_config(config)
     }
 
-    /// Resets all settings, the timings, which depend on each other, and then each setting.
+    /// Variants that reset all settings, the interdependent timings together, or one setting.
     fn with_plainer_settings(&self) -> Simpler {
         let names = self.changed_settings();
         let mut all = vec![

@@ -186,8 +186,8 @@ rules! {
 }
 
 impl Rule {
-    /// The check under which the rule is usually reported. [`Violation::check`] may be a closer
-    /// one, such as `rights-hold` for a wrongly denied request.
+    /// The check under which the rule is usually reported. [`Violation::check`] may be more
+    /// specific, such as `rights-hold` for a wrongly denied request.
     #[must_use]
     pub fn check(self) -> Check {
         self.check

@@ -7,12 +7,13 @@ use kvraft_kv::{
     Answer, CompactRequest, EvictionCause, PutRequest, Query, RangeRequest, Request, Response,
     Versions, WatchIn, WatchRequest, decode_events,
 };
+use kvraft_raft::{Body, Change};
 use kvraft_replica::{
     ClientRequest, Failure, Frame, Host, IntegrityEvent, IntegrityOptions, LaneId, LaneIn,
     LaneOutput, Now, OpenOptions, Outcome, StoredPart, route,
 };
 
-use crate::harness::{A, B, C, ReplicaGroup as Group};
+use crate::harness::{A, B, C, D, ReplicaGroup as Group};
 
 const ALL: [MemberId; 3] = [A, B, C];
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
@@ -124,11 +125,6 @@ fn get(group: &mut Group, id: MemberId, key: String) -> Result<String, Failure> 
 
 #[test]
 fn follower_with_an_outdated_configuration_gets_copies_from_its_leader() {
-    use kvraft_raft::{Body, Change};
-    use kvraft_replica::Frame;
-
-    use crate::harness::D;
-
     let mut group = filled(unscrubbed);
     // C receives no more entries, like a server whose window is full.
     group.pass = Box::new(|sent| match &sent.frame {

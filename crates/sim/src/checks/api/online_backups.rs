@@ -52,7 +52,7 @@ impl Observer for OnlineBackups {
 impl Downloading {
     fn check(&self, world: &World, out: &mut Findings) -> Result<(), String> {
         let (model, server) = (&world.ledger.model, &world.servers[&self.id]);
-        // A repair does not reach a view that is already open.
+        // A view that was opened before a repair still reads the damaged data.
         let has_read_damage = || {
             world.had_disk_fault(self.id, self.opened_at)
                 && (server.has_discarded_table || server.disk.has_incident(Incident::is_bad_read))

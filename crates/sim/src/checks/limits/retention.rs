@@ -1,6 +1,6 @@
 //! Checks that a journal releases the segments that neither a restart nor a follower needs.
 //!
-//! The release may wait while the server is held up or damaged, and until the recipients of its
+//! The release may wait while the server is delayed or damaged, and until the recipients of its
 //! snapshots have caught up or timed out.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,7 +24,7 @@ struct Journal {
     truncated: Option<String>,
     /// The end of the log and the newest segment at each checkpoint, while they may be needed.
     ends: VecDeque<(Index, String)>,
-    /// Segments whose predecessors are not needed, and since when.
+    /// The segments at which the log could begin, each with the time since which it could.
     starts: VecDeque<(String, Instant)>,
     /// The followers that may pin entries, with the time of the last chunk and of the last
     /// possible progress.

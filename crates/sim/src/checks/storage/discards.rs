@@ -29,7 +29,7 @@ pub(crate) struct Discards {
     tables: BTreeMap<MemberId, Index>,
     /// The index after which each server's journal begins.
     released: BTreeMap<MemberId, Index>,
-    /// The files before the current step of a table.
+    /// The server's files before the current step of its table lane.
     paths: Vec<String>,
 }
 

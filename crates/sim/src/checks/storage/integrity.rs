@@ -42,7 +42,7 @@ fn is_alarmed(world: &World) -> bool {
     world.ledger.model.newest().alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt)
 }
 
-/// Whether a server reports missing or damaged data. Its damage counts as a cause until it stops.
+/// Whether a server reports missing or damaged data. Damage counts as a cause while it does.
 fn reports_damage(world: &World, id: MemberId) -> bool {
     world.servers.lanes(id).is_some_and(|lanes| !lanes.reports_intact_data())
 }

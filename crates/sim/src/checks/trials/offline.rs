@@ -17,7 +17,7 @@ pub(super) const FORCED_CLUSTER: ClusterId = ClusterId(CLUSTER.0 + 1);
 /// Slightly more than the number of disk changes in a conversion or a small restore.
 const CHANGE_COUNT_MAX: u64 = 60;
 
-/// Runs a command, and cuts the power within it or after it. Returns whether it was interrupted.
+/// Runs a command, and cuts the power during or after it. Returns whether it was interrupted.
 pub(super) fn interrupt(
     disk: &mut SimDisk,
     prng: &mut Prng,
@@ -31,7 +31,7 @@ pub(super) fn interrupt(
     if is_interrupted { Ok(true) } else { result.map(|()| false) }
 }
 
-/// Makes a server a cluster of its own, with a retry after a power loss. Returns the last entry
+/// Forces a new cluster of one server, with a retry after a power loss. Returns the last entry
 /// that it keeps from the old cluster.
 pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> Tried<Position> {
     let options = Options::default();

@@ -46,7 +46,7 @@ const OUTAGES: &[Template] = &[
 /// Events after which a server removes or replaces files.
 const STORAGE_EVENTS: [&str; 5] = ["checkpoint", "compaction", "index", "chunk", "snapshot"];
 
-/// Power losses within that work.
+/// Power losses during the file operations that follow [`STORAGE_EVENTS`].
 const AMBUSHES: &[Template] = &[
     (&[K::Ambush], "ambush it remove 1 then ANY restart it then LATER restart it"),
     (&[K::Ambush], "ambush it rename 1 then ANY restart it then LATER restart it"),

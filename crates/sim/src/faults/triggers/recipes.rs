@@ -1,4 +1,4 @@
-//! Draws the settings, requests and faults that together make a server give up data. Independent
+//! Draws the settings, requests and faults that together make a server discard data. Independent
 //! draws rarely combine them.
 
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         2 if may_damage => damage_repeatedly(draft, server, prng),
         _ => {}
     }
-    // Faults during the preparation often prevent the goal, so only some runs have them.
+    // Faults during the preparation often prevent the discard, so only some runs have them.
     if prng.chance(1, 3) {
         draft.faults_from = Duration::ZERO;
     }

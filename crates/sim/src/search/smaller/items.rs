@@ -118,7 +118,7 @@ impl Scenario {
         smaller
     }
 
-    /// Removes a period with its items, and moves everything after it forward.
+    /// Removes a period with its items, and moves all later items earlier by its length.
     pub(super) fn without_period(&self, start: Duration, end: Duration) -> Self {
         let items = self.items();
         let is_within = |at| (start..end).contains(&at);

@@ -51,7 +51,7 @@ fn removed_operation_leaves_its_delay_to_the_next() {
 }
 
 #[test]
-fn removed_period_moves_later_items_forward() {
+fn removed_period_moves_later_items_earlier() {
     let whole = parse(
         "client 1 home 1\nclient 1 after 2s get a\nclient 1 after 3s get b
          api 3s root get /a\napi 6s root get /b\nat 1s crash 1\nat 3s heal\nat 4s restart 1",
@@ -92,7 +92,7 @@ fn shrunk_plan_keeps_the_violation_and_drops_the_rest() {
 }
 
 #[test]
-fn violation_of_another_rule_is_noted_and_is_no_reproduction() {
+fn violation_of_another_rule_is_noted_and_does_not_count_as_a_reproduction() {
     let named = parse(&format!("rule locks-are-exclusive{STALE_READ}"));
     assert!(named.without(0, 1).to_string().starts_with("rule locks-are-exclusive\n"));
     let run = run_plan(named.clone(), false);

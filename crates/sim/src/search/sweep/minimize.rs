@@ -88,7 +88,7 @@ pub fn minimize(
 struct Search<'a> {
     /// The smallest run since the last restart.
     smallest: Failure,
-    /// The smallest run of all.
+    /// The smallest run across all restarts.
     best: Failure,
     /// The location of the panic, if the failure is one.
     location: Option<String>,
@@ -246,7 +246,7 @@ impl Search<'_> {
         };
         let runs = lock(&runs);
         self.tried_count += runs.len() as u64;
-        // Whether later candidates have run depends on the threads, so forget them.
+        // Do not cache later candidates: whether they ran depends on thread scheduling.
         self.passed.extend(runs.iter().filter(|(index, _)| *index < end).map(|(_, it)| it));
         (self.on_progress)(&self.best.scenario, self.tried_count);
         judged

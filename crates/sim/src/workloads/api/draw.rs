@@ -318,7 +318,7 @@ impl Requests<'_> {
         let size = match self.shape {
             Shape::LargeValues if self.prng.chance(1, 16) => self.prng.between(20_000, 200_000),
             _ if self.prng.chance(1, 10) => self.prng.between(20, 400),
-            // A length takes a second byte from here on.
+            // From 128 on, a varint length takes two bytes.
             _ if self.prng.chance(1, 40) => near(self.prng, 128).unsigned_abs(),
             _ if self.prng.chance(1, 40) => return "-".to_owned(),
             _ => return format!("v{}", self.number),

@@ -42,7 +42,7 @@ const TTL_S_MAX: i64 = 600;
 const SESSION_TTL_MS: u64 = 5_000;
 const NESTING_MAX: usize = 16;
 
-/// The state that some words refer to.
+/// The state against which relative values, such as `edge-1`, are resolved.
 #[derive(Debug)]
 pub(super) struct Context<'a> {
     /// The newest revision that the client has seen.
@@ -372,7 +372,7 @@ impl<'a> Parser<'a> {
         let ops_max = || self.context.model.newest().txn_ops_max as u64;
         let count = relative(word, 1, FILL_COUNT_MAX, ops_max)?;
         let value = Self::value(self.word("value")?)?;
-        // A line must be valid whatever the limit is when it is sent.
+        // An `edge` count is known only at run time, so validate its largest value.
         let count_max = word.parse().unwrap_or(FILL_COUNT_MAX.unsigned_abs());
         if count_max * (key(prefix, "")?.len() + value.len()) as u64 > FILL_SIZE_BYTES_MAX {
             return Err(format!("a `fill` has at most {FILL_SIZE_BYTES_MAX} bytes"));

@@ -64,7 +64,7 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    /// The causes that hold up a server or its input.
+    /// The causes that delay a server or its input.
     const DELAYS: [Self; 3] = [Self::Blocked, Self::SlowDisk, Self::LateFrame];
 
     const SAMPLED: [Self; 11] = [
@@ -116,7 +116,7 @@ pub(in crate::world) struct Causes {
     pub(in crate::world) snapshots: BTreeMap<MemberId, Index>,
     /// The failed disk operations of each process, up to its last step.
     failure_counts: BTreeMap<MemberId, u64>,
-    /// The last time at which no server had been held up for the lifetime of a report.
+    /// The last time at which no server had been delayed for the lifetime of a report.
     calm_at: Instant,
 }
 
@@ -156,7 +156,7 @@ impl World {
     }
 
     /// The time of the oldest measurement or report that a server may still use, if each is valid
-    /// for `lifetime`. They do not age while the server or its input is held up.
+    /// for `lifetime`. They do not age while the server or its input is delayed.
     pub(crate) fn knowledge_since(&self, id: MemberId, lifetime: Duration) -> Instant {
         let is_held_up = self.has_cause(id, &Cause::DELAYS, self.ago(lifetime));
         let delay = if is_held_up { self.now.since(self.causes.calm_at) } else { Duration::ZERO };

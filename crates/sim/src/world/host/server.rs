@@ -102,7 +102,7 @@ pub(crate) struct Server {
     pub(crate) newest_known: u32,
     /// Whether the disk has damage, or the server lacks data because of it.
     pub(crate) is_damaged: bool,
-    /// Whether damage had cost the table a record when the process started.
+    /// Whether the table referred to a lost record when the process started.
     pub(in crate::world) has_dangling_rows: bool,
     /// Whether stored records have flipped bits.
     pub(crate) has_flipped_records: bool,
