@@ -63,7 +63,7 @@ const LAST_EVENT_COUNT: usize = 60;
         kvraft sim --merge 1.json 2.json   the summary of the whole sweep\n  \
         kvraft sim --seed 42 --write-plan run.plan   write the run as editable text\n  \
         kvraft sim --plan run.plan         run that plan\n  \
-        kvraft sim --seed 42 --shrink      the smallest run that breaks the same rule\n  \
+        kvraft sim --seed 42 --shrink      a small run that breaks the same rule\n  \
         kvraft sim --ui                    a live page on which you inject faults\n  \
         kvraft sim --example               a page of a failure: two leaders in one term\n  \
         kvraft sim --example stale-read --shrink   a failing run, and its smallest form\n\n\

@@ -130,7 +130,7 @@ fn marker_of_a_damaged_block_ends_when_the_file_is_put_back() {
         let offset = intact.windows(5).position(|bytes| bytes == b"17@1 ").unwrap();
         disk.flip("table", offset, 1);
         let at = opened(&disk);
-        let id = kvraft_base::TableId::Records;
+        let id = TableId::Records;
         kvraft_base::Records::read(&at.table.reader(), id, &crate::world::key(17)).unwrap_err();
         drop(at);
         assert!(disk.paths().contains(&"table.rebuild".into()));

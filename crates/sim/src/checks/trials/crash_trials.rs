@@ -11,7 +11,7 @@
 //! Not covered: damaged disks that are not yet repaired, because their losses are unpredictable.
 
 use kvraft_base::{MemberId, Position, Prng};
-use kvraft_replica::{Fatal, LaneId, LaneOutput, TableIn};
+use kvraft_replica::{LaneId, TableIn};
 use kvraft_simdisk::{ContentLoss, CopyCounts, CrashPolicy, NameLoss, SimDisk};
 use kvraft_store::Note;
 
@@ -106,8 +106,9 @@ impl Observer for CrashTrials {
         match *notice {
             Notice::Stepping(id, lane) => self.start_copies(world, id, lane),
             Notice::Wrote { id, lane, outputs, reset } => {
-                let is_rebuilding = announces_rebuild(outputs)
-                    || matches!(outputs.last(), Some(LaneOutput::Fatal(Fatal::TableDiscarded)));
+                // A step that loses power reports no discard. `Discards` checks its precondition.
+                let is_discarded = world.servers[&id].disk.peek_size("table").is_none();
+                let is_rebuilding = is_discarded || announces_rebuild(outputs);
                 out.record(self.check_copies(world, id, lane, reset, is_rebuilding));
             }
             Notice::Started(id) => out.record(self.try_crashes_after_start(world, id)),

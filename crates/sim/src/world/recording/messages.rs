@@ -69,6 +69,9 @@ pub(super) fn describe_frame(
             .with("index", chunk.position.index.0)
             .with("number", chunk.seq)
             .with("bytes", chunk.bytes.len() as u64),
+        Frame::SnapshotTaken { position, seq: kvraft_replica::SEQ_HELD } => {
+            event("SnapshotTaken").with("index", position.index.0).with("number", "held")
+        }
         Frame::SnapshotTaken { position, seq } => {
             event("SnapshotTaken").with("index", position.index.0).with("number", *seq)
         }
