@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvraft_base::{Entry, EntryKind, Escaped, Instant, Members};
 use kvraft_kv::{Command, Request, RequestOp};
 use kvraft_raft::{AppendOutcome, Body, Event as Raft, Message};
-use kvraft_replica::{Frame, Outcome};
+use kvraft_replica::{Frame, Outcome, SEQ_HELD};
 use kvraft_trace::run::{Event, NodeId};
 
 /// Returns a send event for each message in a frame.
@@ -69,8 +69,9 @@ pub(super) fn describe_frame(
             .with("index", chunk.position.index.0)
             .with("number", chunk.seq)
             .with("bytes", chunk.bytes.len() as u64),
-        Frame::SnapshotTaken { position, seq: kvraft_replica::SEQ_HELD } => {
-            event("SnapshotTaken").with("index", position.index.0).with("number", "held")
+        // These values are markers, not chunk numbers.
+        Frame::SnapshotTaken { position, seq: SEQ_HELD.. } => {
+            event("SnapshotTaken").with("index", position.index.0)
         }
         Frame::SnapshotTaken { position, seq } => {
             event("SnapshotTaken").with("index", position.index.0).with("number", *seq)
