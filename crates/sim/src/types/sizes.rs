@@ -108,8 +108,9 @@ impl Sizes {
                 draft.lines.extend(values.last().map(|size| format!("size {name} {size}")));
             }
         }
-        // With a slow disk or a long link, three entries per round trip are less than the load.
-        if draft.config.election_timeout > Duration::from_secs(1)
+        // With a slow disk or a long link, two entries per round trip are fewer than the clients
+        // retry, so the backlog would grow forever.
+        if draft.config.election_timeout > Duration::from_millis(400)
             && draft.has_line("size appends-in-flight 1")
         {
             draft.lines.retain(|line| line != "size append-bytes 200");
