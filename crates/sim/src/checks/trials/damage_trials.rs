@@ -29,7 +29,7 @@ use super::{Tried, cut_power, offline, table_trials::can_try};
 use crate::{
     checks::exemptions,
     types::Rule,
-    world::{Findings, Notice, Observer, Stage, World},
+    world::{Findings, Notice, Observer, Stage, World, segments},
 };
 
 const ALONE: &str = "single server damaged";
@@ -118,8 +118,11 @@ impl Trial {
         // Only a majority has the last writes, and damage to their batches hides that they existed.
         let may_lose = !is_alone && self.harm.may_hit_last_batch();
         let (before, saved) = (self.each_disk(files_of), self.salvaged_keys());
-        for _ in 0..2 {
+        for is_first in [true, false] {
             self.start()?;
+            if is_first && may_lose {
+                self.check_logs_are_uncut(&before)?;
+            }
             if self.cluster.await_service() {
                 return self.check_reads(may_lose, out);
             }
@@ -174,6 +177,17 @@ impl Trial {
                 && files_of(&disk) != before
             {
                 return Err(format!("server {id} changed its files, and refused: {error}").into());
+            }
+        }
+        Ok(())
+    }
+
+    /// A new segment makes the cut of a damaged log permanent, so it must wait for a peer.
+    fn check_logs_are_uncut(&self, before: &BTreeMap<MemberId, Files>) -> Tried {
+        for (id, machine) in &self.cluster.machines {
+            let is_cut = segments(&machine.disk).iter().any(|path| !before[id].contains_key(path));
+            if is_cut && machine.has_incomplete_log() {
+                return Err(format!("server {id} cut its damaged log when it started").into());
             }
         }
         Ok(())

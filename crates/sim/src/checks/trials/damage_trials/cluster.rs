@@ -51,6 +51,10 @@ impl Machine {
         Self { disk, options, replica: None, exit_count: 0 }
     }
 
+    pub(super) fn has_incomplete_log(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.node.status().log_incomplete)
+    }
+
     fn stop(&mut self) {
         // Detach the disk first, because dropping a table would write to it.
         self.disk.sever();
