@@ -35,6 +35,7 @@ use crate::{
     plan::{Fault, Target},
     world::{
         Actor, CLUSTER, Caller, Lifecycle, Registration, Signal, Stage, World, first_directory,
+        has_journal_damage,
     },
 };
 
@@ -215,6 +216,14 @@ impl Machines {
         let mut others = self.all.keys().filter(|other| **other != machine);
         if !others.any(|other| self.server_with_data(world, *other).is_some()) {
             return Err(spare(world, "had no effect: no other machine has data"));
+        }
+        // A server that has not noticed its damage would help to replace this member. A majority
+        // would then have lost data.
+        let has_latent_damage = world.servers.running().any(|(other, lanes)| {
+            has_journal_damage(&world.servers[&other].disk) && !lanes.node.status().log_incomplete
+        });
+        if has_latent_damage && !may_wipe(world, id) {
+            return Err(spare(world, NEEDS_DATA));
         }
         world.sometimes.volumes_unmounted += 1;
         world.crash(id);
