@@ -1,0 +1,1 @@
+../../../../../../../sim/src/search/sweep/minimize.rs

@@ -1,1 +1,0 @@
-../../../../../sim/src/shrink.rs
