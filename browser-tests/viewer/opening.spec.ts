@@ -31,7 +31,8 @@ test("a clean run opens at an election, and buttons step through moments", async
 });
 
 test("a failed run opens at the operation that shows the violation", async ({ viewer, page }) => {
-  const { client, text, to } = run.operations.find((it) => it.outcome === "unknown" && it.to);
+  const place = run.operations.findIndex((it) => it.outcome !== "ok" && it.to);
+  const { client, text, to } = run.operations[place];
   const violation = {
     at: to,
     event: null,
@@ -39,7 +40,11 @@ test("a failed run opens at the operation that shows the violation", async ({ vi
     check: "convergence",
     text: "timed out",
   };
-  await viewer.open(variant("failed.html", (header) => (header.violations = [violation])));
+  const failed = variant("failed.html", (header) => {
+    header.violations = [violation];
+    header.operations[place].outcome = "unknown";
+  });
+  await viewer.open(failed);
   await viewer
     .expect(() => {
       const { operation, from, to } = app.view;
