@@ -31,8 +31,7 @@ test("a clean run opens at an election, and buttons step through moments", async
 });
 
 test("a failed run opens at the operation that shows the violation", async ({ viewer, page }) => {
-  const place = run.operations.findIndex((it) => it.outcome !== "ok" && it.to);
-  const { client, text, to } = run.operations[place];
+  const { client, text, to } = run.operations.find((it) => it.outcome !== "ok" && it.to);
   const violation = {
     at: to,
     event: null,
@@ -40,11 +39,7 @@ test("a failed run opens at the operation that shows the violation", async ({ vi
     check: "convergence",
     text: "timed out",
   };
-  const failed = variant("failed.html", (header) => {
-    header.violations = [violation];
-    header.operations[place].outcome = "unknown";
-  });
-  await viewer.open(failed);
+  await viewer.open(variant("failed.html", (header) => (header.violations = [violation])));
   await viewer
     .expect(() => {
       const { operation, from, to } = app.view;
