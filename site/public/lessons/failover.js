@@ -12,7 +12,9 @@ export default {
       const hint = detection.next("CoordinatorHint", {
         what: RegExp(`^server ${leader.node.at(-1)} `),
       });
-      const follower = leader.next("BecameFollower", { node: "server1", leader: leader.node });
+      const follower = leader
+        .next("Resume")
+        .next("BecameFollower", { node: "server1", leader: leader.node });
       const view = [pause, leader];
       yield {
         event: pause.expect((it) => it.state().role === "leader"),
