@@ -76,7 +76,7 @@ on commit 1 0s pause it
 
 #[track_caller]
 fn assert_rejected(plan: &str, expected: &str) {
-    let error = check_plan(plan).unwrap_err();
+    let error = check_plan(plan).expect_err("the plan is rejected");
     assert!(error.contains(expected), "{error}");
 }
 
