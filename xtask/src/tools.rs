@@ -2,8 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+
+use crate::run::output;
 
 /// Fails with a list of all missing programs, and how to install them.
 pub(crate) fn need(programs: &[&str]) -> Result<()> {
@@ -16,6 +20,26 @@ pub(crate) fn need(programs: &[&str]) -> Result<()> {
     }
     ensure!(missing.is_empty(), "{}", Vec::from_iter(missing).join("\n"));
     Ok(())
+}
+
+/// Finds a tool of the compiler's LLVM version, since the format of counters changes with it.
+pub(crate) fn find_llvm_tool(name: &str) -> Result<PathBuf> {
+    let rustc = |argument| output(Command::new("rustc").arg(argument));
+    let version = rustc("-vV")?;
+    let major = version.split_once("LLVM version: ").and_then(|(_, it)| it.split('.').next());
+    let major = major.context("`rustc -vV` prints no LLVM version")?;
+    let of_rustup = Path::new(rustc("--print=target-libdir")?.trim()).join("../bin").join(name);
+    let is_matching = |tool: &PathBuf| {
+        output(Command::new(tool).arg("--version"))
+            .is_ok_and(|text| text.contains(&format!("version {major}.")))
+    };
+    let tools = [of_rustup, format!("{name}-{major}").into(), name.into()];
+    tools.into_iter().find(is_matching).with_context(|| {
+        format!(
+            "{name} of LLVM {major} is missing: run `rustup component add llvm-tools`, or \
+             install llvm-tools={major} from conda-forge"
+        )
+    })
 }
 
 fn installation(program: &str) -> String {

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::run::{empty_folder, output};
+use crate::tools::find_llvm_tool;
 
 /// The counters of all processes so far.
 pub(super) struct Profile {
@@ -19,7 +20,9 @@ impl Profile {
     /// Finds LLVM's tools, and empties `folder`.
     pub(super) fn new(folder: PathBuf) -> Result<Self> {
         empty_folder(&folder.join("raw"))?;
-        Ok(Self { folder, profdata: find_tool("llvm-profdata")?, cov: find_tool("llvm-cov")? })
+        let profdata = find_llvm_tool("llvm-profdata")?;
+        let cov = find_llvm_tool("llvm-cov")?;
+        Ok(Self { folder, profdata, cov })
     }
 
     /// The file for the counters of the process that starts at `seed`.
@@ -41,26 +44,6 @@ impl Profile {
         std::fs::write(self.lcov_path(), &lcov)?;
         Ok(parse_lcov(&lcov))
     }
-}
-
-/// Finds a tool of the compiler's LLVM version, since the format of counters changes with it.
-fn find_tool(name: &str) -> Result<PathBuf> {
-    let rustc = |argument| output(Command::new("rustc").arg(argument));
-    let version = rustc("-vV")?;
-    let major = version.split_once("LLVM version: ").and_then(|(_, it)| it.split('.').next());
-    let major = major.context("`rustc -vV` prints no LLVM version")?;
-    let of_rustup = Path::new(rustc("--print=target-libdir")?.trim()).join("../bin").join(name);
-    let is_matching = |tool: &PathBuf| {
-        output(Command::new(tool).arg("--version"))
-            .is_ok_and(|text| text.contains(&format!("version {major}.")))
-    };
-    let tools = [of_rustup, format!("{name}-{major}").into(), name.into()];
-    tools.into_iter().find(is_matching).with_context(|| {
-        format!(
-            "{name} of LLVM {major} is missing: run `rustup component add llvm-tools`, or \
-             `.ci/run coverage`"
-        )
-    })
 }
 
 fn parse_lcov(text: &str) -> BTreeSet<(String, usize)> {
