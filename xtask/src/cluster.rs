@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
-use kvraft_launcher::{Program, members};
+use kvraft_launcher::{Program, members, without_settings};
 use kvraft_ports::free_ports;
 use serde_json::Value;
 
@@ -74,13 +74,7 @@ impl Cluster {
     ) -> Result<Self> {
         let mut cluster = Self::new(binary, folder, 0, arguments)?;
         if has_tls {
-            let files = Certificate::make(folder)?;
-            for server in &mut cluster.servers {
-                server.has_client_tls = true;
-                server.flags.push(format!("--cert-file={}", files.certificate.display()));
-                server.flags.push(format!("--key-file={}", files.key.display()));
-            }
-            cluster.certificate = Some(files);
+            cluster.enable_client_tls(folder)?;
         }
         cluster.start_all()?;
         Ok(cluster)
@@ -89,13 +83,7 @@ impl Cluster {
     /// Starts three kvraft servers, and checks their health with kvraft's own client.
     pub(crate) fn start_without_etcdctl(kvraft: &Path, folder: &Path) -> Result<Self> {
         let mut cluster = Self::new(kvraft, folder, 0, &[])?;
-        (0..FOUNDER_COUNT).try_for_each(|at| cluster.start_founder(at))?;
-        for server in &cluster.servers {
-            let mut get = Command::new(kvraft);
-            get.args(["get", "health", "--endpoints", &server.client]);
-            wait_for("a healthy server", WAIT_TIME_MAX, || output(&mut get))
-                .map_err(|error| cluster.explain(error))?;
-        }
+        cluster.start_all_without_etcdctl()?;
         Ok(cluster)
     }
 
@@ -131,7 +119,13 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn new(binary: &Path, folder: &Path, spare_count: usize, arguments: &[&str]) -> Result<Self> {
+    /// Prepares the servers of [`Self::start`] without starting them.
+    pub(crate) fn new(
+        binary: &Path,
+        folder: &Path,
+        spare_count: usize,
+        arguments: &[&str],
+    ) -> Result<Self> {
         let count = u16::try_from(FOUNDER_COUNT + spare_count)?;
         let names = (1..=count).map(|number| format!("s{number}"));
         let mut servers = members(&program(binary), folder, names, free_ports(2 * count)?)?;
@@ -149,6 +143,18 @@ impl Cluster {
         })
     }
 
+    /// Writes a certificate to `folder`, which the servers present from their next start on.
+    pub(crate) fn enable_client_tls(&mut self, folder: &Path) -> Result<()> {
+        let files = Certificate::make(folder)?;
+        for server in &mut self.servers {
+            server.has_client_tls = true;
+            server.flags.push(format!("--cert-file={}", files.certificate.display()));
+            server.flags.push(format!("--key-file={}", files.key.display()));
+        }
+        self.certificate = Some(files);
+        Ok(())
+    }
+
     /// Starts or restarts the initial members, and waits until they serve.
     pub(crate) fn start_all(&mut self) -> Result<()> {
         (0..self.founder_count).try_for_each(|at| self.start_founder(at))?;
@@ -156,6 +162,19 @@ impl Cluster {
         wait_for("healthy servers", WAIT_TIME_MAX, health)
             .map(drop)
             .map_err(|error| self.explain(error))
+    }
+
+    /// Like [`Self::start_all`], with kvraft's own client.
+    pub(crate) fn start_all_without_etcdctl(&mut self) -> Result<()> {
+        (0..self.founder_count).try_for_each(|at| self.start_founder(at))?;
+        for server in &self.servers[..self.founder_count] {
+            let mut get = without_settings(self.binary.as_os_str());
+            get.args(["get", "health", "--endpoints", &server.client]);
+            self.add_authority(&mut get);
+            wait_for("a healthy server", WAIT_TIME_MAX, || output(&mut get))
+                .map_err(|error| self.explain(error))?;
+        }
+        Ok(())
     }
 
     /// Starts or restarts one of the initial members.
@@ -236,6 +255,13 @@ impl Cluster {
     pub(crate) fn endpoints(&self) -> String {
         let clients = self.known.iter().map(|at| self.servers[*at].client.as_str());
         clients.collect::<Vec<_>>().join(",")
+    }
+
+    /// Passes the CA to a kvraft command, if TLS is enabled.
+    pub(crate) fn add_authority(&self, command: &mut Command) {
+        if let Some(files) = &self.certificate {
+            command.arg("--cacert").arg(&files.authority);
+        }
     }
 
     /// Sets etcdctl's environment variables for the CA and the credentials on `command`.
