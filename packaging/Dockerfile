@@ -10,7 +10,15 @@ WORKDIR /src
 COPY . .
 # The commit that `kvraft --version` names.
 ARG KVRAFT_COMMIT
-RUN cargo build --profile dist --locked --package kvraft
+# 1 enables profile-guided optimization, as in a release. It compiles the program twice.
+ARG PGO=0
+RUN if [ "$PGO" = 1 ]; then \
+      rustup component add llvm-tools \
+      && cargo run --locked --package xtask -- pgo \
+      && install -D target/pgo/kvraft target/dist/kvraft; \
+    else \
+      cargo build --profile dist --locked --package kvraft; \
+    fi
 
 FROM debian:bookworm-slim
 RUN apt-get update \

@@ -23,6 +23,7 @@ mod mutants;
 mod nightly;
 mod outline;
 mod packages;
+mod pgo;
 mod planted;
 mod platforms;
 mod processes;
@@ -121,6 +122,8 @@ enum Job {
         #[arg(long, alias = "kvraft", value_name = "FILE")]
         binary: Option<PathBuf>,
     },
+    /// Build the program of the packages, with profile-guided optimization, as target/pgo/kvraft
+    Pgo,
     /// Build the tarball, the Debian package and their checksums in target/release-files
     Release(release::ReleaseOptions),
     /// Add the chart and the checksums to the packages of all architectures
@@ -225,6 +228,7 @@ fn main() -> Result<()> {
             let build = || run::build_debug(&root);
             packages::packages(&root, &binary.map_or_else(build, Ok)?)
         }
+        Job::Pgo => pgo::build_with_pgo(&root).map(drop),
         Job::Release(options) => release::release(&root, &options),
         Job::AssembleRelease => release::assemble_release(&root),
         Job::Manifest => chart::write_manifest(&root),

@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 
 use crate::chart::package_chart;
 use crate::cluster::Cluster;
+use crate::pgo::build_with_pgo;
 use crate::run::{build_kvraft, cargo, empty_folder, output, run, target_folder};
 use crate::tools::need;
 
@@ -25,6 +26,9 @@ pub(crate) struct ReleaseOptions {
     /// Package this program instead of building one
     #[arg(long, alias = "binary", value_name = "FILE")]
     kvraft: Option<PathBuf>,
+    /// Build without profile-guided optimization, which needs llvm-profdata and a second build
+    #[arg(long, conflicts_with = "kvraft")]
+    no_pgo: bool,
     /// Also build the image with Docker. The other packages then contain the image's program
     #[arg(long)]
     image: bool,
@@ -60,9 +64,10 @@ pub(crate) fn release(root: &Path, options: &ReleaseOptions) -> Result<()> {
     }
     let scratch = tempfile::tempdir()?;
     let kvraft = match &options.kvraft {
-        given if options.image => build_image(root, given.as_deref(), scratch.path(), &folder)?,
+        _ if options.image => build_image(root, options, scratch.path(), &folder)?,
         Some(given) => std::path::absolute(given)?,
-        None => build_kvraft(root, "dist")?,
+        None if options.no_pgo => build_kvraft(root, "dist")?,
+        None => build_with_pgo(root)?,
     };
     let built = output(Command::new(&kvraft).arg("--version"))?;
     let version = built.split_whitespace().nth(1);
@@ -112,12 +117,14 @@ fn check_tag(root: &Path, tag: &str) -> Result<()> {
 /// Writes the image's archive to `folder`. Returns a copy of its program in `scratch`.
 fn build_image(
     root: &Path,
-    kvraft: Option<&Path>,
+    options: &ReleaseOptions,
     scratch: &Path,
     folder: &Path,
 ) -> Result<PathBuf> {
     let image = format!("kvraft:{VERSION}");
-    run(Command::new(root.join("packaging/build-image")).arg(&image).args(kvraft))?;
+    let mut build = Command::new(root.join("packaging/build-image"));
+    build.env("PGO", if options.no_pgo { "0" } else { "1" });
+    run(build.arg(&image).args(&options.kvraft))?;
     let archive = folder.join(image_name(ARCH)).with_extension("");
     run(Command::new("docker").args(["save", &image, "--output"]).arg(&archive))?;
     run(Command::new("gzip").arg("--no-name").arg(archive))?;
