@@ -1,41 +1,43 @@
-//! Drives scrubbing and repair on the table lane. See [`crate::integrity`].
+//! Holds the state of scrubbing and repair, and routes their inputs. See [`crate::integrity`].
 //!
 //! | damage | remedy |
 //! |---|---|
-//! | a record | a copy from a peer |
-//! | a block of the file `table` that is still cached | rewriting the block or the table |
+//! | a record | a [copy](records) from a peer |
+//! | a block of the file `table` that is still cached | [rewriting](scrub) the block or the table |
 //! | a deleted or replaced file | a copy through its open handle |
-//! | any other block; a record that has no copy | a rebuild, once that is safe |
+//! | any other block; a record that has no copy | a [rebuild], once that is safe |
 //! | a record that has no copy, until a rebuild | [serving without it](lost), or exiting |
 //! | an outdated table that fills the disk | [discarding](discard) it |
 
 mod discard;
 mod file_check;
 mod lost;
+mod rebuild;
+mod records;
+mod scrub;
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use kvraft_base::{Damage, Index, Instant, MemberId, Members, Records, TableId};
-use kvraft_kv::{Kv, StateError};
-use kvraft_store::{BlockScan, DamagedRecord, Replacement, is_record_damage};
+use kvraft_base::{Damage, Instant, MemberId, Members};
+use kvraft_store::BlockScan;
 
 use self::{
     discard::{Discard, fitting_table_bytes},
     file_check::FileCheck,
     lost::Lost,
+    rebuild::exit_for_rebuild,
 };
 use super::{receiver::SnapshotReceiver, storage::Storage};
 use crate::{
     integrity::{
-        IntegrityOptions, Message, RecordCopy,
+        IntegrityOptions, Message,
         fetch::{DamagedRecords, read_copies},
         rebuild::{RebuildGrants, RebuildRequest, Verifications},
         scrub::{Scrubber, Stage},
     },
     messages::{
-        DamageStatus, Fatal, IntegrityEvent, JournalCheck, JournalIn, LaneOutput, MachineIn,
-        RepairIn, StoredPart,
+        DamageStatus, Fatal, IntegrityEvent, JournalCheck, JournalIn, LaneOutput, RepairIn,
+        StoredPart,
     },
 };
 
@@ -152,26 +154,6 @@ impl Repair {
         for peer in self.peers() {
             message.send(peer, out);
         }
-    }
-
-    /// Whether the machine or the indexer cannot continue without a damaged record. A compaction
-    /// cannot remove that record either, because it waits for both.
-    fn is_blocked(&self, now: Instant) -> bool {
-        let is_recent = |at| now < at + self.options.query_timeout();
-        self.is_load_pending || self.is_index_blocked || self.blocked_at.is_some_and(is_recent)
-    }
-
-    /// Returns the damage that only a rebuild can remove, and whether the rebuild may use a peer's
-    /// snapshot. For a damaged record, that is allowed only if the record blocks the state machine
-    /// or the indexer. A snapshot would not recover the record: a peer that had it would already
-    /// have sent a copy.
-    fn rebuild_cause(&self, now: Instant) -> Option<(Damage, bool)> {
-        let blocks = self.blocks.as_ref().filter(|blocks| !blocks.is_rewriting);
-        if let Some(damage) = blocks.and_then(|blocks| blocks.damage.first()) {
-            return Some((damage.clone(), true));
-        }
-        let is_blocked = self.is_blocked(now);
-        Some((self.records.overdue_damage(now, is_blocked)?, is_blocked))
     }
 
     fn detached_count(&self) -> u64 {
@@ -355,108 +337,6 @@ impl Repair {
         is_voter && is_clean && !self.is_load_pending
     }
 
-    /// Whether this server has no space for the entries or the snapshot that it needs.
-    pub(super) fn lacks_space(&self, receiver: &SnapshotReceiver) -> bool {
-        (self.is_dropping_entries || receiver.lacks_space()) && !receiver.is_receiving()
-    }
-
-    fn discard_permission(
-        &self,
-        storage: &Storage,
-        receiver: &SnapshotReceiver,
-        now: Instant,
-    ) -> Option<Replacement> {
-        let members = self.members.as_ref()?;
-        if !self.lacks_space(receiver) {
-            return None;
-        }
-        self.discard.permission(storage.checkpointed(), members, now)
-    }
-
-    /// Requests permission to discard the table while this server lacks space. Upkeep may still
-    /// free some, so it delays the request. It does not cancel one, because a failing flush is
-    /// retried indefinitely.
-    pub(super) fn tick_discard(
-        &mut self,
-        storage: &Storage,
-        now: Instant,
-        receiver: &SnapshotReceiver,
-        is_upkeep_idle: bool,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        let is_stuck =
-            self.lacks_space(receiver) && (is_upkeep_idle || self.discard.is_requested());
-        if let Some(request) = self.discard.tick(storage, (now, &self.options), is_stuck) {
-            self.broadcast(&request, out);
-        }
-    }
-
-    fn on_copies(
-        &mut self,
-        storage: &mut Storage,
-        now: Instant,
-        from: MemberId,
-        applied: Index,
-        copies: Vec<RecordCopy>,
-        out: &mut Vec<LaneOutput>,
-    ) -> Result<(), Fatal> {
-        let copies = self.records.accept(applied, copies);
-        if copies.is_empty() {
-            return Ok(());
-        }
-        match storage.table.repair_records(&copies) {
-            // The disk is full. The records stay listed, and are requested again.
-            Err(_) if !storage.table.has_failed() => return Ok(()),
-            result => result?,
-        };
-        storage.on_written(now, out)?;
-        let count = copies.len();
-        let keys = copies.into_iter().map(|(key, _)| key).collect();
-        if self.drop_intact(storage, keys, Some(from), out)?.len() < count {
-            self.records.request_now();
-        }
-        Ok(())
-    }
-
-    /// Rechecks `keys`, and takes the records that are now intact or gone off the repair list.
-    /// Returns the keys that are still damaged.
-    fn drop_intact(
-        &mut self,
-        storage: &Storage,
-        keys: Vec<Bytes>,
-        from: Option<MemberId>,
-        out: &mut Vec<LaneOutput>,
-    ) -> Result<Vec<Bytes>, Damage> {
-        let view = storage.table.reader().view()?;
-        let count = keys.len();
-        let mut damaged = Vec::new();
-        let mut removed_count = 0;
-        for key in keys {
-            if view.verify_records(&key, 1)?.damaged.iter().any(|record| record.key == key) {
-                damaged.push(key);
-            } else {
-                self.records.remove(&key);
-                let is_removed = from.is_none() && view.read(TableId::Records, &key) == Ok(None);
-                removed_count += usize::from(is_removed);
-            }
-        }
-        if damaged.len() < count {
-            self.is_index_blocked = false;
-            let repaired_count = count - damaged.len() - removed_count;
-            if repaired_count > 0 {
-                out.push(repaired(StoredPart::Records, repaired_count, from));
-            }
-            if removed_count > 0 {
-                out.push(IntegrityEvent::Removed(removed_count as u64).into());
-                self.records.request_now();
-            }
-            // `Checkpointed` makes `MachineLane` open a new view of the table and retry the work
-            // that waits for these records.
-            out.push(LaneOutput::Machine(MachineIn::Checkpointed(storage.table.applied())));
-        }
-        Ok(damaged)
-    }
-
     /// Whether any record is known to be damaged.
     pub(super) fn has_damaged_records(&self) -> bool {
         self.records.count() > 0
@@ -494,224 +374,8 @@ impl Repair {
         }
         Ok(())
     }
-
-    /// Adds the damaged records that reads have found to the repair list, together with any damaged
-    /// records shortly after them in key order.
-    fn collect_read_failures(
-        &mut self,
-        storage: &Storage,
-        now: Instant,
-        out: &mut Vec<LaneOutput>,
-    ) -> Result<(), Fatal> {
-        for record in storage.table.reader().take_damaged_records() {
-            // Verify the record again: the read may have used a view from before its repair.
-            if !self.records.contains(&record.key) {
-                let size_bytes = self.options.slice_size_bytes;
-                let found =
-                    storage.table.reader().view()?.verify_records(&record.key, size_bytes)?;
-                self.list_records(storage, now, found.damaged, out);
-            }
-        }
-        Ok(())
-    }
-
-    fn list_records(
-        &mut self,
-        storage: &Storage,
-        now: Instant,
-        found: Vec<DamagedRecord>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        let applied = storage.checkpointed();
-        if let Some((count, damage)) = self.records.add((now, &self.options), applied, found) {
-            let part = StoredPart::Records;
-            let count = count as u64;
-            out.push(IntegrityEvent::Found { part, count, damage }.into());
-            // Damage is rarely isolated, so look for more.
-            if !self.scrubber.is_running() {
-                self.scrubber.request_pass(now);
-            }
-        }
-    }
-
-    /// Requests the next damaged records, except those that are intact or removed by now.
-    fn request_records(
-        &mut self,
-        storage: &Storage,
-        now: Instant,
-        out: &mut Vec<LaneOutput>,
-    ) -> Result<(), Fatal> {
-        let keys = self.records.take_due(now, &self.options);
-        if keys.is_empty() {
-            return Ok(());
-        }
-        let wanted = self.drop_intact(storage, keys, None, out)?;
-        if !wanted.is_empty() {
-            self.broadcast(&Message::RecordsWanted(wanted), out);
-        }
-        Ok(())
-    }
-
-    /// Loads the key-value state and sends it to `MachineLane`, if that lane is waiting for it and
-    /// no damaged record prevents the load. A copy is preferred to identifying a damaged record.
-    fn load_for_machine(
-        &mut self,
-        storage: &mut Storage,
-        now: Instant,
-        out: &mut Vec<LaneOutput>,
-    ) -> Result<(), Fatal> {
-        if !self.is_load_pending {
-            return Ok(());
-        }
-        let expects_no_copy = self.is_sole() || self.records.lost(now, false).next().is_some();
-        // A load is slow, so retry it only when it may have another result.
-        let has_changed = self.records.count() as u64 != self.reported.piece_counts[0]
-            || expects_no_copy != self.lost.unidentified.is_some();
-        if self.records.count() > 0 && !has_changed {
-            return Ok(());
-        }
-        let reader = storage.table.reader();
-        let load = if expects_no_copy { Kv::load_past_damage } else { Kv::load };
-        match reader.view().map_err(StateError::from).and_then(|it| load(&it, storage.versions)) {
-            Ok(kv) => {
-                self.is_load_pending = false;
-                storage.rewriting.on_reader_sent();
-                out.push(LaneOutput::Machine(MachineIn::Reload { reader, kv: Box::new(kv) }));
-            }
-            Err(StateError::Damage(damage)) if is_record_damage(&damage) => {
-                self.lost.unidentified = expects_no_copy.then_some(damage);
-            }
-            Err(StateError::Damage(damage)) => {
-                reader.mark_damaged(&damage);
-                return Err(damage.into());
-            }
-            Err(error) => return Err(error.into()),
-        }
-        Ok(())
-    }
-
-    fn scrub(
-        &mut self,
-        storage: &mut Storage,
-        now: Instant,
-        stage: Stage,
-        out: &mut Vec<LaneOutput>,
-    ) -> Result<(), Fatal> {
-        let slice_bytes = self.options.slice_size_bytes;
-        let (size_bytes, next) = match stage {
-            Stage::Records(first) => {
-                let found = storage.table.reader().view()?.verify_records(&first, slice_bytes)?;
-                self.list_records(storage, now, found.damaged, out);
-                let blocks = || Stage::Blocks(BlockScan::default());
-                (found.size_bytes, found.next.map_or_else(blocks, Stage::Records))
-            }
-            Stage::Blocks(mut scan) => match storage.table.verify_blocks(&mut scan, slice_bytes) {
-                Some(size_bytes) => (size_bytes, Stage::Blocks(scan)),
-                None => {
-                    self.resolve_blocks(storage, now, scan, out)?;
-                    (0, Stage::Journal(Index::ZERO))
-                }
-            },
-            Stage::Journal(first) => {
-                let check = JournalCheck::Verify { first, size_bytes: slice_bytes as u64 };
-                out.push(LaneOutput::Journal(JournalIn::Check(check)));
-                return Ok(());
-            }
-        };
-        self.on_verified(storage, now, size_bytes, Some(next), out);
-        Ok(())
-    }
-
-    fn on_verified(
-        &mut self,
-        storage: &Storage,
-        now: Instant,
-        size_bytes: u64,
-        next: Option<Stage>,
-        out: &mut Vec<LaneOutput>,
-    ) {
-        if size_bytes > 0 {
-            out.push(IntegrityEvent::Scrubbed(size_bytes).into());
-        }
-        let sizes = (size_bytes, storage.table.space().size_bytes);
-        out.extend(self.scrubber.on_verified(now, sizes, next).map(LaneOutput::from));
-    }
-
-    /// Handles the damaged blocks that a scan of the file `table` found. Requests a rewrite of the
-    /// table if the blocks are still cached, because a rewrite then repairs them.
-    fn resolve_blocks(
-        &mut self,
-        storage: &mut Storage,
-        now: Instant,
-        mut scan: BlockScan,
-        out: &mut Vec<LaneOutput>,
-    ) -> Result<(), Fatal> {
-        let findings =
-            storage.table.resolve_blocks(&mut scan, storage.options.page_cache_bytes())?;
-        let known = self.blocks.take();
-        let before = known.as_ref().map_or(&[][..], |known| &known.damage);
-        let all = || findings.repaired.iter().chain(&findings.damaged);
-        let new: Vec<_> = all().filter(|damage| !before.contains(damage)).collect();
-        if let Some(first) = new.first() {
-            let part = StoredPart::Table;
-            let count = new.len() as u64;
-            let damage = (*first).clone();
-            out.push(IntegrityEvent::Found { part, count, damage }.into());
-        }
-        let repaired_count = (before.len() + new.len()).saturating_sub(findings.damaged.len());
-        if repaired_count > 0 {
-            out.push(repaired(StoredPart::Table, repaired_count, None));
-        }
-        if findings.damaged.is_empty() {
-            return Ok(());
-        }
-        // Request a rewrite only for newly found damage or while one is still running. A rewrite
-        // that failed for lack of space is not repeated.
-        let is_new = known.is_none();
-        let is_running =
-            known.is_some_and(|it| it.is_rewriting) && storage.rewriting.outcome().is_none();
-        let is_rewriting = findings.is_cached && (is_new || is_running);
-        if is_rewriting {
-            storage.rewriting.force();
-        }
-        let check_at = now + self.options.repair_timeout();
-        let damage = findings.damaged;
-        self.blocks = Some(DamagedBlocks { scan, damage, is_rewriting, check_at });
-        Ok(())
-    }
-
-    /// Asks the journal and the peers whether the table may be discarded, while that is needed.
-    fn request_rebuild(&mut self, storage: &Storage, now: Instant, out: &mut Vec<LaneOutput>) {
-        let Some((_, accepts_snapshot)) = self.rebuild_cause(now) else {
-            self.rebuild = None;
-            return;
-        };
-        let first =
-            RebuildRequest { round: now.0, applied: storage.checkpointed(), repeat_at: now };
-        let request = self.rebuild.get_or_insert(first);
-        if now < request.repeat_at {
-            return;
-        }
-        request.repeat_at = now + self.options.retry_interval;
-        let message = Message::RebuildWanted { round: request.round, applied: request.applied };
-        out.push(LaneOutput::Journal(JournalIn::Check(JournalCheck::RetainForRebuild)));
-        if accepts_snapshot {
-            self.broadcast(&message, out);
-        }
-    }
 }
 
 fn repaired(part: StoredPart, count: usize, from: Option<MemberId>) -> LaneOutput {
     IntegrityEvent::Repaired { part, count: count as u64, from }.into()
-}
-
-fn exit_for_rebuild(
-    storage: &Storage,
-    damage: Damage,
-    source: Option<MemberId>,
-    out: &mut Vec<LaneOutput>,
-) -> Fatal {
-    out.push(IntegrityEvent::Rebuilding { source }.into());
-    storage.table.reader().mark_damaged(&damage);
-    damage.into()
 }

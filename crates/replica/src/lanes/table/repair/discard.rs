@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use kvraft_base::{Index, Instant, MemberId, Members};
 use kvraft_store::Replacement;
 
-use super::Storage;
+use super::{Repair, SnapshotReceiver, Storage};
 use crate::{
     budget::SpaceBudget,
     integrity::{IntegrityOptions, Message},
@@ -93,6 +93,44 @@ impl Discard {
         }
         let has_granted = |id| request.grants.get(&id).is_some_and(|expires_at| now < *expires_at);
         Replacement::by_quorum(members, has_granted)
+    }
+}
+
+impl Repair {
+    /// Whether this server has no space for the entries or the snapshot that it needs.
+    pub(in crate::lanes::table) fn lacks_space(&self, receiver: &SnapshotReceiver) -> bool {
+        (self.is_dropping_entries || receiver.lacks_space()) && !receiver.is_receiving()
+    }
+
+    pub(super) fn discard_permission(
+        &self,
+        storage: &Storage,
+        receiver: &SnapshotReceiver,
+        now: Instant,
+    ) -> Option<Replacement> {
+        let members = self.members.as_ref()?;
+        if !self.lacks_space(receiver) {
+            return None;
+        }
+        self.discard.permission(storage.checkpointed(), members, now)
+    }
+
+    /// Requests permission to discard the table while this server lacks space. Upkeep may still
+    /// free some, so it delays the request. It does not cancel one, because a failing flush is
+    /// retried indefinitely.
+    pub(in crate::lanes::table) fn tick_discard(
+        &mut self,
+        storage: &Storage,
+        now: Instant,
+        receiver: &SnapshotReceiver,
+        is_upkeep_idle: bool,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        let is_stuck =
+            self.lacks_space(receiver) && (is_upkeep_idle || self.discard.is_requested());
+        if let Some(request) = self.discard.tick(storage, (now, &self.options), is_stuck) {
+            self.broadcast(&request, out);
+        }
     }
 }
 
