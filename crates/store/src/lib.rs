@@ -75,7 +75,7 @@ pub use space::{
     reserve::{ReservedDisk, SpaceMonitor, make_room, reserved_bytes},
 };
 pub use table::{
-    BlockFindings, BlockScan, CleaningGoal, DamagedRecord, Export, Import, Loss, Rewrite,
-    RowChange, SalvagedTable, SetAside, Space, Table, TableReader, TableView, Verified,
+    BlockFindings, BlockScan, CleaningGoal, CopiedPages, DamagedRecord, Export, Import, Loss,
+    Rewrite, RowChange, SalvagedTable, SetAside, Space, Table, TableReader, TableView, Verified,
     is_record_damage,
 };

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 /// Keeps a very large reserve from stopping checkpoints, and with them backups.
 const MARGIN_BYTES_MAX: u64 = 64 << 20;
 
-/// The pages that a commit copies, however little it writes.
+/// The roots and metadata that a commit copies, however little it writes.
 const COMMIT_BYTES: u64 = 64 << 10;
 
 /// From this size, the margin in a snapshot's estimated size exceeds the default log window.
@@ -111,6 +111,12 @@ impl SpaceBudget {
     /// The size of a change that the margins absorb.
     pub(crate) fn negligible_bytes(&self) -> u64 {
         (self.reserve_bytes / 64).min(MARGIN_BYTES_MAX)
+    }
+
+    /// The space for the pages that one removal of compacted records copies. It is a small share,
+    /// because the old pages become reusable only a few commits later.
+    pub(crate) fn removal_bytes_max(&self) -> u64 {
+        self.free_bytes / 8
     }
 
     /// The free bytes in the table's file minus the reserve. `None` if that is negative, or the

@@ -59,7 +59,7 @@ pub(super) use self::damaged_file::DamagedFile;
 use self::verify::AccessedBlocks;
 pub use self::verify::{BlockFindings, BlockScan};
 use super::{
-    pages,
+    pages::{self, Header, PageNumber},
     sums::{
         BLOCK_SIZE, GROUP_BLOCKS, SECTOR_BYTES, Seal, Sums, block_count, logical_len, physical_len,
         physical_offset,
@@ -350,6 +350,21 @@ impl Blocks {
             }
             Ok(())
         })
+    }
+
+    pub(super) fn parse_header(&self) -> Option<Header> {
+        Header::parse(&self.lock().header)
+    }
+
+    /// Reads a page without redb. A failure leaves the table usable.
+    pub(super) fn read_page(&self, header: &Header, page: PageNumber) -> Option<Vec<u8>> {
+        let blocks = header.blocks(page);
+        if blocks.end > block_count(self.len()) {
+            return None;
+        }
+        let mut bytes = vec![0; blocks.clone().count() * BLOCK_BYTES];
+        self.read_blocks(pages::logical_offset(blocks.start), &mut bytes).ok()?;
+        Some(bytes)
     }
 
     fn write_blocks(&self, offset: u64, bytes: &[u8]) -> Result<(), Damage> {

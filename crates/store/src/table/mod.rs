@@ -16,6 +16,7 @@
 
 mod blocks;
 mod changes;
+mod copied_pages;
 #[cfg(test)]
 mod crashes;
 mod detached;
@@ -51,6 +52,7 @@ use self::{
 pub use self::{
     blocks::{BlockFindings, BlockScan},
     changes::RowChange,
+    copied_pages::CopiedPages,
     records::{CleaningGoal, DamagedRecord, Verified, is_record_damage},
     rewrite::Rewrite,
     salvage::{Loss, SalvagedTable},

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | header | magic, flags at 9, region geometry at 16, two 128-byte commit slots at 64 |
 //! | commit slot | version, two presence flags at 1, the user tables' root at 8, redb's own at 40 |
-//! | branch | kind, key count at 2, a 16-byte checksum per child at 8, then the child pages |
+//! | branch | kind, key count at 2, 16-byte checksums at 8, child pages, end offsets of keys, keys |
 //! | leaf | kind, row count at 2, end offsets of keys and values at 4, then keys and values |
 //! | table definition | presence flag at 9, root at 10 |
 //!
@@ -94,6 +94,22 @@ pub(super) fn children(page: &[u8]) -> Option<Vec<PageNumber>> {
     let count = count_if(page, BRANCH)? + 1;
     let child = |at| field(page, 8 + 16 * count + 8 * at).map(u64::from_le_bytes).map(PageNumber);
     (0..count).map(child).collect()
+}
+
+/// The child that covers `key`, or `None` if the page is not a branch with keys of variable size.
+pub(super) fn child_for_key(page: &[u8], key: &[u8]) -> Option<PageNumber> {
+    let children = children(page)?;
+    let (last, others) = children.split_last()?;
+    let ends_offset = 8 + 24 * children.len();
+    let mut start = ends_offset + 4 * others.len();
+    for (at, child) in others.iter().enumerate() {
+        let end = u32::from_le_bytes(field(page, ends_offset + 4 * at)?) as usize;
+        if key <= page.get(start..end)? {
+            return Some(*child);
+        }
+        start = end;
+    }
+    Some(*last)
 }
 
 /// The rows of a leaf page whose keys and values have variable sizes, in key order.

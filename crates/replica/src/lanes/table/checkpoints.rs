@@ -5,7 +5,7 @@
 //!
 //! Invariant: with a disk reserve, a checkpoint starts only if it fits.
 
-use kvraft_base::{Damage, Instant, TableOp};
+use kvraft_base::{Checkpoint, Damage, Instant, TableOp};
 use kvraft_kv::{PendingCheckpoint, VERSION_STORAGE};
 use kvraft_store::TableError;
 
@@ -55,11 +55,11 @@ impl Checkpoints {
 }
 
 /// The space that a checkpoint's records leave unused in the pages of the table's file. It can be as
-/// large as the records.
+/// large as the records, which `JournalLane::room` allows for. Free pages do not lower it, because
+/// they may be fragmented, or retained by a reader.
 fn padding_bytes(storage: &Storage, pending: &PendingCheckpoint) -> u64 {
     let table = &storage.table;
-    // Puts are accepted into free pages, so their checkpoint must not need more disk space.
-    if (table.has_segments() && !table.is_migrating()) || storage.has_free_pages() {
+    if table.has_segments() && !table.is_migrating() {
         return 0;
     }
     let padding = |op| match op {
@@ -71,13 +71,30 @@ fn padding_bytes(storage: &Storage, pending: &PendingCheckpoint) -> u64 {
     pending.records().map(padding).sum()
 }
 
+/// The space for the pages that `rows` copy, and for their padding. Unlike records, leases and
+/// sessions are scattered over their tables.
+fn copied_bytes(storage: &Storage, rows: &Checkpoint) -> u64 {
+    let mut copied = storage.table.copied_pages();
+    let mut padding_bytes = 0;
+    for op in &rows.ops {
+        let (TableOp::Put { table, key, .. } | TableOp::Delete { table, key }) = op;
+        copied.add(*table, key);
+        padding_bytes += op.size_bytes() as u64;
+    }
+    copied.size_bytes() + padding_bytes
+}
+
 /// Commits a checkpoint. Returns false if it lacks space, which leaves the table usable.
 fn try_commit(
     storage: &mut Storage,
     pending: &PendingCheckpoint,
     has_import: bool,
 ) -> Result<bool, TableError> {
-    if !storage.admit_commit(pending.disk_bytes() + padding_bytes(storage, pending))? {
+    let rows = pending.without_records();
+    let size_bytes = pending.disk_bytes() + padding_bytes(storage, pending);
+    if storage.tight_budget(size_bytes).is_some()
+        && !storage.admit_commit(size_bytes + copied_bytes(storage, &rows))?
+    {
         return Ok(false);
     }
     let table = &mut storage.table;
@@ -89,7 +106,7 @@ fn try_commit(
     if pending.cluster_version() >= VERSION_STORAGE {
         table.enable_segments()?;
     }
-    match table.commit_with(&pending.without_records(), || pending.records()) {
+    match table.commit_with(&rows, || pending.records()) {
         Err(TableError::Damage(Damage::Disk(_))) if may_wait && !table.has_failed() => {
             // The journal needs the space of the partial append.
             if let Some(proof) = storage.replacement()

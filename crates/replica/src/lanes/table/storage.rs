@@ -121,6 +121,17 @@ impl Storage {
         SpaceBudget { free_bytes, ..self.unmeasured_budget() }
     }
 
+    /// The budget, if a commit of `size_bytes` must count the pages that it copies. It is `None`
+    /// without a reserve, or if all pages would fit beside the reserve file.
+    pub(super) fn tight_budget(&self, size_bytes: u64) -> Option<SpaceBudget> {
+        if self.options.reserve_size_bytes == 0 {
+            return None;
+        }
+        let budget = self.budget();
+        let is_ample = budget.fits(Purpose::Optional, size_bytes + self.table.copied_bytes_max());
+        if is_ample { None } else { Some(budget) }
+    }
+
     /// Returns whether a commit of `size_bytes` may start, and removes the reserve file if it needs
     /// that space. Without a reserve, every commit starts.
     pub(super) fn admit_commit(&self, size_bytes: u64) -> Result<bool, TableError> {

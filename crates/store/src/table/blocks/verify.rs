@@ -172,8 +172,7 @@ impl Blocks {
         if suspects.is_empty() {
             return BTreeSet::new();
         }
-        let header = Header::parse(&self.lock().header);
-        let Some(header) = header else { return BTreeSet::new() };
+        let Some(header) = self.parse_header() else { return BTreeSet::new() };
         let mut search = Search { blocks: self, header, suspects, found: BTreeSet::new() };
         for root in header.user_root.into_iter().chain(header.system_root) {
             search.visit_catalog(root, 0);
@@ -223,13 +222,7 @@ impl Search<'_> {
     }
 
     fn read(&self, page: PageNumber, depth: usize) -> Option<Vec<u8>> {
-        let blocks = self.header.blocks(page);
-        if depth > DEPTH_MAX || blocks.end > block_count(self.blocks.len()) {
-            return None;
-        }
-        let mut bytes = vec![0; blocks.clone().count() * BLOCK_BYTES];
-        self.blocks.read_blocks(pages::logical_offset(blocks.start), &mut bytes).ok()?;
-        Some(bytes)
+        if depth > DEPTH_MAX { None } else { self.blocks.read_page(&self.header, page) }
     }
 }
 

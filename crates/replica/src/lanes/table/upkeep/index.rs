@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - `MachineLane` receives a new list of the index's runs only after that list is durable;
-//! - with a disk reserve, a write starts only if it fits.
+//! - with a disk reserve, a write of the index starts only if it fits;
+//! - a removal never waits for space, because it is the only way to free any.
 
 use kvraft_base::{DiskError, DiskErrorKind, Index, Instant, Position, TableId, TableOp};
 use kvraft_kv::{
@@ -108,7 +109,7 @@ impl IndexUpkeep {
         IndexContext { now, checkpointed, is_removing, room_bytes, dead_bytes_max }
     }
 
-    /// Removes about `size_bytes` of compacted records.
+    /// Removes about `size_bytes` of compacted records, or fewer if their copied pages may not fit.
     pub(super) fn remove(
         &mut self,
         storage: &mut Storage,
@@ -117,7 +118,19 @@ impl IndexUpkeep {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let checkpointed = storage.checkpointed();
-        let mut next = || self.removing.next_key(now, checkpointed);
+        let mut limit = storage
+            .tight_budget(0)
+            .map(|budget| (storage.table.copied_pages(), budget.removal_bytes_max()));
+        let mut next = || {
+            if limit.as_ref().is_some_and(|(copied, bytes_max)| copied.size_bytes() > *bytes_max) {
+                return None;
+            }
+            let key = self.removing.next_key(now, checkpointed)?;
+            if let Some((copied, _)) = &mut limit {
+                copied.add(TableId::Records, &key);
+            }
+            Some(key)
+        };
         storage.table.remove(TableId::Records, &mut next, size_bytes)?;
         storage.release_view(out);
         storage.on_written(now, out)
