@@ -8,7 +8,11 @@ use std::time::Duration;
 use FaultKind as K;
 use kvraft_base::Prng;
 
-use crate::{plan::FaultKind, time::seconds, types::Draft};
+use crate::{
+    plan::FaultKind,
+    time::seconds,
+    types::{Draft, draw_index},
+};
 
 /// Faults, with the kinds that they need. `SOON` stands for a time within which the peers notice
 /// nothing, `LATER` for one in which they elect a leader and move on, and `ANY` for either.
@@ -64,6 +68,7 @@ const EXPOSURES: &[Template] = &[
 ];
 
 pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
+    draw_flapping_voter(draft, &mut prng.fork("preferred"));
     let mut lines = Vec::new();
     let start = |prng: &mut Prng| format!("commit {}", prng.between(2, 60));
     if draft.config.servers > 1 && prng.chance(1, 4) {
@@ -95,6 +100,22 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         let line = clauses.collect::<Option<Vec<_>>>().map(|clauses| clauses.join(" "));
         draft.lines.extend(line);
     }
+}
+
+/// Gives one voter the highest priority, and crashes it whenever leadership is about to move.
+fn draw_flapping_voter(draft: &mut Draft, prng: &mut Prng) {
+    let count = draft.config.leader_priorities.len();
+    if count < 2 || !draft.allows(K::Crash) || !prng.chance(1, 4) {
+        return;
+    }
+    let id = draw_index(prng, count) + 1;
+    draft.config.leader_priorities[id - 1] = u8::MAX;
+    let timeout = draft.config.election_timeout;
+    // Other faults would replace the leader that counts the failed transfers.
+    draft.faults_from = (timeout * 14).min(draft.config.faults_until / 2).max(draft.faults_from);
+    let crash = |down| format!("0s crash {id} then {} restart {id}", seconds(down));
+    let again = format!(" on transfer 1 {}", crash(prng.duration(timeout / 100, timeout / 2)));
+    draft.lines.push(format!("on election 1 {}{}", crash(timeout * 5 / 2), again.repeat(4)));
 }
 
 /// Returns `None` if the user's choice of faults permits none of the templates.
