@@ -105,3 +105,14 @@ fn recording_round_trips() {
     }
     assert_eq!(read, run);
 }
+
+#[test]
+fn resume_is_recorded_before_the_first_step() {
+    let plan = "at 2s pause leader\nat 4s resume all";
+    let run = record_scenario(plan.parse().unwrap()).1.unwrap();
+    let mut events = run.events.iter();
+    let node = events.find(|event| event.kind == "Pause").unwrap().node;
+    // Frames still arrive during the pause.
+    let next = events.find(|event| event.node == node && event.cause.is_none()).unwrap();
+    assert_eq!(next.kind, "Resume");
+}

@@ -45,6 +45,8 @@ impl World {
         if let Some(lanes) = self.server(id).lanes.as_mut() {
             lanes.stale_term = is_stale.then(|| lanes.node.status().term);
         }
+        // The recording must show the end of the pause before the steps that follow it.
+        self.record_state(false);
         self.deliver_backlog(id);
         self.run_all_ready(id);
     }
