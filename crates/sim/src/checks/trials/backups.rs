@@ -7,7 +7,8 @@
 //! process killed at that moment would leave it.
 //!
 //! Some copies first become a new cluster, which must keep every synced entry. Some restores lose
-//! power, and must then leave a complete directory or one that no server starts on.
+//! power, and must then leave a complete directory or one that no server starts on. The other
+//! [`offline`] operations also run from here.
 //!
 //! A backup of a damaged disk may fail, but must not contain wrong data.
 //!
@@ -15,9 +16,12 @@
 
 use std::time::Duration;
 
-use kvraft_backup::{BackupError, EtcdFile, NewCluster, RestoreOptions, export, restore, verify};
+use kvraft_backup::{
+    BackupError, EtcdFile, NewCluster, RestoreOptions, Restored, export, restore, verify,
+};
 use kvraft_base::{Disk, DiskFile, Index, MemberId, Position, Prng};
 use kvraft_kv::{Kv, Versions};
+use kvraft_replica::LaneId;
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table};
 
@@ -49,6 +53,19 @@ impl Backups {
 
 impl Observer for Backups {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        // A server's first writes turn an unused directory into a used one.
+        if let Notice::Stepping(id, LaneId::Journal) = *notice
+            && let server = &world.servers[&id]
+            && server.incarnation == 1
+            && !server.lacks_data()
+            && world.ledger.durable(id).last().index == Index::ZERO
+        {
+            let term = world.ledger.durable(id).hard_state().term;
+            let mut prng = self.prng.fork(&format!("reformat {id}"));
+            if let Err(error) = offline::reformat(server.copy_disk(), term, &mut prng, out) {
+                out.fail(Check::Recovery, format!("reformatting server {id}: {error}"));
+            }
+        }
         let Notice::Tick = notice else { return };
         let tick_count = world.config.faults_until.max(SPAN_MIN).as_millis() / TICK.as_millis();
         let is_due = self.left > 0
@@ -60,6 +77,9 @@ impl Observer for Backups {
         };
         let Some(server) = self.prng.pick(&servers).map(|id| &world.servers[id]) else { return };
         self.left -= 1;
+        if let Err(error) = offline::prune(&mut self.prng.fork("pruning"), out) {
+            out.fail(Check::BackupIsWhole, format!("pruning an archive: {error}"));
+        }
         if let Err(detail) = check_backup(world, server, &mut self.prng, out) {
             out.fail(Check::BackupIsWhole, format!("server {}: {detail}", server.id));
         }
@@ -107,30 +127,32 @@ fn save_and_restore(
     let file = SimDisk::default().create("file")?;
     let last = kept.unwrap_or(export(from, ("http", "http"), &*file, &mut |_| true)?.last);
     let mut to = SimDisk::default();
-    if prng.chance(1, 3) {
-        let command = |to: &SimDisk| Ok(restore_file(&*file, to).map(drop)?);
+    let command = |to: &SimDisk| Ok(restore_unverified(&*file, to).map(drop)?);
+    let is_restored = prng.chance(1, 3) && {
         let is_interrupted = offline::interrupt(&mut to, prng, command)?;
         out.counts.add_if(offline::INTERRUPTED, is_interrupted);
-        if !is_interrupted || kvraft_store::inspect(&to, &Options::default(), None).is_ok() {
-            return Ok(load(&to).map(|(kv, table)| (last, kv, table))?);
-        }
-    }
-    let (kv, table) = restore_file(&*file, &SimDisk::default())?;
+        !is_interrupted || kvraft_store::inspect(&to, &Options::default(), None).is_ok()
+    };
+    let (kv, table) =
+        if is_restored { load(&to) } else { restore_file(&*file, &SimDisk::default()) }?;
     Ok((last, kv, table))
 }
 
 /// Restores a backup as a new cluster, and returns its store.
 pub(crate) fn restore_file(file: &dyn DiskFile, to: &SimDisk) -> Result<(Kv, Table), BackupError> {
+    verify(to, &restore_unverified(file, to)?)?;
+    load(to)
+}
+
+/// Does not open the result, which could hide a missing sync.
+fn restore_unverified(file: &dyn DiskFile, to: &SimDisk) -> Result<Restored, BackupError> {
     let new = NewCluster {
         token: "restored".into(),
         member: MemberId(1),
         members: initial_members(1),
         directory: 1,
     };
-    let file = EtcdFile::open(file)?;
-    let restored = restore(to, &file, &new, RestoreOptions::default(), &mut |_| true)?;
-    verify(to, &restored)?;
-    load(to)
+    restore(to, &EtcdFile::open(file)?, &new, RestoreOptions::default(), &mut |_| true)
 }
 
 fn load(disk: &SimDisk) -> Result<(Kv, Table), BackupError> {

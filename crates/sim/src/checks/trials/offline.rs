@@ -1,29 +1,37 @@
-//! Runs the offline commands that replace a directory's data, with a power loss at a random point.
+//! Runs the offline operations that replace or delete data, with a power loss at a random point.
 
-use kvraft_backup::{force_new_cluster, survey};
-use kvraft_base::{ClusterId, Position, Prng};
+use kvraft_backup::{
+    archive::{Archive, ArchiveWriter, base_name},
+    force_new_cluster, survey,
+};
+use kvraft_base::{ClusterId, Disk as _, Index, Position, Prng, Revision, Term};
+use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::Options;
+use kvraft_store::{Identity, Options, read_identity};
 
 use super::{Tried, cut_power};
 use crate::world::{CLUSTER, Findings};
 
 const FORCED: &str = "new cluster forced on a copy";
 pub(super) const INTERRUPTED: &str = "restore interrupted on a copy";
-pub(crate) const COUNTERS: &[&str] = &[FORCED, INTERRUPTED];
+const REFORMAT: &str = "reformat interrupted on a copy";
+const PRUNING: &str = "pruning of an archive interrupted";
+pub(crate) const COUNTERS: &[&str] = &[FORCED, INTERRUPTED, REFORMAT, PRUNING];
 
 pub(super) const FORCED_CLUSTER: ClusterId = ClusterId(CLUSTER.0 + 1);
-
-/// Slightly more than the number of disk changes in a conversion or a small restore.
-const CHANGE_COUNT_MAX: u64 = 60;
 
 /// Runs a command, and cuts the power during or after it. Returns whether it was interrupted.
 pub(super) fn interrupt(
     disk: &mut SimDisk,
     prng: &mut Prng,
-    command: impl FnOnce(&SimDisk) -> Tried,
+    command: impl Fn(&SimDisk) -> Tried,
 ) -> Tried<bool> {
-    disk.set_crash_point(prng.between(1, CHANGE_COUNT_MAX));
+    // A run on a copy counts the disk changes.
+    let copy = disk.copy();
+    let before = copy.stats().change_count;
+    drop(command(&copy));
+    let count = copy.stats().change_count - before;
+    disk.set_crash_point(prng.between(1, count + count / 4 + 1));
     let result = command(disk);
     let is_interrupted = result.is_err() && disk.has_lost_power();
     *disk = cut_power(disk, prng);
@@ -51,4 +59,63 @@ pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> 
         return Ok(old.last);
     }
     Err(format!("forcing a new cluster turns {old:?} into {new:?}").into())
+}
+
+/// Gives a directory another identity, which must be refused once its server has synced a `term`.
+pub(super) fn reformat(
+    mut disk: SimDisk,
+    term: Term,
+    prng: &mut Prng,
+    out: &mut Findings,
+) -> Tried {
+    let old = read_identity(&disk)?;
+    let new = Identity { cluster: FORCED_CLUSTER, ..old.clone() };
+    if term > Term::ZERO {
+        let is_refused =
+            kvraft_store::reformat(&disk, &new).is_err() && read_identity(&disk)? == old;
+        return if is_refused { Ok(()) } else { Err("a used directory was changed".into()) };
+    }
+    let is_interrupted =
+        interrupt(&mut disk, prng, |disk| Ok(kvraft_store::reformat(disk, &new)?))?;
+    if out.counts.add_if(REFORMAT, is_interrupted) && !kvraft_store::is_formatted(&disk)? {
+        kvraft_store::format(&disk, &new)?;
+    }
+    let found = kvraft_store::open(&disk, &Options::default(), None)?.identity;
+    let is_expected = found == new || (is_interrupted && found == old);
+    if is_expected { Ok(()) } else { Err(format!("the directory has {found:?}").into()) }
+}
+
+/// Prunes a generated archive. Every state from its oldest remaining base on must stay available.
+pub(super) fn prune(prng: &mut Prng, out: &mut Findings) -> Tried {
+    const LAST: u32 = 24;
+    let mut disk = SimDisk::default();
+    let update = |at: u32, content| MetadataUpdate {
+        index: Index(at.into()),
+        revision: Revision(at.into()),
+        content,
+    };
+    let first = update(1, MetadataContent::Full(Metadata::default()));
+    let mut writer = ArchiveWriter::start(&disk, None, CLUSTER.0, first, 1)?
+        .with_file_size(prng.between(1, 300));
+    let mut sequencer = writer.sequencer();
+    for at in 2..=LAST {
+        let pair = KeyValue { mod_revision: Revision(at.into()), ..KeyValue::default() };
+        assert!(sequencer.add_change(&pair, false), "the revisions are consecutive");
+        sequencer.add_update(update(at, MetadataContent::Changes(Vec::new())), at.into())?;
+        writer.append(sequencer.take_batch().ok_or("a change is not archived")?)?;
+    }
+    // Pruning reads only the names of the bases.
+    let bases = [(); 4].map(|()| Revision(prng.between(1, LAST.into()).cast_signed()));
+    bases.iter().try_for_each(|base| disk.create(&base_name(*base)).map(drop))?;
+    disk.sync_dir("")?;
+    let command = |disk: &SimDisk| Ok(Archive::open(disk)?.remove_before(bases[0])?);
+    out.counts.add_if(PRUNING, interrupt(&mut disk, prng, command)?);
+    let archive = Archive::open(&disk)?;
+    let oldest = archive.bases().iter().copied().fold(bases[0], Revision::min);
+    for at in oldest.0..=LAST.into() {
+        if archive.choose_at(at.cast_unsigned())?.chosen.revision() != Revision(at) {
+            return Err(format!("revision {at} is lost").into());
+        }
+    }
+    Ok(())
 }
