@@ -40,7 +40,7 @@ pub(crate) use kinds::named_enum;
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
 pub use members::{MemberChange, MemberChoice};
 pub(crate) use policy::Policy;
-pub(crate) use simpler::{GRAINS, rounded};
+pub(crate) use simpler::{DELAY_MIN, GRAINS, rounded};
 pub(crate) use syntax::with_expected;
 pub use text::PlanError;
 pub(crate) use text::{PlanLine, PlanReader, Words, header_error, read_lines};

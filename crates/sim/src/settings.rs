@@ -110,6 +110,13 @@ macro_rules! settings {
                 vec![$(($name, $crate::settings::Setting::word(&self.$($field).+))),*]
             }
 
+            /// Name, value and default of each setting that differs from its default.
+            pub(crate) fn changes(&self) -> impl Iterator<Item = (&'static str, String, String)> {
+                let pairs = self.settings().into_iter().zip(Self::plain().settings());
+                let changed = pairs.filter(|(own, plain)| own != plain);
+                changed.map(|((name, word), (_, plain))| (name, word, plain))
+            }
+
             /// Sets the setting `name` to the value `word`.
             ///
             /// # Errors

@@ -59,13 +59,6 @@ struct Flip {
     mask: u8,
 }
 
-impl Flip {
-    /// Restores the bit wherever the disk still has the damaged record.
-    fn undo(&self, disk: &SimDisk) {
-        flip_all(disk, &self.damaged, self.offset, self.mask);
-    }
-}
-
 impl Actor for ColdRot {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         match *signal {
@@ -194,7 +187,7 @@ impl ColdRot {
             for flip in self.flips.extract_if(.., |flip| flip.server == id) {
                 if has_snapshot {
                     world.counts.add(exemptions::UNREAD_DAMAGE, 1);
-                    flip.undo(&disk);
+                    flip_all(&disk, &flip.damaged, flip.offset, flip.mask);
                 }
             }
         }

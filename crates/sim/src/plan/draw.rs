@@ -15,6 +15,7 @@ use super::{
 use crate::{
     clock::RATE_PPM,
     network::{Endpoint, Partition},
+    types::draw_index,
 };
 
 /// A fault and its repair, if it needs one.
@@ -245,8 +246,7 @@ fn draw_side(config: &RunConfig, prng: &mut Prng) -> Vec<MemberId> {
     let mut servers = config.servers();
     let side_count = prng.between(1, (config.server_count - 1).max(1));
     while side_count < servers.len() as u64 {
-        let out = prng.below(servers.len() as u64);
-        servers.remove(usize::try_from(out).expect("an index into `servers` fits in usize"));
+        servers.remove(draw_index(prng, servers.len()));
     }
     servers
 }
@@ -304,8 +304,7 @@ fn draw_client_cut(config: &RunConfig, prng: &mut Prng) -> Vec<(Fault, Fault)> {
 /// repair.
 fn break_jump(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let most = prng.one_of(&[1_000, 60_000, 7_200_000]);
-    let by_ms =
-        i64::try_from(prng.between(1, most)).expect("two hours in milliseconds fit in an i64");
+    let by_ms = prng.between(1, most).cast_signed();
     let by_ms = if prng.chance(1, 2) { by_ms } else { -by_ms };
     (Fault::Jump { target: draw_target(config, prng), by_ms }, None)
 }

@@ -13,7 +13,7 @@ use super::{ClientPlan, Fault, Intent, PlannedOperation, TimedFault, client_text
 use crate::{clock::RATE_PPM, network::Partition};
 
 /// The simplest delay between operations.
-const DELAY_MIN: Duration = Duration::from_millis(1);
+pub(crate) const DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// Times are rounded down to multiples of these, coarsest first.
 pub(crate) const GRAINS: [Duration; 3] =
@@ -38,6 +38,10 @@ fn smaller(number: u64) -> impl Iterator<Item = u64> {
 }
 
 impl TimedFault {
+    pub(crate) fn rounded(&self, grain: Duration) -> Self {
+        Self { at: rounded(self.at, grain).unwrap_or(self.at), fault: self.fault.clone() }
+    }
+
     /// Returns the shrinking candidates: simpler faults at the same time, then the same fault at
     /// rounder times.
     pub(crate) fn simpler(&self) -> Vec<Self> {

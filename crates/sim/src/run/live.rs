@@ -195,7 +195,7 @@ impl Live {
     }
 
     fn recorded_count(&self) -> usize {
-        self.simulation().world.recording.as_ref().map_or(0, |recording| recording.event_count())
+        self.simulation().world.recording.as_ref().map_or(0, |it| it.run.events.len())
     }
 
     /// The recording of the run so far, for the viewer.

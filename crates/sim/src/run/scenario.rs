@@ -132,11 +132,8 @@ impl fmt::Display for Scenario {
             writeln!(f, "rule {rule}")?;
         }
         writeln!(f, "seed {}", self.seed)?;
-        let plain = ClusterConfig::plain().settings();
-        for ((name, word), (_, plain)) in self.config.settings().into_iter().zip(plain) {
-            if word != plain {
-                writeln!(f, "set {name} {word}{}", unit_of(name))?;
-            }
+        for (name, word, _) in self.config.changes() {
+            writeln!(f, "set {name} {word}{}", unit_of(name))?;
         }
         write!(f, "{}", self.plan)
     }

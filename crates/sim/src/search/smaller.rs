@@ -152,8 +152,7 @@ impl Scenario {
 
     /// The settings that can be reset to their defaults.
     fn changed_settings(&self) -> Vec<&'static str> {
-        let pairs = self.config.settings().into_iter().zip(ClusterConfig::plain().settings());
-        let names = pairs.filter(|(own, plain)| own != plain).map(|((name, _), _)| name);
+        let names = self.config.changes().map(|(name, ..)| name);
         names.filter(|name| !SHRUNK_SEPARATELY.contains(name)).collect()
     }
 
@@ -212,11 +211,7 @@ impl Scenario {
             all.push(("first phase".to_owned(), self.with_config(config)));
         }
         for grain in GRAINS {
-            let round = |timed: &TimedFault| {
-                let at = rounded(timed.at, grain).unwrap_or(timed.at);
-                TimedFault { at, fault: timed.fault.clone() }
-            };
-            let faults = self.plan.faults().iter().map(round).collect();
+            let faults = self.plan.faults().iter().map(|timed| timed.rounded(grain)).collect();
             all.push(("times".to_owned(), self.with_faults(faults)));
         }
         let mut clients = self.plan.clients().to_vec();

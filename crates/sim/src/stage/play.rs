@@ -412,20 +412,14 @@ impl<'s, S: System> Stage<'s, S> {
         };
         let Effects { sends, wake_after, .. } = step.effects;
         let cost = host.disk.take_cost();
-        if host.disk.has_lost_power() {
-            self.end_process(id, true, "Crash");
+        let has_crashed = host.disk.has_lost_power();
+        let (Ok(started), false) = (done, has_crashed) else {
+            let is_power_lost = has_crashed || self.crash_prng.chance(1, 2);
+            self.end_process(id, is_power_lost, if has_crashed { "Crash" } else { "DiskFailed" });
             self.heap.push(now + RESTART_AFTER, Event::Restart { server: id });
             return;
-        }
-        match done {
-            Ok(started) => host.process = started.or_else(|| host.process.take()),
-            Err(_) => {
-                let is_power_lost = self.crash_prng.chance(1, 2);
-                self.end_process(id, is_power_lost, "DiskFailed");
-                self.heap.push(now + RESTART_AFTER, Event::Restart { server: id });
-                return;
-            }
-        }
+        };
+        host.process = started.or_else(|| host.process.take());
         if let Some(after) = wake_after {
             host.wake_at = Some(host.clock.monotonic(now) + after);
         }

@@ -182,11 +182,8 @@ impl<O: fmt::Display> fmt::Display for Script<O> {
             writeln!(f, "check {check}")?;
         }
         writeln!(f, "seed {}", self.seed)?;
-        let plain = StageConfig::plain().settings();
-        for ((name, word), (_, plain)) in self.config.settings().into_iter().zip(plain) {
-            if word != plain {
-                writeln!(f, "set {name} {word}")?;
-            }
+        for (name, word, _) in self.config.changes() {
+            writeln!(f, "set {name} {word}")?;
         }
         for Line { client, after, operation } in &self.lines {
             writeln!(f, "client {client} after {} {operation}", seconds(*after))?;

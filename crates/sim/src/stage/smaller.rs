@@ -1,19 +1,16 @@
 //! Shrinks a failing script as long as the same check fails: fewer operations, faults and servers,
 //! default settings, and rounder times.
 
-use std::{cell::Cell, time::Duration};
+use std::cell::Cell;
 
 use super::{Script, StageConfig, System, play::play};
 use crate::{
-    plan::{GRAINS, TimedFault, rounded},
+    plan::{DELAY_MIN, GRAINS},
     shrink::{Judged, Shrink, Shrunk, shrink},
 };
 
 /// Settings that are not reset to their defaults, because each has its own shrinking strategy.
 const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
-
-/// The simplest delay between operations.
-const DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// The number of extra seeds with which each shrinking candidate is tried, because removing an item
 /// shifts all later random draws.
@@ -85,9 +82,8 @@ impl<O: Clone + PartialEq> Shrink for Script<O> {
             let config = StageConfig { servers, ..self.config.clone() };
             all.push((format!("servers {servers}"), Self { config, ..self.clone() }));
         }
-        let plain = StageConfig::plain().settings();
-        for ((name, word), (_, plain)) in self.config.settings().into_iter().zip(plain) {
-            if word != plain && !SHRUNK_SEPARATELY.contains(&name) {
+        for (name, _, plain) in self.config.changes() {
+            if !SHRUNK_SEPARATELY.contains(&name) {
                 let mut config = self.config.clone();
                 config.set(name, &plain).expect("a default value is valid");
                 all.push((name.to_owned(), Self { config, ..self.clone() }));
@@ -97,11 +93,7 @@ impl<O: Clone + PartialEq> Shrink for Script<O> {
         lines.iter_mut().for_each(|line| line.after = line.after.min(DELAY_MIN));
         all.push(("pauses".to_owned(), Self { lines, ..self.clone() }));
         for grain in GRAINS {
-            let round = |timed: &TimedFault| {
-                let at = rounded(timed.at, grain).unwrap_or(timed.at);
-                TimedFault { at, fault: timed.fault.clone() }
-            };
-            let faults = self.faults.iter().map(round).collect();
+            let faults = self.faults.iter().map(|timed| timed.rounded(grain)).collect();
             all.push(("times".to_owned(), Self { faults, ..self.clone() }));
         }
         for (at, timed) in self.faults.iter().enumerate() {

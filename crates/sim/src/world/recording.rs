@@ -135,10 +135,6 @@ impl Recording {
         Some(self.run.add_event(event))
     }
 
-    pub(crate) fn event_count(&self) -> usize {
-        self.run.events.len()
-    }
-
     /// Records the send event of a message. `is_lost` means that it will not arrive.
     pub(crate) fn send(&mut self, event: Event, is_lost: bool) -> Option<EventId> {
         let fate = Some(if is_lost { Fate::Lost } else { Fate::Pending });
@@ -310,7 +306,7 @@ impl Recording {
 
     /// Records a server's full state as its starting point, after earlier events were discarded.
     pub(crate) fn begin_with(&mut self, now: Instant, id: MemberId, status: &Status) {
-        let terms = self.shown.remove(&id).map(Shown::into_terms).unwrap_or_default();
+        let terms = self.shown.remove(&id).map(|shown| shown.log).unwrap_or_default();
         self.on_start(now, id, Some((status, &terms)));
     }
 
@@ -339,7 +335,9 @@ impl Recording {
                 self.push(event);
             }
         }
-        self.learn_entries(outputs);
+        for entry in writes(outputs).flat_map(|write| &write.entries) {
+            self.entries.entry(entry.position()).or_insert_with(|| messages::describe_entry(entry));
+        }
         let mut changes = Vec::new();
         let shown = self.shown.entry(id).or_default();
         shown.write(outputs, &self.entries, &mut changes);
@@ -355,16 +353,6 @@ impl Recording {
         }
         let kind = shown::name_of(&changes);
         self.push(Event { changes, ..Event::new(now.0, node, kind) });
-    }
-
-    /// Records the time at which entries are first seen committed.
-    fn on_committed(&mut self, now: Instant, count: usize) {
-        self.committed_at.resize(count.max(self.committed_at.len()), now.0);
-    }
-
-    /// Ends the intervals of all active faults.
-    pub(crate) fn close_bands(&mut self, end: Instant) {
-        self.bands.close_all(end.0, &mut self.run.bands);
     }
 
     /// Returns the recorded run, with the client operations and the verdict.
@@ -402,15 +390,6 @@ impl Recording {
         sort_nodes(&mut self.run);
         self.run
     }
-
-    fn learn_entries(&mut self, outputs: &[LaneOutput]) {
-        for write in writes(outputs) {
-            for entry in &write.entries {
-                let describe = || messages::describe_entry(entry);
-                self.entries.entry(entry.position()).or_insert_with(describe);
-            }
-        }
-    }
 }
 
 /// Terms of the entries that a recovered server has in memory, by index.
@@ -441,7 +420,8 @@ impl World {
     /// deliveries do not change them.
     pub(crate) fn record_state(&mut self, may_change_faults: bool) {
         let Some(mut recording) = self.recording.take() else { return };
-        recording.on_committed(self.now, self.ledger.agreed().len());
+        let count = self.ledger.agreed().len().max(recording.committed_at.len());
+        recording.committed_at.resize(count, self.now.0);
         recording.record_processes(self);
         if may_change_faults {
             recording.record_faults(self);

@@ -20,20 +20,17 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bands {
     open: BTreeMap<(Endpoint, BandKind), Band>,
-    paused: BTreeSet<MemberId>,
     up: BTreeSet<MemberId>,
 }
 
-impl Bands {
-    pub(super) fn close_all(&mut self, now: u64, to: &mut Vec<Band>) {
-        to.extend(
-            std::mem::take(&mut self.open).into_values().map(|band| Band { to: now, ..band }),
-        );
-        to.sort_by_key(|band| band.from);
-    }
-}
-
 impl Recording {
+    /// Ends the intervals of all active faults.
+    pub(crate) fn close_bands(&mut self, end: Instant) {
+        let open = std::mem::take(&mut self.bands.open);
+        self.run.bands.extend(open.into_values().map(|band| Band { to: end.0, ..band }));
+        self.run.bands.sort_by_key(|band| band.from);
+    }
+
     /// Records which processes are running or paused.
     pub(super) fn record_processes(&mut self, world: &World) {
         for server in world.servers.values() {
@@ -42,7 +39,7 @@ impl Recording {
                 self.process_changed(world.now, id, server.is_up());
             }
             let is_paused = server.paused && server.is_up();
-            if is_paused != self.bands.paused.contains(&id) {
+            if is_paused != self.bands.open.contains_key(&(Endpoint::Server(id), BandKind::Pause)) {
                 self.pause_changed(world.now, id, is_paused);
             }
         }
@@ -59,17 +56,11 @@ impl Recording {
     }
 
     pub(crate) fn pause_changed(&mut self, now: Instant, id: MemberId, is_paused: bool) {
-        let is_up = self.bands.up.contains(&id);
-        if is_paused {
-            self.bands.paused.insert(id);
-        } else {
-            self.bands.paused.remove(&id);
-        }
         let node = self.server(id);
         let (kind, power) =
             if is_paused { ("Pause", Power::Paused) } else { ("Resume", Power::Up) };
         // If the server is down, its exit ended the pause and is already recorded.
-        if is_up {
+        if self.bands.up.contains(&id) {
             let changes = vec![Change::Power(power)];
             self.push(Event { changes, ..Event::new(now.0, node, kind) });
         }

@@ -13,43 +13,22 @@ use super::Terms;
 pub(super) type Entries = BTreeMap<Position, (Arc<str>, Arc<str>)>;
 
 /// The last displayed state of a server.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Shown {
-    role: RoleName,
+    role: Option<RoleName>,
     term: Term,
     vote: Option<MemberId>,
     leader: Option<MemberId>,
     commit: Index,
     applied: Index,
     durable: Index,
-    first: Index,
+    released: Index,
     /// Terms of the log, by index.
-    log: BTreeMap<Index, Term>,
+    pub(super) log: Terms,
     peers: BTreeMap<MemberId, (Index, Index)>,
 }
 
-impl Default for Shown {
-    fn default() -> Self {
-        Self {
-            role: RoleName::Follower,
-            term: Term::ZERO,
-            vote: None,
-            leader: None,
-            commit: Index::ZERO,
-            applied: Index::ZERO,
-            durable: Index::ZERO,
-            first: Index(1),
-            log: BTreeMap::new(),
-            peers: BTreeMap::new(),
-        }
-    }
-}
-
 impl Shown {
-    pub(super) fn into_terms(self) -> Terms {
-        self.log
-    }
-
     /// Updates the displayed state from `status`, except for the log entries.
     pub(super) fn follow(
         &mut self,
@@ -60,7 +39,7 @@ impl Shown {
         if replaced(&mut self.term, status.term) {
             changes.push(Change::Term(status.term.0));
         }
-        if replaced(&mut self.role, status.role) {
+        if replaced(self.role.get_or_insert(RoleName::Follower), status.role) {
             changes.push(Change::Role(role(status.role)));
         }
         if replaced(&mut self.vote, status.vote) {
@@ -88,17 +67,13 @@ impl Shown {
         // A recovery may find old entries that the previous recovery could not read. Their terms
         // are unknown, so they are not displayed. The first displayed index therefore decreases
         // only if the log now ends before that index.
-        let shown = self.first.min(status.last.index.next());
-        let first = status.released.index.next().max(shown);
-        if replaced(&mut self.first, first) {
+        let shown = self.released.min(status.last.index);
+        if replaced(&mut self.released, status.released.index.max(shown)) {
+            let first = self.released.next();
             changes.push(Change::LogFirst(first.0));
             self.log = self.log.split_off(&first);
         }
-        let end = status.last.index.next();
-        if self.log.last_key_value().is_some_and(|(last, _)| end <= *last) {
-            changes.push(Change::LogCut { from: end.0 });
-            self.log.split_off(&end);
-        }
+        self.cut(status.last.index.next(), changes);
     }
 
     fn follow_peers(
@@ -151,10 +126,9 @@ impl Shown {
         changes: &mut Vec<Change>,
     ) {
         self.follow_log(status, changes);
-        for (index, term) in terms.range(self.first..) {
-            let shown = self.log.get(index).copied();
-            if shown != Some(*term) {
-                if shown.is_some() {
+        for (index, term) in terms.range(self.released.next()..) {
+            if self.log.get(index) != Some(term) {
+                if self.log.contains_key(index) {
                     self.cut(*index, changes);
                 }
                 self.append(Position::new(*term, *index), entries, changes);
