@@ -7,7 +7,7 @@
 //! process killed at that moment would leave it.
 //!
 //! Some copies first become a new cluster, which must keep every synced entry. Some restores lose
-//! power, and must then leave a complete directory or one that no server starts on. The other
+//! power, and must then leave a complete directory or one without an identity. The other
 //! [`offline`] operations also run from here.
 //!
 //! A backup of a damaged disk may fail, but must not contain wrong data.
@@ -131,7 +131,7 @@ fn save_and_restore(
     let is_restored = prng.chance(1, 3) && {
         let is_interrupted = offline::interrupt(&mut to, prng, command)?;
         out.counts.add_if(offline::INTERRUPTED, is_interrupted);
-        !is_interrupted || kvraft_store::inspect(&to, &Options::default(), None).is_ok()
+        !is_interrupted || kvraft_store::is_formatted(&to)?
     };
     let (kv, table) =
         if is_restored { load(&to) } else { restore_file(&*file, &SimDisk::default()) }?;
