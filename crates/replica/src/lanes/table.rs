@@ -145,7 +145,7 @@ impl TableLane {
     /// # Errors
     /// [`Damage`].
     pub fn begin_backup(&self) -> Result<TableView, Damage> {
-        self.storage.table.reader().view()
+        self.storage.table.pinned_view()
     }
 
     /// Whether compacted records remain in the table. While a response in progress still needs

@@ -299,6 +299,9 @@ pub struct Table {
     /// The row changes of the last commit, until they are taken.
     changes: Vec<RowChange>,
     has_leftovers: bool,
+    /// Shared with each [`Table::pinned_view`].
+    pin: Arc<()>,
+    has_retained_pages: bool,
     failure: Option<String>,
 }
 
@@ -324,6 +327,8 @@ impl Table {
             changes_due: Vec::new(),
             changes: Vec::new(),
             has_leftovers: false,
+            pin: Arc::default(),
+            has_retained_pages: false,
             failure: None,
         }
     }
@@ -486,6 +491,7 @@ impl Table {
     }
 
     fn commit_plan(&mut self, applied: Position, plan: Plan) -> Result<(), Damage> {
+        self.has_retained_pages = self.is_pinned();
         let Plan { mut changes, segments, dropped } = plan;
         changes.splice(..0, std::mem::take(&mut self.changes_due));
         let (list, files) = segments.unzip();
@@ -574,6 +580,26 @@ impl Table {
     #[must_use]
     pub fn reader(&self) -> TableReader {
         TableReader { store: Arc::clone(&self.store) }
+    }
+
+    /// Opens a view that is held across many commits, for a backup or snapshot.
+    ///
+    /// # Errors
+    /// [`Damage`].
+    pub fn pinned_view(&self) -> Result<TableView, Damage> {
+        Ok(self.view()?.with_pin(Arc::clone(&self.pin)))
+    }
+
+    /// Whether a [`Table::pinned_view`] exists, so that commits free no pages.
+    #[must_use]
+    pub fn is_pinned(&self) -> bool {
+        Arc::strong_count(&self.pin) > 1
+    }
+
+    /// Whether free pages may be unusable, because the table was pinned during the last commit.
+    #[must_use]
+    pub fn has_retained_pages(&self) -> bool {
+        self.has_retained_pages
     }
 
     /// Starts a snapshot: a consistent view that is unaffected by later commits.

@@ -66,7 +66,7 @@ impl Export {
     pub(super) fn begin(table: &Table) -> Result<Self, TableError> {
         // Commits need `&mut Table`, so these reads all see the same state.
         Ok(Self {
-            view: table.view()?,
+            view: table.pinned_view()?,
             has_segments: table.has_segments(),
             held_end: Vec::new(),
             position: table.store.applied()?,

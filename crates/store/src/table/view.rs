@@ -33,6 +33,8 @@ pub struct TableView {
     tables: [OnceLock<Option<Rows>>; RowTable::COUNT],
     segments: Option<SegmentView>,
     store: Arc<Store>,
+    /// Declared last, so that it outlives the transaction.
+    _pin: Option<Arc<()>>,
 }
 
 impl fmt::Debug for TableView {
@@ -49,7 +51,11 @@ impl TableView {
         drop(files);
         let transaction = transaction.map_err(|error| store.fault(&error))?;
         let segments = segments.map(SegmentView::new);
-        Ok(Self { transaction, tables: Default::default(), segments, store })
+        Ok(Self { transaction, tables: Default::default(), segments, store, _pin: None })
+    }
+
+    pub(super) fn with_pin(self, pin: Arc<()>) -> Self {
+        Self { _pin: Some(pin), ..self }
     }
 
     pub(super) fn store(&self) -> &Store {

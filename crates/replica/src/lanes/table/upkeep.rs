@@ -198,7 +198,7 @@ impl Upkeep {
             self.was_indexing && !self.index.indexer().is_behind() && segment_task().is_some();
         if !yields && self.index.has_work(storage, repair, now) {
             Some(Task::Index)
-        } else if removing.is_due(now, storage.checkpointed()) {
+        } else if self.index.is_removal_due(storage, now) {
             Some(Task::RemoveRecords)
         } else if let Some(task) = segment_task() {
             Some(Task::Segments(task))

@@ -270,3 +270,22 @@ fn defragmentation_restarts_an_automatic_rewrite_that_has_copied_removed_rows() 
     assert!(table.defragment());
     assert!(table.is_compact(), "{:?}", table.lane.space());
 }
+
+#[test]
+fn index_write_waits_while_a_backup_retains_the_free_pages() {
+    let mut table = Fixture::with_index();
+    table.kv.set_index_options(IndexOptions { memtable_count_max: 500, ..Default::default() });
+    table.put(8..3_008, 0);
+    table.settle();
+    let backup = table.lane.begin_backup().unwrap();
+    table.remove(3_008);
+    table.settle();
+    table.put(0..500, 0);
+    table.remove(1);
+    table.leave_free(120 << 10);
+    (0..3).for_each(|_| table.settle());
+    assert!(!table.is_flushed());
+    drop(backup);
+    (0..3).for_each(|_| table.settle());
+    assert!(table.is_flushed());
+}

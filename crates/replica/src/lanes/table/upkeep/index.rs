@@ -3,7 +3,7 @@
 //! Invariants:
 //! - `MachineLane` receives a new list of the index's runs only after that list is durable;
 //! - with a disk reserve, a write of the index starts only if it fits;
-//! - a removal never waits for space, because it is the only way to free any.
+//! - a removal waits for space only while the table is pinned, when it cannot free any.
 
 use kvraft_base::{DiskError, DiskErrorKind, Index, Instant, Position, TableId, TableOp};
 use kvraft_kv::{
@@ -24,6 +24,8 @@ pub(super) struct IndexUpkeep {
     removing: RemovalQueue,
     /// The step that waits for space, and when to retry it.
     postponed: Option<(IndexStep, Instant)>,
+    /// When to retry a removal that waits for a backup or snapshot to end.
+    removal_retry_at: Option<Instant>,
     /// Whether a defragmentation waits until all dead entries are dropped.
     pub(super) is_defragmenting: bool,
 }
@@ -32,7 +34,7 @@ impl IndexUpkeep {
     pub(super) fn new(applied: Position) -> Self {
         let indexer = Indexer::from_table(applied);
         let removing = RemovalQueue::from_table(applied);
-        Self { indexer, removing, postponed: None, is_defragmenting: false }
+        Self { indexer, removing, postponed: None, removal_retry_at: None, is_defragmenting: false }
     }
 
     pub(super) fn indexer(&self) -> &Indexer {
@@ -57,7 +59,15 @@ impl IndexUpkeep {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        self.postponed.as_ref().map_or(Instant::NEVER, |(_, retry_at)| *retry_at)
+        let step_at = self.postponed.as_ref().map_or(Instant::NEVER, |(_, retry_at)| *retry_at);
+        step_at.min(self.removal_retry_at.unwrap_or(Instant::NEVER))
+    }
+
+    pub(super) fn is_removal_due(&self, storage: &Storage, now: Instant) -> bool {
+        match self.removal_retry_at {
+            Some(retry_at) => retry_at <= now,
+            None => self.removing.is_due(now, storage.checkpointed()),
+        }
     }
 
     pub(super) fn status(&self, storage: &Storage) -> IndexStatus {
@@ -118,9 +128,15 @@ impl IndexUpkeep {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let checkpointed = storage.checkpointed();
-        let mut limit = storage
-            .tight_budget(0)
-            .map(|budget| (storage.table.copied_pages(), budget.removal_bytes_max()));
+        let budget = storage.tight_budget(0);
+        let is_short = budget.is_some_and(|it| !it.fits(Purpose::Reclaim, it.removal_bytes_max()));
+        if is_short && storage.table.is_pinned() {
+            self.removal_retry_at = Some(now + WRITE_RETRY_INTERVAL);
+            return Ok(());
+        }
+        self.removal_retry_at = None;
+        let mut limit =
+            budget.map(|budget| (storage.table.copied_pages(), budget.removal_bytes_max()));
         let mut next = || {
             if limit.as_ref().is_some_and(|(copied, bytes_max)| copied.size_bytes() > *bytes_max) {
                 return None;
@@ -160,7 +176,7 @@ impl IndexUpkeep {
             Ok(step) if fits(storage, &step)? => step,
             Ok(step) => {
                 self.postponed = Some((step, now + WRITE_RETRY_INTERVAL));
-                return Ok(());
+                return release_retained_pages(storage, now, out);
             }
             // The table has noted the damaged record for repair. This step is retried afterwards.
             Err(_) if is_blocked => return Ok(()),
@@ -195,13 +211,30 @@ impl IndexUpkeep {
     }
 }
 
+/// Frees the pages that a finished backup or snapshot retained. redb does so only in a commit.
+fn release_retained_pages(
+    storage: &mut Storage,
+    now: Instant,
+    out: &mut Vec<LaneOutput>,
+) -> Result<(), Fatal> {
+    let table = &storage.table;
+    if table.is_pinned() || !table.has_retained_pages() || !storage.admit_commit(0)? {
+        return Ok(());
+    }
+    storage.table.write_rows(&[])?;
+    storage.release_view(out);
+    storage.on_written(now, out)
+}
+
 /// Whether a step fits. One that reuses free pages still needs a margin, because a page that was
 /// never written is not allocated on disk.
 fn fits(storage: &Storage, step: &IndexStep) -> Result<bool, TableError> {
     let puts = step.ops.iter().filter(|op| matches!(op, TableOp::Put { .. }));
     // A row may fill only half of its pages, and the free pages are only an estimate.
     let size_bytes = 2 * puts.map(TableOp::size_bytes).sum::<usize>() as u64;
-    let growth_bytes = size_bytes.saturating_sub(storage.table.file_space().free_bytes() / 2);
+    let table = &storage.table;
+    let free_bytes = if table.has_retained_pages() { 0 } else { table.file_space().free_bytes() };
+    let growth_bytes = size_bytes.saturating_sub(free_bytes / 2);
     Ok(step.ops.is_empty() || storage.admit_commit(growth_bytes.min(step.pages_bytes()))?)
 }
 

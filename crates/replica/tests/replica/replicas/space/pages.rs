@@ -116,3 +116,17 @@ fn compaction_of_scattered_records_finishes_on_a_low_disk() {
         compact(&mut group, &[C]);
     }
 }
+
+#[test]
+fn compaction_on_a_low_disk_waits_until_a_backup_ends() {
+    let mut group = start_without_segments();
+    put_interleaved(&mut group, 4_000, 400, 8);
+    defragment(&mut group);
+    leave_in_total(&group, 300 << 10);
+    let backup = group.replica(C).table.begin_backup().unwrap();
+    compact(&mut group, &[B]);
+    wait(&mut group, 10_000);
+    assert!(group.replica(C).table.has_compacted_records());
+    drop(backup);
+    until(&mut group, |it| !it.replica(C).table.has_compacted_records());
+}
