@@ -6,6 +6,8 @@
 
 mod half_close;
 mod http2;
+mod ping_ack;
+mod repoll;
 mod streamed;
 mod write_buffer;
 

@@ -23,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, codegen::http::Request};
 
 use super::{
+    ping_ack::{AckDelay, is_ping_ack},
+    repoll::repoll_fn,
     streamed::{self, RequestBody},
     write_buffer::buffered,
 };
@@ -99,7 +101,8 @@ pub(super) async fn serve(
     signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
     signals.push(endpoint.dispatcher.account.evicted.cancelled().map(|()| Signal::Evicted).boxed());
     let (mut calls, mut lease_streams) = (FuturesUnordered::new(), FuturesUnordered::new());
-    poll_fn(|context| {
+    let mut ack_delay = AckDelay::default();
+    repoll_fn(|context| {
         while let Poll::Ready(Some(signal)) = signals.poll_next_unpin(context) {
             match signal {
                 Signal::Stop => connection.graceful_shutdown(),
@@ -125,6 +128,12 @@ pub(super) async fn serve(
                 has_more = true;
             }
             if !has_more {
+                if !calls.is_empty()
+                    && flusher.holds(is_ping_ack)
+                    && ack_delay.poll(context).is_pending()
+                {
+                    return Poll::Pending;
+                }
                 // If the socket is full, this task is woken when it becomes writable.
                 return match flusher.poll_drain(context) {
                     // The client has disconnected.

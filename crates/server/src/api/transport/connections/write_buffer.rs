@@ -47,6 +47,12 @@ pub(super) fn buffered<S>(stream: S) -> (BufferedStream<S>, Flusher<S>) {
 }
 
 impl<S: AsyncWrite + Unpin> Flusher<S> {
+    /// Applies a predicate to the buffered output. Returns false while a drain is incomplete.
+    pub(super) fn holds(&self, predicate: impl FnOnce(&[u8]) -> bool) -> bool {
+        let buffer = self.0.lock();
+        buffer.written == 0 && !buffer.is_flushing && predicate(&buffer.bytes)
+    }
+
     /// Writes until the buffer is empty or the socket is full.
     pub(super) fn poll_drain(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.lock().poll_drain(context)
