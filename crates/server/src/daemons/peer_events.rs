@@ -135,7 +135,8 @@ impl PeerEvents {
             && let Some(edge) = self.edge.upgrade()
         {
             // Best effort: if the rejection is dropped too, the peer's forwarded request times out.
-            let _ = edge.send_to_peer(peer, ConnectionKind::Control, answer);
+            let _ = edge.enqueue_for_peer(peer, ConnectionKind::Control, answer);
+            edge.flush_peers();
         }
         taken
     }

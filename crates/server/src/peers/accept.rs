@@ -12,6 +12,7 @@ use kvraft_base::{DecodeError, Index, MemberId};
 use kvraft_replica::ClaimError;
 use kvraft_tls::Stream;
 use tokio::{
+    io::BufReader,
     sync::{Notify, Semaphore},
     task::JoinSet,
     time,
@@ -46,6 +47,10 @@ use crate::{
 };
 
 type Socket = WebSocketStream<Stream>;
+
+/// The size of one read from an accepted peer's socket, and of the frames after which the listener
+/// processes them even if more have arrived.
+const READ_SIZE_BYTES: usize = 64 << 10;
 
 /// Delay before the delivery of a bulk frame to a full inbox is retried.
 const INBOX_RETRY_INTERVAL: Duration = Duration::from_millis(2);
@@ -251,7 +256,8 @@ async fn handshake(
     // buffered input is lost, because a peer sends nothing between its greeting and the response.
     let config = Some(web_socket_config_for(MESSAGE_SIZE_BYTES_MAX));
     let role = tungstenite::protocol::Role::Server;
-    let socket = WebSocketStream::from_raw_socket(socket.into_inner(), role, config).await;
+    let stream = Stream::open(BufReader::with_capacity(READ_SIZE_BYTES, socket.into_inner()));
+    let socket = WebSocketStream::from_raw_socket(stream, role, config).await;
     Ok(Connection { socket, peer, kind: hello.kind, incarnation: hello.incarnation })
 }
 
@@ -342,7 +348,8 @@ async fn serve(net: &Net, accepted: Connection) {
         return; // Another process was accepted meanwhile. The next handshake reports that.
     };
     tracing::debug!(peer = %hex(peer.id), lane = kind.name(), incarnation, "peer connected");
-    let end = token.run_until_cancelled(read(net, &peer, kind, connection, &mut socket)).await;
+    let reading = process_in_batches(net, read(net, &peer, kind, connection, &mut socket));
+    let end = token.run_until_cancelled(reading).await;
     let end = end.unwrap_or(AcceptError::Cancelled);
     if peer.closed.is_cancelled() {
         time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
@@ -358,6 +365,18 @@ async fn serve(net: &Net, accepted: Connection) {
     }
 }
 
+/// Lets the listener process the delivered frames whenever `reading` waits or ends, so that frames
+/// that arrive together share one turn.
+async fn process_in_batches<T>(net: &Net, reading: impl Future<Output = T>) -> T {
+    let mut reading = std::pin::pin!(reading);
+    std::future::poll_fn(|context| {
+        let polled = reading.as_mut().poll(context);
+        net.events.delivered();
+        polled
+    })
+    .await
+}
+
 /// Verifies and delivers frames.
 async fn read(
     net: &Net,
@@ -369,6 +388,7 @@ async fn read(
     let timeout = net.config.silence_timeout(kind);
     let moved = socket.get_ref().moved();
     let mut number = 0;
+    let mut batch_size_bytes = 0;
     let mut pong_at = time::Instant::now() + net.config.ping_interval_on(kind);
     loop {
         let next = async {
@@ -383,11 +403,16 @@ async fn read(
         match message {
             Some(Ok(Message::Binary(frame))) => {
                 number += 1;
+                batch_size_bytes += kvraft_base::limits::peer_frame_cost(frame.len());
                 match unseal(number, frame) {
                     Ok(payload) => {
                         deliver_with_backpressure(net, peer, kind, connection, payload).await
                     }
                     Err(error) => return AcceptError::BadFrame { number, error },
+                }
+                if batch_size_bytes >= READ_SIZE_BYTES {
+                    batch_size_bytes = 0;
+                    net.events.delivered();
                 }
             }
             // The library sends the pong during the next read.

@@ -12,8 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
-use futures::{SinkExt, StreamExt};
+use futures::StreamExt;
 use kvraft_base::{DecodeError, Index, Prng};
 use kvraft_replica::ClaimError;
 use kvraft_tls::Stream;
@@ -27,19 +26,16 @@ use super::{
     Net, PeerEvent,
     claims::{admit_callee, check_own_address},
     connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, StepTimeout, Timeouts, exchange_hello},
-    frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE, seal},
+    frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE},
     identity::check_callee,
     link::Peer,
     problem_log::ProblemLog,
     timeout_without_progress,
+    writer::Writer,
 };
 use crate::observe::logs::hex;
 
 pub(super) type Socket = WebSocketStream<Stream>;
-
-/// Bytes taken from the queue for one flush: large enough to amortise the system call, small enough
-/// not to delay a ping for long.
-const BATCH_SIZE_BYTES_MAX: usize = 512 * 1024;
 
 /// Minimum timeout for a stalled write, however short the silence timeout is.
 const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
@@ -125,7 +121,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
         let mut has_more_addresses = false;
         let problem = match handshake(net, peer, kind, address, step_timeout).await {
-            Ok((mut socket, incarnation)) => {
+            Ok((socket, incarnation)) => {
                 tracing::info!(
                     peer = %hex(peer.id), lane = kind.name(), %address, incarnation,
                     "connected to peer"
@@ -134,9 +130,8 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 step_timeout = STEP_TIMEOUT_MIN;
                 problems.on_connected();
                 claims = Claims::default();
-                peer.outgoing_up(kind);
                 let end = tokio::select! {
-                    end = write_frames(net, peer, kind, &mut socket) => end,
+                    end = write_frames(net, peer, kind, socket) => end,
                     () = aborted => DialError::Aborted,
                     () = peer.displaced(incarnation) => DialError::Displaced,
                 };
@@ -274,13 +269,8 @@ async fn handshake(
     }
 }
 
-/// Writes queued frames and pings until the connection fails, and returns the reason.
-async fn write_frames(
-    net: &Net,
-    peer: &Peer,
-    kind: ConnectionKind,
-    socket: &mut Socket,
-) -> DialError {
+/// Opens the queue, writes its frames and pings until the connection fails, and returns the reason.
+async fn write_frames(net: &Net, peer: &Peer, kind: ConnectionKind, socket: Socket) -> DialError {
     let timeout = net.config.silence_timeout(kind);
     let grace = net.config.ping_interval * 2;
     let mut ticks = time::interval(net.config.ping_interval_on(kind));
@@ -290,46 +280,51 @@ async fn write_frames(
     let mut unanswered: Option<(Instant, u64)> = None;
     // The number of bytes that the peer is known to have received.
     let mut arrived = moved.load(Ordering::Relaxed);
-    let (mut number, began) = (0, Instant::now());
+    let began = Instant::now();
+    let (sink, mut messages) = socket.split();
+    let writer = Writer::shared(sink);
+    peer.outgoing_up(kind, Arc::clone(&writer));
     loop {
         // Biased: check for input before the timeout, and send pings before a busy queue.
         let written = tokio::select! {
-            biased;
-            message = socket.next() => match message {
-                Some(Ok(Message::Pong(pong))) => {
-                    let answered = unanswered.take();
-                    arrived = answered.map_or(arrived, |(_, written)| written);
-                    if kind == ConnectionKind::Control {
-                        if let Some(took) = super::ping::round_trip(&pong, began.elapsed()) {
-                            peer.round_trips.observe(took);
-                            peer.recent_round_trips.observe(took);
+                    biased;
+                    message = messages.next() => match message {
+                        Some(Ok(Message::Pong(pong))) => {
+                            let answered = unanswered.take();
+                            arrived = answered.map_or(arrived, |(_, written)| written);
+                            if kind == ConnectionKind::Control {
+                                if let Some(took) = super::ping::round_trip(&pong, began.elapsed()) {
+                                    peer.round_trips.observe(took);
+                                    peer.recent_round_trips.observe(took);
+                                }
+                                peer.outgoing_alive(grace);
+                            }
+                            Ok(())
                         }
-                        peer.outgoing_alive(grace);
+                        Some(Ok(Message::Ping(_))) => Ok(()),
+                        Some(Ok(Message::Close(_))) | None => Err(DialError::Closed),
+                        Some(Ok(_)) => Err(DialError::UnexpectedFrame),
+                        Some(Err(error)) => Err(error.into()),
+                    },
+                    _ = ticks.tick() => match unanswered {
+                        Some((sent, written))
+                            if net.config.ping_timeout(kind, written - arrived) <= sent.elapsed() =>
+                        {
+                            Err(DialError::Unresponsive(timeout))
+                        }
+                        _ => {
+                            let mut writer = writer.lock().await;
+                            let written = moved.load(Ordering::Relaxed);
+                            unanswered.get_or_insert_with(|| (Instant::now(), written));
+                            let payload = super::ping::payload(began.elapsed());
+                            timed_write(timeout, &moved, writer.ping(payload)).await
+                        }
+                    },
+                    () = peer.queue(kind).arrived() => {
+                        let mut writer = writer.lock().await;
+        timed_write(timeout, &moved, writer.write_batch(peer, kind)).await
                     }
-                    Ok(())
-                }
-                Some(Ok(Message::Ping(_))) => Ok(()),
-                Some(Ok(Message::Close(_))) | None => Err(DialError::Closed),
-                Some(Ok(_)) => Err(DialError::UnexpectedFrame),
-                Some(Err(error)) => Err(error.into()),
-            },
-            _ = ticks.tick() => match unanswered {
-                Some((sent, written))
-                    if net.config.ping_timeout(kind, written - arrived) <= sent.elapsed() =>
-                {
-                    Err(DialError::Unresponsive(timeout))
-                }
-                _ => {
-                    let written = moved.load(Ordering::Relaxed);
-                    unanswered.get_or_insert_with(|| (Instant::now(), written));
-                    let ping = Message::Ping(super::ping::payload(began.elapsed()));
-                    timed_write(timeout, &moved, socket.send(ping)).await
-                }
-            },
-            () = peer.queue(kind).arrived() => {
-                timed_write(timeout, &moved, write_batch(peer, kind, socket, &mut number)).await
-            }
-        };
+                };
         if let Err(end) = written {
             return end;
         }
@@ -346,30 +341,6 @@ async fn timed_write(
     Ok(timeout_without_progress(moved, limit, write)
         .await
         .map_err(|_| DialError::Unresponsive(limit))??)
-}
-
-/// Writes one batch with one flush, and signals the queue again if more is waiting.
-async fn write_batch(
-    peer: &Peer,
-    kind: ConnectionKind,
-    socket: &mut Socket,
-    number: &mut u64,
-) -> Result<(), tungstenite::Error> {
-    let batch = peer.queue(kind).take(BATCH_SIZE_BYTES_MAX);
-    if batch.is_empty() {
-        return Ok(());
-    }
-    let (count, size) = (batch.len() as u64, batch.iter().map(Bytes::len).sum::<usize>() as u64);
-    for payload in batch {
-        *number += 1;
-        socket.feed(Message::Binary(seal(*number, &payload))).await?;
-    }
-    socket.flush().await?;
-    peer.queue(kind).notify_if_pending();
-    let mut counts = peer.counts.lock();
-    counts.frames_sent += count;
-    counts.bytes_sent += size;
-    Ok(())
 }
 
 /// Exponential backoff with jitter.

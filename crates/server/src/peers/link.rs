@@ -23,7 +23,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Events, Net, PeerCounts, PeerEvent, frame::ConnectionKind, queue::Queue};
+use super::{
+    Events, Net, PeerCounts, PeerEvent, frame::ConnectionKind, queue::Queue, writer::SharedWriter,
+};
 use crate::observe::{
     logs::hex,
     metrics::{Histogram, RecentLatency},
@@ -198,9 +200,15 @@ impl Peer {
         self.state.lock().incoming.iter().flatten().for_each(|(_, token)| token.cancel());
     }
 
-    pub(super) fn outgoing_up(&self, kind: ConnectionKind) {
+    pub(super) fn count_sent(&self, size_bytes: usize) {
+        let mut counts = self.counts.lock();
+        counts.frames_sent += 1;
+        counts.bytes_sent += size_bytes as u64;
+    }
+
+    pub(super) fn outgoing_up(&self, kind: ConnectionKind, writer: SharedWriter) {
         self.counts.lock().connects += 1;
-        self.queue(kind).open();
+        self.queue(kind).open(writer);
         if kind == ConnectionKind::Control {
             let mut state = self.state.lock();
             state.outgoing = true;
@@ -339,7 +347,6 @@ impl Peer {
         let taken = self.events.on_event(PeerEvent::Frame { peer: self.id, lane: kind, payload });
         drop(state);
         if taken {
-            self.events.delivered();
             let mut counts = self.counts.lock();
             counts.frames_received += 1;
             counts.bytes_received += size;

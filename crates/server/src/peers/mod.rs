@@ -1,8 +1,7 @@
 //! The peer transport: WebSocket connections that reconnect automatically.
 //!
 //! Each server dials every other with two connections, control and bulk. Frames flow only from
-//! dialer to acceptor, so a pair of servers has two connections in each direction, and reading and
-//! writing need no shared lock.
+//! dialer to acceptor, so a pair of servers has two connections in each direction.
 //!
 //! Invariants:
 //! - [`PeerNet::send`] never blocks or awaits. If the queue is full or there is no connection, the
@@ -58,6 +57,7 @@ mod replace;
 mod roster;
 mod standby;
 mod transfer;
+mod writer;
 
 pub use frame::{ConnectionKind, LeaseTerms};
 pub(crate) use identity::Description;
@@ -494,12 +494,32 @@ impl PeerNet {
         self.local_address
     }
 
-    /// Queues a frame for a peer.
+    /// Sends a frame to a peer, or queues it if the connection is busy.
     ///
     /// # Errors
     /// [`SendError`] if the frame was dropped, in which case none of it was sent. A queued frame
     /// can still be lost with its connection.
     pub fn send(
+        &self,
+        to: MemberId,
+        kind: ConnectionKind,
+        payload: Bytes,
+    ) -> Result<(), SendError> {
+        self.enqueue(to, kind, payload)?;
+        self.flush();
+        Ok(())
+    }
+
+    /// Starts writing all queued frames, without waiting for a socket.
+    pub(crate) fn flush(&self) {
+        for peer in self.net.roster.read().peers.values() {
+            writer::flush(peer, ConnectionKind::Control);
+            writer::flush(peer, ConnectionKind::Bulk);
+        }
+    }
+
+    /// Queues a frame for the next [`Self::flush`], so that several frames share one write.
+    pub(crate) fn enqueue(
         &self,
         to: MemberId,
         kind: ConnectionKind,

@@ -14,7 +14,7 @@ use kvraft_base::limits;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::SendError;
+use super::{SendError, writer::SharedWriter};
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
@@ -26,13 +26,18 @@ pub(super) struct Queue {
 struct State {
     frames: VecDeque<Bytes>,
     size_bytes: usize,
-    open: bool,
+    /// `None` without a connection.
+    writer: Option<SharedWriter>,
 }
 
 impl Queue {
     /// Starts accepting frames, because a connection is up.
-    pub(super) fn open(&self) {
-        self.state.lock().open = true;
+    pub(super) fn open(&self, writer: SharedWriter) {
+        self.state.lock().writer = Some(writer);
+    }
+
+    pub(super) fn writer(&self) -> Option<SharedWriter> {
+        self.state.lock().writer.clone()
     }
 
     /// Drops the queued frames, and rejects new ones until the next `open`. Returns the number
@@ -44,10 +49,10 @@ impl Queue {
         count
     }
 
-    /// Adds a frame, unless there is no connection or the queue is full.
+    /// Adds a frame, unless there is no connection or the queue is full. Wakes no task.
     pub(super) fn push(&self, frame: Bytes, limit: usize) -> Result<(), SendError> {
         let mut state = self.state.lock();
-        if !state.open {
+        if state.writer.is_none() {
             return Err(SendError::Closed);
         }
         let is_oversized = frame.len() > limits::FRAME_SIZE_BYTES_MAX;
@@ -60,8 +65,6 @@ impl Queue {
         }
         state.size_bytes += limits::peer_frame_cost(frame.len());
         state.frames.push_back(frame);
-        drop(state);
-        self.arrived.notify_one();
         Ok(())
     }
 
@@ -87,10 +90,14 @@ impl Queue {
         self.state.lock().size_bytes as u64
     }
 
-    /// If frames are still queued, makes the next call to [`Self::arrived`] return immediately.
+    /// Makes the current or next call to [`Self::arrived`] return.
+    pub(super) fn notify(&self) {
+        self.arrived.notify_one();
+    }
+
     pub(super) fn notify_if_pending(&self) {
         if !self.state.lock().frames.is_empty() {
-            self.arrived.notify_one();
+            self.notify();
         }
     }
 

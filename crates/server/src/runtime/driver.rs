@@ -231,6 +231,7 @@ impl Driver {
             node_inbox: Vec::new(),
             machine_inbox: Vec::new(),
             outputs: Vec::new(),
+            has_unflushed_frames: false,
             pending_replies: Vec::new(),
             waiters: HashMap::new(),
             concurrent_at: Instant::ZERO,

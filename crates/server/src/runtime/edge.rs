@@ -261,9 +261,9 @@ impl ServerEdge {
         id == self.me || self.peers.get().is_some_and(connected)
     }
 
-    /// Passes a frame to the transport without blocking. The frame may be dropped; only an
+    /// Queues a frame for the next [`Self::flush_peers`]. The frame may be dropped; only an
     /// immediate drop returns an error.
-    pub(crate) fn send_to_peer(
+    pub(crate) fn enqueue_for_peer(
         &self,
         to: MemberId,
         kind: ConnectionKind,
@@ -276,10 +276,17 @@ impl ServerEdge {
         // The transport drops and counts frames that it cannot send. The replica tolerates lost
         // frames.
         let peers = self.peers.get().ok_or(NotSent::Closed)?;
-        peers.send(to, kind, frame).map_err(|error| match error {
+        peers.enqueue(to, kind, frame).map_err(|error| match error {
             SendError::Closed | SendError::Stranger => NotSent::Closed,
             SendError::Full | SendError::TooLarge => NotSent::Full,
         })
+    }
+
+    /// Starts writing the queued frames, without blocking.
+    pub(crate) fn flush_peers(&self) {
+        if let Some(peers) = self.peers.get() {
+            peers.flush();
+        }
     }
 
     pub(crate) fn on_event(&self, event: &Event) {
@@ -324,6 +331,8 @@ impl ServerEdge {
             ),
             _ => tracing::error!("fatal error: {fatal}"),
         }
+        // A removed leader's last frames transfer its leadership.
+        self.flush_peers();
         flush_flight_recorders();
         (self.on_fatal)(&fatal);
     }

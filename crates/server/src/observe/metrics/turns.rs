@@ -15,6 +15,13 @@ use super::{Metrics, Registry};
 /// etcd's default `--warning-apply-duration`.
 const SLOW_APPLY_DURATION: Duration = Duration::from_millis(100);
 
+/// Reading a thread's CPU clock is a system call, so of the turns that begin within this time of
+/// the previous one, only one in [`CPU_SAMPLE_PERIOD`] is measured.
+const CPU_SAMPLE_GAP: Duration = Duration::from_millis(5);
+
+/// A prime, so that the samples rotate through the turns of a repeated request.
+const CPU_SAMPLE_PERIOD: u32 = 17;
+
 /// The counters that a [`TurnObserver`] updates.
 pub(super) struct TurnCounts {
     slow_applies: Counter,
@@ -77,6 +84,7 @@ pub(crate) struct TurnObserver {
     ended_leases: u64,
     /// The time at which the previous batch of inputs began, and the number of followers after it.
     last_turn: (Instant, usize),
+    unsampled_turn_count: u32,
 }
 
 impl TurnObserver {
@@ -88,7 +96,18 @@ impl TurnObserver {
             apply_time: Duration::ZERO,
             ended_leases: 0,
             last_turn: (Instant::ZERO, 0),
+            unsampled_turn_count: 0,
         }
+    }
+
+    /// Returns the number of turns that the CPU time of the next one represents, or 0 if that turn
+    /// is not measured.
+    pub(crate) fn next_cpu_weight(&mut self, now: Instant) -> u32 {
+        if now.since(self.last_turn.0) >= CPU_SAMPLE_GAP {
+            return 1;
+        }
+        self.unsampled_turn_count = (self.unsampled_turn_count + 1) % CPU_SAMPLE_PERIOD;
+        if self.unsampled_turn_count == 0 { CPU_SAMPLE_PERIOD } else { 0 }
     }
 
     pub(crate) fn on_begin(&mut self, now: Instant, inputs: &[NodeIn]) {
@@ -175,6 +194,18 @@ mod tests {
             observer.on_applied(ApplyStep { duration, applied, is_applying });
             assert_eq!(metrics.turns.slow_applies.get(), expected);
         }
+    }
+
+    #[test]
+    fn cpu_samples_represent_every_kind_of_turn() {
+        let mut observer = TurnObserver::new(metrics(), Index::ZERO);
+        assert_eq!(observer.next_cpu_weight(at(100)), 1, "an isolated turn is measured");
+        // 170 requests of five turns each.
+        let weights: Vec<_> = (0..850).map(|_| observer.next_cpu_weight(at(1))).collect();
+        for kind in 0..5 {
+            assert_eq!(weights[kind..].iter().step_by(5).sum::<u32>(), 170);
+        }
+        assert_eq!(weights.iter().filter(|weight| **weight > 0).count(), 50);
     }
 
     #[test]

@@ -177,6 +177,28 @@ async fn slow_peer_does_not_block_another() {
     }
 }
 
+/// The test blocks the runtime's only thread, so the connection's task cannot write.
+#[tokio::test]
+async fn sender_writes_small_frames_and_leaves_a_full_socket_to_the_task() {
+    let (mut a, mut b) = pair();
+    a.connected(B).await;
+    let payload = |number: u64| Bytes::from(number.to_le_bytes().repeat(1000));
+    let fill = || {
+        let mut count = 0;
+        while a.net.counts()[&B].frames_sent == count {
+            a.net.send(B, ConnectionKind::Control, payload(count)).unwrap();
+            count += 1;
+            assert!(count < 20_000, "the socket's buffers are unbounded");
+        }
+        count
+    };
+    let count = std::thread::scope(|scope| scope.spawn(fill).join().unwrap());
+    assert!(count > 3, "only {count} frames were sent before one was queued");
+    for payload in (0..count).map(payload) {
+        b.wait_for(&PeerEvent::Frame { peer: A, lane: ConnectionKind::Control, payload }).await;
+    }
+}
+
 /// A stop waits for no peer, closes both ends, and frees the port.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_is_clean() {

@@ -41,6 +41,7 @@ pub(super) struct Core {
     pub(super) node_inbox: Vec<NodeIn>,
     pub(super) machine_inbox: Vec<MachineIn>,
     pub(super) outputs: Vec<LaneOutput>,
+    pub(super) has_unflushed_frames: bool,
     /// The replies that the current batch of inputs has produced, which are not sent yet.
     pub(super) pending_replies: Replies,
     pub(super) waiters: HashMap<Ticket, Waiter>,
@@ -129,7 +130,9 @@ impl Core {
     /// messages to each other are processed in the next turn, with new inputs and a fresh clock
     /// reading.
     pub(super) fn turn(&mut self) {
-        let (now, cpu_began) = (self.clock.now(), ThreadTime::now());
+        let now = self.clock.now();
+        let cpu_weight = self.turns.next_cpu_weight(now.instant);
+        let cpu_began = (cpu_weight > 0).then(ThreadTime::now);
         for _ in 0..self.arrived.len().min(TURN_INPUT_COUNT_MAX) {
             if let Some(input) = self.arrived.pop_front() {
                 self.accept(input);
@@ -159,7 +162,9 @@ impl Core {
         self.publish();
         self.answer();
         self.edge.memory.on_turn(&self.node, &self.machine);
-        self.turns.add_cpu_time(cpu_began.elapsed());
+        if let Some(began) = cpu_began {
+            self.turns.add_cpu_time(began.elapsed() * cpu_weight);
+        }
     }
 
     fn observe_machine(&mut self, began: Instant) {
@@ -177,6 +182,9 @@ impl Core {
         let mut outputs = std::mem::take(&mut self.outputs);
         outputs.drain(..).for_each(|output| route(output, self));
         self.outputs = outputs;
+        if std::mem::take(&mut self.has_unflushed_frames) {
+            self.edge.flush_peers();
+        }
     }
 
     /// Sends the pending replies to their waiters. Several replies go to the async runtime as one
@@ -245,7 +253,8 @@ impl Host for Core {
     }
 
     fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        self.edge.send_to_peer(to, kind, frame)
+        self.has_unflushed_frames = true;
+        self.edge.enqueue_for_peer(to, kind, frame)
     }
 
     fn on_reply(&mut self, reply: Reply) {

@@ -218,7 +218,9 @@ impl Host for &DiskLaneHost {
     }
 
     fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        self.edge.send_to_peer(to, kind, frame)
+        self.edge.enqueue_for_peer(to, kind, frame)?;
+        self.edge.flush_peers();
+        Ok(())
     }
 
     fn on_event(&mut self, event: Event) {
