@@ -24,7 +24,7 @@ pub(crate) use kubernetes::{KubernetesOptions, bench_kubernetes};
 pub(crate) use loads::{BenchOptions, bench};
 pub(crate) use storage::{StorageOptions, bench_storage};
 
-/// The Cargo profile of shipped binaries.
+/// The Cargo profile of shipped binaries. Unlike a release, this build has no PGO.
 const PROFILE: &str = "dist";
 
 /// How long a follower may take to catch up.

@@ -1,7 +1,7 @@
 //! Builds the `dist` program with profile-guided optimization (PGO).
 //!
 //! LLVM silently ignores the counts of a function whose symbol name has changed. Cargo derives
-//! these names from the profile's settings, the features and the target, but not from `RUSTFLAGS`.
+//! these names from `[profile.dist]`, the features and the target, but not from `RUSTFLAGS`.
 //! The instrumented and the final build must therefore differ only in `RUSTFLAGS`.
 
 mod training;

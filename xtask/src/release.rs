@@ -26,7 +26,7 @@ pub(crate) struct ReleaseOptions {
     /// Package this program instead of building one
     #[arg(long, alias = "binary", value_name = "FILE")]
     kvraft: Option<PathBuf>,
-    /// Build without profile-guided optimization, which needs llvm-profdata and a second build
+    /// Skip profile-guided optimization: build once, without llvm-profdata
     #[arg(long, conflicts_with = "kvraft")]
     no_pgo: bool,
     /// Also build the image with Docker. The other packages then contain the image's program

@@ -48,8 +48,8 @@ use crate::{
 
 type Socket = WebSocketStream<Stream>;
 
-/// The size of one read from an accepted peer's socket, and of the frames after which the listener
-/// processes them even if more have arrived.
+/// The size of an accepted connection's read buffer. Also the batch limit: the listener processes
+/// this many bytes of frames even if more have arrived.
 const READ_SIZE_BYTES: usize = 64 << 10;
 
 /// Delay before the delivery of a bulk frame to a full inbox is retried.

@@ -30,6 +30,7 @@ use super::{
     identity::check_callee,
     link::Peer,
     problem_log::ProblemLog,
+    queue::Queue,
     timeout_without_progress,
     writer::Writer,
 };
@@ -102,8 +103,18 @@ impl DialError {
 
 /// Maintains a connection until the server stops or the peer is removed.
 pub(super) async fn dial(net: Arc<Net>, peer: Arc<Peer>, kind: ConnectionKind) {
+    let _guard = CloseOnDrop(peer.queue(kind));
     peer.closed.run_until_cancelled(stay_connected(&net, &peer, kind)).await;
     peer.outgoing_down(kind);
+}
+
+/// Closes a queue even if its task is aborted, because an open queue keeps the socket open.
+struct CloseOnDrop<'a>(&'a Queue);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.close();
+    }
 }
 
 /// Dials, writes until the connection ends, backs off, and repeats.
@@ -287,44 +298,44 @@ async fn write_frames(net: &Net, peer: &Peer, kind: ConnectionKind, socket: Sock
     loop {
         // Biased: check for input before the timeout, and send pings before a busy queue.
         let written = tokio::select! {
-                    biased;
-                    message = messages.next() => match message {
-                        Some(Ok(Message::Pong(pong))) => {
-                            let answered = unanswered.take();
-                            arrived = answered.map_or(arrived, |(_, written)| written);
-                            if kind == ConnectionKind::Control {
-                                if let Some(took) = super::ping::round_trip(&pong, began.elapsed()) {
-                                    peer.round_trips.observe(took);
-                                    peer.recent_round_trips.observe(took);
-                                }
-                                peer.outgoing_alive(grace);
-                            }
-                            Ok(())
+            biased;
+            message = messages.next() => match message {
+                Some(Ok(Message::Pong(pong))) => {
+                    let answered = unanswered.take();
+                    arrived = answered.map_or(arrived, |(_, written)| written);
+                    if kind == ConnectionKind::Control {
+                        if let Some(took) = super::ping::round_trip(&pong, began.elapsed()) {
+                            peer.round_trips.observe(took);
+                            peer.recent_round_trips.observe(took);
                         }
-                        Some(Ok(Message::Ping(_))) => Ok(()),
-                        Some(Ok(Message::Close(_))) | None => Err(DialError::Closed),
-                        Some(Ok(_)) => Err(DialError::UnexpectedFrame),
-                        Some(Err(error)) => Err(error.into()),
-                    },
-                    _ = ticks.tick() => match unanswered {
-                        Some((sent, written))
-                            if net.config.ping_timeout(kind, written - arrived) <= sent.elapsed() =>
-                        {
-                            Err(DialError::Unresponsive(timeout))
-                        }
-                        _ => {
-                            let mut writer = writer.lock().await;
-                            let written = moved.load(Ordering::Relaxed);
-                            unanswered.get_or_insert_with(|| (Instant::now(), written));
-                            let payload = super::ping::payload(began.elapsed());
-                            timed_write(timeout, &moved, writer.ping(payload)).await
-                        }
-                    },
-                    () = peer.queue(kind).arrived() => {
-                        let mut writer = writer.lock().await;
-        timed_write(timeout, &moved, writer.write_batch(peer, kind)).await
+                        peer.outgoing_alive(grace);
                     }
-                };
+                    Ok(())
+                }
+                Some(Ok(Message::Ping(_))) => Ok(()),
+                Some(Ok(Message::Close(_))) | None => Err(DialError::Closed),
+                Some(Ok(_)) => Err(DialError::UnexpectedFrame),
+                Some(Err(error)) => Err(error.into()),
+            },
+            _ = ticks.tick() => match unanswered {
+                Some((sent, written))
+                    if net.config.ping_timeout(kind, written - arrived) <= sent.elapsed() =>
+                {
+                    Err(DialError::Unresponsive(timeout))
+                }
+                _ => {
+                    let mut writer = writer.lock().await;
+                    let written = moved.load(Ordering::Relaxed);
+                    unanswered.get_or_insert_with(|| (Instant::now(), written));
+                    let payload = super::ping::payload(began.elapsed());
+                    timed_write(timeout, &moved, writer.ping(payload)).await
+                }
+            },
+            () = peer.queue(kind).arrived() => {
+                let mut writer = writer.lock().await;
+                timed_write(timeout, &moved, writer.write_batch(peer, kind)).await
+            }
+        };
         if let Err(end) = written {
             return end;
         }

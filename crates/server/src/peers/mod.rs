@@ -301,7 +301,8 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     /// Handles an event, under the same rules as `events` in [`PeerNet::start`].
     fn on_event(&self, event: PeerEvent) -> bool;
 
-    /// Called after frames are delivered. Unlike `on_event`, it holds none of this module's locks.
+    /// Called after each batch of frames, which may be empty. Unlike `on_event`, it
+    /// holds none of this module's locks.
     fn delivered(&self) {}
 
     /// Returns the data that identifies this server's cluster. With `None`, the handshake compares

@@ -101,7 +101,7 @@ impl Queue {
         }
     }
 
-    /// Waits until a frame may have been added. May wake spuriously.
+    /// Waits for [`Self::notify`]. The queue may be empty if a direct write is unfinished.
     pub(super) async fn arrived(&self) {
         self.arrived.notified().await;
     }

@@ -24,7 +24,7 @@ use super::{
 /// not to delay a ping for long.
 const BATCH_SIZE_BYTES_MAX: usize = 512 * 1024;
 
-/// A longer queue is left to the task, so that checksums and encryption do not occupy the core.
+/// A longer queue is left to the task, so that checksums and encryption do not delay consensus.
 const DIRECT_SIZE_BYTES_MAX: u64 = 16 * 1024;
 
 pub(super) type SharedWriter = Arc<Mutex<Writer>>;

@@ -56,7 +56,7 @@ impl TurnCounts {
             ),
             cpu_seconds: r.create(
                 "kvraft_core_cpu_seconds_total",
-                "CPU time of consensus and the state machine, which can use at most one core",
+                "Sampled CPU time of consensus and the state machine, which use at most one core",
             ),
         }
     }

@@ -144,7 +144,7 @@ pub(crate) fn restore_file(file: &dyn DiskFile, to: &SimDisk) -> Result<(Kv, Tab
     load(to)
 }
 
-/// Does not open the result, which could hide a missing sync.
+/// Leaves the result closed, because opening it could hide a missing sync.
 fn restore_unverified(file: &dyn DiskFile, to: &SimDisk) -> Result<Restored, BackupError> {
     let new = NewCluster {
         token: "restored".into(),

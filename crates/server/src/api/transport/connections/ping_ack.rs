@@ -1,7 +1,7 @@
 //! Lets the acknowledgement of a client's ping share a write with the next response.
 //!
-//! gRPC for Go estimates the bandwidth with a ping after each response, which usually arrives with
-//! the next request. An immediate acknowledgement would double the writes and the client's
+//! gRPC for Go estimates the bandwidth with a ping after each response. The ping usually arrives
+//! with the next request. An immediate acknowledgement would double the writes and the client's
 //! wake-ups.
 
 use std::{
