@@ -15,7 +15,6 @@ use super::{
 use crate::{
     clock::RATE_PPM,
     network::{Endpoint, Partition},
-    types::draw_index,
 };
 
 /// A fault and its repair, if it needs one.
@@ -246,7 +245,8 @@ fn draw_side(config: &RunConfig, prng: &mut Prng) -> Vec<MemberId> {
     let mut servers = config.servers();
     let side_count = prng.between(1, (config.server_count - 1).max(1));
     while side_count < servers.len() as u64 {
-        servers.remove(draw_index(prng, servers.len()));
+        let out = prng.below(servers.len() as u64);
+        servers.remove(usize::try_from(out).expect("an index into `servers` fits in usize"));
     }
     servers
 }
