@@ -32,7 +32,7 @@ fn put_interleaved(group: &mut Group, count: usize, size_bytes: usize, stride: u
     for first in (0..count).step_by(stride) {
         let numbers = (first + 1..first + stride).chain([0]);
         let puts = numbers.map(|number| put(format!("k{number}"), size_bytes));
-        execute(group, &txn(puts.collect())).unwrap();
+        execute(group, &txn(puts.collect())).expect("the disk has room");
     }
 }
 
@@ -46,8 +46,8 @@ fn defragment(group: &mut Group) {
 /// Like [`leave_free`] for C, but `free_bytes` includes the reserve file.
 fn leave_in_total(group: &Group, free_bytes: u64) {
     if group.disks[&C].peek_size("reserve").is_some() {
-        group.disks[&C].remove("reserve").unwrap();
-        group.disks[&C].sync_dir("").unwrap();
+        group.disks[&C].remove("reserve").expect("the file exists");
+        group.disks[&C].sync_dir("").expect("the disk works");
     }
     leave_free(group, C, free_bytes);
 }
