@@ -19,7 +19,7 @@ import (
 	"time"
 )
 
-var older = flag.String("older", "", "the last release of kvraft, for the chart's sequences")
+var older = flag.String("older", "", "kvraft at the commit of the released chart, for the chart's sequences")
 
 const (
 	sequenceStepCount = 8

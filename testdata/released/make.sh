@@ -37,6 +37,17 @@ await_metric() {
     echo "server $n: timed out waiting for $1 $2" >&2 && return 1
   done
 }
+# download FOLDER: copies the objects below prod/FOLDER. FOLDER is empty, or ends with a slash.
+download() {
+  local name
+  for name in $(curl -sf -H 'Accept: application/json' "$objects/prod/$1" |
+    field '*(e["FullPath"].split("/")[-1] + "/" * (e["Mode"] >> 31) for e in it["Entries"])'); do
+    case $name in
+      */) download "$1$name" ;;
+      *) curl -sf --create-dirs -o "bucket/$1$name" "$objects/prod/$1$name" ;;
+    esac
+  done
+}
 # A small journal and reserve keep the archive small.
 start() {
   pids=()
@@ -138,7 +149,7 @@ Data as commit $commit left it after \`kill -9\`, made by \`testdata/released/ma
 The servers adopted their ids and first keys from etcd. Their journals end with two limited deletions.
 The users are \`root:secret\`, and \`app:app\` and \`late:late\`, who may read and write \`app/\`.
 That prefix has a quota of 1 MiB. History before revision $compacted is compacted.
-The folder \`bucket\` holds the objects of a continuous backup in S3.
+The folder \`bucket\` holds the objects of a continuous backup in S3, with numbered manifests.
 A digest is the SHA-256 of Python's \`json.dumps(kvs, sort_keys=True)\` over etcdctl's JSON.
 
 | what | expected |
@@ -154,9 +165,7 @@ END
 kill -9 "${pids[@]}"
 wait "${pids[@]}" || true
 pids=()
-for path in $(curl -sf -H 'Accept: application/json' $objects/prod/ |
-  field '*(entry["FullPath"] for entry in it["Entries"])'); do
-  curl -sf --create-dirs -o "bucket/${path##*/}" "$objects/prod/${path##*/}"
-done
+download ''
+compgen -G 'bucket/manifests/*' >/dev/null
 cat README.md
 tar -C "$work" -cf - "$commit" | gzip -9 >"$archive"

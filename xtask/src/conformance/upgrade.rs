@@ -14,13 +14,17 @@ use crate::load::{Load, Writer, check};
 use crate::run::{Step, cargo, json_output, run, target_folder, wait_for};
 
 /// The released commits, oldest first. Every later build must support their data and peer protocol.
-const RELEASES: [&str; 5] = [
+const RELEASES: [&str; 6] = [
     "47c66c8ac7ee635c849ddb8995730cd08fdc1ef9",
     "3c798cb88fd5d3f26d1ccfbcecd8726d7d89094b",
     "9baac237ae77915797048f4e5c3092a4b60f3828",
     "db1d8c0e73f9b35a1553140c6d6bc37283607964",
-    "526a22958357121f77f67bdfbeb46328e2774bb9",
+    CHART_RELEASE,
+    "237fd985a497384c53b8603fb24498f8f2843e11",
 ];
+
+/// The commit of `conformance/runbooks/testdata/released-chart.tgz`.
+const CHART_RELEASE: &str = "526a22958357121f77f67bdfbeb46328e2774bb9";
 
 /// The server that joins during the hold.
 const SPARE: usize = 3;
@@ -52,6 +56,12 @@ pub(super) fn steps<'a>(
 
 pub(crate) fn build_last_release(root: &Path) -> Result<PathBuf> {
     build_release(root, RELEASES[RELEASES.len() - 1])
+}
+
+/// Builds the program that belongs to the older chart. The chart's sequences model its limits, such
+/// as the bucket formats that it cannot read.
+pub(super) fn build_chart_release(root: &Path) -> Result<PathBuf> {
+    build_release(root, CHART_RELEASE)
 }
 
 /// Builds a release in a target folder of its own. In a shared one, cargo would reuse a newer

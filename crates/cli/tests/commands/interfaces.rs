@@ -34,11 +34,11 @@ fn kvraft(directory: &Path, arguments: &str) -> Command {
     command
 }
 
-/// The lines of `--print-config`.
+/// The lines of `--print-config`, without the comments, whose wording may change.
 fn printed_config(command: &mut Command) -> Facts {
     let output = command.arg("--print-config").output().unwrap();
     assert!(output.status.success(), "{command:?} is rejected: {}", stderr(&output));
-    stdout(&output).lines().map(str::to_owned).collect()
+    stdout(&output).lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
 }
 
 /// The lines that a probe changes in the configuration. An ignored flag may gain an effect.
@@ -216,12 +216,30 @@ pub(crate) fn request(node: &Node, probe: &str) -> (String, String) {
 #[test]
 fn released_routes_respond() {
     let nodes = cluster("interfaces-routes", 1);
-    assert_kept("routes.txt", |probe, _| {
-        let (status, body) = request(&nodes[0], probe);
-        let mut facts = if status == "200" { keys(&body) } else { Facts::new() };
-        facts.insert(format!("status {status}"));
-        facts
+    let (backup, _running) = start_backup(&nodes[0], "routes", "backup --continuous backup");
+    assert_kept("routes.txt", |probe, released| match probe.strip_prefix("backup ") {
+        Some(probe) => settled(released, || route_facts(&backup, probe)),
+        None => route_facts(&nodes[0], probe),
     });
+}
+
+fn route_facts(node: &Node, probe: &str) -> Facts {
+    let (status, body) = request(node, probe);
+    let mut facts = if status == "200" { keys(&body) } else { Facts::new() };
+    facts.insert(format!("status {status}"));
+    facts
+}
+
+/// Starts a continuous backup of `source`, and waits for its first base. The returned node has the
+/// address of its metrics.
+fn start_backup(source: &Node, name: &str, arguments: &str) -> (Node, Guard) {
+    let backup = nodes(&format!("interfaces-backup-{name}"), 1).remove(0);
+    let mut command = kvraft(backup.data.parent().unwrap(), arguments);
+    command.args(["--endpoints", &source.client, "--listen-metrics", &backup.client]);
+    let running = crate::nodes::spawn(&mut command, &backup.log.path);
+    backup.wait_for(|| TcpStream::connect(&backup.client).map_err(|error| error.to_string()));
+    backup.wait_for_text("\nkvraft_backup_restorable 1", || request(&backup, "GET /metrics").1);
+    (backup, running)
 }
 
 /// Returns `NAME TYPE` for a metric's declaration, and `NAME{LABEL,…}` for a sample.
@@ -239,14 +257,8 @@ fn metric_fact(line: &str) -> Option<String> {
 /// Runs a continuous backup of `source`, and returns its metrics.
 #[cfg(target_os = "linux")]
 fn backup_metrics(source: &Node, arguments: &str, released: &Facts) -> Facts {
-    let backup = nodes("interfaces-backup", 1).remove(0);
-    let mut command = kvraft(backup.data.parent().unwrap(), arguments);
-    command.args(["--endpoints", &source.client, "--listen-metrics", &backup.client]);
-    let _running = crate::nodes::spawn(&mut command, &backup.log.path);
-    backup.wait_for(|| TcpStream::connect(&backup.client).map_err(|error| error.to_string()));
+    let (backup, _running) = start_backup(source, "metrics", arguments);
     let page = || request(&backup, "GET /metrics").1;
-    // Some metrics have no sample before the first base.
-    backup.wait_for_text("\nkvraft_backup_restorable 1", page);
     settled(released, || page().lines().filter_map(metric_fact).collect())
 }
 

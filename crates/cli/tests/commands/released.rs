@@ -58,7 +58,7 @@ struct Release {
     stored_peer_ports: [u16; 3],
 }
 
-const RELEASES: [Release; 4] = [
+const RELEASES: [Release; 5] = [
     Release {
         commit: "3c798cb8",
         folder: "released-2",
@@ -140,6 +140,28 @@ const RELEASES: [Release; 4] = [
             12_622_557_642_458_510_956,
         ],
         leases: &[(0x366c_a2cd_4afb_7530, "app/leased"), (0x2cd1_0f45_cdb9_50bc, "app/late")],
+        users: &["app", "late"],
+        quotas: &[("app/", 1 << 20, 70_895)],
+        has_segments_and_index: true,
+        is_adopted: true,
+        has_bucket: true,
+        stored_peer_ports: [26_311, 26_321, 26_331],
+    },
+    Release {
+        commit: "237fd985",
+        folder: "237fd985",
+        newest: (370, "11e3198beeb65841a8d67f877cb455a59bcf1b023728ad0dfc87ddde7929b5cc"),
+        key_count: 55,
+        earlier: (368, "26a2b81dff86f590c7532a6a4deaa1558b8eeb3af672860846b92e5f17c2c48a"),
+        oldest_revision: 311,
+        hash_kv: 571_414_794,
+        cluster_id: 9_123_934_634_526_737_397,
+        member_ids: [
+            1_542_348_930_948_302_458,
+            7_167_318_510_191_711_407,
+            12_622_557_642_458_510_956,
+        ],
+        leases: &[(0x366c_a2d2_a1ea_5e2d, "app/leased"), (0x2c90_1d28_8bea_4e6e, "app/late")],
         users: &["app", "late"],
         quotas: &[("app/", 1 << 20, 70_895)],
         has_segments_and_index: true,

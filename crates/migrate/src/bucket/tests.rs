@@ -276,29 +276,41 @@ fn idle_writer_commits_only_when_needed() {
     assert!(take_over().is_err());
 }
 
-#[test]
-fn released_bucket_is_continued_in_its_format_on_stores_with_quirks() {
+/// Uploads the bucket of a release to a store with `quirk`, and appends 20 revisions as its next
+/// writer.
+fn continue_released_bucket(commit: &str, quirk: Option<Quirk>) -> Store {
     let folder = tempfile::tempdir().unwrap();
-    let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released/526a2295.tar.gz");
+    let archives = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released");
+    let (archive, prefix) = (format!("{archives}/{commit}.tar.gz"), format!("{commit}/bucket/"));
     let mut tar = std::process::Command::new("tar");
-    tar.args(["-xzf", released, "526a2295/bucket"]).current_dir(&folder);
-    assert!(tar.status().unwrap().success());
+    let output = tar.args(["-xvzf", &archive, &prefix]).current_dir(&folder).output().unwrap();
+    assert!(output.status.success());
+    // GNU tar lists the files on standard output, and BSD tar on standard error.
+    let listing = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    let store = connect(&Faulty::reliable(&bucket().0, quirk));
+    for path in listing.split_whitespace().filter(|path| folder.path().join(path).is_file()) {
+        let bytes = std::fs::read(folder.path().join(path)).unwrap();
+        block_on(store.put(&path[prefix.len()..], bytes.into(), PutMode::Create)).unwrap();
+    }
+    let released = Archive::open(&inspect(&store)).unwrap().choose(None).unwrap().revision();
+    assert_eq!(released, Revision(370));
+    let bucket = BucketWriter::take_over(&store, newest(&store).cluster, |_| Ok(())).unwrap();
+    let archive = bucket.update(|| Ok(ArchiveWriter::resume(bucket.disk())?)).unwrap().unwrap();
+    let mut process = Process { store: store.clone(), bucket, archive };
+    (0..20).for_each(|_| process.append(4000).unwrap());
+    process.bucket.delete_orphans(&store).unwrap();
+    let archive = Archive::open(&inspect(&store)).unwrap();
+    assert_eq!(archive.choose(None).unwrap().revision(), Revision(390));
+    process.bucket.stop().unwrap();
+    store
+}
+
+#[test]
+fn released_buckets_are_continued_in_their_formats_on_stores_with_quirks() {
     for quirk in [None, Some(Quirk::MatchesUnquotedETags), Some(Quirk::ListsInReverse)] {
-        let store = connect(&Faulty::reliable(&bucket().0, quirk));
-        for file in folder.path().join("526a2295/bucket").read_dir().unwrap().map(Result::unwrap) {
-            let (name, bytes) = (file.file_name(), std::fs::read(file.path()).unwrap());
-            block_on(store.put(name.to_str().unwrap(), bytes.into(), PutMode::Create)).unwrap();
-        }
-        let cluster = block_on(legacy::read(&store)).unwrap().unwrap().0.cluster;
-        let bucket = BucketWriter::take_over(&store, cluster, |_| Ok(())).unwrap();
-        let archive = bucket.update(|| Ok(ArchiveWriter::resume(bucket.disk())?)).unwrap().unwrap();
-        let mut process = Process { store: store.clone(), bucket, archive };
-        (0..20).for_each(|_| process.append(4000).unwrap());
-        process.bucket.delete_orphans(&store).unwrap();
-        let archive = Archive::open(&inspect(&store)).unwrap();
-        assert_eq!(archive.choose(None).unwrap().revision(), Revision(390));
-        process.bucket.stop().unwrap();
+        let store = continue_released_bucket("526a2295", quirk);
         assert_eq!(block_on(legacy::read(&store)).unwrap().unwrap().0, newest(&store));
+        assert!(!newest(&continue_released_bucket("237fd985", quirk)).is_legacy());
     }
 }
 

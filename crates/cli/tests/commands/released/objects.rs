@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf};
 
 use axum::{
     Router,
-    extract::{Path, State},
+    extract::{Path, RawQuery, State},
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse as _, Response},
     routing::get,
@@ -15,9 +15,30 @@ use tokio::net::TcpListener;
 pub(super) async fn serve_objects(folder: PathBuf) -> String {
     let listener = TcpListener::bind(kvraft_ports::free_address()).await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let router = Router::new().route("/backups/prod/{name}", get(read_object)).with_state(folder);
+    let router = Router::new().route("/backups/prod/{*name}", get(read_object));
+    let router = router.route("/backups", get(list_objects)).with_state(folder);
     tokio::spawn(axum::serve(listener, router).into_future());
     endpoint
+}
+
+/// Lists the objects in one subfolder, such as `manifests/`, on a single page.
+async fn list_objects(State(folder): State<PathBuf>, RawQuery(query): RawQuery) -> String {
+    let query = query.unwrap().replace("%2F", "/");
+    let parameter = |name| query.split('&').find_map(|pair| pair.strip_prefix(name));
+    let (prefix, start) = (parameter("prefix=").unwrap(), parameter("start-after="));
+    let files = fs::read_dir(folder.join(prefix.strip_prefix("prod/").unwrap()));
+    let object = |file: fs::DirEntry| {
+        (format!("{prefix}{}", file.file_name().display()), file.metadata().unwrap().len())
+    };
+    let mut objects: Vec<_> = files.into_iter().flatten().flatten().map(object).collect();
+    objects.retain(|(key, _)| Some(key.as_str()) > start);
+    objects.sort();
+    let entry = |(key, size): &(String, u64)| {
+        let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+        format!("<Contents><Key>{key}</Key><Size>{size}</Size>{time}</Contents>")
+    };
+    let entries: String = objects.iter().map(entry).collect();
+    format!("<ListBucketResult>{entries}</ListBucketResult>")
 }
 
 async fn read_object(
