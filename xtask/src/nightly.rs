@@ -73,7 +73,7 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             site(root, &SiteOptions { binary: Some(kvraft.clone()), test: true })
         }),
         Step::new("full conformance, and an upgrade from each release", || full_conformance(root)),
-        Step::new("adverse conditions, beside etcd", || {
+        Step::new("adverse conditions and outages, beside etcd", || {
             conditions(root, &ConditionsOptions::default())
         }),
         Step::new("the memory limit", || check_memory(root, &MemoryOptions::default())),

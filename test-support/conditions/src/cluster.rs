@@ -9,16 +9,18 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use kvraft_chaos::Links;
 use kvraft_launcher::{Member, Program, members};
 use kvraft_proto::etcdserverpb::{
-    MoveLeaderRequest, RangeRequest, StatusRequest, StatusResponse, kv_client::KvClient,
+    MoveLeaderRequest, StatusRequest, StatusResponse, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
+
+use crate::readiness::await_read;
 
 /// The timeout of a request. It exceeds the servers' own.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,8 +90,29 @@ impl Cluster {
 
     pub(crate) fn kill(&mut self, index: usize) {
         self.reap();
+        self.discard(index);
+    }
+
+    /// Kills a member, and does not record it as an exit if it is already dead.
+    pub(crate) fn discard(&mut self, index: usize) {
         self.pids.lock().remove(&(index as u64 + 1));
         self.members[index].kill();
+    }
+
+    /// Stops a member with SIGTERM, and waits until it has exited.
+    pub(crate) async fn stop(&mut self, index: usize) -> Result<()> {
+        let (member, deadline) = (&mut self.members[index], Instant::now() + WAIT_TIME_MAX);
+        member.process()?.signal("TERM")?;
+        while Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            // The proxies need the process id for as long as the member can connect to its peers.
+            let mut pids = self.pids.lock();
+            if member.reap().is_some() {
+                pids.remove(&(index as u64 + 1));
+                return Ok(());
+            }
+        }
+        bail!("{} does not exit after SIGTERM", member.name)
     }
 
     /// Records the members that have exited.
@@ -131,14 +154,17 @@ impl Cluster {
     pub(crate) async fn start_and_wait(&mut self, indexes: &[usize]) -> Result<Result<Duration>> {
         let start = Instant::now();
         self.start()?;
-        let read_all = async |cluster: &Self| {
-            let reads = indexes.iter().map(|index| async {
-                let request = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
-                call(cluster.kv(*index).range(request)).await
-            });
-            join_all(reads).await.into_iter().collect::<Result<Vec<_>>>()
+        let addresses: Vec<_> = indexes.iter().map(|it| self.members[*it].client.clone()).collect();
+        let reads = try_join_all(addresses.iter().map(|address| await_read(address, start)));
+        let exit = async {
+            while self.running() == self.indexes() {
+                sleep(POLL_INTERVAL).await;
+            }
         };
-        Ok(self.retry(read_all).await.map(|_| start.elapsed()))
+        Ok(tokio::select! {
+            result = reads => result.map(|_| start.elapsed()),
+            () = exit => Err(anyhow!("a member has exited")),
+        })
     }
 
     pub(crate) fn kv(&self, index: usize) -> KvClient<Channel> {
@@ -160,8 +186,12 @@ impl Cluster {
         self.statuses().await.into_iter().flatten().map(|status| status.raft_term).max()
     }
 
+    pub(crate) async fn leader(&self) -> Option<usize> {
+        leader(&self.statuses().await)
+    }
+
     pub(crate) async fn followers(&self) -> Vec<usize> {
-        let leader = leader(&self.statuses().await);
+        let leader = self.leader().await;
         self.indexes().into_iter().filter(|index| Some(*index) != leader).collect()
     }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::workload::Tally;
+use crate::{starts::late_steps, workload::Tally};
 
 /// The percentage points by which kvraft's share of successes may be below etcd's.
 const TOLERANCE_POINTS: usize = 5;
@@ -46,7 +46,7 @@ impl Figures {
     }
 
     fn cells(&self) -> [Option<String>; 7] {
-        let seconds = |time: Duration| format!("{:.1}", time.as_secs_f64());
+        let seconds = |time: Duration| format!("{:.2}", time.as_secs_f64());
         [
             Some(format!("{:.1}", self.share() as f64 / 10.0)),
             self.p99.map(|time| time.as_millis().to_string()),
@@ -89,7 +89,9 @@ impl Run {
         let text = |cell: Option<String>| cell.unwrap_or_else(|| "–".to_owned());
         let pairs = self.kvraft.cells().into_iter().zip(self.etcd.cells());
         let cells: Vec<_> = pairs.map(|(a, b)| format!("{} / {}", text(a), text(b))).collect();
-        format!("| `{name}` | {} | {verdict} |", cells.join(" | "))
+        let late = late_steps(std::slice::from_ref(self));
+        let notes: String = late.iter().map(|step| format!(", {step} later")).collect();
+        format!("| `{name}` | {} | {verdict}{notes} |", cells.join(" | "))
     }
 }
 

@@ -1,16 +1,11 @@
 //! One run of one system under one row. It runs in network and mount namespaces of its own.
 
-use std::{collections::BTreeSet, fs, path::Path, process::Command, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
 
 use crate::{
-    System,
-    cluster::{Cluster, run},
-    effects::Effects,
-    report::Figures,
-    space,
-    table::Row,
+    System, cluster::Cluster, effects::Effects, report::Figures, space, table::Row,
     workload::Workload,
 };
 
@@ -24,19 +19,12 @@ pub(crate) async fn trial(
     program: &Path,
     directory: &Path,
 ) -> Result<Figures> {
-    run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
     let mut cluster = Cluster::new(program, directory, row.member_count()).await?;
     let mut effects = Effects::impose(row, &mut cluster).await?;
     let (workload, mut figures) = (Workload::new(row.load()), Figures::default());
     let (all, mut duration) = (cluster.indexes(), row.load().duration);
 
-    figures.form_time = cluster.start_and_wait(&all).await?.ok();
-    if figures.form_time.is_some() {
-        if row.depends_on_roles() {
-            cluster.make_first_leader().await?;
-        }
-        effects.begin_load(&mut cluster).await.context("a condition had no effect")?;
-    }
+    figures.form_time = form(row, &mut cluster, &mut effects).await?;
     let first_term = cluster.term().await;
     if let Some(filler) = row.filler() {
         duration /= 2;
@@ -64,6 +52,32 @@ pub(crate) async fn trial(
     figures.exits = std::mem::take(&mut cluster.exits);
     fs::write(directory.join("history.jsonl"), workload.history())?;
     Ok(figures)
+}
+
+/// Measures only how soon the cluster forms, and how soon a follower catches up.
+pub(crate) async fn start_trial(row: Row, program: &Path, directory: &Path) -> Result<Figures> {
+    let mut cluster = Cluster::new(program, directory, row.member_count()).await?;
+    let mut effects = Effects::impose(row, &mut cluster).await?;
+    let (workload, mut figures) = (Workload::new(row.load()), Figures::default());
+    figures.form_time = form(row, &mut cluster, &mut effects).await?;
+    if row.member_count() > 1 && figures.form_time.is_some() {
+        figures.catch_up_time = catch_up(&mut cluster, &effects, &workload).await?;
+    }
+    let finished = effects.finish(&mut cluster, workload.take_tally().put_latency_min).await;
+    finished.context("a condition had no effect")?;
+    Ok(figures)
+}
+
+/// Starts a new cluster, prepares it for the load, and returns the time in which it formed.
+async fn form(row: Row, cluster: &mut Cluster, effects: &mut Effects) -> Result<Option<Duration>> {
+    let time = cluster.start_and_wait(&cluster.indexes()).await?.ok();
+    if time.is_some() {
+        if row.depends_on_roles() {
+            cluster.make_first_leader().await?;
+        }
+        effects.begin_load(cluster).await.context("a condition had no effect")?;
+    }
+    Ok(time)
 }
 
 /// Kills a follower, continues the load on the others, and measures the follower's return.

@@ -144,6 +144,7 @@ impl Go {
             "./mistakes",
             "./mixes",
             "./options",
+            "./outages",
             "./runbooks",
         ]))?;
         run(self.command("test").arg("./mixes"))
