@@ -104,6 +104,16 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// Any IO error, after which the process must exit.
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError>;
 
+    /// Syncs `files` and the directories `dirs` in no particular order, so that a disk can overlap
+    /// the syncs. The default runs one after the other.
+    ///
+    /// # Errors
+    /// Any IO error, after which the process must exit.
+    fn sync_together(&self, files: &[&dyn DiskFile], dirs: &[&str]) -> Result<(), DiskError> {
+        files.iter().try_for_each(|file| file.sync())?;
+        dirs.iter().try_for_each(|dir| self.sync_dir(dir))
+    }
+
     /// The free space in bytes as reported by the system, or `u64::MAX` if it is unlimited. Other
     /// processes may share the disk, so the value can change at any time.
     ///

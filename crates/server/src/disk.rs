@@ -12,6 +12,7 @@
 //!
 //! There is no caching or asynchronous IO, and only the scrubber uses direct IO.
 
+mod concurrent;
 mod directory;
 pub(crate) mod etcd;
 pub(crate) mod guard;
@@ -40,6 +41,7 @@ use kvraft_replica::DiskSize;
 use rustix::fs::{AtFlags, OFlags, renameat, unlinkat};
 
 use self::{
+    concurrent::sync_each,
     directory::{Directory, Lookup, look_up},
     root::Root,
     write_back::WriteBackPause,
@@ -230,6 +232,19 @@ impl Disk for RealDisk {
         let full = self.full(dir);
         let synced = self.root.child(dir).and_then(|directory| directory.sync());
         synced.map_err(|error| failure("sync directory", &full, &error))
+    }
+
+    fn sync_together(&self, files: &[&dyn DiskFile], dirs: &[&str]) -> Result<(), DiskError> {
+        enum Target<'a> {
+            File(&'a dyn DiskFile),
+            Directory(&'a str),
+        }
+        let mut targets: Vec<_> = files.iter().map(|file| Target::File(*file)).collect();
+        targets.extend(dirs.iter().copied().map(Target::Directory));
+        sync_each(&targets, |target| match target {
+            Target::File(file) => file.sync(),
+            Target::Directory(dir) => self.sync_dir(dir),
+        })
     }
 
     fn free_bytes(&self) -> Result<u64, DiskError> {
@@ -448,17 +463,21 @@ pub(crate) fn sync_directory(directory: &Path) -> Result<(), DiskError> {
 
 /// Creates a directory and its missing ancestors, and makes their names durable.
 fn make_directory(directory: &Path) -> Result<(), DiskError> {
+    sync_each(&make_unsynced(directory)?, |created| sync_directory(parent_of(created)))
+}
+
+/// Creates a directory and its missing ancestors, and returns those that were missing.
+fn make_unsynced(directory: &Path) -> Result<Vec<&Path>, DiskError> {
     let missing: Vec<&Path> = directory
         .ancestors()
         .take_while(|path| !path.as_os_str().is_empty() && !path.exists())
         .collect();
     let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
     made.map_err(|error| failure("create directory", directory, &error))?;
-    for path in missing.into_iter().rev() {
+    for path in missing.iter().rev() {
         give_to_owner(path);
-        sync_directory(parent_of(path))?;
     }
-    Ok(())
+    Ok(missing)
 }
 
 fn parent_of(path: &Path) -> &Path {

@@ -339,6 +339,17 @@ impl Disk for SimDisk {
         self.act("sync_dir", dir, |state| state.sync_dir(self.cycle, dir))
     }
 
+    /// Takes the time of one sync. Power can still be lost between any two.
+    fn sync_together(&self, files: &[&dyn DiskFile], dirs: &[&str]) -> Result<(), DiskError> {
+        files.iter().try_for_each(|file| file.sync())?;
+        dirs.iter().try_for_each(|dir| self.sync_dir(dir))?;
+        let overlapped_count = (files.len() + dirs.len()).saturating_sub(1) as u64;
+        let mut state = lock(&self.state);
+        let saved_ns = (overlapped_count * state.costs.sync_ns).saturating_mul(state.slowness);
+        state.cost_ns = state.cost_ns.saturating_sub(saved_ns);
+        Ok(())
+    }
+
     fn free_bytes(&self) -> Result<u64, DiskError> {
         self.act("measure", "", |state| {
             state.admit(self.cycle, 0)?;

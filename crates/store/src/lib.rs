@@ -30,7 +30,7 @@
 //! - a start that is refused changes no file;
 //! - a table or segment that may hold acknowledged data is destroyed only with a [`Replacement`];
 //! - a new file is written under a temporary name, synced and renamed, and then its directory is
-//!   synced;
+//!   synced. Syncs that need no order among them share one [`kvraft_base::Disk::sync_together`];
 //! - after a failed write or sync, the object rejects all further use and the process must exit.
 //!
 //! The crate deliberately has no threads and no clock, and treats entries and rows as opaque.
@@ -59,7 +59,7 @@ pub use note::Note;
 pub use offline::{
     copy::{claim_state, is_state_file, state_files},
     dump::{DumpItem, dump},
-    format::{format, reformat},
+    format::{format, format_for_start, reformat},
     new_cluster::form_new_cluster,
     owner_evidence::OwnerEvidence,
     restore::{LOST_AND_FOUND, RestoreWriter},

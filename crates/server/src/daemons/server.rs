@@ -368,9 +368,9 @@ fn open(
         };
         if !is_flat {
             let form = if hold.allows(VERSION_GUARD_FOLDER) { Form::Folder } else { Form::File };
-            guard::write(real.path(), form)?;
+            guard::create(real.path(), form)?;
         }
-        kvraft_store::format(disk.as_ref(), &identity)?;
+        kvraft_store::format_for_start(disk.as_ref(), &identity)?;
     }
     if is_flat {
         layout::write_flat_guard(&config.data_dir);

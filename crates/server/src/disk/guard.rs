@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - there is no `snap/db`, so no way of copying it yields an empty backup;
-//! - a folder appears and disappears with its contents, by a rename from or to [`STAGING`];
+//! - a folder appears and disappears with its contents, by a rename from or to [`STAGING`], or
+//!   out of it;
 //! - while `snap` changes its [`Form`], it or [`STAGING`] exists;
 //! - a folder with files of another program is never deleted.
 
@@ -21,9 +22,10 @@ use kvraft_base::DiskError;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{
+    concurrent::sync_each,
     failure, give_to_owner,
     layout::{SNAP, WAL, exists},
-    make_directory, parent_of, remove_durably, rename, sync_directory,
+    make_directory, make_unsynced, parent_of, remove_durably, rename, sync_directory,
 };
 
 /// The entry that is about to become `snap` or `wal`, or to be deleted.
@@ -82,6 +84,37 @@ pub(super) fn is_deleted(member: &Path) -> bool {
 /// that the next start detects the deletion.
 pub(crate) fn update(member: &Path, wanted: Form) -> Result<(), DiskError> {
     if is_deleted(member) { Ok(()) } else { write(member, wanted) }
+}
+
+/// Creates the guard of a directory that is about to be formatted, and makes the folder `member`
+/// durable. The format makes the guard durable, because it syncs `member` before its commit point.
+pub(crate) fn create(member: &Path, form: Form) -> Result<(), DiskError> {
+    let staging = member.join(STAGING);
+    let mut changed = vec![parent_of(member).to_owned(), member.to_owned()];
+    if [SNAP, WAL, STAGING].iter().any(|name| exists(&member.join(name))) {
+        sync_each(&changed, |folder| sync_directory(folder))?;
+        return write(member, form);
+    }
+    let snap = staging.join(SNAP);
+    let folders = match form {
+        Form::File => vec![staging.join(WAL)],
+        Form::Folder => vec![staging.join(WAL), snap.join(ACCESS_TEST), snap.clone()],
+    };
+    for folder in &folders {
+        make_unsynced(folder)?;
+        create_file(&folder.join(MARKER))?;
+    }
+    if form == Form::File {
+        create_file(&snap)?;
+    }
+    // `member` is among these, because a guard without the folder `journal` is refused.
+    changed.extend(folders);
+    changed.push(staging.clone());
+    sync_each(&changed, |folder| sync_directory(folder))?;
+    for name in [SNAP, WAL] {
+        rename(&staging.join(name), &member.join(name))?;
+    }
+    fs::remove_dir(&staging).map_err(|error| failure("remove", &staging, &error))
 }
 
 /// Durably creates the guard in this form, from any earlier state.
@@ -148,7 +181,13 @@ fn write_folder(path: &Path) -> Result<(), DiskError> {
 }
 
 /// Durably creates a file that explains the guard, if the name is unused.
-pub(super) fn write_file(path: &Path) -> Result<(), DiskError> {
+fn write_file(path: &Path) -> Result<(), DiskError> {
+    create_file(path)?;
+    sync_directory(parent_of(path))
+}
+
+/// Like [`write_file`], without a sync.
+pub(super) fn create_file(path: &Path) -> Result<(), DiskError> {
     match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(failure("create", path, &error)),
@@ -158,5 +197,5 @@ pub(super) fn write_file(path: &Path) -> Result<(), DiskError> {
             give_to_owner(path);
         }
     }
-    sync_directory(parent_of(path))
+    Ok(())
 }

@@ -28,7 +28,7 @@ use super::{
     etcd::{ADOPTED, is_committing},
     failure,
     guard::{self, Form},
-    make_directory,
+    make_directory, make_unsynced,
     old_data::{REPLACED_DIRECTORY, STAGING_DIRECTORY},
     refusal, remove_durably, rename, sync_directory,
 };
@@ -188,24 +188,26 @@ fn has_journal(folder: &Path) -> bool {
     exists(&folder.join("journal"))
 }
 
-/// Gives a directory without data the member layout.
+/// Gives a directory without data the member layout. [`guard::create`] makes that durable.
 pub(crate) fn create_member_directory(data_dir: &Path) -> Result<(), DiskError> {
     let disk = RealDisk::open(data_dir)?;
     if disk.path() != data_dir || has_data(data_dir) {
         return Ok(());
     }
     remove_guard(data_dir, data_dir)?;
-    make_directory(&data_dir.join(MEMBER).join("journal"))?;
-    remove_durably(&data_dir.join(LOCK_FILE))
+    make_unsynced(&data_dir.join(MEMBER).join("journal"))?;
+    let lock = data_dir.join(LOCK_FILE);
+    fs::remove_file(&lock).map_err(|error| failure("remove", &lock, &error))
 }
 
-/// Creates the guard file of the flat layout, if it is missing. A failure is only logged.
+/// Creates the guard file of the flat layout, if it is missing. A failure is only logged. Opening
+/// the store makes the file durable.
 pub(crate) fn write_flat_guard(data_dir: &Path) {
     let path = data_dir.join(MEMBER);
     if has_etcd_files(data_dir) {
         let fix = "check whether clients wrote to it, then move its folder away";
         tracing::warn!(path = %path.display(), "etcd has run on this data directory; {fix}");
-    } else if let Err(error) = guard::write_file(&path) {
+    } else if let Err(error) = guard::create_file(&path) {
         tracing::warn!(path = %path.display(), %error, "cannot write the guard file for etcd");
     }
 }

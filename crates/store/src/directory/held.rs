@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - reads see the held writes;
-//! - [`Hold::release`] repeats the operations in their order, so they are as crash-safe as redb
-//!   made them;
+//! - a crash during [`Hold::release`] leaves a state that a crash during the held operations could
+//!   have left, so they are as crash-safe as redb made them;
 //! - after a failed release, every operation fails and performs no IO.
 
 use std::sync::{
@@ -15,6 +15,9 @@ use std::sync::{
 };
 
 use kvraft_base::{DiskError, DiskFile};
+
+/// A disk writes a sector atomically.
+const SECTOR_BYTES: usize = 512;
 
 #[derive(Debug)]
 enum Operation {
@@ -58,7 +61,36 @@ impl Hold {
     }
 
     /// Performs the held operations. All later ones go directly to the file.
-    pub(crate) fn release(&self) -> Result<(), DiskError> {
+    ///
+    /// The operations build on what was read, which a killed process may have left unsynced. So
+    /// `sync` runs first, and must sync the file that it receives.
+    pub(crate) fn release(
+        &self,
+        sync: impl FnOnce(&dyn DiskFile) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        self.end(|file, operations| {
+            sync(file)?;
+            essential(operations).into_iter().flatten().try_for_each(|it| it.perform(file))
+        })
+    }
+
+    /// Like [`Hold::release`], with one sync at the end, for a file that a crash discards.
+    pub(crate) fn release_unordered(&self) -> Result<(), DiskError> {
+        self.end(|file, operations| {
+            perform_changes(file, operations)?;
+            file.sync()
+        })
+    }
+
+    /// Like [`Hold::release_unordered`], but leaves the sync to the caller.
+    pub(crate) fn release_unsynced(&self) -> Result<(), DiskError> {
+        self.end(perform_changes)
+    }
+
+    fn end(
+        &self,
+        perform: impl FnOnce(&dyn DiskFile, &[Operation]) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
         let Some(mut pending) = self.pending()? else { return Ok(()) };
         let operations = std::mem::take(&mut pending.operations);
         if let Err(error) = perform(&*self.0.file, &operations) {
@@ -82,17 +114,50 @@ impl Hold {
     }
 }
 
-fn perform(file: &dyn DiskFile, operations: &[Operation]) -> Result<(), DiskError> {
-    // The operations build on what was read, which a killed process may have left unsynced.
-    file.sync()?;
-    for operation in operations {
-        match operation {
-            Operation::Write { offset, bytes } => file.write_at(*offset, bytes)?,
-            Operation::SetLen(size) => file.set_len(*size)?,
-            Operation::Sync => file.sync()?,
+impl Operation {
+    fn is_sync(&self) -> bool {
+        matches!(self, Self::Sync)
+    }
+
+    fn perform(&self, file: &dyn DiskFile) -> Result<(), DiskError> {
+        match self {
+            Self::Write { offset, bytes } => file.write_at(*offset, bytes),
+            Self::SetLen(size) => file.set_len(*size),
+            Self::Sync => file.sync(),
         }
     }
-    Ok(())
+}
+
+fn perform_changes(file: &dyn DiskFile, operations: &[Operation]) -> Result<(), DiskError> {
+    operations.iter().filter(|it| !it.is_sync()).try_for_each(|it| it.perform(file))
+}
+
+/// Splits the operations on a synced file into phases that end with a sync, and omits the phases
+/// that make no difference after a crash.
+///
+/// redb replaces its header up to five times on opening, with a sync after each. The header is one
+/// sector, so the last version can replace the stored one directly.
+fn essential(operations: &[Operation]) -> Vec<&[Operation]> {
+    let mut phases: Vec<&[Operation]> = Vec::new();
+    for phase in operations.split_inclusive(Operation::is_sync) {
+        if matches!(phase, [Operation::Sync]) {
+            continue;
+        }
+        if only_replaces_header(phase) {
+            phases.pop_if(|previous| only_replaces_header(previous));
+        }
+        phases.push(phase);
+    }
+    phases
+}
+
+/// Whether a phase durably overwrites the whole first sector, and changes nothing else.
+fn only_replaces_header(phase: &[Operation]) -> bool {
+    let is_header = |it: &Operation| match it {
+        Operation::Write { offset, bytes } => *offset == 0 && bytes.len() == SECTOR_BYTES,
+        Operation::SetLen(_) | Operation::Sync => false,
+    };
+    matches!(phase, [writes @ .., Operation::Sync] if writes.iter().all(is_header))
 }
 
 impl Pending {
@@ -204,6 +269,8 @@ impl DiskFile for Hold {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use kvraft_base::{Disk as _, Prng};
     use kvraft_simdisk::SimDisk;
 
@@ -239,8 +306,56 @@ mod tests {
                 assert_eq!(held.read_uncached(start, length).unwrap(), expected, "seed {seed}");
             }
             assert_eq!(disk.contents("held"), original);
-            held.release().unwrap();
+            held.release(|file| file.sync()).unwrap();
             assert_eq!(disk.contents("held"), disk.contents("plain"), "seed {seed}");
         }
+    }
+
+    /// The value of each sector of a file with three sectors.
+    type Sectors = [u8; 3];
+
+    /// All states that a crash at any point can leave, and those that it can leave at the end.
+    fn crash_states<'a>(
+        operations: impl IntoIterator<Item = &'a Operation>,
+    ) -> (BTreeSet<Sectors>, BTreeSet<Sectors>) {
+        let mut cached = Sectors::default();
+        let mut possible = BTreeSet::from([cached]);
+        let mut all = possible.clone();
+        for operation in operations {
+            if let Operation::Write { offset, bytes } = operation {
+                let sector = clamp(*offset, usize::MAX) / SECTOR_BYTES;
+                cached[sector] = bytes[0];
+                for mut state in possible.clone() {
+                    state[sector] = bytes[0];
+                    possible.insert(state);
+                }
+            } else {
+                possible = BTreeSet::from([cached]);
+            }
+            all.extend(&possible);
+        }
+        (all, possible)
+    }
+
+    #[test]
+    fn omitted_phases_add_no_crash_state_and_keep_the_result() {
+        let mut shortened_count = 0;
+        for seed in 0..2000 {
+            let mut prng = Prng::new(seed);
+            let draw = |value| match prng.below(10) {
+                0..5 => Operation::Sync,
+                drawn => {
+                    let offset = drawn.saturating_sub(7) * SECTOR_BYTES as u64;
+                    Operation::Write { offset, bytes: vec![value; SECTOR_BYTES] }
+                }
+            };
+            let held: Vec<_> = (1..12).map(draw).collect();
+            let (allowed, held_result) = crash_states(&held);
+            let (reached, result) = crash_states(essential(&held).into_iter().flatten());
+            assert!(reached.is_subset(&allowed), "seed {seed}");
+            assert_eq!(result, held_result, "seed {seed}");
+            shortened_count += usize::from(reached != allowed);
+        }
+        assert!(shortened_count > 200, "{shortened_count}");
     }
 }

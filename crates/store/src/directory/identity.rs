@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClusterId, DecodeError, Disk, DiskError, DiskErrorKind, MemberId, Members, Reader, Writer,
-    checksum, checksum_seeded,
+    ClusterId, DecodeError, Disk, DiskError, DiskErrorKind, DiskFile, MemberId, Members, Reader,
+    Writer, checksum, checksum_seeded,
 };
 
 use crate::{
@@ -80,6 +80,16 @@ pub fn is_formatted(disk: &dyn Disk) -> Result<bool, DiskError> {
 
 pub(crate) fn write_identity(disk: &dyn Disk, identity: &Identity) -> Result<(), DiskError> {
     small_file::replace(disk, IDENTITY_PATH, IDENTITY_TEMP_PATH, &encode(identity))
+}
+
+/// Writes [`IDENTITY_TEMP_PATH`]. The caller must sync the file before renaming it.
+pub(crate) fn stage_identity(
+    disk: &dyn Disk,
+    identity: &Identity,
+) -> Result<Box<dyn DiskFile>, DiskError> {
+    let file = disk.create(IDENTITY_TEMP_PATH)?;
+    file.write_at(0, &encode(identity))?;
+    Ok(file)
 }
 
 pub(crate) fn encode(identity: &Identity) -> Bytes {

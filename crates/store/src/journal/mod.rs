@@ -59,7 +59,10 @@ pub(crate) use self::{
     new_cluster::{NewLog, check_log, publish_new_cluster_segment},
     recover::{InspectedJournal, Loss, inspect, list_segments},
     scan::{Part, Scan, scan},
-    segment_files::{check_unused, clear_unused, create_first, find_cluster, may_hold_entries},
+    segment_files::{
+        check_unused, clear_unused, create_first, find_cluster, may_hold_entries, publish_first,
+        stage_first,
+    },
 };
 use crate::{
     directory::{

@@ -6,8 +6,10 @@
 //! Layout: magic, number, CRC-32C of both. It fits in one sector, which a disk writes atomically,
 //! and is overwritten in place.
 //!
-//! Invariant: the recorded segment exists durably. A crash may leave the previous segment's number.
+//! Invariant: in a formatted directory, the recorded segment exists durably. A crash may leave the
+//! previous segment's number.
 
+use bytes::Bytes;
 use kvraft_base::{Disk, DiskError, Writer};
 
 use super::DIR;
@@ -29,15 +31,19 @@ pub(super) fn path() -> String {
 
 /// Durably records that this segment exists.
 pub(super) fn write(disk: &dyn Disk, segment: u64) -> Result<(), DiskError> {
-    let mut writer = Writer::with_capacity(SIZE_BYTES);
-    writer.u64(MAGIC).u64(segment);
     let (file, is_new) = match found(disk.open(&path()))? {
         Some(file) => (file, false),
         None => (disk.create(&path())?, true),
     };
-    file.write_at(0, &finish_checked(writer))?;
+    file.write_at(0, &encode(segment))?;
     file.sync()?;
     if is_new { disk.sync_dir(DIR) } else { Ok(()) }
+}
+
+pub(super) fn encode(segment: u64) -> Bytes {
+    let mut writer = Writer::with_capacity(SIZE_BYTES);
+    writer.u64(MAGIC).u64(segment);
+    finish_checked(writer)
 }
 
 /// Returns a lower bound on the newest segment's number, or 0 if none is recorded.

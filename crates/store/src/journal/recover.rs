@@ -23,7 +23,7 @@
 //! damage, that segment waits for the first write, which only a peer causes. Until then, putting an
 //! intact file back restores the log.
 
-use kvraft_base::{Disk, DiskError, HardState, Index, Members, Position};
+use kvraft_base::{Disk, DiskError, DiskFile, HardState, Index, Members, Position};
 
 use super::{
     DIR, Journal, Part, Scan,
@@ -191,21 +191,25 @@ impl InspectedJournal {
         self.journal
     }
 
-    /// Makes the log durable, and prepares it for writes.
+    /// Returns the active segment, ready for the sync that makes the log durable.
+    pub(crate) fn prepare_sync(&self, notes: &mut Vec<Note>) -> Result<&dyn DiskFile, DiskError> {
+        assert!(self.lost_end.is_none(), "a journal that has lost its tail is read-only");
+        let leftovers = clear_leftovers(&*self.journal.disk)?;
+        notes.extend(leftovers.into_iter().map(|path| Note::LeftoverRemoved { path }));
+        rewrite_unattested(&self.journal, self.unattested)?;
+        Ok(&*self.journal.active().file)
+    }
+
+    /// Prepares the log for writes. The caller must have synced the file that
+    /// [`Self::prepare_sync`] returns, and the journal's directory.
     pub(crate) fn into_writable(mut self, notes: &mut Vec<Note>) -> Result<Journal, DiskError> {
         assert!(self.lost_end.is_none(), "a journal that has lost its tail is read-only");
         let is_damaged = self.loss().is_some();
         let mut journal = self.journal;
         let disk = journal.disk.handle();
-        let leftovers = clear_leftovers(&*disk)?;
-        notes.extend(leftovers.into_iter().map(|path| Note::LeftoverRemoved { path }));
-        // Writes of a killed process may be visible but not yet durable.
-        disk.sync_dir(DIR)?;
         for number in self.obsolete {
             disk.remove(&segment_path(number))?;
         }
-        rewrite_unattested(&journal, self.unattested)?;
-        journal.active().file.sync()?;
         journal.bounds.restore(&*disk)?;
         if self.tail_damage.is_some() {
             journal.bounds.mark_lost(&*disk, journal.hard_state.term.max(self.covered.term))?;

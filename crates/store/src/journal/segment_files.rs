@@ -10,12 +10,26 @@ use super::{
 };
 use crate::{directory::identity::Identity, error::OpenError};
 
+/// Durably creates the journal of a directory that has no identity file yet.
 pub(crate) fn create_first(
     disk: &dyn Disk,
     identity: &Identity,
     position: Position,
     hard_state: HardState,
 ) -> Result<(), DiskError> {
+    let [segment, newest] = stage_first(disk, identity, position, hard_state)?;
+    disk.sync_together(&[&*segment, &*newest], &[])?;
+    publish_first(disk)?;
+    disk.sync_dir(DIR)
+}
+
+/// Writes the files of a new journal, which the caller must sync before [`publish_first`].
+pub(crate) fn stage_first(
+    disk: &dyn Disk,
+    identity: &Identity,
+    position: Position,
+    hard_state: HardState,
+) -> Result<[Box<dyn DiskFile>; 2], DiskError> {
     let header = SegmentHeader {
         cluster: identity.cluster,
         member: identity.member,
@@ -29,18 +43,26 @@ pub(crate) fn create_first(
         file_size: 0,
         is_zeroed: true,
     };
-    create_segment(disk, header, FIRST_BYTES)?;
-    newest::write(disk, 1)
+    let segment = write_temp(disk, header, FIRST_BYTES)?;
+    let newest = disk.create(&newest::path())?;
+    newest.write_at(0, &newest::encode(1))?;
+    Ok([segment, newest])
+}
+
+/// Renames the first segment into place. The caller must sync the journal's directory.
+pub(crate) fn publish_first(disk: &dyn Disk) -> Result<(), DiskError> {
+    disk.rename(&temp_path(1), &segment_path(1))
 }
 
 /// Removes the leftovers of an interrupted format. Fails if the journal has been written to since.
+/// The removal becomes durable with the next first segment.
 pub(crate) fn clear_unused(disk: &dyn Disk) -> Result<(), OpenError> {
     clear_leftovers(disk)?;
     check_unused(disk)?;
     for number in list_segments(disk)? {
         disk.remove(&segment_path(number))?;
     }
-    Ok(disk.sync_dir(DIR)?)
+    Ok(())
 }
 
 /// Fails with [`OpenError::InUse`] if anything was written since the journal was created.
@@ -74,22 +96,31 @@ pub(crate) fn find_cluster(disk: &dyn Disk) -> Option<ClusterId> {
 /// Writes a segment to a temporary file, syncs it, and renames it into place.
 pub(super) fn create_segment(
     disk: &dyn Disk,
-    mut header: SegmentHeader,
+    header: SegmentHeader,
     fill: u64,
 ) -> Result<Box<dyn DiskFile>, DiskError> {
     let temp = temp_path(header.segment);
+    let path = segment_path(header.segment);
+    let file = write_temp(disk, header, fill)?;
+    file.sync()?;
+    disk.rename(&temp, &path)?;
+    disk.sync_dir(DIR)?;
+    disk.open(&path)
+}
+
+fn write_temp(
+    disk: &dyn Disk,
+    mut header: SegmentHeader,
+    fill: u64,
+) -> Result<Box<dyn DiskFile>, DiskError> {
     header.file_size = fill.max(SECTOR);
     let mut bytes = header.encode();
     let size = usize::try_from(header.file_size).expect("segments fit in memory");
     // With the zeroes written now, an append changes no file size, which makes its sync cheaper.
     bytes.resize(size, 0);
-    let file = disk.create(&temp)?;
+    let file = disk.create(&temp_path(header.segment))?;
     file.write_at(0, &bytes)?;
-    file.sync()?;
-    let path = segment_path(header.segment);
-    disk.rename(&temp, &path)?;
-    disk.sync_dir(DIR)?;
-    disk.open(&path)
+    Ok(file)
 }
 
 /// Preallocation step: zeroes are written this far ahead of the log. A sync that changes the file's

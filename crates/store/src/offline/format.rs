@@ -1,10 +1,15 @@
 //! Creates an empty data directory.
+//!
+//! Invariants:
+//! - a segment or a table gets its name only once its contents are durable, so the next attempt can
+//!   verify that it is unused;
+//! - the identity file gets its name only once everything else in the directory is durable.
 
 use kvraft_base::{Disk, HardState, Position};
 
 use crate::{
     directory::{
-        identity::{IDENTITY_PATH, Identity, is_formatted, write_identity},
+        identity::{IDENTITY_PATH, IDENTITY_TEMP_PATH, Identity, is_formatted, stage_identity},
         restore::refuse_unfinished,
     },
     error::OpenError,
@@ -20,10 +25,26 @@ use crate::{
 /// [`OpenError::Unfinished`] when a restore was interrupted, and disk failures. An interrupted
 /// format is restarted from the beginning.
 pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
+    format_for_start(disk, identity)?;
+    Ok(disk.sync_dir("")?)
+}
+
+/// Like [`format`], for a caller that [opens](crate::open) the directory next. A power loss before
+/// that may leave it unformatted.
+///
+/// # Errors
+/// The same as [`format`].
+pub fn format_for_start(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     prepare(disk)?;
-    journal::create_first(disk, identity, Position::ZERO, HardState::default())?;
-    table::create(disk)?;
-    Ok(write_identity(disk, identity)?)
+    let [segment, newest] =
+        journal::stage_first(disk, identity, Position::ZERO, HardState::default())?;
+    let table = table::stage_empty(disk)?;
+    let identity = stage_identity(disk, identity)?;
+    disk.sync_together(&[&*segment, &*newest, &*table, &*identity], &[])?;
+    journal::publish_first(disk)?;
+    disk.rename(table::TABLE_TEMP_PATH, table::TABLE_PATH)?;
+    disk.sync_together(&[], &["", journal::DIR])?;
+    Ok(disk.rename(IDENTITY_TEMP_PATH, IDENTITY_PATH)?)
 }
 
 /// Replaces the identity of a directory that has stored no vote, entry or state. A crash leaves the
@@ -48,7 +69,6 @@ pub(crate) fn prepare(disk: &dyn Disk) -> Result<(), OpenError> {
     }
     refuse_unfinished(disk)?;
     disk.create_dir(journal::DIR)?;
-    disk.sync_dir("")?;
     // A missing identity file does not prove that the directory is new.
     let missing = |found: String| OpenError::IdentityLost {
         path: IDENTITY_PATH.into(),

@@ -50,7 +50,7 @@ pub fn form_new_cluster(
     let member = identity.member;
     let log = NewLog { cluster, member, prev, hard_state, entries };
     // The new log begins at the table's position, which a killed process may have left unsynced.
-    opened.table.begin_writing()?;
+    opened.table.begin_writing(|file| file.sync())?;
     let segment = opened.journal.write_new_cluster_segment(log)?;
     drop(opened);
     write_marker(disk, segment, identity)?;

@@ -6,7 +6,7 @@
 //!   required first;
 //! - a start can be interrupted at any point and repeated.
 
-use kvraft_base::{Damage, Disk, Entry, HardState, Index, Members, Position};
+use kvraft_base::{Damage, Disk, DiskFile, Entry, HardState, Index, Members, Position};
 
 use super::{
     decide::Plan,
@@ -23,7 +23,7 @@ use crate::{
         table_files::clear_damage_markers,
     },
     error::{OpenError, TableError, found},
-    journal::Journal,
+    journal::{DIR as JOURNAL_DIR, Journal},
     note::Note,
     options::Options,
     table::{TABLE_TEMP_PATH, Table, set_aside},
@@ -138,10 +138,11 @@ impl Inspection {
         let disk = &*disk;
         let mut table = table.map_err(TableError::from)?;
         remove_temporary_files(disk, &mut notes)?;
-        // A killed process may have renamed a table without making the rename durable. The journal
-        // must not be reset to that table until it is.
-        disk.sync_dir("")?;
-        let restored = table.begin_writing()?;
+        // The writes and renames of a killed process may be visible but not durable. Every later
+        // step builds on them: for example, the journal may be reset to a renamed table.
+        let segment = log.prepare_sync(&mut notes)?;
+        let sync = |table: &dyn DiskFile| disk.sync_together(&[table, segment], &["", JOURNAL_DIR]);
+        let restored = table.begin_writing(sync)?;
         notes.extend(restored.into_iter().map(|path| Note::SegmentRestored { path }));
         clear_damage_markers(disk)?;
         let mut journal = log.into_writable(&mut notes)?;

@@ -181,6 +181,10 @@ impl Disk for ProbedDisk {
         self.0.disk.sync_dir(dir)
     }
 
+    fn sync_together(&self, files: &[&dyn DiskFile], dirs: &[&str]) -> Result<(), DiskError> {
+        self.0.disk.sync_together(files, dirs)
+    }
+
     fn free_bytes(&self) -> Result<u64, DiskError> {
         let probed = *self.0.lock();
         Ok(self.0.disk.free_bytes()?.min(probed.unwrap_or(u64::MAX)))

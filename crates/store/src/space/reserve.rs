@@ -170,6 +170,10 @@ impl Disk for ReservedDisk {
         self.disk.sync_dir(dir)
     }
 
+    fn sync_together(&self, files: &[&dyn DiskFile], dirs: &[&str]) -> Result<(), DiskError> {
+        self.disk.sync_together(files, dirs)
+    }
+
     fn free_bytes(&self) -> Result<u64, DiskError> {
         self.disk.free_bytes()
     }

@@ -20,6 +20,7 @@ use super::{
     blocks::{Backend, Blocks},
     sums::SECTOR_BYTES,
 };
+use crate::directory::held::Hold;
 
 type Sector = [u8; SECTOR_BYTES];
 
@@ -205,14 +206,16 @@ const COMMIT: u64 = KEY_COUNT;
 type Rows = BTreeMap<u64, Vec<u8>>;
 
 fn open(file: &File) -> Result<Database, String> {
-    // Sync first, as opening a data directory does.
-    file.sync().map_err(|error| error.to_string())?;
+    // Hold back the writes, as opening a data directory does.
+    let hold = Hold::new(Box::new(file.clone())).map_err(|error| error.to_string())?;
     let blocks =
-        Blocks::open(Box::new(file.clone()), "table").map_err(|error| error.to_string())?;
+        Blocks::open(Box::new(hold.clone()), "table").map_err(|error| error.to_string())?;
     let mut builder = Database::builder();
     builder.set_cache_size(256 * 1024);
     let opened = builder.create_with_backend(Backend(Arc::new(blocks)));
-    opened.map_err(|error| error.to_string())
+    let database = opened.map_err(|error| error.to_string())?;
+    hold.release(|file| file.sync()).map_err(|error| error.to_string())?;
+    Ok(database)
 }
 
 fn rows(database: &Database) -> Result<Rows, redb::Error> {

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use kvraft_base::{Disk, DiskError};
+use kvraft_base::{Disk, DiskError, DiskFile};
 
 use super::{
     Store, TABLE_PATH, Table,
@@ -39,11 +39,12 @@ impl Table {
     }
 
     /// Ends the inspection, and makes the table durable. Returns the paths of the segments that got
-    /// their names back.
-    pub(crate) fn begin_writing(&mut self) -> Result<Vec<String>, DiskError> {
-        if let Some(hold) = &self.store.hold {
-            hold.release()?;
-        }
+    /// their names back. `sync` runs first, and must sync the file that it receives.
+    pub(crate) fn begin_writing(
+        &mut self,
+        sync: impl FnOnce(&dyn DiskFile) -> Result<(), DiskError>,
+    ) -> Result<Vec<String>, DiskError> {
+        self.store.hold.as_ref().expect("the table was inspected").release(sync)?;
         let disk = &*self.store.disk;
         let mut restored = Vec::new();
         for (number, source) in self.set_aside_segments()? {

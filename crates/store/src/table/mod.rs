@@ -100,12 +100,11 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens the file at `path`, or creates it if `new` is set.
-    fn open(disk: &dyn Disk, path: &str, options: &Options, new: bool) -> Result<Self, TableError> {
-        let file = if new { disk.create(path)? } else { disk.open(path)? };
-        Self::of_file(disk, file, path, options, new)
+    fn open(disk: &dyn Disk, path: &str, options: &Options) -> Result<Self, TableError> {
+        Self::of_file(disk, disk.open(path)?, path, options, false)
     }
 
+    /// Opens the database in `file`, or creates one if `new` is set.
     fn of_file(
         disk: &dyn Disk,
         file: Box<dyn DiskFile>,
@@ -232,20 +231,32 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
     Ok(store.applied()? != Position::ZERO)
 }
 
-pub(crate) fn create(disk: &dyn Disk) -> Result<(), TableError> {
-    close_temp(disk, create_temp(disk, TABLE_TEMP_PATH)?)?;
-    publish_temp(disk)
+/// Writes an empty table to [`TABLE_TEMP_PATH`]. The caller must sync the file before renaming it.
+pub(crate) fn stage_empty(disk: &dyn Disk) -> Result<Box<dyn DiskFile>, TableError> {
+    let (store, hold) = create_held(disk, TABLE_TEMP_PATH)?;
+    store.close()?;
+    hold.release_unsynced()?;
+    Ok(Box::new(hold))
 }
 
 fn create_temp(disk: &dyn Disk, path: &str) -> Result<Store, TableError> {
-    let store = Store::open(disk, path, &TEMP_OPTIONS, true)?;
+    let (store, hold) = create_held(disk, path)?;
+    hold.release_unordered()?;
+    Ok(store)
+}
+
+/// Creates an empty table whose writes are held. A crash discards such a file, so the syncs of
+/// redb's first commits would protect nothing.
+fn create_held(disk: &dyn Disk, path: &str) -> Result<(Store, Hold), TableError> {
+    let hold = Hold::new(disk.create(path)?)?;
+    let store = Store::of_file(disk, Box::new(hold.clone()), path, &TEMP_OPTIONS, true)?;
     store.write(|transaction| {
         for table in TableId::ALL {
             transaction.open_table(definition(table))?;
         }
         Ok(())
     })?;
-    Ok(store)
+    Ok((store, hold))
 }
 
 /// Creates a table in a temporary file. An existing file is removed instead of overwritten,
@@ -311,7 +322,7 @@ impl Table {
     /// # Errors
     /// [`TableError::Damage`] when the table is unreadable or corrupt.
     pub fn open(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
-        Self::new(Store::open(disk, TABLE_PATH, options, false)?, options).loaded()
+        Self::new(Store::open(disk, TABLE_PATH, options)?, options).loaded()
     }
 
     /// Wraps `store` with the in-memory state of an empty table, without reading anything from it.

@@ -75,7 +75,7 @@ fn try_open_partial(
     options: &Options,
     current: &Table,
 ) -> Result<Option<(Table, Held)>, TableError> {
-    let store = Store::open(disk, PARTIAL_PATH, &TEMP_OPTIONS, false)?;
+    let store = Store::open(disk, PARTIAL_PATH, &TEMP_OPTIONS)?;
     let mut table = Table::new(store, options).loaded()?;
     let lengths = |table: &Table| table.segments.as_ref().map(SegmentList::lengths);
     let own = lengths(&table).unwrap_or_default();

@@ -1,13 +1,14 @@
 //! Cuts the power at every disk operation of a workload, and again during recovery.
 
-use kvraft_base::Prng;
-use kvraft_simdisk::SimDisk;
-use kvraft_store::open;
+use kvraft_base::{ClusterId, Prng};
+use kvraft_simdisk::{DiskCosts, SimDisk};
+use kvraft_store::{Identity, OpenError, Opened, Options, format_for_start, is_formatted, open};
 
 use crate::{
     disk::{DiskExt, Loss, losses, new_disk},
     world::{
-        Model, OPTIONS, check_and_use, crash_at_each_step, formatted, identity, run, snapshot,
+        Model, OPTIONS, append_synced, check_and_use, checkpoint, crash_at_each_step, entry,
+        formatted, hard_state, identity, run, snapshot,
     },
 };
 
@@ -91,11 +92,79 @@ fn interrupted_format_can_be_repeated() {
     for (at, disk, done) in crash_at_each_step(&new_disk(), |disk| format(disk).is_ok()) {
         for loss in losses(at, 3) {
             let disk = disk.after_crash(loss);
-            if !kvraft_store::is_formatted(&disk).unwrap() {
+            if !is_formatted(&disk).unwrap() {
                 assert!(!done, "operation {at}: a finished format was lost");
                 format(&disk).unwrap();
             }
             check_and_use(&disk, &mut Model::new(), &format!("format cut at {at}, {loss:?}"));
         }
+    }
+}
+
+/// Formats the directory if necessary and opens it, as a server does.
+fn start(disk: &SimDisk, identity: &Identity, options: &Options) -> Result<Opened, OpenError> {
+    if !is_formatted(disk)? {
+        format_for_start(disk, identity)?;
+    }
+    open(disk, options, None)
+}
+
+/// A first start is interrupted by a kill or a power loss at any operation, and the next one, with
+/// other ids, by a power loss. The third succeeds, and keeps the ids of a start that has returned.
+#[test]
+fn first_start_survives_two_interruptions() {
+    let other = Identity { cluster: ClusterId(78), directory: 7, ..identity() };
+    let mut prng = Prng::new(3);
+    let first = |disk: &SimDisk| start(disk, &identity(), &OPTIONS).is_ok();
+    for (at, disk, is_done) in crash_at_each_step(&new_disk(), first) {
+        let crashed = losses(at, 4).map(|loss| disk.after_crash(loss));
+        for (case, disk) in crashed.chain([disk.after_restart()]).enumerate() {
+            let context = format!("operation {at}, case {case}");
+            if prng.chance(1, 2) {
+                disk.lose_power_after(prng.below(200));
+            }
+            let second = start(&disk, &other, &OPTIONS);
+            assert!(second.is_ok() || disk.has_lost_power(), "{context}: {second:?}");
+            let disk = disk.after_crash(Loss::Torn(prng.next_u64()));
+            let last = Identity { directory: 9, ..identity() };
+            let found = start(&disk, &last, &OPTIONS).expect(&context).identity;
+            assert!(!is_done || found == identity(), "{context}");
+            assert!(second.is_err() || second.is_ok_and(|it| it.identity == found), "{context}");
+            check_and_use(&disk, &mut Model::new(), &context);
+        }
+    }
+}
+
+/// Even a start that finds the files of a killed format only in the page cache makes them durable.
+#[test]
+fn start_after_a_killed_format_is_durable() {
+    let format = |disk: &SimDisk| format_for_start(disk, &identity()).is_ok();
+    for (at, disk, _) in crash_at_each_step(&new_disk(), format) {
+        let disk = disk.after_restart();
+        let _running = start(&disk, &identity(), &OPTIONS).unwrap();
+        let disk = disk.after_crash(Loss::All);
+        check_and_use(&disk, &mut Model::new(), &format!("operation {at}"));
+    }
+}
+
+#[test]
+fn first_start_waits_for_four_syncs_and_a_restart_for_two() {
+    for quick_repair_from_bytes in [0, u64::MAX] {
+        let options = Options { quick_repair_from_bytes, ..OPTIONS };
+        let disk = SimDisk::new("disk", DiskCosts { sync_ns: 1, ..DiskCosts::FREE });
+        let count_syncs = |disk: &SimDisk| {
+            _ = disk.take_cost();
+            let opened = start(disk, &identity(), &options).unwrap();
+            (disk.take_cost().as_nanos(), opened)
+        };
+        let (count, mut running) = count_syncs(&disk);
+        assert_eq!(count, 4);
+        let entries = vec![entry(1, 1, 10)];
+        append_synced(&mut running, hard_state(1, 1, 1), None, entries.clone());
+        running.table.commit(&checkpoint(&entries)).unwrap();
+        assert_eq!(count_syncs(&disk.after_restart()).0, 2, "after a kill");
+        assert_eq!(count_syncs(&disk.after_crash(Loss::All)).0, 2, "after a power loss");
+        drop(running);
+        assert_eq!(count_syncs(&disk.after_restart()).0, 2, "after a stop");
     }
 }

@@ -154,6 +154,38 @@ fn guard_takes_either_form_after_an_interruption_at_any_step() {
 }
 
 #[test]
+fn new_guard_is_completed_after_an_interruption_at_any_step() {
+    for entries in [
+        "",
+        "kvraft.guard/",
+        "kvraft.guard/wal/ kvraft.guard/snap/",
+        "kvraft.guard/wal/KVRAFT kvraft.guard/snap",
+        "kvraft.guard/wal/KVRAFT snap",
+        "kvraft.guard/wal/KVRAFT snap/KVRAFT snap/.touch/KVRAFT",
+        "wal/KVRAFT kvraft.guard/snap/KVRAFT",
+        "wal/KVRAFT",
+        "wal/KVRAFT snap/KVRAFT snap/.touch/KVRAFT kvraft.guard/",
+    ] {
+        for form in [Form::File, Form::Folder] {
+            let all = format!(" journal/ {entries}");
+            let folder = directory(&all.trim_end().replace(' ', " member/"));
+            let member = folder.path().join(MEMBER);
+            check(folder.path(), true).unwrap();
+            guard::create(&member, form).unwrap();
+            assert_eq!(names(&member), ["journal", "snap", "wal"], "{entries}");
+            assert_eq!(names(&member.join(WAL)), ["KVRAFT"], "{entries}");
+            match form {
+                Form::File => assert!(member.join(SNAP).is_file(), "{entries}"),
+                Form::Folder => {
+                    assert_eq!(names(&member.join(SNAP)), [".touch", "KVRAFT"], "{entries}");
+                    assert_eq!(names(&member.join("snap/.touch")), ["KVRAFT"], "{entries}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
 fn other_files_in_the_guard_are_never_deleted() {
     for other in ["snap/db", "snap/backup.db", "wal/0.wal"] {
         let folder = directory(&format!("snap/KVRAFT wal/KVRAFT {other}"));
