@@ -7,7 +7,7 @@ mod plot;
 mod setup;
 mod storage;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -140,6 +140,9 @@ fn pause(kvraft: &Path, cluster: &mut Cluster, name: &str) -> Result<Duration> {
 /// Options for the follower catch-up benchmark.
 #[derive(clap::Args)]
 pub(crate) struct RejoinOptions {
+    /// Use this kvraft binary instead of building with the `dist` profile
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
     /// Number of keys written while the follower is down
     #[arg(long, default_value_t = 500_000)]
     keys: u64,
@@ -153,7 +156,7 @@ pub(crate) struct RejoinOptions {
 /// # Errors
 /// When a server or the load generator fails, or the 99th percentile more than doubles.
 pub(crate) fn rejoin(root: &Path, options: &RejoinOptions) -> Result<()> {
-    let kvraft = build_kvraft(root, PROFILE)?;
+    let kvraft = options.binary.clone().map_or_else(|| build_kvraft(root, PROFILE), Ok)?;
     let folder = tempfile::tempdir_in(target_folder(root)?)?;
     let mut cluster = Cluster::start(&kvraft, folder.path(), 0, &[])?;
     let leader = cluster.leader()?;
