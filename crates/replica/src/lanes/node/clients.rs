@@ -163,7 +163,7 @@ impl Clients {
                 reply(ticket, Outcome::Changed(Err(refusal)), out);
                 return;
             }
-            LeaderRequest::Lease(ask) if path.leases.is_running() => {
+            LeaderRequest::Lease(ask) if path.leases.accepts_requests(path.cx) => {
                 let ask = *ask;
                 self.pending.on_propose(ticket, original);
                 return path.leases.on_request(ticket, ask);
@@ -298,6 +298,11 @@ impl Clients {
         for (to, frame) in self.forwards.take_lost(leading) {
             send(to, ConnectionKind::Control, &frame, out);
         }
+        self.retry_parked();
+    }
+
+    /// Makes the next tick retry the requests that wait for a leader.
+    pub(super) fn retry_parked(&mut self) {
         self.parked_retry_at = Instant::ZERO;
     }
 
@@ -320,7 +325,7 @@ impl Clients {
                 self.on_forward_change(path.cx, now, Remote { from, attempt }, changes);
             }
             Frame::ForwardLease { attempt, ask } => {
-                path.leases.on_forward(Remote { from, attempt }, ask, out);
+                path.leases.on_forward(path.cx, Remote { from, attempt }, ask, out);
             }
             Frame::LeaseResponse { attempt, told } if is_mine(&attempt) => {
                 self.on_lease_response(from, attempt, told, out);

@@ -53,7 +53,7 @@ const ENDED_COUNT_MAX: usize = 1000;
 const LEFT_COUNT_MAX: usize = 4000;
 /// The delay before a rejected proposal is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The rejection sent to peers while this server runs no timers. It needs no leader hint, because
+/// The rejection sent to peers while this server does not lead. It needs no leader hint, because
 /// peers learn the leader through Raft.
 const NOT_LEADING: ForwardRefusal = ForwardRefusal::NotLeader { leader: None };
 
@@ -87,7 +87,7 @@ pub(super) struct LeaseTimers {
     /// The term in which this leader runs the timers.
     term: Option<Term>,
     due: BTreeSet<(Instant, LeaseId)>,
-    /// Requests received in the current call of `step`.
+    /// Requests received in the current call of `step`, or by a new leader before its timers run.
     requests: Vec<PendingRequest>,
     /// Requests waiting for a majority to confirm that this server still leads.
     confirming: BTreeMap<Ticket, Vec<PendingRequest>>,
@@ -203,7 +203,7 @@ impl LeaseTimers {
         }
     }
 
-    /// Stops the timers and returns the pending requests.
+    /// Stops the timers, and returns the requests that depend on their term.
     fn end(&mut self) -> Vec<PendingRequest> {
         self.term = None;
         self.proposed.clear();
@@ -223,8 +223,7 @@ impl LeaseTimers {
             });
         let confirming = std::mem::take(&mut self.confirming).into_values();
         let confirmed = std::mem::take(&mut self.confirmed).into_values();
-        let requests = std::mem::take(&mut self.requests);
-        requests.into_iter().chain(confirming.chain(confirmed).flatten()).chain(renewing).collect()
+        confirming.chain(confirmed).flatten().chain(renewing).collect()
     }
 
     /// Answers a lease request from the current state. Returns `None` if a log entry is needed
@@ -350,23 +349,28 @@ impl LeaseTimers {
         }
     }
 
-    pub(super) fn is_running(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.term.is_some()
     }
 
-    /// Queues a local client's lease request. Call only while this server runs the timers.
+    /// Whether this server answers lease requests. A new leader queues them until its timers run.
+    pub(super) fn accepts_requests(&self, cx: &Context) -> bool {
+        self.is_running() || (cx.is_leading() && self.requests.len() < cx.options.waiting_count_max)
+    }
+
+    /// Queues a local client's lease request. Call only if [`Self::accepts_requests`].
     pub(super) fn on_request(&mut self, ticket: Ticket, ask: LeaseRequest) {
-        assert!(self.is_running(), "only a confirmed leader accepts lease requests");
         self.requests.push((Requester::Client(ticket), ask));
     }
 
     pub(super) fn on_forward(
         &mut self,
+        cx: &Context,
         remote: Remote,
         ask: LeaseRequest,
         out: &mut Vec<LaneOutput>,
     ) {
-        if self.is_running() {
+        if self.accepts_requests(cx) {
             self.requests.push((Requester::Peer(remote), ask));
         } else {
             refuse_forward(remote, NOT_LEADING, out);
@@ -483,14 +487,14 @@ impl LeaseTimers {
             }
             requeue(pending, requests, out);
         }
+        if !cx.is_leading() {
+            requeue(pending, std::mem::take(&mut self.requests), out);
+        }
         if term.is_none() {
             assert!(self.due.is_empty(), "timers stop with the leadership");
             assert!(
-                self.requests.is_empty()
-                    && self.confirming.is_empty()
-                    && self.confirmed.is_empty()
-                    && self.renewing.is_empty(),
-                "no lease request waits on a server without timers"
+                self.confirming.is_empty() && self.confirmed.is_empty() && self.renewing.is_empty(),
+                "no lease request is in progress on a server without timers"
             );
             return;
         }

@@ -205,6 +205,7 @@ impl Node {
 
     fn on_connected(&mut self, now: Instant, peer: MemberId, out: &mut Vec<LaneOutput>) {
         self.cx.unreachable.remove(&peer);
+        self.clients.retry_parked();
         self.snapshot_outbox.on_connected(now, peer);
         self.cx.raft.step(now, Input::Connected { peer });
         self.greetings.on_connected(&self.cx, now, peer, out);

@@ -225,6 +225,18 @@ fn an_undelivered_command_has_had_no_effect() {
     assert!(group.is_done(tickets[1]) && !group.is_done(tickets[0]));
 }
 
+#[test]
+fn a_parked_command_is_forwarded_as_soon_as_the_leader_reconnects() {
+    let mut group = Group::led_by_a();
+    group.send_error = Some(NotSent::Closed);
+    let ticket = group.put(B);
+    group.settle();
+    group.send_error = None;
+    assert!(group.reply(ticket).is_none());
+    group.input_and_settle(B, vec![NodeIn::Connected(A)]);
+    assert!(group.is_done(ticket));
+}
+
 /// If no leader is elected, a waiting request times out as a definite failure.
 #[test]
 fn a_parked_request_ends_as_failed() {

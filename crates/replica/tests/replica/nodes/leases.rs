@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvraft_base::{Index, Instant, LeaseId, MemberId};
 use kvraft_kv::{Command, LeaseTime, Request};
-use kvraft_replica::{ClientRequest, LeaseRequest, NodeOptions, Outcome};
+use kvraft_replica::{ClientRequest, LeaseRequest, NodeIn, NodeOptions, Outcome};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
@@ -165,6 +165,25 @@ fn cut_off_a(group: &mut Group) -> MemberId {
     group.advance(SECOND * 5);
     let leader = [B, C].into_iter().find(|id| group.leads(*id));
     leader.expect("one of the two others leads by now")
+}
+
+/// The clock stands still, so no retry interval can pass.
+#[test]
+fn new_leader_answers_keep_alives_as_soon_as_its_timers_run() {
+    let mut group = group(10);
+    group.lazy.push(B);
+    group.request(A, ClientRequest::Transfer { to: Some(B) });
+    group.settle();
+    assert!(group.leads(B) && group.follows(C, B));
+    let ask = LeaseRequest { lease: LeaseId(7), renew: true };
+    let tickets = [B, C].map(|id| group.request(id, ClientRequest::Lease(ask)));
+    group.settle();
+    assert!(tickets.iter().all(|ticket| group.reply(*ticket).is_none()));
+    let index = group.status(B).last.index;
+    group.input_and_settle(B, vec![NodeIn::Applied { index, answered: Vec::new() }]);
+    for ticket in tickets {
+        assert!(matches!(group.reply(ticket), Some(Outcome::Lease(Some(_)))), "{ticket}");
+    }
 }
 
 /// The next leader continues from the remaining time in the log, instead of restarting the TTL.
