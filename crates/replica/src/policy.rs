@@ -7,6 +7,7 @@
 mod announce;
 pub mod client_memory;
 mod compaction;
+pub mod delegation;
 pub mod fairness;
 mod limits;
 pub mod lock_queue;
@@ -26,7 +27,7 @@ pub use membership::{
     retry_delay,
 };
 pub use memory_pressure::{MemoryGovernor, MemoryPressure, WriteAdmission};
-pub use permission_gate::{Admission, GateRound, PermissionGate, Permissions, UnknownCause};
+pub use permission_gate::{Admission, GateRound, Need, PermissionGate, Permissions, UnknownCause};
 pub use rejoin::{ReplaceRefusal, Replacement, share_address};
 pub use root_user::root_user_requests;
 pub use upkeep_pace::UpkeepPace;

@@ -3,6 +3,7 @@
 pub(crate) mod announce;
 pub(crate) mod client_memory;
 pub(crate) mod compactor;
+pub(crate) mod delegation;
 pub(crate) mod driver;
 pub(crate) mod edge;
 pub(crate) mod flight;

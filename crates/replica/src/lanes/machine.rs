@@ -198,6 +198,11 @@ impl MachineLane {
         &self.kv
     }
 
+    /// The highest read index that a query waits for, or 0.
+    pub(crate) fn awaited_index(&self) -> Index {
+        self.queries.last_key_value().map_or(Index::ZERO, |((index, _), _)| *index)
+    }
+
     /// The counts of operations since the lane started.
     #[must_use]
     pub fn operation_counts(&self) -> OperationCounts {

@@ -9,11 +9,14 @@
 //! | it finds a leader after having none, or resumes after a pause or a full disk | unknown |
 //! | it begins to receive a snapshot, or drops committed entries for lack of space | unknown |
 //! | a linearizable read succeeds that began after the last of these events | known |
+//! | it lags, was up to date before, and has applied the leader's newest auth change | known |
 //! | it has had no leader for three election timeouts, and its local state suffices | known |
 //!
 //! They are also unknown while a root password has yet to enable authentication, and while a
 //! committed restriction waits to be applied. A server that loses its leader keeps its permissions,
 //! so that operators can read its keys and back it up.
+//!
+//! The gate also holds the server's [outage](outage), from which all waits for a leader are timed.
 //!
 //! Invariants:
 //! - known permissions include every change that was committed before the server last found a
@@ -22,13 +25,15 @@
 //!   the owner calls [`PermissionGate::observe`] after each step of `Node` and `MachineLane`.
 
 mod local_state;
+mod outage;
 
 use std::time::Duration;
 
-use kvraft_base::{Index, Instant};
+use kvraft_base::{Index, Instant, MemberId};
 use kvraft_kv::AuthStatus;
 use kvraft_raft::RoleName;
 
+use self::outage::{Lag, Outage};
 use crate::lanes::{
     machine::MachineLane,
     node::{Node, Stall},
@@ -70,6 +75,15 @@ pub enum UnknownCause {
     /// Only a quorum can decide whether an entry that restricts access is committed.
     #[error("its log ends with a change to authentication that may be committed")]
     UndecidedChange,
+}
+
+/// The condition that a server must meet to serve a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Its permissions are known. That suffices for watches and serializable reads.
+    Permissions,
+    /// It has also caught up, so that the request does not wait behind a backlog of entries.
+    CurrentState,
 }
 
 /// The decision on a request that needs permissions.
@@ -118,7 +132,12 @@ pub struct PermissionGate {
     awaits_root: bool,
     observed: Observation,
     observed_at: Instant,
-    leaderless_since: Option<Instant>,
+    /// The auth status that the leader has reported in this round.
+    leader_auth: Option<AuthStatus>,
+    leader_id: Option<MemberId>,
+    has_had_leader: bool,
+    lag: Lag,
+    outage: Option<Outage>,
     /// The progress of [`local_state::has_unapplied_restriction`].
     scanned: Index,
 }
@@ -147,7 +166,11 @@ impl PermissionGate {
                 auth: AuthStatus { enabled: false, revision: 0 },
             },
             observed_at: Instant::ZERO,
-            leaderless_since: None,
+            leader_auth: None,
+            leader_id: None,
+            has_had_leader: false,
+            lag: Lag::default(),
+            outage: None,
             scanned: Index::ZERO,
         }
     }
@@ -155,6 +178,7 @@ impl PermissionGate {
     /// Sets whether a root password has yet to enable authentication.
     pub fn set_awaits_root(&mut self, awaits_root: bool) {
         self.awaits_root = awaits_root;
+        self.update_outage();
     }
 
     /// Updates the gate from the lanes. Returns whether waiting requests must be checked again.
@@ -178,7 +202,12 @@ impl PermissionGate {
             ),
             auth: machine.kv().auth_status(),
         };
-        self.step(now, observation, || local_state::deficiency(node, machine))
+        let has_new_leader = self.leader_id != node.raft().leader();
+        self.leader_id = node.raft().leader();
+        let needed = node.known_commit().max(machine.awaited_index());
+        let has_lag_changed = self.track_lag(now, machine.kv().applied().index, needed);
+        let has_changed = self.step(now, observation, || local_state::deficiency(node, machine));
+        has_changed || has_new_leader || has_lag_changed
     }
 
     fn step(
@@ -199,13 +228,12 @@ impl PermissionGate {
             self.unknown = Some(UnknownCause::Unconfirmed);
             self.round.0 += 1;
             self.round_began_at = now;
+            self.leader_auth = None;
         }
         self.observed = new;
         self.observed_at = now;
-        self.leaderless_since = match new.leader {
-            Leader::None => Some(self.leaderless_since.unwrap_or(now)),
-            Leader::Own | Leader::Other => None,
-        };
+        self.has_had_leader |= new.leader != Leader::None;
+        self.update_outage();
         if self.unknown.is_some() && self.local_state_due() <= now {
             self.unknown = deficiency();
         }
@@ -219,8 +247,7 @@ impl PermissionGate {
 
     /// The time from which the local state may replace a leader's confirmation.
     fn local_state_due(&self) -> Instant {
-        let delay = self.election_timeout * LEADERLESS_TIMEOUTS;
-        self.leaderless_since.map_or(Instant::NEVER, |since| since + delay)
+        self.after_leader_loss(self.election_timeout * LEADERLESS_TIMEOUTS)
     }
 
     /// The time at which [`Self::observe`] must be called even without input.
@@ -231,7 +258,9 @@ impl PermissionGate {
             Leader::None if self.unknown.is_some() && due > self.observed_at => due,
             Leader::None => Instant::NEVER,
             // A silent leader must not look like a pause of this process.
-            Leader::Own | Leader::Other => self.observed_at + self.election_timeout / 4,
+            Leader::Own | Leader::Other => {
+                self.lag_due().min(self.observed_at + self.election_timeout / 4)
+            }
         }
     }
 
@@ -246,7 +275,48 @@ impl PermissionGate {
         self.has_caught_up = true;
         if round == self.round {
             self.unknown = None;
+            self.update_outage();
         }
+    }
+
+    /// The round for which the owner must now ask the [delegate](Self::delegate) for the auth
+    /// status, if any.
+    #[must_use]
+    pub fn wanted_auth_status(&self) -> Option<GateRound> {
+        // A server that receives no entries would not learn of later restrictions.
+        let is_replicating = !self.observed.is_receiving_snapshot && !self.observed.is_disk_full;
+        let is_wanted = self.has_caught_up && is_replicating && self.leader_auth.is_none();
+        self.wanted_read().filter(|_| is_wanted && self.delegate().is_some())
+    }
+
+    /// Records the leader's response to a request for the auth status that began in `round`.
+    pub fn on_auth_status(&mut self, round: GateRound, status: AuthStatus) {
+        if round == self.round {
+            self.leader_auth = Some(status);
+        }
+    }
+
+    /// Whether the applied state includes every auth change up to the leader's response.
+    fn has_leader_auth(&self) -> bool {
+        // Enabling authentication is the only change that keeps the revision.
+        let age = |status: AuthStatus| (status.revision, status.enabled);
+        self.leader_auth.is_some_and(|leader| age(self.observed.auth) >= age(leader))
+    }
+
+    /// The leader, if this server lags too far to check a client's access promptly. It then
+    /// [delegates](super::delegation) the checks that need no keys.
+    #[must_use]
+    pub fn delegate(&self) -> Option<MemberId> {
+        let is_held_up = self.lag.is_lagging()
+            || self.observed.is_receiving_snapshot
+            || self.observed.is_missing_entries;
+        self.leader_id.filter(|_| self.is_following() && is_held_up)
+    }
+
+    /// Whether a delegated check with this auth status may admit a client.
+    #[must_use]
+    pub fn accepts(&self, status: AuthStatus) -> bool {
+        status.enabled || !self.awaits_root
     }
 
     /// Whether this process has been up to date at least once.
@@ -258,16 +328,22 @@ impl PermissionGate {
     /// The permissions as of the last observation.
     #[must_use]
     pub fn permissions(&self) -> Permissions {
-        let auth = self.observed.auth;
+        let known = Permissions::Known(self.observed.auth);
+        self.obstacle(Need::Permissions).map_or(known, Permissions::Unknown)
+    }
+
+    /// The reason why this server does not meet `need`, as of the last observation.
+    #[must_use]
+    pub fn obstacle(&self, need: Need) -> Option<UnknownCause> {
+        let is_confirmed = |cause| {
+            cause == UnknownCause::Unconfirmed
+                && need == Need::Permissions
+                && self.has_leader_auth()
+        };
         match self.unknown {
-            _ if self.awaits_root && !auth.enabled => {
-                Permissions::Unknown(UnknownCause::RootPending)
-            }
-            Some(cause) => Permissions::Unknown(cause),
-            None if self.observed.has_unapplied_restriction => {
-                Permissions::Unknown(UnknownCause::UnappliedChange)
-            }
-            None => Permissions::Known(auth),
+            _ if !self.accepts(self.observed.auth) => Some(UnknownCause::RootPending),
+            Some(cause) if !is_confirmed(cause) => Some(cause),
+            _ => self.observed.has_unapplied_restriction.then_some(UnknownCause::UnappliedChange),
         }
     }
 
@@ -277,10 +353,16 @@ impl PermissionGate {
         self.observed.auth
     }
 
-    /// Whether this server knows a leader and its permissions.
+    /// Whether this server knows a leader, and has caught up with it.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.observed.leader != Leader::None && matches!(self.permissions(), Permissions::Known(_))
+        self.has_leader() && self.obstacle(Need::CurrentState).is_none()
+    }
+
+    /// Whether this server knows a leader.
+    #[must_use]
+    pub fn has_leader(&self) -> bool {
+        self.observed.leader != Leader::None
     }
 
     /// Whether another server is the leader.
@@ -289,14 +371,20 @@ impl PermissionGate {
         self.observed.leader == Leader::Other
     }
 
-    /// Decides whether to serve, delay or reject a request.
+    /// Decides on a request that needs the current state, as most do.
     #[must_use]
     pub fn admit(&self, now: Instant) -> Admission {
+        self.admit_for(Need::CurrentState, now)
+    }
+
+    /// Decides whether to serve, delay or reject a request.
+    #[must_use]
+    pub fn admit_for(&self, need: Need, now: Instant) -> Admission {
         // After a pause, a request can arrive before the next observation.
         if self.was_paused(now) {
             return Admission::Wait(now + Self::RETRY_INTERVAL);
         }
-        let Permissions::Unknown(cause) = self.permissions() else { return Admission::Serve };
+        let Some(cause) = self.obstacle(need) else { return Admission::Serve };
         // Half of the timeout leaves a rejected client time to try another server.
         let until = self.round_began_at + self.request_timeout / 2;
         match cause {

@@ -11,8 +11,6 @@
 mod peer_usage;
 mod simple;
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use kvraft_kv::{AuthStatus, Login, RequestError, Requester};
 
@@ -23,10 +21,6 @@ pub use self::{
 
 /// Maximum number of attempts when users or roles change during a request.
 const ATTEMPT_COUNT_MAX: u32 = 5;
-
-/// The time without a leader after which a [`Login`] is read from the local state, so that an
-/// operator can still log in to back up the server. etcdctl abandons a login after two seconds.
-pub const LOCAL_READ_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason why a login ends before its password is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

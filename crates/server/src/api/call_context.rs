@@ -35,12 +35,15 @@ pub(crate) struct CallContext {
     /// The key of the last request that the call submitted.
     pub(crate) key: Bytes,
     pub(crate) timeline: Timeline,
+    /// Whether a linearizable read has succeeded since the call arrived. Its further reads are then
+    /// linearizable without a read index.
+    pub(crate) has_passed_barrier: bool,
 }
 
 impl CallContext {
     pub(crate) fn new(account: Arc<Account>) -> Self {
         let (user, key, timeline) = (Bytes::new(), Bytes::new(), Timeline::new(Instant::now()));
-        Self { account, user, key, timeline }
+        Self { account, user, key, timeline, has_passed_barrier: false }
     }
 
     /// Runs `work` in this context.

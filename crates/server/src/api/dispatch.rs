@@ -1,7 +1,7 @@
 //! The request pipeline, which every transport uses for every gRPC call.
 //!
 //! In order: call metrics, `hasleader`, `grpc-timeout`, request memory and size limits,
-//! decompression, activity tracking, the wait for known permissions, and the caller's identity and
+//! decompression, activity tracking, the wait at the permission gate, and the caller's identity and
 //! permission. New checks belong here. The conditions that end a running stream are in
 //! `services::streams`.
 //!
@@ -22,7 +22,6 @@ use futures::stream;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{Full, StreamBody};
 use kvraft_proto::{GRPC_PREFIX_SIZE, METADATA_IDENTITY};
-use kvraft_replica::Failure;
 use tonic::{
     Code, Status,
     body::Body,
@@ -46,8 +45,8 @@ use crate::{
         message::{self, BodyKind, ReservedBody},
         request_permit::RequestPermit,
         services::{
-            RangeParts, Service, ServiceState, ends_without_leader, needs_leader,
-            required_permission, timeout_of, wants_identity,
+            CallKind, RangeParts, Service, ServiceState, required_permission, timeout_of,
+            wants_identity,
         },
     },
     observe::{metrics::Call, slow_requests::Stage},
@@ -134,7 +133,7 @@ impl Dispatcher {
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
     {
         let (path, headers) = (request.uri().path(), request.headers());
-        let (leader, timeout) = (self.check_leader(path, headers), timeout_of(headers));
+        let (leader, timeout) = (self.service.check_leader(path, headers), timeout_of(headers));
         let wants_identity = wants_identity(headers);
         let call = Call::begin(&self.state().edge.metrics, path, headers, timeout);
         let (method, reads_keys) = (quick_method(path), path.starts_with("/etcdserverpb.KV/"));
@@ -182,17 +181,6 @@ impl Dispatcher {
         headers.insert(METADATA_IDENTITY, value);
     }
 
-    /// Rejects a call that sets `hasleader` if no leader is known. Streams that the service closes
-    /// when there is no leader are exempt, because clients never reopen such a stream after a
-    /// rejection.
-    fn check_leader(&self, path: &str, headers: &HeaderMap) -> Result<(), Status> {
-        let is_required = needs_leader(headers) && !ends_without_leader(path);
-        if is_required && !self.state().edge.status_cache.has_leader() {
-            return Err(errors::failed(Failure::NoLeader));
-        }
-        Ok(())
-    }
-
     /// Receives the request, waits until this server is ready for it, and calls its service.
     async fn serve<B>(
         &self,
@@ -219,7 +207,11 @@ impl Dispatcher {
         };
         CallContext::enter(Stage::Admit);
         let size_bytes = if let Payload::Kv(_, size) = payload { size } else { 0 };
-        self.service.admit(head.uri.path(), size_bytes).await?;
+        let kind = match &payload {
+            Payload::Kv(KvRequest::Range(range), _) => CallKind::of_range(range.serializable),
+            _ => CallKind::of(head.uri.path()),
+        };
+        self.service.admit(kind, size_bytes).await?;
         let caller = Caller::of(&head.headers, &self.client);
         let calling = pin!(async {
             // The rare steps are boxed, so that the futures of `KV` calls stay small.

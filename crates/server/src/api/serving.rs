@@ -132,6 +132,8 @@ impl Ports {
         tokio::spawn(report_health(reporter, edge.gate.subscribe(), stopping.clone()));
         let confirming = service.clone().confirm_permissions();
         tokio::spawn(stopping.clone().run_until_cancelled_owned(confirming));
+        let checking = service.clone().serve_delegated_checks();
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(checking));
         tokio::spawn(stopping.clone().run_until_cancelled_owned(service.clone().log_rejections()));
         let health = health.accept_compressed(CompressionEncoding::Gzip);
         let routes = services::routes(&service).add_service(health);

@@ -118,7 +118,7 @@ impl PeerEvents {
     fn take_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
         let (token, payload) = tracer::unwrap(payload);
         if let Some(edge) = self.edge.upgrade() {
-            if edge.scheduler.on_frame(peer, &payload) {
+            if edge.scheduler.on_frame(peer, &payload) || edge.delegation.on_frame(peer, &payload) {
                 return true;
             }
             if let Some(tracer) = &edge.tracer {

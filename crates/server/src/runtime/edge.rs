@@ -25,6 +25,7 @@ use crate::{
     observe::{logs::hex, metrics::Metrics, tracer::Tracer},
     peers::{Introduction, PeerNet, Peers, SendError},
     runtime::{
+        delegation::Delegation,
         driver::ServerStatus,
         flight::flush_flight_recorders,
         memory::MemoryMonitor,
@@ -41,6 +42,7 @@ pub type FatalHandler = Arc<dyn Fn(&Fatal) + Send + Sync>;
 pub(crate) struct ServerEdge {
     pub(crate) status_cache: Arc<StatusCache>,
     pub(crate) gate: SharedGate,
+    pub(crate) delegation: Delegation,
     /// Whether this server has started with a root password, even one without effect.
     pub(crate) has_root_password: AtomicBool,
     /// The peer transport. It is set late, because it needs the driver, which needs this
@@ -95,6 +97,7 @@ impl ServerEdge {
         Self {
             status_cache: Arc::default(),
             gate: SharedGate::new(gate),
+            delegation: Delegation::new(),
             has_root_password: AtomicBool::new(false),
             peers: OnceLock::new(),
             on_fatal,

@@ -17,11 +17,17 @@ pub(crate) struct SharedGate {
     /// A copy of the permissions that needs no lock, because every watch event reads it. From the
     /// lowest bit: whether they are known, whether authentication is on, and the auth revision.
     permissions: AtomicU64,
+    /// A copy of [`PermissionGate::streams_end_at`], so that other changes wake no stream.
+    streams_end_at: watch::Sender<Instant>,
 }
 
 impl SharedGate {
     pub(crate) fn new(gate: PermissionGate) -> Self {
-        Self { gate: watch::Sender::new(gate), permissions: AtomicU64::new(0) }
+        Self {
+            gate: watch::Sender::new(gate),
+            permissions: AtomicU64::new(0),
+            streams_end_at: watch::Sender::new(gate.streams_end_at()),
+        }
     }
 
     pub(crate) fn get(&self) -> PermissionGate {
@@ -30,6 +36,10 @@ impl SharedGate {
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<PermissionGate> {
         self.gate.subscribe()
+    }
+
+    pub(crate) fn streams_end_at(&self) -> watch::Receiver<Instant> {
+        self.streams_end_at.subscribe()
     }
 
     /// Waits until the gate meets a condition, and returns it.
@@ -52,7 +62,7 @@ impl SharedGate {
         self.gate.send_if_modified(|gate| {
             let has_changed = gate.observe(now, node, machine);
             if has_changed {
-                self.copy_permissions(gate);
+                self.update_copies(gate);
             }
             deadline = gate.deadline();
             has_changed
@@ -63,15 +73,17 @@ impl SharedGate {
     pub(crate) fn update(&self, change: impl FnOnce(&mut PermissionGate)) {
         self.gate.send_modify(|gate| {
             change(gate);
-            self.copy_permissions(gate);
+            self.update_copies(gate);
         });
     }
 
-    fn copy_permissions(&self, gate: &PermissionGate) {
+    fn update_copies(&self, gate: &PermissionGate) {
         let bits = match gate.permissions() {
             Permissions::Unknown(_) => 0,
             Permissions::Known(status) => status.revision << 2 | u64::from(status.enabled) << 1 | 1,
         };
         self.permissions.store(bits, Ordering::Release);
+        let end_at = gate.streams_end_at();
+        self.streams_end_at.send_if_modified(|copy| std::mem::replace(copy, end_at) != end_at);
     }
 }

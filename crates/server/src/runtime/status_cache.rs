@@ -11,7 +11,7 @@ use kvraft_raft::{Membership, RoleName};
 use kvraft_replica::Stall;
 use kvraft_store::{Directories, Space};
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
 use crate::runtime::driver::{Condition, ServerStatus};
 
@@ -32,10 +32,6 @@ pub(crate) struct StatusCache {
     txn_ops_max: AtomicUsize,
     /// Whether a leader is known. Health checks depend on this.
     leader_known: watch::Sender<bool>,
-    /// The time at which the leader was lost, or the start time. `None` while a leader is known.
-    leaderless_since: Mutex<Option<Instant>>,
-    /// Whether a leader has been known since the server started.
-    has_had_leader: AtomicBool,
     members: watch::Sender<KnownMembers>,
     /// Whether this server was removed from the cluster, and so cannot serve requests.
     removed: AtomicBool,
@@ -115,10 +111,6 @@ impl StatusCache {
         self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
         self.txn_ops_max.store(snapshot.limits.txn_ops_max, Ordering::Release);
         let leader_known = snapshot.raft.leader.is_some();
-        self.has_had_leader.fetch_or(leader_known, Ordering::Relaxed);
-        let mut since = self.leaderless_since.lock();
-        *since = if leader_known { None } else { since.or_else(|| Some(Instant::now())) };
-        drop(since);
         self.leader_known
             .send_if_modified(|known| std::mem::replace(known, leader_known) != leader_known);
         let mut published = self.snapshot.lock();
@@ -228,16 +220,6 @@ impl StatusCache {
     /// Whether a leader is known.
     pub(crate) fn has_leader(&self) -> bool {
         *self.leader_known.borrow()
-    }
-
-    /// The time since which no leader has been known. `None` while one is known.
-    pub(crate) fn leaderless_since(&self) -> Option<Instant> {
-        *self.leaderless_since.lock()
-    }
-
-    /// Whether a leader has been known since the server started.
-    pub(crate) fn has_had_leader(&self) -> bool {
-        self.has_had_leader.load(Ordering::Relaxed)
     }
 
     /// Whether this server is a founding member with an empty log.

@@ -12,7 +12,7 @@ use kvraft_proto::{
         LeaseStatus, LeaseTimeToLiveRequest, PutRequest, RangeRequest, auth_client::AuthClient,
         kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
     },
-    v3electionpb::{CampaignRequest, election_client::ElectionClient},
+    v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use kvraft_server::{Retention, Server};
@@ -33,7 +33,7 @@ use tonic_health::{
 
 use super::{
     TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, connect, http_get, put_request,
-    range_request, run, single_config, until, watch_request, with_token,
+    range_request, run, single_config, soon, until, watch_request, with_token,
 };
 
 /// Starts only the first server of a cluster of `size`.
@@ -124,20 +124,61 @@ async fn lease_calls_fail_fast_after_long_leader_loss() {
 /// Holds a stream that requires a leader until the server ends it.
 async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
     let requests = require_leader(futures::stream::pending::<LeaseKeepAliveRequest>());
-    let mut responses = leases.lease_keep_alive(requests).await.unwrap().into_inner();
-    assert_eq!(responses.message().await.unwrap_err().code(), Code::Unavailable);
+    let status = match leases.lease_keep_alive(requests).await {
+        Ok(responses) => responses.into_inner().message().await.unwrap_err(),
+        Err(status) => status,
+    };
+    assert_eq!(status.code(), Code::Unavailable);
 }
 
-/// A server without a leader still creates watches, because a leader may be elected soon and
-/// clients do not retry a rejected watch.
+/// As in etcd, the rejection replaces the response headers, so no timer precedes it.
 #[apply(bounded_test)]
-async fn watch_is_created_after_long_leader_loss() {
+async fn new_streams_that_require_a_leader_are_rejected_without_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let configs = cluster_configs(directory.path(), 2);
+    let (server, other) = (run(&configs[0]).await, run(&configs[1]).await);
+    let mut watches = WatchClient::new(connect(&server));
+    let requests = || futures::stream::iter([watch_request("k", 1)]);
+    let open = soon(async || {
+        let mut responses = watches.watch(require_leader(requests())).await.ok()?.into_inner();
+        responses.message().await.ok()??.created.then_some(responses)
+    });
+    let mut open = open.await;
+    other.stop().await;
+    let renewals = require_leader(futures::stream::pending::<LeaseKeepAliveRequest>());
+    let election = require_leader(LeaderRequest { name: "e".into() });
+    for status in [
+        open.message().await.unwrap_err(),
+        watches.watch(require_leader(requests())).await.unwrap_err(),
+        LeaseClient::new(connect(&server)).lease_keep_alive(renewals).await.unwrap_err(),
+        ElectionClient::new(connect(&server)).observe(election).await.unwrap_err(),
+    ] {
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
+    }
+    server.stop().await;
+}
+
+/// etcd's clients cancel a watch after "no leader", which a starting etcd never sends.
+#[apply(bounded_test)]
+async fn server_that_never_had_a_leader_rejects_a_watch_with_a_retryable_error() {
     let (server, url, _directory) = start(2).await;
     keep_alive_until_refused(&mut LeaseClient::connect(url.clone()).await.unwrap()).await;
     let requests = require_leader(futures::stream::iter([watch_request("k", 1)]));
-    let mut watches = WatchClient::connect(url).await.unwrap();
-    let mut responses = watches.watch(requests).await.unwrap().into_inner();
-    assert!(responses.message().await.unwrap().unwrap().created);
+    let status = WatchClient::connect(url).await.unwrap().watch(requests).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unavailable);
+    assert_eq!(status.message(), "kvraft: no leader is currently known");
+    server.stop().await;
+}
+
+#[apply(bounded_test)]
+async fn readiness_probe_does_not_wait_for_an_overdue_leader() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut config = cluster_configs(directory.path(), 2).remove(0);
+    // A probe that waits for its own timeout fails the test.
+    config.request_timeout = Some(TEST_TIME_MAX * 2);
+    let server = run(&config).await;
+    let response = http_get(server.local_addr(), "/readyz").await;
+    assert!(response.contains("linearizable_read failed: etcdserver: no leader"), "{response}");
     server.stop().await;
 }
 

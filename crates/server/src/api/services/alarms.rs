@@ -52,7 +52,10 @@ impl Service {
 
     async fn list_alarms(&self, kind: Option<AlarmKind>) -> Vec<Alarm> {
         if self.status_cache().has_leader() {
-            drop(tokio::time::timeout(LIST_WAIT_MAX, self.barrier()).await);
+            tokio::select! {
+                _ = tokio::time::timeout(LIST_WAIT_MAX, self.barrier()) => {}
+                () = self.recovery_overdue() => {}
+            }
         }
         let alarms = self.published().alarms().into_iter();
         alarms.filter(|alarm| kind.is_none_or(|kind| alarm.kind == kind)).collect()

@@ -15,10 +15,7 @@ use kvraft_replica::policy::tokens::{LoginError, expected_password};
 use tonic::Status;
 
 use super::{GrpcRequest, GrpcResult, Service, errors, expect_reply};
-use crate::{
-    api::auth::{HashError, Tokens},
-    runtime::request_memory::Urgency,
-};
+use crate::api::auth::{HashError, Tokens};
 
 type Header = Option<pb::ResponseHeader>;
 
@@ -96,7 +93,7 @@ impl Auth for Service {
         request: GrpcRequest<pb::AuthenticateRequest>,
     ) -> GrpcResult<pb::AuthenticateResponse> {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let read_login = || self.login(name.clone().into(), Urgency::Ordinary);
+        let read_login = || self.login_or_delegate(name.clone().into());
         let mut login = read_login().await.map_err(errors::login_unavailable)?;
         if expected_password(&login) == Err(LoginError::KeyMissing) {
             let enable = AuthRequest::Enable { token_key: random_token_key()? };

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
 use kvraft_base::LeaseId;
-use kvraft_kv::{
-    Action, Answer, LeaseTime, Query, Request, RequestError, Response, VERSION_LEASES,
-};
+use kvraft_kv::{Answer, LeaseTime, Query, Request, RequestError, Response, VERSION_LEASES};
 use kvraft_proto::etcdserverpb::{self as pb, lease_server::Lease};
 use kvraft_replica::{ClientRequest, Failure, LeaseRequest, Outcome};
 use tokio::time::Instant;
@@ -55,7 +53,7 @@ impl Lease for Service {
         &self,
         request: GrpcRequest<tonic::Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> GrpcResult<BoxStream<pb::LeaseKeepAliveResponse>> {
-        let end_conditions = self.end_conditions(request.metadata()).since_loss();
+        let end_conditions = self.end_conditions(request.metadata()).without_state();
         let service = self.clone();
         let responses = responses(request.into_inner(), move |request| {
             let service = service.clone();
@@ -146,7 +144,7 @@ impl Service {
 
     async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
         self.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Lease/LeaseKeepAlive");
-        self.permit(Action::KeepAlive { lease: LeaseId(id) }).await?;
+        self.permit_or_delegate(Some(LeaseId(id))).await?;
         let header = self.current_header();
         let time = self.lease_request(LeaseRequest { lease: LeaseId(id), renew: true }).await?;
         if time.is_some() {
@@ -165,6 +163,8 @@ impl Service {
             let deadline = Instant::now() + self.0.request_timeout;
             match outcome_by(deadline, pending, Certainty::Failed).await? {
                 Outcome::Lease(time) => return Ok(time),
+                // The next attempt waits in the core until there is a leader.
+                Outcome::Unknown(Failure::LeaderChanged) if Instant::now() < until => {}
                 Outcome::Failed(failure) | Outcome::Unknown(failure) => {
                     // `NoLeader` is reported only after a full request timeout, so do not retry it.
                     if failure == Failure::NoLeader || until <= Instant::now() {

@@ -7,7 +7,10 @@ use kvraft_kv::{
     Answer, Query, RangeRequest, RangeResponse, Request, Response, TxnRequest, TxnResponse,
     WatchRequest,
 };
-use kvraft_replica::policy::lock_queue::{KnownQueues, QueueCall, QueueStep};
+use kvraft_replica::policy::{
+    PermissionGate,
+    lock_queue::{KnownQueues, QueueCall, QueueStep},
+};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
@@ -126,8 +129,13 @@ impl Store for Service {
     }
 
     async fn wait_before_retry(&self) -> bool {
-        let stopped = tokio::time::timeout(RETRY_INTERVAL, self.0.stopping.cancelled()).await;
-        stopped.is_err() && self.check_member().is_ok()
+        let had_leader = self.gate().get().has_leader();
+        tokio::select! {
+            () = self.0.stopping.cancelled() => return false,
+            () = tokio::time::sleep(RETRY_INTERVAL) => {}
+            _ = self.gate().wait_for(PermissionGate::has_leader), if !had_leader => {}
+        }
+        self.check_member().is_ok()
     }
 
     async fn read(&self, range: RangeRequest, linearizable: bool) -> Result<RangeResponse, Status> {

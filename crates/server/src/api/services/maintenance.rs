@@ -1,14 +1,12 @@
 //! The `etcdserverpb.Maintenance` service.
 
-use std::time::Duration;
-
 use kvraft_backup::STORAGE_VERSION;
 use kvraft_base::{MemberId, Revision};
 use kvraft_kv::{Action, Answer, Query};
 use kvraft_proto::etcdserverpb::{self as pb, maintenance_server::Maintenance};
 use kvraft_replica::{
     ClientRequest, Outcome,
-    policy::{TransferStep, retry_delay},
+    policy::{Need, TransferStep, retry_delay},
 };
 use tokio::time::Instant;
 use tonic::{Status, codegen::BoxStream};
@@ -28,18 +26,18 @@ pub(crate) const ETCD_VERSION: &str = "3.7.4";
 /// The cluster version, whose patch number is always 0.
 pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
-/// How long `Status` waits for a newly started server to catch up. It then reports the current
-/// state, because operators use it to diagnose a lost leader.
-const STATUS_WAIT_MAX: Duration = Duration::from_secs(1);
-
 #[tonic::async_trait]
 impl Maintenance for Service {
     async fn status(&self, _: GrpcRequest<pb::StatusRequest>) -> GrpcResult<pb::StatusResponse> {
-        if self.gate().auth_status().is_none()
-            && let Ok(Ok(_)) =
-                tokio::time::timeout(STATUS_WAIT_MAX, self.wait_for_permissions()).await
-        {
-            self.permit(Action::Any).await?;
+        if self.gate().auth_status().is_none() {
+            // Wait only briefly, because operators use this call to diagnose an outage.
+            let is_known = tokio::select! {
+                waited = self.wait_for_gate(Need::Permissions) => waited.is_ok(),
+                () = self.recovery_overdue() => false,
+            };
+            if is_known {
+                self.permit(Action::Any).await?;
+            }
         }
         let snapshot = self.published();
         let raft = &snapshot.raft;

@@ -14,6 +14,7 @@ mod auth;
 mod backup;
 mod cluster;
 pub(super) mod convert;
+mod delegation;
 mod election;
 mod gate;
 mod kv;
@@ -26,6 +27,7 @@ mod lock_queue;
 mod maintenance;
 mod membership;
 mod metadata;
+mod outage;
 mod permission;
 mod quotas;
 mod range_stream;
@@ -72,14 +74,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body, codec::CompressionEncoding, codegen::http::Uri, service::Routes};
 
 pub(crate) use self::{
+    gate::CallKind,
     large_response::LargeResponse,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
     membership::Schemes,
-    metadata::{needs_leader, timeout_of, wants_identity},
+    metadata::{timeout_of, wants_identity},
     permission::required_permission,
     range_stream::RangeParts,
     snapshot::SnapshotSlots,
-    streams::ends_without_leader,
 };
 use self::{
     reply::{expect_reply, outcome_by},

@@ -4,16 +4,14 @@
 //! For other requests, such as membership changes, this module first queries the state machine for
 //! permission.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use kvraft_kv::{
     Action, Answer, AuthAnswer, AuthQuery, AuthStatus, Login, Query, RequestError, Requester,
 };
-use kvraft_replica::policy::tokens::{Attempts, LOCAL_READ_DELAY, has_same_password, is_outdated};
+use kvraft_replica::policy::tokens::{Attempts, has_same_password, is_outdated};
 use tonic::Status;
 
-use super::{Service, errors, expect_reply, gate::is_status_call};
+use super::{Service, errors, expect_reply, gate::CallKind};
 use crate::{
     api::auth::{Caller, SimpleTokens, Tokens},
     runtime::request_memory::Urgency,
@@ -22,6 +20,14 @@ use crate::{
 /// The user of a trusted certificate without a common name. As in etcd, it is authenticated but has
 /// no permissions. No real user has this name, because it is not valid UTF-8.
 const NAMELESS_CERTIFICATE: &[u8] = b"\xff(no common name)";
+
+/// The user of a trusted certificate with this common name.
+pub(super) fn certificate_user(name: &str) -> Bytes {
+    match name {
+        "" => Bytes::from_static(NAMELESS_CERTIFICATE),
+        name => Bytes::copy_from_slice(name.as_bytes()),
+    }
+}
 
 /// Returns the permission required to call a method. New methods of the operator services require
 /// `root` by default.
@@ -63,13 +69,9 @@ impl Service {
         match Caller::current() {
             Caller::Anonymous => Ok(Requester::default()),
             Caller::Server => Ok(Requester::server()),
-            Caller::Certificate(name) => Ok(Requester {
-                user: match &*name {
-                    "" => Bytes::from_static(NAMELESS_CERTIFICATE),
-                    name => Bytes::copy_from_slice(name.as_bytes()),
-                },
-                auth_revision: status.revision,
-            }),
+            Caller::Certificate(name) => {
+                Ok(Requester { user: certificate_user(&name), auth_revision: status.revision })
+            }
             Caller::Token(token) => {
                 let found = self.read_token(&token, status, urgency).await?;
                 found.ok_or_else(errors::invalid_token)
@@ -105,7 +107,9 @@ impl Service {
                 return self.check_age(identity, status, urgency).await;
             }
         };
-        if let Some(identity) = tokens.find(text, status.revision) {
+        // A delegated check can verify a token in a state that this server has yet to apply.
+        let is_applied = |identity: &Requester| identity.auth_revision <= status.revision;
+        if let Some(identity) = tokens.find(text, status.revision).filter(is_applied) {
             return Ok(Some(identity));
         }
         let Some(token) = SimpleTokens::read(text) else { return Ok(None) };
@@ -154,20 +158,7 @@ impl Service {
         tokio::select! {
             biased;
             answer = ask(true) => answer,
-            () = self.leaderless(LOCAL_READ_DELAY) => ask(false).await,
-        }
-    }
-
-    /// Waits until no leader has been known for `time_max`.
-    async fn leaderless(&self, time_max: Duration) {
-        let mut leader_known = self.status_cache().leader_known();
-        loop {
-            drop(leader_known.wait_for(|leader_known| !leader_known).await);
-            let found =
-                tokio::time::timeout(time_max, leader_known.wait_for(|leader_known| *leader_known));
-            if found.await.is_err() {
-                return;
-            }
+            () = self.leader_overdue() => ask(false).await,
         }
     }
 
@@ -180,9 +171,12 @@ impl Service {
     /// Checks the [permission](required_permission) for a call. A status call cannot wait for known
     /// permissions, but still needs a login if even the applied state requires one.
     pub(crate) async fn permit_call(&self, path: &str, action: Action) -> Result<(), Status> {
-        match is_status_call(path) {
-            true => self.permit_under(self.gate().get().applied_auth_status(), action).await,
-            false => self.permit(action).await,
+        match (CallKind::of(path), action) {
+            (CallKind::Status, action) => {
+                self.permit_under(self.gate().get().applied_auth_status(), action).await
+            }
+            (CallKind::Delegable, Action::Any) => self.permit_or_delegate(None).await,
+            (_, action) => self.permit(action).await,
         }
     }
 

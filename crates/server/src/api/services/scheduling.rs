@@ -162,6 +162,8 @@ impl Service {
         until: Instant,
     ) -> Result<Outcome, Status> {
         let size_bytes = query.size_bytes();
+        let linearizable =
+            linearizable && CallContext::with(|call| call.has_passed_barrier) != Some(true);
         let request = |_| ClientRequest::Query { query, linearizable };
         let pending = self.0.driver.request_by((urgency, until), size_bytes, request).await;
         outcome_by(until, pending, Certainty::Failed).await

@@ -84,7 +84,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     });
     let decoder = ProstDecoder::default();
     let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
-    let mut end_conditions = service.end_conditions(&MetadataMap::from_headers(head.headers));
+    let end_conditions = service.end_conditions(&MetadataMap::from_headers(head.headers));
     let end_conditions = Box::pin(async move { end_conditions.reached().await });
     let watch = service.0.driver.watch();
     let count = service.0.edge.metrics.watch_stream();

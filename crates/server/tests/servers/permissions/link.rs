@@ -1,6 +1,13 @@
 //! A peer link that passes a set number of bytes, so that a test can hold a server in mid-transfer.
 
-use std::net::SocketAddr;
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -13,13 +20,19 @@ use tokio::{
 
 use crate::free_address;
 
-/// The bytes that may still pass, in both directions and through all proxies together.
+/// The bytes that may still pass, in both directions and through all proxies together, and
+/// whether the link is throttled.
 #[derive(Clone)]
-pub(super) struct Link(watch::Sender<usize>);
+pub(super) struct Link(watch::Sender<usize>, Arc<AtomicBool>);
 
 impl Link {
     pub(super) fn open() -> Self {
-        Self(watch::Sender::new(usize::MAX))
+        Self(watch::Sender::new(usize::MAX), Arc::default())
+    }
+
+    /// Limits each connection to 50 KB/s, so that entries take minutes, but heartbeats pass.
+    pub(super) fn throttle(&self) {
+        self.1.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn allow(&self, size_bytes: usize) {
@@ -58,6 +71,9 @@ impl Link {
             drop(self.0.subscribe().wait_for(|left| *left > 0).await);
             self.0.send_modify(|left| *left = left.saturating_sub(size));
             to.write_all(&buffer[..size]).await.ok()?;
+            if self.1.load(Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_micros(20) * u32::try_from(size).unwrap()).await;
+            }
         }
     }
 }

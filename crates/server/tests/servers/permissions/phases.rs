@@ -3,6 +3,8 @@
 //! The callers are a client without a login, and the user `stranger`, who had the role `root` when
 //! it got its token. Each gets the table's response, or an error that clients retry.
 
+mod lagging;
+
 use std::{fs, path::Path, time::Duration};
 
 use futures::{StreamExt as _, stream};
@@ -126,11 +128,17 @@ struct Scene {
 impl Scene {
     /// With `releases_log`, servers keep no entries that are in their tables.
     async fn new(releases_log: bool) -> Self {
+        Self::with(releases_log, |_, _| {}).await
+    }
+
+    /// Like `new`, with modified settings. `set` receives a directory for their files.
+    async fn with(releases_log: bool, set: impl Fn(&mut ServerConfig, &Path)) -> Self {
         let (directory, link) = (tempfile::tempdir().unwrap(), Link::open());
         let mut config = cluster_configs(directory.path(), 1).remove(0);
         config.members[0].peer = link.proxy(config.listen_peer).await;
         config.heartbeat_interval = Duration::from_millis(20);
         config.bcrypt_cost = 4;
+        set(&mut config, directory.path());
         if releases_log {
             let limits = &mut config.limits;
             (limits.retained_entries, limits.journal_segment_size, limits.checkpoint_size) =

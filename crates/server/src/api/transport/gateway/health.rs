@@ -3,8 +3,10 @@
 
 use std::fmt::Write as _;
 
+use futures::future::try_join;
 use kvraft_kv::AlarmKind;
 use kvraft_proto::etcdserverpb::{RangeRequest, kv_server::Kv as _};
+use kvraft_replica::{Failure, policy::Need};
 use tonic::{
     Code, Status,
     body::Body,
@@ -12,7 +14,7 @@ use tonic::{
 };
 
 use super::{JSON, TEXT, respond};
-use crate::api::{auth::Caller, dispatch::Dispatcher};
+use crate::api::{auth::Caller, dispatch::Dispatcher, errors};
 
 /// One of the checks that `/livez` or `/readyz` runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,10 +145,18 @@ pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Bod
     respond(status, JSON, body.to_string())
 }
 
-/// Reads as a client would, which requires known permissions.
+/// Reads as a client would, but does not wait for a leader that is overdue.
 async fn admitted_read(dispatcher: &Dispatcher, serializable: bool) -> Result<(), Status> {
-    dispatcher.service.wait_for_permissions().await?;
-    read(dispatcher, serializable).await
+    let service = &dispatcher.service;
+    let reading =
+        try_join(service.wait_for_gate(Need::CurrentState), read(dispatcher, serializable));
+    let needs_leader = !serializable || service.gate().auth_status().is_none();
+    tokio::select! {
+        // A rejection by the gate has the more precise cause.
+        biased;
+        result = reading => result.map(drop),
+        () = service.leader_overdue(), if needs_leader => Err(errors::failed(Failure::NoLeader)),
+    }
 }
 
 async fn read(dispatcher: &Dispatcher, serializable: bool) -> Result<(), Status> {

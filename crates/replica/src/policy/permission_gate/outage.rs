@@ -1,0 +1,122 @@
+//! The one state that describes why a server cannot serve all requests, and since when.
+//!
+//! Invariant: every deadline here counts from the start of the outage, never from the arrival of a
+//! request. A client that arrives late in an outage therefore learns of it at once.
+
+use std::time::Duration;
+
+use kvraft_base::{Index, Instant};
+
+use super::{Need, PermissionGate};
+
+/// Election timeouts without a leader, after which open streams that require one end. etcd samples
+/// its leader once per election timeout, and ends them after two to three.
+const STREAM_TIMEOUTS: u32 = 2;
+
+/// The time into an outage for which diagnostic calls wait for its end. etcdctl abandons a login
+/// after two seconds.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// A server lags once an entry that it needs has stayed unapplied for this part of an election
+/// timeout.
+const LAG_TIMEOUT_DIVISOR: u32 = 4;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Outage {
+    cause: Cause,
+    since: Instant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Leaderless,
+    /// The server has a leader, but the gate is closed.
+    Closed,
+    /// The gate is open, but the server lags.
+    Lagging,
+}
+
+/// Detects that committed entries are applied late.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Lag {
+    /// An unapplied index, and the time at which the server lags unless it has applied it.
+    awaited: Option<(Index, Instant)>,
+    is_lagging: bool,
+}
+
+impl Lag {
+    pub(super) fn is_lagging(self) -> bool {
+        self.is_lagging
+    }
+}
+
+impl PermissionGate {
+    /// Records that `needed` is committed. Returns whether the server has begun or ceased to lag.
+    pub(super) fn track_lag(&mut self, now: Instant, applied: Index, needed: Index) -> bool {
+        let due = now + self.election_timeout / LAG_TIMEOUT_DIVISOR;
+        let unapplied = self.lag.awaited.filter(|(index, _)| applied < *index);
+        self.lag.awaited = unapplied.or((applied < needed).then_some((needed, due)));
+        let is_lagging = self.lag.awaited.is_some_and(|(_, due)| now >= due);
+        std::mem::replace(&mut self.lag.is_lagging, is_lagging) != is_lagging
+    }
+
+    /// The time at which the server begins to lag, unless it applies more entries.
+    pub(super) fn lag_due(&self) -> Instant {
+        let awaited = self.lag.awaited.filter(|_| !self.lag.is_lagging);
+        awaited.map_or(Instant::NEVER, |(_, due)| due)
+    }
+
+    pub(super) fn update_outage(&mut self) {
+        let cause = if !self.has_leader() {
+            Some(Cause::Leaderless)
+        } else if self.obstacle(Need::CurrentState).is_some() {
+            Some(Cause::Closed)
+        } else {
+            self.lag.is_lagging.then_some(Cause::Lagging)
+        };
+        if cause != self.outage.map(|outage| outage.cause) {
+            self.outage = cause.map(|cause| Outage { cause, since: self.observed_at });
+        }
+    }
+
+    /// The time at which the server has had no leader for `delay`. `NEVER` while it has one.
+    pub(super) fn after_leader_loss(&self, delay: Duration) -> Instant {
+        let outage = self.outage.filter(|outage| outage.cause == Cause::Leaderless);
+        outage.map_or(Instant::NEVER, |outage| outage.since + delay)
+    }
+
+    /// Whether this process has known a leader at least once.
+    #[must_use]
+    pub fn has_had_leader(&self) -> bool {
+        self.has_had_leader
+    }
+
+    /// The time at which open streams that require a leader end.
+    #[must_use]
+    pub fn streams_end_at(&self) -> Instant {
+        self.after_leader_loss(self.election_timeout * STREAM_TIMEOUTS)
+    }
+
+    /// Whether a new stream that requires a leader is accepted.
+    #[must_use]
+    pub fn accepts_stream(&self, now: Instant) -> bool {
+        // A starting etcd serves nothing until it has a leader, so its clients' streams wait.
+        self.has_leader() || (!self.has_had_leader && now < self.streams_end_at())
+    }
+
+    /// The time from which logins and lease lists use the local state, and readiness probes fail,
+    /// for lack of a leader.
+    #[must_use]
+    pub fn leader_overdue_at(&self) -> Instant {
+        self.after_leader_loss(GRACE_PERIOD)
+    }
+
+    /// The time from which status calls report the local state, whatever the cause of the outage.
+    #[must_use]
+    pub fn recovery_overdue_at(&self) -> Instant {
+        self.outage.map_or(Instant::NEVER, |outage| outage.since + GRACE_PERIOD)
+    }
+}
+
+#[cfg(test)]
+mod tests;
