@@ -80,6 +80,7 @@ export const RULES = {
   "work-follows-live-data": "Deleted and compacted keys take no disk space, index memory or work in a read, even without defrag. The journal releases old segments.",
   "tokens-follow-the-log": "A server rejects altered, expired and revoked tokens, and accepts all others.",
   "unknown-permissions-deny": "A server with known permissions ignores no restriction that has reached it.",
+  "outages-are-handled-in-time": "A server without a leader rejects new streams at once, and ends open ones in time. A lagging follower has its leader check keep-alives.",
   "root-password-applies-once": "A root password enables authentication before its server serves, and never again.",
   "locks-are-exclusive": "Only the oldest key of a queue wins, and no cancelled call deletes a held key.",
   "starts-are-safe": "A trial start in any role loses no data and reuses no member that may have voted.",

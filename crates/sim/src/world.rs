@@ -42,7 +42,7 @@ use crate::{
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
 pub(crate) use cluster::members::{first_directory, has_same_roles};
 pub(crate) use draws::Purpose;
-pub(crate) use edge::calls::{Call, CallRequest, DefragmentRequested};
+pub(crate) use edge::calls::{Call, CallRequest, DELEGATED, DefragmentRequested};
 pub(crate) use edge::deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
 pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
 pub(crate) use edge::policies::own_info;

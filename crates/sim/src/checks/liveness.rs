@@ -3,6 +3,7 @@
 pub(super) mod failures;
 pub(super) mod health;
 pub(super) mod idle;
+pub(super) mod outages;
 pub(super) mod policies;
 pub(super) mod progress;
 pub(super) mod quiescence;

@@ -170,6 +170,7 @@ rules! {
     LAST_COPY_IS_KEPT: "last-copy-is-kept", Recovery;
     LOCKS_ARE_EXCLUSIVE: "locks-are-exclusive", Linearizable;
     MEMORY_IS_SHARED: "memory-is-shared", Progress;
+    OUTAGES_ARE_HANDLED_IN_TIME: "outages-are-handled-in-time", Progress;
     READ_LEASE_IS_EXCLUSIVE: "read-lease-is-exclusive", Linearizable;
     REQUESTS_WAIT_FOR_NO_TIMER: "requests-wait-for-no-timer", Convergence;
     RESERVE_IS_MAINTAINED: "reserve-is-maintained", RoomIsUsed;

@@ -2,6 +2,7 @@
 
 pub(super) mod calls;
 pub(super) mod deferred;
+pub(super) mod delegation;
 pub(super) mod memory;
 pub(super) mod policies;
 pub(super) mod requests;

@@ -13,7 +13,7 @@ use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
 use kvraft_raft::{Event as RaftEvent, Message};
 use kvraft_replica::{
     ClientRequest, Fatal, Frame, IntegrityEvent, LaneId, LaneOutput, NotSent, ReplicaError, Reply,
-    policy::Retention,
+    policy::{PermissionGate, Retention},
 };
 
 use super::{
@@ -127,6 +127,11 @@ pub(crate) enum Notice<'a> {
     Admitted(MemberId),
     /// A server without a leader decides that its local state has the permissions.
     KnownLocally(MemberId),
+    /// A lagging server knows its permissions from the leader's auth status, for which it asked
+    /// when the committed log ended at this index.
+    KnownFromLeader(MemberId, Index),
+    /// A server's permission gate has observed its lanes.
+    GateStepped(MemberId, &'a PermissionGate),
     /// A decision of a server's fair scheduler, at the server's local time.
     Scheduler(MemberId, Instant, SchedulerEvent<'a>),
     /// An actor's report, of a type that the interested check defines.

@@ -9,13 +9,18 @@ use crate::{
 };
 
 const KNOWN_LOCALLY: &str = "permissions known without a leader";
-pub(crate) const COUNTERS: &[&str] = &[KNOWN_LOCALLY];
+const KNOWN_FROM_LEADER: &str = "permissions known while lagging";
+pub(crate) const COUNTERS: &[&str] = &[KNOWN_LOCALLY, KNOWN_FROM_LEADER];
 
 pub(crate) struct KnownPermissions;
 
 impl Observer for KnownPermissions {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
-        let (Notice::KnownLocally(id) | Notice::Admitted(id)) = *notice else { return };
+        let (Notice::KnownLocally(id) | Notice::KnownFromLeader(id, _) | Notice::Admitted(id)) =
+            *notice
+        else {
+            return;
+        };
         // The ledger does not follow a process that has started on an empty disk.
         let is_in_use = world.servers[&id].lifecycle == Lifecycle::InUse;
         let Some(lanes) = world.servers.lanes(id).filter(|_| is_in_use) else { return };
@@ -26,14 +31,19 @@ impl Observer for KnownPermissions {
             let mut unapplied = ledger.entries_after(id, applied);
             unapplied.find(|entry| ledger.is_committed_at(entry.position())).map(|it| it.index)
         } else {
-            Some(lanes.node.raft().hard_state().commit).filter(|commit| *commit > applied)
+            let mut known = lanes.node.raft().hard_state().commit;
+            if let Notice::KnownFromLeader(_, asked_at) = *notice {
+                out.counts.add(KNOWN_FROM_LEADER, 1);
+                known = known.max(asked_at);
+            }
+            Some(known).filter(|known| *known > applied)
         };
         let newest = newest.and_then(|index| ledger.model.at(index));
         let states = ledger.model.at(applied).zip(newest);
         let problem = if is_local && applied < addition(world, id) {
             "the state is older than its addition to the cluster"
         } else if states.is_some_and(|(own, newest)| !keeps_access(own, newest)) {
-            "a committed entry in its log restricts them"
+            "a committed entry restricts them"
         } else {
             return;
         };

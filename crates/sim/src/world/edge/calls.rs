@@ -7,7 +7,8 @@ use kvraft_base::MemberId;
 use kvraft_kv::{Command, Query, Request, Requester, SessionOp, VERSION_LEASES};
 use kvraft_raft::Change;
 use kvraft_replica::{
-    ClientRequest, Failure, LaneIn, LeaseRequest, Outcome, TableIn, policy::Admission,
+    ClientRequest, Failure, LaneIn, LeaseRequest, Outcome, TableIn,
+    policy::{Admission, delegation::AccessRequest},
 };
 
 use super::{requests::Caller, scheduling::Sender};
@@ -19,6 +20,8 @@ use crate::{
 
 /// The assumed size of a message from or to a client.
 const MESSAGE_SIZE_BYTES: usize = 100;
+
+pub(crate) const DELEGATED: &str = "lease request checked by the leader";
 
 /// The content of a request.
 #[derive(Clone, Debug)]
@@ -97,16 +100,42 @@ impl World {
         call: Call,
         end: impl FnOnce(&mut Self, Option<Outcome>) + Send + 'static,
     ) {
-        let Call { client, server: id, user, ask, timeout } = call;
+        let (id, ask) = (call.server, &call.ask);
         let version = self.servers.lanes(id).map(|lanes| lanes.machine.kv().cluster_version());
         // In production, the API layer checks that the cluster version has keep-alives.
         let is_served =
             version.is_some_and(|it| it >= VERSION_LEASES || !matches!(ask, CallRequest::Lease(_)));
         let is_rejected =
-            matches!(&ask, CallRequest::Members(changes) if self.rejects_changes(id, changes));
-        if !is_served || is_rejected || self.admit(id) != Admission::Serve {
-            return end(self, Some(Outcome::Failed(Failure::NoLeader)));
+            matches!(ask, CallRequest::Members(changes) if self.rejects_changes(id, changes));
+        let unavailable = Some(Outcome::Failed(Failure::NoLeader));
+        if !is_served || is_rejected {
+            return end(self, unavailable);
         }
+        if self.admit(id) == Admission::Serve {
+            return self.serve_call(call, end);
+        }
+        let delegate = self.gate_of(id).and_then(|gate| gate.delegate());
+        let (&CallRequest::Lease(LeaseRequest { lease, renew }), Some(leader)) = (ask, delegate)
+        else {
+            return end(self, unavailable);
+        };
+        // As on the path through an open gate, lease requests have the server's permissions.
+        let request = AccessRequest { by: Requester::server(), lease: renew.then_some(lease) };
+        self.ask_leader((id, leader), request, move |world, response| {
+            if response.is_none_or(|it| it.verdict.is_err()) {
+                return end(world, unavailable);
+            }
+            world.counts.add(DELEGATED, 1);
+            world.serve_call(call, end);
+        });
+    }
+
+    fn serve_call(
+        &mut self,
+        call: Call,
+        end: impl FnOnce(&mut Self, Option<Outcome>) + Send + 'static,
+    ) {
+        let Call { client, server: id, user, ask, timeout } = call;
         if matches!(ask, CallRequest::Defragment) {
             self.report(&DefragmentRequested(id));
             self.trace_server(id, "defragment", id.0, String::new);

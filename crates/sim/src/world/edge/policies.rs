@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Instant, MemberId, MemberInfo, Members, Ticket};
+use kvraft_base::{Index, Instant, MemberId, MemberInfo, Members, Ticket};
 use kvraft_kv::{CompactRequest, Query, RangeRequest, Request};
 use kvraft_raft::{Change, RoleName};
 use kvraft_replica::{
     ClientRequest, Outcome,
     policy::{
-        Admission, Announcer, Compactor, GateRound, MemberRequest, MemberView, PermissionGate,
-        Permissions, Retention, UnknownCause, UpkeepPace,
+        Admission, Announcer, Compactor, GateRound, MemberRequest, MemberView, Need,
+        PermissionGate, Retention, UnknownCause, UpkeepPace, delegation::AccessRequest,
     },
 };
 
@@ -32,6 +32,10 @@ pub(crate) struct Policies {
     gate: Option<PermissionGate>,
     /// The round and the simulated time in which the gate's last read began.
     read: Option<(GateRound, Instant)>,
+    /// Whether the gate waits for the leader's auth status.
+    is_asking_leader: bool,
+    /// The end of the committed log when the gate last asked for that status.
+    asked_at: Index,
     pace: UpkeepPace,
     compactor: Option<(Retention, Compactor)>,
     /// The policies that have a pending request.
@@ -44,6 +48,8 @@ impl Policies {
             announcer: Announcer::new(id, |_| false),
             gate: None,
             read: None,
+            is_asking_leader: false,
+            asked_at: Index::ZERO,
             pace: UpkeepPace::default(),
             compactor: None,
             waiting: Vec::new(),
@@ -111,6 +117,7 @@ impl World {
             }
             self.step_gate(id);
             self.confirm_permissions(id);
+            self.confirm_auth_status(id);
             // Stop compacting after the fault phase, so that the cluster can become idle.
             self.step_compactor(id, status.role == RoleName::Leader && self.stage == Stage::Faults);
         }
@@ -121,22 +128,45 @@ impl World {
         let now = self.local_time(id);
         let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else { return };
         let Some(gate) = &mut policies.gate else { return };
-        let before = gate.permissions();
+        let before = gate.obstacle(Need::CurrentState);
         gate.observe(now, &replica.node, &replica.machine);
+        let (gate, floor) = (*gate, policies.asked_at);
         // Applying a committed restriction restores permissions that were known before.
-        let was_unknown = match before {
-            Permissions::Unknown(cause) => cause != UnknownCause::UnappliedChange,
-            Permissions::Known(_) => false,
-        };
-        if was_unknown && matches!(gate.permissions(), Permissions::Known(_)) {
-            self.publish(&Notice::KnownLocally(id));
+        let was_unknown = before.is_some_and(|cause| cause != UnknownCause::UnappliedChange);
+        match (gate.obstacle(Need::CurrentState), gate.obstacle(Need::Permissions)) {
+            (None, _) if was_unknown => self.publish(&Notice::KnownLocally(id)),
+            (Some(_), None) => self.publish(&Notice::KnownFromLeader(id, floor)),
+            _ => {}
         }
+        self.publish(&Notice::GateStepped(id, &gate));
+    }
+
+    pub(super) fn gate_of(&self, id: MemberId) -> Option<PermissionGate> {
+        self.servers.lanes(id)?.policies.gate
+    }
+
+    /// Asks the leader for the auth status, if a server's permission gate wants it.
+    fn confirm_auth_status(&mut self, id: MemberId) {
+        let Some(gate) = self.gate_of(id) else { return };
+        let Some((round, leader)) = gate.wanted_auth_status().zip(gate.delegate()) else { return };
+        let (incarnation, end) = (self.servers[&id].incarnation, self.ledger.end());
+        let Some(Lanes { policies, .. }) = self.servers.lanes_mut(id) else { return };
+        if std::mem::replace(&mut policies.is_asking_leader, true) {
+            return;
+        }
+        policies.asked_at = end;
+        self.ask_leader((id, leader), AccessRequest::default(), move |world, response| {
+            let Some(Lanes { policies, .. }) = world.lanes_of(id, incarnation) else { return };
+            policies.is_asking_leader = false;
+            if let Some((gate, response)) = policies.gate.as_mut().zip(response) {
+                gate.on_auth_status(round, response.login.status);
+            }
+        });
     }
 
     /// Begins the linearizable read that a server's permission gate asks for, if any.
     fn confirm_permissions(&mut self, id: MemberId) {
-        let gate = self.servers.lanes(id).and_then(|lanes| lanes.policies.gate);
-        let Some(round) = gate.and_then(|gate| gate.wanted_read()) else { return };
+        let Some(round) = self.gate_of(id).and_then(|gate| gate.wanted_read()) else { return };
         let Some(ticket) = self.policy_ticket(id, Policy::CatchUp) else { return };
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         lanes.policies.read = Some((round, self.now));

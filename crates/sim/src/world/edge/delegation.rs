@@ -1,0 +1,97 @@
+//! Carries a lagging follower's [access checks](kvraft_replica::policy::delegation) to its leader.
+//!
+//! Unlike in production, a lost frame is not resent. The check then fails.
+
+use kvraft_base::MemberId;
+use kvraft_kv::{Answer, AuthAnswer, Query, RequestError};
+use kvraft_replica::{
+    ClientRequest, Outcome,
+    policy::delegation::{AccessFrame, AccessRequest, AccessResponse},
+};
+
+use super::requests::Caller;
+use crate::{network::Endpoint, world::World};
+
+impl World {
+    /// Has `leader` check a request of the server `id`. `on_end` is called exactly once, with
+    /// `None` if that server's current process gets no response.
+    pub(super) fn ask_leader(
+        &mut self,
+        (id, leader): (MemberId, MemberId),
+        request: AccessRequest,
+        on_end: impl FnOnce(&mut Self, Option<AccessResponse>) + Send + 'static,
+    ) {
+        let incarnation = self.servers[&id].incarnation;
+        let respond = move |world: &mut Self, response: Option<AccessResponse>| {
+            let Some(response) = response else { return on_end(world, None) };
+            world.carry((leader, id), &AccessFrame::Response(0, response), move |world, frame| {
+                match frame.filter(|_| world.servers[&id].incarnation == incarnation) {
+                    Some(AccessFrame::Response(_, response)) => on_end(world, Some(response)),
+                    _ => on_end(world, None),
+                }
+            });
+        };
+        self.carry(
+            (id, leader),
+            &AccessFrame::Request(0, request),
+            move |world, frame| match frame {
+                Some(AccessFrame::Request(_, request)) => world.check_on(leader, request, respond),
+                _ => respond(world, None),
+            },
+        );
+    }
+
+    /// Sends a frame. `on_end` receives `None` if it is lost, or if its receiver does not run.
+    fn carry(
+        &mut self,
+        (from, to): (MemberId, MemberId),
+        frame: &AccessFrame,
+        on_end: impl FnOnce(&mut Self, Option<AccessFrame>) + Send + 'static,
+    ) {
+        let bytes = frame.encode();
+        let delay = self.send(Endpoint::Server(from), Endpoint::Server(to));
+        self.after(delay.unwrap_or_default(), move |world| {
+            let is_read = delay.is_some() && world.is_reading(to);
+            let frame = AccessFrame::decode(bytes).expect("a server sends valid frames");
+            on_end(world, is_read.then_some(frame));
+        });
+    }
+
+    fn is_reading(&self, id: MemberId) -> bool {
+        self.servers.get(&id).is_some_and(|server| server.is_up() && !server.paused)
+    }
+
+    fn check_on(
+        &mut self,
+        leader: MemberId,
+        request: AccessRequest,
+        on_end: impl FnOnce(&mut Self, Option<AccessResponse>) + Send + 'static,
+    ) {
+        self.query_on(leader, request.login_query(), true, move |world, answer| {
+            let Some(Ok(Answer::Auth { answer: AuthAnswer::Login(login), .. })) = answer else {
+                return on_end(world, None);
+            };
+            world.query_on(leader, request.access_query(), false, |world, access| {
+                on_end(world, access.and_then(|access| AccessResponse::new(login, access)));
+            });
+        });
+    }
+
+    fn query_on(
+        &mut self,
+        id: MemberId,
+        query: Query,
+        linearizable: bool,
+        on_end: impl FnOnce(&mut Self, Option<Result<Answer, RequestError>>) + Send + 'static,
+    ) {
+        if !self.is_reading(id) {
+            return on_end(self, None);
+        }
+        let ticket = self.ticket(id, |world, reply| match reply.map(|reply| reply.outcome) {
+            Some(Outcome::Answered(answer)) => on_end(world, Some(answer)),
+            _ => on_end(world, None),
+        });
+        let request = ClientRequest::Query { query: Box::new(query), linearizable };
+        self.submit(id, ticket, request, Caller::default());
+    }
+}
