@@ -161,10 +161,18 @@ impl Cluster {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        Ok(tokio::select! {
-            result = reads => result.map(|_| start.elapsed()),
+        let channels = tokio::select! {
+            channels = reads => channels,
             () = exit => Err(anyhow!("a member has exited")),
-        })
+        };
+        let time = start.elapsed();
+        Ok(channels.map(|channels| {
+            // The load needs these connections if idle clients later use up a member's open files.
+            for (index, channel) in indexes.iter().zip(channels) {
+                self.channels[*index] = channel;
+            }
+            time
+        }))
     }
 
     pub(crate) fn kv(&self, index: usize) -> KvClient<Channel> {

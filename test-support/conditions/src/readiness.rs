@@ -20,8 +20,9 @@ pub(crate) fn attempt_interval(elapsed: Duration) -> Duration {
     ATTEMPT_INTERVAL_MIN.max(elapsed / 50)
 }
 
-/// Waits for a successful read from `address`, until [`WAIT_TIME_MAX`] after `start`.
-pub(crate) async fn await_read(address: &str, start: Instant) -> Result<()> {
+/// Waits for a successful read from `address`, until [`WAIT_TIME_MAX`] after `start`. Returns
+/// the connection.
+pub(crate) async fn await_read(address: &str, start: Instant) -> Result<Channel> {
     let (deadline, mut last_error) = (start + WAIT_TIME_MAX, anyhow!("no response"));
     let endpoint = Endpoint::new(format!("http://{address}"))?;
     let channel = tokio::time::timeout_at(deadline, connect(&endpoint, start)).await;
@@ -34,7 +35,7 @@ pub(crate) async fn await_read(address: &str, start: Instant) -> Result<()> {
                 next_attempt = Instant::now() + attempt_interval(start.elapsed());
             }
             Some(result) = reads.next() => match result {
-                Ok(()) => return Ok(()),
+                Ok(()) => return Ok(channel),
                 Err(error) => last_error = error,
             },
         }
