@@ -62,11 +62,13 @@ impl Raft {
             && self.core.log.last() <= last
             && self.core.installing.is_none()
             && self.core.covers_lost_tail(last)
-            && !self.has_leader_other_than(from);
+            && !self.has_leader_other_than(from)
+            && !self.is_too_early(from);
         if granted {
             self.defer_to_candidate();
         }
         self.core.promise(from, Body::PreVoteAnswer { campaign, granted }, Index::ZERO);
+        self.on_rival(from, last, granted);
         if last < self.core.log.last() {
             self.record_shorter_log();
         }
@@ -143,14 +145,15 @@ impl Raft {
         match (tally, &self.role) {
             (Tally::Won, Role::PreCandidate(_)) => self.become_candidate(false),
             (Tally::Won, Role::Candidate(_)) => self.become_leader(),
-            (Tally::Lost, _) => self.lose_election(),
+            (Tally::Lost, _) => self.lose_election(self.core.term),
             (Tally::Open, _) | (Tally::Won, Role::Follower(_) | Role::Leader(_)) => {}
         }
     }
 
-    fn lose_election(&mut self) {
+    /// Ends a campaign, and becomes a follower in `term`.
+    pub(crate) fn lose_election(&mut self, term: Term) {
         let retry = self.core.draw_retry();
-        self.become_follower(self.core.term, None);
+        self.become_follower(term, None);
         if let Role::Follower(follower) = &mut self.role {
             follower.deadline = self.core.now + retry;
         }

@@ -6,7 +6,11 @@
 //! Invariants: `applied <= delivered <= commit <= last` and `durable <= last`. The term never
 //! decreases, there is one vote per term, and committed entries are never truncated.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -73,6 +77,12 @@ pub(crate) struct Core {
     /// `next_fetch` if none is outstanding.
     completed_fetch: u64,
     next_context: u64,
+    /// The time at which each peer last connected.
+    pub(crate) connected_at: BTreeMap<MemberId, Instant>,
+    /// The time at which this process cast or synced its vote, until a leader is known.
+    pub(crate) voted_at: Option<Instant>,
+    /// Until this time, failed [early campaigns](crate::early) are retried quickly.
+    early_until: Instant,
     /// The effects of the current batch of inputs. `Raft::finish` empties it.
     #[serde(skip)]
     pub(crate) outbox: Output,
@@ -117,6 +127,9 @@ impl Core {
             next_fetch: 1,
             completed_fetch: 1,
             next_context,
+            connected_at: BTreeMap::new(),
+            voted_at: None,
+            early_until: Instant::ZERO,
             outbox: Output::default(),
             log: Log::new(start.released, base, start.tail),
         };
@@ -161,6 +174,9 @@ impl Core {
             next_fetch: _,
             completed_fetch: _,
             next_context: _,
+            connected_at: _,
+            voted_at: _,
+            early_until: _,
             outbox: _,
         } = self;
         log.replace_commands(*applied, replace);
@@ -253,9 +269,9 @@ impl Core {
     }
 
     /// Draws a random delay before retrying a failed election. It is short while the leader is
-    /// presumed dead.
+    /// presumed dead, and after a new connection.
     pub(crate) fn draw_retry(&mut self) -> Duration {
-        if !self.is_failing_over() {
+        if !self.retries_quickly() {
             return self.draw_timeout();
         }
         let least = self.config.fail_over_jitter_max.max(self.config.heartbeat_interval / 4);
@@ -272,6 +288,24 @@ impl Core {
 
     pub(crate) fn is_failing_over(&self) -> bool {
         self.now < self.fail_over_until
+    }
+
+    pub(crate) fn retries_quickly(&self) -> bool {
+        self.is_failing_over() || self.now < self.early_until
+    }
+
+    /// Retries failed campaigns quickly for an election timeout, counted from when this server may
+    /// vote.
+    pub(crate) fn begin_early_retries(&mut self) {
+        let start = self.now.max(self.read_lease_bound_until);
+        self.early_until = start + self.config.election_timeout;
+    }
+
+    /// Ends the waits and quick retries of an election, because a leader is known.
+    pub(crate) fn end_election(&mut self) {
+        self.fail_over_until = Instant::ZERO;
+        self.early_until = Instant::ZERO;
+        self.voted_at = None;
     }
 
     pub(crate) fn draw_jitter(&mut self) -> Duration {
@@ -341,6 +375,7 @@ impl Core {
         assert!(!self.awaits_repair(), "a server with an incomplete log must not vote");
         assert!(!self.awaits_admission, "a server must not vote before it is admitted");
         self.vote = Some(candidate);
+        self.voted_at = Some(self.now);
         self.disk_progress.hard_state_changed(false);
         self.event(Event::VoteGranted { term: self.term, candidate });
     }

@@ -29,9 +29,9 @@ pub(crate) struct Follower {
     timeout: Duration,
     /// The time at which this server campaigns.
     pub(crate) deadline: Instant,
-    /// Whether this server has postponed its campaign for another candidate since the leader's last
-    /// message.
-    has_deferred: bool,
+    /// The time until which this server has postponed its campaign for another candidate, if it has
+    /// done so since the leader's last message.
+    pub(crate) deferred_until: Option<Instant>,
     /// Whether a candidate with a shorter log has requested this server's vote while there is no
     /// leader. This allows a learner to campaign: the candidate counts it as a voter, and may be
     /// unable to win without its vote.
@@ -49,7 +49,7 @@ impl Follower {
             last_contact: now,
             timeout,
             deadline: now + timeout,
-            has_deferred: false,
+            deferred_until: None,
             is_ahead: false,
             received: Index::ZERO,
             reads: ForwardedReads::default(),
@@ -59,7 +59,7 @@ impl Follower {
     pub(crate) fn record_contact(&mut self, now: Instant) {
         self.last_contact = now;
         self.deadline = now + self.timeout;
-        self.has_deferred = false;
+        self.deferred_until = None;
     }
 
     pub(crate) fn deadline(&self, core: &Core) -> Instant {
@@ -110,7 +110,7 @@ impl Raft {
     /// is the target of a transfer, the transfer fails.
     pub(crate) fn on_disconnected(&mut self, peer: MemberId) {
         self.core.down.insert(peer);
-        self.prune_down_peers();
+        self.prune_peers();
         if self.core.transfer.as_ref().is_some_and(|transfer| transfer.to == peer) {
             self.fail_transfer();
         }
@@ -143,11 +143,14 @@ impl Raft {
         }
     }
 
-    /// Removes peers from `down` that are neither members nor the leader.
-    pub(crate) fn prune_down_peers(&mut self) {
+    /// Forgets the connections of peers that are neither members nor the leader.
+    pub(crate) fn prune_peers(&mut self) {
         let mut down = std::mem::take(&mut self.core.down);
         down.retain(|peer| self.knows(*peer));
         self.core.down = down;
+        let mut connected_at = std::mem::take(&mut self.core.connected_at);
+        connected_at.retain(|peer, _| self.knows(*peer));
+        self.core.connected_at = connected_at;
     }
 
     /// Whether this server is the leader or has a live one, and therefore rejects `candidate`
@@ -155,26 +158,30 @@ impl Raft {
     /// heartbeats stop, or it requests a vote itself. While it may hold a read lease, it always
     /// counts as live.
     pub(crate) fn has_leader_other_than(&self, candidate: MemberId) -> bool {
-        match &self.role {
-            _ if self.core.is_bound_by_read_lease() => true,
-            Role::Leader(_) => true,
-            Role::PreCandidate(_) | Role::Candidate(_) => false,
-            Role::Follower(follower) => follower.leader.is_some_and(|leader| {
-                let missed = self.core.now.since(follower.last_contact);
-                leader != candidate
-                    && !self.core.down.contains(&leader)
-                    && missed < self.core.config.heartbeat_interval * HEARTBEATS_MISSED_MAX
-            }),
-        }
+        let silence_max = self.core.config.heartbeat_interval * HEARTBEATS_MISSED_MAX;
+        self.core.is_bound_by_read_lease()
+            || matches!(self.role, Role::Leader(_))
+            || self.follows_other_than(candidate, silence_max)
+    }
+
+    /// Whether this server follows a connected leader other than `candidate`, whose last message
+    /// arrived less than `silence_max` ago.
+    pub(crate) fn follows_other_than(&self, candidate: MemberId, silence_max: Duration) -> bool {
+        let Role::Follower(follower) = &self.role else { return false };
+        follower.leader.is_some_and(|leader| {
+            leader != candidate
+                && !self.core.down.contains(&leader)
+                && self.core.now.since(follower.last_contact) < silence_max
+        })
     }
 
     /// Postpones this server's campaign once, so that another candidate can finish.
     pub(crate) fn defer_to_candidate(&mut self) {
         let wait = self.core.config.heartbeat_interval + self.core.config.fail_over_jitter_max;
         if let Role::Follower(follower) = &mut self.role
-            && !follower.has_deferred
+            && follower.deferred_until.is_none()
         {
-            follower.has_deferred = true;
+            follower.deferred_until = Some(self.core.now + wait);
             follower.deadline = follower.deadline.max(self.core.now + wait);
         }
     }

@@ -74,7 +74,7 @@ pub enum Input {
         /// The installed position, or `None` if the transfer failed or was aborted.
         position: Option<Position>,
     },
-    /// A connection to this peer is up.
+    /// A connection to or from this peer is up. May be repeated.
     Connected {
         /// The peer.
         peer: MemberId,

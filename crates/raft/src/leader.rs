@@ -345,8 +345,12 @@ impl Leader {
     /// Handles a new connection: messages in flight on the old one are lost, and a failed snapshot
     /// can be retried immediately. The bulk connection may have survived, so its Appends are only
     /// checked.
-    pub(crate) fn on_connected(&mut self, core: &Core, peer: MemberId) {
+    pub(crate) fn on_connected(&mut self, core: &mut Core, peer: MemberId) {
         let Some(progress) = self.progress.get_mut(&peer) else { return };
+        // The last heartbeat announces this leader, and its response reveals a restart. Repeating
+        // it confirms no later round.
+        let commit = core.commit.min(progress.matched.index);
+        core.send(peer, Body::Heartbeat { round: self.round, commit });
         match &mut progress.state {
             State::Probe(search) => search.on_probe_lost(),
             State::Replicate { inflight, .. } if inflight.uses_bulk() => inflight.check_soon(),

@@ -8,8 +8,8 @@
 //!
 //! - **Follower.** Appends the leader's entries if its log contains the preceding entry (Raft
 //!   §5.3), and acknowledges them once they are durable. It requests pre-votes after one to two
-//!   election timeouts without a leader, or a few milliseconds after the leader's connection
-//!   closes.
+//!   election timeouts without a leader, a few milliseconds after the leader's connection closes,
+//!   or when a peer connects while no leader is known.
 //! - **Pre-candidate.** Checks whether it could win, without changing any term. A voter with a live
 //!   leader rejects it.
 //! - **Candidate.** Enters a new term, votes for itself, and requests votes once that is durable.
@@ -44,6 +44,7 @@ mod replicate;
 mod roles;
 
 mod core;
+mod early;
 mod eligibility;
 mod lost_tail;
 

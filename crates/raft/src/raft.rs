@@ -67,6 +67,9 @@ impl Raft {
         {
             follower.deadline = self.core.now;
         }
+        if !self.core.connected_at.is_empty() {
+            self.campaign_early();
+        }
     }
 
     /// The end of the log.
@@ -152,12 +155,7 @@ impl Raft {
                     leader.on_snapshot_report(&mut self.core, to, position);
                 }
             }
-            Input::Connected { peer } => {
-                self.core.down.remove(&peer);
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.on_connected(&self.core, peer);
-                }
-            }
+            Input::Connected { peer } => self.on_connected(peer),
             Input::Disconnected { peer } => self.on_disconnected(peer),
             Input::ChangeMembers { ticket, changes } => {
                 let result = self.change_members(&changes);
@@ -204,7 +202,7 @@ impl Raft {
         core.evict_applied(lowest_match.unwrap_or(core.commit));
         if let Some(membership) = core.take_membership() {
             out.members = Some(membership);
-            self.prune_down_peers();
+            self.prune_peers();
         }
         self.check();
     }
@@ -404,6 +402,7 @@ impl Raft {
         let was_vote_pending = !self.core.disk_progress.hard_state_is_durable();
         let sync_time = self.core.on_durable(write);
         if was_vote_pending {
+            self.core.voted_at = self.core.voted_at.and(Some(self.core.now));
             // An election takes two syncs in sequence, the candidate's and a voter's. Neither may
             // count towards its timeout, and the other server's disk is probably as slow.
             self.delay_election(sync_time * 2);

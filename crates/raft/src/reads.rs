@@ -125,6 +125,11 @@ impl ForwardedReads {
         if self.asked.is_empty() { Instant::NEVER } else { self.asked_at + interval }
     }
 
+    /// Makes the unanswered requests due, because they may be lost.
+    pub(crate) fn resend(&mut self) {
+        self.asked_at = Instant::ZERO;
+    }
+
     pub(crate) fn is_due(&self, now: Instant, interval: std::time::Duration) -> bool {
         let may_ask = !self.waiting.is_empty() && self.asked.len() < ROUND_COUNT_MAX;
         may_ask || self.resend_at(interval) <= now

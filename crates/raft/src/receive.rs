@@ -1,6 +1,6 @@
 //! Checks the sender and term of a message, and dispatches it to the current role.
 
-use kvraft_base::{Index, Instant, MemberId, Term};
+use kvraft_base::{Index, MemberId, Term};
 
 use crate::{
     Body, IgnoreReason, Message,
@@ -24,8 +24,10 @@ impl Raft {
         if term > TERM_MAX {
             return self.core.ignore(from, body.name(), IgnoreReason::Absurd);
         }
-        // Even a message from an old term proves that its sender is running.
-        self.core.down.remove(&from);
+        // Even a message from an old term proves that its sender has reconnected.
+        if self.core.down.remove(&from) {
+            self.core.connected_at.insert(from, self.core.now);
+        }
         self.record_log_report(from, term, &body);
         if self.core.term < term && !self.follow_term(from, term, &body) {
             return;
@@ -51,6 +53,12 @@ impl Raft {
             | Body::CommitNotice { .. }
             | Body::SnapshotNotice { .. }
             | Body::TimeoutNow => self.become_follower(term, Some(from)),
+            // An outdated term may be the only reason for this rejection.
+            Body::PreVoteAnswer { .. }
+                if matches!(self.role, Role::PreCandidate(_)) && self.core.retries_quickly() =>
+            {
+                self.lose_election(term);
+            }
             Body::PreVoteAnswer { .. }
             | Body::VoteRequest { .. }
             | Body::VoteAnswer { .. }
@@ -160,7 +168,7 @@ impl Raft {
         if self.leader().is_none() {
             self.become_follower(self.core.term, Some(from));
         }
-        self.core.fail_over_until = Instant::ZERO;
+        self.core.end_election();
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("another server is the leader, so this server must be a follower")
         };

@@ -164,7 +164,7 @@ impl Raft {
         );
         let leader = Leader::new(&self.core);
         self.transition(Role::Leader(leader));
-        self.core.fail_over_until = Instant::ZERO;
+        self.core.end_election();
         self.core.event(Event::BecameLeader { term: self.core.term });
         self.end_transfer(Some(self.core.id()));
         if let Role::Leader(leader) = &mut self.role {

@@ -5,23 +5,23 @@ export default {
   summary: "Three servers choose a leader.",
   runs: {
     *election(start) {
-      const timeout = start
-        .next("BecamePreCandidate")
+      const { node } = start.next("BecameLeader", { term: 1 });
+      const preVote = start
+        .next("BecamePreCandidate", { node })
         .expect((it) => it.servers(({ term }) => term === 0).length === 3);
-      const { node } = timeout;
-      const candidate = timeout.next("BecameCandidate", { node, term: 1 });
+      const candidate = preVote.next("BecameCandidate", { node, term: 1 });
       const vote = candidate.next("VoteAnswer", { to: node, granted: "yes" });
       const leader = vote.next("BecameLeader", { node, term: 1 });
       const heartbeat = leader
         .next("Heartbeat", { node })
         .expect((it) => it.servers(({ role }) => role === "follower").length === 2);
-      const view = [timeout, leader];
+      const view = [preVote, leader];
       yield {
-        event: timeout,
+        event: preVote,
         view,
         text: `Each row of the diagram is a server, time runs to the right, and arrows are
-          messages. There is no leader yet, so when its random election timeout expires, ${node}
-          asks the others whether they would vote for it (PreVote).`,
+          messages. There is no leader yet, so once it is connected to the others, ${node} asks
+          whether they would vote for it (PreVote).`,
       };
       yield {
         event: candidate.next("VoteRequest"),
@@ -44,9 +44,10 @@ export default {
       };
       yield {
         event: heartbeat,
-        view: [timeout, heartbeat.arrival().next("Heartbeat").arrival()],
-        text: `The leader now sends heartbeats to the other two servers, its followers. Each
-          heartbeat resets the follower's election timeout, which prevents a new election.`,
+        view: [preVote, heartbeat.arrival().next("Heartbeat").arrival()],
+        text: `The leader now sends heartbeats to the other two servers, its followers. A
+          follower that receives none for a random time, its election timeout, starts a new
+          election.`,
       };
     },
   },

@@ -2,6 +2,7 @@
 
 mod draws;
 mod founding;
+mod outages;
 mod transitions;
 
 use std::{fmt::Write as _, time::Duration};

@@ -40,7 +40,7 @@ use std::{
 };
 
 use kvraft_base::{Instant, MemberId, Position, Term, majority};
-use kvraft_raft::{AppendOutcome, Body, Event, IgnoreReason, Message};
+use kvraft_raft::{AppendOutcome, Body, Event, IgnoreReason, Input, Message};
 use kvraft_store::Directories;
 use serde::{Deserialize, Serialize};
 
@@ -302,6 +302,7 @@ impl Greetings {
         let known = self.known.get(&from).copied();
         let is_replaced = known.is_some_and(|known| known != greeting.directory);
         let is_stranger = knows_another || is_other_state || is_replaced;
+        let was_silent = self.connected.get(&from) == Some(&false);
         self.connected.entry(from).and_modify(|greeted| *greeted = !is_stranger);
         if is_stranger {
             // Keep asking, because this may be a delayed greeting from the peer's previous process.
@@ -324,6 +325,11 @@ impl Greetings {
             let member = cx.me;
             let fatal = Fatal::DiskOlder { member, peer: from, confirmed, last };
             return self.fail(fatal, out);
+        }
+        if was_silent {
+            // Each direction has its own connection. This greeting shows that the peer's is up too,
+            // and its earlier responses may have been dropped.
+            cx.raft.step(now, Input::Connected { peer: from });
         }
         if known.is_none() {
             self.note(cx, from, greeting.directory, out);
