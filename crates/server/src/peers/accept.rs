@@ -22,6 +22,8 @@ use tokio_tungstenite::{
     tungstenite::{
         self, Message,
         error::{CapacityError, ProtocolError},
+        handshake::server::{Callback, ErrorResponse, Request, Response},
+        http::HeaderValue,
     },
 };
 
@@ -30,8 +32,9 @@ use super::{
     claims::admit_caller,
     connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, Step, StepTimeout},
     frame::{
-        ConnectionKind, FEATURE_REPLACE, FEATURES, Hello, HelloError, HelloResponse, LeaseTerms,
-        MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE, PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
+        ConnectionKind, DESCRIBE_HEADER, FEATURE_REPLACE, FEATURES, Hello, HelloError,
+        HelloResponse, LeaseTerms, MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE, PROTOCOL_MAX,
+        PROTOCOL_MEMBERS, seal, unseal,
     },
     identity::{record_rejected_caller, verify_caller},
     link::Peer,
@@ -105,6 +108,7 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
                     permit_wanted.notify_waiters();
                     continue;
                 };
+                net.accepted.notify_waiters();
                 let (net, log) = (Arc::clone(&net), Arc::clone(&rejections));
                 let permit_wanted = Arc::clone(&permit_wanted);
                 connections.spawn(async move {
@@ -161,7 +165,7 @@ struct Connection {
 /// Reads the greeting and responds to it. Each step gets the dialer's longest timeout, so that the
 /// dialer decides when to give up.
 async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, AcceptError> {
-    let (socket, hello) = read_hello(net.config.tls.as_deref(), stream).await?;
+    let (socket, hello) = read_hello(net.config.tls.as_deref(), stream, Some(net)).await?;
     if hello.to == MemberId::ZERO && hello.features & FEATURE_REPLACE != 0 {
         let answer = replace::respond(net, &hello).await;
         return answer_and_close(socket, &answer, AcceptError::QueryServed).await;
@@ -169,9 +173,11 @@ async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, A
     handshake(net, socket, hello).await
 }
 
+/// Reads the greeting. A running server passes `net`, and first sends its description on request.
 pub(super) async fn read_hello(
     tls: Option<&PeerTls>,
     stream: listener::Socket,
+    net: Option<&Net>,
 ) -> Result<(Socket, Hello), AcceptError> {
     let stream = match tls {
         Some(tls) => {
@@ -181,9 +187,18 @@ pub(super) async fn read_hello(
         None => Stream::open(stream),
     };
     let config = Some(web_socket_config());
-    let upgrade = tokio_tungstenite::accept_async_with_config(stream, config);
+    let mut offer = DescriptionOffer { is_available: net.is_some(), is_accepted: false };
+    let upgrade = tokio_tungstenite::accept_hdr_async_with_config(stream, &mut offer, config);
     let mut socket = Step::Upgrade.run(STEP_TIMEOUT_MAX, upgrade).await??;
+    if let Some(net) = net
+        && offer.is_accepted
+    {
+        send_answer(&mut socket, &own_description(net)).await?;
+    }
     let first = Step::Greeting.run(STEP_TIMEOUT_MAX, socket.next()).await?;
+    if offer.is_accepted && !matches!(first, Some(Ok(Message::Binary(_)))) {
+        return Err(AcceptError::QueryServed);
+    }
     let Some(Message::Binary(frame)) = first.transpose()? else {
         return Err(AcceptError::NoHandshake);
     };
@@ -191,6 +206,32 @@ pub(super) async fn read_hello(
         Ok(hello) => Ok((socket, hello)),
         Err(error) => refuse(socket, error.to_string()).await,
     }
+}
+
+/// Negotiates [`DESCRIBE_HEADER`] in the WebSocket handshake.
+struct DescriptionOffer {
+    is_available: bool,
+    is_accepted: bool,
+}
+
+impl Callback for &mut DescriptionOffer {
+    fn on_request(
+        self,
+        request: &Request,
+        mut response: Response,
+    ) -> Result<Response, ErrorResponse> {
+        self.is_accepted = self.is_available && request.headers().contains_key(DESCRIBE_HEADER);
+        if self.is_accepted {
+            response.headers_mut().insert(DESCRIBE_HEADER, HeaderValue::from_static("1"));
+        }
+        Ok(response)
+    }
+}
+
+/// This server's members and identity, which any caller may read.
+fn own_description(net: &Net) -> HelloResponse {
+    let introduction = net.roster.read().introduction.clone();
+    HelloResponse::Members(introduction, net.identity().map(Box::new))
 }
 
 async fn handshake(
@@ -211,9 +252,7 @@ async fn handshake(
         return refused;
     }
     if hello.to == MemberId::ZERO {
-        let introduction = net.roster.read().introduction.clone();
-        let answer = HelloResponse::Members(introduction, net.identity().map(Box::new));
-        return answer_and_close(socket, &answer, AcceptError::QueryServed).await;
+        return answer_and_close(socket, &own_description(net), AcceptError::QueryServed).await;
     }
     if let Err(reason) = verify_caller(net, &hello).await {
         return refuse(socket, reason).await;

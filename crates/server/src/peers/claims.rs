@@ -13,11 +13,13 @@ use super::{
 
 /// Decides on the process that has sent `hello`.
 pub(super) async fn admit_caller(net: &Net, peer: &Peer, hello: &Hello) -> Result<(), ClaimError> {
-    if peer.is_held_by(hello.incarnation) {
-        return Ok(());
-    }
     let addresses = peer.addresses_to_probe(&hello.addresses);
-    let probes = probe_in_order(net, peer.id, addresses, STEP_TIMEOUT_MIN).await;
+    let probes = tokio::select! {
+        biased;
+        // This server's own dial may reach the process before the probes do.
+        () = peer.held_by(hello.incarnation) => return Ok(()),
+        probes = probe_in_order(net, peer.id, addresses, STEP_TIMEOUT_MIN) => probes,
+    };
     let identity = hello.identity.as_ref().filter(|_| net.identity().is_some());
     peer.decide(&Claim {
         incarnation: hello.incarnation,

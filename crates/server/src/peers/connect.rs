@@ -3,21 +3,22 @@
 //! Invariant: a timeout covers one step, never the whole handshake, whose duration depends on the
 //! distance, on TLS, on the resolver and on whether the peer dials back.
 
-use std::{fmt, io, time::Duration};
+use std::{fmt, io, net::SocketAddr, time::Duration};
 
 use futures::{SinkExt, StreamExt};
+use kvraft_base::{ClusterId, MemberId};
 use kvraft_tls::Stream;
 use tokio::{
     net::{TcpStream, UnixStream},
     time,
 };
-use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _, http::HeaderValue};
 use tokio_util::either::Either;
 
 use super::{
-    PeerTls,
+    CLOSE_TIMEOUT, PeerTls,
     dial::{DialError, Socket},
-    frame::{Hello, HelloResponse, seal, unseal},
+    frame::{DESCRIBE_HEADER, Hello, HelloResponse, seal, unseal},
     is_tls_response, web_socket_config,
 };
 use crate::{config::UnixUrl, net::lookup::lookup};
@@ -25,13 +26,16 @@ use crate::{config::UnixUrl, net::lookup::lookup};
 /// The initial timeout of a step that takes one or two round trips.
 pub(super) const STEP_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// The timeout of such a step after repeated timeouts. A longer one would delay the reconnect after
-/// a partition, because TCP backs off during an attempt.
+/// The timeout of such a step after repeated timeouts. A longer one would delay the reconnect if a
+/// partition interrupts the step, because TCP backs off.
 pub(super) const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 /// The timeout of a name lookup. The resolver normally gives up earlier. A lookup continues after
 /// this timeout, and the next attempt uses its result.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The interval at which a TCP connection is attempted again while the first attempt is pending.
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A step of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,41 +111,92 @@ pub(super) async fn exchange_hello(
     hello: &Hello,
     timeouts: Timeouts,
 ) -> Result<(Socket, HelloResponse), DialError> {
+    let (mut socket, _) = open(address, tls, timeouts.step, false).await?;
+    let response = greet(&mut socket, hello, timeouts.response).await?;
+    Ok((socket, response))
+}
+
+/// Connects to a peer port, and requests the server's members and identity. Also returns the socket
+/// if it still accepts a greeting, which is not the case with a waiting server or an older build.
+pub(super) async fn open_described(
+    address: &str,
+    tls: Option<&PeerTls>,
+    step_timeout: Duration,
+) -> Result<(HelloResponse, Option<Socket>), DialError> {
+    let (mut socket, is_described) = open(address, tls, step_timeout, true).await?;
+    if is_described {
+        let description = Step::Greeting.run(step_timeout, read_response(&mut socket)).await??;
+        return Ok((description, Some(socket)));
+    }
+    let request = Hello::new(ClusterId(0), MemberId::ZERO, MemberId::ZERO);
+    let response = greet(&mut socket, &request, step_timeout).await?;
+    close(socket).await;
+    Ok((response, None))
+}
+
+/// Sends `hello`, and reads the response.
+pub(super) async fn greet(
+    socket: &mut Socket,
+    hello: &Hello,
+    timeout: Duration,
+) -> Result<HelloResponse, DialError> {
+    let exchange = async {
+        socket.send(Message::Binary(seal(0, &hello.encode()))).await?;
+        read_response(socket).await
+    };
+    Step::Greeting.run(timeout, exchange).await?
+}
+
+async fn read_response(socket: &mut Socket) -> Result<HelloResponse, DialError> {
+    match socket.next().await.transpose()? {
+        Some(Message::Binary(frame)) => Ok(HelloResponse::decode(unseal(0, frame)?)?),
+        _ => Err(DialError::Closed),
+    }
+}
+
+/// Closes a connection whose response has been received, so that an error does not matter.
+pub(super) async fn close(mut socket: Socket) {
+    drop(time::timeout(CLOSE_TIMEOUT, socket.close(None)).await);
+}
+
+/// Opens a WebSocket. Also returns whether the server has agreed to send its description.
+async fn open(
+    address: &str,
+    tls: Option<&PeerTls>,
+    step_timeout: Duration,
+    wants_description: bool,
+) -> Result<(Socket, bool), DialError> {
     let (stream, name, host) = match address.parse::<UnixUrl>() {
         Ok(url) => {
-            let stream = Step::Connect.run(timeouts.step, UnixStream::connect(url.path())).await?;
+            let stream = Step::Connect.run(step_timeout, UnixStream::connect(url.path())).await?;
             // As in etcd's client, the certificate must match the socket's file name. A path is not
             // a valid host in a URL.
             let name = url.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
             (Either::Right(stream.map_err(DialError::Connect)?), name, "localhost")
         }
         Err(_) => {
-            (Either::Left(connect_tcp(address, timeouts.step).await?), address.to_owned(), address)
+            (Either::Left(connect_tcp(address, step_timeout).await?), address.to_owned(), address)
         }
     };
     let stream = match tls {
         Some(tls) => {
-            let secured = Step::Tls.run(timeouts.step, tls.connector.connect(&name, stream));
+            let secured = Step::Tls.run(step_timeout, tls.connector.connect(&name, stream));
             secured.await?.map_err(DialError::Tls)?
         }
         None => Stream::open(stream),
     };
-    let url = format!("ws://{host}/kvraft/peer");
+    let mut request = format!("ws://{host}/kvraft/peer").into_client_request()?;
+    if wants_description {
+        request.headers_mut().insert(DESCRIBE_HEADER, HeaderValue::from_static("1"));
+    }
     let config = Some(web_socket_config());
-    let upgrade = tokio_tungstenite::client_async_with_config(url, stream, config);
-    let upgraded = Step::Upgrade.run(timeouts.step, upgrade).await?;
-    let (mut socket, _) = upgraded.map_err(|error| match tls {
+    let upgrade = tokio_tungstenite::client_async_with_config(request, stream, config);
+    let upgraded = Step::Upgrade.run(step_timeout, upgrade).await?;
+    let (socket, response) = upgraded.map_err(|error| match tls {
         None if is_tls_response(&error) => DialError::NeedsTls,
         _ => error.into(),
     })?;
-    let greet = async {
-        socket.send(Message::Binary(seal(0, &hello.encode()))).await?;
-        socket.next().await.transpose()
-    };
-    match Step::Greeting.run(timeouts.response, greet).await?? {
-        Some(Message::Binary(frame)) => Ok((socket, HelloResponse::decode(unseal(0, frame)?)?)),
-        _ => Err(DialError::Closed),
-    }
+    Ok((socket, response.headers().contains_key(DESCRIBE_HEADER)))
 }
 
 /// Tries the addresses of a host in order. Each gets the whole `timeout`, so that a silent one does
@@ -150,7 +205,7 @@ async fn connect_tcp(address: &str, timeout: Duration) -> Result<TcpStream, Dial
     let found = Step::Lookup.run(LOOKUP_TIMEOUT, lookup(address)).await?;
     let mut problem = DialError::Connect(io::Error::other("the name has no address"));
     for address in found.map_err(DialError::Connect)? {
-        problem = match Step::Connect.run(timeout, TcpStream::connect(address)).await {
+        problem = match Step::Connect.run(timeout, connect_with_retries(address)).await {
             Ok(Ok(stream)) => {
                 stream.set_nodelay(true).map_err(DialError::Connect)?;
                 return Ok(stream);
@@ -160,4 +215,24 @@ async fn connect_tcp(address: &str, timeout: Duration) -> Result<TcpStream, Dial
         };
     }
     Err(problem)
+}
+
+/// Connects to `address`. The kernel repeats a lost SYN only after seconds, so short further
+/// attempts detect the end of a partition. The first attempt continues, for a distant peer.
+async fn connect_with_retries(address: SocketAddr) -> io::Result<TcpStream> {
+    let retries = async {
+        time::sleep(CONNECT_RETRY_INTERVAL).await;
+        loop {
+            let next = time::Instant::now() + CONNECT_RETRY_INTERVAL;
+            if let Ok(Ok(stream)) = time::timeout_at(next, TcpStream::connect(address)).await {
+                return stream;
+            }
+            time::sleep_until(next).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        first = TcpStream::connect(address) => first,
+        stream = retries => Ok(stream),
+    }
 }

@@ -25,7 +25,7 @@ use tokio_tungstenite::{
 use super::{
     Net, PeerEvent,
     claims::{admit_callee, check_own_address},
-    connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, StepTimeout, Timeouts, exchange_hello},
+    connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, StepTimeout, Timeouts, exchange_hello, greet},
     frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE},
     identity::check_callee,
     link::Peer,
@@ -44,6 +44,14 @@ const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// The grace period in which a new peer may be unreachable without a warning, as a multiple of
 /// `silence_max`. This gives 5 s by default.
 const START_GRACE_FACTOR: u32 = 5;
+
+/// The shortest interval between attempts that unidentified callers trigger. Two servers whose
+/// handshakes fail would otherwise trigger each other without a pause.
+const UNIDENTIFIED_REDIAL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Each failure lengthens the backoff by this fraction. The delay thus stays a small part of the
+/// outage so far, even if no event reports its end.
+const BACKOFF_GROWTH_DIVISOR: u32 = 16;
 
 /// The reason why an outgoing connection failed or closed.
 #[derive(Debug, thiserror::Error)]
@@ -126,7 +134,11 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut attempt = 0;
     let mut step_timeout = STEP_TIMEOUT_MIN;
     loop {
+        // These also receive the notifications that arrive during the attempt.
         let aborted = peer.aborted.notified();
+        let redial = peer.redial.notified();
+        let accepted = net.accepted.notified();
+        let began = time::Instant::now();
         let mut addresses_changed = peer.addresses_changed.subscribe();
         let addresses = peer.addresses();
         let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
@@ -172,10 +184,18 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         // Try the next address immediately. After the last one, back off, unless the addresses
         // change. A change does not close a working connection, because the new addresses may be
         // wrong.
-        let wait = if has_more_addresses { Duration::ZERO } else { backoff.next() };
+        let has_waited = matches!(problem, DialError::Timeout(_));
+        let wait = if has_more_addresses || has_waited { Duration::ZERO } else { backoff.next() };
+        // A returning peer dials this server. Dialling back before its handshake has identified it
+        // lets both directions connect at the same time.
+        let may_have_returned = async {
+            accepted.await;
+            time::sleep_until(began + UNIDENTIFIED_REDIAL_INTERVAL).await;
+        };
         tokio::select! {
             () = time::sleep(wait) => {}
-            () = peer.redial.notified(), if !problem.is_permanent() => {}
+            () = redial => {}
+            () = may_have_returned, if !problem.is_permanent() => {}
             _ = addresses_changed.changed() => backoff.reset(),
         }
     }
@@ -231,7 +251,7 @@ async fn handshake(
         return Err(DialError::NoAddress);
     }
     let callee = check_callee(net, peer.id, address, step_timeout).await?;
-    if let Some(incarnation) = callee {
+    if let Some(incarnation) = callee.incarnation {
         admit_callee(net, peer, (address, incarnation), step_timeout).await?;
     } else if let Err(ClaimError::Duplicate { incarnation }) = check_own_address(net).await {
         return Err(DialError::Superseded { incarnation });
@@ -246,7 +266,13 @@ async fn handshake(
         ..Hello::new(net.config.cluster, net.config.me, peer.id)
     };
     let (tls, timeouts) = (net.config.tls.as_deref(), Timeouts::with_dial_back(step_timeout));
-    let (socket, answer) = exchange_hello(address, tls, &hello, timeouts).await?;
+    let (socket, answer) = match callee.socket {
+        Some(mut socket) => {
+            let answer = greet(&mut socket, &hello, timeouts.response).await?;
+            (socket, answer)
+        }
+        None => exchange_hello(address, tls, &hello, timeouts).await?,
+    };
     match answer {
         HelloResponse::Welcome { protocol, .. }
             if protocol < PROTOCOL_LEASE && net.config.lease.is_some() =>
@@ -262,7 +288,9 @@ async fn handshake(
             Err(DialError::Refused(reason))
         }
         // An older build prefers the later process, even a copy. The next attempt checks that.
-        HelloResponse::Superseded { .. } if callee.is_none() && hello.identity.is_some() => {
+        HelloResponse::Superseded { .. }
+            if callee.incarnation.is_none() && hello.identity.is_some() =>
+        {
             net.is_own_address_checked.store(false, Ordering::Relaxed);
             Err(DialError::Refused("a later process runs as this member; stop it".to_owned()))
         }
@@ -378,10 +406,10 @@ impl Backoff {
         self.next = self.min;
     }
 
-    /// Returns a delay between half and all of the current backoff, then doubles the backoff.
+    /// Returns a delay between half and all of the current backoff, then raises the backoff.
     fn next(&mut self) -> Duration {
         let wait = self.next;
-        self.next = (wait * 2).min(self.max);
+        self.next = (wait + wait / BACKOFF_GROWTH_DIVISOR).min(self.max);
         self.prng.duration(wait / 2, wait)
     }
 }

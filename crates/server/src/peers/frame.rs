@@ -32,6 +32,9 @@
 //! ```
 //! All numbers are little-endian. A greeting to member 0 requests the member list, for joining.
 //! Earlier builds reject it.
+//!
+//! If the WebSocket request and its response both have [`DESCRIBE_HEADER`], the acceptor first
+//! sends answer 5 unasked, also with sequence number 0. The dialer checks it, and then greets.
 
 use std::time::Duration;
 
@@ -66,6 +69,9 @@ pub(super) const FEATURES: u64 = 0;
 pub(super) const FEATURE_REPLACE: u64 = 1;
 /// In a greeting to member 0: requests etcd's database or the restored files of a waiting server.
 pub(super) const FEATURE_FETCH: u64 = 2;
+
+/// The HTTP header with which a dialer requests the acceptor's description before its greeting.
+pub(super) const DESCRIBE_HEADER: &str = "kvraft-describe";
 
 const MAGIC: u32 = u32::from_le_bytes(*b"kvrp");
 

@@ -10,10 +10,10 @@ use kvraft_replica::{Contact, Mismatch, PeerIdentity, Verdict};
 
 use super::{
     Introduction, Net, PeerTls,
-    connect::{STEP_TIMEOUT_MIN, Timeouts},
-    dial::DialError,
+    connect::{STEP_TIMEOUT_MIN, open_described},
+    dial::{DialError, Socket},
     frame::{Hello, HelloResponse},
-    probe::{ask, members_request},
+    probe::ask_description,
 };
 
 /// Timeout for querying the addresses in the greeting of a build without a `PeerIdentity`. That
@@ -35,12 +35,13 @@ pub(super) async fn describe(
     tls: Option<&PeerTls>,
     step_timeout: Duration,
 ) -> Result<Option<Description>, DialError> {
-    let HelloResponse::Members(introduction, identity) =
-        ask(address, tls, &members_request(), Timeouts::each(step_timeout)).await?
-    else {
-        return Ok(None);
-    };
-    Ok(Some(description(member, introduction, identity)))
+    let response = ask_description(address, tls, step_timeout).await?;
+    Ok(description_in(member, response))
+}
+
+fn description_in(member: MemberId, response: HelloResponse) -> Option<Description> {
+    let HelloResponse::Members(introduction, identity) = response else { return None };
+    Some(description(member, introduction, identity))
 }
 
 pub(super) fn description(
@@ -73,25 +74,38 @@ fn rejection(mismatch: Mismatch) -> String {
     format!("the peer belongs to another cluster with the same ids: {mismatch}")
 }
 
+/// A server that has passed [`check_callee`].
+#[derive(Default)]
+pub(super) struct Callee {
+    /// Its incarnation, unless its build omits it.
+    pub(super) incarnation: Option<u64>,
+    /// The connection on which it was checked, if that still accepts a greeting.
+    pub(super) socket: Option<Socket>,
+}
+
 /// Checks the identity of the server at `address` before sending it a greeting. An older build in
-/// another cluster with the same ids would otherwise accept this server as its own member. Returns
-/// the server's incarnation, unless its build omits it.
+/// another cluster with the same ids would otherwise accept this server as its own member.
 pub(super) async fn check_callee(
     net: &Net,
     member: MemberId,
     address: &str,
     step_timeout: Duration,
-) -> Result<Option<u64>, DialError> {
-    let Some(own) = net.events.identity() else { return Ok(None) };
-    let described = describe(address, member, net.config.tls.as_deref(), step_timeout).await?;
+) -> Result<Callee, DialError> {
+    let Some(own) = net.events.identity() else { return Ok(Callee::default()) };
+    let (response, socket) =
+        open_described(address, net.config.tls.as_deref(), step_timeout).await?;
     // Check only a server with the expected cluster id and member id. Any other server rejects the
     // handshake itself, and logs the reason.
     let has_same_ids =
         |it: &Description| (it.cluster, it.identity.member) == (net.config.cluster, member);
-    let Some(callee) = described.filter(has_same_ids) else { return Ok(None) };
+    let Some(callee) = description_in(member, response).filter(has_same_ids) else {
+        return Ok(Callee { incarnation: None, socket });
+    };
     match own.check(&callee.identity, Contact::Dialed) {
         Verdict::Reject(mismatch) => Err(DialError::Refused(rejection(mismatch))),
-        Verdict::Accept | Verdict::Unverified => Ok(callee.identity.incarnation),
+        Verdict::Accept | Verdict::Unverified => {
+            Ok(Callee { incarnation: callee.identity.incarnation, socket })
+        }
     }
 }
 

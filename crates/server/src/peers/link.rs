@@ -231,6 +231,13 @@ impl Peer {
         self.arbiter.borrow().holder() == Some(incarnation)
     }
 
+    /// Waits until this process acts as the member.
+    pub(super) async fn held_by(&self, incarnation: u64) {
+        let mut arbiter = self.arbiter.subscribe();
+        // `wait_for` cannot fail, because `self` holds the sender.
+        drop(arbiter.wait_for(|it| it.holder() == Some(incarnation)).await);
+    }
+
     /// Waits until another process acts as the member.
     pub(super) async fn displaced(&self, incarnation: u64) {
         let mut arbiter = self.arbiter.subscribe();

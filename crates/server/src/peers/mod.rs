@@ -36,6 +36,7 @@ use kvraft_tls::{Acceptor, Connector, TlsError, TlsSettings};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
     runtime::Handle,
+    sync::Notify,
     task::JoinSet,
     time::{self, error::Elapsed},
 };
@@ -96,7 +97,7 @@ pub struct PeerConfig {
     /// How long a removed peer keeps its connections. Also how long a peer must keep claiming that
     /// this server was removed before the claim is accepted, unless this server is new.
     pub linger: Duration,
-    /// The initial redial delay. It doubles with every failure.
+    /// The initial redial delay. It grows with every failure.
     pub backoff_min: Duration,
     /// The maximum redial delay.
     pub backoff_max: Duration,
@@ -361,6 +362,8 @@ struct Net {
     rejected_caller: Mutex<Option<(MemberId, Vec<String>)>>,
     /// Set once no other process was found at this server's address.
     is_own_address_checked: AtomicBool,
+    /// Notified when the peer port accepts a connection, which may come from a returning peer.
+    accepted: Notify,
     stop: CancellationToken,
     runtime: Handle,
     /// `None` once the server stops.
@@ -472,6 +475,7 @@ impl PeerNet {
             roster: RwLock::default(),
             rejected_caller: Mutex::default(),
             is_own_address_checked: AtomicBool::new(false),
+            accepted: Notify::new(),
             stop: CancellationToken::new(),
             runtime,
             tasks: Mutex::new(Some(JoinSet::new())),

@@ -17,12 +17,11 @@ use std::{io::ErrorKind, time::Duration};
 use kvraft_base::{ClusterId, Index, MemberId};
 use kvraft_replica::startup::{EtcdData, RestoreReport};
 use kvraft_tls::TlsSettings;
-use tokio::time;
 use tokio_tungstenite::tungstenite::{self, http::StatusCode};
 
 use super::{
-    CLOSE_TIMEOUT, Description, Introduction, Net, PeerEvent, PeerTls,
-    connect::{STEP_TIMEOUT_MIN, Timeouts, exchange_hello},
+    Description, Introduction, Net, PeerEvent, PeerTls,
+    connect::{STEP_TIMEOUT_MIN, Timeouts, close, exchange_hello, open_described},
     dial::DialError,
     frame::{Hello, HelloResponse},
     identity::{description, is_foreign_cluster},
@@ -78,8 +77,9 @@ pub async fn ask_directories(address: &str, tls: &TlsSettings) -> Vec<u64> {
 async fn request_members(address: &str, tls: &TlsSettings) -> Result<HelloResponse, String> {
     let tls = tls.is_server_secure().then(|| PeerTls::new(tls)).transpose();
     let tls = tls.map_err(|error| error.to_string())?;
-    let (hello, timeouts) = (members_request(), Timeouts::each(STEP_TIMEOUT_MIN));
-    ask(address, tls.as_ref(), &hello, timeouts).await.map_err(|error| error.to_string())
+    ask_description(address, tls.as_ref(), STEP_TIMEOUT_MIN)
+        .await
+        .map_err(|error| error.to_string())
 }
 
 /// The server that responds at a peer address.
@@ -95,7 +95,7 @@ pub(crate) enum Responder {
 
 /// Queries the server at `address`, which is expected to be `member`.
 pub(crate) async fn identify(address: &str, member: MemberId, tls: Option<&PeerTls>) -> Responder {
-    match ask(address, tls, &members_request(), Timeouts::each(STEP_TIMEOUT_MIN)).await {
+    match ask_description(address, tls, STEP_TIMEOUT_MIN).await {
         Ok(HelloResponse::Members(introduction, identity)) => {
             Responder::Running(Box::new(description(member, introduction, identity)))
         }
@@ -129,9 +129,8 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     if greeting.cluster != config.cluster || !net.events.is_new_founder() {
         return;
     }
-    let (request, timeouts) = (members_request(), Timeouts::each(STEP_TIMEOUT_MIN));
     for address in &greeting.addresses {
-        let answer = ask(address, config.tls.as_deref(), &request, timeouts).await;
+        let answer = ask_description(address, config.tls.as_deref(), STEP_TIMEOUT_MIN).await;
         if let Ok(HelloResponse::Members(introduction, identity)) = answer
             && let Introduction { index, list } = &introduction
             && let index = *index
@@ -145,9 +144,17 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     }
 }
 
-/// The greeting that asks a server for its members and its identity.
-pub(super) fn members_request() -> Hello {
-    Hello::new(ClusterId(0), MemberId::ZERO, MemberId::ZERO)
+/// Asks a server for its members and its identity, and closes the connection.
+pub(super) async fn ask_description(
+    address: &str,
+    tls: Option<&PeerTls>,
+    step_timeout: Duration,
+) -> Result<HelloResponse, DialError> {
+    let (response, socket) = open_described(address, tls, step_timeout).await?;
+    if let Some(socket) = socket {
+        close(socket).await;
+    }
+    Ok(response)
 }
 
 /// Sends a greeting, closes the connection, and returns the response.
@@ -157,8 +164,7 @@ pub(super) async fn ask(
     hello: &Hello,
     timeouts: Timeouts,
 ) -> Result<HelloResponse, DialError> {
-    let (mut socket, answer) = exchange_hello(address, tls, hello, timeouts).await?;
-    // The answer is received, so a close error does not matter.
-    drop(time::timeout(CLOSE_TIMEOUT, socket.close(None)).await);
+    let (socket, answer) = exchange_hello(address, tls, hello, timeouts).await?;
+    close(socket).await;
     Ok(answer)
 }

@@ -71,7 +71,7 @@ impl Standby {
         stream: listener::Socket,
         tls: Option<Arc<PeerTls>>,
     ) -> anyhow::Result<()> {
-        let (socket, hello) = read_hello(tls.as_deref(), stream).await?;
+        let (socket, hello) = read_hello(tls.as_deref(), stream, None).await?;
         match self {
             Self::Adopting(directory, data) => {
                 let data = data.borrow().clone();

@@ -23,8 +23,8 @@ use super::{
     listener, pair, proxy::Proxy, start, until,
 };
 use crate::peers::{
-    Introduction, PeerListener, PeerNet, ask_members,
-    connect::{Timeouts, exchange_hello},
+    Introduction, PeerConfig, PeerListener, PeerNet, ask_members,
+    connect::{self, Timeouts, exchange_hello, open_described},
     frame::{Hello, HelloError, HelloResponse, LeaseTerms, seal, unseal},
 };
 
@@ -269,4 +269,33 @@ fn list_of_restored_files_names_only_the_table_and_its_segments() {
     for path in ["", "identity", "/table", "../table", "records/", "records/..", "records/a/b"] {
         assert!(decode(path).is_err(), "{path}");
     }
+}
+
+#[tokio::test]
+async fn description_and_greeting_share_one_connection() {
+    let (a, at) = listener();
+    let (_closed, b_at) = closed_port();
+    let _a = start(a, config(A, &[(B, b_at)]));
+    let (description, socket) = open_described(&at.to_string(), None, TEST_TIME_MAX).await.unwrap();
+    assert!(matches!(description, HelloResponse::Members(..)), "{description:?}");
+    let response = connect::greet(&mut socket.unwrap(), &hello(), TEST_TIME_MAX).await.unwrap();
+    assert!(matches!(response, HelloResponse::Welcome { .. }), "{response:?}");
+}
+
+/// The caller here never identifies itself, and the backoff outlasts the test.
+#[tokio::test]
+async fn any_caller_ends_the_backoff() {
+    let (a, at) = listener();
+    let (b, b_at) = listener();
+    b.set_nonblocking(true).unwrap();
+    let b = tokio::net::TcpListener::from_std(b).unwrap();
+    let patient = TEST_TIME_MAX * 4;
+    let patient =
+        PeerConfig { backoff_min: patient, backoff_max: patient, ..config(A, &[(B, b_at)]) };
+    let _a = start(a, patient);
+    for _ in ConnectionKind::ALL {
+        b.accept().await.unwrap();
+    }
+    let _caller = TcpStream::connect(at).await.unwrap();
+    tokio::time::timeout(TEST_TIME_MAX, b.accept()).await.expect("no further attempt").unwrap();
 }
