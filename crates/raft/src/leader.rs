@@ -347,16 +347,18 @@ impl Leader {
     /// checked.
     pub(crate) fn on_connected(&mut self, core: &mut Core, peer: MemberId) {
         let Some(progress) = self.progress.get_mut(&peer) else { return };
-        // The last heartbeat announces this leader, and its response reveals a restart. Repeating
-        // it confirms no later round.
-        let commit = core.commit.min(progress.matched.index);
-        core.send(peer, Body::Heartbeat { round: self.round, commit });
         match &mut progress.state {
             State::Probe(search) => search.on_probe_lost(),
             State::Replicate { inflight, .. } if inflight.uses_bulk() => inflight.check_soon(),
             State::Replicate { inflight, .. } if !inflight.is_empty() => progress.become_probing(),
             State::Snapshot { retry_at: Some(at) } => *at = (*at).min(core.now),
             State::Replicate { .. } | State::Snapshot { retry_at: None } => {}
+        }
+        // Without a probe, the last heartbeat announces this leader, and its response reveals a
+        // restart. Repeating it confirms no later round.
+        if !matches!(progress.state, State::Probe(_)) {
+            let commit = core.commit.min(progress.matched.index);
+            core.send(peer, Body::Heartbeat { round: self.round, commit });
         }
     }
 
