@@ -72,7 +72,7 @@ pub use machine::{
     applying::Progress,
     disk_demand::DiskDemand,
     kv::{Applied, Kv, Stats},
-    memory::MemoryUse,
+    memory::{MemoryUse, deletion_bytes_within},
     prefetch::Prefetch,
     read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
 };

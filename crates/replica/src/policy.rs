@@ -8,6 +8,7 @@ mod announce;
 pub mod client_memory;
 mod compaction;
 pub mod delegation;
+mod deletion_size;
 pub mod fairness;
 mod limits;
 pub mod lock_queue;
@@ -21,6 +22,7 @@ mod upkeep_pace;
 
 pub use announce::Announcer;
 pub use compaction::{Compactor, Retention};
+pub use deletion_size::RangeDeletion;
 pub use limits::{LimitCheck, check_limits};
 pub use membership::{
     MemberRejection, MemberRequest, MemberView, TransferStep, first_version_delay, is_in_effect,

@@ -4,13 +4,14 @@
 //! - a put is rejected only if deleting data would end the shortage;
 //! - a leased key is admitted only if deleting all leased keys at once fits. That depends only on
 //!   the replicated state, so a member also protects the peers that have the same limit;
-//! - reads, deletions and keep-alives are never delayed.
+//! - reads, deletions and keep-alives never wait for the shortage to end.
 
 use std::time::Duration;
 
 use kvraft_base::LeaseId;
-use kvraft_kv::{Command, CompareTarget, Footprint, MemoryUse, Request, RequestOp, TxnRequest};
+use kvraft_kv::{CompareTarget, Footprint, MemoryUse, Request, RequestOp, TxnRequest};
 
+use super::RangeDeletion;
 use crate::lanes::machine::MachineLane;
 
 /// The number of additional connections accepted during a shortage, so that an operator can still
@@ -68,6 +69,7 @@ pub struct MemoryGovernor {
     state_bytes: u64,
     /// The memory of the leases and their keys, and of deleting those keys.
     leased_bytes: u64,
+    /// The memory that one deletion may take, if any deletion can reach it.
     deletion_bytes_max: Option<u64>,
 }
 
@@ -94,8 +96,8 @@ impl MemoryGovernor {
         let index_bytes = if kv.is_index_on_disk() { 0 } else { state.index };
         self.state_bytes = (index_bytes + state.leases + state.sessions) as u64;
         self.leased_bytes = state.leases as u64 + state.leased_deletion;
-        let room_bytes = self.data_bytes_max().saturating_sub(state.leases as u64);
-        self.deletion_bytes_max = kv.deletion_bytes_within(room_bytes);
+        let room_bytes = self.deletion_room_bytes(state.leases as u64);
+        self.deletion_bytes_max = kv.deletion_memory_max(room_bytes);
         state
     }
 
@@ -103,6 +105,14 @@ impl MemoryGovernor {
     fn data_bytes_max(&self) -> u64 {
         let quarter = self.limit_bytes / 4;
         3 * quarter - BASE_BYTES.min(quarter)
+    }
+
+    /// The memory for one deletion: what the leases leave, as far as it is free. Most of it remains
+    /// available in a shortage, because caches then shrink, and an operator must be able to delete.
+    fn deletion_room_bytes(&self, leases_bytes: u64) -> u64 {
+        let room_bytes = self.data_bytes_max().saturating_sub(leases_bytes);
+        let free_bytes = (self.limit_bytes / 16 * 15).saturating_sub(self.used_bytes);
+        free_bytes.clamp(room_bytes / 5 * 4, room_bytes)
     }
 
     /// The pressure at the last measurement.
@@ -149,19 +159,10 @@ impl MemoryGovernor {
         }
     }
 
-    /// Limits a range deletion to the available memory. Once committed, a larger one would make
-    /// every member run out of memory, also after each restart.
-    pub fn limit_deletion(&self, command: &mut Command) {
-        let deletes_range =
-            |op: &RequestOp| matches!(op, RequestOp::DeleteRange(it) if !it.range_end.is_empty());
-        let is_unbounded = match &command.request {
-            Request::DeleteRange(delete) => !delete.range_end.is_empty(),
-            Request::Txn(txn) => has_operation(txn, deletes_range),
-            _ => false,
-        };
-        if is_unbounded {
-            command.deletion_bytes_max = self.deletion_bytes_max;
-        }
+    /// Returns the deletion in `request`, if it must be limited to the available memory.
+    #[must_use]
+    pub fn deletion_to_limit<'a>(&self, request: &'a Request) -> Option<RangeDeletion<'a>> {
+        RangeDeletion::new(request, self.deletion_bytes_max?)
     }
 }
 
@@ -224,6 +225,12 @@ mod tests {
         assert!(High.admits_connection(1000));
         let revoke = Request::RevokeLease { lease: LeaseId(1) };
         assert_eq!(governor(99, 99).admit_write(&revoke, Duration::ZERO), Propose);
+    }
+
+    #[test]
+    fn deletion_limit_falls_with_free_memory_by_at_most_a_fifth() {
+        let room_mib = |used_mib| governor(used_mib, 0).deletion_room_bytes(9 << 20) >> 20;
+        assert_eq!([20, 50, 99].map(room_mib), [50, 43, 40]);
     }
 
     #[test]

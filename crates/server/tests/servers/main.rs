@@ -7,6 +7,7 @@ mod backup;
 mod changed_files;
 mod cluster;
 mod coordinator;
+mod deletions;
 mod disk_space;
 mod fairness;
 mod gateway;

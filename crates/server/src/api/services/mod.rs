@@ -15,6 +15,7 @@ mod backup;
 mod cluster;
 pub(super) mod convert;
 mod delegation;
+mod deletion_size;
 mod election;
 mod gate;
 mod kv;
@@ -304,7 +305,9 @@ impl Service {
     /// retry a rejected write.
     async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
         let governor = self.0.edge.memory.governor();
-        governor.limit_deletion(command);
+        if let Some(deletion) = governor.deletion_to_limit(&command.request) {
+            command.deletion_bytes_max = Some(Box::pin(self.deletion_bytes_max(deletion)).await?);
+        }
         if governor.admit_write(&command.request, Duration::ZERO) != WriteAdmission::Propose {
             let held = self.0.driver.request_memory().hold(size_bytes);
             if held.is_none() || !Box::pin(self.0.edge.memory.admit_write(&command.request)).await {

@@ -1,0 +1,48 @@
+//! Tests the limit that memory puts on a range deletion.
+
+use futures::{StreamExt as _, stream};
+use kvraft_proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseGrantRequest, RequestOp, TxnRequest, kv_client::KvClient,
+    lease_client::LeaseClient, request_op::Request,
+};
+use kvraft_server::{Server, ServerOptions};
+
+use super::{apply, bounded_test, connect, http_get, put_request, single_config, until};
+
+/// A deletion may take 32 MiB, which is enough for 10,584 of these keys. If this process uses much
+/// memory, the limit falls to 8,467.
+#[apply(bounded_test)]
+async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut options = ServerOptions::default();
+    options.set("memory-limit", "64MiB").unwrap();
+    let server = Server::start_with_options(single_config(directory.path()), &options, None);
+    let server = server.await.unwrap();
+    let kv = KvClient::new(connect(&server));
+    let put_hundred = async |hundred: usize| {
+        let keys = (0..100).map(|at| format!("{:05}{}", 100 * hundred + at, "k".repeat(995)));
+        let puts = keys.map(|key| Request::RequestPut(put_request(&key, "")));
+        let success = puts.map(|put| RequestOp { request: Some(put) }).collect();
+        kv.clone().txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+    };
+    stream::iter(0..107).for_each_concurrent(16, put_hundred).await;
+
+    // The first measurement that includes this lease also includes the keys.
+    let grant = LeaseGrantRequest { ttl: 3600, id: 7 };
+    LeaseClient::new(connect(&server)).lease_grant(grant).await.unwrap();
+    until(async || {
+        let metrics = http_get(server.local_addr(), "/metrics").await;
+        let pool = "kvraft_memory_pool_bytes{pool=\"leases\"} ";
+        metrics.lines().find_map(|line| line.strip_prefix(pool)).is_some_and(|size| size != "0")
+    })
+    .await;
+
+    let delete_before = async |end: &'static str| {
+        let delete = DeleteRangeRequest { key: "0".into(), range_end: end.into(), prev_kv: false };
+        kv.clone().delete_range(delete).await
+    };
+    let rejected = delete_before("10600").await.unwrap_err();
+    assert!(rejected.message().contains("not enough memory"), "{rejected}");
+    assert_eq!(delete_before("08400").await.unwrap().into_inner().deleted, 8_400);
+    server.stop().await;
+}
