@@ -61,7 +61,7 @@ export const RULES = {
   "responses-match-the-model": "A response equals the model's at its log index.",
   "failure-has-a-cause": "An error, a missing response or an ended watch stream has a cause.",
   "degradation-has-a-cause": "A server gives up its leader, or reports a stall or low space, only for a cause.",
-  "memory-is-shared": "A response waits only while others hold its pool, no client takes more than half of it, and only a stalled client that delays others is disconnected. Memory pressure holds back only writes that add data.",
+  "memory-is-shared": "A response waits only while others hold its pool, no client takes more than half of it, and only a stalled client whose memory is needed is disconnected. Memory pressure holds back only writes that add data.",
   "delivery-is-faithful": "Merging watch responses, streaming a range and deferring pairs change nothing that a client sees.",
   "read-lease-is-exclusive": "No leader holds a read lease when a later term commits an entry.",
   "requests-wait-for-no-timer": "A healthy cluster serves requests within their round trips.",

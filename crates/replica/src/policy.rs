@@ -11,6 +11,7 @@ pub mod delegation;
 mod deletion_size;
 pub mod fairness;
 mod limits;
+pub mod liveness;
 pub mod lock_queue;
 mod membership;
 mod memory_pressure;

@@ -10,17 +10,26 @@
 //! - the waiting client that holds the least is served first, and its callers in order of arrival;
 //! - demands for more than half of a pool do not count towards it, and are granted one at a time;
 //! - a caller is rejected only if the queue is full;
-//! - a client is disconnected only if it is stalled, and a caller waits for its memory.
+//! - a client is disconnected only if it is stalled, and the stalled clients leave too little of a
+//!   pool for a waiting caller. Those that hold the most go first, until enough is left.
 
+mod eviction;
 mod fair_pool;
+mod json;
 mod sizes;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use self::fair_pool::{FairPool, Waiting};
-pub use self::sizes::{memory_of_answer, memory_of_response, result_bytes_max};
+pub use self::{
+    json::{JSON_WAIT_TIME_MAX, JsonBudget},
+    sizes::{memory_of_answer, memory_of_response, result_bytes_max},
+};
 
 /// The interval at which [`ClientMemory::tick`] must be called.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,8 +38,8 @@ pub const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// the server itself is paused.
 pub const STALL_TICK_COUNT: u32 = 12;
 
-/// A stalled client that delays only its own calls is disconnected after this many ticks. It may be
-/// waiting for one of those calls before it reads the others.
+/// After this many ticks, a stalled client's own calls count as needing memory. It may be waiting
+/// for one of those calls before it reads the others.
 pub const SELF_STALL_TICK_COUNT: u32 = 60;
 
 /// The traffic that counts as progress. Pings and keep-alives amount to less.
@@ -50,11 +59,15 @@ pub enum Pool {
     Selections,
     /// Encoded responses, until they are sent.
     Responses,
+    /// Messages of the JSON gateway that are sent in one piece. Their holders never wait for
+    /// another pool.
+    Json,
 }
 
 impl Pool {
     /// All pools.
-    pub const ALL: [Self; 4] = [Self::Requests, Self::Results, Self::Selections, Self::Responses];
+    pub const ALL: [Self; 5] =
+        [Self::Requests, Self::Results, Self::Selections, Self::Responses, Self::Json];
 
     /// The indexes in [`ClientMemory::pools`] for ordinary demands, and for oversized ones.
     fn indexes(self) -> [usize; 2] {
@@ -164,7 +177,9 @@ impl<T> ClientMemory<T> {
             let (size_bytes, queue_bytes) = match pool {
                 // A waiting request holds some data.
                 Pool::Requests => (waiting_size_bytes, waiting_size_bytes.saturating_mul(2)),
-                Pool::Results | Pool::Selections => (unread_size_bytes / 2, waiting_size_bytes),
+                Pool::Results | Pool::Selections | Pool::Json => {
+                    (unread_size_bytes / 2, waiting_size_bytes)
+                }
                 Pool::Responses => (unread_size_bytes, waiting_size_bytes),
             };
             // A whole burst of writes often arrives on one connection.
@@ -196,13 +211,17 @@ impl<T> ClientMemory<T> {
     /// Accounts for memory that is in use already, in place of an `earlier` estimate. This can
     /// overdraw the pool, which makes later callers wait longer.
     pub fn correct(&mut self, earlier: Option<Grant>, actual: Demand) -> Grant {
+        let Demand { client, pool, size_bytes, .. } = actual;
+        let [ordinary, oversized] = pool.indexes();
+        let was_oversized = earlier.as_ref().is_some_and(|grant| grant.at == oversized);
         if let Some(grant) = earlier {
             self.release(grant);
         }
-        let Demand { client, pool, size_bytes, .. } = actual;
-        let [ordinary, oversized] = pool.indexes();
-        let fits_beside = self.pools[ordinary].is_oversized(size_bytes)
-            && self.pools[oversized].has_room(client, size_bytes);
+        // A caller that has not waited for the ordinary pool must not overdraw it, or any number of
+        // them could.
+        let is_oversized = self.pools[ordinary].is_oversized(size_bytes)
+            || (was_oversized && !self.pools[ordinary].has_room(client, size_bytes));
+        let fits_beside = is_oversized && self.pools[oversized].has_room(client, size_bytes);
         let at = if fits_beside { oversized } else { ordinary };
         self.pools[at].change_held(client, 0, size_bytes);
         Grant { client, at, size_bytes }
@@ -234,23 +253,25 @@ impl<T> ClientMemory<T> {
         let known = |client| (client, self.progress.get(&client).copied().unwrap_or_default());
         // Rebuilding the map forgets the clients that no longer hold memory.
         self.progress = holders.map(known).collect();
-        let mut stalled = Vec::new();
+        let mut idle_counts = BTreeMap::new();
         for (&client, [sending, reading]) in &mut self.progress {
             let traffic = traffic_of(client);
             let idle_count =
                 sending.tick(traffic.received_bytes).max(reading.tick(traffic.sent_bytes));
-            if idle_count < STALL_TICK_COUNT {
-                continue;
+            if idle_count >= STALL_TICK_COUNT {
+                idle_counts.insert(client, idle_count);
             }
-            let held_bytes = self.pools.iter().map(|pool| pool.held_bytes(client)).sum();
-            // A stalled client is harmless until a request waits for its memory.
-            let is_evicted = self.pools.iter().any(|pool| {
-                pool.is_delaying_others(client)
-                    || (idle_count >= SELF_STALL_TICK_COUNT && pool.has_waiting(client))
-            });
-            stalled.push(StalledClient { client, held_bytes, is_evicted });
         }
-        stalled
+        let mut evicted = BTreeSet::new();
+        for pool in &self.pools {
+            eviction::make_room(pool, &idle_counts, &mut evicted);
+        }
+        let describe = |client| StalledClient {
+            client,
+            held_bytes: self.pools.iter().map(|pool| pool.held_bytes(client)).sum(),
+            is_evicted: evicted.contains(&client),
+        };
+        idle_counts.into_keys().map(describe).collect()
     }
 
     /// The granted memory of a pool, and that of the callers in its queue.

@@ -12,6 +12,7 @@ use futures::{StreamExt as _, stream};
 use kvraft_replica::policy::{
     PermissionGate,
     client_memory::{CONNECTION_SIZE_BYTES, Pool},
+    liveness::KeepAlive,
 };
 use kvraft_tls::Acceptor;
 use tokio::{sync::watch, task::JoinHandle};
@@ -27,8 +28,7 @@ use crate::{
         transport::{
             Endpoint,
             accept::{self, ClientGate, ConnectionPermits},
-            connections::{self, KeepAlive},
-            gateway,
+            connections, gateway,
         },
     },
     config::{ListenAddress, ServerConfig, ServerOptions, TlsMode},
@@ -156,7 +156,9 @@ impl Ports {
             is_enabled: config.enable_grpc_gateway,
             hosts: config.host_whitelist.clone(),
         });
-        let endpoint = Endpoint { dispatcher, gateway, keep_alive: KeepAlive::new(options) };
+        let keep_alive =
+            KeepAlive::new(options.0.grpc_keepalive_interval, options.0.grpc_keepalive_timeout);
+        let endpoint = Endpoint { dispatcher, gateway, keep_alive };
         tokio::spawn(connections::serve(clients, endpoint, stopping.clone()))
     }
 }
@@ -168,7 +170,7 @@ async fn monitor_memory(service: services::Service, connections: ConnectionPermi
     let clients = Arc::clone(&service.0.driver.request_memory().clients);
     let measure = move || {
         let services::ServiceState { driver, edge, .. } = &*service.0;
-        let responses = [Pool::Results, Pool::Selections, Pool::Responses];
+        let responses = [Pool::Results, Pool::Selections, Pool::Responses, Pool::Json];
         vec![
             ("connections", connections.open_count() * CONNECTION_SIZE_BYTES),
             ("requests", driver.request_memory().used_bytes()),

@@ -5,9 +5,11 @@
 pub(super) mod accept;
 pub(crate) mod connections;
 pub(crate) mod gateway;
+mod socket_meter;
 
 use std::sync::Arc;
 
+use kvraft_replica::policy::liveness::KeepAlive;
 use tonic::{
     body::Body,
     codegen::http::{HeaderValue, Request, Response, Version, header},
@@ -20,7 +22,7 @@ use crate::api::dispatch::Dispatcher;
 pub(super) struct Endpoint {
     pub(super) dispatcher: Dispatcher,
     pub(super) gateway: Arc<gateway::Settings>,
-    pub(super) keep_alive: Option<connections::KeepAlive>,
+    pub(super) keep_alive: Option<KeepAlive>,
 }
 
 impl Endpoint {

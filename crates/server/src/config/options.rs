@@ -171,15 +171,15 @@ declare_options! {
         key: "grpc-keepalive-interval",
         default: "1m",
         etcd_flag: Some("grpc-keepalive-interval"),
-        help: "time between pings on each HTTP/2 client connection, raised to at least 1s; 0 \
-               disables the pings",
+        help: "time without progress after which an HTTP/2 client is pinged, at least 1s; 0 \
+               disables keep-alive",
     }
     grpc_keepalive_timeout: Duration {
         key: "grpc-keepalive-timeout",
         default: "1m",
         etcd_flag: Some("grpc-keepalive-timeout"),
-        help: "a connection is closed if its client does not answer a ping within this time; 0 \
-               disables the pings",
+        help: "a connection is closed if it makes no progress for this long after a ping; 0 \
+               disables keep-alive",
     }
     memory_limit: MemoryLimit {
         key: "memory-limit",

@@ -119,8 +119,10 @@ pub fn start_logs(format: LogFormat, filter: &str) -> Result<(), LogError> {
         LogFormat::Text => LogStyle::Text,
         LogFormat::Json => LogStyle::Json,
     });
+    // `h2` warns about each answer to a ping that the server has sent without it.
+    let pings = "h2::proto::ping_pong=off".parse().expect("the directive is valid");
     let builder = tracing_subscriber::fmt()
-        .with_env_filter(parse_filter(filter)?)
+        .with_env_filter(parse_filter(filter)?.add_directive(pings))
         .with_writer(stderr)
         // The library would write its own errors directly to standard error, and could block or
         // panic.

@@ -11,12 +11,12 @@ use std::{
     time::Duration,
 };
 
-use kvraft_replica::policy::client_memory::{ClientMemory, Grant, Pool, TICK_INTERVAL};
+use kvraft_replica::policy::client_memory::{ClientMemory, Grant, JsonBudget, Pool, TICK_INTERVAL};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::ConstGauge;
 use tokio::{sync::oneshot, time::Instant};
 
-pub(crate) use self::account::{Account, Reservation, Reserving, SMALL_SIZE_BYTES};
+pub(crate) use self::account::{Account, Conversion, Reservation, Reserving, SMALL_SIZE_BYTES};
 use crate::observe::metrics::Registry;
 
 /// The number of stalled clients, and of disconnected ones, that get a series.
@@ -34,6 +34,7 @@ type Holder = (Arc<str>, usize);
 #[derive(Debug)]
 pub(crate) struct ClientPools {
     pools: Mutex<Pools>,
+    json_budget: JsonBudget,
     accounts: Mutex<HashMap<u64, Weak<Account>>>,
     /// The stalled clients that are still connected.
     stalled: Mutex<Vec<Holder>>,
@@ -45,6 +46,7 @@ impl ClientPools {
     pub(crate) fn new(waiting_size_bytes: usize, unread_size_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
             pools: Mutex::new(ClientMemory::new(waiting_size_bytes, unread_size_bytes)),
+            json_budget: JsonBudget::new(unread_size_bytes),
             accounts: Mutex::default(),
             stalled: Mutex::default(),
             evicted: Mutex::default(),
@@ -92,8 +94,8 @@ impl ClientPools {
             if !client.is_evicted {
                 stalled.push(holder);
             } else if !account.evicted.is_cancelled() {
-                account.evicted.cancel();
-                self.report_eviction(holder);
+                account.evict(client.held_bytes);
+                self.record_eviction(holder);
             }
         }
         stalled.sort_by_key(|(_, held_bytes)| std::cmp::Reverse(*held_bytes));
@@ -101,15 +103,9 @@ impl ClientPools {
         *self.stalled.lock() = stalled;
     }
 
-    fn report_eviction(&self, (address, held_bytes): Holder) {
-        tracing::warn!(
-            client = %address,
-            held_bytes,
-            "closed the connection of a stalled client; it stopped reading or sending, and other \
-             requests need its memory"
-        );
+    fn record_eviction(&self, holder: Holder) {
         let mut evicted = self.evicted.lock();
-        evicted.push_front((Instant::now(), (address, held_bytes)));
+        evicted.push_front((Instant::now(), holder));
         evicted.truncate(NAME_COUNT_MAX);
     }
 

@@ -71,6 +71,10 @@ impl<T> FairPool<T> {
         self.size_bytes = self.size_bytes.saturating_add(size_bytes);
     }
 
+    pub(super) fn size_bytes(&self) -> usize {
+        self.size_bytes
+    }
+
     pub(super) fn is_oversized(&self, size_bytes: usize) -> bool {
         size_bytes > self.size_bytes / 2
     }
@@ -112,13 +116,12 @@ impl<T> FairPool<T> {
         own_bytes / self.queue_ratio + self.waiting_bytes >= queue_bytes
     }
 
-    /// Whether this client holds memory while another one waits.
-    pub(super) fn is_delaying_others(&self, id: u64) -> bool {
-        self.held_bytes(id) > 0 && self.order.iter().any(|(.., other)| *other != id)
-    }
-
-    pub(super) fn has_waiting(&self, id: u64) -> bool {
-        self.clients.get(&id).is_some_and(|client| !client.queue.is_empty())
+    /// Each waiting client, and the size of its first demand.
+    pub(super) fn first_demands(&self) -> impl Iterator<Item = (u64, usize)> {
+        self.order.iter().filter_map(|(.., id)| {
+            let (_, first) = self.clients[id].queue.first_key_value()?;
+            Some((*id, first.size_bytes))
+        })
     }
 
     pub(super) fn change_held(&mut self, id: u64, released_bytes: usize, taken_bytes: usize) {

@@ -50,7 +50,20 @@ fn oversized_demands_of_two_clients_take_turns_and_delay_no_small_one() {
 }
 
 #[test]
-fn stalled_client_is_evicted_only_when_another_waits() {
+fn overestimated_demands_do_not_overdraw_the_pool() {
+    let mut memory = new_memory();
+    let mut grants = Vec::new();
+    for client in 0..10 {
+        if let Reserved::Granted(estimate) = reserve(&mut memory, client, 55) {
+            let actual = Demand { client, pool: Pool::Responses, size_bytes: 45, waiting_bytes: 0 };
+            grants.push(memory.correct(Some(estimate), actual));
+        }
+    }
+    assert_eq!(grants.len(), 3, "two in the pool, and one beside it");
+}
+
+#[test]
+fn client_is_stalled_only_without_progress_while_the_server_waits_for_it() {
     let mut memory = new_memory();
     let _stalled = flood(&mut memory, 1, 50);
     let _slow = reserve(&mut memory, 2, 25);
@@ -66,8 +79,46 @@ fn stalled_client_is_evicted_only_when_another_waits() {
     }
     let stalled = StalledClient { client: 1, held_bytes: 50, is_evicted: false };
     assert_eq!(tick(&mut memory), [stalled]);
-    assert!(matches!(reserve(&mut memory, 4, 1), Reserved::Queued(_)));
-    assert_eq!(tick(&mut memory), [StalledClient { is_evicted: true, ..stalled }]);
+}
+
+/// Makes the `demands` of a client and a size in order, and returns the clients that are evicted
+/// after `tick_count` ticks. Those below 10 read nothing.
+fn evicted_after(tick_count: u32, demands: &[(u64, usize)]) -> Vec<u64> {
+    let mut memory = new_memory();
+    let _reserved = Vec::from_iter(demands.iter().map(|it| reserve(&mut memory, it.0, it.1)));
+    let traffic_of = |it| Traffic { sent_bytes: (it < 10).then_some(0), received_bytes: None };
+    for _ in 0..tick_count {
+        memory.tick(traffic_of);
+    }
+    let stalled = memory.tick(traffic_of).into_iter();
+    stalled.filter(|it| it.is_evicted).map(|it| it.client).collect()
+}
+
+#[test]
+fn stalled_clients_are_evicted_largest_first_and_only_until_the_waiting_callers_fit() {
+    for (demands, expected) in [
+        // No caller waits.
+        (&[(1, 50), (2, 50)][..], &[][..]),
+        // Active clients cause the queue.
+        (&[(1, 1), (10, 45), (11, 45), (12, 45)], &[]),
+        (&[(1, 50), (10, 50), (11, 50)], &[]),
+        (&[(1, 1), (10, 500), (11, 500)], &[]),
+        // The demand does not fit beside the stalled clients.
+        (&[(1, 1), (2, 40), (3, 30), (10, 40)], &[2]),
+        (&[(1, 30), (2, 29), (3, 28), (4, 1), (10, 50)], &[1, 2]),
+        (&[(1, 1), (2, 500), (10, 500)], &[2]),
+        // Less than a quarter is left.
+        (&[(1, 50), (2, 40), (10, 10), (11, 10)], &[1]),
+        // Only a stalled client waits.
+        (&[(1, 50), (2, 40), (2, 40)], &[]),
+    ] {
+        assert_eq!(evicted_after(STALL_TICK_COUNT, demands), expected, "{demands:?}");
+    }
+}
+
+#[test]
+fn stalled_client_whose_own_call_waits_for_active_clients_is_not_evicted() {
+    assert_eq!(evicted_after(SELF_STALL_TICK_COUNT, &[(1, 10), (10, 45), (11, 45), (1, 10)]), []);
 }
 
 #[test]

@@ -25,6 +25,7 @@ use tokio::{
 };
 use tokio_io_timeout::TimeoutWriter;
 
+use super::socket_meter::SocketMeter;
 use crate::{
     api::auth::ClientIdentity,
     config::TlsMode,
@@ -51,6 +52,7 @@ pub(crate) struct Connection {
     pub(super) stream: AuthorityRewriter<Stream>,
     /// The client's identity. The TLS handshake adds the certificate's common name to it.
     pub(super) client: ClientIdentity,
+    pub(super) meter: Arc<SocketMeter>,
     /// Counts the connection against its limit.
     pub(super) permit: OwnedSemaphorePermit,
 }
@@ -151,19 +153,20 @@ pub(crate) fn clients(
                 }
             };
             let client = ClientIdentity::at(address);
+            let meter = Arc::new(SocketMeter::default());
             let stream = match stream {
                 Socket::Left(stream) => {
                     // An error means that the connection is closed; the first read reports it.
                     drop(set_options(&stream, WRITE_TIMEOUT));
-                    handshake(gate.clone(), mode, stream, address, client.clone())
+                    handshake(gate.clone(), mode, meter.wrap(stream), address, client.clone())
                 }
                 Socket::Right(stream) => {
                     let stream = with_write_timeout(stream, WRITE_TIMEOUT);
-                    handshake(gate.clone(), mode, stream, address, client.clone())
+                    handshake(gate.clone(), mode, meter.wrap(stream), address, client.clone())
                 }
             };
             let stream = AuthorityRewriter::new(stream, FIRST_BYTE_TIMEOUT);
-            return Some((Connection { stream, client, permit }, state));
+            return Some((Connection { stream, client, meter, permit }, state));
         }
     })
 }

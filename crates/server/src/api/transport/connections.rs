@@ -4,14 +4,16 @@
 //! - one connection never delays another;
 //! - at shutdown, no new connections are accepted, and in-flight requests are completed.
 
+mod closing;
 mod half_close;
 mod http2;
 mod ping_ack;
+mod pings;
 mod repoll;
 mod streamed;
 mod write_buffer;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, io::ErrorKind, sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use hyper::{body::Incoming, rt::Timer, server::conn::http1, service::service_fn};
@@ -27,9 +29,11 @@ use tonic::{
 };
 
 pub use http2::CLIENT_STREAMS_MAX;
-pub(in crate::api) use http2::KeepAlive;
 
-use self::half_close::EofGate;
+use self::{
+    closing::{Closing, ClosingLog},
+    half_close::EofGate,
+};
 use super::{Endpoint, accept::Connection, gateway};
 use crate::api::dispatch::Dispatcher;
 
@@ -40,7 +44,7 @@ pub(in crate::api) async fn serve(
     stopping: CancellationToken,
 ) {
     let serve = |connection| serve_client(connection, endpoint.clone(), stopping.clone());
-    spawn_each(connections.map(serve), &stopping).await;
+    spawn_each(connections, serve, &stopping).await;
 }
 
 /// Serves a metrics port, which offers only [`gateway::probe`].
@@ -54,7 +58,7 @@ pub(in crate::api) async fn serve_probes(
         async move { gateway::probe(&dispatcher, request).await }
     };
     let serve = |connection| serve_http(connection, probe.clone(), stopping.clone());
-    spawn_each(connections.map(serve), &stopping).await;
+    spawn_each(connections, serve, &stopping).await;
 }
 
 /// Serves a port of a server that has no replica yet, until the future is dropped.
@@ -65,7 +69,7 @@ pub(in crate::api) async fn serve_unready(
     let never = CancellationToken::new();
     let probe = move |request| std::future::ready(respond_unready(&request, reason));
     let serve = |connection| serve_http(connection, probe, never.clone());
-    spawn_each(connections.map(serve), &never).await;
+    spawn_each(connections, serve, &never).await;
 }
 
 /// Passes liveness probes, so that a supervisor does not end a long adoption or restore.
@@ -96,17 +100,22 @@ fn respond_unready(request: &Request<Body>, reason: &str) -> Response<Body> {
     response
 }
 
-async fn spawn_each<F: Future<Output = anyhow::Result<()>> + Send + 'static>(
-    connections: impl Stream<Item = F>,
+async fn spawn_each<F: Future<Output = Result<(), Closing>> + Send + 'static>(
+    connections: impl Stream<Item = Connection>,
+    serve: impl Fn(Connection) -> F,
     stopping: &CancellationToken,
 ) {
     let (mut connections, mut tasks) = (Box::pin(connections), JoinSet::new());
+    let mut log = ClosingLog::default();
     loop {
         tokio::select! {
-            Some(connection) = connections.next() => drop(tasks.spawn(connection)),
+            Some(connection) = connections.next() => {
+                let address = Arc::clone(connection.client.address());
+                tasks.spawn(serve(connection).map(|ended| (address, ended)));
+            }
             // A panic in the task would have ended the process.
-            Some(ended) = tasks.join_next() => if let Ok(Err(error)) = ended {
-                tracing::debug!("client connection failed: {error:#}");
+            Some(ended) = tasks.join_next() => if let Ok((address, Err(closing))) = ended {
+                log.log(&address, &closing);
             },
             () = stopping.cancelled() => break,
         }
@@ -116,37 +125,49 @@ async fn spawn_each<F: Future<Output = anyhow::Result<()>> + Send + 'static>(
     while tasks.join_next().await.is_some() {}
 }
 
+/// Waits for the client's first bytes. Returns `None` if the server stops before.
+async fn detect_http2(
+    connection: &mut Connection,
+    stopping: &CancellationToken,
+) -> Result<Option<bool>, Closing> {
+    let detected = stopping.run_until_cancelled(connection.stream.detect_http2()).await;
+    detected.transpose().map_err(|error| match error.kind() {
+        ErrorKind::TimedOut => Closing::Idle,
+        // A failed TLS handshake is logged already.
+        _ => Closing::from(&error),
+    })
+}
+
 async fn serve_client(
-    connection: Connection,
+    mut connection: Connection,
     mut endpoint: Endpoint,
     stopping: CancellationToken,
-) -> anyhow::Result<()> {
-    let Connection { mut stream, client, permit: _permit } = connection;
-    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.detect_http2()).await else {
-        return Ok(());
-    };
+) -> Result<(), Closing> {
+    let Some(is_http2) = detect_http2(&mut connection, &stopping).await? else { return Ok(()) };
+    let Connection { stream, client, meter, permit: _permit } = connection;
     endpoint.dispatcher = endpoint.dispatcher.for_client(client);
     let stream = endpoint.dispatcher.state().edge.metrics.counted(stream.into_duplex());
     let account = Arc::clone(&endpoint.dispatcher.account);
     let stream = InspectWriter::new(stream, |sent| account.outgoing.on_transferred(sent.len()));
     if is_http2 {
-        return Ok(http2::serve(stream, endpoint, stopping).await?);
+        return http2::serve(stream, meter, endpoint, stopping).await;
     }
     // Boxed, so that the tasks of HTTP/2 connections stay small.
     let serving = Box::pin(serve_http1(stream, move |it| endpoint.clone().serve(it), stopping));
-    Ok(account.evicted.run_until_cancelled(serving).await.unwrap_or(Ok(()))?)
+    tokio::select! {
+        ended = serving => Ok(ended?),
+        held_bytes = account.eviction() => Err(Closing::Evicted { held_bytes }),
+    }
 }
 
 /// Serves plain requests in any version of HTTP.
 async fn serve_http<F: Future<Output = Response<Body>> + Send + 'static>(
-    connection: Connection,
+    mut connection: Connection,
     probe: impl Fn(Request<Body>) -> F,
     stopping: CancellationToken,
-) -> anyhow::Result<()> {
-    let Connection { mut stream, permit: _permit, .. } = connection;
-    let Some(Ok(is_http2)) = stopping.run_until_cancelled(stream.detect_http2()).await else {
-        return Ok(());
-    };
+) -> Result<(), Closing> {
+    let Some(is_http2) = detect_http2(&mut connection, &stopping).await? else { return Ok(()) };
+    let Connection { stream, permit: _permit, .. } = connection;
     if !is_http2 {
         return Ok(serve_http1(stream.into_duplex(), probe, stopping).await?);
     }

@@ -11,7 +11,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_replica::policy::client_memory::{Demand, Grant, Place, Pool, Reserved, Traffic};
+use kvraft_replica::policy::client_memory::{
+    Demand, Grant, JsonBudget, Place, Pool, Reserved, Traffic,
+};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +25,32 @@ pub(crate) const SMALL_SIZE_BYTES: usize = 4 << 10;
 /// The longest wait of a call that can still fail without effect, if its deadline is later.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(300);
 
+tokio::task_local! {
+    static CONVERSION: Conversion;
+}
+
+/// The state of the JSON gateway while it reads a response. Those bytes do not go to the client, so
+/// they cannot make it count as stalled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Conversion {
+    /// The response's batches wait for their memory.
+    Unreserved,
+    /// The message holds memory of [`Pool::Json`]. Its batches must not wait, because the messages
+    /// that queue for that pool hold their first batch.
+    Reserved,
+}
+
+impl Conversion {
+    /// Runs `work`, which produces bytes for the gateway.
+    pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CONVERSION.scope(self, work)
+    }
+
+    fn current() -> Option<Self> {
+        CONVERSION.try_with(|it| *it).ok()
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Account {
     pools: Arc<ClientPools>,
@@ -30,7 +58,9 @@ pub(crate) struct Account {
     pub(crate) connection: u64,
     pub(crate) address: Arc<str>,
     /// Cancelled when the connection must be closed.
-    pub(crate) evicted: CancellationToken,
+    pub(super) evicted: CancellationToken,
+    /// The memory that the connection held at that time.
+    evicted_bytes: AtomicUsize,
     pub(crate) incoming: Direction,
     pub(crate) outgoing: Direction,
 }
@@ -75,11 +105,27 @@ impl Account {
             connection,
             address,
             evicted: CancellationToken::new(),
+            evicted_bytes: AtomicUsize::new(0),
             incoming: Direction::default(),
             outgoing: Direction::default(),
         });
         pools.accounts.lock().insert(connection, Arc::downgrade(&account));
         account
+    }
+
+    pub(super) fn evict(&self, held_bytes: usize) {
+        self.evicted_bytes.store(held_bytes, Relaxed);
+        self.evicted.cancel();
+    }
+
+    /// Waits until the connection must be closed, and returns the memory that it holds.
+    pub(crate) async fn eviction(&self) -> usize {
+        self.evicted.cancelled().await;
+        self.evicted_bytes.load(Relaxed)
+    }
+
+    pub(crate) fn json_budget(&self) -> JsonBudget {
+        self.pools.json_budget
     }
 
     pub(super) fn traffic(&self) -> Traffic {
@@ -99,6 +145,9 @@ impl Account {
     ) -> Reserving {
         if size_bytes <= SMALL_SIZE_BYTES {
             return Reserving::Granted(Reservation::default());
+        }
+        if Conversion::current() == Some(Conversion::Reserved) {
+            return Reserving::Granted(self.correct(Reservation::default(), pool, size_bytes));
         }
         let waiting_bytes = kept_bytes.map_or(0, |kept_bytes| SMALL_SIZE_BYTES + kept_bytes);
         let demand = Demand { client: self.connection, pool, size_bytes, waiting_bytes };
@@ -203,11 +252,14 @@ impl Reservation {
     }
 
     /// Keeps the memory reserved until every part of the returned bytes has been dropped. Until
-    /// then, the server waits for the client.
+    /// then, the server waits for the client, unless the bytes are for a [`Conversion`].
     pub(crate) fn attach(self, bytes: Bytes) -> Bytes {
         let Some((account, _)) = &self.0 else { return bytes };
-        account.outgoing.awaited_count.fetch_add(1, Relaxed);
-        Bytes::from_owner(UnsentBytes { bytes, reservation: self })
+        let is_awaited = Conversion::current().is_none();
+        if is_awaited {
+            account.outgoing.awaited_count.fetch_add(1, Relaxed);
+        }
+        Bytes::from_owner(UnsentBytes { bytes, reservation: self, is_awaited })
     }
 }
 
@@ -222,6 +274,7 @@ impl Drop for Reservation {
 struct UnsentBytes {
     bytes: Bytes,
     reservation: Reservation,
+    is_awaited: bool,
 }
 
 impl AsRef<[u8]> for UnsentBytes {
@@ -232,7 +285,9 @@ impl AsRef<[u8]> for UnsentBytes {
 
 impl Drop for UnsentBytes {
     fn drop(&mut self) {
-        if let Some((account, _)) = &self.reservation.0 {
+        if self.is_awaited
+            && let Some((account, _)) = &self.reservation.0
+        {
             account.outgoing.awaited_count.fetch_sub(1, Relaxed);
         }
     }
@@ -260,5 +315,20 @@ mod tests {
         drop(granted_unseen);
         assert!(last.await.is_some());
         assert_eq!(pools.used_bytes(&Pool::ALL), 0);
+    }
+
+    #[tokio::test]
+    async fn batches_of_a_reserved_conversion_neither_wait_nor_stall_the_client() {
+        let pools = ClientPools::new(1 << 20, 10_000);
+        let account = Account::open(&pools, 1, "a".into());
+        let read_batch = async || {
+            let reservation = account.reserve(Pool::Responses, 6000, None).wait().await.unwrap();
+            reservation.attach(vec![7; 6000].into())
+        };
+        let _first = Conversion::Unreserved.scope(read_batch()).await;
+        assert!(Conversion::Unreserved.scope(read_batch()).now_or_never().is_none());
+        let _second = Conversion::Reserved.scope(read_batch()).now_or_never().unwrap();
+        assert_eq!(pools.used_bytes(&Pool::ALL), 12_000);
+        assert_eq!(account.traffic().sent_bytes, None);
     }
 }

@@ -4,7 +4,8 @@
 //! - the granted batches fit in the pool, and one connection's in half of it, except for one larger
 //!   batch;
 //! - a response waits only while another holds memory;
-//! - a connection is closed if and only if it has stopped reading, and delays a response;
+//! - a connection is closed only if it has stopped reading, and the stalled connections leave too
+//!   little memory for a waiting response. In that case, some connection is closed;
 //! - memory pressure holds back only writes that can add data, and only for a second.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -40,6 +41,8 @@ struct Connection {
     granted: BTreeMap<Ticket, usize>,
     /// For each unread batch, the time since which the connection has read nothing.
     unread: BTreeMap<Ticket, Instant>,
+    /// Whether the current tick closes the connection.
+    is_evicted: bool,
 }
 
 fn is_large(size_bytes: usize) -> bool {
@@ -47,12 +50,13 @@ fn is_large(size_bytes: usize) -> bool {
 }
 
 impl Connection {
-    fn pooled_bytes(&self) -> usize {
-        self.granted.values().filter(|it| !is_large(**it)).sum()
+    /// The size of the granted batches that are large, or of the others.
+    fn held_bytes(&self, large: bool) -> usize {
+        self.granted.values().filter(|it| is_large(**it) == large).sum()
     }
 
-    fn stall_time(&self, now: Instant) -> Duration {
-        self.unread.values().map(|since| now.since(*since)).max().unwrap_or_default()
+    fn has_stalled(&self, now: Instant, tick_count: u32) -> bool {
+        self.unread.values().any(|since| now.since(*since) >= TICK * tick_count)
     }
 }
 
@@ -87,10 +91,10 @@ fn on_event(
         MemoryEvent::Granted(ticket) => {
             let own = all.entry(connection_of(*ticket)).or_default();
             own.granted.extend(own.waiting.remove_entry(ticket));
-            if own.pooled_bytes() > RESPONSE_POOL_BYTES / 2 {
+            if own.held_bytes(false) > RESPONSE_POOL_BYTES / 2 {
                 return Some("grants one client more than half of the pool");
             }
-            let pooled_bytes: usize = all.values().map(Connection::pooled_bytes).sum();
+            let pooled_bytes: usize = all.values().map(|it| it.held_bytes(false)).sum();
             let large = all.values().flat_map(|it| it.granted.values()).filter(|it| is_large(**it));
             (pooled_bytes > RESPONSE_POOL_BYTES || large.count() > 1).then_some("exceeds the pool")
         }
@@ -108,8 +112,11 @@ fn on_event(
         }
         MemoryEvent::Evicted(client) => {
             out.counts.add(EVICTED, 1);
-            let is_justified = is_blocking(all, *client, now, 0);
-            all.entry(*client).or_default().unread.clear();
+            all.entry(*client).or_default().is_evicted = true;
+            let own = &all[client];
+            let is_needed = |large| own.held_bytes(large) > 0 && may_lack_room(all, large, now);
+            let is_justified =
+                own.has_stalled(now, STALL_TICK_COUNT) && (is_needed(false) || is_needed(true));
             (!is_justified).then_some("closes a connection without need")
         }
         MemoryEvent::Ticked => {
@@ -118,7 +125,11 @@ fn on_event(
             if has_waiting && all.values().all(|it| it.granted.is_empty()) {
                 return Some("delays a response although the pool is unused");
             }
-            let is_overdue = all.keys().any(|it| is_blocking(all, *it, now, 2));
+            let is_overdue = lacks_room(all, false, now) || lacks_room(all, true, now);
+            for own in all.values_mut().filter(|it| it.is_evicted) {
+                own.unread.clear();
+                own.is_evicted = false;
+            }
             is_overdue.then_some("lets a stalled client delay others")
         }
         MemoryEvent::WriteHeld(request, waited, admission) => {
@@ -132,13 +143,50 @@ fn on_event(
     }
 }
 
-/// Whether a connection delays a response, and has read nothing for `extra_count` ticks too many.
-fn is_blocking(all: &Connections, client: u64, now: Instant, extra_count: u32) -> bool {
-    let Some(own) = all.get(&client) else { return false };
-    let has_stalled = |count: u32| own.stall_time(now) >= TICK * (count + extra_count);
-    let others = all.iter().filter(|(other, _)| **other != client);
-    let mut waiting = others.flat_map(|(_, other)| other.waiting.values());
-    let competes = |size: &usize| own.granted.values().any(|it| is_large(*it) == is_large(*size));
-    (has_stalled(STALL_TICK_COUNT) && waiting.any(competes))
-        || (has_stalled(SELF_STALL_TICK_COUNT) && !own.waiting.is_empty())
+/// The server samples traffic, so it notices a stall up to this many ticks late.
+const LATE_TICK_COUNT: u32 = 2;
+
+/// Whether stalled connections that hold `stalled_bytes` keep a batch from its memory. `own_bytes`
+/// is the part of the batch's own connection.
+fn is_blocked(size_bytes: usize, own_bytes: usize, stalled_bytes: usize) -> bool {
+    let left_bytes = RESPONSE_POOL_BYTES.saturating_sub(stalled_bytes);
+    if is_large(size_bytes) {
+        stalled_bytes > 0
+    } else if own_bytes > 0 {
+        own_bytes + 2 * size_bytes > left_bytes
+    } else {
+        size_bytes.max(RESPONSE_POOL_BYTES / 4) > left_bytes
+    }
+}
+
+/// Whether the server may find a large batch, or another one, blocked by stalled connections.
+fn may_lack_room(all: &Connections, large: bool, now: Instant) -> bool {
+    let stalled = all.values().filter(|it| it.has_stalled(now, STALL_TICK_COUNT));
+    let stalled_bytes = stalled.map(|it| it.held_bytes(large)).sum();
+    all.values().any(|own| {
+        let own_bytes = own.held_bytes(large);
+        let is_active = own_bytes == 0 || !own.has_stalled(now, STALL_TICK_COUNT + LATE_TICK_COUNT);
+        let is_stuck = own.has_stalled(now, SELF_STALL_TICK_COUNT);
+        own.waiting.values().filter(|size| is_large(**size) == large).any(|size| {
+            (is_active && is_blocked(*size, 0, stalled_bytes))
+                || (is_stuck && is_blocked(*size, own_bytes, stalled_bytes))
+        })
+    })
+}
+
+/// Whether the server must have found such a batch blocked by the connections that it keeps open.
+fn lacks_room(all: &Connections, large: bool, now: Instant) -> bool {
+    let open = || all.values().filter(|it| !it.is_evicted);
+    let stalled = open().filter(|it| it.has_stalled(now, STALL_TICK_COUNT + LATE_TICK_COUNT));
+    let stalled_bytes = stalled.map(|it| it.held_bytes(large)).sum();
+    open().any(|own| {
+        let sizes = own.waiting.values().filter(|size| is_large(**size) == large);
+        let Some(size_bytes) = sizes.min() else { return false };
+        let own_bytes = own.held_bytes(large);
+        if own_bytes == 0 || !own.has_stalled(now, STALL_TICK_COUNT) {
+            return is_blocked(*size_bytes, 0, stalled_bytes);
+        }
+        own.has_stalled(now, SELF_STALL_TICK_COUNT + LATE_TICK_COUNT)
+            && is_blocked(*size_bytes, own_bytes, stalled_bytes)
+    })
 }

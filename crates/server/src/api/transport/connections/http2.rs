@@ -5,25 +5,24 @@
 //! together share one write. Lease keep-alives run in that task too. Other requests get a task
 //! each; see [`streamed`].
 
-use std::{future::poll_fn, task::Poll, time::Duration};
+use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use h2::{
-    Ping, PingPong,
-    server::{Builder, Connection, SendResponse},
-};
+use h2::server::{Builder, Connection, SendResponse};
 use kvraft_base::limits::ENTRY_SIZE_BYTES_MAX;
 use kvraft_kv::RequestLimits;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, codegen::http::Request};
 
 use super::{
+    closing::Closing,
     ping_ack::{AckDelay, is_ping_ack},
+    pings::Pinger,
     repoll::repoll_fn,
     streamed::{self, RequestBody},
     write_buffer::buffered,
@@ -32,9 +31,8 @@ use crate::{
     api::{
         dispatch::{Dispatcher, KvMethod, Reply},
         message::{GRPC_ENCODING, ok_trailers},
-        transport::{Endpoint, is_grpc},
+        transport::{Endpoint, is_grpc, socket_meter::SocketMeter},
     },
-    config::ServerOptions,
     runtime::request_memory::RequestMemory,
 };
 
@@ -54,66 +52,48 @@ const CONNECTION_WINDOW_SIZE_BYTES: usize = 16 << 20;
 /// bytes each, fit into a stream's default flow control window.
 const SMALL_FRAMES_SIZE_BYTES: usize = 32 * ENTRY_SIZE_BYTES_MAX;
 
-/// The shortest interval between pings, as in gRPC for Go.
-const PING_INTERVAL_MIN: Duration = Duration::from_secs(1);
-
-/// The timing of pings, which detect a client that is suspended or gone, and whose unsent responses
-/// hold memory or disk space. TCP cannot detect this once the flow control window is full, as
-/// nothing is sent.
-#[derive(Clone, Copy)]
-pub(in crate::api) struct KeepAlive {
-    interval: Duration,
-    timeout: Duration,
-}
-
-impl KeepAlive {
-    /// Returns `None` if pings are disabled. As in etcd, either value disables them if it is zero.
-    pub(in crate::api) fn new(options: &ServerOptions) -> Option<Self> {
-        let interval = options.0.grpc_keepalive_interval;
-        let timeout = options.0.grpc_keepalive_timeout;
-        let is_enabled = !interval.is_zero() && !timeout.is_zero();
-        is_enabled.then_some(Self { interval: interval.max(PING_INTERVAL_MIN), timeout })
-    }
-}
+/// How long a stopping server waits for the client to close the connection, as in gRPC for Go.
+const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A connection event other than a request.
 enum Signal {
     Stop,
-    PingTimeout,
-    Evicted,
+    Evicted { held_bytes: usize },
 }
 
 /// Serves until the client disconnects, or until the server stops and all requests are answered.
 pub(super) async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
+    meter: Arc<SocketMeter>,
     endpoint: Endpoint,
     stopping: CancellationToken,
-) -> Result<(), h2::Error> {
+) -> Result<(), Closing> {
     let (socket, flusher) = buffered(socket);
     let limits = endpoint.dispatcher.state().edge.status_cache.request_limits();
     let handshake = settings(limits, endpoint.dispatcher.request_memory()).handshake(socket);
     let mut connection: Connection<_, Bytes> = handshake.await?;
+    let pings = connection.ping_pong().expect("the ping handle is taken only here");
+    let mut pinger = Pinger::new(endpoint.keep_alive, meter, pings);
     let mut signals = FuturesUnordered::<BoxFuture<'_, Signal>>::new();
-    if let Some(keep_alive) = endpoint.keep_alive {
-        let pings = connection.ping_pong().expect("the ping handle is taken only here");
-        signals.push(ping_timeout(pings, keep_alive).boxed());
-    }
     signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
-    signals.push(endpoint.dispatcher.account.evicted.cancelled().map(|()| Signal::Evicted).boxed());
+    let eviction = endpoint.dispatcher.account.eviction();
+    signals.push(eviction.map(|held_bytes| Signal::Evicted { held_bytes }).boxed());
     let (mut calls, mut lease_streams) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut ack_delay = AckDelay::default();
     repoll_fn(|context| {
         while let Poll::Ready(Some(signal)) = signals.poll_next_unpin(context) {
             match signal {
                 Signal::Stop => connection.graceful_shutdown(),
-                Signal::PingTimeout | Signal::Evicted => return Poll::Ready(Ok(())),
+                Signal::Evicted { held_bytes } => {
+                    return Poll::Ready(Err(Closing::Evicted { held_bytes }));
+                }
             }
         }
-        loop {
+        let mut has_more = true;
+        while std::mem::take(&mut has_more) {
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(context) {}
             while let Poll::Ready(Some(())) = lease_streams.poll_next_unpin(context) {}
             // Reads all available input, and encodes all pending responses.
-            let mut has_more = false;
             while let Poll::Ready(accepted) = connection.poll_accept(context) {
                 let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                 let (request, respond) = accepted?;
@@ -127,23 +107,22 @@ pub(super) async fn serve(
                 }
                 has_more = true;
             }
-            if !has_more {
-                if !calls.is_empty()
-                    && flusher.holds(is_ping_ack)
-                    && ack_delay.poll(context).is_pending()
-                {
-                    return Poll::Pending;
-                }
-                // If the socket is full, this task is woken when it becomes writable.
-                return match flusher.poll_drain(context) {
-                    // The client has disconnected.
-                    Poll::Ready(Err(_)) => Poll::Ready(Ok(())),
-                    Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
-                };
-            }
         }
+        let is_delayed =
+            !calls.is_empty() && flusher.holds(is_ping_ack) && ack_delay.poll(context).is_pending();
+        // If the socket is full, this task is woken when it becomes writable.
+        if !is_delayed && let Poll::Ready(Err(error)) = flusher.poll_drain(context) {
+            return Poll::Ready(Err(Closing::from(&error)));
+        }
+        pinger.poll(context, &flusher).map(|()| Err(Closing::PingTimeout))
     })
-    .await
+    .await?;
+    if stopping.is_cancelled() {
+        // Input that arrives after the close resets the connection, which discards the responses
+        // that are still on their way.
+        timeout(LINGER_TIME_MAX, poll_fn(|context| flusher.poll_eof(context))).await.ok();
+    }
+    Ok(())
 }
 
 fn settings(limits: RequestLimits, memory: &RequestMemory) -> Builder {
@@ -166,17 +145,6 @@ fn settings(limits: RequestLimits, memory: &RequestMemory) -> Builder {
         .max_local_error_reset_streams(None)
         .data_frame_budget(SMALL_FRAMES_SIZE_BYTES);
     settings
-}
-
-/// Returns when the client stops answering pings.
-async fn ping_timeout(mut pings: PingPong, keep_alive: KeepAlive) -> Signal {
-    loop {
-        sleep(keep_alive.interval).await;
-        match timeout(keep_alive.timeout, pings.ping(Ping::opaque())).await {
-            Ok(Ok(_pong)) => {}
-            Ok(Err(_)) | Err(_) => return Signal::PingTimeout,
-        }
-    }
 }
 
 /// Compressed calls get a task, because decompression would delay the connection's other calls.

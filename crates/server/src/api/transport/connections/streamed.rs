@@ -35,7 +35,7 @@ use crate::{
 /// A large message is reset if its client takes longer than this to read one piece. That frees the
 /// memory of a forgotten call on a connection that is not stalled as a whole.
 const STALL_TIME_MAX: Duration = Duration::from_secs(120);
-const PIECE_SIZE_BYTES: usize = 256 << 10;
+const PIECE_SIZE_BYTES: usize = 64 << 10;
 
 pub(super) struct RequestBody {
     stream: RecvStream,

@@ -15,10 +15,15 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const SIZE_BYTES_MAX: usize = 64 * 1024;
+
+/// The most input that [`Flusher::read_ahead`] keeps, and the most that it reads at once.
+const READ_AHEAD_BYTES_MAX: usize = 16 * 1024;
+const READ_SIZE_BYTES: usize = 1024;
 
 thread_local! {
     /// The most recently drained buffer, for reuse by the next connection that writes. Idle
@@ -38,10 +43,21 @@ struct WriteBuffer<S> {
     written: usize,
     /// Whether the stream still needs a flush. A TLS stream, for example, buffers data itself.
     is_flushing: bool,
+    /// Whether the library has flushed since its last write, which it does only between frames.
+    is_between_frames: bool,
+    /// Input that the library has not read yet.
+    input: Bytes,
 }
 
 pub(super) fn buffered<S>(stream: S) -> (BufferedStream<S>, Flusher<S>) {
-    let buffer = WriteBuffer { stream, bytes: Vec::new(), written: 0, is_flushing: false };
+    let buffer = WriteBuffer {
+        stream,
+        bytes: Vec::new(),
+        written: 0,
+        is_flushing: false,
+        is_between_frames: false,
+        input: Bytes::new(),
+    };
     let buffer = Arc::new(Mutex::new(buffer));
     (BufferedStream(Arc::clone(&buffer)), Flusher(buffer))
 }
@@ -53,9 +69,45 @@ impl<S: AsyncWrite + Unpin> Flusher<S> {
         buffer.written == 0 && !buffer.is_flushing && predicate(&buffer.bytes)
     }
 
+    /// Adds a frame of the caller, unless other output is waiting.
+    pub(super) fn insert_if_idle(&self, frame: &[u8]) {
+        let mut buffer = self.0.lock();
+        if buffer.is_between_frames && buffer.bytes.is_empty() {
+            buffer.bytes.extend_from_slice(frame);
+        }
+    }
+
     /// Writes until the buffer is empty or the socket is full.
     pub(super) fn poll_drain(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.lock().poll_drain(context)
+    }
+}
+
+impl<S: AsyncRead + Unpin> Flusher<S> {
+    /// Takes some input from the socket, and keeps it for the library.
+    pub(super) fn read_ahead(&self, context: &mut Context<'_>) {
+        let mut buffer = self.0.lock();
+        let mut space = [0; READ_SIZE_BYTES];
+        let mut read = ReadBuf::new(&mut space);
+        // After an error, the library's next read or write fails too.
+        if buffer.input.len() < READ_AHEAD_BYTES_MAX
+            && let Poll::Ready(Ok(())) = Pin::new(&mut buffer.stream).poll_read(context, &mut read)
+        {
+            buffer.input = [&buffer.input, read.filled()].concat().into();
+        }
+    }
+
+    /// Discards input until the client closes its side.
+    pub(super) fn poll_eof(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut buffer = self.0.lock();
+        let mut space = [0; READ_SIZE_BYTES];
+        loop {
+            let mut read = ReadBuf::new(&mut space);
+            let result = ready!(Pin::new(&mut buffer.stream).poll_read(context, &mut read));
+            if result.is_err() || read.filled().is_empty() {
+                return Poll::Ready(());
+            }
+        }
     }
 }
 
@@ -85,6 +137,7 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.is_between_frames = false;
         if self.bytes.len() >= SIZE_BYTES_MAX {
             ready!(self.poll_drain(context))?;
         }
@@ -106,7 +159,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for BufferedStream<S> {
         context: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().stream).poll_read(context, to)
+        let mut buffer = self.0.lock();
+        if buffer.input.is_empty() {
+            return Pin::new(&mut buffer.stream).poll_read(context, to);
+        }
+        let size = buffer.input.len().min(to.remaining());
+        to.put_slice(&buffer.input.split_to(size));
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -131,9 +190,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedStream<S> {
         true
     }
 
-    /// Does nothing, because the HTTP/2 library flushes after every message, which would defeat the
-    /// buffering.
+    /// Sends nothing, because the HTTP/2 library flushes after every message, which would defeat
+    /// the buffering.
     fn poll_flush(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.lock().is_between_frames = true;
         Poll::Ready(Ok(()))
     }
 
@@ -195,6 +255,40 @@ mod tests {
         poll_fn(|context| buffer.poll_append(context, &parts)).await.unwrap();
         poll_fn(|context| buffer.poll_drain(context)).await.unwrap();
         assert_eq!(buffer.stream.sent, b"answer");
+    }
+
+    #[tokio::test]
+    async fn frame_is_never_inserted_into_another() {
+        let (near, mut far) = duplex(64);
+        let (mut buffered, flusher) = buffered(near);
+        let drain = || poll_fn(|context| flusher.poll_drain(context));
+        buffered.write_all(b"(fra").await.unwrap();
+        drain().await.unwrap();
+        flusher.insert_if_idle(b"(early)");
+        buffered.write_all(b"me)").await.unwrap();
+        buffered.flush().await.unwrap();
+        drain().await.unwrap();
+        flusher.insert_if_idle(b"(ping)");
+        buffered.shutdown().await.unwrap();
+        let mut sent = String::new();
+        far.read_to_string(&mut sent).await.unwrap();
+        assert_eq!(sent, "(frame)(ping)");
+    }
+
+    #[tokio::test]
+    async fn input_that_is_read_ahead_is_bounded_and_keeps_its_order() {
+        let input = Vec::from_iter((0..=250).cycle().take(2 * READ_AHEAD_BYTES_MAX));
+        let (near, mut far) = duplex(input.len());
+        let (mut buffered, flusher) = buffered(near);
+        far.write_all(&input).await.unwrap();
+        drop(far);
+        for _ in 0..100 {
+            flusher.read_ahead(&mut Context::from_waker(std::task::Waker::noop()));
+        }
+        assert_eq!(flusher.0.lock().input.len(), READ_AHEAD_BYTES_MAX);
+        let mut read = Vec::new();
+        buffered.read_to_end(&mut read).await.unwrap();
+        assert!(read == input);
     }
 
     /// Data beyond the buffer size is sent immediately, and the rest on request. Nothing is lost.

@@ -27,6 +27,7 @@ use crate::{
         message::{BodyKind, ReservedBody, put_prefix, receive},
     },
     os::blocking::convert,
+    runtime::client_memory::Conversion,
 };
 
 pub(super) async fn call(
@@ -51,7 +52,7 @@ pub(super) async fn call(
     *request.method_mut() = http::Method::POST;
     *request.uri_mut() = path.clone().into();
     *request.headers_mut() = metadata(&head.headers);
-    let response = dispatcher.call(request, permit).await;
+    let response = Conversion::Unreserved.scope(dispatcher.call(request, permit)).await;
     let responses = JsonResponses::new(response, method.clone(), dispatcher.account.clone());
     if method.is_server_streaming() {
         return Ok(respond_to_stream(responses).await);

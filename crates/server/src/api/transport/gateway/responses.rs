@@ -10,8 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use kvraft_proto::GRPC_PREFIX_SIZE;
-use kvraft_replica::policy::client_memory::Pool;
+use kvraft_replica::policy::client_memory::{JSON_WAIT_TIME_MAX, JsonBudget, Pool};
 use prost_reflect::MethodDescriptor;
+use tokio::time::timeout;
 use tonic::{
     Code, Status,
     body::Body,
@@ -25,7 +26,7 @@ use crate::{
         message::{ReservedBody, declared_size},
     },
     os::blocking::convert_in_background,
-    runtime::client_memory::{Account, Reservation, Reserving},
+    runtime::client_memory::{Account, Conversion, Reservation, SMALL_SIZE_BYTES},
 };
 
 /// The number of protobuf bytes converted to JSON in one step. The JSON can be six times as large.
@@ -35,10 +36,6 @@ const PIECE_SIZE_BYTES: usize = 128 << 10;
 /// them to another thread and back.
 const INLINE_SIZE_BYTES_MAX: usize = 8 << 10;
 
-/// Messages of a stream up to this size are sent as one chunk, because some clients parse each
-/// chunk separately.
-const CHUNK_SIZE_BYTES_MAX: usize = 4 << 20;
-
 /// The messages of one call.
 pub(super) struct JsonResponses {
     body: Body,
@@ -46,8 +43,10 @@ pub(super) struct JsonResponses {
     data: Bytes,
     method: MethodDescriptor,
     account: Arc<Account>,
-    /// Whether the body's frames have waited for their memory.
-    is_reserved: bool,
+    /// Whether the body is one message that is in memory already, without a reservation. Splitting
+    /// it would save nothing.
+    is_buffered: bool,
+    conversion: Conversion,
     /// The message of which only a part has been returned.
     partial: Option<Transcoder>,
 }
@@ -62,7 +61,9 @@ impl JsonResponses {
         let (head, body) = response.into_parts();
         check_status(&head.headers)?;
         let is_reserved = head.extensions.get::<ReservedBody>().is_some();
-        Ok(Self { body, data: Bytes::new(), method, account, is_reserved, partial: None })
+        let is_buffered = !is_reserved && !method.is_server_streaming();
+        let (data, conversion) = (Bytes::new(), Conversion::Unreserved);
+        Ok(Self { body, data, method, account, is_buffered, conversion, partial: None })
     }
 
     /// Whether the last chunk ended in the middle of a message.
@@ -72,54 +73,111 @@ impl JsonResponses {
 
     /// Returns the next chunk, or `None` at the end of the response.
     pub(super) async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
-        let is_stream = self.method.is_server_streaming();
-        let (mut json, mut whole) = (Vec::new(), None);
-        let mut transcoder = match self.partial.take() {
+        let mut json = Vec::new();
+        let transcoder = match self.partial.take() {
             Some(transcoder) => transcoder,
             None => {
                 let Some(size) = self.read_prefix().await? else { return Ok(None) };
-                whole = self.reserve_whole(size).await?;
-                json.reserve(if whole.is_some() { estimated_size(size) } else { 0 });
-                json.extend_from_slice(if is_stream { b"{\"result\":" } else { b"" });
-                Transcoder::new(self.method.output(), size)
+                if self.method.is_server_streaming() {
+                    json.extend_from_slice(b"{\"result\":");
+                }
+                let transcoder = Transcoder::new(self.method.output(), size);
+                if let Some(reservation) = self.reserve_whole(size).await? {
+                    self.conversion = Conversion::Reserved;
+                    let chunk = self.convert_whole(transcoder, json, reservation).await;
+                    self.conversion = Conversion::Unreserved;
+                    return chunk.map(Some);
+                }
+                transcoder
             }
         };
-        loop {
-            let piece = self.read(transcoder.missing_size().min(PIECE_SIZE_BYTES)).await?;
-            let is_small = piece.len() <= INLINE_SIZE_BYTES_MAX;
-            let convert = move || transcoder.push(&piece, &mut json).map(|()| (transcoder, json));
-            (transcoder, json) =
-                if is_small { convert() } else { convert_in_background(convert).await }?;
-            if transcoder.missing_size() == 0 {
-                json.extend_from_slice(if is_stream { b"}\n" } else { b"" });
-                break;
-            }
-            if whole.is_none() && !json.is_empty() {
-                self.partial = Some(transcoder);
-                break;
-            }
-        }
-        // A piece takes the place of its frame, which has waited already.
-        json.shrink_to_fit();
-        let pool = if whole.is_some() { Pool::Results } else { Pool::Responses };
-        let reservation = self.account.correct(whole.unwrap_or_default(), pool, json.len());
-        Ok(Some(reservation.attach(json.into())))
+        self.convert_part(transcoder, json).await.map(Some)
     }
 
     /// Reserves memory to send a message as one chunk. Returns `None` if it must be split.
     async fn reserve_whole(&mut self, size: usize) -> Result<Option<Reservation>, Status> {
-        let is_stream = self.method.is_server_streaming();
-        let is_split = if is_stream { size > CHUNK_SIZE_BYTES_MAX } else { self.is_reserved };
-        if is_split {
+        if self.is_buffered {
+            let reserving =
+                self.account.reserve(Pool::Json, JsonBudget::estimate(size), Some(size));
+            return reserving.wait().await.map(Some).ok_or_else(errors::response_queue_full);
+        }
+        let Some(size_bytes) = self.account.json_budget().whole_bytes(size, 0, 0) else {
             return Ok(None);
+        };
+        // The response has begun, and may be that of a write, so it must not be rejected.
+        let reserving = self.account.reserve(Pool::Json, size_bytes, None);
+        Ok(timeout(JSON_WAIT_TIME_MAX, reserving.wait()).await.ok().flatten())
+    }
+
+    /// Converts a whole message. Returns only its start if it turns out to exceed the budget.
+    async fn convert_whole(
+        &mut self,
+        mut transcoder: Transcoder,
+        mut json: Vec<u8>,
+        mut reservation: Reservation,
+    ) -> Result<Bytes, Status> {
+        let (budget, size) = (self.account.json_budget(), transcoder.missing_size());
+        json.reserve_exact(JsonBudget::estimate(size));
+        loop {
+            (transcoder, json) = self.convert_piece(transcoder, json).await?;
+            if transcoder.missing_size() == 0 {
+                break;
+            }
+            match budget.whole_bytes(size, size - transcoder.missing_size(), json.len()) {
+                Some(size_bytes) if size_bytes > json.capacity() => {
+                    reservation = self.account.correct(reservation, Pool::Json, size_bytes);
+                    json.reserve_exact(size_bytes - json.len());
+                }
+                None if !self.is_buffered && !json.is_empty() => {
+                    self.partial = Some(transcoder);
+                    break;
+                }
+                Some(_) | None => {}
+            }
         }
-        // The rest of the message may still need `Pool::Responses`, so use an earlier pool.
-        match self.account.reserve(Pool::Results, estimated_size(size), Some(size)) {
-            Reserving::Granted(reservation) => Ok(Some(reservation)),
-            _ if is_stream => Ok(None),
-            // Splitting would save no memory, because this message is in memory whole.
-            queued => queued.wait().await.map(Some).ok_or_else(errors::response_queue_full),
+        json.shrink_to_fit();
+        Ok(self.account.correct(reservation, Pool::Json, json.len()).attach(json.into()))
+    }
+
+    /// Converts the next part of a message that is split.
+    async fn convert_part(
+        &mut self,
+        mut transcoder: Transcoder,
+        mut json: Vec<u8>,
+    ) -> Result<Bytes, Status> {
+        loop {
+            (transcoder, json) = self.convert_piece(transcoder, json).await?;
+            if transcoder.missing_size() == 0 {
+                break;
+            }
+            if !json.is_empty() {
+                self.partial = Some(transcoder);
+                break;
+            }
         }
+        json.shrink_to_fit();
+        // A part takes the place of its frame, which has waited already. Even a tiny one is
+        // charged, because only reserved bytes reveal a stalled client.
+        let size_bytes = SMALL_SIZE_BYTES + json.len();
+        let reservation = self.account.correct(Reservation::default(), Pool::Responses, size_bytes);
+        Ok(reservation.attach(json.into()))
+    }
+
+    /// Reads the next piece of the current message, and appends its JSON.
+    async fn convert_piece(
+        &mut self,
+        mut transcoder: Transcoder,
+        mut json: Vec<u8>,
+    ) -> Result<(Transcoder, Vec<u8>), Status> {
+        let piece = self.read(transcoder.missing_size().min(PIECE_SIZE_BYTES)).await?;
+        let is_small = piece.len() <= INLINE_SIZE_BYTES_MAX;
+        let convert = move || transcoder.push(&piece, &mut json).map(|()| (transcoder, json));
+        let (transcoder, mut json) =
+            if is_small { convert() } else { convert_in_background(convert).await }?;
+        if transcoder.missing_size() == 0 && self.method.is_server_streaming() {
+            json.extend_from_slice(b"}\n");
+        }
+        Ok((transcoder, json))
     }
 
     /// Returns the size of the next message, or `None` if the call has ended successfully.
@@ -149,7 +207,8 @@ impl JsonResponses {
     /// Waits for data. Returns false if the call has ended successfully.
     async fn fill(&mut self) -> Result<bool, Status> {
         while self.data.is_empty() {
-            let Some(frame) = self.body.frame().await.transpose()? else { return Ok(false) };
+            let frame = self.conversion.scope(self.body.frame()).await;
+            let Some(frame) = frame.transpose()? else { return Ok(false) };
             match frame.into_data() {
                 Ok(data) => self.data = data,
                 Err(frame) => {
@@ -159,11 +218,6 @@ impl JsonResponses {
         }
         Ok(true)
     }
-}
-
-/// Estimates a message's size as JSON. Base64 adds a third, and field names add some more.
-fn estimated_size(message_size: usize) -> usize {
-    message_size + message_size / 2 + 256
 }
 
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {
