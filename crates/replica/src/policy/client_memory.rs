@@ -59,8 +59,8 @@ pub enum Pool {
     Selections,
     /// Encoded responses, until they are sent.
     Responses,
-    /// Messages of the JSON gateway that are sent in one piece. Their holders never wait for
-    /// another pool.
+    /// Messages of the JSON gateway that are sent in one piece, except small ones for which
+    /// `Results` has room. Their holders never wait for another pool.
     Json,
 }
 

@@ -21,8 +21,9 @@ use kvraft_kv::{
 const KIND_REQUEST: u8 = 0xf8;
 const KIND_RESPONSE: u8 = 0xf9;
 
-/// The longest user name in a request, so that clients cannot delay heartbeats with large frames.
-const USER_SIZE_BYTES_MAX: usize = 4096;
+/// The longest user name in a request, so that clients can neither delay heartbeats nor fill the
+/// leader's memory with large frames. A user with a longer name waits until the follower catches up.
+const USER_SIZE_BYTES_MAX: usize = 256;
 
 /// A follower's request to check a user. The default asks only for the auth status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

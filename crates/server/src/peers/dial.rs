@@ -95,6 +95,15 @@ pub(super) enum DialError {
 }
 
 impl DialError {
+    /// Whether the peer may be down, or behind a proxy that closes the connections to a stopped one.
+    fn may_mean_absence(&self) -> bool {
+        match self {
+            Self::Tls(error) => error.kind() != std::io::ErrorKind::InvalidData,
+            Self::NeedsTls => false,
+            _ => !self.is_permanent(),
+        }
+    }
+
     /// Whether the error is unlikely to go away on a retry.
     fn is_permanent(&self) -> bool {
         matches!(
@@ -195,7 +204,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         tokio::select! {
             () = time::sleep(wait) => {}
             () = redial => {}
-            () = may_have_returned, if !problem.is_permanent() => {}
+            () = may_have_returned, if problem.may_mean_absence() => {}
             _ = addresses_changed.changed() => backoff.reset(),
         }
     }

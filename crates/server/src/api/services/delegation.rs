@@ -168,13 +168,10 @@ impl Service {
     }
 
     async fn check_for(&self, peer: MemberId, request: &AccessRequest) -> Option<AccessResponse> {
+        // Any client can attempt logins, so those must not compete with keep-alives.
+        let urgency = if request.lease.is_some() { Urgency::Urgent } else { Urgency::Ordinary };
         let read = |query, linearizable| {
-            self.submit_query(
-                Urgency::Urgent,
-                Box::new(query),
-                linearizable,
-                self.0.request_timeout,
-            )
+            self.submit_query(urgency, Box::new(query), linearizable, self.0.request_timeout)
         };
         let login = read(request.login_query(), true).await.ok()?.ok()?;
         let Answer::Auth { answer: AuthAnswer::Login(login), .. } = login else { return None };

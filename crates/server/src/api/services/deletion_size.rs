@@ -2,17 +2,33 @@
 
 use kvraft_kv::{Answer, Query, Requester};
 use kvraft_replica::policy::RangeDeletion;
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::Service;
 
 impl Service {
-    /// Returns the limit for the deletion's command.
+    /// Returns the limit for the command of `user`. Uncounted ranges get the lowest limit.
     pub(super) async fn deletion_bytes_max(
         &self,
         deletion: RangeDeletion<'_>,
+        user: &[u8],
     ) -> Result<u64, Status> {
         let mut counts = Vec::new();
+        // A client without a login must not cause work that it could not request directly.
+        let will_be_denied = user.is_empty() && self.gate().get().applied_auth_status().enabled;
+        if !will_be_denied {
+            let counting = self.count_keys(&deletion, &mut counts);
+            timeout(self.0.request_timeout, counting).await.unwrap_or(Ok(()))?;
+        }
+        Ok(deletion.bytes_max(&counts))
+    }
+
+    async fn count_keys(
+        &self,
+        deletion: &RangeDeletion<'_>,
+        counts: &mut Vec<u64>,
+    ) -> Result<(), Status> {
         for query in deletion.queries() {
             // A client may have the permission to delete keys that it cannot read.
             let query = Query::OnBehalfOf { by: Requester::server(), query: Box::new(query) };
@@ -22,6 +38,6 @@ impl Service {
             let Ok(Answer::Range(range)) = answer else { break };
             counts.push(range.count.unsigned_abs());
         }
-        Ok(deletion.bytes_max(&counts))
+        Ok(())
     }
 }

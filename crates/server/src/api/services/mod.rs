@@ -306,7 +306,8 @@ impl Service {
     async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
         let governor = self.0.edge.memory.governor();
         if let Some(deletion) = governor.deletion_to_limit(&command.request) {
-            command.deletion_bytes_max = Some(Box::pin(self.deletion_bytes_max(deletion)).await?);
+            let bytes_max = Box::pin(self.deletion_bytes_max(deletion, &command.user)).await?;
+            command.deletion_bytes_max = Some(bytes_max);
         }
         if governor.admit_write(&command.request, Duration::ZERO) != WriteAdmission::Propose {
             let held = self.0.driver.request_memory().hold(size_bytes);

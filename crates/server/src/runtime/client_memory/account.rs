@@ -35,8 +35,8 @@ tokio::task_local! {
 pub(crate) enum Conversion {
     /// The response's batches wait for their memory.
     Unreserved,
-    /// The message holds memory of [`Pool::Json`]. Its batches must not wait, because the messages
-    /// that queue for that pool hold their first batch.
+    /// The whole message has its memory. Its batches must not wait, because the messages that queue
+    /// for [`Pool::Json`] hold their first batch.
     Reserved,
 }
 

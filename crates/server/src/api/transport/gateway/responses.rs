@@ -26,7 +26,7 @@ use crate::{
         message::{ReservedBody, declared_size},
     },
     os::blocking::convert_in_background,
-    runtime::client_memory::{Account, Conversion, Reservation, SMALL_SIZE_BYTES},
+    runtime::client_memory::{Account, Conversion, Reservation, Reserving, SMALL_SIZE_BYTES},
 };
 
 /// The number of protobuf bytes converted to JSON in one step. The JSON can be six times as large.
@@ -82,9 +82,9 @@ impl JsonResponses {
                     json.extend_from_slice(b"{\"result\":");
                 }
                 let transcoder = Transcoder::new(self.method.output(), size);
-                if let Some(reservation) = self.reserve_whole(size).await? {
+                if let Some((pool, reservation)) = self.reserve_whole(size).await? {
                     self.conversion = Conversion::Reserved;
-                    let chunk = self.convert_whole(transcoder, json, reservation).await;
+                    let chunk = self.convert_whole(transcoder, json, pool, reservation).await;
                     self.conversion = Conversion::Unreserved;
                     return chunk.map(Some);
                 }
@@ -95,18 +95,25 @@ impl JsonResponses {
     }
 
     /// Reserves memory to send a message as one chunk. Returns `None` if it must be split.
-    async fn reserve_whole(&mut self, size: usize) -> Result<Option<Reservation>, Status> {
+    async fn reserve_whole(&mut self, size: usize) -> Result<Option<(Pool, Reservation)>, Status> {
+        let estimate = JsonBudget::estimate(size);
+        // A small message does not queue behind large ones, which slow clients hold for long.
+        if size <= PIECE_SIZE_BYTES
+            && let Reserving::Granted(granted) = self.account.reserve(Pool::Results, estimate, None)
+        {
+            return Ok(Some((Pool::Results, granted)));
+        }
         if self.is_buffered {
-            let reserving =
-                self.account.reserve(Pool::Json, JsonBudget::estimate(size), Some(size));
-            return reserving.wait().await.map(Some).ok_or_else(errors::response_queue_full);
+            let granted = self.account.reserve(Pool::Json, estimate, Some(size)).wait().await;
+            return Ok(Some((Pool::Json, granted.ok_or_else(errors::response_queue_full)?)));
         }
         let Some(size_bytes) = self.account.json_budget().whole_bytes(size, 0, 0) else {
             return Ok(None);
         };
         // The response has begun, and may be that of a write, so it must not be rejected.
         let reserving = self.account.reserve(Pool::Json, size_bytes, None);
-        Ok(timeout(JSON_WAIT_TIME_MAX, reserving.wait()).await.ok().flatten())
+        let granted = timeout(JSON_WAIT_TIME_MAX, reserving.wait()).await.ok().flatten();
+        Ok(granted.map(|granted| (Pool::Json, granted)))
     }
 
     /// Converts a whole message. Returns only its start if it turns out to exceed the budget.
@@ -114,6 +121,7 @@ impl JsonResponses {
         &mut self,
         mut transcoder: Transcoder,
         mut json: Vec<u8>,
+        pool: Pool,
         mut reservation: Reservation,
     ) -> Result<Bytes, Status> {
         let (budget, size) = (self.account.json_budget(), transcoder.missing_size());
@@ -125,7 +133,7 @@ impl JsonResponses {
             }
             match budget.whole_bytes(size, size - transcoder.missing_size(), json.len()) {
                 Some(size_bytes) if size_bytes > json.capacity() => {
-                    reservation = self.account.correct(reservation, Pool::Json, size_bytes);
+                    reservation = self.account.correct(reservation, pool, size_bytes);
                     json.reserve_exact(size_bytes - json.len());
                 }
                 None if !self.is_buffered && !json.is_empty() => {
@@ -136,7 +144,7 @@ impl JsonResponses {
             }
         }
         json.shrink_to_fit();
-        Ok(self.account.correct(reservation, Pool::Json, json.len()).attach(json.into()))
+        Ok(self.account.correct(reservation, pool, json.len()).attach(json.into()))
     }
 
     /// Converts the next part of a message that is split.
