@@ -38,8 +38,8 @@ impl Raft {
         }
     }
 
-    /// Makes a follower without a leader campaign before its timeout, unless it should rarely lead
-    /// or an election is in progress.
+    /// Makes a follower without a leader campaign before its timeout. Does nothing if it has
+    /// priority 0, is not fully eligible, or awaits the result of an election.
     pub(crate) fn campaign_early(&mut self) {
         let may_lead =
             self.core.eligibility() == Eligibility::Always && self.core.config.leader_priority > 0;

@@ -1,9 +1,9 @@
 //! Compares the times of kvraft and etcd over several rounds.
 //!
-//! Each system's *range* spans its samples, without the [`trim_count`] lowest and highest. kvraft is
-//! behind if its whole range lies above etcd's, by more than the resolution of the measurement.
-//! This rank test assumes no distribution: from 5 rounds on, equal systems fail it with a
-//! probability below 0.6 %.
+//! Each system's *range* spans its samples, without the [`trim_count`] lowest and highest.
+//! kvraft is behind if its whole range lies above etcd's, by more than the resolution of the
+//! measurement. This rank test assumes no distribution: from 5 rounds on, equal systems fail it
+//! with a probability below 0.6 %.
 
 use std::time::Duration;
 

@@ -22,7 +22,8 @@ const KIND_REQUEST: u8 = 0xf8;
 const KIND_RESPONSE: u8 = 0xf9;
 
 /// The longest user name in a request, so that clients can neither delay heartbeats nor fill the
-/// leader's memory with large frames. A user with a longer name waits until the follower catches up.
+/// leader's memory with large frames. A user with a longer name waits until the follower has
+/// caught up.
 const USER_SIZE_BYTES_MAX: usize = 256;
 
 /// A follower's request to check a user. The default asks only for the auth status.

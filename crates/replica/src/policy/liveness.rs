@@ -15,7 +15,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Far below the keep-alive timeouts of clients.
 const UPLOAD_PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Less input than this is no upload, so that acknowledgements of pings cause no further pings.
+/// The minimum input that counts as an upload. It keeps ping acknowledgements from causing pings.
 const UPLOAD_SIZE_BYTES_MIN: u64 = 256;
 
 /// The timing of the pings that detect a suspended or vanished client. TCP cannot detect it once
@@ -35,7 +35,7 @@ impl KeepAlive {
     }
 }
 
-/// The totals of a socket.
+/// The cumulative traffic counters of a socket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SocketTraffic {
     /// The bytes read.
@@ -55,7 +55,7 @@ pub enum Action {
     Close,
 }
 
-/// The signs of life of one connection.
+/// The keep-alive state of one connection.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     keep_alive: Option<KeepAlive>,
@@ -109,7 +109,7 @@ impl Liveness {
         })
     }
 
-    /// Pings a silent client, or gives up on it.
+    /// Decides whether to ping a silent client, or to close its connection.
     pub fn on_timer(&mut self, now: Instant) -> Option<Action> {
         if now < self.deadline()? {
             return None;

@@ -19,7 +19,7 @@ pub(super) fn sync_each<T: Sync>(
             let builder = thread::Builder::new().name("kvraft-sync".into());
             match builder.spawn_scoped(scope, move || sync(target)) {
                 Ok(thread) => threads.push(thread),
-                // A limit on threads only costs time.
+                // If no thread can be spawned, the sync runs on this one.
                 Err(_) => sync(target)?,
             }
         }

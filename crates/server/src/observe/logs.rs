@@ -119,7 +119,7 @@ pub fn start_logs(format: LogFormat, filter: &str) -> Result<(), LogError> {
         LogFormat::Text => LogStyle::Text,
         LogFormat::Json => LogStyle::Json,
     });
-    // `h2` warns about each answer to a ping that the server has sent without it.
+    // The server writes some pings directly, and `h2` warns about their acknowledgements.
     let pings = "h2::proto::ping_pong=off".parse().expect("the directive is valid");
     let builder = tracing_subscriber::fmt()
         .with_env_filter(parse_filter(filter)?.add_directive(pings))

@@ -49,8 +49,8 @@ const START_GRACE_FACTOR: u32 = 5;
 /// handshakes fail would otherwise trigger each other without a pause.
 const UNIDENTIFIED_REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Each failure lengthens the backoff by this fraction. The delay thus stays a small part of the
-/// outage so far, even if no event reports its end.
+/// Each failure adds `backoff / BACKOFF_GROWTH_DIVISOR` to the backoff. The delay thus stays a
+/// small part of the outage so far, even if no event reports its end.
 const BACKOFF_GROWTH_DIVISOR: u32 = 16;
 
 /// The reason why an outgoing connection failed or closed.
@@ -95,7 +95,8 @@ pub(super) enum DialError {
 }
 
 impl DialError {
-    /// Whether the peer may be down, or behind a proxy that closes the connections to a stopped one.
+    /// Whether this error may mean that the peer is down. A proxy in front of a stopped peer
+    /// accepts connections, and then closes them.
     fn may_mean_absence(&self) -> bool {
         match self {
             Self::Tls(error) => error.kind() != std::io::ErrorKind::InvalidData,

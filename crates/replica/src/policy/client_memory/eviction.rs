@@ -1,7 +1,7 @@
 //! Chooses the stalled clients to disconnect.
 //!
-//! Every other client releases its memory by itself. So a queue alone is no reason to evict: only
-//! the memory that all stalled clients hold together is lost to the waiting callers.
+//! Active clients eventually release their memory, so waiting callers alone cause no eviction.
+//! Eviction depends on the total memory that stalled clients hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 

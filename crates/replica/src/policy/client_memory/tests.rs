@@ -81,8 +81,8 @@ fn client_is_stalled_only_without_progress_while_the_server_waits_for_it() {
     assert_eq!(tick(&mut memory), [stalled]);
 }
 
-/// Makes the `demands` of a client and a size in order, and returns the clients that are evicted
-/// after `tick_count` ticks. Those below 10 read nothing.
+/// Submits `demands`, which are pairs of a client id and a size. Returns the clients that are
+/// evicted after `tick_count` ticks. Clients with an id below 10 are stalled.
 fn evicted_after(tick_count: u32, demands: &[(u64, usize)]) -> Vec<u64> {
     let mut memory = new_memory();
     let _reserved = Vec::from_iter(demands.iter().map(|it| reserve(&mut memory, it.0, it.1)));

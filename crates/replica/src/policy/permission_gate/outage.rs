@@ -1,4 +1,4 @@
-//! The one state that describes why a server cannot serve all requests, and since when.
+//! Tracks why a server cannot serve all requests, and since when.
 //!
 //! Invariant: every deadline here counts from the start of the outage, never from the arrival of a
 //! request. A client that arrives late in an outage therefore learns of it at once.
@@ -13,12 +13,12 @@ use super::{Need, PermissionGate};
 /// its leader once per election timeout, and ends them after two to three.
 const STREAM_TIMEOUTS: u32 = 2;
 
-/// The time into an outage for which diagnostic calls wait for its end. etcdctl abandons a login
-/// after two seconds.
+/// The time after the start of an outage at which logins and diagnostic calls stop waiting.
+/// It is below the two seconds after which etcdctl abandons a login.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// A server lags once an entry that it needs has stayed unapplied for this part of an election
-/// timeout.
+/// A server lags once a committed entry has stayed unapplied for
+/// `election_timeout / LAG_TIMEOUT_DIVISOR`.
 const LAG_TIMEOUT_DIVISOR: u32 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

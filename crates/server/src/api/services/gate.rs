@@ -80,7 +80,7 @@ impl Service {
         if reservation.is_none() && gate.is_following() {
             return Err(errors::use_another_server());
         }
-        // A full queue must not cost a client its watch. A stream needs no more memory while it
+        // A full queue must not end a client's watch. A stream needs no more memory while it
         // waits than once it is open.
         if reservation.is_none() && !is_stream {
             return Err(errors::failed(Failure::Busy));

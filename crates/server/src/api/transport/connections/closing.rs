@@ -66,7 +66,7 @@ impl From<hyper::Error> for Closing {
     }
 }
 
-/// The lines about one reason.
+/// The log rate limit of one reason.
 struct Lines {
     interval_start: Instant,
     logged_count: u32,
