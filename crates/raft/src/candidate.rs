@@ -63,12 +63,12 @@ impl Raft {
             && self.core.installing.is_none()
             && self.core.covers_lost_tail(last)
             && !self.has_leader_other_than(from)
-            && !self.is_too_early(from);
+            && !self.is_premature_pre_vote(from);
         if granted {
             self.defer_to_candidate();
         }
         self.core.promise(from, Body::PreVoteAnswer { campaign, granted }, Index::ZERO);
-        self.on_rival(from, last, granted);
+        self.on_competing_pre_vote(from, last, granted);
         if last < self.core.log.last() {
             self.record_shorter_log();
         }

@@ -47,11 +47,11 @@ impl Raft {
             return;
         }
         self.core.begin_early_retries();
-        self.advance_campaign();
+        self.move_campaign_forward();
     }
 
     /// Moves a follower's next campaign to now, or to the end of its deferral.
-    fn advance_campaign(&mut self) {
+    fn move_campaign_forward(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             let start = follower.deferred_until.unwrap_or_default().max(self.core.now);
             follower.deadline = follower.deadline.min(start);
@@ -60,7 +60,7 @@ impl Raft {
 
     /// Whether `candidate` has just connected, and so may be campaigning early, while this server's
     /// leader or candidate has not yet been silent for an election timeout.
-    pub(crate) fn is_too_early(&self, candidate: MemberId) -> bool {
+    pub(crate) fn is_premature_pre_vote(&self, candidate: MemberId) -> bool {
         let timeout = self.core.config.election_timeout;
         let connected_at = self.core.connected_at.get(&candidate);
         let is_new = connected_at.is_some_and(|at| self.core.now < *at + timeout);
@@ -78,7 +78,12 @@ impl Raft {
     }
 
     /// Resolves a conflict with `rival`, whose log ends at `last`, if both are pre-candidates.
-    pub(crate) fn on_rival(&mut self, rival: MemberId, last: Position, is_granted: bool) {
+    pub(crate) fn on_competing_pre_vote(
+        &mut self,
+        rival: MemberId,
+        last: Position,
+        is_granted: bool,
+    ) {
         if !matches!(self.role, Role::PreCandidate(_)) {
             return;
         }
@@ -91,7 +96,7 @@ impl Raft {
             // withdraws before it could count that response.
             self.become_follower(self.core.term, None);
             self.defer_to_candidate();
-            self.advance_campaign();
+            self.move_campaign_forward();
         }
     }
 

@@ -264,7 +264,7 @@ impl<T> ClientMemory<T> {
         }
         let mut evicted = BTreeSet::new();
         for pool in &self.pools {
-            eviction::make_room(pool, &idle_counts, &mut evicted);
+            eviction::select_evictions(pool, &idle_counts, &mut evicted);
         }
         let describe = |client| StalledClient {
             client,

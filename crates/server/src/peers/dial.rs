@@ -97,7 +97,7 @@ pub(super) enum DialError {
 impl DialError {
     /// Whether this error may mean that the peer is down. A proxy in front of a stopped peer
     /// accepts connections, and then closes them.
-    fn may_mean_absence(&self) -> bool {
+    fn peer_may_be_down(&self) -> bool {
         match self {
             Self::Tls(error) => error.kind() != std::io::ErrorKind::InvalidData,
             Self::NeedsTls => false,
@@ -205,7 +205,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         tokio::select! {
             () = time::sleep(wait) => {}
             () = redial => {}
-            () = may_have_returned, if problem.may_mean_absence() => {}
+            () = may_have_returned, if problem.peer_may_be_down() => {}
             _ = addresses_changed.changed() => backoff.reset(),
         }
     }

@@ -9,7 +9,7 @@ use super::{SELF_STALL_TICK_COUNT, fair_pool::FairPool};
 
 /// Adds clients to `evicted` until the remaining stalled ones leave enough of `pool`.
 /// `idle_counts` has the ticks without progress of each stalled client.
-pub(super) fn make_room<T>(
+pub(super) fn select_evictions<T>(
     pool: &FairPool<T>,
     idle_counts: &BTreeMap<u64, u32>,
     evicted: &mut BTreeSet<u64>,

@@ -11,7 +11,7 @@ use super::{Need, PermissionGate};
 
 /// Election timeouts without a leader, after which open streams that require one end. etcd samples
 /// its leader once per election timeout, and ends them after two to three.
-const STREAM_TIMEOUTS: u32 = 2;
+const STREAM_ELECTION_TIMEOUTS: u32 = 2;
 
 /// The time after the start of an outage at which logins and diagnostic calls stop waiting.
 /// It is below the two seconds after which etcdctl abandons a login.
@@ -94,7 +94,7 @@ impl PermissionGate {
     /// The time at which open streams that require a leader end.
     #[must_use]
     pub fn streams_end_at(&self) -> Instant {
-        self.after_leader_loss(self.election_timeout * STREAM_TIMEOUTS)
+        self.after_leader_loss(self.election_timeout * STREAM_ELECTION_TIMEOUTS)
     }
 
     /// Whether a new stream that requires a leader is accepted.
