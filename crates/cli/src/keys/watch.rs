@@ -26,7 +26,8 @@ use crate::{
     common::{
         connection::{Common, Connection},
         diagnosis::{
-            STATUS_TIME_MAX, describe, describe_rejection, leader, probe_all, probe_endpoints,
+            Probe, STATUS_TIME_MAX, describe, describe_rejection, leader, probe_all,
+            probe_endpoints,
         },
         usage::brief,
     },
@@ -87,8 +88,27 @@ async fn watch(args: &WatchArgs, client: &Client) -> Result<()> {
         ensure!(args.options.is_empty(), "with -i, keys are read from standard input");
         return follow_lines(client, write_out).await;
     }
-    let open = async |client: &Client| Ok(args.options.watch(client)?.open().await?);
+    let open = async |client: &Client| open(client, &args.options).await;
     follow(args.common.connection.ask(open).await?, args.options.command(), write_out).await
+}
+
+/// Opens a watch. A server without a leader rejects it, so this waits for a leader, as an open
+/// watch does.
+async fn open(client: &Client, options: &WatchOptions) -> Result<Watch> {
+    loop {
+        let error = match options.watch(client)?.open().await {
+            Err(error @ Error::Unavailable { .. }) => error,
+            opened => return Ok(opened?),
+        };
+        // The error names only the last server, which may be a stopped one.
+        let probes = probe_endpoints(client, STATUS_TIME_MAX).await;
+        if !probes.iter().any(Probe::is_running) {
+            return Err(error.into());
+        }
+        if leader(&probes).is_some() {
+            return Ok(options.watch(client)?.open().await?);
+        }
+    }
 }
 
 /// Reports when the cluster has no leader, since the watch itself just waits silently.
@@ -147,7 +167,7 @@ async fn start(client: &Client, line: &str) -> Result<(Watch, Vec<OsString>)> {
     let Line::Watch(options) =
         Line::try_parse_from(words).map_err(|error| anyhow::Error::msg(brief(&error)))?;
     let command = options.command().to_vec();
-    Ok((options.watch(client)?.open().await?, command))
+    Ok((open(client, &options).await?, command))
 }
 
 /// Prints each response, and runs the command, if any, for each event.
