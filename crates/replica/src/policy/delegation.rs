@@ -17,7 +17,7 @@ use kvraft_kv::{
     Action, Answer, AuthQuery, AuthStatus, Login, Password, Query, RequestError, Requester,
 };
 
-// No [`Frame`](crate::Frame) starts with these bytes.
+// No [`Frame`](crate::messages::Frame) starts with these bytes.
 const KIND_REQUEST: u8 = 0xf8;
 const KIND_RESPONSE: u8 = 0xf9;
 
@@ -193,7 +193,7 @@ mod tests {
         ];
         for frame in &frames {
             assert_eq!(&AccessFrame::decode(frame.encode()).unwrap(), frame);
-            assert!(crate::Frame::decode(frame.encode()).is_err());
+            assert!(crate::messages::Frame::decode(frame.encode()).is_err());
         }
         read_mutated(&frames.map(|frame| frame.encode()), 10_000, |bytes| {
             if let Ok(frame) = AccessFrame::decode(Bytes::copy_from_slice(bytes)) {
