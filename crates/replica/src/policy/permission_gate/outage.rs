@@ -55,7 +55,7 @@ impl PermissionGate {
     pub(super) fn track_lag(&mut self, now: Instant, applied: Index, needed: Index) -> bool {
         let due = now + self.election_timeout / LAG_TIMEOUT_DIVISOR;
         let unapplied = self.lag.awaited.filter(|(index, _)| applied < *index);
-        self.lag.awaited = unapplied.or((applied < needed).then_some((needed, due)));
+        self.lag.awaited = unapplied.or_else(|| (applied < needed).then_some((needed, due)));
         let is_lagging = self.lag.awaited.is_some_and(|(_, due)| now >= due);
         std::mem::replace(&mut self.lag.is_lagging, is_lagging) != is_lagging
     }

@@ -34,7 +34,8 @@ impl Observer for Outages {
             Notice::GateStepped(id, gate) => {
                 let process = self.0.entry(id).or_default();
                 let problem = process.check_leader(world, id, gate, out);
-                if let Some(problem) = problem.or(process.check_lag(world, id, gate)) {
+                let lag_problem = process.check_lag(world, id, gate);
+                if let Some(problem) = problem.or(lag_problem) {
                     out.fail(Rule::OUTAGES_ARE_HANDLED_IN_TIME, format!("server {id} {problem}"));
                 }
             }
@@ -78,7 +79,8 @@ impl Process {
         let (now, lanes) = (world.local_time(id), world.servers.lanes(id)?);
         let (raft, applied) = (lanes.node.raft(), lanes.machine.kv().applied().index);
         let unchanged = self.stuck.filter(|(index, _)| *index == applied);
-        self.stuck = unchanged.or((applied < raft.hard_state().commit).then_some((applied, now)));
+        let behind = (applied < raft.hard_state().commit).then_some((applied, now));
+        self.stuck = unchanged.or(behind);
         let (_, since) = self.stuck?;
         let leader = raft.leader().filter(|leader| *leader != id);
         let is_lagging = now.since(since) >= world.config.election_timeout / 4;
