@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a connection is closed only after `interval + timeout` without progress in either direction;
-//! - a client whose data keeps arriving receives a frame every [`UPLOAD_PING_INTERVAL`]. Its own
+//! - a client whose data keeps arriving receives a frame every `UPLOAD_PING_INTERVAL`. Its own
 //!   pings queue behind that data, and gRPC's clients accept any frame in place of the answer.
 
 use std::time::Duration;

@@ -29,11 +29,11 @@ pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     Ok(disk.sync_dir("")?)
 }
 
-/// Like [`format`], for a caller that [opens](crate::open) the directory next. A power loss before
-/// that may leave it unformatted.
+/// Like [`format()`], for a caller that [opens](crate::open) the directory next. A power loss
+/// before that may leave it unformatted.
 ///
 /// # Errors
-/// The same as [`format`].
+/// The same as [`format()`].
 pub fn format_for_start(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     prepare(disk)?;
     let [segment, newest] =
