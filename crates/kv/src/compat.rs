@@ -19,6 +19,14 @@ impl Kv {
         self.pending_checkpoint(size_bytes_max).map(|pending| pending.checkpoint())
     }
 
+    /// The limit for a deletion whose keys have not been counted.
+    #[deprecated(note = "use `deletion_memory_max`, and the function `deletion_bytes_within`")]
+    #[must_use]
+    pub fn deletion_bytes_within(&self, memory_bytes: u64) -> Option<u64> {
+        let memory_bytes = self.deletion_memory_max(memory_bytes)?;
+        Some(crate::deletion_bytes_within(memory_bytes, u64::MAX))
+    }
+
     /// The former name of [`Kv::on_checkpointed`].
     #[deprecated(note = "it is called `on_checkpointed` now")]
     pub fn settle(&mut self, applied: Position) {
