@@ -4,10 +4,7 @@
 
 use std::{error::Error, time::Duration};
 
-use kvraft_client::{
-    Client,
-    proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request},
-};
+use kvraft_client::{Client, Operation};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -16,13 +13,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let lease = client.lease(Duration::from_secs(10)).await?;
     let lock = lease.lock("locks/report").await?;
     // The lease can expire while this process is paused, so the server must check the lock.
-    let put = PutRequest { key: "report".into(), value: "done".into(), ..PutRequest::default() };
-    let request = TxnRequest {
-        compare: vec![lock.held()],
-        success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
-        ..TxnRequest::default()
-    };
-    let is_written = client.txn(request).await?.succeeded;
+    let write = client.transaction().when(lock.held()).then(Operation::put("report", "done"));
+    let is_written = write.commit().await?.succeeded();
     println!("{}", if is_written { "wrote the report" } else { "lost the lock" });
     // Revoking the lease releases the lock.
     Ok(lease.close().await?)

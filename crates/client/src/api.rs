@@ -8,4 +8,5 @@ pub(crate) mod pipeline;
 pub(crate) mod quotas;
 pub(crate) mod scan;
 pub(crate) mod snapshot;
+pub(crate) mod transaction;
 pub(crate) mod watch;

@@ -63,6 +63,23 @@ pub enum Error {
         /// A server of a different cluster.
         other: String,
     },
+    /// Other clients changed the key during every attempt of an [`Update`](crate::Update). The
+    /// update was not applied.
+    #[error("key '{}' changed during every attempt; allow more retries", key.escape_ascii())]
+    #[non_exhaustive]
+    Conflict {
+        /// The key to update.
+        key: Vec<u8>,
+    },
+    /// An [`Update`](crate::Update) could not parse the stored value. The update was not applied.
+    #[error("cannot parse the value of key '{}': {cause}", key.escape_ascii())]
+    #[non_exhaustive]
+    InvalidValue {
+        /// The key to update.
+        key: Vec<u8>,
+        /// The parser's error.
+        cause: String,
+    },
 }
 
 impl Error {

@@ -17,14 +17,16 @@
 //! # }
 //! ```
 //!
-//! The crate is not on crates.io. Add its Git repository to your `Cargo.toml`:
+//! The crate is not on crates.io. With kvraft's source beside your project, add this to your
+//! `Cargo.toml`:
 //!
 //! ```toml
-//! kvraft-client = { git = "REPOSITORY" }
+//! kvraft-client = { path = "../kvraft/crates/client" }
 //! ```
 //!
 //! The API consists of:
 //! - one method per operation, such as [`Client::put`];
+//! - [`Client::transaction`], for compare-and-swap, and [`Client::update`], for read-modify-write;
 //! - [`Client::pipeline`], for a bounded number of concurrent, numbered operations whose results
 //!   arrive on a channel;
 //! - [`Client::scan`], which streams a range of any size;
@@ -58,6 +60,7 @@ pub use api::lease::Lease;
 pub use api::members::NewMember;
 pub use api::pipeline::{Closed, Completed, Outcome, Pipeline, Results};
 pub use api::snapshot::Snapshot;
+pub use api::transaction::{Condition, KeyField, Operation, Transaction, TransactionOutcome};
 pub use api::watch::{Watch, WatchBuilder};
 pub use connection::builder::{BuildError, Builder, ConnectError};
 pub use connection::client::Client;
@@ -77,6 +80,7 @@ pub use kvraft_session::{EndpointId, RetryPolicy};
 pub use kvraft_tls::{TlsError, TlsSettings};
 pub use recipes::election::{Election, Leadership};
 pub use recipes::lock::Lock;
+pub use recipes::update::Update;
 /// The gRPC status code in [`Error::Refused`].
 pub use tonic::Code;
 

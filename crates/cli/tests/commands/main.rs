@@ -43,5 +43,6 @@ mod shell;
 mod sim;
 mod startup_log;
 mod trace;
+mod transactions;
 mod usage;
 mod users;

@@ -111,34 +111,7 @@ impl Client {
     }
 
     /// Atomically evaluates the comparisons and executes one of two lists of operations.
-    ///
-    /// ```no_run
-    /// # async fn run(client: kvraft_client::Client) -> Result<(), kvraft_client::Error> {
-    /// use kvraft_client::proto::etcdserverpb::{
-    ///     Compare, PutRequest, RequestOp, TxnRequest,
-    ///     compare::{CompareResult, CompareTarget, TargetUnion},
-    ///     request_op::Request,
-    /// };
-    ///
-    /// // Replace the value only if it has not changed since the read.
-    /// let Some(found) = client.get("color").await? else { return Ok(()) };
-    /// let is_unchanged = Compare {
-    ///     key: found.key.clone(),
-    ///     target: CompareTarget::Mod.into(),
-    ///     result: CompareResult::Equal.into(),
-    ///     target_union: Some(TargetUnion::ModRevision(found.mod_revision)),
-    ///     ..Compare::default()
-    /// };
-    /// let put = PutRequest { key: found.key, value: "green".into(), ..PutRequest::default() };
-    /// let request = TxnRequest {
-    ///     compare: vec![is_unchanged],
-    ///     success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
-    ///     ..TxnRequest::default()
-    /// };
-    /// let is_replaced = client.txn(request).await?.succeeded;
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// [`Client::transaction`] builds such a request.
     ///
     /// # Errors
     /// See [`Error`].
