@@ -55,6 +55,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         // These come last, because they may wait for the background build's lock.
         Step::new(README_TEST, || run(&mut default_suites(root))),
         Step::new("unit tests of the simulator", || run(&mut simulator_unit_tests(root))),
+        conformance::first_program::step(root, &kvraft),
     ]);
     // Wait even if a foreground step failed. Killing the background process would orphan its builds
     // and lose its results.

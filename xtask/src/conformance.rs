@@ -12,6 +12,7 @@ mod etcd_robustness;
 mod etcd_runner;
 mod etcd_tests;
 mod etcdctl;
+pub(crate) mod first_program;
 mod following;
 mod go;
 mod go_suites;
@@ -127,6 +128,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     steps.push(runbooks::step(&go, &binary, options.quick));
     steps.push(histories::step(root, &go, &binary, options.seeds.as_deref(), options.quick));
     if !options.quick {
+        steps.push(first_program::step(root, &binary));
         steps.push(runbooks::kubernetes(&go, &binary).needs(KUBERNETES_TOOLS));
         steps.extend(upgrade::steps(root, &binary, options.older.as_deref()));
         steps.push(backups::round_trip(&go, &binary));

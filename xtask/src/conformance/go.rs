@@ -123,7 +123,7 @@ impl Go {
     }
 
     /// Builds `go NAME`, using the alternative `go.mod` if there is one.
-    fn command(&self, name: &str) -> Command {
+    pub(super) fn command(&self, name: &str) -> Command {
         let mut command = Command::new("go");
         command.current_dir(&self.module).arg(name);
         if let Some(file) = &self.requirements {
