@@ -9,6 +9,9 @@ use std::time::Duration;
 /// that slow clients cannot block the others. Stalled clients are evicted much sooner.
 pub const JSON_WAIT_TIME_MAX: Duration = Duration::from_secs(30);
 
+/// The bytes to convert before extrapolating. The header expands far more in JSON than the pairs.
+const SAMPLE_SIZE_BYTES_MIN: usize = 16 << 10;
+
 /// The size up to which a JSON message is sent in one piece.
 #[derive(Clone, Copy, Debug)]
 pub struct JsonBudget {
@@ -30,22 +33,32 @@ impl JsonBudget {
     }
 
     /// The memory for a message in one piece, or `None` if it does not fit. So far,
-    /// `converted_bytes` of its `size_bytes` of protobuf have become `json_bytes`.
+    /// `converted_bytes` of its `size_bytes` of protobuf have become `json_bytes`, in a buffer of
+    /// `capacity_bytes`.
+    ///
+    /// The old and the new buffer coexist while it grows. It therefore grows only if the message is
+    /// expected to overflow it, and then with a margin.
     #[must_use]
     pub fn whole_bytes(
         self,
         size_bytes: usize,
         converted_bytes: usize,
         json_bytes: usize,
+        capacity_bytes: usize,
     ) -> Option<usize> {
         let missing_bytes = size_bytes - converted_bytes;
         if json_bytes + missing_bytes / 3 * 4 > self.size_bytes_max {
             return None;
         }
-        // Small pairs grow several times, and the rest of a message usually resembles its start.
-        let extrapolated = json_bytes.saturating_mul(missing_bytes).checked_div(converted_bytes);
-        let rest_bytes = Self::estimate(missing_bytes).max(extrapolated.unwrap_or(0));
-        Some(json_bytes.saturating_add(rest_bytes).min(self.size_bytes_max))
+        let mut whole_bytes = capacity_bytes.max(Self::estimate(size_bytes));
+        if converted_bytes >= SAMPLE_SIZE_BYTES_MIN {
+            // Small pairs grow several times, and a message's rest usually resembles its start.
+            let expected_bytes = json_bytes.saturating_mul(size_bytes) / converted_bytes;
+            if expected_bytes > whole_bytes {
+                whole_bytes = expected_bytes + expected_bytes / 8;
+            }
+        }
+        Some(whole_bytes.min(self.size_bytes_max))
     }
 }
 
@@ -55,15 +68,22 @@ mod tests {
 
     #[test]
     fn memory_follows_the_converted_part_until_the_message_cannot_fit() {
-        let budget = JsonBudget::new(40_000);
-        assert_eq!(budget.whole_bytes(6_000, 0, 0), Some(9_256));
-        assert_eq!(budget.whole_bytes(6_000, 1_000, 4_000), Some(24_000));
+        let budget = JsonBudget::new(4_000_000);
+        assert_eq!(budget.whole_bytes(600_000, 0, 0, 0), Some(900_256));
+        assert_eq!(budget.whole_bytes(600_000, 100_000, 400_000, 900_256), Some(2_700_000));
         assert_eq!(
-            budget.whole_bytes(9_000, 1_000, 4_000),
-            Some(30_000),
+            budget.whole_bytes(900_000, 100_000, 400_000, 1_350_256),
+            Some(3_000_000),
             "large values may follow"
         );
-        assert_eq!(budget.whole_bytes(9_000, 7_000, 28_000), None);
-        assert_eq!(budget.whole_bytes(23_000, 0, 0), None);
+        assert_eq!(budget.whole_bytes(900_000, 700_000, 2_800_000, 3_000_000), None);
+        assert_eq!(budget.whole_bytes(2_300_000, 0, 0, 0), None);
+    }
+
+    #[test]
+    fn buffer_grows_neither_for_a_header_nor_for_a_slightly_higher_estimate() {
+        let budget = JsonBudget::new(4_000_000);
+        assert_eq!(budget.whole_bytes(600_000, 25, 110, 900_256), Some(900_256));
+        assert_eq!(budget.whole_bytes(600_000, 200_000, 810_000, 2_700_000), Some(2_700_000));
     }
 }

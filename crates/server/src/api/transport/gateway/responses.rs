@@ -107,7 +107,7 @@ impl JsonResponses {
             let granted = self.account.reserve(Pool::Json, estimate, Some(size)).wait().await;
             return Ok(Some((Pool::Json, granted.ok_or_else(errors::response_queue_full)?)));
         }
-        let Some(size_bytes) = self.account.json_budget().whole_bytes(size, 0, 0) else {
+        let Some(size_bytes) = self.account.json_budget().whole_bytes(size, 0, 0, 0) else {
             return Ok(None);
         };
         // The response has begun, and may be that of a write, so it must not be rejected.
@@ -131,10 +131,14 @@ impl JsonResponses {
             if transcoder.missing_size() == 0 {
                 break;
             }
-            match budget.whole_bytes(size, size - transcoder.missing_size(), json.len()) {
+            let converted_size = size - transcoder.missing_size();
+            match budget.whole_bytes(size, converted_size, json.len(), json.capacity()) {
                 Some(size_bytes) if size_bytes > json.capacity() => {
                     reservation = self.account.correct(reservation, pool, size_bytes);
-                    json.reserve_exact(size_bytes - json.len());
+                    // Reallocating would also copy the unused capacity, and so make it resident.
+                    let mut larger = Vec::with_capacity(size_bytes);
+                    larger.extend_from_slice(&json);
+                    json = larger;
                 }
                 None if !self.is_buffered && !json.is_empty() => {
                     self.partial = Some(transcoder);
