@@ -33,6 +33,7 @@ pub mod stage;
 mod time;
 mod trace;
 mod types;
+mod wording;
 mod workloads;
 mod world;
 
@@ -58,7 +59,10 @@ pub use plan::{
     FaultKind, FaultKinds, Intent, MemberChange, MemberChoice, PAUSE_MIN, Part, Plan, PlanError,
     PlannedOperation, Profile, RunConfig, Target, TimedFault,
 };
-pub use run::{Ending, Live, PlanRun, Report, Scenario, record_scenario, run_plan, run_scenario};
+pub use run::{
+    Ending, Live, PlanRun, Report, Scenario, record_outline, record_scenario, run_plan,
+    run_scenario,
+};
 pub use search::{Trial, first_difference, run, run_bounded, sweep};
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
 pub use trace::{Trace, TraceHash, TraceLine, digest};

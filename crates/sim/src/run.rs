@@ -13,5 +13,5 @@ pub(crate) use failure::{Failure, Horizon};
 pub use live::{Ending, Live};
 pub(crate) use registry::{counter_names, registrations, validate_line};
 pub(crate) use report::{EVENTS_BETWEEN_POLLS, run_counted};
-pub use report::{PlanRun, Report, record_scenario, run_plan, run_scenario};
+pub use report::{PlanRun, Report, record_outline, record_scenario, run_plan, run_scenario};
 pub use scenario::Scenario;

@@ -52,16 +52,6 @@ impl TraceHash {
     }
 }
 
-/// Formats a value for a trace or a message, without the bulk of large keys and values.
-pub(crate) fn brief(value: &impl fmt::Debug) -> String {
-    const CHAR_COUNT_MAX: usize = 600;
-    let mut text = format!("{value:?}");
-    if let Some((end, _)) = text.char_indices().nth(CHAR_COUNT_MAX) {
-        text.replace_range(end.., "…");
-    }
-    text
-}
-
 /// Hashes bytes, for use as an event's digest.
 #[must_use]
 pub fn digest(bytes: &[u8]) -> u64 {

@@ -429,6 +429,17 @@ impl Event {
         Self { at, node, kind: kind.into(), fields, cause: None, fate: None, changes }
     }
 
+    pub(crate) fn field(&self, name: &str) -> Option<&Value> {
+        self.fields.iter().find(|field| field.name == name).map(|field| &field.value)
+    }
+
+    pub(crate) fn number(&self, name: &str) -> Option<u64> {
+        match self.field(name)? {
+            Value::Number(number) => Some(*number),
+            Value::Text(_) => None,
+        }
+    }
+
     /// Adds a field.
     #[must_use]
     pub fn with(mut self, name: impl Into<Name>, value: impl Into<Value>) -> Self {

@@ -99,7 +99,7 @@ impl Test {
             Outcome::Put(_) => {
                 print_passed(&format!("Test 1 Put Passed with key={key}, val={value} "))
             }
-            other => bail!("unexpected result of a put: {other:?}"),
+            _ => bail!("a put returned the result of another kind of request"),
         }
     }
 

@@ -8,6 +8,7 @@ mod plan_files;
 mod report;
 mod shard;
 mod shrinking;
+mod story;
 mod sweep;
 mod threads;
 mod ui;
@@ -21,8 +22,7 @@ use std::{
 
 use clap::Args;
 use kvraft_sim::{
-    Check, Choices, FaultChoice, FaultKind, PlanRun, Profile, Report, Scenario, history::explain,
-    run_plan,
+    Choices, FaultChoice, FaultKind, FaultKinds, PlanRun, Profile, Report, Scenario, run_plan,
 };
 use serde_json::{Value, json};
 
@@ -43,9 +43,6 @@ const EXIT_INTERRUPTED: u8 = 130;
 /// Exit code for a usage error, or a file that cannot be read or written.
 const EXIT_USAGE: u8 = 2;
 
-/// Number of events leading up to a violation that are printed with it.
-const LAST_EVENT_COUNT: usize = 60;
-
 /// Arguments of `kvraft sim`.
 #[derive(Debug, Args)]
 #[command(
@@ -57,6 +54,7 @@ const LAST_EVENT_COUNT: usize = 60;
     after_help = "Examples:\n  \
         kvraft sim -n 5                    one run of five servers, seed drawn and printed\n  \
         kvraft sim -n 5 --seed 42          the same run again\n  \
+        kvraft sim -n 5 --only-faults crash,disconnect,partition --story   a run in 20 lines\n  \
         kvraft sim --seeds 0..1000 --jobs 2   a sweep; each seed draws its own cluster size\n  \
         kvraft sim --seeds 0..1000 --profile disk --faults=-power   some faults only\n  \
         kvraft sim --seeds 0..1000 --shard 1/2 --json > 1.json   half of a sweep\n  \
@@ -107,6 +105,14 @@ pub(crate) struct SimArgs {
         value_parser = parse_faults
     )]
     faults: Option<String>,
+    /// Inject only these faults, separated by commas; the names are those of --faults
+    #[arg(
+        long,
+        value_name = "NAMES",
+        value_parser = parse_only_faults,
+        conflicts_with_all = ["profile", "faults", "plan", "example", "merge"]
+    )]
+    only_faults: Option<FaultKinds>,
     /// Simulate only the I-th of N equal parts of the seeds, as in 1/4
     #[arg(long, value_name = "I/N", requires = "seeds", value_parser = shard::parse_shard)]
     shard: Option<shard::Shard>,
@@ -203,6 +209,9 @@ pub(crate) struct SimArgs {
     /// Stop a sweep after this many seeds have violated a rule
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     max_fail: u64,
+    /// Tell one run in about 20 lines: its faults, leaders and commits, and what the clients saw
+    #[arg(long, conflicts_with_all = ["seeds", "merge", "json", "ui"])]
+    story: bool,
     /// Print every event of one run, in columns
     #[arg(long, conflicts_with = "seeds")]
     trace: bool,
@@ -223,15 +232,31 @@ fn parse_faults(text: &str) -> Result<String, String> {
     FaultChoice::default().switch(text).map(FaultChoice::switches)
 }
 
+fn parse_only_faults(text: &str) -> Result<FaultKinds, String> {
+    let names = text.split(',').filter(|name| !name.is_empty());
+    let kinds: FaultKinds = names.map(str::parse::<FaultKind>).collect::<Result<_, _>>()?;
+    if kinds == FaultKinds::NONE {
+        return Err("name at least one fault, or use --profile quiet".to_owned());
+    }
+    let changes = [FaultKind::Members, FaultKind::Regrow, FaultKind::Replace];
+    if kinds.has(FaultKind::Wipe)
+        && let Some(other) = changes.iter().find(|it| kinds.has(**it))
+    {
+        return Err(format!("wipe cannot be combined with {other}; simulate them separately"));
+    }
+    Ok(kinds)
+}
+
 impl SimArgs {
     fn profile(&self) -> &str {
         self.profile.as_deref().unwrap_or_else(|| Profile::default().name())
     }
 
     /// Whether to use the fault-free default scenario: `--ui` is given without `--plan`,
-    /// `--profile`, `--faults`, `--clients` or `--seconds`.
+    /// `--profile`, `--faults`, `--only-faults`, `--clients` or `--seconds`.
     fn is_calm(&self) -> bool {
-        let is_drawn = self.profile.is_some() || self.faults.is_some();
+        let is_drawn =
+            self.profile.is_some() || self.faults.is_some() || self.only_faults.is_some();
         let is_sized = self.clients.is_some() || self.seconds.is_some();
         self.ui && self.plan.is_none() && !is_drawn && !is_sized
     }
@@ -247,7 +272,7 @@ impl SimArgs {
             clients: self.clients,
             ops_max: self.ops_max,
             first_phase: self.seconds.map(Duration::from_secs),
-            faults,
+            faults: self.only_faults.map_or(faults, FaultChoice::only),
             trace_line_count,
         }
     }
@@ -269,7 +294,7 @@ pub(crate) fn main(args: &SimArgs) -> ExitCode {
 
 /// Builds the scenario for the arguments, and returns it with its origin.
 fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
-    let trace_line_count = if args.trace { usize::MAX } else { LAST_EVENT_COUNT };
+    let trace_line_count = if args.trace { usize::MAX } else { 0 };
     if let Some(path) = &args.plan {
         let mut scenario = plan_files::read(path)?;
         // Warn about faults that target a nonexistent server. Only `--ui` needs this here: a normal
@@ -303,10 +328,10 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
 
 fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
     if args.example == Some(Example::TwoLeaders) {
-        if args.shrink || args.json || args.trace {
+        if args.shrink || args.json || args.story || args.trace {
             return Err(
                 "the example two-leaders is a recording, and cannot be run with --shrink, \
-                        --json or --trace; use --example stale-read"
+                        --json, --story or --trace; use --example stale-read"
                     .to_owned(),
             );
         }
@@ -338,8 +363,11 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
     if args.trace {
         print_lines(&report);
     }
+    if args.story {
+        story::print_story(&report);
+    }
     print_summary(&report, took);
-    print_violation(&origin.replay(), &report, !args.trace);
+    story::print_failure(&origin.replay(), &report);
     if args.shrink {
         println!("nothing to shrink: the run broke no rule");
     }
@@ -375,7 +403,7 @@ fn shrink_one(args: &SimArgs, original: &Report, origin: &Origin) -> Result<Exit
     let time_limit = Duration::from_secs(args.shrink_time);
     let threads = Threads::new(args.jobs, time_limit);
     if !args.json {
-        print_violation(&origin.replay(), original, false);
+        story::print_violation(&origin.replay(), original);
     }
     let mut found =
         shrinking::search(original, &threads, args.json).expect("the run has a violation");
@@ -401,7 +429,12 @@ fn shrink_one(args: &SimArgs, original: &Report, origin: &Origin) -> Result<Exit
         found.tried_count, found.took
     );
     print!("{}", found.report.scenario);
-    print_violation(&replay, &found.report, false);
+    if args.story {
+        println!("\nits story:");
+        story::print_story(&found.report);
+    }
+    story::print_steps(&found.report);
+    story::print_violation(&replay, &found.report);
     println!("files:    {}", folder.display());
     println!("page:     {}", shrinking::page_path(&folder).display());
     Ok(exit_code(true))
@@ -425,6 +458,10 @@ fn json_of(args: &SimArgs, replay: String, report: &Report) -> Value {
 fn print_lines(report: &Report) {
     for line in &report.last_events {
         println!("{line}");
+    }
+    if !report.blamed.is_empty() {
+        println!("\noperations involved in the violation:");
+        println!("{}", report.history.of(&report.blamed).to_jsonl());
     }
 }
 
@@ -471,37 +508,11 @@ fn replay_command(choices: Choices, seed: u64) -> String {
         command.push_str(&format!(" --profile {}", choices.faults.profile.name()));
     }
     let switches = choices.faults.switches();
-    if !switches.is_empty() {
+    if choices.faults.is_exclusive() {
+        let names: Vec<_> = choices.faults.on.iter().map(FaultKind::name).collect();
+        command.push_str(&format!(" --only-faults {}", names.join(",")));
+    } else if !switches.is_empty() {
         command.push_str(&format!(" --faults={switches}"));
     }
     command
-}
-
-fn print_violation(replay: &str, report: &Report, with_events: bool) {
-    let Some(violation) = &report.violation else {
-        return;
-    };
-    if !report.blamed.is_empty() {
-        // Print the offending operations instead of the last events, which would only show the idle
-        // cluster at the end of the run.
-        println!("\noperations involved in the violation:");
-        print!("{}", report.history.of(&report.blamed).to_jsonl());
-    } else if with_events && !report.last_events.is_empty() {
-        println!("\nlast events before the violation:");
-        print_lines(report);
-    }
-    println!("\nVIOLATION {violation}");
-    match violation.check {
-        Check::NoPanic => panics::print(),
-        Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce => {
-            if let Some(explanation) = explain(&report.history) {
-                println!("summary:  {}", explanation.text);
-            }
-        }
-        _ => {}
-    }
-    println!("replay:   {replay}");
-    if with_events {
-        println!("          add --html run.html to view the run, or --shrink to minimize it");
-    }
 }

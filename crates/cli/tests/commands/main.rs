@@ -42,6 +42,7 @@ mod shards;
 mod shell;
 mod sim;
 mod startup_log;
+mod story;
 mod trace;
 mod transactions;
 mod usage;

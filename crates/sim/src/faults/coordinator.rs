@@ -27,6 +27,7 @@ use crate::{
     network::Endpoint,
     plan::{CoordinatorFault, Fault},
     trace::digest,
+    wording::debug_text,
     world::{Actor, CLUSTER, Registration, Server, Signal, Stage, World},
 };
 
@@ -279,7 +280,9 @@ fn record(world: &mut World, event: &CoordEvent) {
         CoordEvent::ServerFailed(id) => {
             ("CoordinatorSawFailure", format!("server {id} has failed"))
         }
-        CoordEvent::ClusterView(view) => ("CoordinatorView", format!("alive are {view:?}")),
+        CoordEvent::ClusterView(view) => {
+            ("CoordinatorView", format!("alive are {}", debug_text(view)))
+        }
         CoordEvent::NewLeader(id) => ("CoordinatorSawLeader", format!("server {id} leads")),
         CoordEvent::Hinted { server, failed, .. } => {
             world.sometimes.hints += 1;

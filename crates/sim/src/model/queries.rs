@@ -8,6 +8,7 @@ use kvraft_kv::{
 };
 
 use super::{Model, State, transactions, validation};
+use crate::wording::plain;
 
 impl Model {
     /// The answer of a server that is in `state`. A page of a stream is answered like a range.
@@ -70,7 +71,7 @@ impl Model {
                 Answer::Metadata(MetadataUpdate { index: Index::ZERO, revision, content })
             }
             Query::Pairs(_) | Query::OnBehalfOf { .. } => {
-                unreachable!("no workload sends {query:?}")
+                unreachable!("no workload sends {}", plain(&query))
             }
         })
     }

@@ -10,6 +10,7 @@ use kvraft_kv::{
 };
 
 use super::{State, WriteResult, deletion_cost, keys::Keys};
+use crate::wording::plain;
 
 /// An operation whose branches are chosen.
 enum Chosen<'a> {
@@ -139,7 +140,7 @@ pub(super) fn write(keys: &mut Keys, state: &State, command: &Command) -> WriteR
         Request::Put(put) => Chosen::Put(put),
         Request::DeleteRange(delete) => Chosen::Delete(delete),
         Request::Txn(txn) => Chosen::of_txn(keys, txn, state.revision),
-        other => unreachable!("{other:?} writes no key"),
+        other => unreachable!("{} writes no key", plain(&other)),
     };
     let leaves = chosen.leaves();
     if let Some(size_bytes_max) = command.deletion_bytes_max {

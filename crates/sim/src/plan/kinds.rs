@@ -275,6 +275,20 @@ pub struct FaultChoice {
 }
 
 impl FaultChoice {
+    /// Enables these kinds in every seed, and disables all others.
+    #[must_use]
+    pub fn only(kinds: FaultKinds) -> Self {
+        let off = kinds.iter().fold(FaultKinds::all(), FaultKinds::without);
+        Self { profile: Profile::Everything, on: kinds, off }
+    }
+
+    /// Whether this is [`FaultChoice::only`] some kinds. Such a run also lacks the faults that have
+    /// no kind: servers that stay broken after the fault phase, and a diverging state.
+    #[must_use]
+    pub fn is_exclusive(self) -> bool {
+        self.on != FaultKinds::NONE && self.off != FaultKinds::NONE && self == Self::only(self.on)
+    }
+
     /// Draws the fault kinds for one seed. The number of kinds also varies, because some bugs need
     /// one fault alone and others need many together (swarm testing).
     #[must_use]

@@ -82,6 +82,18 @@ pub fn record_scenario(scenario: Scenario) -> (Report, Option<Run>) {
     (report, recording)
 }
 
+/// Repeats a report's run, and records it without the messages between servers. That is enough for
+/// a summary, and lets much longer runs fit. Returns `None` if the world could not be created.
+#[must_use]
+pub fn record_outline(report: &Report) -> Option<Run> {
+    let mut simulation = Simulation::new(&report.scenario, true).ok()?;
+    simulation.world.recording.as_mut()?.is_outline = true;
+    // A run that was stopped at a time limit may never end by itself.
+    while simulation.world.event_count <= report.event_count && simulation.step() == Ok(true) {}
+    let recording = simulation.world.recording.take()?;
+    Some(recording.finish(&simulation.world, report.scenario.seed, report.violation.as_ref()))
+}
+
 /// The result of [`run_plan`].
 #[derive(Debug)]
 #[non_exhaustive]

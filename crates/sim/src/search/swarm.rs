@@ -129,6 +129,10 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         let Some(form) = registration.forms.first() else { continue };
         (registration.draw)(&mut draft, &mut root.fork(form));
     }
+    if choices.faults.is_exclusive() {
+        draft.config.leave_broken = false;
+        draft.config.diverges = false;
+    }
     draft
 }
 

@@ -275,11 +275,10 @@ mod tests {
 
     #[test]
     fn viewer_and_documents_name_each_check_and_rule() {
-        let rules = include_str!("../../../../viewer/rules.js");
         let page = include_str!("../../../../docs/guides/simulation.md");
         let checks = Check::ALL.iter().map(|check| check.name());
         for name in checks.chain(Rule::ALL.iter().map(|rule| rule.name)) {
-            assert!(rules.contains(&format!("\n  \"{name}\": \"")), "rules.js lacks {name}");
+            assert!(kvraft_trace::sentences::rule(name).is_some(), "sentences.json lacks {name}");
             assert!(page.contains(&format!("`{name}`")), "simulation.md lacks {name}");
         }
     }

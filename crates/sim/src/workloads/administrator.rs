@@ -9,6 +9,7 @@ use kvraft_kv::{AuthRequest, Password, Permission, PermissionKind, Request};
 
 use crate::{
     model::Accounts,
+    wording::plain,
     world::{Actor, Registration, Stage, World},
 };
 
@@ -138,9 +139,9 @@ impl Administrator {
         {
             for request in requests {
                 let ticket = world.ticket(id, |_, _| ());
-                world
-                    .trace
-                    .record(world.now, None, "accounts", ticket.0, || format!("s{id} {request:?}"));
+                world.trace.record(world.now, None, "accounts", ticket.0, || {
+                    format!("s{id} {}", plain(&request))
+                });
                 world.propose(id, ticket, Request::Auth(request));
             }
         }

@@ -14,7 +14,7 @@ use super::{flood, put, root_call};
 use crate::{
     checks::{Reclaimed, exemptions, may_be_low, may_exceed_quota},
     model::{Model, State},
-    trace::brief,
+    wording::brief,
     world::{Actor, CallRequest, LANE_DELAY, Registration, Signal, Stage, TICK, World},
 };
 

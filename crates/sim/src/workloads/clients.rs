@@ -37,6 +37,7 @@ use crate::{
     network::Endpoint,
     plan::{ClientPlan, Fault},
     types::ClusterConfig,
+    wording::plain,
     world::{Actor, Caller, NOTICE_MAX, Registration, Sender, Signal, Stage, TICK, World},
 };
 
@@ -201,8 +202,12 @@ impl Clients {
             });
             world.notes.set(("moved", *id), moved);
             let least = Duration::from_millis(SESSION_TTL_MS_MIN);
-            let extended =
-                || format!("the session of client {id} was extended to the minimum of {least:?}");
+            let extended = || {
+                format!(
+                    "the session of client {id} was extended to the minimum of {}",
+                    plain(&least)
+                )
+            };
             world
                 .notes
                 .set(("session", *id), session.is_some_and(|ttl| ttl < least).then(extended));
@@ -286,7 +291,11 @@ impl Clients {
         let ticket =
             world.ticket(id, move |world, reply| respond(world, id, (client, number), reply));
         world.trace.record(world.now, Some(Endpoint::Client(client)), "request", ticket.0, || {
-            format!("to s{id} ticket {ticket} {:?} {:?}", attempt.request, attempt.session_op)
+            format!(
+                "to s{id} ticket {ticket} {}, session {}",
+                plain(&attempt.request),
+                plain(&attempt.session_op)
+            )
         });
         self.sent.insert((id, ticket), name);
         let by = world.identity(id, user_of(client));

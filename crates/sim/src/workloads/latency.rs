@@ -15,6 +15,7 @@ use super::endpoints;
 use crate::{
     plan::Words,
     types::{ClusterConfig, Rule, broadcast_time},
+    wording::plain,
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
 };
 
@@ -106,7 +107,11 @@ impl Latency {
                 it.left -= 1;
             } else {
                 it.left = STREAK_COUNT;
-                it.miss = format!("a {what} on server {server} took {latency:?} of {most:?}");
+                it.miss = format!(
+                    "a {what} on server {server} took {} of {}",
+                    plain(&latency),
+                    plain(&most)
+                );
             }
             if it.left > 0 {
                 let pause = it.prng.duration(Duration::ZERO, world.config.heartbeat_interval);

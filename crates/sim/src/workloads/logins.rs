@@ -21,6 +21,7 @@ use crate::{
     checks::{Issued, TokenReport},
     network::Endpoint,
     plan::Words,
+    wording::plain,
     world::{Actor, Registration, Stage, World},
 };
 
@@ -243,8 +244,9 @@ impl Logins {
         let Presented { process, number, floor, .. } = request;
         let (server, now) = (process.id, now(world, process));
         let user = by.as_ref().map(|it| it.user.clone());
-        world
-            .trace_server(server, "token", by.is_some().into(), || format!("{number:?} is {by:?}"));
+        world.trace_server(server, "token", by.is_some().into(), || {
+            format!("{} is {}", plain(&number), plain(&by))
+        });
         world.report(&TokenReport::Verified { server, number, floor, now, user });
         let Some((by, number)) = by.zip(number).filter(|_| world.stage == Stage::Faults) else {
             return;

@@ -13,6 +13,7 @@ use kvraft_replica::Outcome;
 use super::{endpoints, put};
 use crate::{
     checks::{exemptions, may_exceed_quota, may_lack_space, round_time},
+    wording::plain,
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, TICK, World},
 };
 
@@ -90,7 +91,8 @@ impl Service {
                 }
             } else if world.members_in_use().contains(&server) {
                 let what = if is_write { "write" } else { "read" };
-                it.last_failure = format!("server {server} fails a {what} with {outcome:?}");
+                it.last_failure =
+                    format!("server {server} fails a {what} with {}", plain(&outcome));
                 world.after(TICK, move |world| Self::send(world, server, is_write));
             } else {
                 it.left.retain(|(id, _)| *id != server);

@@ -15,6 +15,7 @@ use crate::{
     checks::{WatchFlushed, round_time},
     model::{Model, is_watched},
     network::Endpoint,
+    wording::plain,
     world::{Actor, LANE_DELAY, Registration, Signal, Stage, World},
 };
 
@@ -137,7 +138,7 @@ impl Actor for Watchers {
     }
 
     fn describe(&self) -> String {
-        format!("{:?}", self.all.iter().map(|it| (&it.connection, &it.watches)).collect::<Vec<_>>())
+        plain(&self.all.iter().map(|it| (&it.connection, &it.watches)).collect::<Vec<_>>())
     }
 }
 

@@ -31,6 +31,8 @@ use self::{
 use super::{World, host::server::writes};
 use crate::{network::Endpoint, types::Violation};
 
+pub(crate) use messages::{message_line, raft_event_line};
+
 /// The send events of the messages in one frame. Empty if nothing is recorded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Sent {
@@ -66,6 +68,8 @@ pub(crate) struct Recording {
     pub(crate) event_count_max: usize,
     /// If true, events update the tracked server state but are not stored.
     leaves_out: bool,
+    /// If true, frames between servers are omitted, so that much longer runs fit.
+    pub(crate) is_outline: bool,
     /// The number of discarded events.
     pub(crate) left_out: u64,
 }
@@ -93,6 +97,7 @@ impl Recording {
             step: 0,
             event_count_max: EVENT_COUNT_MAX,
             leaves_out: false,
+            is_outline: false,
             left_out: 0,
         };
         for id in servers {
@@ -161,6 +166,9 @@ impl Recording {
         frame: &Frame,
         is_lost: bool,
     ) -> Sent {
+        if self.is_outline {
+            return Sent::default();
+        }
         let node = self.server(ends.0);
         let to = self.name(Endpoint::Server(ends.1));
         let first = u32::try_from(self.run.events.len()).expect("the event count is bounded");

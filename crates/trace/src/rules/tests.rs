@@ -605,8 +605,7 @@ fn damaged_traces_are_refused_or_judged() {
 
 #[test]
 fn viewer_describes_every_rule() {
-    let rules = include_str!("../../../../viewer/rules.js");
-    let is_missing = |name: &str| !rules.contains(&format!("\n  \"{name}\": \""));
+    let is_missing = |name: &str| crate::sentences::rule(name).is_none();
     let missing = RULES.iter().map(|rule| rule.name).find(|name| is_missing(name));
-    assert_eq!(missing, None, "viewer/rules.js does not describe this rule");
+    assert_eq!(missing, None, "viewer/sentences.json does not describe this rule");
 }

@@ -114,7 +114,9 @@ fn import_map() -> String {
         let address = format!("data:text/javascript;base64,{}", STANDARD.encode(named));
         ((*name).to_owned(), json!(address))
     };
-    let imports: serde_json::Map<_, _> = MODULES.iter().map(address).collect();
+    let sentences = format!("export default {};", crate::sentences::SOURCE);
+    let generated = [("viewer/sentences.js", sentences.as_str())];
+    let imports: serde_json::Map<_, _> = generated.iter().chain(&MODULES).map(address).collect();
     json!({ "imports": imports }).to_string()
 }
 

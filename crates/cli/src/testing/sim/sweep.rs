@@ -12,18 +12,18 @@ use std::{
         mpsc::{Sender, channel},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use indicatif::ProgressBar;
 use kvraft_sim::{
-    Check, Choices, run_bounded,
+    Check,
     sweep::{Executor, SeedResult, Sweep, SweepOptions, Totals, Verdict},
 };
 
 use super::{
-    EXIT_DIFFERS, EXIT_INTERRUPTED, LAST_EVENT_COUNT, SimArgs, panics, print_violation,
-    replay_command, report::Summary, shard::Shard, threads::Threads,
+    EXIT_DIFFERS, EXIT_INTERRUPTED, SimArgs, panics, replay_command, report::Summary, shard::Shard,
+    story, threads::Threads,
 };
 pub(super) use crate::common::seeds::parse_seeds;
 use crate::common::{exit_codes::EXIT_VIOLATION, progress, signals::Stop};
@@ -176,23 +176,13 @@ fn exit_stuck(args: &SimArgs, seed: u64, timeout: Duration) {
     std::process::exit(EXIT_VIOLATION.into());
 }
 
-/// Reruns the shortest failing seed to print its last events, which sweeps do not keep.
 fn print_shortest_failure(totals: &Totals, options: SweepOptions<'_>) {
     let Some(shortest) = totals.failures.iter().min_by_key(|report| report.event_count) else {
         return;
     };
     let seed = shortest.scenario.seed;
-    let choices = Choices { trace_line_count: LAST_EVENT_COUNT, ..options.choices };
-    let (started, timeout) = (Instant::now(), options.timeout);
-    let report = run_bounded(seed, choices, &|| started.elapsed() < timeout);
     println!("\nseed {seed}, the failing seed with the fewest events:");
-    if report.violation.is_none() {
-        println!(
-            "the rerun found no violation; the first run failed because it exceeded the \
-             timeout of {timeout:?}"
-        );
-    }
-    print_violation(&replay_command(choices, seed), &report, true);
+    story::print_failure(&replay_command(options.choices, seed), shortest);
 }
 
 /// Sets `is_interrupted` at the first Ctrl-C. A second Ctrl-C exits the process immediately.

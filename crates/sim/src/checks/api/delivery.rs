@@ -19,6 +19,7 @@ use kvraft_replica::{LaneId, LaneOutput, NodeIn, Outcome, Reply};
 use crate::{
     checks::storage::contents::contrast,
     types::{Check, Rule},
+    wording::plain,
     world::{Cause, DefragmentRequested, Findings, Notice, Observer, PairsReport, Stage, World},
 };
 
@@ -102,7 +103,8 @@ impl Delivery {
         } else if let Some(RangeStreamed(request, found)) = notice.report() {
             let expected = world.ledger.model.range(request, found.revision);
             if !out.counts.add_if(STREAMED, *found == expected) {
-                let detail = format!("a stream answers {request:?} {}", contrast(found, &expected));
+                let detail =
+                    format!("a stream answers {} {}", plain(&request), contrast(found, &expected));
                 out.fail(Rule::DELIVERY_IS_FAITHFUL, detail);
             }
         } else if let Some(Err(detail)) = notice.report().map(|it| self.check_pairs(world, it)) {
@@ -120,7 +122,8 @@ impl Delivery {
                 ((sizes.encoded, sizes.largest) == (encoded, largest)).then_some(()).ok_or_else(
                     || {
                         format!(
-                            "a response announces {sizes:?}, but has {encoded} and {largest} bytes"
+                            "a response announces {}, but has {encoded} and {largest} bytes",
+                            plain(&sizes)
                         )
                     },
                 )
@@ -143,8 +146,8 @@ impl WatchFlushed {
         let queued_bytes: usize = self.queued.iter().map(WatchResponse::size_bytes).sum();
         if queued_bytes != self.reported_bytes.iter().sum::<usize>() {
             return Err(format!(
-                "a stream sends {queued_bytes} bytes, but reports {:?}",
-                self.reported_bytes
+                "a stream sends {queued_bytes} bytes, but reports {}",
+                plain(&self.reported_bytes)
             ));
         }
         if self.queued == self.sent {

@@ -14,6 +14,7 @@ use crate::{
     checks::exemptions,
     clock::{Clock, RATE_PPM},
     types::Check,
+    wording::plain,
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -141,7 +142,7 @@ impl LeaseTimes {
         let allowed = life.ttl + LATE_MAX + world.config.election_timeout * LATE_ELECTION_TIMEOUTS;
         if let Some(late) = self.repaired_at.and_then(|at| world.now.since(at).checked_sub(allowed))
         {
-            return Err(format!("lease {} expired {late:?} too late", life.lease));
+            return Err(format!("lease {} expired {} too late", life.lease, plain(&late)));
         }
         life.check_expiry()
     }
@@ -177,14 +178,16 @@ impl LeaseTimes {
         let logged =
             world.ledger.model.newest().leases.get(&lease).filter(|it| it.granted == granted);
         match logged {
-            Some(_) if !is_alive && !left.is_zero() => {
-                Err(format!("server {id} reports lease {lease} as expired, {left:?} too early"))
-            }
+            Some(_) if !is_alive && !left.is_zero() => Err(format!(
+                "server {id} reports lease {lease} as expired, {} too early",
+                plain(&left)
+            )),
             // A new leader restarts the lease from the logged time. Few runs change leader at the
             // moment that would expose a shortfall.
             Some(logged) if u128::from(logged.left_ms) < left.as_millis() => Err(format!(
-                "lease {lease} is promised for {left:?} more, but the log records a remaining TTL \
+                "lease {lease} is promised for {} more, but the log records a remaining TTL \
                  of only {} ms",
+                plain(&left),
                 logged.left_ms
             )),
             _ => Ok(()),
@@ -198,6 +201,6 @@ impl Life {
             return Ok(());
         };
         let (lease, early) = (self.lease, self.promised_until.since(at));
-        Err(format!("lease {lease} expired {early:?} earlier than a response has promised"))
+        Err(format!("lease {lease} expired {} earlier than a response has promised", plain(&early)))
     }
 }

@@ -17,6 +17,7 @@ use kvraft_kv::{KeyValue, Request, Response};
 use crate::{
     model::Model,
     types::Rule,
+    wording::plain,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -83,7 +84,7 @@ impl Observer for LockQueues {
         match (notice, notice.report()) {
             (Notice::Committed(index), _) => self.deleted.extend(deleted_entry(model, *index)),
             (_, Some(report)) if self.is_consistent(model, report, out) => {}
-            (_, Some(report)) => problem = Some(format!("the log contradicts {report:?}")),
+            (_, Some(report)) => problem = Some(format!("the log contradicts {}", plain(&report))),
             _ => return,
         }
         let stolen = self.held.intersection(&self.deleted).next();

@@ -20,8 +20,8 @@ use super::history::{check_order, describe_named};
 use crate::{
     checks::{liveness::progress::round_time, storage::contents::contrast},
     model::{Effect, WriteResult},
-    trace::brief,
     types::{Check, Rule},
+    wording::{brief, debug_text, plain},
     world::{DEFERRED, Findings, Notice, Observer, Stage, World},
 };
 
@@ -120,7 +120,7 @@ impl Responses {
             if !is_of_leader {
                 out.fail(
                     Check::Linearizable,
-                    format!("entry {index} has {origin:?}, but no client sent it"),
+                    format!("entry {index} has {}, but no client sent it", plain(&origin)),
                 );
             }
             return;
@@ -141,7 +141,7 @@ impl Responses {
         {
             out.blame(
                 Check::ExactlyOnce,
-                format!("{} was applied at {first} and again at {index}", what()),
+                format!("{} was applied twice, as entry {first} and entry {index}", what()),
                 [name],
             );
         }
@@ -240,7 +240,7 @@ fn check_write(
         ) => true,
         // A session does not store a very large result.
         (Err(RequestError::ResultDropped { .. }), Ok(response)) => {
-            effect.is_duplicate && format!("{response:?}").len() > RESULT_SIZE_BYTES_MAX
+            effect.is_duplicate && debug_text(response).len() > RESULT_SIZE_BYTES_MAX
         }
         _ => found == expected,
     };
@@ -284,7 +284,8 @@ fn check_read(
         && model.at(floor).is_some_and(|it| model.answer(it, query) != model.answer(state, query))
     {
         let detail = format!(
-            "serves {} at index {index}, although {floor} was committed before it arrived",
+            "answers {} from its data as of entry {index}, although entry {floor} was committed \
+             before the request arrived",
             what()
         );
         return Err((Check::Linearizable, detail));
@@ -329,7 +330,11 @@ fn check_lease(
     }
     Err((
         Check::LeaseLivesItsTime,
-        format!("answers {request:?} with {found:?}, which matches no state since index {floor}"),
+        format!(
+            "answers {} with {}, which matches no state since index {floor}",
+            plain(&request),
+            plain(&found)
+        ),
     ))
 }
 

@@ -17,6 +17,7 @@ use crate::{
     checks::storage::contents::contrast,
     model::{Model, is_watched, is_within},
     types::{Check, Rule},
+    wording::plain,
     world::{Cause, Findings, Notice, Observer, Stage, World},
 };
 
@@ -70,7 +71,7 @@ impl Observer for Watches {
                 if world.stage < Stage::Divergence
                     && !self.0.entry(stream).or_default().may_be_evicted(world, id, cause) =>
             {
-                let detail = format!("server {id} ends stream {stream} as {cause:?}");
+                let detail = format!("server {id} ends stream {stream} as {}", plain(&cause));
                 out.fail(Check::WatchIsComplete, Rule::FAILURE_HAS_A_CAUSE.label(&detail));
             }
             // A server that is made to diverge sends wrong events.
@@ -124,7 +125,9 @@ impl Stream {
                 self.creating.pop_front().ok_or("no watcher was requested")?;
             if self.must_reject(&request) {
                 let is_rejected = response.canceled && response.watch_id == ALL_WATCHERS;
-                return is_rejected.then_some(()).ok_or_else(|| format!("{request:?} is accepted"));
+                return is_rejected
+                    .then_some(())
+                    .ok_or_else(|| format!("{} is accepted", plain(&request)));
             }
             let next = if request.start_revision == 0 {
                 response.revision + 1
@@ -138,7 +141,8 @@ impl Stream {
                 || self.watchers.insert(response.watch_id, watcher).is_some()
             {
                 return Err(format!(
-                    "{response:?} does not match its request at revision {revision}"
+                    "{} does not match its request at revision {revision}",
+                    plain(&response)
                 ));
             }
             out.counts.add(SHARED, u64::from(self.watchers.len() > 1));
@@ -163,7 +167,7 @@ impl Stream {
             watcher.fragments.extend(events.iter().cloned());
             let checked = watcher.on_events(model, response);
             checked.map_err(|detail| {
-                format!("watcher {id} {detail}; it asked for {:?}", watcher.request)
+                format!("watcher {id} {detail}; it asked for {}", plain(&watcher.request))
             })
         })
     }
@@ -185,7 +189,11 @@ impl Stream {
         let is_bare = response.events.is_empty() && response.also.is_empty() && !response.fragment;
         (is_justified && is_bare).then_some(()).ok_or_else(|| {
             let newest = model.newest().compacted;
-            format!("{response:?} is wrong: the next revision is {next:?}, and the log is compacted at {newest}")
+            format!(
+                "{} is wrong: the next revision is {}, and the log is compacted at {newest}",
+                plain(&response),
+                plain(&next)
+            )
         })
     }
 }

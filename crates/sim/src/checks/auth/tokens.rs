@@ -15,6 +15,7 @@ use kvraft_replica::Now;
 
 use crate::{
     types::Rule,
+    wording::plain,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -81,7 +82,7 @@ impl Observer for Tokens {
             (Notice::Recovered(id, _), _) => drop(self.renewals.remove(&id)),
             (_, Some(report)) => {
                 if let Some(problem) = self.objection(world, report, out) {
-                    let detail = format!("{problem}: {report:?}");
+                    let detail = format!("{problem}: {}", plain(&report));
                     out.fail(Rule::TOKENS_FOLLOW_THE_LOG, detail);
                 }
             }

@@ -7,6 +7,7 @@ use kvraft_raft::{RoleName, Status};
 
 use crate::{
     types::Check,
+    wording::{entry_name, quorum_of, server_list},
     world::{Findings, Ledger, Notice, Observer, Turn, World},
 };
 
@@ -47,11 +48,13 @@ impl Commitment {
         out.sometimes.quorums_checked += 1;
         let holds = |id| world.ledger.has_synced(id, position);
         if !active.iter().any(|(_, members)| members.is_quorum(holds)) {
-            let on: Vec<_> = world.servers.keys().filter(|id| holds(**id)).collect();
+            let on: Vec<_> = world.servers.keys().copied().filter(|id| holds(*id)).collect();
             let detail = format!(
-                "server {} commits {position}, which is durable only on {on:?}: not a quorum \
-                 of {}",
-                status.id, active[1].1
+                "server {} commits {}, which is on disk at {}, but needs {}",
+                status.id,
+                entry_name(position),
+                server_list(&on),
+                quorum_of(&active[1].1)
             );
             out.fail(Check::CommittedIsDurable, detail);
         }
@@ -68,8 +71,8 @@ impl Commitment {
             && let Some(term) = turn.term_at_commit.filter(|term| *term != own)
         {
             let detail = format!(
-                "leader {id} of term {own} commits up to entry {commit}@{term}, which is from \
-                 an earlier term"
+                "server {id}, the leader of term {own}, commits entry {commit} of the earlier term \
+                 {term} before any entry of its own term"
             );
             out.fail(Check::CommitsOwnTerm, detail);
         }
@@ -81,20 +84,21 @@ impl Commitment {
             out.sometimes.commits_checked += 1;
             if (agreed.term, agreed.checksum) != (entry.term, entry.checksum) {
                 let detail = format!(
-                    "server {server} commits {position}, which differs from the committed \
-                     entry of term {}",
-                    agreed.term
+                    "server {server} commits {}, but a different {} is already committed",
+                    entry_name(position),
+                    entry_name(agreed.position())
                 );
                 out.fail(Check::CommittedNeverChanges, detail);
             }
         } else if entry.index != next {
-            let detail = format!(
-                "server {server} commits {position}, but the next index to commit is {next}"
-            );
+            let detail =
+                format!("server {server} commits {}, and skips entry {next}", entry_name(position));
             out.fail(Check::CommittedNeverChanges, detail);
         } else if commit_max < entry.index {
-            let detail =
-                format!("server {server} applies {position} beyond commit index {commit_max}");
+            let detail = format!(
+                "server {server} applies {}, but the log is committed only to entry {commit_max}",
+                entry_name(position)
+            );
             out.fail(Check::CommittedIsDurable, detail);
         }
     }

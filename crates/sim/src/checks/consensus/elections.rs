@@ -7,6 +7,7 @@ use kvraft_raft::{Body, Event as RaftEvent, Message};
 
 use crate::{
     types::Check,
+    wording::{entry_name, log_end, quorum_of, server_list, term_and_vote},
     world::{Findings, Ledger, Notice, Observer, Turn, World},
 };
 
@@ -61,7 +62,10 @@ impl Elections {
     ) {
         let first = *self.votes.entry((voter, term)).or_insert(candidate);
         if first != candidate {
-            let detail = format!("server {voter} voted for {first} and {candidate} in term {term}");
+            let detail = format!(
+                "server {voter} voted twice in term {term}: for server {first}, and then for \
+                 server {candidate}"
+            );
             out.fail(Check::OneVotePerTerm, detail);
         }
         out.sometimes.votes_checked += 1;
@@ -69,8 +73,9 @@ impl Elections {
         let kept = durable.term == term && durable.vote == Some(candidate);
         if durable.term <= term && !kept {
             let detail = format!(
-                "server {voter} voted for {candidate} in term {term}, but its synced hard \
-                 state is {durable:?}"
+                "server {voter} announced its vote for server {candidate} in term {term}, but its \
+                 disk still has {}",
+                term_and_vote(durable)
             );
             out.fail(Check::PromiseIsDurable, detail);
         }
@@ -95,8 +100,9 @@ impl Elections {
         let committed = world.ledger.agreed()[slot].position();
         if !world.ledger.written(server).holds(committed) {
             let detail = format!(
-                "leader {server} of term {term} with a log up to {last} lacks committed entry \
-                 {committed}"
+                "server {server} leads term {term} without the committed {}; its log {}",
+                entry_name(committed),
+                log_end(*last)
             );
             out.fail(Check::LeaderCompleteness, detail);
         }
@@ -111,7 +117,9 @@ impl Elections {
         if !members.is_quorum(votes) {
             let voters: Vec<_> = members.ids().into_iter().filter(|id| votes(*id)).collect();
             let detail = format!(
-                "server {server} won term {term} with {voters:?}, not a quorum of {members}"
+                "server {server} leads term {term} with votes only from {}, but needs {}",
+                server_list(&voters),
+                quorum_of(&members)
             );
             out.fail(Check::ElectedByQuorum, detail);
         }

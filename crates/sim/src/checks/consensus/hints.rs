@@ -11,6 +11,7 @@ use kvraft_replica::{Frame, LaneId};
 use crate::{
     checks::exemptions,
     types::Check,
+    wording::plain,
     world::{Findings, MEASUREMENT_LIFETIME, Notice, Observer, World},
 };
 
@@ -87,8 +88,11 @@ impl Hints {
         let is_elected = matches!(after.role, RoleName::Candidate | RoleName::Leader);
         let has_campaigned = after.term != before.term || (is_elected && after.role != before.role);
         if has_campaigned || (has_leader && before != after) {
-            let detail =
-                format!("a coordinator hint changed server {id} from {before:?} to {after:?}");
+            let detail = format!(
+                "a coordinator hint changed server {id} from {} to {}",
+                plain(&before),
+                plain(&after)
+            );
             out.fail(Check::HintDeposesNobody, detail);
         }
     }

@@ -9,6 +9,7 @@ use kvraft_raft::Event as RaftEvent;
 use crate::{
     checks::exemptions,
     types::Check,
+    wording::plain,
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -101,8 +102,9 @@ impl Placement {
             next = (wait * 2).min(WAIT_ELECTION_TIMEOUTS_MAX);
             if gap < timeout * wait {
                 let detail = format!(
-                    "leader {id} yields to {to} again after {gap:?}, but must wait for {wait} \
-                     election timeouts"
+                    "leader {id} yields to {to} again after {}, but must wait for {wait} \
+                     election timeouts",
+                    plain(&gap)
                 );
                 out.fail(Check::PrioritiesAreStable, detail);
             }

@@ -18,6 +18,7 @@ use kvraft_replica::{
 
 use crate::{
     types::{Check, Violation},
+    wording::plain,
     world::{Findings, Notice, Observer, SCHEDULER_OPTIONS, SchedulerEvent, Sender, World},
 };
 
@@ -214,8 +215,10 @@ impl FairShares {
             let allowed = 2 * self.cost_max + self.underpaid.get(party).unwrap_or(&0);
             if *passed > allowed {
                 let detail = format!(
-                    "{served:?} has started requests of cost {passed} while {party:?} waited; its \
-                     share allows {allowed}"
+                    "{} has started requests of cost {passed} while {} waited; its \
+                     share allows {allowed}",
+                    plain(&served),
+                    plain(&party)
                 );
                 return Err(Violation::new(Check::SharesAreFair, detail));
             }
@@ -256,7 +259,7 @@ impl FairShares {
         let Some(party) = self.waiting.keys().find(|party| !is_busy(party.0)) else {
             return Ok(());
         };
-        let detail = format!("{party:?} waits, but no request is in flight");
+        let detail = format!("{} waits, but no request is in flight", plain(&party));
         Err(Violation::new(Check::SharesAreFair, detail))
     }
 

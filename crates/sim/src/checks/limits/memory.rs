@@ -19,6 +19,7 @@ use kvraft_replica::policy::{
 
 use crate::{
     types::Rule,
+    wording::plain,
     world::{
         EVENTS_DEFERRED, Findings, MemoryEvent, MemoryReport, Notice, Observer,
         RESPONSE_POOL_BYTES, TICK, World, connection_of,
@@ -69,7 +70,7 @@ impl Observer for MemoryShares {
         } else if let Some(MemoryReport(id, event)) = notice.report() {
             let all = self.0.entry(*id).or_default();
             if let Some(fault) = on_event(all, world.now, event, out) {
-                let detail = format!("server {id} {fault}: {event:?} with {all:?}");
+                let detail = format!("server {id} {fault}: {} with {}", plain(&event), plain(&all));
                 out.fail(Rule::MEMORY_IS_SHARED, detail);
             }
         }

@@ -11,6 +11,7 @@ use super::space::table_size_bytes_max;
 use crate::{
     checks::{exemptions, storage::states::States},
     types::{Check, Rule},
+    wording::plain,
     world::{
         Findings, Notice, Observer, Server, Stage, World, as_server, files_size_bytes,
         record_segments,
@@ -67,8 +68,8 @@ impl Observer for Resources {
                 out.counts.add_if(exemptions::OPEN_TRANSFER, has_part);
                 if exceeds_work(server, reclaimed, work_bytes) {
                     let detail = format!(
-                        "server {id} visits compacted keys to read from {:?}",
-                        reclaimed.key
+                        "server {id} visits compacted keys to read from {}",
+                        plain(&reclaimed.key)
                     );
                     out.fail(Rule::WORK_FOLLOWS_LIVE_DATA, detail);
                 }

@@ -17,8 +17,8 @@ use kvraft_simdisk::SimDisk;
 use crate::{
     checks::{exemptions, storage::states::States},
     model::adds_data,
-    trace::brief,
     types::Check,
+    wording::brief,
     world::{Cause, Findings, Notice, Observer, REPORT_LIFETIME, Stage, World, node_inputs},
 };
 

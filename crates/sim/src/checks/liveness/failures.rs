@@ -19,8 +19,8 @@ use kvraft_replica::{
 use super::health::may_stall;
 use crate::{
     checks::exemptions,
-    trace::brief,
     types::{Rule, WAITING_COUNT_MAX},
+    wording::{brief, plain},
     world::{Cause, Findings, Notice, Observer, SchedulerEvent, Stage, TICK, World},
 };
 
@@ -192,7 +192,7 @@ impl Failures {
             | Outcome::Transferred(Ok(_)) => return,
         };
         if !out.counts.add_if(EXPLAINED, is_justified) {
-            pending.fail(world, id, &format!("returned {:?} for", reply.outcome), out);
+            pending.fail(world, id, &format!("returned {} for", plain(&reply.outcome)), out);
         }
     }
 

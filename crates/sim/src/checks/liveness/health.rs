@@ -8,6 +8,7 @@ use kvraft_raft::Status;
 
 use crate::{
     types::{Check, Rule},
+    wording::plain,
     world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, Stage, World},
 };
 
@@ -33,7 +34,11 @@ impl Observer for Health {
                     }
                     if lanes.node.is_disk_scarce() && !may_be_low(world, id) {
                         let free = world.servers[&id].disk.peek_free_bytes();
-                        fail(Check::RoomIsUsed, id, &format!("lacks space with {free:?} bytes"));
+                        fail(
+                            Check::RoomIsUsed,
+                            id,
+                            &format!("lacks space with {} bytes", plain(&free)),
+                        );
                     }
                 }
             }

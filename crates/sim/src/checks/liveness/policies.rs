@@ -7,6 +7,7 @@ use kvraft_replica::policy::Retention;
 
 use crate::{
     types::Check,
+    wording::plain,
     world::{ConfigStep, Findings, Notice, Observer, World, own_info},
 };
 
@@ -48,7 +49,8 @@ impl Observer for PolicyDecisions {
                 if !is_expired {
                     let detail = format!(
                         "server {id} compacts to revision {revision} while the newest is {newest}, \
-                         which violates the retention {retention:?}"
+                         which violates the retention {}",
+                        plain(&retention)
                     );
                     out.fail(Check::WatchIsComplete, detail);
                 }
@@ -88,8 +90,8 @@ fn check_announcement(ConfigStep { before, next, position, .. }: &ConfigStep, ou
             [before.info(id), Some(&own_info(id, 0)), Some(&own_info(id, 1))].map(clients);
         if !allowed.contains(&clients(next.info(id))) {
             let detail = format!(
-                "member {id} has the wrong client addresses {:?} at {position}",
-                next.info(id)
+                "member {id} has the wrong client addresses {} at {position}",
+                plain(&next.info(id))
             );
             out.fail(Check::ChangeIsAskedFor, detail);
         }

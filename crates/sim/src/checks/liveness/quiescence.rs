@@ -15,8 +15,8 @@ use kvraft_replica::{Frame, LaneId, LaneOutput};
 
 use crate::{
     plan::{Build, Words},
-    trace::brief,
     types::{Check, Rule},
+    wording::brief,
     world::{Findings, Notice, Observer, Registration, Stage, World},
 };
 

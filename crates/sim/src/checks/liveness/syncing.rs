@@ -11,6 +11,7 @@ use crate::{
     checks::exemptions,
     network::Endpoint,
     types::Check,
+    wording::plain,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -56,9 +57,9 @@ impl Observer for Syncing {
             {
                 let detail = format!(
                     "follower {id} has replicated only {durable} of {} entries from leader \
-                     {leader} after {:?}; {}",
+                     {leader} after {}; {}",
                     goal.index,
-                    world.now.since(goal.since),
+                    plain(&world.now.since(goal.since)),
                     world.describe()
                 );
                 out.fail(Check::LogsKeepSyncing, detail);

@@ -13,6 +13,7 @@ use kvraft_replica::Outcome;
 
 use crate::{
     types::{Check, Violation},
+    wording::plain,
     world::{ConfigStep, Findings, Notice, Observer, Stage, World},
 };
 
@@ -146,7 +147,7 @@ impl ChangeRequests {
             return Ok(());
         }
         let (changes, position) = (&self.0[number].changes, step.position);
-        let detail = format!("{changes:?} was rejected, but is in the log at {position}");
+        let detail = format!("{} was rejected, but is in the log at {position}", plain(&changes));
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
 
@@ -167,9 +168,10 @@ impl ChangeRequests {
             });
             if !is_there || membership.is_pending() {
                 let detail = format!(
-                    "{:?} returned {membership:?}, but that membership is still pending or \
+                    "{} returned {}, but that membership is still pending or \
                      does not follow a commit of the change",
-                    request.changes
+                    plain(&request.changes),
+                    plain(&membership)
                 );
                 return Err(Violation::new(Check::ChangeIsAskedFor, detail));
             }

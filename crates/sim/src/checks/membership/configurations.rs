@@ -9,6 +9,7 @@ use kvraft_raft::{RoleName, Status};
 use crate::{
     checks::exemptions,
     types::Check,
+    wording::entry_name,
     world::{
         ConfigStep, Configured, Findings, Ledger, Notice, Observer, Turn, World, has_same_roles,
     },
@@ -48,25 +49,26 @@ impl Configurations {
     fn check_change(&self, server: MemberId, step: &ConfigStep, out: &mut Findings) {
         let (ConfigStep { position, before_index, before, next }, commit_max) =
             (step, self.commit_max);
+        let entry = entry_name(*position);
         if commit_max < *before_index {
             let detail = format!(
-                "server {server} appends {next} at {position} while {before} at {before_index} is \
-                 uncommitted; the commit index is {commit_max}"
+                "server {server} changes the members to {next} in {entry}, but the change to \
+                 {before} in entry {before_index} is not yet committed"
             );
             out.fail(Check::OneChangeAtATime, detail);
         }
         if !self.settled_terms.contains(&position.term) {
             let detail = format!(
-                "server {server} appends {next} at {position} before committing an entry \
-                 of its own term"
+                "server {server} changes the members to {next} in {entry}, before it has committed \
+                 an entry of that term"
             );
             out.fail(Check::ChangeAfterOwnCommit, detail);
         }
         if let Err((check, why)) =
             check_overlap(before, next).and_then(|()| check_ids(before, next))
         {
-            let change = format!("invalid configuration change from {before} to {next}");
-            out.fail(check, format!("server {server} at {position}: {change}: {why}"));
+            let change = format!("changes the members from {before} to {next}");
+            out.fail(check, format!("server {server} {change} in {entry}: {why}"));
         }
     }
 }
@@ -109,7 +111,7 @@ fn check_active_members(
     let same = if lacks_state { has_same_roles } else { Members::eq };
     if !same(&status.membership.members, members) {
         let detail = format!(
-            "server {} uses configuration {}, but its log has {members} at {index}",
+            "server {} uses the members {}, but its log has {members} in entry {index}",
             status.id, status.membership.members
         );
         out.fail(Check::MembersWhenAppended, detail);

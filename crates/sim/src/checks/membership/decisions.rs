@@ -9,6 +9,7 @@ use kvraft_replica::policy::{MemberRejection, MemberRequest, MemberView};
 
 use crate::{
     types::Rule,
+    wording::plain,
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -111,9 +112,15 @@ fn try_request(prng: &mut Prng) -> Result<(), String> {
     let members = &draft.finish().expect("the counts are within their limits");
     let view = MemberView { members, info, reaches, peer_scheme: "http", cluster_version: 1 };
     let (found, expected) = (view.plan(request.clone()), decide(&cluster, request.clone()));
-    (found == expected)
-        .then_some(())
-        .ok_or_else(|| format!("{request:?} gives {found:?}, not {expected:?}, in {cluster:?}"))
+    (found == expected).then_some(()).ok_or_else(|| {
+        format!(
+            "{} gives {}, not {}, in {}",
+            plain(&request),
+            plain(&found),
+            plain(&expected),
+            plain(&cluster)
+        )
+    })
 }
 
 /// The model: it lists the voters after the change, and requires majorities of them.

@@ -8,6 +8,7 @@ use kvraft_replica::startup::{self, ForeignData, PeerReport, Provenance};
 use crate::{
     checks::consensus::elections::Elections,
     types::Check,
+    wording::plain,
     world::{ConfigStep, Findings, Notice, Observer, World, first_directory},
 };
 
@@ -63,7 +64,7 @@ impl Observer for Rejoins {
 fn objection(world: &World, report: &RejoinReport) -> Option<String> {
     match report {
         RejoinReport::Unexpected { machine, decision } => {
-            Some(format!("machine {machine} decides on {decision:?}"))
+            Some(format!("machine {machine} decides on {}", plain(&decision)))
         }
         RejoinReport::Replacing { leader, old, members } => {
             let counts = |id| {

@@ -8,6 +8,7 @@ use crate::{
     checks::exemptions,
     plan::Build,
     types::{Check, Violation},
+    wording::plain,
     world::{Findings, Notice, Observer, Stage, World, versions_of},
 };
 
@@ -58,7 +59,8 @@ fn check_server(world: &World, id: MemberId) -> Result<(), String> {
     let (version, known) = (lanes.machine.kv().cluster_version(), world.servers[&id].versions());
     if !known.supports(version) {
         return Err(format!(
-            "server {id} supports {known:?}, but runs at cluster version {version}"
+            "server {id} supports {}, but runs at cluster version {version}",
+            plain(&known)
         ));
     }
     let agreed = world.ledger.model.newest().version;
@@ -100,7 +102,8 @@ fn check_refusal(world: &World, id: MemberId, unsupported: Unsupported) -> Resul
         return Ok(());
     }
     Err(format!(
-        "server {id} wrongly reports: {unsupported}; it supports {known:?}, and the cluster \
-         version is {agreed}"
+        "server {id} wrongly reports: {unsupported}; it supports {}, and the cluster \
+         version is {agreed}",
+        plain(&known)
     ))
 }

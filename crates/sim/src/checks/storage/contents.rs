@@ -7,14 +7,14 @@ use kvraft_kv::{Answer, AuthQuery, KeyValue, Kv, Query, RangeRequest};
 
 use crate::{
     model::{Model, State},
-    trace::brief,
+    wording::{brief, plain},
     world::as_server,
 };
 
 /// Describes how a value differs from the expected one, from shortly before the first difference.
 pub(crate) fn contrast(found: &impl Debug, expected: &impl Debug) -> String {
     const CONTEXT_CHAR_COUNT: usize = 200;
-    let (found, expected) = (format!("{found:?}"), format!("{expected:?}"));
+    let (found, expected) = (plain(&found), plain(&expected));
     let same_count = found.chars().zip(expected.chars()).take_while(|(a, b)| a == b).count();
     let skipped = same_count.saturating_sub(CONTEXT_CHAR_COUNT);
     let [found, expected] = [found, expected].map(|text| {
@@ -61,7 +61,7 @@ pub(crate) fn compare(
                     Ok(Ok(Answer::Pairs(rows))) => {
                         range.kvs.extend(rows.into_iter().flat_map(KeyValue::decode))
                     }
-                    other => return Err(format!("cannot read a range: {other:?}")),
+                    other => return Err(format!("cannot read a range: {}", plain(&other))),
                 }
             }
         }

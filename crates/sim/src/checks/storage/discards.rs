@@ -12,6 +12,7 @@ use kvraft_store::Note;
 use crate::{
     checks::may_be_low,
     types::Rule,
+    wording::plain,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -79,7 +80,10 @@ impl Discards {
             let is_replaced = self.tables.get(&id) >= self.released.get(&id);
             let is_in_the_way = may_be_low(world, id) && self.tables.keys().copied().any(has_more);
             if !is_replaced && !is_in_the_way {
-                out.fail(Rule::LAST_COPY_IS_KEPT, format!("server {id} deleted {:?}", self.paths));
+                out.fail(
+                    Rule::LAST_COPY_IS_KEPT,
+                    format!("server {id} deleted {}", plain(&self.paths)),
+                );
             }
         }
         if out.counts.add_if(DISCARDED, self.paths.iter().any(|path| path == "table")) {

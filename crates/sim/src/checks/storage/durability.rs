@@ -9,6 +9,7 @@ use kvraft_store::Note;
 use crate::{
     checks::exemptions,
     types::Check,
+    wording::{entry_name, log_end},
     world::{Findings, Lifecycle, Notice, Observer, RecoveredState, World},
 };
 
@@ -86,8 +87,9 @@ impl Durability {
             && !world.ledger.written(candidate).holds(*owed)
         {
             let detail = format!(
-                "server {id} had synced committed entry {owed}, but supports candidate \
-                 {candidate}, which lacks it"
+                "server {id} once had the committed {} on disk, but supports the election of \
+                 server {candidate}, which lacks it",
+                entry_name(*owed)
             );
             out.fail(Check::LeaderCompleteness, detail);
         }
@@ -107,8 +109,9 @@ fn check_message(world: &World, message: &Message, out: &mut Findings) {
         let durable = world.ledger.durable(from);
         if !durable.holds(matched) {
             let detail = format!(
-                "server {from} acknowledged {matched}, but its log is synced only up to {}",
-                durable.last()
+                "server {from} acknowledged {}, which is not on its disk; the log there {}",
+                entry_name(matched),
+                log_end(durable.last())
             );
             out.fail(Check::PromiseIsDurable, detail);
         }

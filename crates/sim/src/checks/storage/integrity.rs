@@ -11,6 +11,7 @@ use kvraft_replica::{Frame, IntegrityEvent};
 use super::states::States;
 use crate::{
     types::{Check, Violation},
+    wording::plain,
     world::{
         Findings, MEASUREMENT_LIFETIME, Notice, Observer, Server, Stage, World, announces_rebuild,
         has_table_damage,
@@ -96,7 +97,8 @@ impl Observer for Integrity {
                     .is_some_and(|(it, _)| [it, MemberId::ZERO].contains(&member)) =>
             {
                 let detail = format!(
-                    "server {id} blames member {member} for the {kind:?} hash at index {index}"
+                    "server {id} blames member {member} for the {} hash at index {index}",
+                    plain(&kind)
                 );
                 out.fail(Check::AlarmIsJustified, detail);
             }

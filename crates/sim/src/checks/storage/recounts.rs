@@ -6,6 +6,7 @@ use kvraft_replica::{ClientRequest, LaneId, policy::fairness::Job};
 
 use crate::{
     types::Rule,
+    wording::plain,
     world::{Findings, Notice, Observer, World},
 };
 
@@ -38,7 +39,7 @@ pub(crate) fn compare<T: PartialEq + std::fmt::Debug>(
 ) -> Result<(), String> {
     let wrong = counters.into_iter().find(|(_, value, recount)| value != recount);
     wrong.map_or(Ok(()), |(name, value, recount)| {
-        Err(format!("{name} is {value:?}, but a recount gives {recount:?}"))
+        Err(format!("{name} is {}, but a recount gives {}", plain(&value), plain(&recount)))
     })
 }
 

@@ -20,6 +20,7 @@ use crate::{
     checks::exemptions,
     model::State,
     types::{Check, Violation},
+    wording::{entry_name, plain},
     world::{Findings, Notice, Observer, Stage, World, as_server},
 };
 
@@ -61,7 +62,12 @@ fn compare_hashes(kv: &Kv, table: &dyn Records, replayed: &Kv) -> Result<(), Str
     for query in [oldest, Query::Hash].map(as_server) {
         let (found, expected) = (kv.query(table, &query), replayed.query(&NoTable, &query));
         if found != expected {
-            return Err(format!("{query:?} returns {found:?}, but the log gives {expected:?}"));
+            return Err(format!(
+                "{} returns {}, but the log gives {}",
+                plain(&query),
+                plain(&found),
+                plain(&expected)
+            ));
         }
     }
     Ok(())
@@ -77,7 +83,18 @@ fn counts_of(kv: &Kv) -> Counted {
 
 fn compare_counts(kv: &Kv, expected: Counted, source: &str) -> Result<(), String> {
     let (applied, found) = (kv.applied(), counts_of(kv));
-    (found == expected).then_some(()).ok_or_else(|| format!("revision, compaction, keys and leases at {applied} are {found:?}, but {source} gives {expected:?}"))
+    if found == expected {
+        return Ok(());
+    }
+    let describe = |(revision, compacted, keys, leases): Counted| {
+        format!("revision {revision} (compacted to {compacted}), {keys} keys and {leases} leases")
+    };
+    Err(format!(
+        "after {}, the data has {}, but {source} gives {}",
+        entry_name(applied),
+        describe(found),
+        describe(expected)
+    ))
 }
 
 #[derive(Debug, Default)]
@@ -156,7 +173,7 @@ impl States {
         let Some(state) = model.at(applied.index) else {
             return wrong(
                 Check::StateIsReplayed,
-                format!("applied {applied}, which is not committed"),
+                format!("applied {}, which is not committed", entry_name(applied)),
             );
         };
         if kv.cluster_version() != state.version {
@@ -183,7 +200,7 @@ impl States {
 
     /// Checks a store at a committed index, without reading its table.
     pub(crate) fn compare(&self, kv: &Kv) -> Result<(), String> {
-        let (applied, stats) = (kv.applied(), kv.stats());
+        let applied = kv.applied();
         let slot = usize::try_from(applied.index.0).ok().and_then(|it| it.checked_sub(1));
         let Some(&(counts, hash, retained)) = slot.map(|slot| &self.digests[slot]) else {
             return Ok(());
@@ -191,14 +208,16 @@ impl States {
         compare_counts(kv, counts, "replaying the log")?;
         if kv.retained_digest().is_some_and(|found| Some(found) != retained) {
             return Err(format!(
-                "the indexed records at {applied} differ from the log's; {stats:?}"
+                "after {}, the stored history of keys differs from a replay of the log",
+                entry_name(applied)
             ));
         }
         match kv.state_hash() {
             found if found == hash => Ok(()),
             found => Err(format!(
-                "the state hash at {applied} is {found:016x}, but replaying the log gives \
-                 {hash:016x}; {stats:?}"
+                "after {}, the data differs from a replay of the log: its hash is {found:016x}, \
+                 not {hash:016x}",
+                entry_name(applied)
             )),
         }
     }

@@ -21,6 +21,7 @@ use crate::{
         storage::durability::{is_about_table, loss},
     },
     types::{Check, Violation},
+    wording::plain,
     world::{
         Findings, Lifecycle, Notice, Observer, RecoveredState, Server, ShadowLog, World,
         announces_rebuild,
@@ -226,7 +227,7 @@ impl CrashTrials {
             }
             expected.tried.push(disk.copy());
             let recovered = self.recover_on(&disk, expected, false).map(drop);
-            recovered.map_err(prefixed(format!("after a power loss with {policy:?}")))?;
+            recovered.map_err(prefixed(format!("after a power loss with {}", plain(&policy))))?;
         }
         Ok(())
     }

@@ -29,6 +29,7 @@ use super::{Tried, cut_power, offline, table_trials::can_try};
 use crate::{
     checks::exemptions,
     types::Rule,
+    wording::plain,
     world::{Findings, Notice, Observer, Stage, World, segments},
 };
 
@@ -59,7 +60,7 @@ impl Observer for DamageTrials {
         let mut trial = Trial { cluster, prng, harm, acknowledged: BTreeMap::new() };
         if let Err(error) = trial.run(world, out) {
             let count = trial.cluster.machines.len();
-            let detail = format!("with {harm:?} on {count} of {count} servers: {error}");
+            let detail = format!("with {} on {count} of {count} servers: {error}", plain(&harm));
             out.fail(Rule::LAST_COPY_IS_KEPT, detail);
         }
     }
@@ -199,8 +200,10 @@ impl Trial {
                 Read::Value(value) if value == self.acknowledged[&key] => {}
                 Read::Failed => {}
                 Read::Missing if out.counts.add_if(exemptions::QUORUM_NEEDS_DATA, may_lose) => {}
-                Read::Missing => return Err(format!("server {id} has lost {key:?}").into()),
-                Read::Value(_) => return Err(format!("server {id} has changed {key:?}").into()),
+                Read::Missing => return Err(format!("server {id} has lost {}", plain(&key)).into()),
+                Read::Value(_) => {
+                    return Err(format!("server {id} has changed {}", plain(&key)).into());
+                }
             }
         }
         Ok(())
@@ -209,7 +212,9 @@ impl Trial {
     fn check_salvage(&self, before: &BTreeMap<MemberId, Vec<Bytes>>) -> Tried {
         for (id, saved) in self.salvaged_keys() {
             if let Some(key) = before[&id].iter().find(|key| !saved.contains(key)) {
-                return Err(format!("after a start, server {id} cannot salvage {key:?}").into());
+                return Err(
+                    format!("after a start, server {id} cannot salvage {}", plain(&key)).into()
+                );
             }
         }
         Ok(())
@@ -225,7 +230,7 @@ impl Trial {
             let is_lost = read == Read::Missing;
             let is_exempt = out.counts.add_if(exemptions::QUORUM_NEEDS_DATA, may_lose && is_lost);
             if !is_exempt && read != Read::Value(self.acknowledged[&key].clone()) {
-                return Err(format!("{prefix}, server {id} does not return {key:?}").into());
+                return Err(format!("{prefix}, server {id} does not return {}", plain(&key)).into());
             }
         }
         Ok(())

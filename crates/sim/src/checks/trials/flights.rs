@@ -5,6 +5,7 @@ use kvraft_replica::flight::{NamedSegment, Segment, redacted, replay};
 
 use crate::{
     types::Rule,
+    wording::plain,
     world::{Findings, Flight, Notice, Observer, World},
 };
 
@@ -21,7 +22,8 @@ impl Observer for Flights {
         let redaction = if hides_keys { Redaction::KeysAndValues } else { Redaction::Values };
         for redaction in [None, Some(redaction)] {
             if let Err(error) = check(flight, redaction) {
-                let detail = format!("server {}, with redaction {redaction:?}: {error}", flight.id);
+                let detail =
+                    format!("server {}, with redaction {}: {error}", flight.id, plain(&redaction));
                 out.fail(Rule::FLIGHT_RECORDING_REPLAYS, detail);
             }
         }
@@ -46,5 +48,5 @@ fn check(flight: &Flight, redaction: Option<Redaction>) -> Result<(), Box<dyn st
     if is_complete && outcome.divergence.is_none() {
         return Ok(());
     }
-    Err(format!("{} turns replay as {outcome:?}", flight.turn_count).into())
+    Err(format!("{} turns replay as {}", flight.turn_count, plain(&outcome)).into())
 }

@@ -10,7 +10,10 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Options, read_identity};
 
 use super::{Tried, cut_power};
-use crate::world::{CLUSTER, Findings};
+use crate::{
+    wording::plain,
+    world::{CLUSTER, Findings},
+};
 
 const FORCED: &str = "new cluster forced on a copy";
 pub(super) const INTERRUPTED: &str = "restore interrupted on a copy";
@@ -58,7 +61,7 @@ pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> 
     if new.cluster == FORCED_CLUSTER && new.is_alone() && new.is_whole() && continues && keeps_ids {
         return Ok(old.last);
     }
-    Err(format!("forcing a new cluster turns {old:?} into {new:?}").into())
+    Err(format!("forcing a new cluster turns {} into {}", plain(&old), plain(&new)).into())
 }
 
 /// Gives a directory another identity, which must be refused once its server has synced a `term`.
@@ -82,7 +85,7 @@ pub(super) fn reformat(
     }
     let found = kvraft_store::open(&disk, &Options::default(), None)?.identity;
     let is_expected = found == new || (is_interrupted && found == old);
-    if is_expected { Ok(()) } else { Err(format!("the directory has {found:?}").into()) }
+    if is_expected { Ok(()) } else { Err(format!("the directory has {}", plain(&found)).into()) }
 }
 
 /// Prunes a generated archive. Every state from its oldest remaining base on must stay available.

@@ -21,6 +21,7 @@ use super::{
 use crate::{
     checks::{consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, storage::durability::loss},
     types::Rule,
+    wording::plain,
     world::{Findings, Notice, Observer, Server, Stage, World, has_table_damage},
 };
 
@@ -136,7 +137,7 @@ impl Trial<'_> {
         loss(&recovered.notes).map_or(Ok(()), |note| Err(note.to_string()))?;
         let found = (recovered.last, recovered.hard_state.term, recovered.hard_state.vote);
         if found != expected {
-            return Err(format!("it recovers {found:?}, not {expected:?}").into());
+            return Err(format!("it recovers {}, not {}", plain(&found), plain(&expected)).into());
         }
         Ok(check_table(self.world, &disk, opened.table, applied)?)
     }
@@ -153,7 +154,9 @@ fn delete_files(trial: &mut Trial<'_>) -> Tried {
     if trial.settle(&mut replica)?.iter().any(is_move) && !paths.iter().any(|it| it == "table") {
         return Err("it rewrites its table without a cause".into());
     }
-    trial.check_restart(replica).map_err(|error| format!("{error}; deleted: {paths:?}").into())
+    trial
+        .check_restart(replica)
+        .map_err(|error| format!("{error}; deleted: {}", plain(&paths)).into())
 }
 
 /// The journal is released for a discard that is no longer needed or permitted.
@@ -191,7 +194,9 @@ fn send_snapshot(trial: &mut Trial<'_>) -> Tried {
         let lost = (sent_count > seq + 2).then_some(seq + 1);
         if !is_next || resent != lost.as_slice() || !again.is_empty() {
             let sent = [new, resent, again];
-            return Err(format!("three acknowledgements of chunk {seq} release {sent:?}").into());
+            return Err(
+                format!("three acknowledgements of chunk {seq} release {}", plain(&sent)).into()
+            );
         }
     }
     // Detach the disk, because dropping a table would write to it.

@@ -29,6 +29,7 @@ use crate::{
         },
     },
     types::Check,
+    wording::plain,
     world::{Findings, Lifecycle, Notice, Observer, Server, Stage, World},
 };
 
@@ -98,8 +99,10 @@ impl Observer for TableTrials {
             self.migration_trials_left -= 1;
             for interruption in [Interruption::PowerLoss, Interruption::FullDisk] {
                 if let Err(detail) = self.try_migration(world, id, applied, interruption, out) {
-                    let detail =
-                        format!("server {id}, in a migration with {interruption:?}: {detail}");
+                    let detail = format!(
+                        "server {id}, in a migration with {}: {detail}",
+                        plain(&interruption)
+                    );
                     out.fail(Check::SyncedSurvives, detail);
                 }
             }
@@ -159,7 +162,7 @@ impl TableTrials {
         let disk = cut_power(&disk, prng);
         drop(replica);
         if let Some(fatal) = outputs.into_iter().find(is_fatal).filter(|_| !is_interrupted) {
-            return Err(format!("the server exited before any fault: {fatal:?}"));
+            return Err(format!("the server exited before any fault: {}", plain(&fatal)));
         }
         disk.mend();
         let opened = kvraft_store::open(&disk, &store, None).map_err(|error| error.to_string())?;

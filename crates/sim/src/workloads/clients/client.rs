@@ -23,7 +23,10 @@ use kvraft_session::{
 use super::operations::{
     Memory, WorkloadRequest, seen_of_answer, seen_of_refused, seen_of_response,
 };
-use crate::plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
+use crate::{
+    plan::{ClientPlan, Intent, PAUSE_MIN, PlannedOperation},
+    wording::plain,
+};
 
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
@@ -241,8 +244,9 @@ impl Client {
         let Self { id, home, operations, current, .. } = self;
         let server = self.places[home.0];
         format!(
-            "client {id} of server {server}: {} operations left, current: {current:?}",
-            operations.len()
+            "client {id} of server {server}: {} operations left, current: {}",
+            operations.len(),
+            plain(&current)
         )
     }
 
@@ -366,7 +370,8 @@ fn classify(result: &AttemptResult) -> Verdict {
     };
     let index = reply.index;
     let seen = |seen: Option<Seen>| {
-        let seen = seen.unwrap_or_else(|| unreachable!("unexpected reply to a request: {reply:?}"));
+        let seen = seen
+            .unwrap_or_else(|| unreachable!("unexpected reply to a request: {}", plain(&reply)));
         Verdict::Seen { seen, index }
     };
     match &reply.outcome {
@@ -392,7 +397,7 @@ fn classify(result: &AttemptResult) -> Verdict {
             Verdict::Failure(Failure::Refused, ReplicaFailure::TooLarge.to_string())
         }
         ReplicaOutcome::Changed(_) | ReplicaOutcome::Lease(_) | ReplicaOutcome::Transferred(_) => {
-            unreachable!("unexpected reply to a workload request: {reply:?}")
+            unreachable!("unexpected reply to a workload request: {}", plain(&reply))
         }
         // The request had no effect. A real server indicates this alongside the error status, so
         // the client treats the request as not sent. Unlike the library, it also retries on a full

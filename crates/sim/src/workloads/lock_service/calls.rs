@@ -16,7 +16,7 @@ use kvraft_replica::{
 use super::{Contenders, Process};
 use crate::{
     checks::QueueReport,
-    trace::brief,
+    wording::brief,
     world::{Stage, World},
 };
 

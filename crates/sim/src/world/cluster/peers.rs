@@ -14,11 +14,12 @@ use kvraft_replica::{ConnectionKind, Frame, LaneIn, NodeIn, NotSent};
 
 use crate::{
     network::Endpoint,
-    trace::brief,
     types::draw_index,
+    wording::brief,
     world::{
-        Event, LANE_DELAY, NOTICE_MAX, Purpose, Signal, Stage, World, observers::Notice,
-        recording::Sent,
+        Event, LANE_DELAY, NOTICE_MAX, Purpose, Signal, Stage, World,
+        observers::Notice,
+        recording::{Sent, message_line},
     },
 };
 
@@ -194,9 +195,7 @@ impl World {
         }
         let digest = message.term.0 ^ (message.to.0 << 48);
         let name = message.body.name();
-        self.trace_server(from, name, digest, || {
-            format!("to s{} term {} {:?}", message.to, message.term, message.body)
-        });
+        self.trace_server(from, name, digest, || message_line(message));
     }
 
     pub(in crate::world) fn on_frame(

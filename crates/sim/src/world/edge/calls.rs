@@ -14,7 +14,7 @@ use kvraft_replica::{
 use super::{requests::Caller, scheduling::Sender};
 use crate::{
     network::Endpoint,
-    trace::brief,
+    wording::brief,
     world::{LANE_DELAY, NOTICE_MAX, Purpose, World, actors::Actor},
 };
 

@@ -18,6 +18,7 @@ use kvraft_replica::{
 use super::requests::{Caller, as_server};
 use crate::{
     plan::Policy,
+    wording::plain,
     world::{
         Stage, TICK, World, cluster::members::has_same_roles, host::server::Lanes,
         observers::Notice,
@@ -209,7 +210,7 @@ impl World {
                         _ => None,
                     };
                     policies.announcer.on_outcome(now, committed);
-                    world.record_decision(id, policy, || format!("{outcome:?}"));
+                    world.record_decision(id, policy, || plain(&outcome));
                 }
                 _ => {}
             }
@@ -261,7 +262,7 @@ impl World {
         let Some(gate) = gate.filter(|_| !server.paused) else { return Admission::Serve };
         let admission = gate.admit(self.local_time(id));
         if admission != Admission::Serve {
-            self.record_decision(id, Policy::CatchUp, || format!("{admission:?}"));
+            self.record_decision(id, Policy::CatchUp, || plain(&admission));
         } else if self.servers.lanes(id).is_some_and(|it| it.node.raft().knows_leader()) {
             self.publish(&Notice::Admitted(id));
         }
@@ -280,7 +281,7 @@ impl World {
         let needs_room = !replica.node.members_refusing_growth().is_empty();
         let rest = policies.pace.next_slice(&mut replica.table, now, took, counts, needs_room);
         if let Some(rest) = rest {
-            self.record_decision(id, Policy::PaceUpkeep, || format!("rests for {rest:?}"));
+            self.record_decision(id, Policy::PaceUpkeep, || format!("rests for {}", plain(&rest)));
         }
         rest.unwrap_or_default()
     }
@@ -304,7 +305,7 @@ impl World {
         let cluster_version = lanes.machine.kv().cluster_version();
         let view = MemberView { members, info, reaches, peer_scheme: "http", cluster_version };
         let Err(rejection) = view.plan(request) else { return false };
-        self.record_decision(id, Policy::CheckMembers, || format!("{rejection:?}"));
+        self.record_decision(id, Policy::CheckMembers, || plain(&rejection));
         true
     }
 }

@@ -10,7 +10,7 @@ use kvraft_replica::{ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply};
 
 use super::scheduling::Sender;
 use crate::{
-    trace::brief,
+    wording::brief,
     world::{Cause, LANE_DELAY, World, observers::Notice},
 };
 

@@ -15,6 +15,7 @@ use kvraft_replica::LaneId;
 
 use crate::{
     clock::RATE_PPM,
+    wording::plain,
     world::{LANE_DELAY, World, host::server::Lanes},
 };
 
@@ -180,7 +181,8 @@ impl World {
     /// Lists a server's causes with their ages, for a violation's message.
     pub(crate) fn describe_causes(&self, id: MemberId) -> String {
         let known = self.causes.until.iter().filter(|((server, _), _)| *server == id);
-        let ages = known.map(|((_, cause), at)| format!("{cause:?} {:.2?}", self.now.since(*at)));
+        let ages =
+            known.map(|((_, cause), at)| format!("{} {:.2?}", plain(&cause), self.now.since(*at)));
         format!("time since each cause on server {id}: {}", ages.collect::<Vec<_>>().join(", "))
     }
 

@@ -5,7 +5,10 @@
 
 use kvraft_base::{HardState, Index, Position, Term, Write};
 
-use crate::world::host::server::RecoveredState;
+use crate::{
+    wording::{entry_name, log_end, term_and_vote},
+    world::host::server::RecoveredState,
+};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ShadowLog {
@@ -94,7 +97,9 @@ impl ShadowLog {
         let known = self.last();
         if last < known && !log_incomplete {
             return Err(format!(
-                "the log was synced up to {known}, but recovered only up to {last}"
+                "its disk had {}, but after a restart its log {}",
+                entry_name(known),
+                log_end(last)
             ));
         }
         let before = self.hard_state;
@@ -103,7 +108,9 @@ impl ShadowLog {
             && hard_state.vote != before.vote;
         if hard_state.term < before.term || vote_lost {
             return Err(format!(
-                "hard state {before:?} was synced, but {hard_state:?} was recovered"
+                "its disk had {}, but it restarted with {}",
+                term_and_vote(before),
+                term_and_vote(hard_state)
             ));
         }
         self.hard_state = hard_state;

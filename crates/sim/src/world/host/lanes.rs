@@ -23,11 +23,13 @@ use kvraft_replica::{
 
 use super::server::{Lanes, writes};
 use crate::{
-    trace::{brief, digest},
+    trace::digest,
+    wording::{brief, debug_text, plain},
     world::{
         Cause, Event, LANE_DELAY, Purpose, World,
         actors::{Milestone, Signal},
         observers::Notice,
+        recording::raft_event_line,
     },
 };
 
@@ -355,9 +357,9 @@ impl World {
         let hash = match event {
             // Formatting the most frequent event would take a large part of a run's time.
             RaftEvent::CommitAdvanced { .. } => self.ledger.end().0,
-            _ => digest(format!("{event:?}").as_bytes()),
+            _ => digest(debug_text(event).as_bytes()),
         };
-        self.trace_server(id, "raft", hash, || format!("{event:?}"));
+        self.trace_server(id, "raft", hash, || raft_event_line(event));
         self.sometimes.on_event(event);
         self.publish(&Notice::Raft(id, event));
         let milestone = match event {
@@ -374,7 +376,7 @@ impl World {
 
     fn on_integrity(&mut self, id: MemberId, event: &IntegrityEvent) {
         if !matches!(event, IntegrityEvent::Scrubbed(_)) {
-            self.trace_server(id, "integrity", id.0, || format!("{event:?}"));
+            self.trace_server(id, "integrity", id.0, || plain(&event));
         }
         self.sometimes.on_integrity(event);
         self.publish(&Notice::Integrity(id, event));

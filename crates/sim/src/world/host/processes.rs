@@ -13,6 +13,7 @@ use super::server::Lifecycle;
 use crate::{
     plan::Target,
     types::{Check, Sizes, Violation},
+    wording::plain_panic,
     world::{
         CLUSTER, Purpose, RESTART_MIN, Stage, World,
         actors::{Milestone, Signal},
@@ -224,7 +225,7 @@ impl World {
 
     /// Converts a panic to a violation that names the server whose code was running.
     pub(crate) fn on_panic(&mut self, panic: &(dyn Any + Send)) -> Violation {
-        let text = kvraft_replica::flight::text_of_panic(panic);
+        let text = plain_panic(kvraft_replica::flight::text_of_panic(panic));
         let Some((id, part)) = self.processes.running.take() else {
             return Violation::new(Check::NoPanic, text);
         };

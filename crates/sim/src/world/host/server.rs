@@ -20,6 +20,7 @@ use super::backlog::Backlog;
 use crate::{
     clock::Clock,
     plan::Build,
+    wording::plain,
     world::{
         Flight, World,
         edge::{memory::Memory, policies::Policies, scheduling::Scheduling},
@@ -205,7 +206,7 @@ impl Server {
         let (status, space) = (lanes.node.status(), lanes.table.space());
         let Status { role, term, last, commit, .. } = status;
         let mut parts = vec![
-            format!("is {role:?} in term {term}"),
+            format!("is {} in term {term}", plain(&role)),
             format!(
                 "log ends at {last}, commit {commit}, applied {}",
                 lanes.machine.kv().applied()
@@ -214,14 +215,14 @@ impl Server {
         ];
         parts.extend(self.disk.peek_free_bytes().map(|free| format!("disk has {free} free bytes")));
         parts.extend(self.disk.leftover_files().iter().map(|path| format!("has {path}")));
-        parts.extend(lanes.node.stall().map(|stall| format!("stalled by {stall:?}")));
+        parts.extend(lanes.node.stall().map(|stall| format!("stalled by {}", plain(&stall))));
         parts.extend(status.state_missing.then(|| "state missing".to_owned()));
         parts.extend(status.log_incomplete.then(|| "log incomplete".to_owned()));
         parts.extend(
             status
                 .peers
                 .iter()
-                .map(|it| format!("peer {} at {} in {:?}", it.id, it.matched, it.state)),
+                .map(|it| format!("peer {} at {} in {}", it.id, it.matched, plain(&it.state))),
         );
         parts.join(", ")
     }
@@ -341,7 +342,7 @@ fn write_next(
     journal.step(now, &mut vec![JournalIn::Write(write.clone())], &mut outputs);
     match outputs.as_slice() {
         [LaneOutput::Node(NodeIn::Durable(id))] if *id == write.id => Ok(write),
-        other => Err(format!("the first write after recovery ended with {other:?}")),
+        other => Err(format!("the first write after recovery ended with {}", plain(&other))),
     }
 }
 

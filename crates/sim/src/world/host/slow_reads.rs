@@ -19,6 +19,7 @@ use kvraft_store::{TableReader, TableView};
 use crate::{
     plan::{FaultKind, Words},
     time::seconds,
+    wording::plain,
     world::{Cause, Purpose, Registration, Stage, World},
 };
 
@@ -56,7 +57,7 @@ const MISS_ONE_IN: u64 = 16;
 fn parse(words: &mut Words<'_>) -> Result<Duration, String> {
     let pause = Some(words.duration()?).filter(|it| *it <= PAUSE_MAX);
     words.end()?;
-    pause.ok_or_else(|| format!("a pause lasts at most {PAUSE_MAX:?}"))
+    pause.ok_or_else(|| format!("a pause lasts at most {}", plain(&PAUSE_MAX)))
 }
 
 #[derive(Debug)]

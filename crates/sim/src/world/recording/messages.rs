@@ -7,7 +7,33 @@ use kvraft_base::{Entry, EntryKind, Escaped, Instant, Members};
 use kvraft_kv::{Command, Request, RequestOp};
 use kvraft_raft::{AppendOutcome, Body, Event as Raft, Message};
 use kvraft_replica::{Frame, Outcome, SEQ_HELD};
-use kvraft_trace::run::{Event, NodeId};
+use kvraft_trace::{
+    run::{Event, NodeId},
+    sentences,
+};
+
+use crate::wording::{debug_text, plain};
+
+/// Describes a sent message for a trace line.
+pub(crate) fn message_line(message: &Message) -> String {
+    let event = Event::new(0, NodeId(0), message.body.name())
+        .with("to", format!("server{}", message.to))
+        .with("term", message.term.0);
+    let event = describe_body(event, &message.body);
+    sentences::action_with_fields(&event).unwrap_or_else(|| plain(message))
+}
+
+/// Describes a Raft event for a trace line.
+pub(crate) fn raft_event_line(event: &Raft) -> String {
+    let mut recorded = describe_raft(Instant::ZERO, NodeId(0), event);
+    // A recording keeps the reason's exact name, because exported traces contain it.
+    if let (Raft::Ignored { reason, .. }, Some(recorded)) = (event, &mut recorded)
+        && let Some(field) = recorded.fields.iter_mut().find(|field| field.name == "reason")
+    {
+        field.value = plain(reason).into();
+    }
+    recorded.as_ref().and_then(sentences::action_with_fields).unwrap_or_else(|| plain(event))
+}
 
 /// Returns a send event for each message in a frame.
 pub(super) fn describe_frame(
@@ -29,13 +55,13 @@ pub(super) fn describe_frame(
             event("Forward").with("what", kvraft_kv::describe(command))
         }
         Frame::ForwardChange { changes, .. } => {
-            event("ForwardChange").with("what", format!("{changes:?}"))
+            event("ForwardChange").with("what", debug_text(changes))
         }
         Frame::ChangeDone { index, members, .. } => {
             event("ChangeDone").with("index", index.0).with("members", members.to_string())
         }
         Frame::ForwardRefused { reason, .. } => {
-            event("ForwardRefused").with("reason", format!("{reason:?}"))
+            event("ForwardRefused").with("reason", debug_text(reason))
         }
         Frame::ForwardLost { .. } => event("ForwardLost"),
         Frame::ForwardLease { ask, .. } => {
@@ -62,7 +88,7 @@ pub(super) fn describe_frame(
         Frame::Priority { priority, is_ready } => event("Priority")
             .with("priority", u64::from(*priority))
             .with("ready", yes_no(*is_ready)),
-        Frame::Health(health) => event("Health").with("health", format!("{health:?}")),
+        Frame::Health(health) => event("Health").with("health", debug_text(health)),
         Frame::NeededForQuorum { .. } => event("NeededForQuorum"),
         Frame::SnapshotChunk(chunk) => event("SnapshotChunk")
             .with("term", chunk.term.0)
@@ -185,7 +211,7 @@ pub(super) fn describe_raft(now: Instant, node: NodeId, event: &Raft) -> Option<
         Raft::Ignored { from, message, reason } => of("Ignored")
             .with("sender", format!("server{from}"))
             .with("message", *message)
-            .with("reason", format!("{reason:?}")),
+            .with("reason", debug_text(reason)),
     })
 }
 

@@ -20,7 +20,7 @@ use super::{
     founders::decide,
     scene::{address_of, settings_of},
 };
-use crate::world::CLUSTER;
+use crate::{wording::plain, world::CLUSTER};
 
 /// The number of steps of each member with faults, and the number that suffices afterwards.
 const ROUND_COUNTS: (usize, usize) = (6, 5);
@@ -64,8 +64,9 @@ pub(super) fn try_adoption(prng: &mut Prng) -> Result<bool, String> {
     let (count, is_adoptable) = (cluster.data.len(), cluster.is_adoptable());
     let mut trial =
         Trial { cluster, processes: vec![Process::Etcd; count], copies: vec![None; count] };
-    let describe =
-        |trial: &Trial, problem| format!("{problem}: {:?}, {:?}", trial.processes, trial.cluster);
+    let describe = |trial: &Trial, problem| {
+        format!("{problem}: {}, {}", plain(&trial.processes), plain(&trial.cluster))
+    };
     trial.force(prng).map_err(|problem| describe(&trial, problem))?;
     for round in 0..ROUND_COUNTS.0 + ROUND_COUNTS.1 {
         let mut fails = || round < ROUND_COUNTS.0 && prng.chance(1, 6);
@@ -144,7 +145,7 @@ impl Trial {
             {
                 Ok(())
             }
-            outcome => Err(format!("a forced adoption decides on {outcome:?}")),
+            outcome => Err(format!("a forced adoption decides on {}", plain(&outcome))),
         }
     }
 
@@ -161,7 +162,7 @@ impl Trial {
                 let responses = self.query(at, fails);
                 let outcome = self.decide(at, false, &responses);
                 if !self.is_safe(at, &outcome, &responses) {
-                    return Err(format!("member {} decides on {outcome:?}", id_of(at)));
+                    return Err(format!("member {} decides on {}", id_of(at), plain(&outcome)));
                 }
                 self.carry_out(at, outcome, fails())
             }

@@ -9,7 +9,10 @@ use kvraft_replica::startup::{
 };
 
 use super::scene::{OTHER_CLUSTER, Scene, info_of, settings_of, with_infos};
-use crate::world::{CLUSTER, initial_members};
+use crate::{
+    wording::plain,
+    world::{CLUSTER, initial_members},
+};
 
 /// Decides with the responses that the state machine asks for.
 pub(super) fn decide(startup: &mut Startup, responses: &Responses) -> Outcome {
@@ -21,7 +24,9 @@ pub(super) fn decide(startup: &mut Startup, responses: &Responses) -> Outcome {
 
 /// Fails a trial unless `is_right`.
 pub(super) fn judge(is_right: bool, startup: &Startup, outcome: &Outcome) -> Result<(), String> {
-    is_right.then_some(()).ok_or_else(|| format!("a server decides on {outcome:?}: {startup:?}"))
+    is_right
+        .then_some(())
+        .ok_or_else(|| format!("a server decides on {}: {}", plain(&outcome), plain(&startup)))
 }
 
 /// The ids that `own` derives from a list of `founders`, with `salt`.

@@ -11,6 +11,7 @@ use super::{
     founders::{decide, judge},
     scene::{OTHER_CLUSTER, Scene, WILDCARD, info_of, settings_of},
 };
+use crate::wording::plain;
 
 /// The stages of a member at the server's address, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +74,7 @@ pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
         listing.is_some() && founded.all(|it| it.identity.version >= VERSION_MEMBER_DIRECTORY);
     match startup.creates_member_directory(&responses) == (member_directory && is_supported) {
         true => Ok(()),
-        false => Err(format!("a joining server chooses the wrong layout: {startup:?}")),
+        false => Err(format!("a joining server chooses the wrong layout: {}", plain(&startup))),
     }
 }
 
@@ -110,7 +111,10 @@ pub(super) fn try_readded(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
     match found {
         found if found == newest.filter(|_| is_own).map(|(id, _)| *id) => Ok(()),
         found => Err(format!(
-            "a server with {data:?} joins as {found:?}, and its peers list {listings:?}"
+            "a server with {} joins as {}, and its peers list {}",
+            plain(&data),
+            plain(&found),
+            plain(&listings)
         )),
     }
 }

@@ -23,7 +23,7 @@ use kvraft_replica::{
 };
 
 use super::scene::{address_of, settings_of, with_infos};
-use crate::world::CLUSTER;
+use crate::{wording::plain, world::CLUSTER};
 
 /// The number of steps of each member with faults, and the number that suffices afterwards.
 const ROUND_COUNTS: (u64, u64) = (80, 20);
@@ -87,7 +87,7 @@ struct Trial {
 /// Returns the number of restores that were completed.
 pub(super) fn try_restores(prng: &mut Prng) -> Result<u64, String> {
     let mut trial = Trial::draw(prng);
-    trial.run(prng).map_err(|problem| format!("{problem}: {trial:?}"))?;
+    trial.run(prng).map_err(|problem| format!("{problem}: {}", plain(&trial)))?;
     Ok(trial.started.len() as u64)
 }
 

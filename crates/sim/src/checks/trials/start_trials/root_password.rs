@@ -6,6 +6,8 @@
 use kvraft_base::Prng;
 use kvraft_replica::startup::{RootConditions, RootFile, RootStep};
 
+use crate::wording::plain;
+
 const START_COUNT: usize = 6;
 
 pub(super) fn try_starts(prng: &mut Prng) -> Result<(), String> {
@@ -28,7 +30,10 @@ pub(super) fn try_starts(prng: &mut Prng) -> Result<(), String> {
         };
         if !is_right {
             return Err(format!(
-                "a server decides on {step:?} for a root password: {file:?}, {start:?}"
+                "a server decides on {} for a root password: {}, {}",
+                plain(&step),
+                plain(&file),
+                plain(&start)
             ));
         }
         let fails = prng.chance(1, 2);
