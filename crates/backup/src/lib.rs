@@ -142,11 +142,7 @@ pub enum BackupError {
         by: u64,
     },
     /// The requested first revision is already in use.
-    #[error(
-        "the start revision {start} is not above the backup's revision {revision}. If it was \
-         derived from the time, the clock is behind, or was ahead at an earlier restore: correct \
-         it, or set a higher --start-revision or restore-start-revision"
-    )]
+    #[error("the start revision {start} is not above the backup's revision {revision}")]
     StartTooLow {
         /// The requested revision.
         start: i64,

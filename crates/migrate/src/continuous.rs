@@ -7,6 +7,7 @@
 
 mod bases;
 mod destination;
+mod folder;
 mod history;
 mod lag;
 mod metrics;
@@ -119,6 +120,7 @@ pub async fn run_until(
     let ended = CancellationToken::new();
     let _end_on_drop = ended.clone().drop_guard();
     let saving = async {
+        poll::check_permission(&client).await?;
         let destination = Destination::open(path, &client, Arc::clone(&reporter), ended).await?;
         let backup = Backup { client, destination, metrics, reporter };
         save(&backup, connect, policy, stop).await

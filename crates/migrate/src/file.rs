@@ -1,16 +1,20 @@
-//! Writes backup files atomically.
+//! Looks up local files, and writes backup files atomically.
 //!
 //! Invariants: the file gets its final name only when it is complete and durable, and replaces an
 //! existing file only on request.
 
 use std::{
-    fs::{self, File},
+    fs::{self, File, Metadata},
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_base::{Disk as _, DiskError, DiskFile};
 use kvraft_server::RealDisk;
+
+/// A lock file holds a process id and a line break.
+const LOCK_SIZE_BYTES_MAX: usize = 11;
 
 /// A partial file with a temporary name.
 pub(crate) struct PartialFile {
@@ -24,7 +28,8 @@ impl PartialFile {
     pub(crate) fn create(destination: &Path, overwrite: bool) -> Result<Self> {
         reject_existing(destination, overwrite)?;
         let mut part = destination.as_os_str().to_owned();
-        part.push(format!(".{}.part", std::process::id()));
+        // A process id would not be unique among containers that share a volume.
+        part.push(format!(".{:016x}.part", kvraft_server::random_u64()));
         let part = PathBuf::from(part);
         let file = kvraft_server::create_file(&part)?;
         Ok(Self { destination: destination.into(), file, part, overwrite })
@@ -49,12 +54,63 @@ impl Drop for PartialFile {
 
 fn reject_existing(destination: &Path, overwrite: bool) -> Result<()> {
     let path = destination.display();
-    ensure!(!destination.is_dir(), "{path} is a directory: specify a file in it");
+    if let Some(found) = metadata(destination)? {
+        ensure!(!found.is_dir(), "{path} is a directory: specify a file in it");
+        // The final rename would replace the device or pipe instead of writing to it.
+        ensure!(found.is_file(), "{path} is not a regular file: choose another name");
+    }
     ensure!(
-        overwrite || !destination.exists(),
+        overwrite || link_metadata(destination)?.is_none(),
         "{path} already exists: choose another name, or add --overwrite"
     );
     Ok(())
+}
+
+/// Returns `None` only if the path does not exist. `Path::exists` and `Path::is_dir` also return
+/// false for any other failure, such as a missing permission.
+pub(crate) fn metadata(path: &Path) -> Result<Option<Metadata>> {
+    if_found(path, fs::metadata(path))
+}
+
+/// As [`metadata`], without following a symbolic link.
+pub(crate) fn link_metadata(path: &Path) -> Result<Option<Metadata>> {
+    if_found(path, fs::symlink_metadata(path))
+}
+
+fn if_found(path: &Path, outcome: io::Result<Metadata>) -> Result<Option<Metadata>> {
+    let error = match outcome {
+        Ok(found) => return Ok(Some(found)),
+        Err(error) => error,
+    };
+    match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),
+        ErrorKind::PermissionDenied => bail!(
+            "cannot access {}: {error}. Check the permissions of the folders above it, and under \
+             systemd also ProtectHome",
+            path.display()
+        ),
+        _ => Err(error).with_context(|| format!("cannot access {}", path.display())),
+    }
+}
+
+pub(crate) fn is_directory(path: &Path) -> Result<bool> {
+    Ok(metadata(path)?.is_some_and(|found| found.is_dir()))
+}
+
+/// Reads a regular file of at most this size. Returns `None` for anything else.
+pub(crate) fn read_small(path: &Path, size_bytes_max: usize) -> Result<Option<Vec<u8>>> {
+    match link_metadata(path)? {
+        Some(found) if found.is_file() && found.len() <= size_bytes_max as u64 => {
+            fs::read(path).map(Some).with_context(|| format!("reading {}", path.display()))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Whether this is a lock file of kvraft. A crash can leave it empty, or filled with zeroes.
+pub(crate) fn is_lock(path: &Path) -> Result<bool> {
+    let Some(holder) = read_small(path, LOCK_SIZE_BYTES_MAX)? else { return Ok(false) };
+    Ok(holder.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'\n' | 0)))
 }
 
 pub(crate) fn sync_directory(path: &Path) -> Result<()> {

@@ -9,6 +9,7 @@
 
 #![warn(missing_docs)]
 
+mod advice;
 mod bucket;
 pub mod continuous;
 mod file;
@@ -53,7 +54,11 @@ pub async fn read_header(client: &Client) -> Result<ResponseHeader, Error> {
 }
 
 fn wall_ms() -> u64 {
-    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    unix_ms(SystemTime::now())
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    let wall = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
 }
 

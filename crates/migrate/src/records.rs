@@ -4,16 +4,17 @@
 
 mod sorted;
 
-use std::{ops::RangeInclusive, path::Path};
+use std::ops::RangeInclusive;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::{BackupError, EtcdFile};
 
 pub(crate) use self::sorted::{LatestRows, SortedRows};
 use crate::{
     Reporter,
+    advice::Request,
     location::Location,
-    restore::{RestorePoint, point},
+    restore::{RestorePoint, summary},
 };
 
 /// The keys with `first <= key < end`.
@@ -47,43 +48,40 @@ impl KeyRange {
 /// A callback that receives a key and its encoded `KeyValue`, or `None` for a deletion.
 type Visitor<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<()> + 'a;
 
-/// Verifies a backup, and visits the range's records up to `point` in revision order. Returns the
-/// oldest retained revision and the revision of `point`.
+/// Verifies a backup, and visits the range's records up to the requested state in revision order.
+/// Returns the oldest retained revision and the revision of that state.
 pub(crate) fn read(
-    path: &Path,
-    point: Option<RestorePoint>,
+    request: Request<'_>,
     range: &KeyRange,
     reporter: &dyn Reporter,
     visit: &mut Visitor<'_>,
 ) -> Result<RangeInclusive<i64>> {
-    let name = || path.display().to_string();
-    let location = Location::open(path)?;
-    if point.is_none() {
-        location.check_newest()?;
-    }
-    let archive = &location.archive;
+    let name = || request.path.display().to_string();
+    let location = Location::open(request)?;
     // Only keys are read, and they are exact even if users and roles are approximate.
-    let chosen = archive.as_ref().map(|archive| point::choose(archive, point, true));
-    let chosen = chosen.transpose().with_context(|| location.describe())?;
+    let chosen = location.choose(true)?;
     let source = location.source(chosen.as_ref().map(|(changes, _)| changes.base()), reporter)?;
     let mut file = EtcdFile::open(&*source.file).with_context(name)?;
     source.verify_checksum(&file, reporter)?.inspect(|note| reporter.warn(note.trim_end()));
     source.check_wal(&file)?;
     let (first, last) = (file.compacted.0.max(1), file.revision().with_context(name)?.0);
-    let wanted = match (&chosen, point) {
-        (Some((changes, note)), _) => {
+    let wanted = match (&chosen, request.point) {
+        (Some((changes, note)), point) => {
+            if matches!(point, Some(RestorePoint::Time(_))) {
+                reporter.warn(summary::end_of_changes(changes).trim_end());
+            }
             note.lines().for_each(|line| reporter.warn(line));
             file = file.with_changes(changes).with_context(name)?;
             changes.revision().0
         }
-        (None, None) => last,
         (None, Some(RestorePoint::Revision(wanted))) => {
             let is_held = (first..=last).contains(&wanted.0);
             ensure!(is_held, "{} holds revisions {first} to {last}, but not {wanted}", name());
             wanted.0
         }
-        (None, Some(RestorePoint::Time(_))) => {
-            bail!("--at needs a directory of `kvraft backup --continuous`, which {} is not", name())
+        (None, None | Some(RestorePoint::Time(_))) => {
+            request.reject_point()?;
+            last
         }
     };
     let mut progress = reporter.step("reading", file.size_bytes());

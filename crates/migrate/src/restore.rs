@@ -4,23 +4,29 @@
 //! - the source is not modified, and the data directory must be empty;
 //! - anything in the source that is not restored is reported, and is an error if it could matter.
 
+mod leftovers;
 pub(crate) mod point;
 pub(crate) mod source;
+pub(crate) mod summary;
 mod target;
 #[cfg(test)]
 mod tests;
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 pub use kvraft_backup::Overrides;
 use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, Restored, restore_with_overrides};
 use kvraft_bootstrap::group_members;
 use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
 
 pub use self::point::{RestorePoint, parse_time};
-use self::target::Target;
-use crate::{Reporter, location::Location};
+use self::{source::Source, target::Target};
+use crate::{
+    Reporter,
+    advice::{Command, Request},
+    location::Location,
+};
 
 /// The state to restore, and the checks to skip.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +52,8 @@ pub struct RestoreReport {
     pub restored: Restored,
     /// The `HashKV` of the restored data.
     pub hash: u32,
-    /// Warnings for the operator, one per line.
+    /// Lines for the operator: the revision and time at which the data ends, and all that was left
+    /// out. A warning begins with `Warning: `.
     pub notes: String,
 }
 
@@ -70,58 +77,115 @@ pub fn run_with_overrides(
     overrides: Overrides,
     reporter: &dyn Reporter,
 ) -> Result<RestoreReport> {
-    // Lock and mark the data directory first, because reading the source can take minutes.
-    let target = Target::claim(data_dir)?;
-    let location = Location::open(path)?;
-    let archive = &location.archive;
-    ensure!(
-        archive.is_some() || options.point.is_none(),
-        "--at and --revision need a directory of `kvraft backup --continuous`, which {} is not",
-        path.display()
-    );
-    if options.point.is_none() {
-        location.check_newest()?;
-    }
-    let choose = |archive| point::choose(archive, options.point, options.approximate_auth);
-    let chosen = archive.as_ref().map(choose);
-    let chosen = chosen.transpose().with_context(|| location.describe())?;
-    let source = location.source(chosen.as_ref().map(|(changes, _)| changes.base()), reporter)?;
-    let source_name = || source.path.display().to_string();
-    let mut file = EtcdFile::open(&*source.file).with_context(source_name)?;
-    let mut notes = String::new();
-    match options.skip_hash_check {
-        true => notes.push_str("Warning: the checksum was not verified.\n"),
-        false => notes.extend(source.verify_checksum(&file, reporter)?),
-    }
-    if !options.skip_wal {
-        source.check_wal(&file)?;
-    }
-    notes.extend(source.check_v2(&file, options.skip_v2)?);
-    if let Some((changes, note)) = &chosen {
-        file = file.with_changes(changes).with_context(source_name)?;
-        notes.push_str(note);
-    }
-    let (disk, size) = (&target.disk, file.size_bytes());
-    let mut progress = reporter.step("copying", size);
-    let restored =
-        restore_with_overrides(disk, &file, cluster, options.revisions, overrides, &mut progress);
-    let restored = restored.with_context(source_name)?;
-    // The amount of verification work is unknown, so it is shown as a full bar.
-    progress = reporter.step("verifying the copy", size);
-    ensure!(progress(size), "the restore was cancelled");
-    let hash = kvraft_backup::verify_with_progress(disk, &restored, &mut |_| progress(0))?.hash;
-    target.keep();
-    notes.extend(check_hold(overrides, restored.cluster_version));
-    Ok(RestoreReport { restored, hash, notes })
+    let request = Request { command: Command::Restore, path, point: options.point };
+    restore(request, data_dir, cluster, options, overrides, reporter)
 }
 
-/// Returns a warning if the restored cluster's `version` exceeds the hold.
-fn check_hold(overrides: Overrides, version: u32) -> Option<String> {
-    let hold = overrides.version_hold.filter(|hold| *hold < version)?;
-    Some(format!(
-        "Warning: hold-cluster-version is {hold}, but a restore needs cluster version {version}. \
-         Builds without that version cannot serve the restored data.\n"
-    ))
+/// As [`run_with_overrides`], for the setting `restore-from`. Errors advise a server's settings
+/// instead of the flags of `kvraft restore`.
+pub fn run_for_server(
+    path: &Path,
+    data_dir: &Path,
+    cluster: &NewCluster,
+    options: &Options,
+    overrides: Overrides,
+    reporter: &dyn Reporter,
+) -> Result<RestoreReport> {
+    let request = Request { command: Command::Server, path, point: options.point };
+    restore(request, data_dir, cluster, options, overrides, reporter)
+}
+
+/// Runs the checks of the source that [`run_for_server`] runs before it copies. Writes no data
+/// directory.
+pub fn check(path: &Path, options: &Options, reporter: &dyn Reporter) -> Result<()> {
+    let request = Request { command: Command::Server, path, point: options.point };
+    with_checked_source(request, options, reporter, |_, _, _| Ok(()))
+}
+
+fn restore(
+    request: Request<'_>,
+    data_dir: &Path,
+    cluster: &NewCluster,
+    options: &Options,
+    overrides: Overrides,
+    reporter: &dyn Reporter,
+) -> Result<RestoreReport> {
+    // Lock and mark the data directory first, because reading the source can take minutes.
+    let mut target = Target::claim(data_dir)?;
+    with_checked_source(request, options, reporter, |source, file, mut notes| {
+        let disk = target.begin_writing()?;
+        let size = file.size_bytes();
+        let mut progress = reporter.step("copying", size);
+        let restored = restore_with_overrides(
+            disk,
+            file,
+            cluster,
+            options.revisions,
+            overrides,
+            &mut progress,
+        );
+        let restored = restored.map_err(|error| source.explain(error))?;
+        // The amount of verification work is unknown, so it is shown as a full bar.
+        progress = reporter.step("verifying the copy", size);
+        ensure!(progress(size), "the restore was cancelled");
+        let hash = kvraft_backup::verify_with_progress(disk, &restored, &mut |_| progress(0))?.hash;
+        target.keep();
+        notes.push_str(&summary::differences(file, &restored, overrides));
+        Ok(RestoreReport { restored, hash, notes })
+    })
+}
+
+/// Opens and checks the requested state, and passes it to `read` with the notes so far.
+fn with_checked_source<T>(
+    request: Request<'_>,
+    options: &Options,
+    reporter: &dyn Reporter,
+    read: impl FnOnce(&Source<'_>, &EtcdFile<'_>, String) -> Result<T>,
+) -> Result<T> {
+    let location = Location::open(request)?;
+    let chosen = location.choose(options.approximate_auth)?;
+    let source = location.source(chosen.as_ref().map(|(changes, _)| changes.base()), reporter)?;
+    let explain = |error| source.explain(error);
+    let mut file = EtcdFile::open(&*source.file).map_err(explain)?;
+    if chosen.is_none() {
+        request.reject_point()?;
+    }
+    let warnings = check_source(&source, &file, options, reporter)?;
+    let base = file.revision().map_err(explain)?;
+    let mut notes = summary::end_of_snapshot(base, source.modified_ms);
+    if let (Some(archive), Some((changes, warnings))) = (&location.archive, &chosen) {
+        file = file.with_changes(changes).map_err(explain)?;
+        // Without a time mark, only the base's file has a time.
+        if changes.mark().is_some() || changes.revision() > base {
+            notes = summary::end_of_changes(changes);
+        }
+        notes.push_str(warnings);
+        if request.point.is_some() {
+            notes.push_str(&summary::later_changes(archive, changes.revision()));
+        }
+    }
+    notes.push_str(&warnings);
+    read(&source, &file, notes)
+}
+
+/// Checks that the file is intact and complete. Returns a warning for each check that is skipped.
+fn check_source(
+    source: &Source<'_>,
+    file: &EtcdFile<'_>,
+    options: &Options,
+    reporter: &dyn Reporter,
+) -> Result<String> {
+    let mut warnings = String::new();
+    match options.skip_hash_check {
+        true => warnings.push_str("Warning: the checksum was not verified.\n"),
+        false => warnings.extend(source.verify_checksum(file, reporter)?),
+    }
+    match options.skip_wal {
+        true => warnings.extend(source.describe_skipped_wal(file)),
+        false => source.check_wal(file)?,
+    }
+    warnings.extend(source.check_v2(file, options.skip_v2)?);
+    Ok(warnings)
 }
 
 /// Resolves the membership by the same rules as `kvraft server`. `name` or `id` selects this server
@@ -144,7 +208,7 @@ pub fn new_cluster(
     } else {
         ensure!(
             name.is_some() || id.is_some(),
-            "--initial-cluster has several members: select this server with --name"
+            "select this server in --initial-cluster with --name, or by its id with --member"
         );
         (file.member, file.name) = (id, name.map(str::to_owned));
         file.members = group_members(members, name.filter(|_| id.is_none()));

@@ -16,6 +16,7 @@ use prost::Message as _;
 
 use crate::{
     Reporter,
+    advice::{Command, Request},
     records::{self, KeyRange, LatestRows, SortedRows},
     restore::RestorePoint,
 };
@@ -44,8 +45,9 @@ impl Backup {
     ) -> Result<Self> {
         let range = KeyRange::new(key, range_end);
         let mut latest = LatestRows::new()?;
+        let request = Request { command: Command::Revert, path, point };
         let revisions =
-            records::read(path, point, &range, reporter, &mut |key, row| latest.set(key, row))?;
+            records::read(request, &range, reporter, &mut |key, row| latest.set(key, row))?;
         Ok(Self { rows: latest.finish()?, range, revision: *revisions.end() })
     }
 

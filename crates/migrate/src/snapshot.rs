@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::{Exported, Progress, SalvageReport, sha256};
 use kvraft_base::{DiskFile, units::format_size};
 use kvraft_client::{Client, EndpointId, Error};
-use kvraft_server::RealDisk;
+use kvraft_server::{LOCK_FILE, RealDisk};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -27,7 +27,8 @@ pub async fn save(
             let is_name = !path.as_os_str().as_encoded_bytes().ends_with(b"/");
             ensure!(
                 is_name && !store.is_prefix().await?,
-                "{} is a prefix: name an object in it, such as monday.db, or add --continuous",
+                "{} is a prefix: name an object in it, such as monday.db, or use --continuous \
+                 without --overwrite",
                 path.display()
             );
             if !overwrite {
@@ -100,6 +101,7 @@ fn write_stopped<T>(
     reporter: &dyn Reporter,
     write: impl FnOnce(&dyn DiskFile, &mut Progress<'_>) -> Result<(u64, T)>,
 ) -> Result<T> {
+    reject_server_file(disk, path)?;
     let partial = PartialFile::create(path, overwrite)?;
     let file = &*partial.file;
     let segments = std::fs::read_dir(disk.path().join("records")).into_iter().flatten().flatten();
@@ -111,6 +113,21 @@ fn write_stopped<T>(
     file.write_at(size_bytes, &sum)?;
     partial.finish()?;
     Ok(done)
+}
+
+/// Fails if an export to `path` would replace or join the files that it reads.
+fn reject_server_file(disk: &RealDisk, path: &Path) -> Result<()> {
+    let resolve = |it: &Path| it.canonicalize().with_context(|| it.display().to_string());
+    let destination = resolve(file::parent_of(path))?.join(path.file_name().unwrap_or_default());
+    let directory = resolve(disk.path())?;
+    for name in [LOCK_FILE, "identity", "journal", "peers", "records", "table", "table.damaged"] {
+        ensure!(
+            !destination.starts_with(directory.join(name)),
+            "{} belongs to the server: choose a path outside the data directory",
+            path.display()
+        );
+    }
+    Ok(())
 }
 
 /// Downloads a server's snapshot, verifies its checksum, and returns its size.

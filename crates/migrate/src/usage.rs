@@ -10,6 +10,7 @@ use prost::Message as _;
 
 use crate::{
     Reporter,
+    advice::{Command, Request},
     records::{self, KeyRange, LatestRows},
 };
 
@@ -19,7 +20,8 @@ pub fn measure_backup(path: &Path, options: &Options, reporter: &dyn Reporter) -
     let (key, range_end) = prefix_bounds(&options.prefix);
     let range = KeyRange::new(&key, &range_end);
     let (mut tally, mut latest) = (Tally::new(options), LatestRows::new()?);
-    let revisions = records::read(path, None, &range, reporter, &mut |key, row| {
+    let request = Request { command: Command::Usage, path, point: None };
+    let revisions = records::read(request, &range, reporter, &mut |key, row| {
         let Some(row) = row else { return latest.set(key, None) };
         let size_bytes = KeyValue::decode(row)?.value.len();
         if options.has_history {

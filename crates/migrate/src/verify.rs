@@ -11,14 +11,15 @@ use kvraft_base::Revision;
 
 use crate::{
     Reporter,
+    advice::{Command, Request},
     location::Location,
-    restore::point::{self, format_time},
+    restore::point::format_time,
 };
 
 /// Reads all of a backup or continuous backup, and reports the revisions that it can restore. Fails
 /// if anything is damaged or missing. Blocks.
 pub fn run(path: &Path, reporter: &dyn Reporter) -> Result<()> {
-    let location = Location::open(path)?;
+    let location = Location::open(Request { command: Command::Verify, path, point: None })?;
     let summary = match &location.archive {
         Some(archive) => check_archive(&location, archive, reporter)?,
         None => {
@@ -35,14 +36,15 @@ fn check_archive(
     reporter: &dyn Reporter,
 ) -> Result<String> {
     // This comes first, because the list of a running backup's files becomes outdated.
-    let newest = location.check_newest().and_then(|()| point::choose(archive, None, false));
+    let newest = location.choose(false);
     location.stop_spooling();
     let size_bytes = archive.size_bytes_after(Revision(0))?;
     let coverage = archive.check_changes(&mut reporter.step("reading changes", size_bytes));
     let coverage = coverage.with_context(|| location.describe())?;
     let mut problems = coverage.problems;
     match newest {
-        Ok((_, notes)) => notes.lines().for_each(|note| reporter.warn(note)),
+        Ok(None) => {}
+        Ok(Some((_, notes))) => notes.lines().for_each(|note| reporter.warn(note)),
         Err(error) => problems.push(format!("the newest state cannot be restored: {error:#}")),
     }
     for base in archive.bases() {

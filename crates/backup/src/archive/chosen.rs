@@ -21,6 +21,7 @@ pub struct Chosen<'a> {
     archive: &'a Archive,
     pub(crate) base: Revision,
     revision: Revision,
+    mark: Option<Mark>,
     /// The incomplete last frame of a legacy file, if any.
     broken: Option<Broken>,
     accuracy: Accuracy,
@@ -65,6 +66,8 @@ pub struct ChosenAt<'a> {
 /// The last revision that the changes after a base (a full backup) reach, and why they end there.
 struct ScanResult {
     reached: Revision,
+    /// The last time mark up to `reached`.
+    mark: Option<Mark>,
     broken: Option<Broken>,
     /// The revision at which changes resume, if some are missing.
     beyond_gap: Option<Revision>,
@@ -107,6 +110,7 @@ impl Archive {
             }
         }
         let mut chosen = self.choose_keys(Some(mark.revision))?;
+        chosen.mark = Some(mark);
         if mark.metadata_version.is_some() {
             let timeline = self.timeline_at(mark.revision, mark.metadata_version)?;
             chosen.set_metadata(&timeline.ok_or(ArchiveError::NoMetadata(mark.revision))?)?;
@@ -127,7 +131,7 @@ impl Archive {
             return Err(ArchiveError::NoChanges(base).into());
         }
         let mut other_ttls = BTreeMap::new();
-        let ScanResult { reached, broken, beyond_gap } =
+        let ScanResult { reached, mark, broken, beyond_gap } =
             self.walk(base, last, &mut other_ttls, &mut |_, _| Ok(()))?;
         if let Some(wanted) = wanted.or(beyond_gap).filter(|wanted| reached < *wanted) {
             let next = self.bases.get(later).copied();
@@ -141,6 +145,7 @@ impl Archive {
             archive: self,
             base,
             revision: reached,
+            mark,
             broken,
             accuracy: Accuracy::Exact,
             accepts_approximate_auth: false,
@@ -158,7 +163,7 @@ impl Archive {
         ttls: &mut BTreeMap<LeaseId, i64>,
         take: &mut RowSink<'_>,
     ) -> Result<ScanResult, BackupError> {
-        let mut walked = ScanResult { reached: base, broken: None, beyond_gap: None };
+        let mut walked = ScanResult { reached: base, mark: None, broken: None, beyond_gap: None };
         for log in &self.logs[self.first_log(base)..] {
             let file = log_name(*log);
             let mut frames = Frames::open(&*self.disk, &file)?;
@@ -172,7 +177,8 @@ impl Archive {
                             return Ok(walked);
                         }
                         copy_rows(revision, &rows, take)?;
-                        walked = ScanResult { reached: revision, broken: None, beyond_gap: None };
+                        walked.reached = revision;
+                        walked.broken = None;
                     }
                     Item::Change { revision, .. } | Item::Begin(Place { revision, .. })
                         if reached < revision =>
@@ -182,6 +188,7 @@ impl Archive {
                     // This file continues at the revision reached so far, so damage in an earlier
                     // file lost no revision.
                     Item::Begin(place) if place.revision == reached => walked.broken = None,
+                    Item::Mark(mark) if mark.revision <= reached => walked.mark = Some(mark),
                     Item::LegacyLease { id, ttl_s } if ttl_s > 0 => drop(ttls.insert(id, ttl_s)),
                     _ => {}
                 }
@@ -278,6 +285,12 @@ impl Chosen<'_> {
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// The last time at which the backup observed the selected state, or else an earlier one.
+    #[must_use]
+    pub fn mark(&self) -> Option<Mark> {
+        self.mark
     }
 
     /// The accuracy of the restored users, roles and leases.

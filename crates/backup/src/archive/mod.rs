@@ -14,6 +14,7 @@
 
 mod check;
 mod chosen;
+mod end;
 mod frame;
 mod item;
 mod marks;
@@ -26,10 +27,11 @@ use std::fmt;
 
 pub use check::Coverage;
 pub use chosen::{Accuracy, Chosen, ChosenAt};
+pub use end::End;
 pub use item::Row;
 pub use marks::TimeError;
 pub use sequencer::{Batch, Sequencer};
-pub use writer::ArchiveWriter;
+pub use writer::{ArchiveWriter, UNFINISHED_CHANGES_FILE};
 
 use frame::Frames;
 use item::Item;
@@ -136,10 +138,7 @@ pub enum ArchiveError {
         next: Option<Revision>,
     },
     /// The changes after the damage are lost, and the caller has not named an earlier revision.
-    #[error(
-        "{broken}, so later changes are lost. To restore the last readable state, use --revision \
-         {reached}"
-    )]
+    #[error("{broken}, so the changes after revision {reached} are lost")]
     Damaged {
         /// The location of the damage.
         broken: Broken,
@@ -147,10 +146,10 @@ pub enum ArchiveError {
         reached: Revision,
     },
     /// The folder has bases but no changes files. Holds the revision of the newest base.
-    #[error("the changes files are missing. To restore the newest base, use --revision {0}")]
+    #[error("the changes files are missing")]
     NoChanges(Revision),
     /// The users, roles and leases at the requested time were in a changes file that is gone.
-    #[error("users and leases at that time are not in the backup. Use --revision {0} instead")]
+    #[error("users and leases at that time are not in the backup")]
     NoMetadata(Revision),
     /// The requested time identifies no state.
     #[error(transparent)]
@@ -159,8 +158,7 @@ pub enum ArchiveError {
     /// lies in that gap.
     #[error(
         "users, roles or authentication changed between revisions {from} and {until}, and the \
-         backup did not observe when. Restore one of these two revisions with --revision, or \
-         add --approximate-auth"
+         backup did not observe when"
     )]
     UnknownAuth {
         /// The last revision before the gap at which users and roles are known.

@@ -17,7 +17,7 @@ use crate::{BackupError, EtcdFile};
 /// A new file is started once this many bytes have been appended to the current one.
 const FILE_SIZE_BYTES_MAX: u64 = 64 << 20;
 /// A new file has this name until its first frame is durable.
-const UNFINISHED: &str = "changes.part";
+pub const UNFINISHED_CHANGES_FILE: &str = "changes.part";
 
 /// Appends batches of changes to a backup archive.
 #[derive(Debug)]
@@ -58,11 +58,11 @@ impl LogFile {
         items.extend(timeline.items());
         let frame = encode(&items, HEADER_SIZE_BYTES);
         let size_bytes = HEADER_SIZE_BYTES + frame.len() as u64;
-        let file = disk.create(UNFINISHED)?;
+        let file = disk.create(UNFINISHED_CHANGES_FILE)?;
         Header { durable_size_bytes: size_bytes, has_successor: false }.write(&*file)?;
         file.write_at(HEADER_SIZE_BYTES, &frame)?;
         file.sync()?;
-        disk.rename(UNFINISHED, &name)?;
+        disk.rename(UNFINISHED_CHANGES_FILE, &name)?;
         disk.sync_dir("")?;
         // Reopened so that errors show the final name.
         let file = disk.open(&name)?;

@@ -7,7 +7,7 @@ use kvraft_backup::RestoreOptions;
 use kvraft_base::Revision;
 use kvraft_migrate::{
     Progress, Reporter,
-    restore::{Options, Overrides, RestorePoint, new_cluster, parse_time, run_with_overrides},
+    restore::{Options, Overrides, RestorePoint, new_cluster, parse_time, run_for_server},
 };
 use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
 
@@ -28,11 +28,7 @@ pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
 
 /// A [`BackupReader`](kvraft_server::BackupReader).
 pub(super) fn read_backup(job: &RestoreJob) -> Result<String, Box<dyn Error + Send + Sync>> {
-    restore(job).map_err(|error| {
-        // The messages name the flags of `kvraft restore`.
-        let rename = |text: String, key: &str| text.replace(&key.replace("restore-", "--"), key);
-        [AT, REVISION, APPROXIMATE_AUTH].into_iter().fold(format!("{error:#}"), rename).into()
-    })
+    restore(job).map_err(|error| format!("{error:#}").into())
 }
 
 fn restore(job: &RestoreJob) -> Result<String> {
@@ -51,8 +47,7 @@ fn restore(job: &RestoreJob) -> Result<String> {
     let cluster = new_cluster(&job.data_dir, None, None, &[], FROM)?;
     let source = given(&job.options, FROM).unwrap_or_default();
     let source = Path::new(&source);
-    let report =
-        run_with_overrides(source, &job.data_dir, &cluster, &options, overrides, &Log(job))?;
+    let report = run_for_server(source, &job.data_dir, &cluster, &options, overrides, &Log(job))?;
     let restored = report.restored;
     Ok(format!(
         "read {} records, {} leases and {} users from {}\n{}",

@@ -180,7 +180,8 @@ fn reject_if_quorum(found: &Survey, reachable: &Reachable) -> Result<()> {
         !found.has_lost_end,
         "recovery refused: a quorum of cluster {cluster:x} is reachable: {others}. This server \
          has lost the end of its journal: replace it with 'kvraft member remove {:x}', then \
-         'kvraft server --join' with an empty data directory",
+         'kvraft server --join' with an empty data directory (with etcd's flags: 'etcdctl member \
+         add', and the settings that it prints)",
         found.member.0
     );
     let unknown = match unknown.is_empty() {
@@ -273,10 +274,13 @@ fn confirm() -> Result<bool> {
 
 fn next_steps(found: &Survey) -> String {
     let (cluster, member) = (found.cluster.0, found.member.0);
+    // An id from etcd can exceed TOML's integers.
+    let quote = if i64::try_from(cluster).is_ok() { "" } else { "\"" };
     format!(
         "It is member {member:x} of cluster {cluster:x}.\n\nStart it as before, but with \
-         --cluster-id {cluster:#x}, or cluster = {cluster:#x} in a configuration file. With \
-         etcd's flags, change nothing.\nAdd servers with empty data directories with `kvraft server \
-         --join ENDPOINTS`.\nA continuous backup has stopped, and needs a new directory.\n"
+         --cluster-id {cluster:#x}, or cluster = {quote}{cluster:#x}{quote} in a configuration \
+         file. With etcd's flags, change nothing.\nAdd servers with empty data directories with \
+         `kvraft server --join ENDPOINTS`.\nA continuous backup has stopped, and needs a new \
+         directory.\n"
     )
 }

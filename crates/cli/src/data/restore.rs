@@ -16,6 +16,7 @@ use kvraft_replica::startup::{START_REVISION_MAX, start_revision_at};
 
 use self::members::MemberArgs;
 use super::Terminal;
+use crate::common::connection::quote;
 
 /// Restore a backup, or import etcd's data
 ///
@@ -166,12 +167,6 @@ fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: 
     if restored.compacted.0 > 0 {
         println!("History begins at revision {}.", restored.compacted);
     }
-    if let count @ 1.. = restored.lost_lease_count {
-        println!(
-            "Missing leases: {count}. Keys are attached to them, but the source does not \
-             contain them. They were recreated and never expire."
-        );
-    }
     if let users @ 1.. = restored.user_count {
         let state = if restored.has_auth { "on" } else { "off" };
         println!("Users: {users}, roles: {}; authentication is {state}.", restored.role_count);
@@ -183,9 +178,10 @@ fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: 
     let (member, cluster) = (id_text(new.member.0), id_text(restored.cluster.0));
     println!(
         "This server is member {member} of the new cluster {cluster}.\n\
-         Start it with `kvraft server --data-dir {directory}` and its listen addresses, or with \
+         Start it with `kvraft server --data-dir {}` and its listen addresses, or with \
          `kvraft etcd` and etcd's flags. If a configuration file sets the cluster id, use \
          cluster = {:#x}.",
+        quote(&data_dir.to_string_lossy()),
         restored.cluster.0
     );
     if new.members.voters().len() > 1 {

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use crate::{
     PREFIX, Site,
-    nodes::{self, KVRAFT, TEST_TIME_MAX, assert_fails, success},
+    nodes::{self, KVRAFT, TEST_TIME_MAX, assert_fails, assert_succeeds, success},
 };
 
 #[test]
@@ -103,6 +103,12 @@ fn restore_without_the_newest_manifests_needs_a_revision() {
         assert_fails(&site.run(&format!("{command} {PREFIX}")), &[&missing, &advice]);
     }
     assert_eq!(site.restore(&format!("{PREFIX} {advice}")), early);
+    for point in ["--at 2100-01-01T00:00:00Z".to_owned(), format!("--revision {late}")] {
+        let output = site.run(&format!("restore {PREFIX} {point} --data-dir new"));
+        assert_fails(&output, &[&missing, &advice]);
+    }
+    let output = site.run(&format!("restore {PREFIX} {advice} --data-dir early"));
+    assert_succeeds(&output, &[&missing, &format!("The data ends at revision {early}, as of")]);
 
     assert_fails(&site.run(&format!("backup --continuous {PREFIX}")), &[&missing, "new prefix"]);
     site.store.request("PUT", &lost[0], &newest).unwrap();

@@ -17,7 +17,7 @@ fn load(command: &str, source: &Path, data: &Path, flags: &[&str]) -> Output {
     run(&[&[command, text(source), "--data-dir", text(data)], flags].concat())
 }
 
-fn unpack(packed: &[u8], to: &Path) {
+pub(crate) fn unpack(packed: &[u8], to: &Path) {
     let mut bytes = Vec::new();
     flate2::read::GzDecoder::new(packed).read_to_end(&mut bytes).unwrap();
     fs::create_dir_all(to.parent().unwrap()).unwrap();

@@ -30,6 +30,7 @@ mod production;
 mod promises;
 mod recover;
 mod reference;
+mod refusals;
 mod released;
 mod replay;
 #[cfg(target_os = "linux")]

@@ -162,6 +162,7 @@ impl Committer {
             manifest.nonce = random_u64();
             create(store, MANIFEST, &manifest).await?;
         }
+        check_conditions(store, &root, &manifest).await?;
         let legacy = match &root {
             Root::Legacy(version) => Some(version.clone()),
             _ => None,
@@ -170,14 +171,12 @@ impl Committer {
             Self { number: manifest.number, epoch: manifest.epoch + 1, token: None, legacy };
         manifest.status = Status::Running;
         this.commit(store, &mut manifest).await?;
-        if manifest.is_legacy() {
-            legacy::check_condition(store, &manifest).await?;
-            return Ok((this, manifest));
-        }
-        if root != Root::Marker {
+        if matches!(root, Root::Unused | Root::Unmarked) {
             store.put(MANIFEST, Manifest::marker(), PutMode::Overwrite).await?;
         }
-        ensure!(!create_marker(store).await?, ignores_condition(store, "If-None-Match"));
+        if root == Root::Unmarked {
+            check_conditions(store, &Root::Marker, &manifest).await?;
+        }
         Ok((this, manifest))
     }
 
@@ -212,6 +211,28 @@ impl Committer {
         let Some(token) = &self.token else { return Ok(false) };
         Ok(store.size(token).await?.is_some())
     }
+}
+
+/// Fails unless the store rejects a write whose condition is false. The write repeats the content
+/// of `manifest`, so that a refusal leaves the prefix as it was.
+async fn check_conditions(store: &Store, root: &Root, current: &Manifest) -> Result<()> {
+    let refusal = || ignores_condition(store, "If-None-Match");
+    match root {
+        Root::Legacy(_) => legacy::check_condition(store, current).await?,
+        Root::Marker => ensure!(!create_marker(store).await?, refusal()),
+        // The caller has just created the object.
+        Root::Unused => match store.put(MANIFEST, current.encode(), PutMode::Create).await {
+            Ok(_) => {
+                store.delete([MANIFEST.to_owned()]).await.with_context(refusal)?;
+                bail!(refusal());
+            }
+            Err(error) if error.kind == DiskErrorKind::Locked => {}
+            Err(error) => return Err(error.into()),
+        },
+        // The object may be missing, so the caller checks once it has written the marker.
+        Root::Unmarked => {}
+    }
+    Ok(())
 }
 
 async fn create(store: &Store, name: &str, manifest: &Manifest) -> Result<()> {

@@ -27,6 +27,7 @@ const HEADER_VARIABLES: [&str; 5] = [
     "AWS_REGION",
     "AWS_DEFAULT_REGION",
 ];
+const CHECKSUM_VARIABLE: &str = "AWS_REQUEST_CHECKSUM_CALCULATION";
 const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 
 /// Returns the bucket and the key or prefix, or `None` for a local path.
@@ -52,6 +53,27 @@ pub(super) fn variables() -> BTreeMap<String, String> {
         .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
         .filter(|(name, value): &(String, String)| name.starts_with("AWS_") && !value.is_empty())
         .collect()
+}
+
+pub(super) fn sends_checksums(variables: &BTreeMap<String, String>) -> bool {
+    !variables.get(CHECKSUM_VARIABLE).is_some_and(|it| it.eq_ignore_ascii_case("when_required"))
+}
+
+/// Returns the advice for a rejected upload, if the cause may be its checksum or the lack of one.
+/// Stores word these rejections differently, and some reject checksums only on parts.
+pub(super) fn checksum_advice(rejection: &str, sends_checksums: bool) -> Option<String> {
+    let rejection = rejection.to_ascii_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| rejection.contains(word));
+    if !sends_checksums {
+        let advice = format!(". If the store requires checksums, unset {CHECKSUM_VARIABLE}");
+        return mentions(&["checksum", "content-md5"]).then_some(advice);
+    }
+    let is_named = mentions(&["checksum", "digest", "sha256", "sha-256"]);
+    let is_vague =
+        mentions(&["not implemented", "invalidargument", "invalidpart", "invalidrequest"]);
+    (is_named || is_vague).then(|| {
+        format!(". If the store rejects SHA-256 checksums, set {CHECKSUM_VARIABLE}=when_required")
+    })
 }
 
 /// Builds a client without timeouts and retries, which `Store` adds.
@@ -81,8 +103,7 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
     let mut builder =
         AmazonS3Builder::new().with_client_options(options).with_http_connector(connector);
     // A bucket with Object Lock rejects uploads without a checksum.
-    let checksums = variables.get("AWS_REQUEST_CHECKSUM_CALCULATION");
-    if !checksums.is_some_and(|it| it.eq_ignore_ascii_case("when_required")) {
+    if sends_checksums(variables) {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     for (name, value) in variables {
@@ -121,6 +142,18 @@ mod tests {
         for wrong in ["s3://", "s3://../a", "s3://b?", "s3://b//a", "s3://b/..", "gs://b", &long] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn rejected_checksum_names_the_setting_that_removes_it() {
+        for rejection in ["501 Not Implemented", "400 Bad Request: BadDigest"] {
+            let advice = checksum_advice(rejection, true).unwrap();
+            let (name, value) = advice.rsplit(' ').next().unwrap().split_once('=').unwrap();
+            assert!(!sends_checksums(&[(name.to_owned(), value.to_owned())].into()));
+            assert_eq!(checksum_advice(rejection, false), None);
+        }
+        assert!(checksum_advice("Content-MD5 is required", false).unwrap().contains("unset"));
+        assert_eq!(checksum_advice("404 Not Found: NoSuchBucket", true), None);
     }
 
     #[test]

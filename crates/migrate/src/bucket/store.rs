@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvraft_base::{DiskError, DiskErrorKind};
 use object_store::{
-    Error, ObjectStore, ObjectStoreExt as _, PutMode, RetryError, UpdateVersion,
+    Error, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, RetryError, UpdateVersion,
     list::PaginatedListStore, multipart::MultipartStore, path::Path as Key,
 };
 use tokio_util::sync::CancellationToken;
@@ -46,6 +46,7 @@ pub(crate) struct Store {
     bucket: String,
     prefix: Key,
     has_keys: bool,
+    sends_checksums: bool,
     /// If set, transient failures are reported, and retried until the token is cancelled.
     supervisor: Option<(Arc<dyn Reporter>, CancellationToken)>,
 }
@@ -63,11 +64,22 @@ impl Store {
         let Some((bucket, prefix)) = location? else { return Ok(None) };
         let variables = settings::variables();
         let store = Self::new(Arc::new(settings::client(bucket, &variables)?), bucket, prefix);
-        Ok(Some(Self { has_keys: variables.contains_key("AWS_ACCESS_KEY_ID"), ..store }))
+        Ok(Some(Self {
+            has_keys: variables.contains_key("AWS_ACCESS_KEY_ID"),
+            sends_checksums: settings::sends_checksums(&variables),
+            ..store
+        }))
     }
 
     pub(super) fn new(backend: Arc<dyn Backend>, bucket: &str, prefix: Key) -> Self {
-        Self { backend, bucket: bucket.to_owned(), prefix, has_keys: true, supervisor: None }
+        Self {
+            backend,
+            bucket: bucket.to_owned(),
+            prefix,
+            has_keys: true,
+            sends_checksums: true,
+            supervisor: None,
+        }
     }
 
     /// Makes requests outlast any outage.
@@ -127,6 +139,10 @@ impl Store {
                     (None, format!("no response within {} s", timeout.as_secs()))
                 }
             };
+            if operation == "write" && kind == Some(DiskErrorKind::Failed) {
+                let advice = settings::checksum_advice(&detail, self.sends_checksums);
+                detail.extend(advice);
+            }
             if !self.has_keys {
                 detail += " (AWS_ACCESS_KEY_ID is not set, so the machine's role is used)";
             }
@@ -154,12 +170,17 @@ impl Store {
     /// The size of an object, or `None` if it is missing. Some stores present a prefix as an empty
     /// object, so that counts as missing.
     pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>> {
+        Ok(self.head(name).await?.map(|object| object.size))
+    }
+
+    /// As [`Self::size`], with all of the object's metadata.
+    pub(crate) async fn head(&self, name: &str) -> Result<Option<ObjectMeta>> {
         let key = self.key(name);
         if key.as_ref().is_empty() {
             return Ok(None);
         }
         let found = if_found(self.request("read", name, 0, || self.backend.head(&key)).await)?;
-        Ok(found.map(|object| object.size).filter(|size| *size > 0))
+        Ok(found.filter(|object| object.size > 0))
     }
 
     /// Reads a whole object, and its version.

@@ -430,7 +430,7 @@ fn missing_object_is_named_and_earlier_revisions_stay_restorable() {
     block_on(store.delete([last.replace("prod/", "")])).unwrap();
     let disk = BucketDisk::inspect(&store).unwrap().unwrap();
     let archive = Archive::open(&disk).unwrap();
-    assert!(archive.choose(None).unwrap_err().to_string().ends_with("use --revision 2"));
+    assert!(archive.choose(None).unwrap_err().to_string().ends_with("revision 2 are lost"));
     assert_eq!(disk.describe(), format!("s3://bucket/{last} is missing"));
     archive.choose(Some(Revision(2))).unwrap();
     assert_eq!(archive.last_readable_change().unwrap().unwrap().revision, Revision(2));
@@ -456,6 +456,44 @@ fn unsafe_prefix_or_store_is_refused() {
     for lost in ["manifests/", MANIFEST] {
         block_on(store.delete_if(lost, |_| true)).unwrap();
         assert!(refusal(&store, CLUSTER).contains("manifest is missing"));
+    }
+}
+
+#[test]
+fn refused_takeover_changes_no_object() {
+    for seed in 0..kvraft_fuzzing::seed_count::<u64>(40) {
+        let (objects, store) = bucket();
+        let mut prng = Prng::new(seed);
+        let mut cluster = CLUSTER;
+        let mut quirk = Some(Quirk::IgnoresConditions);
+        let is_legacy = prng.chance(1, 4);
+        if is_legacy {
+            create_legacy_prefix(&store);
+        }
+        if prng.chance(3, 4) {
+            let mut process = Process::start(store.clone()).unwrap();
+            (0..prng.below(4)).for_each(|_| process.append(20_000).unwrap());
+            process.bucket.heartbeat(Instant::now()).unwrap();
+            quirk = None;
+            match prng.below(4) {
+                0 => cluster += 1,
+                1 => process.bucket.close().unwrap(),
+                2 if !is_legacy => {
+                    let lost = manifest_name(newest(&store).number);
+                    block_on(store.delete([lost])).unwrap();
+                }
+                _ => quirk = Some(Quirk::IgnoresConditions),
+            }
+        }
+        let read = |key: String| {
+            let (bytes, _) = block_on(store.get(&key["prod/".len()..], 0, usize::MAX)).unwrap();
+            (key, bytes)
+        };
+        let contents = || Vec::from_iter(keys(&objects).into_iter().map(read));
+        let before = contents();
+        let link = connect(&Faulty::reliable(&objects, quirk));
+        let error = BucketWriter::take_over(&link, cluster, |_| Ok(())).err().unwrap();
+        assert!(contents() == before, "seed {seed}: {error}");
     }
 }
 

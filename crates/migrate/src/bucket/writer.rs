@@ -72,6 +72,7 @@ impl BucketWriter {
                 let manifest = &newest.manifest;
                 ensure!(manifest.cluster == cluster, "{url}: {}", ArchiveError::OtherCluster);
                 ensure!(manifest.status != Status::Closed, closed(store));
+                reject_lost_manifest(store, manifest)?;
                 if manifest.status == Status::Running {
                     wait(&newest)?;
                 }
@@ -87,14 +88,6 @@ impl BucketWriter {
                 Newest::unused(cluster)
             }
         };
-        // Continuing would reuse the lost numbers, and delete their objects as orphans.
-        if !newest.manifest.is_legacy()
-            && let Some(lost) =
-                block_on(receipts::find_lost_manifest(store, newest.manifest.number))?
-        {
-            let lost = store.url(&manifest_name(lost));
-            bail!("{lost} is missing: put that object back, or back up to a new prefix");
-        }
         let (committer, first) = block_on(Committer::take_over(store, newest))?;
         let disk = BucketDisk::new(store.clone(), first.files.clone());
         let at = Instant::now();
@@ -306,6 +299,17 @@ impl BucketWriter {
         self.retired.lock().retain(|retired| !due.contains(retired));
         Ok(())
     }
+}
+
+/// Continuing would reuse the lost numbers, and delete their objects as orphans.
+fn reject_lost_manifest(store: &Store, newest: &Manifest) -> Result<()> {
+    if !newest.is_legacy()
+        && let Some(lost) = block_on(receipts::find_lost_manifest(store, newest.number))?
+    {
+        let lost = store.url(&manifest_name(lost));
+        bail!("{lost} is missing: put that object back, or back up to a new prefix");
+    }
+    Ok(())
 }
 
 fn closed(store: &Store) -> String {

@@ -16,7 +16,7 @@ use kvraft_kv::Metadata;
 use tokio::task::JoinSet;
 
 use super::{Backup, Policy, TICK, is_transient, poll::ACCOUNTS_FILE};
-use crate::snapshot;
+use crate::{advice::quote, snapshot};
 
 /// Delay before retrying a failed full backup (base), if the changes can still be restored from an
 /// older one.
@@ -30,7 +30,7 @@ const STALL_INTERVAL: Duration = Duration::from_secs(10);
 const CHANGES_SIZE_BYTES_MIN: u64 = 256 << 20;
 /// Disk space that a new full backup (base) must leave free for saving changes.
 const RESERVE_SIZE_BYTES: u64 = 64 << 20;
-const PARTIAL_FILE: &str = "base.part";
+pub(super) const PARTIAL_FILE: &str = "base.part";
 
 #[derive(Clone, Debug)]
 pub(super) struct Base {
@@ -165,8 +165,9 @@ impl Bases {
             metrics.on_loss();
             reporter.warn(&format!(
                 "{}: {file} is lost or damaged; saving a new base. Check for lifecycle rules and \
-                 cleanup jobs, and run 'kvraft backup --verify'",
-                destination.describe()
+                 cleanup jobs, and run `kvraft backup --verify {}`",
+                destination.describe(),
+                quote(destination.describe().as_ref())
             ));
         }
     }

@@ -7,13 +7,14 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use kvraft_backup::archive::{ArchiveWriter, Batch, Broken};
 use kvraft_base::{Disk, DiskErrorKind, DiskFile, Revision};
 use kvraft_client::Client;
 use kvraft_server::RealDisk;
 use tokio_util::sync::CancellationToken;
 
+use super::folder::{self, MOVE_DAMAGED_FILE};
 use crate::{
     Reporter,
     bucket::{BucketWriter, Store},
@@ -35,6 +36,7 @@ impl Destination {
         stop: CancellationToken,
     ) -> Result<Self> {
         let Some(store) = Store::open(path)? else {
+            folder::check(path, client).await?;
             return Ok(Self::Folder(RealDisk::open(path)?));
         };
         let cluster = read_header(client).await?.cluster_id;
@@ -111,7 +113,7 @@ impl Destination {
     /// Records damage in the newest changes file. Fails if the operator must repair it.
     pub(super) fn mark_damaged(&self, broken: &Broken) -> Result<()> {
         match self {
-            Self::Folder(_) => bail!("{broken}. Move the damaged file away to continue"),
+            Self::Folder(_) => bail!("{broken}. {MOVE_DAMAGED_FILE}"),
             Self::Bucket(writer) => Ok(writer.disk().mark_damaged(&broken.file)?),
         }
     }
@@ -179,7 +181,7 @@ impl Destination {
     /// The advice for too little [`Self::staging_space`].
     pub(super) fn space_advice(&self) -> &'static str {
         match self {
-            Self::Folder(_) => "To free space, lower --keep",
+            Self::Folder(_) => "Free space there, or lower --keep if the folder has several bases",
             Self::Bucket(_) => "Set TMPDIR to a directory with more space",
         }
     }
@@ -221,7 +223,10 @@ impl Destination {
     /// The time at which a base was saved.
     pub(super) fn saved_at(&self, name: &str) -> Result<SystemTime> {
         Ok(match self {
-            Self::Folder(disk) => fs::metadata(disk.path().join(name))?.modified()?,
+            Self::Folder(disk) => {
+                let found = fs::metadata(disk.path().join(name));
+                found.and_then(|found| found.modified()).with_context(|| name.to_owned())?
+            }
             Self::Bucket(it) => UNIX_EPOCH + Duration::from_millis(it.disk().saved_ms(name)?),
         })
     }

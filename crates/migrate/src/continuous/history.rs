@@ -25,13 +25,18 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Fails if the cluster provably lacks the change at `place`. If it has the saved id, this also
 /// closes the destination, because later writes and compactions remove the proof.
 pub(super) async fn check(backup: &Backup, place: &Place) -> Result<()> {
-    let now = read_header(&backup.client).await?;
-    ensure!(now.cluster_id == place.cluster, ArchiveError::OtherCluster);
-    if now.revision < place.revision.0 || lacks_change(&backup.client, place).await? {
+    if !is_continued(&backup.client, place).await? {
         backup.destination.clone().close().await.context(ArchiveError::OtherCluster)?;
         bail!(ArchiveError::OtherCluster);
     }
     Ok(())
+}
+
+/// Whether the cluster may have the change at `place`. Fails if it has another id.
+pub(super) async fn is_continued(client: &Client, place: &Place) -> Result<bool> {
+    let now = read_header(client).await?;
+    ensure!(now.cluster_id == place.cluster, ArchiveError::OtherCluster);
+    Ok(now.revision >= place.revision.0 && !lacks_change(client, place).await?)
 }
 
 /// Whether the cluster lacks the newest saved change. A compacted revision proves nothing.

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kvraft_backup::EtcdFile;
 use kvraft_base::{Index, LeaseId, Revision};
-use kvraft_client::Error;
+use kvraft_client::{Client, Error};
 use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate};
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;
@@ -24,6 +24,16 @@ const FALLBACK_INTERVAL: Duration = Duration::from_millis(500);
 const LEASE_LOOKUPS_IN_FLIGHT: usize = 128;
 /// Temporary file for a snapshot, which is the only way to read password hashes through etcd's API.
 pub(super) const ACCOUNTS_FILE: &str = "accounts.part";
+
+/// Fails if the user may not take backups. A [`Poller`] handles all other errors.
+pub(super) async fn check_permission(client: &Client) -> Result<()> {
+    match client.backup_metadata(0).await {
+        Err(error @ Error::Refused { code: Code::PermissionDenied, .. }) => {
+            Err(error).context("reading users, roles and leases")
+        }
+        _ => Ok(()),
+    }
+}
 
 /// The result of one poll.
 pub(super) struct Sample {

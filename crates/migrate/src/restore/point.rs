@@ -8,6 +8,8 @@ use kvraft_backup::{
 use kvraft_base::Revision;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
+use crate::advice::Request;
+
 /// A state within a continuous backup.
 #[derive(Clone, Copy, Debug)]
 pub enum RestorePoint {
@@ -17,61 +19,85 @@ pub enum RestorePoint {
     Revision(Revision),
 }
 
-/// Returns the changes up to the restore point, and notes for the operator.
-pub(crate) fn choose(
-    archive: &Archive,
-    point: Option<RestorePoint>,
+/// The state that a request selects.
+pub(crate) struct Choice<'a> {
+    pub(crate) changes: Chosen<'a>,
+    /// Warnings for the operator, one per line.
+    pub(crate) notes: String,
+    /// Whether a longer backup could give another state.
+    pub(crate) is_open_ended: bool,
+}
+
+pub(crate) fn choose<'a>(
+    archive: &'a Archive,
+    request: Request<'_>,
     approximate_auth: bool,
-) -> Result<(Chosen<'_>, String)> {
-    let (mut changes, mut note) = match point {
-        Some(RestorePoint::Time(wall_ms)) => choose_at(archive, wall_ms)?,
-        Some(RestorePoint::Revision(revision)) => (archive.choose(Some(revision))?, String::new()),
-        None => (archive.choose(None)?, String::new()),
+) -> Result<Choice<'a>> {
+    let by_revision = |revision: Option<Revision>| {
+        let changes = archive.choose(revision).map_err(|error| request.explain(error))?;
+        anyhow::Ok(Choice { changes, notes: String::new(), is_open_ended: revision.is_none() })
+    };
+    let mut choice = match request.point {
+        Some(RestorePoint::Time(wall_ms)) => choose_at(archive, wall_ms, request)?,
+        Some(RestorePoint::Revision(revision)) => by_revision(Some(revision))?,
+        None => by_revision(None)?,
     };
     if approximate_auth {
-        changes.accept_approximate_auth();
+        choice.changes.accept_approximate_auth();
     }
-    note.extend(accuracy_note(changes.accuracy()));
-    if let Some(broken) = changes.broken() {
-        note.push_str(&format!(
+    choice.notes.extend(accuracy_note(choice.changes.accuracy()));
+    if let Some(broken) = choice.changes.broken() {
+        choice.notes.push_str(&format!(
             "Warning: {broken}, by a crash or an incomplete copy. Changes may be missing.\n"
         ));
     }
-    Ok((changes, note))
+    Ok(choice)
 }
 
-fn choose_at(archive: &Archive, wall_ms: u64) -> Result<(Chosen<'_>, String)> {
+fn choose_at<'a>(archive: &'a Archive, wall_ms: u64, request: Request<'_>) -> Result<Choice<'a>> {
     let ChosenAt { chosen, mark, is_after_end } = match archive.choose_at(wall_ms) {
+        Ok(chosen) => chosen,
         Err(BackupError::Archive(ArchiveError::Time(error))) => {
-            return Err(explain(error, wall_ms));
+            return Err(explain(error, archive, wall_ms, request));
         }
-        chosen => chosen?,
+        Err(error) => return Err(request.explain(error)),
     };
-    let note = match is_after_end {
+    let notes = match is_after_end {
         true => format!(
-            "The backup ends at {}, before the requested time. Later changes are missing.\n",
+            "Warning: the backup ends at {}, before the requested time. Later changes are \
+             missing.\n",
             format_time(mark.wall_ms)
         ),
-        false => format!("Restored {}.\n", describe(mark)),
+        false => String::new(),
     };
-    Ok((chosen, note))
+    Ok(Choice { changes: chosen, notes, is_open_ended: is_after_end })
 }
 
-fn explain(error: TimeError, wall_ms: u64) -> anyhow::Error {
+fn explain(
+    error: TimeError,
+    archive: &Archive,
+    wall_ms: u64,
+    request: Request<'_>,
+) -> anyhow::Error {
     let wanted = format_time(wall_ms);
+    let Some(base) = archive.bases().last() else { return ArchiveError::Empty.into() };
     match error {
-        TimeError::NoMarks => anyhow!("{error}. Choose a state with --revision"),
+        TimeError::NoMarks => {
+            anyhow!("{error}. For the newest base, {}", request.advise_revision(base))
+        }
         TimeError::BeforeStart(first) => anyhow!("the backup begins with {}", describe(first)),
         TimeError::Ambiguous(marks) => anyhow!(
-            "the clock was set back and passed {wanted} more than once: after {}. Choose one with \
-             --revision",
-            marks.into_iter().map(describe).collect::<Vec<_>>().join(", and after ")
+            "the clock was set back and passed {wanted} more than once: after {}. To choose one, \
+             {}",
+            marks.into_iter().map(describe).collect::<Vec<_>>().join(", and after "),
+            request.advise_revision("REVISION")
         ),
         TimeError::NotRunning { before, after } => anyhow!(
             "the state at {wanted} is unknown, because the backup was stopped or could reach no \
-             server. It observed {}{}. Choose a state with --revision",
+             server. It observed {}{}. For the earlier state, {}",
             describe(before),
-            after.map(|after| format!(", and next {}", describe(after))).unwrap_or_default()
+            after.map(|after| format!(", and next {}", describe(after))).unwrap_or_default(),
+            request.advise_revision(before.revision)
         ),
     }
 }

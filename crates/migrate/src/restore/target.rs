@@ -1,30 +1,32 @@
 //! The data directory that a restore fills.
 //!
-//! Invariant: from [`Target::claim`] until the data is complete, the directory holds the marker
-//! [`RESTORE_MARKER_PATH`], which prevents servers from starting. So a killed restore never leaves
-//! a directory that starts empty.
+//! Invariants:
+//! - from [`Target::claim`] until the data is complete, the directory holds the marker
+//!   [`RESTORE_MARKER_PATH`], which prevents servers from starting. So a killed restore never
+//!   leaves a directory that starts empty;
+//! - only the files of a restore are deleted, and those of an earlier one only by
+//!   [`Target::begin_writing`].
 
 use std::{
     ffi::OsString,
     fs,
-    io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_server::{LOCK_FILE, RealDisk};
-use kvraft_store::{LOST_AND_FOUND, RESTORE_MARKER_PATH};
+use kvraft_store::RESTORE_MARKER_PATH;
 
-use crate::file::{parent_of, sync_directory};
-
-/// The files that an interrupted restore can leave.
-const LEFT_BEHIND: [&str; 7] =
-    [RESTORE_MARKER_PATH, LOCK_FILE, "identity.new", "journal", "records", "table", "table.new"];
+use super::leftovers::Contents;
+use crate::file::{self, parent_of, sync_directory};
 
 /// The state of the directory before the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
-    Missing,
+    /// The directory was missing, and so were this many of its ancestors.
+    Missing {
+        ancestor_count: usize,
+    },
     /// An existing empty directory. It is never replaced, because it may be a link or a mount
     /// point, or belong to another user.
     Empty,
@@ -35,33 +37,38 @@ enum Origin {
 /// restore.
 pub(super) struct Target<'a> {
     path: &'a Path,
-    pub(super) disk: RealDisk,
+    disk: RealDisk,
     /// The state to return the directory to on drop. `None` once the restore has succeeded.
     origin: Option<Origin>,
+    has_written: bool,
 }
 
 impl<'a> Target<'a> {
     pub(super) fn claim(path: &'a Path) -> Result<Self> {
-        let name = || path.display().to_string();
-        let origin = match list(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                create_marked(path).with_context(name)?;
-                Origin::Missing
-            }
-            Err(error) => return Err(error).with_context(name),
-            Ok(names) if names.is_empty() => {
-                mark(path)?;
-                Origin::Empty
-            }
-            Ok(_) => Origin::Interrupted,
+        let origin = if file::link_metadata(path)?.is_none() {
+            let ancestor_count = count_missing_ancestors(path)?;
+            create_marked(path).with_context(|| path.display().to_string())?;
+            Origin::Missing { ancestor_count }
+        } else if Contents::read(path)?.is_empty() {
+            mark(path)?;
+            Origin::Empty
+        } else {
+            Origin::Interrupted
         };
         reject_other_files(path)?;
         let disk = RealDisk::open(path)?;
         // Check again, because another restore may have finished before `open` locked the
         // directory.
         reject_other_files(path)?;
-        clear(path).with_context(name)?;
-        Ok(Self { path, disk, origin: Some(origin) })
+        Ok(Self { path, disk, origin: Some(origin), has_written: false })
+    }
+
+    /// Removes the data of an interrupted restore, and returns the directory to fill.
+    pub(super) fn begin_writing(&mut self) -> Result<&RealDisk> {
+        reject_other_files(self.path)?;
+        self.has_written = true;
+        Contents::read(self.path)?.remove_data()?;
+        Ok(&self.disk)
     }
 
     pub(super) fn keep(mut self) {
@@ -69,23 +76,28 @@ impl<'a> Target<'a> {
     }
 
     fn undo(&self, origin: Origin) -> Result<()> {
-        // The marker is already gone if verification failed, so put it back before deleting data.
-        if !self.path.join(RESTORE_MARKER_PATH).exists() {
-            mark(self.path)?;
-            drop(fs::remove_file(self.path.join("identity")));
-            sync_directory(self.path)?;
+        if self.has_written {
+            // The marker is already gone if verification failed, so put it back first.
+            if !Contents::read(self.path)?.has_marker {
+                mark(self.path)?;
+            }
+            let identity = self.path.join("identity");
+            if file::link_metadata(&identity)?.is_some() {
+                fs::remove_file(identity)?;
+                sync_directory(self.path)?;
+            }
+            Contents::read(self.path)?.remove_data()?;
         }
-        clear(self.path)?;
         match origin {
-            Origin::Missing => {
+            Origin::Missing { ancestor_count } => {
+                // Another process may have added files since the directory was created.
+                reject_other_files(self.path)?;
                 let staging = staging_path(self.path)?;
                 fs::rename(self.path, &staging)?;
-                fs::remove_dir_all(staging)?;
+                unmark(&staging)?;
+                staging.ancestors().take(1 + ancestor_count).try_for_each(fs::remove_dir)?;
             }
-            Origin::Empty => {
-                fs::remove_file(self.path.join(LOCK_FILE))?;
-                fs::remove_file(self.path.join(RESTORE_MARKER_PATH))?;
-            }
+            Origin::Empty => unmark(self.path)?,
             Origin::Interrupted => {}
         }
         Ok(())
@@ -99,23 +111,41 @@ impl Drop for Target<'_> {
     }
 }
 
-/// Lists the directory, without the entry that belongs to its file system.
-fn list(path: &Path) -> io::Result<Vec<OsString>> {
-    let names = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name()));
-    names.filter(|name| !matches!(name, Ok(name) if name == LOST_AND_FOUND)).collect()
-}
-
 fn reject_other_files(path: &Path) -> Result<()> {
-    let names = list(path)?;
-    let is_ours = names.iter().any(|name| name == RESTORE_MARKER_PATH)
-        && names.iter().all(|name| LEFT_BEHIND.iter().any(|left| name == left));
+    let contents = Contents::read(path)?;
+    if contents.has_marker
+        && let Some(foreign) = contents.foreign.first()
+    {
+        bail!(
+            "{} is not empty: beside an unfinished restore, it holds {}. Choose another --data-dir",
+            path.display(),
+            foreign.display()
+        );
+    }
+    let is_ours = contents.is_unfinished_restore();
     ensure!(is_ours, "{} is not empty: choose another --data-dir", path.display());
     Ok(())
+}
+
+fn count_missing_ancestors(path: &Path) -> Result<usize> {
+    let mut count = 0;
+    for ancestor in path.ancestors().skip(1) {
+        if ancestor.file_name().is_none() || file::link_metadata(ancestor)?.is_some() {
+            break;
+        }
+        count += 1;
+    }
+    Ok(count)
 }
 
 /// Creates the directory and its marker atomically.
 fn create_marked(path: &Path) -> Result<()> {
     let staging = staging_path(path)?;
+    if let Some(found) = file::link_metadata(&staging)? {
+        // A killed restore leaves at most its lock and its marker there.
+        let is_ours = found.is_dir() && Contents::read(&staging)?.is_bare();
+        ensure!(is_ours, "the restore needs the name {}: move it away", staging.display());
+    }
     let _lock = RealDisk::open(&staging)?;
     mark(&staging)?;
     fs::rename(&staging, path)?;
@@ -134,19 +164,33 @@ fn mark(path: &Path) -> Result<()> {
     sync_directory(path)
 }
 
-/// Removes everything except the marker and the lock.
-fn clear(path: &Path) -> io::Result<()> {
-    for name in list(path)?.iter().filter(|name| *name != RESTORE_MARKER_PATH && *name != LOCK_FILE)
-    {
-        let path = path.join(name);
-        if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
-    }
-    Ok(())
+fn unmark(path: &Path) -> Result<()> {
+    fs::remove_file(path.join(LOCK_FILE))?;
+    Ok(fs::remove_file(path.join(RESTORE_MARKER_PATH))?)
 }
 
 #[cfg(test)]
 mod tests {
+    use kvraft_store::LOST_AND_FOUND;
+
     use super::*;
+
+    fn entry_count(path: &Path) -> usize {
+        fs::read_dir(path).unwrap().count()
+    }
+
+    #[test]
+    fn file_that_appears_during_a_failed_restore_is_kept() {
+        for name in ["notes", "journal/notes"] {
+            let root = tempfile::tempdir().unwrap();
+            let data = root.path().join("data");
+            let mut target = Target::claim(&data).unwrap();
+            drop(kvraft_store::RestoreWriter::begin(target.begin_writing().unwrap()).unwrap());
+            fs::write(data.join(name), "mine").unwrap();
+            drop(target);
+            assert!(data.join(name).exists() && !data.join("table.new").exists(), "{name}");
+        }
+    }
 
     #[cfg(unix)]
     #[test]
@@ -156,15 +200,16 @@ mod tests {
         fs::create_dir(&folder).unwrap();
         std::os::unix::fs::symlink(&folder, &link).unwrap();
         for path in [&link, &new] {
-            let target = Target::claim(path).unwrap();
+            let mut target = Target::claim(path).unwrap();
+            target.begin_writing().unwrap();
             assert!(kvraft_server::read_identity(path).is_err(), "servers refuse the directory");
             // Simulate a failed verification: the data is in place, and the marker is gone.
             fs::create_dir(path.join("journal")).unwrap();
             fs::rename(path.join(RESTORE_MARKER_PATH), path.join("identity")).unwrap();
             drop(target);
         }
-        assert!(link.is_symlink() && list(&folder).unwrap().is_empty());
-        assert_eq!(list(root.path()).unwrap().len(), 2);
+        assert!(link.is_symlink() && entry_count(&folder) == 0);
+        assert_eq!(entry_count(root.path()), 2);
     }
 
     #[test]
@@ -172,10 +217,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let folder = root.path().join(LOST_AND_FOUND);
         fs::create_dir(&folder).unwrap();
-        let target = Target::claim(root.path()).unwrap();
-        drop(kvraft_store::RestoreWriter::begin(&target.disk).unwrap());
+        let mut target = Target::claim(root.path()).unwrap();
+        drop(kvraft_store::RestoreWriter::begin(target.begin_writing().unwrap()).unwrap());
         drop(target);
-        assert!(folder.is_dir() && list(root.path()).unwrap().is_empty());
+        assert!(folder.is_dir() && entry_count(root.path()) == 1);
     }
 
     #[test]
@@ -193,6 +238,8 @@ mod tests {
         assert!(rejection().unwrap().contains("is not empty") && file.exists());
         fs::remove_file(file).unwrap();
         assert_eq!(rejection(), None);
-        assert_eq!(list(root).unwrap().len(), 2, "the marker and the lock stay");
+        assert!(root.join("table.new").exists());
+        Target::claim(root).unwrap().begin_writing().unwrap();
+        assert_eq!(entry_count(root), 2, "the marker and the lock stay");
     }
 }

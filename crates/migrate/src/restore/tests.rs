@@ -98,6 +98,70 @@ fn memory_is_bounded_with_a_large_snapshot() {
 }
 
 #[test]
+fn notes_give_the_end_of_the_data_and_the_omitted_changes() {
+    let root = tempfile::tempdir().unwrap();
+    let backup = root.path().join("backup");
+    save(&RealDisk::open(&backup).unwrap(), 4, 8, 1);
+    let last = "revision 5, as of 1970-01-01T00:00:00.005Z";
+    for (point, end) in [
+        (None, last),
+        (Some(RestorePoint::Time(9)), last),
+        (Some(RestorePoint::Time(0)), "revision 1, as of 1970-01-01T00:00:00Z"),
+        (Some(RestorePoint::Revision(Revision(3))), "revision 3, written after 1970-01-01"),
+    ] {
+        let data = root.path().join(format!("{point:?}"));
+        let cluster = new_cluster(&data, None, None, &[], "test").unwrap();
+        let notes =
+            run(&backup, &data, &cluster, &Options { point, ..OPTIONS }, &()).unwrap().notes;
+        assert!(notes.starts_with(&format!("The data ends at {end}")), "{notes}");
+        assert_eq!(notes.contains(&format!("continues to {last}")), end != last, "{notes}");
+    }
+}
+
+#[test]
+fn check_rejects_a_missing_revision_and_advises_the_setting() {
+    let root = tempfile::tempdir().unwrap();
+    save(&RealDisk::open(root.path()).unwrap(), 4, 8, 1);
+    let check_at = |revision| {
+        let point = Some(RestorePoint::Revision(Revision(revision)));
+        check(root.path(), &Options { point, ..OPTIONS }, &())
+    };
+    assert!(format!("{:#}", check_at(6).unwrap_err()).ends_with("set restore-revision=5"));
+    check_at(5).unwrap();
+}
+
+/// Cancels the step with this name.
+struct Cancel(&'static str);
+
+impl Reporter for Cancel {
+    fn info(&self, _: &str) -> Result<()> {
+        Ok(())
+    }
+
+    fn warn(&self, _: &str) {}
+
+    fn step(&self, name: &'static str, _: u64) -> crate::Progress {
+        let is_cancelled = name == self.0;
+        // Allow the first call, so that the step has begun to work.
+        let mut is_first = true;
+        Box::new(move |_| std::mem::take(&mut is_first) || !is_cancelled)
+    }
+}
+
+/// Fails if the store creates a file that `leftovers` does not know.
+#[test]
+fn cancelled_restore_removes_all_of_its_files() {
+    let root = tempfile::tempdir().unwrap();
+    let [backup, data] = ["backup", "new/data"].map(|name| root.path().join(name));
+    save(&RealDisk::open(&backup).unwrap(), 4, 8, 100_000);
+    let cluster = new_cluster(&data, None, None, &[], "test").unwrap();
+    for step in ["copying", "verifying the copy"] {
+        run(&backup, &data, &cluster, &OPTIONS, &Cancel(step)).unwrap_err();
+        assert!(!root.path().join("new").exists(), "{:?}", leftovers::Contents::read(&data));
+    }
+}
+
+#[test]
 fn remote_changes_are_read_once() {
     let remote = SimDisk::default();
     save(&remote, 10, 8, 1 << 20);

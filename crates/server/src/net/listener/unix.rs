@@ -57,7 +57,9 @@ pub(super) fn check_path(path: &Path) -> io::Result<Option<Metadata>> {
         return Err(io::Error::other(problem));
     }
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    if let Some(directory) = directory.filter(|directory| !directory.is_dir()) {
+    if let Some(directory) = directory
+        && !directory.try_exists()?
+    {
         let directory = directory.display();
         return Err(io::Error::other(format!("directory {directory} does not exist: create it")));
     }
