@@ -30,7 +30,7 @@ mod workloads;
 
 pub use cluster::{
     links::Links,
-    local::{LocalCluster, LocalServer, RestartRequest},
+    local::{LocalCluster, LocalServer, RestartOutcome, RestartRequest},
     ports::ReservedPort,
     program::ServerProgram,
 };

@@ -88,7 +88,17 @@ impl LocalServer {
 }
 
 /// A request to start a server that is down: its number, and the channel for the result.
-pub type RestartRequest = (u64, oneshot::Sender<Result<()>>);
+pub type RestartRequest = (u64, oneshot::Sender<Result<RestartOutcome>>);
+
+/// The result of a [`RestartRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RestartOutcome {
+    /// The server has a new process.
+    Started,
+    /// The server stays down, because its member was removed.
+    Removed,
+}
 
 /// The servers and link proxies of a `kvraft cluster`.
 pub struct LocalCluster {
@@ -152,10 +162,13 @@ impl LocalCluster {
     async fn inject(&self, text: &str) -> Result<String> {
         let restarts = self.restarts.lock().await;
         let all: Vec<u64> = self.servers.iter().map(|server| server.number).collect();
-        let fault: Fault = self.resolve_roles(text).await?.parse().map_err(anyhow::Error::msg)?;
-        check_fault(&fault)
-            .and_then(|()| check_servers(&fault, &all))
-            .map_err(anyhow::Error::msg)?;
+        // Plans have only the numbers of the servers.
+        let text = text.replace("server-", "");
+        let fault: Fault = self.resolve_roles(&text).await?.parse().map_err(anyhow::Error::msg)?;
+        check_fault(&fault).map_err(anyhow::Error::msg)?;
+        check_servers(&fault, &all).map_err(|error| {
+            anyhow!("{error}. `kvraft cluster` controls only the servers that it started")
+        })?;
         let targets = match target_of(&fault) {
             Some(Target::Server(server)) => vec![server.0],
             _ => all,
@@ -184,14 +197,24 @@ impl LocalCluster {
         let affected: Vec<&LocalServer> = self.servers.iter().filter(is_affected).collect();
         let cause = if signal.is_some() { "is down" } else { "is not down" };
         ensure!(!affected.is_empty(), "{fault} has no effect: server {} {cause}", list(&targets));
-        for server in &affected {
-            match signal {
-                Some(signal) => server.signal(signal),
-                None => restart(&restarts, server.number).await?,
-            }
-        }
-        let deadline = Instant::now() + WAIT_TIME_MAX;
+        let mut changed = Vec::new();
+        let mut removed = Vec::new();
         for server in affected {
+            if let Some(signal) = signal {
+                server.signal(signal);
+            } else if restart(&restarts, server.number).await? == RestartOutcome::Removed {
+                removed.push(server.number);
+                continue;
+            }
+            changed.push(server);
+        }
+        ensure!(
+            !changed.is_empty(),
+            "{fault} has no effect: server {} was removed",
+            list(&removed)
+        );
+        let deadline = Instant::now() + WAIT_TIME_MAX;
+        for server in changed {
             while !server.has_reached(state).await {
                 let number = server.number;
                 ensure!(Instant::now() < deadline, "{fault} timed out: see server {number}'s log");
@@ -234,7 +257,7 @@ async fn route(server: u64, address: SocketAddr, upstream: SocketAddr) -> Result
     Ok(Route { server, listener, upstream })
 }
 
-async fn restart(restarts: &mpsc::Sender<RestartRequest>, server: u64) -> Result<()> {
+async fn restart(restarts: &mpsc::Sender<RestartRequest>, server: u64) -> Result<RestartOutcome> {
     let (sender, result) = oneshot::channel();
     // If the send fails, `sender` is dropped, so awaiting `result` returns an error.
     drop(restarts.send((server, sender)).await);

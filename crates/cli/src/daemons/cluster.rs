@@ -29,7 +29,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_chaos::{LocalCluster, LocalServer, ReservedPort, RestartRequest};
+use kvraft_chaos::{LocalCluster, LocalServer, ReservedPort, RestartOutcome, RestartRequest};
 use kvraft_launcher::addresses;
 use kvraft_server::{ConfigFile, LogFormat, MemberConfig, ServerConfig, ServerOptions};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
@@ -307,13 +307,18 @@ async fn watch_members(
             }
             Some((number, result)) = restarts.recv() => {
                 let member = members.iter().find(|member| member.number == number);
-                let member = member.filter(|_| !directory.is_removed(number));
-                let member = member.with_context(|| format!("server-{number} was removed"));
+                let member = member.expect("requests name only this cluster's servers");
+                if directory.is_removed(number) {
+                    drop(result.send(Ok(RestartOutcome::Removed)));
+                    continue;
+                }
                 watchers.stop_watching(number);
-                let pid = member.and_then(|member| children.start(member, directory.root(), screen));
-                let report = |pid| screen.print(&format!("server-{number} restarted (pid {pid})"));
+                let started = children.start(member, directory.root(), screen);
+                if let Ok(pid) = started {
+                    screen.print(&format!("server-{number} restarted (pid {pid})"));
+                }
                 // The requester may have disconnected.
-                drop(result.send(pid.map(report)));
+                drop(result.send(started.map(|_| RestartOutcome::Started)));
             }
             (number, status) = children.next_exit() => {
                 let member = members.iter().find(|member| member.number == number);

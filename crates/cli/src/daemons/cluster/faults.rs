@@ -19,7 +19,7 @@ pub(super) enum FaultCommand {
     Resume(Server),
     /// Cut servers off from the other servers, but not from clients; needs --proxy
     Partition {
-        /// Comma-separated numbers, `leader` or `follower`, such as 1,5 or leader,follower
+        /// Comma-separated names, numbers, `leader` or `follower`, such as 1,5 or leader,follower
         servers: String,
         /// Block only what these servers send
         #[arg(long)]
@@ -35,7 +35,7 @@ pub(super) enum FaultCommand {
 
 #[derive(clap::Args, Debug)]
 pub(super) struct Server {
-    /// A server's number, `leader`, `follower` or `all`
+    /// A server's name or number, `leader`, `follower` or `all`
     server: String,
 }
 
