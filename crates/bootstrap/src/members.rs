@@ -43,13 +43,18 @@ pub fn group_members(members: &[MemberEntry], own_name: Option<&str>) -> Vec<Mem
     merged
 }
 
-/// Parses a positive id. A `0x` prefix selects hexadecimal, in which commands print ids.
+/// Parses a positive id. A `0x` prefix selects hexadecimal, in which commands print ids. A long
+/// id that contains a letter needs no prefix.
 ///
 /// # Errors
 /// A message that shows the expected syntax.
 pub fn parse_id(text: &str) -> Result<u64, String> {
     let id = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),
+        // A short word, such as `b`, is more likely a name.
+        None if text.len() >= 12 && text.contains(char::is_alphabetic) => {
+            u64::from_str_radix(text, 16)
+        }
         None => text.parse(),
     };
     id.ok().filter(|id| *id != 0).ok_or_else(|| {

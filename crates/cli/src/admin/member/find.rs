@@ -3,7 +3,8 @@
 use anyhow::{Result, bail};
 use kvraft_client::{diagnosis::without_scheme, proto::etcdserverpb::Member};
 
-/// Finds the member with this hexadecimal id, name or peer address.
+/// Finds the member with this hexadecimal id, name or peer address, or else with this decimal id or
+/// client address.
 ///
 /// # Errors
 /// Fails if no member or several members match. The error lists the candidates.
@@ -17,7 +18,16 @@ pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member
             || (!wanted.is_empty() && member.name == wanted)
             || addresses.any(|url| without_scheme(url) == address)
     };
-    let found: Vec<&Member> = members.iter().filter(is_match).collect();
+    let mut found: Vec<&Member> = members.iter().filter(is_match).collect();
+    if found.is_empty() {
+        // JSON has decimal ids. A short one could be the hexadecimal id of a removed member, and
+        // repeating that removal must not remove another.
+        let id = wanted.parse().ok().filter(|id| *id > u64::from(u32::MAX));
+        found.extend(members.iter().filter(|member| {
+            let mut addresses = member.client_ur_ls.iter();
+            Some(member.id) == id || addresses.any(|url| without_scheme(url) == address)
+        }));
+    }
     match found[..] {
         [one] => Ok(one),
         [] => bail!(
@@ -25,7 +35,10 @@ pub(crate) fn find<'a>(members: &'a [Member], wanted: &str) -> Result<&'a Member
              members are {}",
             names(members.iter())
         ),
-        _ => bail!("{wanted:?} is ambiguous: it matches {}", names(found.into_iter())),
+        _ => bail!(
+            "{wanted:?} is ambiguous: it matches {}; pass the id with 0x in front",
+            names(found.into_iter())
+        ),
     }
 }
 

@@ -45,7 +45,9 @@ fn member_is_found_by_unique_id_name_or_address() {
     assert_eq!(id("10.0.0.12:2380").unwrap(), 12);
     assert_eq!(id("http://10.0.0.13:9").unwrap(), 13);
     let error = id("a").unwrap_err().to_string();
-    assert_eq!(error, "\"a\" is ambiguous: it matches a (x), c (a)");
+    assert_eq!(error, "\"a\" is ambiguous: it matches a (x), c (a); pass the id with 0x in front");
+    assert_eq!(id("10.0.0.12:2379").unwrap(), 12);
+    assert!(id("12").is_err(), "a short id is never decimal");
     let error = id("z").unwrap_err().to_string();
     assert!(
         error.ends_with("the members are a (x), b (y), c (a), d (10.0.0.13:9, not started)"),

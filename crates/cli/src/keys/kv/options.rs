@@ -329,9 +329,12 @@ impl Span {
     }
 }
 
-/// Parses a hexadecimal lease id, as printed by etcdctl.
+/// Parses a hexadecimal lease id, as printed by etcdctl or kvraft. They print a negative id with a
+/// sign and as its two's complement, respectively.
 pub(crate) fn parse_lease(text: &str) -> Result<i64, String> {
-    i64::from_str_radix(text, 16).map_err(|_| "not a lease id in hexadecimal".to_owned())
+    let unsigned = u64::from_str_radix(text, 16).map(u64::cast_signed);
+    let id = unsigned.or_else(|_| i64::from_str_radix(text, 16));
+    id.map_err(|_| "not a lease id in hexadecimal".to_owned())
 }
 
 fn to_bytes(text: OsString) -> Bytes {

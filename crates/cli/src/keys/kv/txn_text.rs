@@ -12,7 +12,7 @@ use kvraft_client::proto::etcdserverpb::{
 };
 
 use super::{
-    options::{DelOptions, GetOptions, PutOptions},
+    options::{DelOptions, GetOptions, PutOptions, parse_lease},
     words::{quoted, words},
 };
 use crate::common::usage::brief;
@@ -101,16 +101,15 @@ fn compare(line: &str) -> Result<Compare> {
         ">" => CompareResult::Greater,
         other => bail!("malformed comparison: {line} (unknown operator {other})"),
     };
-    let number = |radix| -> Result<i64> {
-        let text = std::str::from_utf8(&value).with_context(malformed)?;
-        i64::from_str_radix(text, radix)
-            .with_context(|| format!("malformed comparison: {line} ({text:?} is not a number)"))
-    };
+    let text = String::from_utf8_lossy(&value);
+    let invalid = || format!("malformed comparison: {line} ({text:?} is not a number)");
+    let number = || text.parse::<i64>().with_context(invalid);
+    let lease = || parse_lease(&text).ok().with_context(invalid);
     let (target, union) = match target.trim() {
-        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
-        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
-        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
-        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
+        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
+        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
+        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(lease()?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(Bytes::from(value))),
         other => bail!("malformed comparison: {line} (unknown target {other})"),
     };
