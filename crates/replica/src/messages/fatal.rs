@@ -86,7 +86,8 @@ pub enum Fatal {
          but its data directory ends at {last}: it is an older copy, in which votes and \
          acknowledged entries are missing. Start with the newest directory, or bring this \
          server back as a new member: 'kvraft member remove {member:x}', then 'kvraft server \
-         --join ENDPOINTS' with an empty data directory"
+         --join ENDPOINTS' (with etcd's flags: --initial-cluster-state=existing) with an empty \
+         data directory"
     )]
     DiskOlder {
         /// This server.
@@ -105,8 +106,9 @@ pub enum Fatal {
          to index {commit}: another server was started on an older copy of its data, or its \
          disk has lost writes. Save this server's data with 'kvraft export'. Then bring this \
          server back as a new member, with 'kvraft member remove {member:x}' and 'kvraft \
-         server --join ENDPOINTS' with an empty data directory; or stop the others, and \
-         continue from this data with 'kvraft recover'"
+         server --join ENDPOINTS' (with etcd's flags: --initial-cluster-state=existing) with an \
+         empty data directory; or stop the others, and continue from this data with \
+         'kvraft recover'"
     )]
     OthersOlder {
         /// This server.

@@ -324,8 +324,8 @@ impl ServerEdge {
             ),
             Fatal::Removed { .. } => tracing::warn!(
                 "{fatal}; exiting. Its id is never reused, and its data directory can be deleted. To \
-                 add this server again, start it on an empty directory with --join, or with \
-                 --initial-cluster-state=existing if it uses etcd's flags"
+                 add this server again, start it on an empty directory with --join instead of \
+                 --initial-cluster (with etcd's flags: --initial-cluster-state=existing)"
             ),
             Fatal::TableDiscarded => tracing::warn!("{fatal}; stopping"),
             Fatal::RecordLost(_) => tracing::error!(
@@ -438,10 +438,11 @@ fn log_admission_wait(silent: &[MemberId]) {
     tracing::warn!(
         "data directory is new; waiting for members {} to confirm that they do not know this \
          member with a different one. Start them, and check that the right volume is mounted. \
-         If they were removed or lost, remove this member too, and start it with --join on an \
-         empty directory; without a quorum, see 'kvraft recover --help'. If they are running \
-         and the cluster has never served a request, a volume was recreated during the first \
-         start: empty the data directories of all initial members",
+         If they were removed or lost, remove this member too, and start it on an empty directory \
+         with --join instead of --initial-cluster (with etcd's flags: \
+         --initial-cluster-state=existing); without a quorum, see 'kvraft recover --help'. If \
+         they are running and the cluster has never served a request, a volume was recreated \
+         during the first start: empty the data directories of all initial members",
         silent.iter().map(hex).collect::<Vec<_>>().join(", ")
     );
 }
