@@ -10,6 +10,7 @@ pub(crate) mod panics;
 pub(crate) mod progress;
 pub(crate) mod seeds;
 pub(crate) mod signals;
+pub(crate) mod suggestions;
 pub(crate) mod tables;
 pub(crate) mod tls_args;
 pub(crate) mod units;

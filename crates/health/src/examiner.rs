@@ -5,25 +5,47 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{Observation, Report, rules::Cluster};
+use crate::{LocalCluster, Observation, Report, rules::Cluster};
 
 /// The least time between two observations that are compared.
 pub(crate) const COMPARISON_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The flags that direct suggested commands at the examined cluster. Each follows a space, and is
+/// quoted for a shell.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionFlags {
+    pub(crate) kvraft: String,
+    pub(crate) etcdctl: String,
+}
+
+impl ConnectionFlags {
+    /// Takes the flags for each program. They differ, because only kvraft reads its variables.
+    #[must_use]
+    pub fn new(kvraft: String, etcdctl: String) -> Self {
+        Self { kvraft, etcdctl }
+    }
+}
+
 /// Examines one cluster, once or repeatedly.
 #[derive(Debug)]
 pub struct Examiner {
-    endpoints: Vec<String>,
+    flags: ConnectionFlags,
+    local: Option<LocalCluster>,
     /// Earlier observations and the times by which they were complete, oldest first. At most the
     /// first is older than [`COMPARISON_INTERVAL`].
     history: VecDeque<(Instant, Vec<Observation>)>,
 }
 
 impl Examiner {
-    /// Suggested commands get `endpoints` as a flag, unless the list is empty.
+    /// Suggested client commands end with `flags`.
     #[must_use]
-    pub fn new(endpoints: Vec<String>) -> Self {
-        Self { endpoints, history: VecDeque::new() }
+    pub fn new(flags: ConnectionFlags) -> Self {
+        Self { flags, local: None, history: VecDeque::new() }
+    }
+
+    /// Sets the `kvraft cluster` whose commands the following findings may suggest.
+    pub fn set_local_cluster(&mut self, local: Option<LocalCluster>) {
+        self.local = local;
     }
 
     /// Applies the rules to one observation of each member. The requests for them started at
@@ -35,8 +57,9 @@ impl Examiner {
         }
         let first = self.history.front();
         let earlier = first.map_or(&members, |(_, earlier)| earlier);
-        let report =
-            Cluster::new(&members, earlier, first.is_some_and(is_old), &self.endpoints).report();
+        let is_comparable = first.is_some_and(is_old);
+        let local = self.local.as_ref();
+        let report = Cluster::new(&members, earlier, is_comparable, &self.flags, local).report();
         self.history.push_back((Instant::now(), members));
         report
     }

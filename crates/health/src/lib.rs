@@ -8,11 +8,13 @@
 //! Invariants:
 //! - a healthy cluster has no finding, so a single slow sync or round trip causes none;
 //! - a member that could not be examined is listed in [`Report::unchecked`];
-//! - a suggested command is safe to paste into a shell, whatever the names of members and prefixes.
+//! - a suggested command is safe to paste into a shell, whatever the names of members and prefixes;
+//! - a suggested command acts on the examined cluster, and on no other.
 
 #![warn(missing_docs)]
 
 mod examiner;
+mod local;
 mod metrics;
 mod observation;
 mod report;
@@ -22,10 +24,10 @@ mod scraper;
 mod tests;
 
 pub use self::{
-    examiner::Examiner,
+    examiner::{ConnectionFlags, Examiner},
+    local::LocalCluster,
     metrics::{Histogram, Metrics, Series},
     observation::Observation,
     report::{Finding, Kind, Latency, Report, Severity, format_latency},
-    rules::with_endpoints,
     scraper::{Scraper, uses_tls},
 };

@@ -16,8 +16,7 @@ use std::collections::BTreeSet;
 
 use kvraft_base::Escaped;
 
-pub use self::commands::with_endpoints;
-use crate::{Latency, Observation, Report};
+use crate::{ConnectionFlags, Latency, LocalCluster, Observation, Report};
 
 /// The input of the rules.
 pub(crate) struct Cluster<'a> {
@@ -26,7 +25,8 @@ pub(crate) struct Cluster<'a> {
     earlier: &'a [Observation],
     /// Whether `earlier` is old enough for a comparison.
     is_comparable: bool,
-    endpoints: &'a [String],
+    flags: &'a ConnectionFlags,
+    local: Option<&'a LocalCluster>,
     /// The leader of the highest term in which one is known or, if it is down, its successor.
     leader: Option<&'a Observation>,
 }
@@ -36,9 +36,10 @@ impl<'a> Cluster<'a> {
         members: &'a [Observation],
         earlier: &'a [Observation],
         is_comparable: bool,
-        endpoints: &'a [String],
+        flags: &'a ConnectionFlags,
+        local: Option<&'a LocalCluster>,
     ) -> Self {
-        let cluster = Self { members, earlier, is_comparable, endpoints, leader: None };
+        let cluster = Self { members, earlier, is_comparable, flags, local, leader: None };
         let statuses = members.iter().filter_map(|it| it.status.as_ref());
         let newest = statuses.filter(|it| it.leader != 0).max_by_key(|it| it.raft_term);
         let leader = members.iter().find(|it| newest.is_some_and(|new| new.leader == it.member.id));
@@ -99,6 +100,10 @@ impl<'a> Cluster<'a> {
     /// Whether the member takes part in replication, as far as is known.
     fn is_available(&self, member: &Observation) -> bool {
         !self.is_down(member) && !member.lacks_leader() && member.stall().is_none()
+    }
+
+    fn is_etcd(&self) -> bool {
+        self.members.iter().any(Observation::is_etcd)
     }
 
     fn voters(&self) -> impl Iterator<Item = &'a Observation> + use<'a> {

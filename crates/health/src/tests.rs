@@ -3,8 +3,12 @@
 use std::{sync::Arc, time::Instant};
 
 use kvraft_client::proto::etcdserverpb::{Member, StatusResponse};
+use kvraft_control::{ClusterStatus, ServerState, ServerStatus};
 
-use crate::{Examiner, Metrics, Observation, Report, examiner::COMPARISON_INTERVAL};
+use crate::{
+    ConnectionFlags, Examiner, LocalCluster, Metrics, Observation, Report,
+    examiner::COMPARISON_INTERVAL,
+};
 
 fn member(id: u64) -> Member {
     let peer_ur_ls = vec![format!("http://host{id}:2380")];
@@ -14,7 +18,7 @@ fn member(id: u64) -> Member {
 /// An etcd server that follows member 1.
 fn etcd(id: u64, metrics: &str) -> Observation {
     let metrics = Metrics::parse(&format!("etcd_server_id{{server_id=\"{id}\"}} 1\n{metrics}"));
-    let status = StatusResponse { leader: 1, ..StatusResponse::default() };
+    let status = StatusResponse { leader: 1, raft_term: 1, ..StatusResponse::default() };
     Observation::new(member(id), status, Ok(Arc::new(metrics)))
 }
 
@@ -26,11 +30,11 @@ fn kvraft(id: u64, metrics: &str) -> Observation {
 }
 
 fn examine(members: impl Into<Vec<Observation>>) -> Report {
-    Examiner::new(Vec::new()).examine(Instant::now(), members.into())
+    Examiner::new(ConnectionFlags::default()).examine(Instant::now(), members.into())
 }
 
 fn compare(before: [Observation; 3], now: [Observation; 3]) -> Report {
-    let mut examiner = Examiner::new(Vec::new());
+    let mut examiner = Examiner::new(ConnectionFlags::default());
     let first = examiner.examine(Instant::now(), before.into());
     assert!(first.is_provisional && first.findings.is_empty(), "{first:?}");
     let report = examiner.examine(Instant::now() + COMPARISON_INTERVAL, now.into());
@@ -58,6 +62,63 @@ fn member_lags_only_if_it_lacks_entries_that_were_committed_earlier() {
     assert_eq!(report.findings[0].cause, "s3 is 89001 entries and at least 2s behind.");
     let recreated = compare(before(), [at(1, 5), at(2, 5), at(3, 5)]);
     assert!(recreated.findings.is_empty());
+}
+
+#[test]
+fn advice_for_etcd_needs_no_kvraft_server() {
+    let at = |id, index| {
+        let metric = |name| format!("etcd_server_proposals_{name}_total {index}\n");
+        etcd(id, &(metric("applied") + &metric("committed")))
+    };
+    let members = || [at(1, 9), at(2, 9), at(3, 1)];
+    assert_eq!(summary(&compare(members(), members())), ["lagging [s3] kvraft status"]);
+    let report = examine([etcd(1, ""), Observation::failed(member(2), "refused", false)]);
+    assert!(report.findings[0].advice.ends_with("restore a snapshot."), "{report:?}");
+}
+
+#[test]
+fn added_member_that_never_started_is_advised_to_join() {
+    let added = Member { name: String::new(), is_learner: true, ..member(2) };
+    let report = examine([kvraft(1, ""), Observation::failed(added, "not started", false)]);
+    assert_eq!(report.findings[0].command, "ssh host2 kvraft server --join ENDPOINTS FLAGS");
+}
+
+#[test]
+fn cluster_command_is_advised_only_for_its_own_servers() {
+    let down = Observation::failed(member(3), "refused", false);
+    let mut members = vec![kvraft(1, ""), kvraft(2, ""), down];
+    for Observation { member, .. } in &mut members {
+        member.name = format!("server-{}", member.id);
+        member.peer_ur_ls = vec![format!("http://127.0.0.{}:2380", member.id)];
+    }
+    let local = |number, state| {
+        let client = ([127, 0, 0, 1], 1).into();
+        let status = ClusterStatus {
+            has_proxies: true,
+            servers: vec![ServerStatus { number, client, state }],
+            blocked: vec![(3, 1)],
+            message: String::new(),
+        };
+        Some(LocalCluster { base_port: 2379, status })
+    };
+    for (local, command) in [
+        (None, "kvraft server FLAGS"),
+        (local(1, ServerState::Running), "kvraft server FLAGS"),
+        (local(3, ServerState::Down), "kvraft cluster restart server-3"),
+        (local(3, ServerState::Paused), "kvraft cluster resume server-3"),
+        (local(3, ServerState::Running), "kvraft cluster reconnect server-3"),
+    ] {
+        let mut examiner = Examiner::new(ConnectionFlags::default());
+        examiner.set_local_cluster(local);
+        assert_eq!(examiner.examine(Instant::now(), members.clone()).findings[0].command, command);
+    }
+    members[2].failure = Some(kvraft_client::diagnosis::OTHER_CLUSTER.to_owned());
+    let mut examiner = Examiner::new(ConnectionFlags::default());
+    examiner.set_local_cluster(local(3, ServerState::Running));
+    assert_eq!(
+        examiner.examine(Instant::now(), members).findings[0].command,
+        "kvraft server FLAGS"
+    );
 }
 
 #[test]
@@ -136,10 +197,9 @@ fn commands_never_contain_unsafe_or_ambiguous_names() {
         let mut diverged = kvraft(3, "");
         diverged.member.name = name.to_owned();
         diverged.status.as_mut().unwrap().errors = vec!["memberID:3 alarm:CORRUPT".to_owned()];
-        let mut examiner = Examiner::new(vec!["[::1]:1".to_owned()]);
-        let report = examiner.examine(Instant::now(), vec![kvraft(1, ""), kvraft(2, ""), diverged]);
+        let report = examine([kvraft(1, ""), kvraft(2, ""), diverged]);
         let finding = &report.findings[0];
-        assert_eq!(finding.command, "kvraft member remove 0x3 --endpoints='[::1]:1'");
+        assert_eq!(finding.command, "kvraft member remove 0x3");
         assert!(!finding.cause.contains(char::is_control), "{finding:?}");
     }
 }

@@ -15,7 +15,6 @@ mod data;
 mod edit;
 mod guard;
 mod history;
-mod local;
 mod metrics;
 mod monitor;
 mod overview;
@@ -44,6 +43,8 @@ pub struct Options {
     pub tls: Option<TlsSettings>,
     /// The name of the user in `client`.
     pub user: Option<String>,
+    /// The same connection as flags, for the commands that findings suggest. Each follows a space.
+    pub connection_flags: String,
     /// Whether the page may create, edit and delete keys.
     pub is_writable: bool,
     /// The port on 127.0.0.1, or 0 for any free port.

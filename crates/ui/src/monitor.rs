@@ -15,11 +15,11 @@ use kvraft_client::{
     proto::etcdserverpb::Member,
 };
 use kvraft_control::ClusterStatus;
-use kvraft_health::{Examiner, uses_tls};
+use kvraft_health::{ConnectionFlags, Examiner, LocalCluster, uses_tls};
 use parking_lot::Mutex;
 
 use crate::{
-    Options, local,
+    Options,
     metrics::Load,
     overview::{Overview, Point, probe_of},
     probe::{Probe, Server, observation},
@@ -72,7 +72,8 @@ impl Monitor {
         let connect = |address: &String| Server::new(address, options.client.clone(), options);
         let servers = options.endpoints.iter().map(connect);
         let state = State { servers: servers.collect::<Result<_>>()?, ..State::default() };
-        let examiner = Examiner::new(options.endpoints.clone()).into();
+        let flags = &options.connection_flags;
+        let examiner = Examiner::new(ConnectionFlags::new(flags.clone(), flags.clone())).into();
         Ok(Self { options: options.clone(), client: client.into(), state: state.into(), examiner })
     }
 
@@ -103,12 +104,13 @@ impl Monitor {
         state.learn(&probes);
         self.update_client(&state);
 
+        let local = LocalCluster::find(&state.ids, SAMPLE_FIND_TIMEOUT).await;
+        self.examiner.lock().set_local_cluster(local.clone());
         let State { members, ids, commits, .. } = &*state;
         let observe = |member| observation(member, probe_of(member, ids, &probes));
         let report = self.examiner.lock().examine(began, members.iter().map(observe).collect());
         let mut overview = Overview::new(members, ids, commits, &probes, report);
-        overview.local =
-            local::find(&state.ids, SAMPLE_FIND_TIMEOUT).await.map(|(_, status)| status);
+        overview.local = local.map(|it| it.status);
         state.add_point(began, &probes, &overview);
         overview.points = state.points.iter().cloned().collect();
         state.last = Some((began, overview.clone()));
@@ -118,9 +120,9 @@ impl Monitor {
     /// Injects a fault, such as `kill 2`, into the local cluster.
     pub(crate) async fn inject(&self, fault: &str) -> Result<ClusterStatus> {
         let ids = self.state.lock().await.ids.clone();
-        let found = local::find(&ids, FAULT_FIND_TIMEOUT).await;
-        let (port, _) = found.context("no `kvraft cluster` on this machine runs these servers")?;
-        kvraft_control::inject(port, fault).await
+        let found = LocalCluster::find(&ids, FAULT_FIND_TIMEOUT).await;
+        let local = found.context("no `kvraft cluster` on this machine runs these servers")?;
+        kvraft_control::inject(local.base_port, fault).await
     }
 
     fn update_client(&self, state: &State) {
@@ -296,8 +298,15 @@ mod tests {
     fn discovery_never_downgrades_tls() {
         let choose = |endpoint: &str, urls: &[&str]| {
             let (endpoints, client) = (vec![endpoint.to_owned()], Client::builder());
-            let options =
-                Options { endpoints, client, tls: None, user: None, is_writable: false, port: 0 };
+            let options = Options {
+                endpoints,
+                client,
+                tls: None,
+                user: None,
+                connection_flags: String::new(),
+                is_writable: false,
+                port: 0,
+            };
             let client_ur_ls = urls.iter().map(|url| (*url).to_owned()).collect();
             choose_url(&Member { client_ur_ls, ..Member::default() }, &options).cloned()
         };

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - the output matches etcdctl's, with ids in hexadecimal;
-//! - a member is identified by its id, name or peer address, and ambiguous references are rejected;
+//! - a member is identified by its id, name or address, and ambiguous references are rejected;
 //! - all requests are compatible with a plain etcd server, which ignores the auto-promotion flag;
 //! - a new member does not vote before it has caught up. If it were a voter from the start, it
 //!   would count as failed until then, and the loss of its disk could not be detected.
@@ -23,6 +23,7 @@ pub(crate) use self::{find::find, render::MemberReply};
 use crate::{
     common::{
         connection::{Common, Connection, parse_member_address, quote},
+        suggestions::same_shell_flags,
         tables::ListOutput,
     },
     output::{WriteOut, print},
@@ -154,14 +155,18 @@ async fn list(args: ListArgs) -> Result<()> {
 
 async fn add(args: AddArgs) -> Result<()> {
     let kind = if args.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
+    let mut flags = String::new();
     let add = async |client: &Client| {
-        let added = client.member_add([&args.peer], kind).await.map_err(hint_if_unknown);
+        flags = same_shell_flags(client, &args.common.connection);
+        let added = client.member_add([&args.peer], kind).await;
+        let added = added.map_err(|error| hint_if_unknown(error, &flags));
         added.with_context(|| format!("adding {} at {}", args.name, args.peer))
     };
     let MemberAddResponse { header, member, members } = args.common.connection.ask(add).await?;
     let start = start_command(&args, &members)?;
     let member = member.context("the response lacks the added member")?;
-    show(&MemberReply::Added { header, member, members, start }, args.common.output.write_out)
+    let undo = format!("kvraft member remove {:#x}{flags}", member.id);
+    show(&MemberReply::Added { header, member, members, start, undo }, args.common.output.write_out)
 }
 
 /// Looks up the member, sends `request` with its id, and prints the result.
@@ -173,7 +178,8 @@ async fn change(
     let change = async |client: &Client| {
         let list = client.member_list().await.context("listing the members")?;
         let id = find(&list.members, member)?.id;
-        let changed = request(client, id).await.map_err(hint_if_unknown);
+        let flags = same_shell_flags(client, &common.connection);
+        let changed = request(client, id).await.map_err(|error| hint_if_unknown(error, &flags));
         let (header, members) = changed.with_context(|| format!("{action} {member}"))?;
         Ok(MemberReply::Changed { what, id, header, members })
     };
@@ -185,13 +191,13 @@ fn show(reply: &MemberReply, write_out: WriteOut) -> Result<()> {
 }
 
 /// Adds a hint to an error that leaves the outcome of a change unknown.
-fn hint_if_unknown(error: Error) -> anyhow::Error {
+fn hint_if_unknown(error: Error, flags: &str) -> anyhow::Error {
     let certain = error.is_certain();
     let error = anyhow::Error::new(error);
     if certain {
         error
     } else {
-        error.context("`kvraft member list` shows whether the change was applied")
+        error.context(format!("`kvraft member list{flags}` shows whether the change was applied"))
     }
 }
 

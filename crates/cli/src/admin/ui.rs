@@ -3,7 +3,7 @@
 use anyhow::Result;
 use kvraft_ui::{Options, Ui};
 
-use crate::common::{connection::Connection, signals::Stop};
+use crate::common::{connection::Connection, signals::Stop, suggestions::explicit_flags};
 
 /// Serve a web page with a cluster's members, load and keys
 ///
@@ -27,9 +27,13 @@ pub(crate) struct UiArgs {
 
 pub(crate) async fn run(UiArgs { write, port, connection }: UiArgs) -> Result<()> {
     let client = connection.client_builder()?;
-    let endpoints = client.clone().build()?.endpoints().map(|(_, name)| name.to_owned()).collect();
+    let built = client.clone().build()?;
+    let connection_flags = explicit_flags(&built, &connection);
+    let endpoints = built.endpoints().map(|(_, name)| name.to_owned()).collect();
     let (tls, user) = (connection.tls_settings(), connection.user.login()?.map(|(name, _)| name));
-    let ui = Ui::bind(Options { endpoints, client, tls, user, is_writable: write, port }).await?;
+    let options =
+        Options { endpoints, client, tls, user, connection_flags, is_writable: write, port };
+    let ui = Ui::bind(options).await?;
     let mut stop = Stop::listen();
     println!("open {} (press Ctrl-C to stop)", ui.url());
     tokio::select! {

@@ -220,6 +220,12 @@ pub(crate) fn describe_rejection(probes: &[Probe]) -> Option<String> {
     let failures: Option<Vec<&ProbeError>> =
         probes.iter().map(|one| one.status.as_ref().err()).collect();
     let ProbeError { cause, .. } = failures?.into_iter().find(|failure| failure.is_rejected)?;
+    if let Some(activity) = cause.strip_prefix("not ready: ") {
+        return Some(format!(
+            "The servers that respond are still starting: {activity}.\nThey may wait for the other \
+             members, so start all of them. Their logs show the progress."
+        ));
+    }
     let advice = if cause == USER_NAME_EMPTY { format!("\n{LOGIN_HINT}") } else { String::new() };
     Some(format!("The servers respond, but reject the status request: {cause}.{advice}"))
 }
@@ -265,6 +271,15 @@ pub(crate) fn describe(probes: &[Probe]) -> String {
              election may be in progress, or the peer addresses may be unreachable: see the logs."
         );
     }
+    let statuses = probes.iter().filter_map(|one| one.status.as_ref().ok());
+    if statuses.map(|status| status.raft_term).max() == Some(0) {
+        return format!(
+            "The cluster has no leader: its servers have no data yet, and wait for the other \
+             initial members.\nResponding: {running}.\nNot responding: {unreachable}.\nStart those \
+             servers. If the cluster is not new, mount the volumes of the responding ones; if \
+             those are lost, see \"Failures\" in docs/guides/operations.md."
+        );
+    }
     format!(
         "The cluster has no leader: it needs a majority of its members.\nResponding: {running}.\n\
          Not responding: {unreachable}.\nRestart those servers. If they are permanently lost, see \
@@ -277,7 +292,8 @@ mod tests {
     use super::{Probe, ProbeError, StatusResponse, USER_NAME_EMPTY, describe};
 
     fn probe(name: &str, responds: bool) -> Probe {
-        let status = if responds { Ok(StatusResponse::default()) } else { Err("refused".into()) };
+        let status = StatusResponse { raft_term: 1, ..StatusResponse::default() };
+        let status = if responds { Ok(status) } else { Err("refused".into()) };
         Probe { endpoint: name.to_owned(), status, member: None }
     }
 

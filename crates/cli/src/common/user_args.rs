@@ -61,6 +61,15 @@ impl ClientUser {
         self.user.is_some()
     }
 
+    pub(crate) fn is_from_variable(&self) -> bool {
+        self.user.is_some() && self.user == std::env::var("KVRAFT_USER").ok().map(Secret)
+    }
+
+    /// The user's name, once the credentials have been applied to a client.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.found.get().map(|(name, _)| name.as_str())
+    }
+
     /// Applies the credentials, if any, to a client builder.
     pub(crate) fn apply(&self, builder: Builder) -> Result<Builder> {
         Ok(match self.login()? {

@@ -133,7 +133,7 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
     if let Some(name) = &args.namespace {
         revert.set_namespace(name);
     }
-    let commands = Commands::new(client, args)?;
+    let commands = Commands::new(client, args);
     let start = |pass| Listing::new(&revert, &commands, pass, args.common.output.write_out);
     if args.dry_run || !args.yes {
         let mut listing = start(if args.dry_run { Pass::DryRun } else { Pass::Confirmation });

@@ -15,6 +15,7 @@ use crate::{
         connection::Connection,
         json::{Json, list, plain},
         progress,
+        suggestions::same_shell_flags,
         tables::table,
     },
     keys::kv::in_quotes,
@@ -76,20 +77,24 @@ pub(crate) async fn run(args: UsageArgs) -> Result<()> {
     let mut options = Options::new(args.prefix.unwrap_or_default().into_vec().into());
     options.separators = args.separators.into_bytes();
     options.has_history = !args.no_history;
+    let mut advice = String::new();
     let usage = match &args.from {
         Some(path) => tokio::task::block_in_place(|| measure_backup(path, &options, &Terminal))?,
-        None => args.connection.ask(async |client| measure_cluster(client, &options).await).await?,
+        None => {
+            let measure = async |client: &Client| {
+                let usage = measure_cluster(client, &options).await?;
+                advice = advise(&usage, &same_shell_flags(client, &args.connection));
+                Ok(usage)
+            };
+            args.connection.ask(measure).await?
+        }
     };
     if let Some(warning) = &usage.warning {
         eprintln!("warning: {warning}");
     }
     match args.write_out {
         Format::Json => print(&json_line(&to_json(&usage, args.rows))?),
-        Format::Table => {
-            let advice =
-                if args.from.is_none() { advice(&usage, &args.connection) } else { String::new() };
-            print((describe(&usage, args.rows) + &advice).as_bytes())
-        }
+        Format::Table => print((describe(&usage, args.rows) + &advice).as_bytes()),
     }
 }
 
@@ -179,17 +184,13 @@ fn name(row: &Row<'_>) -> String {
 }
 
 /// Names the command that frees the history, if that is most of the data and worth discarding.
-fn advice(usage: &Usage, connection: &Connection) -> String {
+fn advise(usage: &Usage, flags: &str) -> String {
     const HISTORY_BYTES_MIN: u64 = 1_000_000;
     let total = usage.tally.total();
     if total.history_bytes <= total.live_bytes.max(HISTORY_BYTES_MIN) {
         return String::new();
     }
-    // Without its endpoints, the command would compact the default cluster.
-    let endpoints =
-        if connection.has_explicit_endpoints() { connection.endpoints() } else { Vec::new() };
-    let command =
-        kvraft_health::with_endpoints(&format!("kvraft compact {}", usage.revision), &endpoints);
+    let command = format!("kvraft compact {}{flags}", usage.revision);
     format!(
         "Most of this is history. `{command}` permanently discards the history of all keys,\nwhich \
          `kvraft revert` needs. The setting auto-compaction does so regularly.\n"

@@ -11,7 +11,10 @@ use kvraft_client::{Client, OpId, Outcome, Pipeline, Results};
 use kvraft_server::LogFormat;
 
 use crate::{
-    common::connection::{Connection, TRACING_NAME, parse_service},
+    common::{
+        connection::{Connection, TRACING_NAME, parse_service},
+        suggestions::same_shell_flags,
+    },
     output::print,
 };
 
@@ -55,7 +58,7 @@ pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
         builder = builder.trace_to(address, args.tracing_identity);
     }
     let client = builder.connect().await?;
-    reject_foreign_data(&client).await?;
+    reject_foreign_data(&client, &same_shell_flags(&client, &args.connection)).await?;
     client.delete(MISSING.to_string()).await?;
     let (pipeline, results) = client.pipeline(NonZeroUsize::MIN).await?;
     let mut test = Test { pipeline, results };
@@ -67,13 +70,13 @@ pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
 }
 
 /// Fails if one of the test's keys already has a value other than the one that this test writes.
-async fn reject_foreign_data(client: &Client) -> Result<()> {
+async fn reject_foreign_data(client: &Client, flags: &str) -> Result<()> {
     for key in (1..=10).chain([MISSING]) {
         let found = client.get(key.to_string()).await?;
         ensure!(
             found.is_none_or(|record| record.value == value_of(key)),
             "key {key} has a value that this test would overwrite: if it is not needed, run \
-             `kvraft del {key}` first"
+             `kvraft del {key}{flags}` first"
         );
     }
     Ok(())

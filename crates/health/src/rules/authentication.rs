@@ -14,8 +14,11 @@ pub(super) fn finding(cluster: &Cluster<'_>) -> Option<Finding> {
          write all keys.",
         names(&members)
     );
-    let advice = "The password applies only to a new cluster. Remove it from the settings, or run \
-                  `kvraft user add root` and enable authentication.";
+    let advice = format!(
+        "The password applies only to a new cluster. Remove it from the settings, or run `{}` and \
+         enable authentication.",
+        cluster.command("kvraft user add root")
+    );
     let command = cluster.command("kvraft auth enable");
     Some(Finding::new(Kind::Authentication, &members, cause, advice, command).critical())
 }

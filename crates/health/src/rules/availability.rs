@@ -23,14 +23,20 @@ fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
     let (count, quorum) = (cluster.voters().count(), cluster.quorum());
     let down: Vec<_> = cluster.voters().filter(|voter| cluster.is_down(voter)).collect();
     let up = count - down.len();
-    if let Some(first) = down.first().filter(|_| up < quorum) {
+    if let Some(finding) = missing_initial_members(cluster, &down) {
+        return Some(finding);
+    }
+    if up < quorum {
         let cause = format!(
             "The cluster has {up} of {count} voters up, and needs {quorum}. Down: {}.",
             names(&down)
         );
-        let advice =
-            "Start those servers. If they are permanently lost, see `kvraft recover --help`.";
-        let command = cluster.start_command(first);
+        let advice = if cluster.is_etcd() {
+            "Start those servers. If they are permanently lost, restore a snapshot."
+        } else {
+            "Start those servers. If they are permanently lost, see `kvraft recover --help`."
+        };
+        let command = cluster.command_to_start_all(&down)?;
         return Some(Finding::new(Kind::NoQuorum, &down, cause, advice, command).critical());
     }
     if let Some(finding) = lost_tables(cluster).or_else(|| damaged_logs(cluster)) {
@@ -39,14 +45,36 @@ fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
     let witness =
         cluster.members.iter().find(|it| it.status.is_some() && cluster.leader.is_none())?;
     let mut cause = format!("The cluster has no leader, with {up} of {count} voters up.");
-    if !down.is_empty() {
+    if let Some(command) = cluster.command_to_start_all(&down) {
         cause += &format!(" Down: {}.", names(&down));
+        let advice = "Start those servers: a voter with a new data directory waits for them. If \
+                      there is still no leader, check the peer network and the servers' logs.";
+        return Some(Finding::new(Kind::NoQuorum, &down, cause, advice, command).critical());
     }
     let advice = "If no leader is elected within a few seconds, check the peer network and the \
                   servers' logs.";
     Some(
         Finding::new(Kind::NoQuorum, &down, cause, advice, cluster.log_command(witness)).critical(),
     )
+}
+
+/// Applies while no responding server has seen an election. Servers that have lost their volumes
+/// look the same. Neither has data that a recovery could continue from.
+fn missing_initial_members(cluster: &Cluster<'_>, down: &[&Observation]) -> Option<Finding> {
+    let statuses = cluster.members.iter().filter_map(|it| it.status.as_ref());
+    if statuses.map(|status| status.raft_term).max()? > 0 || cluster.leader.is_some() {
+        return None;
+    }
+    let command = cluster.command_to_start_all(down)?;
+    let cause = format!(
+        "The running servers have no data yet, and wait for the other initial members: {}.",
+        names(down)
+    );
+    let advice = "Start those servers. A new cluster needs a majority of its initial members or, \
+                  with auto-rejoin, all of them. If the cluster is not new, mount the volumes of \
+                  the running servers; if those are lost, see \"Failures\" in \
+                  docs/guides/operations.md.";
+    Some(Finding::new(Kind::NoQuorum, down, cause, advice, command).critical())
 }
 
 /// This applies with a leader too: a voter without a table leads at times, but cannot serve.
@@ -92,13 +120,13 @@ fn blocked_by_damage(
     remedy: (&str, &str),
 ) -> Option<Finding> {
     let down: Vec<_> = cluster.members.iter().filter(|it| cluster.is_down(it)).collect();
-    let (advice, command) = match down.first() {
+    let (advice, command) = match cluster.command_to_start_all(&down) {
         None => (remedy.0, remedy.1.to_owned()),
-        Some(first) => {
+        Some(command) => {
             cause += &format!(" Down: {}.", names(&down));
             let advice = "Start the servers that are down, which may have the lost data. If they \
                           are permanently lost, see \"Damaged data\" in docs/guides/operations.md.";
-            (advice, cluster.start_command(first))
+            (advice, command)
         }
     };
     let finding = Finding::new(Kind::NoQuorum, damaged, cause, advice, command);

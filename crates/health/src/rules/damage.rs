@@ -12,7 +12,8 @@ pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
     if cluster.has_alarm(0, "CORRUPT") {
         let cause = "The members have diverged, and no majority agrees. The CORRUPT alarm stops \
                      all writes.";
-        let advice = "Compare them, replace those that are wrong, and run `etcdctl alarm disarm`.";
+        let disarm = cluster.command("etcdctl alarm disarm");
+        let advice = format!("Compare them, replace those that are wrong, and run `{disarm}`.");
         let command = cluster.command("etcdctl endpoint hashkv --cluster");
         findings
             .push(Finding::new(Kind::Damage, &[], cause.to_owned(), advice, command).critical());
@@ -26,7 +27,8 @@ fn diverged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
         let cause =
             format!("{name} has diverged from the others. The CORRUPT alarm stops all writes.");
         let advice = format!(
-            "Remove it, run `etcdctl alarm disarm`, and add it again with an empty directory.{}",
+            "Remove it, run `{}`, and add it again with an empty directory.{}",
+            cluster.command("etcdctl alarm disarm"),
             removal_warning(cluster, member)
         );
         let command =

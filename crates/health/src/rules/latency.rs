@@ -172,5 +172,6 @@ fn lagging(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let cause = format!("{name} is {count} {entries} and at least {COMPARISON_INTERVAL:?} behind.");
     let advice = "A new or restarted member catches up by itself. If the lag does not shrink, \
                   check its disk, its link, and the load on the cluster.";
-    Some(Finding::new(Kind::Lagging, &[member], cause, advice, cluster.command("kvraft top")))
+    let command = if cluster.is_etcd() { "kvraft status" } else { "kvraft top" };
+    Some(Finding::new(Kind::Lagging, &[member], cause, advice, cluster.command(command)))
 }

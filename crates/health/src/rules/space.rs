@@ -136,8 +136,8 @@ fn history(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
         if keys == 1.0 { "key" } else { "keys" },
     );
     let advice = format!(
-        "Set auto-compaction on all servers. `{}` discards all history now; first see how much \
-         space that frees.",
+        "Set auto-compaction (with etcd's flags: --auto-compaction-retention) on all servers. `{}` \
+         discards all history now; first see how much space that frees.",
         cluster.command(&format!("kvraft compact {revision}"))
     );
     Some(Finding::new(

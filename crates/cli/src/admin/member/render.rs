@@ -16,8 +16,14 @@ use crate::{
 pub(crate) enum MemberReply {
     /// The member list.
     List { header: Option<ResponseHeader>, members: Vec<Member> },
-    /// An added member, and the command that starts it.
-    Added { header: Option<ResponseHeader>, member: Member, members: Vec<Member>, start: String },
+    /// An added member, and the commands that start it and remove it again.
+    Added {
+        header: Option<ResponseHeader>,
+        member: Member,
+        members: Vec<Member>,
+        start: String,
+        undo: String,
+    },
     /// A membership change other than an addition. `what` is the phrase before "cluster", such as
     /// "removed from".
     Changed { what: &'static str, id: u64, header: Option<ResponseHeader>, members: Vec<Member> },
@@ -46,10 +52,9 @@ impl MemberReply {
             |header: &Option<ResponseHeader>| header.as_ref().map_or(0, |header| header.cluster_id);
         match self {
             Self::List { members, .. } => members.iter().map(line).collect(),
-            Self::Added { header, member, start, .. } => format!(
+            Self::Added { header, member, start, undo, .. } => format!(
                 "Member {id:x} added to cluster {:x}\n\nstart it with\n  {start}\n{SETTINGS_NOTE}\n\
-                 It has no name until it starts. To undo this, run `kvraft member remove {id:x}`.\n\
-                 ",
+                 It has no name until it starts. To undo this, run `{undo}`.\n",
                 cluster(header),
                 id = member.id
             ),

@@ -4,9 +4,13 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kvraft_client::{Client, TlsSettings};
-use kvraft_health::{Examiner, Observation, Report, Scraper};
+use kvraft_health::{ConnectionFlags, Examiner, LocalCluster, Observation, Report, Scraper};
 
-use crate::common::{connection::Connection, diagnosis::Probe};
+use crate::common::{
+    connection::Connection,
+    diagnosis::Probe,
+    suggestions::{explicit_flags, same_shell_flags},
+};
 
 const SCRAPE_TIME_MAX: Duration = Duration::from_secs(5);
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(250);
@@ -17,9 +21,12 @@ pub(super) async fn examine(client: &Client, connection: &Connection, probes: &[
     let mut members: Vec<&Probe> = probes.iter().filter(|one| one.member.is_some()).collect();
     members.sort_by_key(|one| (one.id(), one.status.is_err()));
     members.dedup_by_key(|one| one.id());
-    let is_explicit = connection.has_explicit_endpoints() || connection.has_coordinator();
-    let endpoints = client.endpoints().filter(|_| is_explicit).map(|(_, name)| name.to_owned());
-    let mut examiner = Examiner::new(endpoints.collect());
+    let flags = ConnectionFlags::new(
+        same_shell_flags(client, connection),
+        explicit_flags(client, connection),
+    );
+    let mut examiner = Examiner::new(flags);
+    examiner.set_local_cluster(find_local_cluster(&members).await);
     let tls = connection.tls_settings();
     loop {
         let began = Instant::now();
@@ -30,6 +37,11 @@ pub(super) async fn examine(client: &Client, connection: &Connection, probes: &[
         }
         tokio::time::sleep(SCRAPE_INTERVAL).await;
     }
+}
+
+async fn find_local_cluster(members: &[&Probe]) -> Option<LocalCluster> {
+    let ids = members.iter().filter_map(|one| Some((one.endpoint.clone(), one.id()?)));
+    LocalCluster::find(&ids.collect(), SCRAPE_TIME_MAX).await
 }
 
 async fn observe(probe: &Probe, tls: Option<&TlsSettings>) -> Option<Observation> {

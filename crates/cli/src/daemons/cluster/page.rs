@@ -31,8 +31,10 @@ impl PageArgs {
         if !self.ui {
             return Ok(None);
         }
+        let endpoints: Vec<_> = members.iter().map(|member| member.client.to_string()).collect();
         let ui = Ui::bind(Options {
-            endpoints: members.iter().map(|member| member.client.to_string()).collect(),
+            connection_flags: format!(" --endpoints={}", endpoints.join(",")),
+            endpoints,
             client: Client::builder(),
             tls: None,
             user: None,

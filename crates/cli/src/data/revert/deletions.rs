@@ -15,7 +15,7 @@ use crate::{
 pub(super) async fn list(client: &Client, args: &RevertArgs) -> Result<()> {
     let (bounds, namespace) = (args.span.clone().bounds()?, args.namespace.as_deref());
     let found = find(client, &bounds, namespace).await?;
-    let commands = Commands::new(client, args)?;
+    let commands = Commands::new(client, args);
     let undo = |deletion: &Deletion| {
         deletion.intact_revision.map(|to| match &deletion.selection {
             Some(selection) => commands.revert(selection, namespace, to),
