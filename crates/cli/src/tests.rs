@@ -1,6 +1,7 @@
 //! Checks that the released commands, flags and plan syntax still exist. Unlike `--help`, the
 //! parser's definition includes hidden flags and aliases.
 
+mod advice;
 #[path = "../tests/support/promises.rs"]
 mod promises;
 

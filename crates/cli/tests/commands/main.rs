@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
+#[cfg(target_os = "linux")]
+mod advice;
 mod backup;
 mod bad_input;
 mod ca_replacement;

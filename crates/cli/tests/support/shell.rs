@@ -17,7 +17,7 @@ mkdir -p bin
 cat >bin/kvraft <<'END'
 #!/bin/sh
 case $1 in
-put | get | txn | client | status | move-leader | user | role | auth)
+put | get | txn | client | status | del | member | move-leader | user | role | auth)
     set -- --command-timeout 4m "$@" ;;
 esac
 exec "$PROGRAM" "$@"
