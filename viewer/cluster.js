@@ -17,7 +17,7 @@ const LABEL_COUNT_MAX = 9;
  * @param {Record<string, string | number>} attributes
  * @param {(Node | string)[]} children
  */
-function svg(name, attributes, ...children) {
+export function svg(name, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
   for (const [key, value] of Object.entries(attributes)) {
     element.setAttribute(key, typeof value === "number" ? value.toFixed(0) : value);
@@ -33,7 +33,7 @@ function svg(name, attributes, ...children) {
  * @param {number} time
  * @returns {(from: number, to: number) => boolean}
  */
-function blockedLinks({ run }, time) {
+export function blockedLinks({ run }, time) {
   const bands = run.bands.filter(
     (it) => it.kind === "partition" && it.from <= time && time < it.to,
   );

@@ -189,6 +189,8 @@ export class App {
   #paint() {
     if (!this.view.table) {
       for (const stage of this.stages) {
+        // A diagram that has never been visible has no layout.
+        if (!stage.painter.layout) continue;
         stage.painter.paint(this.view, this.colors);
         stage.minimap.paint(this.view, this.colors, this.width);
       }

@@ -141,15 +141,19 @@ const SOLUTIONS: Record<string, (simulation: Simulation) => Promise<void>> = {
 for (const { name, exercise } of LESSONS) {
   test(`exercise ${name}`, async ({ site, viewer, page }) => {
     await page.setViewportSize(SCREENS.laptop);
-    if (exercise.link) {
-      await viewer.open(`${site}${exercise.link}&until=${3e9}`);
+    if (!exercise.command) {
+      await viewer.open(
+        `${site}simulator.html?exercise=${name}#servers=${exercise.servers}&until=${3e9}`,
+      );
       const simulation = new Simulation(page, viewer);
       await simulation.leader();
       return SOLUTIONS[name](simulation);
     }
-    const words = exercise.text.match(/“kvraft (.+)”/)![1].split(" ");
+    const words = exercise.command.split(" ").slice(1);
     const { stdout } = spawnSync(KVRAFT, words, { cwd: scratch(""), encoding: "utf8" });
     await viewer.open(scratch(stdout.match(/^page: +(.+)$/m)![1]));
     await viewer.expect(() => app.stage.run.violations.length).toBe(1);
+    const faults = await viewer.run(() => app.stage.run.bands.map(({ kind }) => kind));
+    expect(new Set(faults)).toEqual(new Set(["clock", "partition"]));
   });
 }

@@ -34,11 +34,12 @@ interface RunHistory {
     command: string;
     at: Float64Array;
     node: Uint16Array;
+    cause: Int32Array;
     fate: Uint8Array;
     nodes: { name: string; kind: string }[];
     bands: { kind: string; from: number; to: number; text: string; nodes: number[] }[];
     violations: { check: string; at: number; event: number | null; operations: number[] }[];
-    operations: { client: number; number: number }[];
+    operations: { client: number; number: number; answer: string }[];
   };
   arrival: Int32Array;
   target: Int16Array;

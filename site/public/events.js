@@ -1,6 +1,7 @@
 // Lets a lesson find the events of a recording by their meaning, and inspect the servers there.
 
-import { decodeBytes, fieldsOf, isReceive } from "viewer/decode.js";
+import { blockedLinks } from "viewer/cluster.js";
+import { FATE, decodeBytes, fieldsOf, isReceive } from "viewer/decode.js";
 import { History } from "viewer/history.js";
 
 /** @typedef {Record<string, string | number | RegExp>} Pattern Required fields, and `node`. */
@@ -45,22 +46,119 @@ export class RunEvent {
   }
 
   /**
+   * Returns the last event up to this one that passes `test`, or throws.
+   * @param {(event: RunEvent) => boolean} test
+   */
+  backUntil(test, description = String(test)) {
+    for (let index = this.index; index >= 0; index--) {
+      const event = new RunEvent(this.history, index);
+      if (test(event)) return event;
+    }
+    throw new Error(`the run has no such event before #${this.index}: ${description}`);
+  }
+
+  /** @type {(kind: string, pattern?: Pattern) => boolean} */
+  matches(kind, pattern = {}) {
+    if (this.kind !== kind) return false;
+    return Object.entries(pattern).every(([name, wanted]) => {
+      const value = name === "node" ? this.node : this.fields[name];
+      return wanted instanceof RegExp ? wanted.test(String(value)) : value === wanted;
+    });
+  }
+
+  /**
    * Returns the first later event of a kind, or throws.
    * @param {string} kind
    * @param {Pattern} pattern
    */
   next(kind, pattern = {}) {
-    const required = Object.entries(pattern);
-    /** @param {RunEvent} event */
-    const matches = (event) =>
-      required.every(([name, wanted]) => {
-        const value = name === "node" ? event.node : event.fields[name];
-        return wanted instanceof RegExp ? wanted.test(String(value)) : value === wanted;
-      });
-    return this.until(
-      (event) => event.index > this.index && event.kind === kind && matches(event),
-      `${kind} ${required.join(" ")}`,
-    );
+    const description = `${kind} ${Object.entries(pattern).join(" ")}`;
+    return this.until((it) => it.index > this.index && it.matches(kind, pattern), description);
+  }
+
+  /**
+   * Returns the last event of a kind up to this one, or throws.
+   * @param {string} kind
+   * @param {Pattern} pattern
+   */
+  latest(kind, pattern = {}) {
+    const description = `${kind} ${Object.entries(pattern).join(" ")}`;
+    return this.backUntil((it) => it.matches(kind, pattern), description);
+  }
+
+  /**
+   * Returns the whole run's events of a kind.
+   * @param {string} kind
+   * @param {Pattern} pattern
+   */
+  all(kind, pattern = {}) {
+    const events = Array.from(this.history.run.at, (_, index) => new RunEvent(this.history, index));
+    return events.filter((it) => it.matches(kind, pattern));
+  }
+
+  /** Returns the last event of the run. */
+  end() {
+    return new RunEvent(this.history, this.history.run.count - 1);
+  }
+
+  /**
+   * Returns the arrow of the message that this event sends.
+   * @param {string} label
+   */
+  arrow(label = String(this.fields.what)) {
+    return { from: this.node, to: String(this.fields.to), label };
+  }
+
+  /**
+   * Returns the arrows of this message and of its copies for other servers, except lost ones.
+   * @param {string} label
+   */
+  broadcastArrows(label) {
+    return this.all(this.kind, { node: this.node })
+      .filter((it) => it.time === this.time && this.history.run.fate[it.index] !== FATE.LOST)
+      .map((it) => it.arrow(label));
+  }
+
+  /** Returns the granted votes that have reached this event's server in its current term. */
+  votes() {
+    const votes = this.all("VoteAnswer", {
+      to: this.node,
+      term: this.state().term,
+      granted: "yes",
+    });
+    return votes.filter((vote) => {
+      const arrival = this.history.arrival[vote.index];
+      return arrival >= 0 && arrival <= this.index;
+    });
+  }
+
+  /** Whether the run was recorded with a planted bug. */
+  hasBug() {
+    return this.history.run.violations.length > 0;
+  }
+
+  /** @type {(from: string, to: string) => boolean} */
+  isCut(from, to) {
+    // A recording may end its partitions at the time of its last event.
+    const time = Math.min(this.time, this.end().time - 1);
+    return blockedLinks(this.history, time)(this.#number(from), this.#number(to));
+  }
+
+  /** Returns the event that sent the message which arrives here. */
+  sendEvent() {
+    return new RunEvent(this.history, this.history.run.cause[this.index]);
+  }
+
+  /**
+   * Returns the send of the last message of a kind that this event's node has received, or throws.
+   * @param {string} kind
+   */
+  lastReceived(kind) {
+    const { node } = this;
+    return this.backUntil(
+      (it) => it.matches("Arrival", { node }) && it.sendEvent().kind === kind,
+      `the arrival of ${kind}`,
+    ).sendEvent();
   }
 
   /** Returns the arrival of the message that this event sends, or throws. */
@@ -84,14 +182,22 @@ export class RunEvent {
   }
 
   /**
+   * An entry of a server's log after this event, or null.
+   * @param {number} index
+   */
+  entry(index, server = this.node) {
+    return this.history.entry(this.#number(server), index, this.index);
+  }
+
+  /**
    * The names of the servers whose state passes `test`.
    * @param {(state: ServerState) => boolean} test
    */
-  servers(test) {
-    const { nodes } = this.history.run;
-    return nodes
-      .filter((it) => it.kind === "server" && test(this.state(it.name)))
-      .map((it) => it.name);
+  servers(test = () => true) {
+    return this.history.run.nodes
+      .filter((it) => it.kind === "server")
+      .map((it) => it.name)
+      .filter((name) => test(this.state(name)));
   }
 
   /**
@@ -101,9 +207,7 @@ export class RunEvent {
    */
   holders(index, text) {
     return this.servers(({ durable }) => durable >= index)
-      .filter((name) =>
-        text.test(this.history.entry(this.#number(name), index, this.index)?.text ?? ""),
-      )
+      .filter((name) => text.test(this.entry(index, name)?.text ?? ""))
       .join();
   }
 

@@ -5,13 +5,11 @@ import { IS_STATIC_SITE } from "./host.js";
 
 const MESSAGE_LENGTH_MAX = 500;
 
-export function addNavigation() {
-  const pages = { Lessons: "index.html", Simulator: "simulator.html" };
+export function navigation() {
+  const pages = { Lessons: "index.html", "Break Raft": "break.html", Simulator: "simulator.html" };
   const links = Object.entries(pages).map(([text, href]) => make("a", { href }, text));
   if (IS_STATIC_SITE) links.push(make("a", { href: "manual/index.html" }, "Manual"));
-  document
-    .querySelector("header")
-    ?.prepend(make("nav", {}, make("strong", {}, "kvraft"), ...links));
+  return make("nav", {}, make("strong", {}, "kvraft"), ...links);
 }
 
 /**

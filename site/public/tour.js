@@ -1,135 +1,95 @@
-// Shows the lesson that the address names beside the viewer, and moves the viewer from step to step.
+// Shows the slides of the lesson or rule that the address names. The viewer is behind one button.
 
-import { byId, clamp, make } from "viewer/base.js";
+import { clamp, make } from "viewer/base.js";
 import "viewer/main.js";
-import { RunEvent } from "./events.js";
-import { addNavigation, showFailure } from "./frame.js";
+import { showDetails } from "./details.js";
+import { navigation, showFailure } from "./frame.js";
 import { LESSONS } from "./lessons.js";
+import { lessonDeck, ruleDeck } from "./slides.js";
 
-/** @typedef {import("./types").Lesson} Lesson */
-/** @typedef {import("./types").Step & { run: string }} Step */
+/** Keeps “term 2” and “x = 1” on one line. */
+const UNBREAKABLE_SPACE = /\s+(?=[\d=])|(?<==)\s+/g;
 
-/** The least time that is shown on each side of a step's events, in nanoseconds. */
-const MARGIN_MIN = 4e6;
+const parameters = new URLSearchParams(location.search);
 
-/** @param {Lesson} lesson */
-async function findSteps(lesson) {
-  const parts = Object.entries(lesson.runs).map(async ([run, find]) =>
-    Array.from(find(await RunEvent.load(run)), (step) => ({ ...step, run })),
-  );
-  return (await Promise.all(parts)).flat();
-}
+class Player {
+  #index = 0;
+  #wantsDetails = false;
+  #scene = make("section", { id: "scene" });
+  #text = make("p", { id: "step", "aria-live": "polite" });
+  #count = make("output");
+  #bar = make("div", { id: "progress" });
+  #back = make("button", { onclick: () => this.show(this.#index - 1) }, "Back");
+  #next = make("button", { class: "primary", onclick: () => this.show(this.#index + 1) });
+  #toggle = make("button", { onclick: () => this.#toggleDetails() });
 
-/**
- * @param {App} app
- * @param {Step} step
- */
-function moveViewer(app, { event, view }) {
-  const { run } = event.history;
-  // A hidden diagram has no size to lay out a run in.
-  if (app.view.table) {
-    app.toggleTable();
-    app.render();
+  /**
+   * @param {App} app
+   * @param {import("./types").Deck} deck
+   */
+  constructor(app, deck) {
+    this.app = app;
+    this.deck = deck;
+    const title = make("h1", {}, make("small", {}, `${deck.position} `), deck.title);
+    const heading = make("section", { id: "heading" }, navigation(), title, this.#toggle);
+    const controls = make("div", { class: "controls" }, this.#back, this.#count, this.#next);
+    document.body.prepend(heading, this.#scene);
+    document.body.append(make("section", { id: "lesson" }, this.#bar, this.#text, controls));
+    window.addEventListener("keydown", (event) => this.#handleKey(event), { capture: true });
   }
-  if (!Object.is(app.stage.run, run)) app.setRuns([run]);
-  // The simulator's own client acts only after the lesson's events.
-  app.view.hidden = new Set(
-    run.nodes.flatMap(({ name }, node) => (app.stage.history.isFinalCheck(node) ? [name] : [])),
-  );
-  if (run.bands.length === 0) app.view.hidden.add("world");
-  app.resize();
-  const times = [event, ...view].map(({ time }) => time);
-  const [from, to] = [Math.min(...times), Math.max(...times)];
-  const margin = Math.max((to - from) * 0.12, MARGIN_MIN);
-  app.show(from - margin, to + margin);
-  app.go(event.index);
-  app.tabEvent();
-}
 
-/** @type {(text: string, href: string) => HTMLElement} */
-const link = (text, href) => make("a", { href }, text);
+  /** @param {number} index */
+  show(index) {
+    const { slides, exit, sources, title } = this.deck;
+    if (index === slides.length) return location.assign(exit.href);
+    this.#index = index;
+    const { scene, text, moment, action } = slides[index];
+    this.#scene.replaceChildren(...scene);
+    this.#scene.scrollTop = 0;
+    this.#text.textContent = (text ?? "").replace(UNBREAKABLE_SPACE, "\u00a0");
+    if (moment?.event.hasBug()) this.#text.prepend(make("mark", {}, "With the bug"), " ");
 
-/**
- * @param {Lesson} lesson
- * @param {Step} step
- * @param {boolean} isLast
- */
-function references({ exercise, rules }, { run, event }, isLast) {
-  const task = [
-    make("strong", {}, "Try it: "),
-    `${exercise.text} `,
-    exercise.link ? link("Open the simulator", exercise.link) : "",
-  ];
-  return [
-    isLast ? make("p", { class: "exercise" }, ...task) : "",
-    make(
-      "p",
-      { class: "links" },
-      "Source:",
-      ...Object.entries(rules).map((rule) => link(...rule)),
-      link("the plan", `runs/${run}.plan.html`),
-    ),
-    make(
-      "details",
-      {},
-      make("summary", {}, "Reproduce this run"),
-      run.endsWith("-bug")
-        ? make("p", {}, "In a checkout of kvraft, run:")
-        : make(
-            "p",
-            {},
-            make("a", { href: `runs/${run}.plan`, download: `${run}.plan` }, "Save the plan"),
-            ", and run:",
-          ),
-      make("pre", {}, event.history.run.command),
-    ),
-  ];
+    this.#back.disabled = index === 0;
+    this.#next.textContent = index === slides.length - 1 ? exit.text : (action ?? "Next");
+    this.#count.textContent = `Step ${index + 1} of ${slides.length}`;
+    this.#bar.style.width = `${(100 * (index + 1)) / slides.length}%`;
+
+    this.#toggle.disabled = !moment;
+    this.#toggle.textContent = this.#wantsDetails ? "Hide details" : "Show details";
+    const hasDetails = this.#wantsDetails && moment !== undefined;
+    document.body.classList.toggle("detailed", hasDetails);
+    if (hasDetails) showDetails(this.app, moment, sources);
+
+    document.title = `${title} · kvraft`;
+    parameters.set("step", String(index + 1));
+    history.replaceState(null, "", `?${parameters}`);
+  }
+
+  #toggleDetails() {
+    this.#wantsDetails = !this.#wantsDetails;
+    this.show(this.#index);
+  }
+
+  /** @param {KeyboardEvent} event */
+  #handleKey(event) {
+    if (document.body.classList.contains("detailed")) return;
+    // The hidden viewer must not react to its shortcuts.
+    event.stopPropagation();
+    if (event.altKey || event.ctrlKey || event.metaKey || event.shiftKey) return;
+    if (event.key === "ArrowLeft") this.#back.click();
+    if (event.key === "ArrowRight") this.#next.click();
+  }
 }
 
 async function start() {
-  const parameters = new URLSearchParams(location.search);
-  const name = parameters.get("lesson") ?? LESSONS[0].name;
-  const place = LESSONS.findIndex((lesson) => lesson.name === name);
-  if (place < 0) throw new Error(`there is no lesson named ${JSON.stringify(name)}`);
-  const [lesson, following] = LESSONS.slice(place);
-  const [app, steps] = await Promise.all([viewer, findSteps(lesson)]);
-
-  let current = 0;
-  const back = make("button", { type: "button", onclick: () => show(current - 1) }, "Back");
-  const next = make("button", {
-    type: "button",
-    class: "primary",
-    onclick: () => show(current + 1),
-  });
-  const [progress, text] = [make("output"), make("p", { id: "step", "aria-live": "polite" })];
-  const more = make("section", { id: "references" });
-  const title = make("h1", {}, `${place + 1}. ${lesson.title}`);
-  const controls = make("div", { class: "controls" }, back, progress, next);
-  byId("side").prepend(make("section", { id: "lesson" }, title, controls, text));
-  byId("cluster-host").after(more);
-
-  /** @param {number} index */
-  function show(index) {
-    if (index === steps.length) {
-      return location.assign(following ? `tour.html?lesson=${following.name}` : "index.html");
-    }
-    current = index;
-    const [step, isLast] = [steps[index], index === steps.length - 1];
-    moveViewer(app, step);
-    back.disabled = index === 0;
-    next.textContent = !isLast ? "Next" : following ? "Next lesson" : "Finish";
-    progress.textContent = `Step ${index + 1} of ${steps.length}`;
-    const badge = step.run.endsWith("-bug") ? make("mark", {}, "Planted bug") : "";
-    text.replaceChildren(badge, step.text);
-    more.replaceChildren(...references(lesson, step, isLast));
-    document.title = `${lesson.title} · kvraft`;
-    history.replaceState(null, "", `?lesson=${name}&step=${index + 1}`);
-  }
-  show(clamp(parseInt(parameters.get("step") ?? "") || 1, 1, steps.length) - 1);
+  const rule = parameters.get("rule");
+  const lesson = parameters.get("lesson") ?? LESSONS[0].name;
+  const deck = await (rule === null ? lessonDeck(lesson) : ruleDeck(rule));
+  const step = parameters.get("step") ?? "";
+  const number = step === "last" ? deck.slides.length : parseInt(step) || 1;
+  new Player(await viewer, deck).show(clamp(number, 1, deck.slides.length) - 1);
 }
 
-document.body.classList.add("tour");
-addNavigation();
 start().catch((error) =>
   showFailure(`This lesson cannot be shown: ${error.message}`, "index.html"),
 );

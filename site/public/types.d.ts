@@ -22,22 +22,80 @@ export interface Simulator {
   ): { status: string; run?: Uint8Array<ArrayBuffer>; free(): void };
 }
 
+/** A message in the picture. One end may be a client or the coordinator. */
+export type Arrow = Record<"from" | "to" | "label", string>;
+
+/** The picture shows the servers after `event`, and otherwise only what the step lists. */
 export interface Step {
   event: RunEvent;
-  /** The diagram shows at least these events too. */
-  view: RunEvent[];
-  /** Two sentences. */
+  /** One or two sentences. */
   text: string;
+  arrows?: Arrow[];
+  /** The indexes of up to four log entries. */
+  logs?: number[];
+  /** A few words below a server, by its name. */
+  notes?: Record<string, string>;
+  /** The server at which a check fails. */
+  culprit?: string;
+}
+
+/** Finds the steps of a recording from its first event. Throws if the run contradicts them. */
+export type StepFinder = (start: RunEvent) => Iterable<Step>;
+
+/** An exercise uses either the simulator with a number of `servers`, or a `command`. */
+export interface Exercise {
+  question: string;
+  answer: string;
+  servers?: number;
+  command?: string;
 }
 
 export interface Lesson {
   name: string;
   title: string;
   summary: string;
-  /** For each recording in `runs/`, a function that finds its steps from its first event. */
-  runs: Record<string, (start: RunEvent) => Iterable<Step>>;
-  /** The link opens the simulator. */
-  exercise: { text: string; link?: string };
+  /** By the name of a recording in `runs/`. */
+  runs: Record<string, StepFinder>;
+  exercise: Exercise;
   /** Links to the source, by their labels. */
-  rules: Record<string, string>;
+  sources: Record<string, string>;
+}
+
+/** A rule of "Break Raft yourself". */
+export interface Rule {
+  /** Names both the planted bug and its recording. */
+  name: string;
+  title: string;
+  summary: string;
+  /** The page of the bug's patch. */
+  patch: string;
+  statement: string;
+  question: string;
+  steps: StepFinder;
+  /** Paragraphs that answer the question. */
+  reason: string[];
+}
+
+/** The part of a recording that a slide's details show. */
+export interface Moment {
+  run: string;
+  since: RunEvent;
+  event: RunEvent;
+}
+
+export interface Slide {
+  scene: HTMLElement[];
+  text?: string;
+  moment?: Moment;
+  /** Replaces the label "Next". */
+  action?: string;
+}
+
+/** The slides of a lesson or a rule. */
+export interface Deck {
+  position: string;
+  title: string;
+  sources: Record<string, string>;
+  slides: Slide[];
+  exit: { text: string; href: string };
 }

@@ -89,11 +89,12 @@ fn text_page(name: &str, contents: &[u8]) -> (String, Vec<u8>) {
     (format!("{name}.html"), page.into_bytes())
 }
 
-/// Renders `NAME.html`: the viewer, controlled by `NAME.js`.
+/// Renders `NAME.html`: the viewer, controlled by `NAME.js` and styled by `NAME.css`.
 fn viewer_page(name: &str, title: &str, meta: &str) -> (String, Vec<u8>) {
     let head = format!(
         "{meta}<link rel=\"icon\" href=\"data:,\">\n\
          <link rel=\"stylesheet\" href=\"viewer.css\">\n\
+         <link rel=\"stylesheet\" href=\"{name}.css\">\n\
          <script type=\"module\" src=\"{name}.js\"></script>\n"
     );
     (format!("{name}.html"), site_page(title, &head).into_bytes())
@@ -109,7 +110,7 @@ mod tests {
     fn exactly_the_linked_sources_are_embedded() {
         let files = files();
         let mut linked = BTreeSet::new();
-        for (lesson, contents) in embedded("site/public/lessons/") {
+        for (lesson, contents) in embedded("site/public/") {
             let literals = str::from_utf8(contents).unwrap().split('"');
             for link in literals.filter(|it| it.starts_with("source/")) {
                 let (url_path, anchor) = link.split_once('#').unwrap_or((link, ""));

@@ -7,43 +7,50 @@ export default {
     *"catch-up"(start) {
       const crash = start.next("Crash", { node: "server3" });
       const { durable, term } = crash.state();
-      const restart = crash.next("Start", { node: "server3" });
-      const append = restart.next("Append", { to: "server3", prev: durable, entries: 3 });
-      const applied = append.until((it) => it.state("server3").applied === durable + 3);
+      const logs = [durable + 1, durable + 2, durable + 3];
       yield {
         event: crash.expect((it) => it.state().role === "follower"),
-        view: [applied],
-        text: `The follower server3 loses power, with ${durable} entries on its disk. The other two
-          servers are still a majority, and keep serving the client.`,
+        logs,
+        text: `The follower server3 loses power. At this moment, its log ends at entry ${durable}.`,
+      };
+      const restart = crash.next("Start", { node: "server3" });
+      const reply = restart.latest("Reply", { node: "server1", what: "done" });
+      yield {
+        event: reply.expect((it) => it.state().commit === durable + 3),
+        logs,
+        arrows: [reply.arrow()],
+        text: `The other two servers are still a majority, and commit three puts for a client.`,
       };
       yield {
-        event: restart.expect(
-          (it) => it.state().last === durable && it.state("server1").commit === durable + 3,
-        ),
-        view: [crash, applied],
-        text: `server3 restarts, and recovers its term, vote and log from disk. The table of logs
-          shows that it has missed three committed writes.`,
+        event: restart.expect((it) => it.state().last === durable),
+        logs,
+        text: `server3 restarts, and recovers its term, vote and log from disk. It lacks the three
+          new entries.`,
       };
+      const append = restart.next("Append", { to: "server3", prev: durable, entries: 3 });
       yield {
         event: append,
-        view: [restart, applied],
-        text: `The leader sends the missing entries, with the index and term of entry ${durable},
-          which precedes them. A follower accepts entries only if it has that one, so logs never
-          have gaps.`,
+        logs,
+        arrows: [append.arrow(`append after entry ${durable}`)],
+        text: `The leader sends them, with the number and term of the entry before them. A follower
+          accepts entries only if it has that previous entry, so logs never have gaps.`,
       };
+      const applied = append.until((it) => it.state("server3").applied === durable + 3);
       yield {
         event: applied.expect((it) => it.state().term === term),
-        view: [restart],
-        text: `server3 applies the entries in order, and has caught up without an election. Had the
-          leader already discarded them, it would have sent a snapshot of its data instead.`,
+        logs,
+        text: `server3 applies the entries in order, and has caught up. Had the leader already
+          discarded them to save space, it would have sent a snapshot: a copy of its data.`,
       };
     },
   },
   exercise: {
-    text: "Crash all three servers, and then restart them. Is any committed entry missing?",
-    link: "simulator.html#servers=3",
+    question: `Crash all three servers, and then restart them. Is any committed entry missing?`,
+    answer: `No. Each committed entry was on at least two disks. The new leader needs a vote from
+      one of those two servers, and gets it only if it has the entry too.`,
+    servers: 3,
   },
-  rules: {
+  sources: {
     "sending entries": "source/crates/raft/src/replicate.rs.html#fn.send_appends",
     "matching logs": "source/crates/raft/src/follower.rs.html#fn.on_append",
   },

@@ -5,58 +5,57 @@ export default {
   summary: "Three servers choose a leader.",
   runs: {
     *election(start) {
-      const { node } = start.next("BecameLeader", { term: 1 });
-      const preVote = start
-        .next("BecamePreCandidate", { node })
-        .expect((it) => it.servers(({ term }) => term === 0).length === 3);
-      const candidate = preVote.next("BecameCandidate", { node, term: 1 });
-      const vote = candidate.next("VoteAnswer", { to: node, granted: "yes" });
-      const leader = vote.next("BecameLeader", { node, term: 1 });
-      const heartbeat = leader
-        .next("Heartbeat", { node })
-        .expect((it) => it.servers(({ role }) => role === "follower").length === 2);
-      const view = [preVote, leader];
+      const leader = start.next("BecameLeader", { term: 1 });
+      const { node } = leader;
+      const preVote = leader.latest("PreVoteRequest", { node });
+      yield {
+        event: preVote.expect((it) => it.servers(({ term }) => term === 0).length === 3),
+        text: `These three servers, joined by network links, must keep the same data. Each starts as
+          a follower, and they need one leader to put all writes in order.`,
+      };
       yield {
         event: preVote,
-        view,
-        text: `Each row of the diagram is a server, time runs to the right, and arrows are
-          messages. There is no leader yet, so once it is connected to the others, ${node} asks
-          whether they would vote for it (PreVote).`,
+        arrows: preVote.broadcastArrows("would you vote for me?"),
+        text: `${node} finds no leader, so it asks whether the others would vote for it. This trial
+          round is called a pre-vote, and each arrow is one message.`,
       };
+      const request = preVote.next("VoteRequest", { node, term: 1 });
       yield {
-        event: candidate.next("VoteRequest"),
-        view,
-        text: `A majority would, so ${node} starts term 1, votes for itself and requests votes.
-          Terms number the elections, and each term has at most one leader.`,
+        event: request,
+        arrows: request.broadcastArrows("vote for me"),
+        text: `It has enough support, so ${node} becomes a candidate, votes for itself and requests
+          votes. Each election begins a new numbered period, called a term.`,
       };
+      const [vote] = leader.votes();
       yield {
         event: vote,
-        view,
-        text: `${vote.node} grants its vote. A server votes at most once per term, and only for a
-          candidate whose log is at least as up to date as its own.`,
+        arrows: [vote.arrow("vote")],
+        text: `${vote.node} grants its vote. A server votes at most once per term.`,
       };
       yield {
-        event: leader,
-        view,
-        text: `With two of three votes, ${node} becomes the leader; the bold line traces the
-          messages that caused this. Any two majorities share a server, so no other candidate can
-          win this term.`,
+        event: leader.expect((it) => it.votes().length === 1),
+        notes: { [node]: "2 of 3 votes" },
+        text: `Two of three votes are a majority, so ${node} becomes the leader. Any two majorities
+          share a server, so no other candidate can win this term.`,
       };
+      const heartbeat = leader.next("Heartbeat", { node });
       yield {
-        event: heartbeat,
-        view: [preVote, heartbeat.arrival().next("Heartbeat").arrival()],
-        text: `The leader now sends heartbeats to the other two servers, its followers. A
-          follower that receives none for a random time, its election timeout, starts a new
-          election.`,
+        event: heartbeat.expect((it) => it.servers(({ role }) => role === "follower").length === 2),
+        arrows: heartbeat.broadcastArrows("heartbeat"),
+        text: `The leader sends regular heartbeats to show that it is running. As long as they
+          arrive, no follower starts another election.`,
       };
     },
   },
   exercise: {
-    text: `Crash the leader, and then its successor. Why does the last server never become the
+    question: `Crash the leader, and then its successor. Why does the last server never become the
       leader?`,
-    link: "simulator.html#servers=3",
+    answer: `It needs two of three votes, and has only its own. It cannot tell whether the others
+      have crashed or are only unreachable. In the second case, they could have a leader of their
+      own.`,
+    servers: 3,
   },
-  rules: {
+  sources: {
     "granting a vote": "source/crates/raft/src/candidate.rs.html#fn.on_vote_request",
     "counting votes": "source/crates/raft/src/candidate.rs.html#fn.count_vote",
   },

@@ -2,62 +2,82 @@
 export default {
   name: "failover",
   title: "The leader fails",
-  summary: "A coordinator speeds up the failover, but the servers still vote.",
+  summary: "The heartbeats stop, and the followers elect a new leader.",
   runs: {
     *failover(start) {
       const pause = start.next("Pause", { node: "server1" });
       const { commit, term } = pause.state();
-      const detection = pause.next("CoordinatorSawFailure", { what: /^server 1 / });
-      const leader = detection.next("BecameLeader");
-      const hint = detection.next("CoordinatorHint", {
-        what: RegExp(`^server ${leader.node.at(-1)} `),
-      });
+      const logs = [commit, commit + 1];
+      const heartbeat = pause.latest("Heartbeat", { node: "server1" });
+      yield {
+        event: heartbeat,
+        logs,
+        arrows: heartbeat.broadcastArrows("heartbeat"),
+        text: `server1 leads a cluster of five, and has committed “color = blue”. Each heartbeat
+          resets a timer in the follower, its election timeout.`,
+      };
+      yield {
+        event: pause.expect((it) => it.state().role === "leader"),
+        logs,
+        text: `The leader freezes, and its heartbeats stop. Each follower's timeout has a random
+          length, so they rarely expire together.`,
+      };
+      const leader = pause.next("BecameLeader", { term: term + 1 });
+      const request = leader.latest("VoteRequest", { node: leader.node });
+      yield {
+        event: request.expect((it) => it.millisecondsSince(pause) > 800),
+        logs,
+        arrows: request.broadcastArrows("vote for me"),
+        text: `After about ${request.millisecondsSince(pause)} ms, the timeout of ${leader.node} has
+          expired and its pre-vote has succeeded. It requests votes for term ${term + 1}.`,
+      };
+      yield {
+        event: leader.expect((it) => it.holders(commit, /blue/).includes(it.node)),
+        logs,
+        arrows: leader.votes().map((vote) => vote.arrow("vote")),
+        text: `${leader.node} wins, and begins its term with an empty entry, a no-op. No server
+          votes for a log that is behind its own, so the winner has every committed entry.`,
+      };
       const follower = leader
         .next("Resume")
         .next("BecameFollower", { node: "server1", leader: leader.node });
-      const view = [pause, leader];
       yield {
-        event: pause.expect((it) => it.state().role === "leader"),
-        view,
-        text: `The leader, server1, freezes after committing “color = blue”. Its connections stay
-          open, so on their own the followers would wait for an election timeout of at least a
-          second.`,
+        event: follower.until((it) => it.state("server1").term > term),
+        logs,
+        text: `server1 resumes, sees the higher term in a message, and becomes a follower. That
+          completes a failover in plain Raft.`,
+      };
+    },
+    *coordinator(start) {
+      const pause = start.next("Pause", { node: "server1" });
+      const leader = pause.next("BecameLeader");
+      const hint = leader.latest("CoordinatorHint", {
+        what: RegExp(`^server ${leader.node.at(-1)} `),
+      });
+      yield {
+        event: hint,
+        arrows: [{ from: "coordinator", to: leader.node, label: "server1 has failed" }],
+        text: `kvraft can shorten the wait with a coordinator, an optional monitor that is not part
+          of Raft. In this second run, it reports the same failure after
+          ${hint.millisecondsSince(pause)} ms.`,
       };
       yield {
-        event: detection,
-        view,
-        text: `This cluster also has a coordinator (“coord”), an optional process to which all
-          servers report. It notices the missing reports after
-          ${detection.millisecondsSince(pause)} ms.`,
-      };
-      yield {
-        event: hint.expect((it) => it.time < leader.time),
-        view,
-        text: `The coordinator compares the remaining logs, and prompts ${leader.node} to campaign.
-          This is only a hint: a wrong one cannot create a second leader, because votes decide.`,
-      };
-      yield {
-        event: leader.expect(
-          (it) => it.millisecondsSince(pause) < 800 && it.holders(commit, /blue/).includes(it.node),
-        ),
-        view,
-        text: `${leader.node} wins term ${leader.fields.term}, ${leader.millisecondsSince(pause)}
-          ms after the failure. Its log contains the committed write, and it appends an empty entry
-          (a no-op) to begin its term.`,
-      };
-      yield {
-        event: follower.expect((it) => it.state().term > term),
-        view,
-        text: `server1 resumes, receives messages with a higher term, and follows ${leader.node}. It
-          could not have committed a new write, because a majority now rejects its old term.`,
+        event: leader.expect((it) => it.millisecondsSince(pause) < 800),
+        arrows: leader.votes().map((vote) => vote.arrow("vote")),
+        text: `${leader.node} starts an election without waiting for its timeout, and wins. Votes
+          still decide, so a wrong report cannot give a term two leaders.`,
       };
     },
   },
   exercise: {
-    text: "Pause the leader of a cluster that has no coordinator. How long does its failover take?",
-    link: "simulator.html#servers=5",
+    question: `Pause the leader. How long is the cluster without a leader, and why not make that
+      time much shorter?`,
+    answer: `Usually one to two seconds: an election timeout, and then the vote. With a much shorter
+      timeout, a few delayed heartbeats would look like a failure, and needless elections would
+      interrupt writes.`,
+    servers: 5,
   },
-  rules: {
+  sources: {
     "the coordinator": "source/crates/coord/src/coordinator.rs.html",
     "handling a hint": "source/crates/raft/src/follower.rs.html#fn.on_leader_suspected",
   },

@@ -5,68 +5,92 @@ export default {
   summary: "The subtlest rule of the Raft paper, with and without a bug.",
   runs: {
     *"figure-8"(start) {
-      const request = start.next("Request", { what: /^put x/ });
-      const crash = request.next("Crash", { node: "server1" });
-      const index = crash.state().last;
-      const rival = crash.next("BecameLeader", { node: "server5", term: 2 });
-      const leader = rival.next("BecameLeader", { node: "server1", term: 3 });
-      const majority = leader.next("AppendAnswer", { node: "server3", matched: index }).arrival();
-      const secondCrash = majority.next("Crash", { node: "server1" });
+      const append = start.next("Request", { what: /^put x/ }).next("Append", { to: "server2" });
+      const index = append.state().last;
+      const logs = [index, index + 1];
+      const stored = append.next("AppendAnswer", { node: "server2", matched: index });
+      yield {
+        event: stored.expect((it) => it.holders(index, /x,/) === "server1,server2"),
+        logs,
+        arrows: [append.arrow("append x")],
+        text: `This run cuts links to decide who wins each election, as in Figure 8 of the Raft
+          paper. At first, server1 can reach only server2, and copies a put of x to it.`,
+      };
+      const rival = stored
+        .next("Crash", { node: "server1" })
+        .next("BecameLeader", { node: "server5", term: 2 });
+      const votes = rival.votes();
+      yield {
+        event: votes[1],
+        logs,
+        arrows: votes.map((vote) => vote.arrow("vote")),
+        text: `server1 crashes, and the cut links leave only server5 in reach of a majority. server3
+          and server4 never received x, so they vote for it.`,
+      };
+      const crash = rival.next("Crash", { node: "server5" });
+      yield {
+        event: crash.expect((it) => it.holders(index, /no-op/) === "server5"),
+        logs,
+        text: `server5 wins term 2, and stores its no-op as entry ${index}. It is cut off and
+          crashes before any other server receives that entry.`,
+      };
+      const leader = crash.next("BecameLeader", { node: "server1", term: 3 });
+      yield {
+        event: leader,
+        logs,
+        arrows: leader.votes().map((vote) => vote.arrow("vote")),
+        text: `server1 restarts, and its link to server3 is repaired, while the other cuts remain.
+          It wins term 3, and appends its own no-op after x.`,
+      };
+      const majority = leader.next("AppendAnswer", { node: "server3", matched: index });
+      const secondCrash = majority.arrival().next("Crash", { node: "server1" });
+      secondCrash.expect((it) => it.state().commit < index);
+      yield {
+        event: majority.expect((it) => it.holders(index, /x,/) === "server1,server2,server3"),
+        logs,
+        arrows: [majority.arrow("stored x")],
+        text: `server3 receives x just before its link is cut again, so a majority has x. Yet
+          server1 does not commit it: a leader counts copies only for entries of its own term.`,
+      };
       const winner = secondCrash
         .next("Crash", { node: "server2" })
         .next("BecameLeader", { node: "server5", term: 4 });
       yield {
-        event: crash.expect((it) => it.holders(index, /x,/) === "server1,server2"),
-        view: [request],
-        text: `This run follows Figure 8 of the Raft paper: watch row ${index} of the logs. In term
-          1, server1 replicates a put of x only to server2, and crashes.`,
-      };
-      yield {
-        event: rival
-          .next("Crash", { node: "server5" })
-          .expect((it) => it.holders(index, /no-op/) === "server5"),
-        view: [crash],
-        text: `server5 wins term 2, and stores a different entry at index ${index}. It crashes
-          before any other server receives that entry.`,
-      };
-      secondCrash.expect((it) => it.state().commit < index);
-      yield {
-        event: majority.expect((it) => it.holders(index, /x,/) === "server1,server2,server3"),
-        view: [leader, secondCrash],
-        text: `server1 returns, wins term 3, and copies the put to server3, so three of five
-          servers have it. Yet it does not commit: a leader counts replicas only for entries of its
-          own term.`,
+        event: winner,
+        logs,
+        arrows: winner.votes().map((vote) => vote.arrow("vote")),
+        text: `server1 and server2 crash, all links heal, and server5 returns and wins. Even server3
+          votes for it: a log that ends in term 2 counts as newer than one that ends in term 1.`,
       };
       yield {
         event: winner.until((it) => it.holders(index, /no-op/).split(",").length === 5),
-        view: [leader],
-        text: `server1 and server2 crash, and server5 wins because its last entry has a higher term
-          than the put. It overwrites the put everywhere, which is safe only because the put was
-          not committed.`,
+        logs,
+        text: `Once all servers are back, server5 has overwritten x everywhere, although a majority
+          had stored it. This is safe only because x was never committed.`,
       };
     },
     *"figure-8-bug"(start) {
       const index = start.next("Crash", { node: "server1" }).state().last;
+      const commit = start.violation("commits-own-term");
+      commit.expect((it) => it.state("server1").commit === index);
       yield {
-        event: start
-          .violation("commits-own-term")
-          .expect(
-            (it) =>
-              it.state("server1").commit === index && it.holders(index, /no-op/) === "server5",
-          ),
-        view: [start.next("BecameLeader", { node: "server1", term: 3 })],
-        text: `This is step 3 again, but server1 also counts replicas of older entries, and commits
-          a put that server5 could still overwrite. The simulator checks every commit, and stops the
-          run here.`,
+        event: commit.expect((it) => it.holders(index, /no-op/) === "server5"),
+        logs: [index, index + 1],
+        culprit: "server1",
+        text: `Here is step 5 without that rule, and with the same cut links: server1 commits x,
+          which server5 can still overwrite. The simulator checks every commit, and stops the run.`,
       };
     },
   },
   exercise: {
-    text: `Crash a leader, and find the first entry of the next term. How does this no-op help to
-      commit older entries?`,
-    link: "simulator.html#servers=5",
+    question: `Crash a leader, and find the first entry of the next term. How does this no-op help
+      to commit older entries?`,
+    answer: `The no-op is from the leader's own term, so the leader may count its copies. Once a
+      majority has it, no server that lacks it can win an election. Committing it therefore commits
+      all entries before it, without waiting for a client's next write.`,
+    servers: 5,
   },
-  rules: {
+  sources: {
     "the commit rule": "source/crates/raft/src/leader.rs.html#fn.advance_commit",
     "the bug": "source/bugs/commit-old-term-by-counting.patch.html",
     "the check": "source/crates/sim/src/checks/consensus/commitment.rs.html#fn.check_own_term",

@@ -3,19 +3,16 @@
 /** @param {import("../events.js").RunEvent} start */
 function inspect(start) {
   const { history } = start;
-  const { operations, violations, count } = history.run;
+  const { operations, violations } = history.run;
   start.violation("exactly-once");
   const operation = operations[violations[0].operations[0]];
   const attempt = { node: history.name(operation.client), operation: operation.number };
   const request = start.next("Request", attempt);
-  const faults = Array.from({ length: count }, (_, event) => history.kind(event)).filter(
-    (kind) => kind === "Fault",
-  );
   return {
     request,
     retry: request.next("Request", attempt),
-    end: start.until(({ index }) => index === count - 1),
-    size: `client operations: ${operations.length}, faults and repairs: ${faults.length}`,
+    end: start.end(),
+    size: `client operations: ${operations.length}, faults and repairs: ${start.all("Fault").length}`,
   };
 }
 
@@ -24,10 +21,9 @@ function inspect(start) {
  * @param {import("../events.js").RunEvent} end
  */
 function duplicates(end) {
-  const { history } = end;
   const seen = new Map();
   for (let index = 1; index <= end.state().commit; index++) {
-    const text = history.entry(history.run.node[end.index], index, end.index)?.text;
+    const text = end.entry(index)?.text;
     if (seen.has(text)) return [seen.get(text), index];
     if (text?.includes("session=")) seen.set(text, index);
   }
@@ -43,48 +39,57 @@ export default {
     *"seed-bug"(start) {
       const { request, end, size } = inspect(start);
       yield {
-        event: start.next("Request"),
-        view: [start, end],
-        text: `These servers no longer recognize a retried request. To find such bugs, the
-          simulator derives clients, delays and faults from a number, the seed, and tries one seed
-          after another.`,
+        event: start.next("BecameLeader"),
+        text: `These servers no longer recognize a request that a client sends again. To find such
+          bugs, the simulator derives a plan of requests and faults from a number, the seed.`,
       };
       yield {
         event: end,
-        view: [start],
+        culprit: end.node,
         text: `Seed ${start.history.run.seed} fails, and does so on every replay: a request of
           ${request.node} was executed twice. But most of this run is irrelevant (${size}).`,
       };
     },
     *"shrunk-bug"(start) {
       const { request, retry, end, size } = inspect(start);
-      const indexes = duplicates(end).join(" and ");
+      const logs = duplicates(end);
       yield {
         event: request.expect((it) => it.history.run.operations.length < 10),
-        view: [start, end],
-        text: `The shrinker removes operations and faults from the run's plan, and keeps each
-          removal after which the same check fails. Little remains (${size}).`,
+        text: `The simulator shrinks the plan: it removes one part after another, as long as the
+          same check still fails. Little remains (${size}).`,
+      };
+      yield {
+        event: request,
+        logs,
+        arrows: [request.arrow()],
+        text: `In the shrunk run, ${request.node} sends a request with generated data. Any server
+          accepts requests: a follower forwards them to the leader.`,
       };
       yield {
         event: retry,
-        view: [request, end],
-        text: `Now the cause is visible: ${retry.node} gets no result for “${retry.fields.what}”,
-          and sends it again. It cannot know whether its first attempt has reached the log.`,
+        logs,
+        arrows: [retry.arrow()],
+        text: `Because of a fault, ${retry.node} gets no result, and sends the request again. It
+          cannot know whether its first attempt has reached the log.`,
       };
       yield {
         event: end,
-        view: [request],
-        text: `The request is committed as entries ${indexes}, and the servers execute the
-          duplicate instead of returning the first result. Once the bug is fixed, this small plan
-          is the basis of a regression test.`,
+        logs,
+        culprit: end.node,
+        text: `The request is committed as entries ${logs.join(" and ")}, and is executed twice. A
+          correct server recognizes the duplicate, and returns the first result instead.`,
       };
     },
   },
   exercise: {
-    text: `In a terminal, run “kvraft sim --example stale-read --shrink”, and open the page that
-      it names. Which faults remain?`,
+    question: `Run this command in a terminal, and open the page that it names. Which faults remain,
+      and why does the read fail its check?`,
+    answer: `The leader's clock runs far too slowly, and the leader is cut off; the later crash is
+      gone. This cluster lets a leader trust its clock for reads. The old leader therefore returns
+      an old value after its successor has committed a new one.`,
+    command: "kvraft sim --example stale-read --shrink",
   },
-  rules: {
+  sources: {
     "the bug": "source/bugs/dedup-off.patch.html",
     deduplication: "source/crates/kv/src/state/sessions.rs.html",
     shrinking: "source/crates/sim/src/search/sweep/minimize.rs.html",

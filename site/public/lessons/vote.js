@@ -7,44 +7,48 @@ export default {
     *vote(start) {
       const candidate = start.next("BecameCandidate", { term: 1 });
       const request = candidate.next("VoteRequest", { node: candidate.node });
+      yield {
+        event: request.expect((it) => it.millisecondsSince(candidate) > 1),
+        arrows: request.broadcastArrows("vote for me"),
+        notes: { [candidate.node]: "vote on disk" },
+        text: `${candidate.node} has voted for itself, but requests votes only
+          ${request.millisecondsSince(candidate)} ms later. In that time, it synced its new term and
+          its vote to disk.`,
+      };
       // The second voter has the slower disk.
       const answer = request.next("VoteAnswer").next("VoteAnswer", { term: 1, granted: "yes" });
       const vote = request.next("VoteGranted", { node: answer.node });
-      const view = [candidate, answer.arrival()];
-      yield {
-        event: request.expect((it) => it.millisecondsSince(candidate) > 1),
-        view,
-        text: `${candidate.node} has voted for itself, but requests votes only
-          ${request.millisecondsSince(candidate)} ms later. In that time, it synced its new term
-          and its vote to disk.`,
-      };
       yield {
         event: vote,
-        view,
+        notes: { [vote.node]: "vote in memory" },
         text: `${vote.node} decides to vote for ${candidate.node}, but does not respond yet. The
           vote is only in memory, so a power failure now would erase it.`,
       };
       yield {
         event: answer.expect((it) => it.millisecondsSince(vote) > 1),
-        view,
+        arrows: [answer.arrow("vote")],
+        notes: { [vote.node]: "vote on disk" },
         text: `After ${answer.millisecondsSince(vote)} ms the vote is on disk, and ${vote.node}
           sends it. Even after a restart, it will reject every other candidate in this term.`,
       };
     },
     *"vote-bug"(start) {
       const violation = start.violation("promise-is-durable");
-      const vote = start.next("BecameCandidate", { node: violation.node });
-      const view = [start.next("BecamePreCandidate")];
+      const { node } = violation;
+      const request = start.next("VoteRequest", { node });
+      const notes = { [node]: "vote in memory" };
       yield {
-        event: vote.expect((it) => it.millisecondsSince(violation) === 0),
-        view,
-        text: `In the same election, ${vote.node} campaigns before its own vote is on disk. With
-          votes sent that early, a server that crashes can vote twice in a term, and so elect two
+        event: request.expect((it) => it.time === violation.time),
+        arrows: request.broadcastArrows("vote for me"),
+        notes,
+        text: `Now servers do not wait for the disk, so ${node} acts on a vote that is only in
+          memory. A server that forgets a vote in a crash can vote twice, and so elect two
           leaders.`,
       };
       yield {
-        event: vote.next("VoteRequest").expect((it) => it.time === vote.time),
-        view,
+        event: request,
+        notes,
+        culprit: node,
         text: `That would take a crash within milliseconds, which a test on real machines rarely
           hits. The simulator compares each message with its sender's disk, and finds the bug
           without a crash.`,
@@ -52,10 +56,13 @@ export default {
     },
   },
   exercise: {
-    text: "Crash and restart a follower. Which term does it start with, and why not 0?",
-    link: "simulator.html#servers=3",
+    question: `Crash and restart a follower. Which term does it start with, and why not 0?`,
+    answer: `It starts with the term that it had before, which it reads from disk together with its
+      vote. From term 0, it could vote again in a past term, or accept entries from a leader that
+      has been replaced.`,
+    servers: 3,
   },
-  rules: {
+  sources: {
     "waiting for the disk": "source/crates/raft/src/disk_progress.rs.html#fn.hold_back",
     "the bug": "source/bugs/vote-before-durable.patch.html",
     "the check": "source/crates/sim/src/checks/consensus/elections.rs.html",

@@ -6,53 +6,70 @@ export default {
   runs: {
     *write(start) {
       const request = start.next("Request", { to: "server1", what: "put color = blue" });
-      const append = request.next("Append", { node: "server1", to: "server3" });
-      const index = append.state().last;
-      const answer = append.next("AppendAnswer", { node: "server2", matched: index });
-      const commit = answer.until((it) => it.state("server1").commit === index);
-      const reply = commit.next("Reply", { what: "done" }).arrival();
-      const view = [request, reply];
       yield {
         event: request,
-        view,
-        text: `A client asks the leader, server1, to set the key “color” to “blue”. The table below
-          shows each server's log, newest entry first and labelled with its term; so far it holds
-          only the cluster's own bookkeeping.`,
+        arrows: [request.arrow()],
+        text: `A client asks the leader to set the key “color” to “blue”. Such a write is called a
+          put.`,
       };
+      const append = request.next("Append", { node: "server1", to: "server3" });
+      const index = append.state().last;
+      const logs = [index];
       yield {
         event: append.expect((it) => it.state().durable < index),
-        view,
-        text: `The leader appends the write as entry ${index}, and sends it to both followers. The
-          table of logs marks it ○: it is only in memory, and a crash would lose it.`,
+        logs,
+        text: `Each server keeps a log: a numbered list of commands, whose first entries set up the
+          cluster. The leader appends the put as entry ${index}, marked with the current term.`,
       };
+      yield {
+        event: append,
+        logs,
+        arrows: append.broadcastArrows(`append entry ${index}`),
+        text: `The leader sends the entry to both followers. So far it is only in memory, where a
+          power failure would erase it.`,
+      };
+      const answer = append.next("AppendAnswer", { node: "server2", matched: index });
       yield {
         event: answer.expect((it) => it.state().durable === index),
-        view,
-        text: `server2 syncs the entry to its disk (◐), and only then acknowledges it. The message
-          to server3 is delayed on a slow link.`,
+        logs,
+        arrows: [answer.arrow(`stored entry ${index}`)],
+        text: `server2 syncs the entry, which means that it waits until its disk has stored it, and
+          then acknowledges it. The message to server3 is delayed on a slow link.`,
       };
+      const commit = answer.until((it) => it.state("server1").commit === index);
       yield {
         event: commit.expect((it) => it.holders(index, /blue/) === "server1,server2"),
-        view,
-        text: `Two of three servers have the entry on disk, so the leader commits it (●). Every
-          future leader needs a vote from one of those two, and will therefore have it too.`,
+        logs,
+        text: `A majority has the entry on disk, so the leader commits it. Raft guarantees that a
+          committed entry is never lost or changed.`,
+      };
+      const reply = commit.next("Reply", { what: "done" });
+      yield {
+        event: reply
+          .arrival()
+          .expect(
+            (it) => it.state("server1").applied === index && it.state("server3").last < index,
+          ),
+        logs,
+        arrows: [reply.arrow()],
+        text: `The leader applies the put to its data, and responds. server3 still lacks the entry:
+          a slow minority does not delay a write.`,
       };
       yield {
-        event: reply.expect(
-          (it) => it.state("server1").applied === index && it.state("server3").last < index,
-        ),
-        view: [request, append.arrival()],
-        text: `The leader has applied the entry to its data (✓), and the client receives the
-          response after ${reply.millisecondsSince(request)} ms. server3 still lacks the entry: a
-          slow minority does not delay a write.`,
+        event: reply.until((it) => it.servers(({ applied }) => applied >= index).length === 3),
+        logs,
+        text: `The followers learn of the commit from the leader, and apply the put too. All servers
+          apply the same entries in the same order, so they have the same data.`,
       };
     },
   },
   exercise: {
-    text: "Pause one follower, and then the other. When does the leader stop committing?",
-    link: "simulator.html#servers=3",
+    question: `Pause one follower, and then the other. When does the leader stop committing?`,
+    answer: `After the second pause. The leader and one follower are still a majority of three, but
+      the leader alone is not.`,
+    servers: 3,
   },
-  rules: {
+  sources: {
     appending: "source/crates/raft/src/follower.rs.html#fn.on_append",
     committing: "source/crates/raft/src/leader.rs.html#fn.advance_commit",
   },
