@@ -32,6 +32,9 @@ export async function printedAddress(child: ChildProcess) {
 /** Returns a path in the current test's output directory. */
 export const scratch = (name: string) => base.info().outputPath(name);
 
+/** Returns the path for an image of the manual. `cargo xtask screenshots` names the folder. */
+export const image = (name: string) => resolve(process.env.KVRAFT_IMAGES ?? scratch(""), name);
+
 export const test = base.extend<{ start: (words: string, ...rest: string[]) => ChildProcess }>({
   /** Fails the test on a script error, a console error or an external request. */
   page: async ({ page }, use) => {

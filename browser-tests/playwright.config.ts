@@ -9,6 +9,8 @@ export default defineConfig({
   forbidOnly: true,
   // These need the complete site, which `cargo xtask site --test` builds.
   grepInvert: process.env.KVRAFT_SITE ? [] : /@full-site/,
+  // The viewer's tests load recordings, which `cargo xtask screenshots` does not make.
+  testIgnore: process.env.KVRAFT_IMAGES ? "**/browser-tests/viewer/*" : "images.spec.ts",
   workers: 2,
   // The timeouts only catch hangs.
   timeout: 600_000,

@@ -1,9 +1,9 @@
-// Generates the README's animation from the failover lesson. `UPDATE_EXPECT=1` replaces the file.
+// Generates the README's animation from the failover lesson. `cargo xtask screenshots` saves it.
 
 import { writeFileSync } from "node:fs";
 import { expect } from "@playwright/test";
 import type { RunEvent } from "../../site/public/events.js";
-import { scratch } from "../fixtures";
+import { image } from "../fixtures";
 import { test } from "./server";
 
 const SECONDS = 9;
@@ -14,7 +14,8 @@ async function drawFrames(site: string) {
   const start: RunEvent = await (await import(`${site}events.js`)).RunEvent.load("failover");
   const { history } = start;
   const pause = start.next("Pause");
-  const [campaign, leader] = [pause.next("BecamePreCandidate"), pause.next("BecameLeader")];
+  const leader = pause.next("BecameLeader");
+  const campaign = leader.latest("BecamePreCandidate", { node: leader.node });
   const write = start.next("Request").next("Append");
   const scenes: [number, number, string][] = [
     [write.time, write.time + 28e6, `${pause.node} replicates a write`],
@@ -54,11 +55,11 @@ function animate(frames: string[][]) {
 <rect width="340" height="190" rx="6" fill="white"/>${shapes.join("")}</svg>\n`;
 }
 
-test("the animation shows a change of leader", async ({ site, viewer, page }) => {
+test("the animation shows a change of leader @image", async ({ site, viewer, page }) => {
   await viewer.open(`${site}tour.html`);
-  const image = animate(await viewer.run(drawFrames, site));
+  const animation = animate(await viewer.run(drawFrames, site));
   await page.goto("about:blank");
-  await page.setContent(image);
+  await page.setContent(animation);
   const leadersAt = (seconds: number) =>
     page.locator("svg").evaluate(async (svg: SVGSVGElement, seconds) => {
       svg.pauseAnimations();
@@ -72,8 +73,5 @@ test("the animation shows a change of leader", async ({ site, viewer, page }) =>
   expect(await leadersAt(0)).toEqual([expect.stringMatching(/^s1/)]);
   expect(await leadersAt(SECONDS / 2)).toEqual([]);
   expect(await leadersAt(SECONDS * 0.8)).toEqual([expect.stringMatching(/^s[2-5]/)]);
-  writeFileSync(
-    process.env.UPDATE_EXPECT ? "../docs/images/failover.svg" : scratch("failover.svg"),
-    image,
-  );
+  writeFileSync(image("failover.svg"), animation);
 });

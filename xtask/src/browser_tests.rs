@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -11,7 +11,7 @@ use kvraft_trace::run::runs_of;
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::processes::Guard;
-use crate::run::{npm, output, run, wait_for};
+use crate::run::{build_debug, npm, output, run, wait_for};
 
 pub(crate) const TOOLS: &[&str] = &["chromium", "etcdctl", "npm"];
 
@@ -25,6 +25,14 @@ pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> R
     let mut tests = playwright(root, binary)?;
     run(&mut npm(&root.join("browser-tests"), "run --silent lint"))?;
     run(tests.args(arguments).env("KVRAFT_BASE_PORT", free_ports(6)?.to_string()))
+}
+
+/// Runs the tests that write the images of the README and the manual.
+pub(crate) fn screenshots(root: &Path, binary: Option<PathBuf>) -> Result<()> {
+    let binary = binary.map_or_else(|| build_debug(root), Ok)?;
+    let mut tests = playwright(root, &binary)?;
+    tests.args(["--grep=@image", "--workers=1"]).env("KVRAFT_IMAGES", root.join("docs/images"));
+    run(tests.env("KVRAFT_BASE_PORT", free_ports(6)?.to_string()))
 }
 
 /// Installs the tests' packages, and returns the command that runs them against `binary`.

@@ -76,6 +76,12 @@ enum Job {
         #[arg(last = true)]
         arguments: Vec<String>,
     },
+    /// Replace the screenshots and the animation in docs/images
+    Screenshots {
+        /// Use this program instead of building one
+        #[arg(long, value_name = "FILE")]
+        binary: Option<PathBuf>,
+    },
     /// Build the tour, the simulator for browsers and the manual in target/site
     Site(site::SiteOptions),
     /// Check the tour's recordings against their planted bugs, or record them again
@@ -171,6 +177,7 @@ impl Job {
     fn tools(&self) -> &'static [&'static str] {
         match self {
             Self::BrowserTests { .. } => browser_tests::TOOLS,
+            Self::Screenshots { .. } => &["chromium", "npm"],
             Self::Packages { .. } => packages::TOOLS,
             Self::Site(options) if options.test => &["chromium", "git", "npm"],
             Self::Bench(_)
@@ -210,6 +217,7 @@ fn main() -> Result<()> {
             let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
             browser_tests::browser_tests(&root, &binary, &arguments)
         }
+        Job::Screenshots { binary } => browser_tests::screenshots(&root, binary),
         Job::Site(options) => site::site(&root, &options),
         Job::Recordings(options) => site::recordings::recordings(&root, &options),
         Job::Conformance(options) => conformance::conformance(&root, &options),
