@@ -68,8 +68,8 @@ fn search(folder: &Path, depth: u32, found: &mut Vec<PathBuf>) {
         if path.ends_with(kvraft_server::RESTORE_DIRECTORY) {
             continue;
         }
-        // The root of a file system has this directory, which only root can read.
-        if path.ends_with("lost+found") {
+        // An unreadable folder, such as `lost+found`, cannot be identified.
+        if path.ends_with("lost+found") || path.read_dir().is_err() {
             continue;
         }
         if is_data_directory(&path) {

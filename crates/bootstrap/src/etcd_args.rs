@@ -266,14 +266,15 @@ impl Translation {
     }
 
     fn cluster(&mut self) -> Result<()> {
-        let token = self.take("initial-cluster-token").map(|token| token.value);
-        let token = token.unwrap_or_else(|| "etcd-cluster".to_owned());
+        let named = self.take("initial-cluster-token").map(|token| token.value);
+        let token = named.clone().unwrap_or_else(|| "etcd-cluster".to_owned());
         let members = self.take("initial-cluster");
         let state = self.take("initial-cluster-state");
         if let Some(identity) = self.identity.clone() {
             if state.is_some_and(|state| state.value == "existing") {
                 self.add("set", "rejoin-if-added=true");
             }
+            self.name_token(named);
             return members
                 .map_or(Ok(()), |members| self.add_fallback_addresses(&identity, token, &members));
         }
@@ -304,6 +305,8 @@ impl Translation {
                     if others.is_empty() {
                         return Ok(());
                     }
+                } else {
+                    self.name_token(named);
                 }
                 if others.is_empty() {
                     bail!("{} lists no other member to join", members.label);
@@ -321,6 +324,14 @@ impl Translation {
             (other, _) => bail!("--initial-cluster-state must be new or existing, not '{other}'"),
         }
         Ok(())
+    }
+
+    /// Passes on a token that a joining server compares with its cluster's. Unlike the flag, the
+    /// key never overrides stored ids.
+    fn name_token(&mut self, token: Option<String>) {
+        if let Some(token) = token {
+            self.add("set", format!("cluster-token={}", toml::Value::from(token)));
+        }
     }
 
     /// Returns the listed members except this server, which may be listed under its current name or

@@ -5,7 +5,7 @@ use std::pin::pin;
 use kvraft_server::{ConfigFile, IdSalt, Server, ServerConfig, Starter};
 use kvraft_store::Identity;
 
-use crate::{Bootstrap, Error, Flags, Origin, identity, join};
+use crate::{Bootstrap, Error, Flags, Origin, identity, join, settings::Stage};
 
 /// Returns the salt that is mixed into cluster and member ids, so that clusters with the same token
 /// and names get different ids. An existing server recovers it from `stored`, the identity in its
@@ -37,16 +37,25 @@ impl Bootstrap {
     /// cluster or coordinator. [`Self::start`] does this unless it has been done. It is safe to
     /// cancel and to retry.
     pub async fn join(&mut self) -> Result<(), Error> {
-        self.check_data_dir()?;
+        if self.stage == Stage::Joined {
+            return self.check_data_dir().map(drop);
+        }
+        self.report_unused_restore(self.checked_plan()?)?;
         match self.origin {
             Origin::Cluster => {
                 let mut starter = self.starter();
-                join::join(&mut self.config, &self.file, &self.login, &mut starter).await?;
+                // The id in a file may be a placeholder, which the cluster's id overrides.
+                let stated = if self.flags.has_cluster { self.file.cluster } else { None };
+                join::join(&mut self.config, &self.file, &self.login, stated, &mut starter).await?;
+                self.origin = Origin::Settings;
             }
-            Origin::Coordinator(wanted) => join::register(&mut self.config, wanted).await?,
-            Origin::Data | Origin::Settings => return Ok(()),
+            Origin::Coordinator(wanted) => {
+                join::register(&mut self.config, wanted).await?;
+                self.origin = Origin::Settings;
+            }
+            Origin::Data | Origin::Settings => {}
         }
-        self.origin = Origin::Settings;
+        self.stage = Stage::Joined;
         Ok(())
     }
 

@@ -84,36 +84,62 @@ pub(super) async fn register(
     Ok(config.validate()?)
 }
 
-/// Joins a server without data to the cluster that `file` names, and updates the ids in `config`.
-pub(super) async fn join(
-    config: &mut ServerConfig,
+/// Checks the settings for joining, without contacting the cluster.
+pub(super) fn check_settings(
+    config: &ServerConfig,
     file: &ConfigFile,
     login: &Login,
-    starter: &mut Starter,
 ) -> Result<(), crate::Error> {
-    let info = config.own_info();
-    let peer = info.peer_addresses.join(",");
-    if peer.is_empty() {
+    cluster_of(config, file, login)?.check().map_err(crate::Error::JoinRejected)
+}
+
+fn cluster_of(
+    config: &ServerConfig,
+    file: &ConfigFile,
+    login: &Login,
+) -> Result<Cluster, crate::Error> {
+    let own_peer = config.own_info().peer_addresses.join(",");
+    if own_peer.is_empty() {
         return Err(crate::Error::Settings(anyhow!(
-            "peers cannot connect to {}: set --advertise-peer HOST:PORT",
+            "peers cannot connect to {}: set --advertise-peer HOST:PORT (with etcd's flags: \
+             --initial-advertise-peer-urls)",
             config.listen_peer
         )));
     }
-    // Check the ports first, so that a server that cannot start is not added as a member.
-    kvraft_server::check_ports(config)?;
     let own_tls = Some(&config.client_tls).filter(|tls| tls.is_server_secure());
     let own_tls = own_tls.map(|tls| as_client(tls, &config.peer_tls));
-    let mut cluster = Cluster {
+    Ok(Cluster {
         endpoints: file.join.clone(),
         login: Login { tls: login.tls.clone().or(own_tls), user: login.user.clone() },
         peers: file.join_peers.clone(),
         peer_tls: config.peer_tls.clone(),
-        own_peer: peer.clone(),
+        own_peer,
         failure_count: 0,
-    };
+    })
+}
+
+/// Joins a server without data to the cluster that `file` names, and updates the ids in `config`.
+/// That cluster must have the id `stated`, if there is one.
+pub(super) async fn join(
+    config: &mut ServerConfig,
+    file: &ConfigFile,
+    login: &Login,
+    stated: Option<u64>,
+    starter: &mut Starter,
+) -> Result<(), crate::Error> {
+    let mut cluster = cluster_of(config, file, login)?;
+    let prepared = starter.prepare_to_join(config).await;
+    prepared.map_err(|error| crate::Error::in_data_dir(error, &config.data_dir))?;
+    cluster.check().map_err(crate::Error::JoinRejected)?;
     let kind = if file.learner { NewMember::Learner } else { NewMember::LearnerToPromote };
-    let own = Joiner { name: info.name, peer, kind, may_rejoin: config.auto_rejoin };
-    let membership = match obtain_membership(&mut cluster, &own).await? {
+    let own = Joiner {
+        name: config.own_info().name,
+        peer: cluster.own_peer.clone(),
+        kind,
+        cluster: stated,
+        may_rejoin: config.auto_rejoin,
+    };
+    let membership = match obtain_membership(&mut cluster, &own, starter).await? {
         Place::Member(membership) => membership,
         Place::Lost(peers) => {
             starter.add_peers(peers);
@@ -150,6 +176,8 @@ struct Joiner {
     /// Its peer addresses, separated by commas.
     peer: String,
     kind: NewMember,
+    /// The id that its cluster must have.
+    cluster: Option<u64>,
     may_rejoin: bool,
 }
 
@@ -178,12 +206,16 @@ impl Joiner {
 }
 
 /// Retries until this server is a member or the timeout expires.
-async fn obtain_membership(cluster: &mut Cluster, own: &Joiner) -> Result<Place, crate::Error> {
+async fn obtain_membership(
+    cluster: &mut Cluster,
+    own: &Joiner,
+    starter: &Starter,
+) -> Result<Place, crate::Error> {
     let start = Instant::now();
     let addresses = cluster.addresses();
     let context = || format!("joining the cluster at {addresses} as {}", own.peer);
     loop {
-        let error = match attempt(cluster, own).await {
+        let error = match attempt(cluster, own, starter).await {
             Ok(place) => return Ok(place),
             Err(Failure::Permanent(error)) => {
                 return Err(crate::Error::JoinRejected(error.context(context())));
@@ -202,9 +234,21 @@ async fn obtain_membership(cluster: &mut Cluster, own: &Joiner) -> Result<Place,
     }
 }
 
-async fn attempt(cluster: &Cluster, own: &Joiner) -> Result<Place, Failure> {
+async fn attempt(cluster: &Cluster, own: &Joiner, starter: &Starter) -> Result<Place, Failure> {
     let (list, client) = cluster.list().await?;
+    let found = list.header.map_or(0, |header| header.cluster_id);
+    if let Some(stated) = own.cluster.filter(|stated| *stated != found) {
+        return Err(Failure::Permanent(anyhow!(
+            "the settings specify cluster {stated:x}, but this is cluster {found:x}. Correct the \
+             cluster id or the addresses"
+        )));
+    }
     check_voters_reachable(&list.members, own).await.map_err(Failure::Permanent)?;
+    match starter.check_admission(&list).await {
+        Ok(()) => {}
+        Err(error) if error.is_transient() => return Err(Failure::Transient(error.into())),
+        Err(error) => return Err(Failure::Permanent(error.into())),
+    }
     let voter = match own.decide(&list.members) {
         Outcome::Join(Joining::Add) => None,
         Outcome::Join(Joining::InsteadOf(voter)) => Some(voter.0),
@@ -277,7 +321,7 @@ fn membership(
 fn classify(error: Error) -> Failure {
     if matches!(&error, Error::Refused { message, .. } if message == USER_NAME_EMPTY) {
         let hint = "authentication is enabled: log in with --user, or KVRAFT_USER and \
-                    KVRAFT_PASSWORD, to add this server";
+                    KVRAFT_PASSWORD, to add this server (with etcd's flags: use the variables)";
         return Failure::Permanent(anyhow::Error::new(error).context(hint));
     }
     let is_transient = match &error {
@@ -334,6 +378,7 @@ mod tests {
             name: name.to_owned(),
             peer: peer.to_owned(),
             kind: NewMember::LearnerToPromote,
+            cluster: None,
             may_rejoin: false,
         }
     }

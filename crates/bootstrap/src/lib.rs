@@ -21,6 +21,7 @@
 #![warn(missing_docs)]
 
 mod advertise;
+mod check;
 pub mod data_dir;
 mod error;
 pub mod etcd_args;
@@ -28,6 +29,7 @@ mod founding;
 mod identity;
 mod join;
 mod members;
+mod plan;
 mod restore;
 mod settings;
 
@@ -36,4 +38,5 @@ pub use error::Error;
 pub use founding::Running;
 pub use join::Login;
 pub use members::{group_members, new_cluster_id, parse_id, parse_member};
+pub use plan::StartPlan;
 pub use settings::{Bootstrap, Flags, Origin};

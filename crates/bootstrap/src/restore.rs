@@ -3,51 +3,71 @@
 use anyhow::anyhow;
 use kvraft_server::{BackupReader, ConfigFile, MemberEntry};
 
-use crate::{Bootstrap, Error, Origin};
+use crate::{Bootstrap, Error, Origin, StartPlan, plan::Directory, settings::Stage};
 
 impl Bootstrap {
     /// Whether the option `restore-from` is set, and the data directory has no member yet.
     #[must_use]
     pub fn may_restore(&self) -> bool {
-        self.origin != Origin::Data
-            && self.options.get("restore-from").is_some_and(|path| !path.is_empty())
+        self.origin != Origin::Data && self.is_set("restore-from")
     }
 
     /// Carries out the option `restore-from`, if it is set. Call this before [`Self::join`] and
     /// [`Self::start`]. An empty server waits here until all initial members have restored the
-    /// backup, or until it finds a running cluster. It is safe to cancel.
+    /// backup, or until it finds its own cluster running. It is safe to cancel.
     pub async fn restore(&mut self, read: BackupReader) -> Result<(), Error> {
-        self.check_data_dir()?;
-        let founder = self.as_initial_member()?;
-        let own = founder.as_ref().unwrap_or(self);
-        let (mut starter, mut config, file) = (own.starter(), own.config.clone(), own.file.clone());
-        let restored = starter.restore(&mut config, read).await;
+        if self.stage != Stage::Resolved || !self.checked_plan()?.restores() {
+            return Ok(());
+        }
+        let mut founder = self.as_initial_member()?;
+        let mut starter = founder.starter();
+        let restored = starter.restore(&mut founder.config, read).await;
         self.options = starter.options;
-        if restored.map_err(|error| Error::in_data_dir(error, &config.data_dir))? {
-            (self.config, self.file, self.origin) = (config, file, Origin::Data);
+        if restored.map_err(|error| Error::in_data_dir(error, &self.config.data_dir))? {
+            self.config = founder.config;
+            self.file = founder.file;
+            self.origin = Origin::Data;
+        }
+        self.stage = Stage::RestoreEnded;
+        Ok(())
+    }
+
+    /// Reports a `restore-from` that has not been carried out.
+    pub(crate) fn report_unused_restore(&self, plan: &StartPlan) -> Result<(), Error> {
+        if self.stage != Stage::Resolved || !self.is_set("restore-from") {
+            return Ok(());
+        }
+        if plan.restores() {
+            let error = anyhow!("restore-from is set: call `Bootstrap::restore` before the start");
+            return Err(Error::Settings(error));
+        }
+        if plan.directory != Directory::Empty {
+            tracing::warn!(
+                "restore-from is ignored, because the data directory has data, which this server \
+                 keeps. After a finished restore, remove the setting"
+            );
+        } else if self.is_set("force-new-cluster") {
+            tracing::warn!("restore-from is ignored, because force-new-cluster is set");
+        } else {
+            tracing::warn!(
+                "restore-from cannot act, because this server joins a cluster. To restore, remove \
+                 `join` and `join-peers`, and list this server in `members` (with etcd's flags: \
+                 in --initial-cluster)"
+            );
         }
         Ok(())
     }
 
-    /// The settings with which a server restores although it has `join`. Initial members get that
+    /// The settings with which a server restores even if it has `join`. Initial members get that
     /// setting after their first start, so that they never found an empty cluster.
-    fn as_initial_member(&self) -> Result<Option<Self>, Error> {
-        match self.origin {
-            _ if !self.may_restore() => Ok(None),
-            Origin::Cluster if self.is_listed_with_others() => {
-                let file = ConfigFile { join: Vec::new(), ..self.file.clone() };
-                let founder = Self::with_flags(file, &self.flags)?;
-                Ok(Some(Self { options: self.options.clone(), ..founder }))
-            }
-            Origin::Coordinator(_) => Err(Error::Settings(anyhow!(
-                "restore-from needs `members` or --initial-cluster instead of a coordinator"
-            ))),
-            Origin::Cluster | Origin::Settings | Origin::Data => Ok(None),
-        }
+    pub(crate) fn as_initial_member(&self) -> Result<Self, Error> {
+        let file = ConfigFile { join: Vec::new(), ..self.file.clone() };
+        let founder = Self::with_flags(file, &self.flags)?;
+        Ok(Self { options: self.options.clone(), ..founder })
     }
 
     /// Whether `members` lists this server and another. A joining server lists only itself.
-    fn is_listed_with_others(&self) -> bool {
+    pub(crate) fn is_listed_with_others(&self) -> bool {
         let ConfigFile { name, member, members, .. } = &self.file;
         let is_own = |it: &MemberEntry| {
             Some(&it.name) == name.as_ref() || (it.id.is_some() && it.id == *member)

@@ -12,6 +12,7 @@ use crate::{
     Error, Login, advertise,
     data_dir::{refuse_folder_above, refuse_folder_above_flat},
     founding, identity,
+    plan::Fact,
 };
 
 /// Records which settings came from command-line flags. The member and cluster ids stored in the
@@ -56,6 +57,15 @@ pub enum Origin {
     Coordinator(Option<MemberId>),
 }
 
+/// The last step that a [`Bootstrap`] has completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Resolved,
+    /// The server has restored the backup, or has found its own cluster instead.
+    RestoreEnded,
+    Joined,
+}
+
 /// A server whose settings are resolved, and which has not started yet.
 pub struct Bootstrap {
     pub(crate) config: ServerConfig,
@@ -63,6 +73,7 @@ pub struct Bootstrap {
     /// The unresolved settings, kept because `config` lacks `join`, `join-peers` and `learner`.
     pub(crate) file: ConfigFile,
     pub(crate) flags: Flags,
+    pub(crate) stage: Stage,
     /// Credentials for joining a cluster.
     pub login: Login,
     /// The settings that a [`ConfigFile`] lacks. Initially they have their defaults.
@@ -115,9 +126,21 @@ impl Bootstrap {
             return Err(error);
         }
         config.validate()?;
-        let (login, options) = (Login::default(), ServerOptions::default());
-        let bootstrap = Self { config, origin, file, flags: flags.clone(), login, options };
-        check_rejoin(&bootstrap).map(|()| bootstrap)
+        let bootstrap = Self {
+            config,
+            origin,
+            file,
+            flags: flags.clone(),
+            stage: Stage::Resolved,
+            login: Login::default(),
+            options: ServerOptions::default(),
+        };
+        // The options are not set yet, but none of them makes `auto-rejoin` acceptable.
+        let plan = bootstrap.plan();
+        if plan.with.contains(&Fact::AutoRejoin) {
+            bootstrap.check_refusal(plan)?;
+        }
+        Ok(bootstrap)
     }
 
     /// The configuration. Its ids are placeholders until a cluster or coordinator assigns them.
@@ -190,10 +213,18 @@ impl Bootstrap {
         if (stored.member, stored.cluster) == (*member, *cluster) {
             return Ok(true);
         }
+        let cause = if stored.cluster == *cluster {
+            "name or member"
+        } else if self.file.cluster.is_some() {
+            "cluster"
+        } else {
+            "cluster-token"
+        };
         Err(Error::IdentityMismatch(format!(
             "data directory {} belongs to member {} of cluster {}, but the settings specify member \
-             {} of cluster {}. If the directory is correct, use its stored ids and members: leave \
-             out member, cluster, cluster-token and members, or the flags --member, --cluster-id, \
+             {} of cluster {}. Check data-dir and {cause}. If the directory is correct, you can \
+             also use its stored ids and members: \
+             leave out member, cluster, cluster-token and members, or the flags --member, --cluster-id, \
              --initial-cluster-token and --initial-cluster",
             data_dir.display(),
             id_text(stored.member.0),
@@ -201,26 +232,6 @@ impl Bootstrap {
             id_text(member.0),
             id_text(cluster.0)
         )))
-    }
-}
-
-/// Rejects settings with which a new server cannot distinguish its first start from a lost disk.
-fn check_rejoin(bootstrap: &Bootstrap) -> Result<(), Error> {
-    match bootstrap.origin {
-        _ if !bootstrap.config.auto_rejoin => Ok(()),
-        Origin::Coordinator(_) => Err(Error::Settings(anyhow!(
-            "auto-rejoin needs `members` or `join`, because a coordinator cannot replace \
-             a member that has lost its data"
-        ))),
-        Origin::Settings if !bootstrap.starter().has_peer_settings() => {
-            Err(Error::Settings(anyhow!(
-                "auto-rejoin needs the address of another server: the data directory is empty, \
-                 and a sole initial member could found a second cluster. If the cluster exists, \
-                 set `join-peers` (with etcd's flags: list all members, and set \
-                 --initial-cluster-state=existing). To create it, start once without auto-rejoin"
-            )))
-        }
-        Origin::Settings | Origin::Data | Origin::Cluster => Ok(()),
     }
 }
 

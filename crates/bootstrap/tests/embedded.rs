@@ -7,7 +7,7 @@ use std::{path::Path, time::Duration};
 use kvraft_bootstrap::{Bootstrap, Error, Origin};
 use kvraft_client::Client;
 use kvraft_ports::free_address;
-use kvraft_server::{ConfigFile, ServerConfig};
+use kvraft_server::{ConfigFile, Server, ServerConfig, ServerOptions};
 
 const TEST_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -42,6 +42,12 @@ async fn join_and_restart(directory: &Path) {
         (directory.join("c"), free_address(), free_address());
     let namesake = ConfigFile { data_dir, listen_client, listen_peer, ..settings.clone() };
     assert!(matches!(start(&namesake).await, Err(Error::JoinRejected(_))));
+    let mut spare = ConfigFile { name: Some("c".to_owned()), ..namesake };
+    let mut restoring = Bootstrap::new(spare.clone()).unwrap();
+    restoring.options.set("restore-from", "a.db").unwrap();
+    assert!(matches!(restoring.start().await, Err(Error::JoinRejected(_))));
+    spare.cluster_token = Some("other".to_owned());
+    assert!(matches!(start(&spare).await, Err(Error::JoinRejected(_))));
     restarted.run_until(async {}).await.unwrap();
 
     (settings.join, settings.cluster) = (Vec::new(), Some(77));
@@ -54,4 +60,23 @@ async fn server_joins_becomes_a_voter_and_restarts_with_the_same_settings() {
     let directory = tempfile::tempdir().unwrap();
     let test = join_and_restart(directory.path());
     tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn start_that_would_skip_a_requested_restore_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = ServerConfig::alone(directory.path().join("a"), free_address(), free_address());
+    for (key, expected) in
+        [("restore-from", "`Bootstrap::restore`"), ("restore-revision", "needs restore-from")]
+    {
+        let mut bootstrap = Bootstrap::new(ConfigFile::from(&config)).unwrap();
+        bootstrap.options.set(key, "7").unwrap();
+        let error = bootstrap.start().await.err().unwrap().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    let mut options = ServerOptions::default();
+    options.set("restore-from", "a.db").unwrap();
+    let started = Server::start_with_options(config.clone(), &options, None).await;
+    assert!(started.err().unwrap().to_string().contains("`Bootstrap::restore`"));
+    assert!(!config.data_dir.exists());
 }

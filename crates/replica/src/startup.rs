@@ -11,6 +11,7 @@
 //! - no outcome discards data, except data that provably holds no committed entry;
 //! - a server with intact data keeps running until its member is known to be removed.
 
+mod admission;
 mod adoption;
 mod etcd_data;
 mod forced;
@@ -33,6 +34,7 @@ use kvraft_kv::VERSION_MEMBER_DIRECTORY;
 
 use self::rejoin::LocalData;
 pub use self::{
+    admission::{Applicant, Denial, FoundCluster},
     adoption::{Absence, AbsentMember, Adoption, Conversion},
     etcd_data::{EtcdData, EtcdState},
     forced::StoredMembers,

@@ -52,7 +52,7 @@ pub use self::{
 pub(crate) use self::{
     address::{is_of_this_machine, listen_address, strip_http_scheme},
     bounds::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX},
-    ids::{normalized_id, unsalted_cluster_id},
+    ids::{is_derived_cluster, normalized_id, unsalted_cluster_id},
     listen::{ListenAddress, TlsMode, default_client_address},
     log_filter::parse_filter,
 };
@@ -353,6 +353,13 @@ pub enum ConfigError {
     /// The Raft configuration is invalid.
     #[error(transparent)]
     Raft(kvraft_raft::ConfigError),
+}
+
+impl ConfigError {
+    /// A problem with the setting `key`.
+    pub(crate) fn of(key: &str, why: &dyn std::fmt::Display) -> Self {
+        Self::Set { given: key.to_owned(), why: why.to_string(), hint: String::new() }
+    }
 }
 
 impl ServerConfig {

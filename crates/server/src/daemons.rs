@@ -3,6 +3,7 @@
 pub(crate) mod collector;
 pub(crate) mod coord;
 pub(crate) mod peer_events;
+pub(crate) mod preflight;
 pub(crate) mod root_password;
 pub(crate) mod security_check;
 pub(crate) mod server;

@@ -35,12 +35,14 @@ pub use daemons::collector::{Collector, CollectorConfig, CollectorError};
 pub use daemons::coord::{
     CoordConfig, CoordError, CoordServer, Joined, join_coordinator, join_coordinator_over,
 };
+pub use daemons::preflight::{check_identity, check_machine};
 pub use daemons::root_password::check_root_password;
 pub use daemons::server::{
     Server, check_layout, check_ports, check_socket_paths, check_tls, check_tokens, read_identity,
 };
 pub use daemons::startup::{
-    BackupReader, DataLoss, FOUNDING_WARNING, Founder, Rejoiner, Restart, RestoreJob, Starter,
+    AdmissionError, BackupReader, DataLoss, FOUNDING_WARNING, Founder, Rejoiner, Restart,
+    RestoreJob, Starter,
 };
 pub use disk::etcd::ETCD_DIRECTORY;
 pub use disk::layout::holds_etcd_data;

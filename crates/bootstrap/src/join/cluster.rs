@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::join_all;
 use kvraft_client::{
     Builder, Client, ClusterIdentity, TlsSettings, diagnosis::without_scheme,
@@ -40,6 +40,14 @@ impl Cluster {
     /// The cluster's addresses, for messages.
     pub(super) fn addresses(&self) -> String {
         if self.peers.is_empty() { self.endpoints.join(",") } else { self.peers.join(",") }
+    }
+
+    /// Checks the addresses and the login's certificates.
+    pub(super) fn check(&self) -> Result<()> {
+        if let Some(peer) = self.peers.iter().find(|peer| !peer.contains(':')) {
+            bail!("join-peers: expected host:port, not {peer:?}");
+        }
+        self.build_client(Client::builder().endpoints(&self.endpoints)).map(drop)
     }
 
     /// Returns the member list, and the client if one was needed to fetch it.
@@ -116,6 +124,10 @@ impl Cluster {
     }
 
     fn connect(&self, builder: Builder) -> Result<Client, Failure> {
+        self.build_client(builder).map_err(Failure::Permanent)
+    }
+
+    fn build_client(&self, builder: Builder) -> Result<Client> {
         let factor = 2_u32.saturating_pow(self.failure_count);
         let timeout = REQUEST_TIMEOUT_MIN.saturating_mul(factor).min(REQUEST_TIMEOUT_MAX);
         let mut builder = builder.request_timeout(timeout);
@@ -125,7 +137,7 @@ impl Cluster {
         if let Some((name, password)) = &self.login.user {
             builder = builder.user(name, password);
         }
-        builder.build().map_err(|error| Failure::Permanent(anyhow!(error).context("--join")))
+        builder.build().context("join")
     }
 }
 

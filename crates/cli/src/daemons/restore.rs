@@ -2,12 +2,12 @@
 
 use std::{error::Error, path::Path};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 use kvraft_backup::RestoreOptions;
 use kvraft_base::Revision;
 use kvraft_migrate::{
     Progress, Reporter,
-    restore::{Options, Overrides, RestorePoint, new_cluster, parse_time, run_for_server},
+    restore::{Options, Overrides, RestorePoint, check, new_cluster, parse_time, run_for_server},
 };
 use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
 
@@ -16,14 +16,15 @@ const AT: &str = "restore-at";
 const REVISION: &str = "restore-revision";
 const APPROXIMATE_AUTH: &str = "restore-approximate-auth";
 
-/// Validates `restore-at` and `restore-revision`. Both require `restore-from`, without which the
-/// cluster would start empty.
+/// Validates the values of `restore-at` and `restore-revision`.
 pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
-    for key in [AT, REVISION] {
-        let is_unused = given(options, key).is_some() && given(options, FROM).is_none();
-        ensure!(!is_unused, "{key} needs {FROM}: set that too, or remove {key}");
-    }
     point(options).map(drop)
+}
+
+/// Checks that the backup is intact, and has the requested state.
+pub(super) fn check_backup(options: &ServerOptions) -> Result<()> {
+    let source = given(options, FROM).unwrap_or_default();
+    check(Path::new(&source), &restore_options(options)?, &Log(None)).context(FROM)
 }
 
 /// A [`BackupReader`](kvraft_server::BackupReader).
@@ -31,15 +32,19 @@ pub(super) fn read_backup(job: &RestoreJob) -> Result<String, Box<dyn Error + Se
     restore(job).map_err(|error| format!("{error:#}").into())
 }
 
-fn restore(job: &RestoreJob) -> Result<String> {
-    let options = Options {
-        point: point(&job.options)?,
-        approximate_auth: given(&job.options, APPROXIMATE_AUTH).is_some(),
+fn restore_options(options: &ServerOptions) -> Result<Options> {
+    Ok(Options {
+        point: point(options)?,
+        approximate_auth: given(options, APPROXIMATE_AUTH).is_some(),
         revisions: RestoreOptions::default(),
         skip_wal: false,
         skip_v2: false,
         skip_hash_check: false,
-    };
+    })
+}
+
+fn restore(job: &RestoreJob) -> Result<String> {
+    let options = restore_options(&job.options)?;
     let mut overrides = Overrides::default();
     overrides.start_revision = Some(job.start_revision);
     overrides.version_hold = job.version_hold;
@@ -47,7 +52,8 @@ fn restore(job: &RestoreJob) -> Result<String> {
     let cluster = new_cluster(&job.data_dir, None, None, &[], FROM)?;
     let source = given(&job.options, FROM).unwrap_or_default();
     let source = Path::new(&source);
-    let report = run_for_server(source, &job.data_dir, &cluster, &options, overrides, &Log(job))?;
+    let report =
+        run_for_server(source, &job.data_dir, &cluster, &options, overrides, &Log(Some(job)))?;
     let restored = report.restored;
     Ok(format!(
         "read {} records, {} leases and {} users from {}\n{}",
@@ -77,8 +83,8 @@ fn given(options: &ServerOptions, key: &str) -> Option<String> {
     options.get(key).filter(|value| Some(value) != default.as_ref())
 }
 
-/// Writes a restore's messages to the server's log.
-struct Log<'a>(&'a RestoreJob);
+/// Writes a restore's messages to the server's log. Only a job reports its progress.
+struct Log<'a>(Option<&'a RestoreJob>);
 
 impl Reporter for Log<'_> {
     fn info(&self, message: &str) -> Result<()> {
@@ -91,6 +97,9 @@ impl Reporter for Log<'_> {
     }
 
     fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
-        self.0.track(name, size_bytes)
+        match self.0 {
+            Some(job) => job.track(name, size_bytes),
+            None => Box::new(|_| true),
+        }
     }
 }

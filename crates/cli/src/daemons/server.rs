@@ -172,6 +172,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     kvraft_server::start_logs(config.log_format, &config.log_level)?;
     root_password::warn_of_unused(&bootstrap.options);
     if args.check_config {
+        bootstrap.login.tls = args.join_tls.settings();
         output::print(check(&bootstrap)?.as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -219,7 +220,10 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
 
 /// Describes the server that would start, or fails if it could not start.
 fn check(bootstrap: &Bootstrap) -> Result<String> {
-    bootstrap.check_files()?;
+    let plan = bootstrap.check()?;
+    if plan.restores() {
+        restore::check_backup(&bootstrap.options)?;
+    }
     let config = bootstrap.config();
     let has_etcd_data = kvraft_server::holds_etcd_data(&config.data_dir);
     let state = match bootstrap.check_data_dir()? {
@@ -229,11 +233,13 @@ fn check(bootstrap: &Bootstrap) -> Result<String> {
     };
     let member = match bootstrap.origin() {
         _ if has_etcd_data => "the member in etcd's data".to_owned(),
+        _ if plan.restores() => "a member of the restored cluster".to_owned(),
         Origin::Data | Origin::Settings => describe_member(config),
         _ => "a new member, whose id the cluster will choose".to_owned(),
     };
     Ok(format!(
-        "the configuration is valid: {member}, clients at {}, peers at {}; data directory {} {state}\n",
+        "the configuration is valid: {member}, clients at {}, peers at {}; data directory {} {state}\n\
+         when started, this server {plan}\n",
         describe_listen(config.listen_client, &config.listen_client_unix),
         describe_listen(config.listen_peer, &config.listen_peer_unix),
         config.data_dir.display()

@@ -77,10 +77,13 @@ fn check_reports_all_problems_and_ignored_keys_at_once() {
 #[test]
 fn printed_configuration_keeps_join_settings() {
     let folder = folder("printed");
-    let line = "--name b --data-dir /none/b --initial-cluster-state existing \
-                --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 \
-                --advertise-client-urls http://10.0.0.2:2379";
-    let (config, _) = resolved(&folder, line, &[]);
+    let line = format!(
+        "--name b --data-dir {} --initial-cluster-state existing \
+         --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 \
+         --advertise-client-urls http://10.0.0.2:2379",
+        folder.join("b").display()
+    );
+    let (config, _) = resolved(&folder, &line, &[]);
     assert_has(&config, &["join = [\"10.0.0.1:2379\"]", "join-peers = [\"10.0.0.1:2380\"]"]);
     let path = folder.join("server.toml");
     fs::write(&path, &config).unwrap();

@@ -71,7 +71,7 @@ impl Launch {
     pub(crate) fn start(&self, folder: &Path, name: &str) -> Process {
         let mut log = Log::new(folder.join(format!("{name}.log")));
         let guard = Guard::logged(&mut self.to_command(folder), log.open().unwrap()).unwrap();
-        Process { _guard: guard, log }
+        Process { guard, log }
     }
 }
 
@@ -93,7 +93,7 @@ fn replaced(mut text: &str, places: &[(String, String)]) -> String {
 }
 
 pub(crate) struct Process {
-    _guard: Guard,
+    guard: Guard,
     log: Log,
 }
 
@@ -105,6 +105,13 @@ impl Process {
 
     pub(crate) fn wait_for_log(&self, text: &str) {
         self.wait_for(|| self.log().contains(text).then_some(()).ok_or_else(|| text.to_owned()));
+    }
+
+    /// Asserts that the process logs `reason`, and exits with code 1.
+    pub(crate) fn assert_fails(mut self, reason: &str) {
+        let code = self.guard.wait_for_end(TEST_TIME_MAX).ok().and_then(|status| status.code());
+        let log = self.log();
+        assert!(code == Some(1) && log.contains(reason), "{code:?}, expected {reason:?}: {log}");
     }
 
     /// The output of this process, without that of earlier ones of the same name.

@@ -17,6 +17,9 @@ mod network;
 mod rejoin;
 mod restore;
 mod root_password;
+#[path = "../support/shell.rs"]
+mod shell;
 mod site;
 mod start_scripts;
+mod starts;
 mod version_hold;

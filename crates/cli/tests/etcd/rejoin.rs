@@ -354,9 +354,16 @@ fn empty_server_rejoins_only_if_its_next_start_accepts_the_token() {
     cluster.serve(0, &flags);
     assert_eq!(cluster.await_voter(0, ""), id);
 
-    // With etcd's flags, a start with data ignores the token. A restored cluster relies on that.
     cluster.etcd_flags[0] += " --initial-cluster-token=wrong";
     cluster.restart(0, wipe);
+    cluster.await_log(0, "cluster token mismatch");
+
+    // With etcd's flags, a start with data accepts any token, which then is the cluster's. A
+    // restored cluster relies on that.
+    cluster.etcd_flags[1] += " --initial-cluster-token=wrong";
+    cluster.restart(1, |_| {});
+    cluster.get(1, "first");
+    cluster.restart(0, |_| {});
     id = cluster.await_voter(0, &id);
     cluster.restart(0, |_| {});
     assert_eq!(cluster.await_voter(0, ""), id);

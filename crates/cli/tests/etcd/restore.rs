@@ -11,7 +11,7 @@ use crate::{
 const CHART: &str = "--restore-from old.db --auto-rejoin --initial-cluster-state existing";
 
 /// Creates a site with the backup `old.db`, in which `color` is `old`, and `root` has no password.
-fn site_with_backup(name: &str, size: u16) -> Site {
+pub(crate) fn site_with_backup(name: &str, size: u16) -> Site {
     let (site, original) = (Site::new(name, size), Site::new(&format!("{name}-original"), 1));
     let server = original.start(0, "", &[]);
     server.wait_for(|| original.run(0, "put color old"));
@@ -21,7 +21,7 @@ fn site_with_backup(name: &str, size: u16) -> Site {
     site
 }
 
-fn lose_volume(site: &Site, server: u16) {
+pub(crate) fn lose_volume(site: &Site, server: u16) {
     fs::remove_dir_all(site.folder.join(format!("m{server}.etcd"))).unwrap();
 }
 

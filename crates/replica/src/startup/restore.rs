@@ -100,10 +100,7 @@ impl Restore {
     #[must_use]
     pub fn reason_to_ignore(settings: &Settings, is_empty: bool) -> Option<&'static str> {
         if !is_empty {
-            Some(
-                "the data directory has data. Remove the setting; to restore, empty the data \
-                 directories of all members",
-            )
+            Some("the data directory has data")
         } else if settings.role == Role::Joiner {
             Some("this server is not an initial member")
         } else {

@@ -274,7 +274,7 @@ impl ConfigFile {
     /// # Errors
     /// [`ConfigError`], which names the file, the line and the key.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        Ok(Self::read_by(path, |text| Ok((Self::parse(text)?, ())))?.0)
+        Ok(Self::read_by(path, |text| Ok((Self::parse(text)?, ServerOptions::default())))?.0)
     }
 
     /// Reads a file with any keys, as `kvraft server` does.
@@ -285,19 +285,20 @@ impl ConfigFile {
         Self::read_by(path, options::parse_file)
     }
 
-    fn read_by<T>(
+    fn read_by(
         path: &Path,
-        parse: fn(&str) -> Result<(Self, T), toml::de::Error>,
-    ) -> Result<(Self, T), ConfigError> {
+        parse: fn(&str) -> Result<(Self, ServerOptions), toml::de::Error>,
+    ) -> Result<(Self, ServerOptions), ConfigError> {
         let text = read_settings(path)
             .map_err(|error| ConfigError::Read { path: path.to_path_buf(), error })?;
-        let (mut file, options) = parse(&text).map_err(|error| ConfigError::Parse {
+        let (mut file, mut options) = parse(&text).map_err(|error| ConfigError::Parse {
             path: path.to_path_buf(),
             hint: lookalike(&text, &error).unwrap_or_else(|| hint(error.message()))
                 + &problems::summary(&text),
             error: Box::new(error),
         })?;
         if let Some(parent) = path.parent() {
+            options.resolve_paths(parent);
             file.data_dir = parent.join(&file.data_dir);
             file.tls_files().for_each(|path| *path = parent.join(&path));
             file.auth_token.files().for_each(|path| *path = parent.join(&path));
@@ -498,9 +499,12 @@ fn own_id(
 #[must_use]
 pub fn derived_id(token: &str, name: &str) -> u64 {
     let bytes = token.bytes().chain([0]).chain(name.bytes());
-    let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325, mix);
-    (hash & (u64::MAX >> 1)).max(1)
+    (extend_hash(0xcbf2_9ce4_8422_2325, bytes) & (u64::MAX >> 1)).max(1)
+}
+
+/// Continues an FNV-1a hash.
+pub(super) fn extend_hash(hash: u64, bytes: impl Iterator<Item = u8>) -> u64 {
+    bytes.fold(hash, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
 /// Parses the value of an override. Returns `None` for text that is not TOML.

@@ -10,12 +10,16 @@
 //!   directory after the addresses have changed, and a wrong token is still detected;
 //! - clusters created by older builds have the salt 0.
 
-use kvraft_base::mix;
-use kvraft_replica::startup::SALT_MASK;
+use kvraft_base::{ClusterId, mix};
+use kvraft_replica::startup::{ListedMember, SALT_MASK};
 use kvraft_store::Identity;
 use unicode_normalization::UnicodeNormalization as _;
 
-use super::{ConfigFile, derived_id, file::DEFAULT_CLUSTER, is_of_this_machine};
+use super::{
+    ConfigFile, derived_id,
+    file::{DEFAULT_CLUSTER, extend_hash},
+    is_of_this_machine,
+};
 
 /// The part of a cluster's derived ids that depends on its initial peer addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -100,6 +104,18 @@ pub(crate) fn normalized_id(token: &str, name: &str) -> u64 {
 /// The cluster id derived from the token, without a salt.
 pub(crate) fn unsalted_cluster_id(file: &ConfigFile) -> u64 {
     file.cluster_token.as_ref().map_or(DEFAULT_CLUSTER, |token| normalized_id(token, ""))
+}
+
+/// Whether the id of `cluster` provably derives from some token, or from the lack of one.
+///
+/// A derived member id continues the hash that is the cluster id. The lower bits of that hash never
+/// depend on the upper ones, so neither the token nor the salt is needed to recognize such a pair.
+pub(crate) fn is_derived_cluster(cluster: ClusterId, members: &[ListedMember]) -> bool {
+    let is_derived = |member: &ListedMember| {
+        let expected = extend_hash(cluster.0, member.info.name.bytes()) & (u64::MAX >> 1);
+        !member.info.name.is_empty() && IdSalt::between(expected, member.id.0).is_some()
+    };
+    IdSalt::between(cluster.0, DEFAULT_CLUSTER).is_some() || members.iter().any(is_derived)
 }
 
 fn unsalted_id(file: &ConfigFile, name: &str) -> u64 {

@@ -78,19 +78,47 @@ impl ServerConfig {
         self.tcp_peer_addresses().any(|address| !address.ip().is_loopback())
     }
 
+    /// Every address to bind, with the kind of traffic that it serves.
+    pub(crate) fn listeners_by_role(&self) -> Vec<(&'static str, ListenAddress)> {
+        let mut all = Vec::new();
+        for (role, listeners) in [
+            ("clients", self.client_listeners()),
+            ("peers", self.peer_listeners()),
+            ("metrics", self.metrics_listeners()),
+        ] {
+            all.extend(listeners.into_iter().map(|(address, _)| (role, address)));
+        }
+        all
+    }
+
+    /// Fails if two listeners need the same socket. Binding them would blame another process.
+    pub(crate) fn check_distinct_listeners(&self) -> Result<(), ConfigError> {
+        let all = self.listeners_by_role();
+        for (at, (role, address)) in all.iter().enumerate() {
+            let overlaps = |(_, other): &&(&str, ListenAddress)| {
+                address.is_same(other) || address.includes(other) || other.includes(address)
+            };
+            let Some((earlier, _)) = all[..at].iter().find(overlaps) else { continue };
+            let address = match address {
+                ListenAddress::Tcp(address) => address.to_string(),
+                ListenAddress::Unix(url) => url.to_string(),
+            };
+            let why = format!("it is also a listen address for {earlier}; change one of them");
+            return Err(ConfigError::of(&format!("cannot listen for {role} on {address}"), &why));
+        }
+        Ok(())
+    }
+
     /// Every TCP address to bind.
     pub(crate) fn listen_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let all = [self.client_listeners(), self.peer_listeners(), self.metrics_listeners()];
-        all.into_iter().flatten().filter_map(|(address, _)| match address {
+        self.listeners_by_role().into_iter().filter_map(|(_, address)| match address {
             ListenAddress::Tcp(address) => Some(address),
             ListenAddress::Unix(_) => None,
         })
     }
 
     pub(super) fn validate_addresses(&self) -> Result<(), ConfigError> {
-        let invalid = |key: &str, why: &str| {
-            Err(ConfigError::Set { given: key.into(), why: why.into(), hint: String::new() })
-        };
+        let invalid = |key: &str, why: &str| Err(ConfigError::of(key, &why));
         if self.client_listeners().is_empty() {
             return invalid("listen-client", "\"off\" needs a socket in listen-client-unix");
         }

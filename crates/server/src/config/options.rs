@@ -6,11 +6,12 @@
 //!
 //! Invariant: a [`ServerOptions`] holds only valid values, because each type's parser checks them.
 
+mod paths;
 #[cfg(test)]
 mod tests;
 mod value;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::Revision;
 use kvraft_replica::VersionHold;
@@ -68,7 +69,9 @@ impl ServerOptions {
         let Some(option) = find(key) else {
             return Err(failed("unknown option".to_owned(), suggest(key, keys())));
         };
-        (option.set)(&mut self.0, value).map_err(|why| failed(why, String::new()))
+        (option.set)(&mut self.0, value).map_err(|why| failed(why, String::new()))?;
+        self.0.relative_paths.remove(key);
+        Ok(())
     }
 
     /// Returns an option's value as [`Self::set`] accepts it, or `None` if the key is unknown.
@@ -143,6 +146,9 @@ macro_rules! declare_options {
             pub(crate) $field: $type,)+
             #[serde(skip)]
             pub(super) named_limits: NamedLimits,
+            /// The relative paths of the configuration file as they were written, by key.
+            #[serde(skip)]
+            relative_paths: BTreeMap<&'static str, String>,
         }
 
         impl Default for Values {
@@ -150,6 +156,7 @@ macro_rules! declare_options {
                 Self {
                     $($field: Value::parse($default).expect("a test parses the defaults"),)+
                     named_limits: NamedLimits::default(),
+                    relative_paths: BTreeMap::new(),
                 }
             }
         }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kvraft_base::MemberId;
+use kvraft_base::{ClusterId, MemberId};
 use kvraft_replica::{Fatal, Frame, PeerIdentity};
 use kvraft_store::Identity;
 
@@ -12,7 +12,7 @@ use crate::{
     api::auth::Tokens,
     config::ServerOptions,
     observe::{logs::hex, tracer},
-    peers::{ConnectionKind, PeerEvent, PeerListener, Replaced},
+    peers::{ConnectionKind, PeerEvent, PeerListener, ReplaceRequest, Replaced},
     runtime::{driver::Driver, edge::ServerEdge, replace::replace_member},
 };
 
@@ -24,6 +24,7 @@ pub(crate) struct PeerEvents {
     pub(crate) identity: Identity,
     /// Set with etcd's flags, because runbooks for etcd rely on abandoned members to exit.
     ends_abandoned_members: bool,
+    token: Option<ClusterId>,
 }
 
 impl PeerListener for PeerEvents {
@@ -84,14 +85,17 @@ impl PeerListener for PeerEvents {
         edge.on_fatal(Fatal::Removed { index: edge.status_cache.snapshot().raft.last.index });
     }
 
+    fn token(&self) -> Option<ClusterId> {
+        self.token
+    }
+
     fn replace_member<'a>(
         &'a self,
-        member: MemberId,
-        addresses: &'a [String],
+        request: ReplaceRequest<'a>,
     ) -> BoxFuture<'a, Result<Replaced, String>> {
         Box::pin(async move {
             let edge = self.edge.upgrade().ok_or("it is stopping")?;
-            replace_member(&self.driver, &edge, member, addresses).await
+            replace_member(&self.driver, &edge, request).await
         })
     }
 }
@@ -103,6 +107,7 @@ impl PeerEvents {
         edge: &Arc<ServerEdge>,
         identity: Identity,
         options: &ServerOptions,
+        token: Option<ClusterId>,
     ) -> Self {
         // A weak reference avoids a cycle: `ServerEdge` owns the peer transport, which owns this
         // listener.
@@ -112,6 +117,7 @@ impl PeerEvents {
             edge: Arc::downgrade(edge),
             identity,
             ends_abandoned_members: options.0.member_directory,
+            token,
         }
     }
 

@@ -18,7 +18,8 @@ use crate::{
     runtime::start_error::StartError,
 };
 
-/// Checks that a new server can read the root password that `options` name, if any.
+/// Checks that a new server can read the root password that `options` name, if any, and that no
+/// earlier start's password prevents this one.
 ///
 /// # Errors
 /// [`StartError::Disk`], which names the file or variable.
@@ -26,7 +27,8 @@ pub fn check_root_password(
     config: &ServerConfig,
     options: &ServerOptions,
 ) -> Result<(), StartError> {
-    if conditions(config, options).applies_password() {
+    let (step, _) = next_step(config, options)?;
+    if matches!(step, RootStep::Create | RootStep::Store) {
         read_password(config, options)?;
     }
     Ok(())
@@ -50,10 +52,11 @@ pub(super) async fn prepare(
     on_thread(move || update_file(&config, &options)).await
 }
 
-fn update_file(
+/// Returns the next step and the stored hash, or the error if the step is a refusal.
+fn next_step(
     config: &ServerConfig,
     options: &ServerOptions,
-) -> Result<Option<Bytes>, StartError> {
+) -> Result<(RootStep, Option<Bytes>), StartError> {
     let file = PendingRoot::of(&config.data_dir);
     // A joining server does not need to be able to read the file.
     let stored = if config.join.is_some() { None } else { file.read()? };
@@ -62,7 +65,28 @@ fn update_file(
         Some(hash) if is_hash(hash) => RootFile::Complete,
         Some(_) => RootFile::Incomplete,
     };
-    match conditions(config, options).decide(state) {
+    let problem = match conditions(config, options).decide(state) {
+        RootStep::RefuseEtcdData => {
+            "it holds etcd's data, and the root password of an earlier start without data. To \
+             adopt the data with etcd's users and authentication setting"
+        }
+        RootStep::RefuseLostPassword => {
+            "an earlier start had a root password, but could not store it. Set \
+             ETCD_ROOT_PASSWORD or root-password-file again. To serve without authentication"
+        }
+        step => return Ok((step, stored)),
+    };
+    let problem = format!("{problem}, delete {}", file.path().display());
+    Err(refusal(&config.data_dir, &problem).into())
+}
+
+fn update_file(
+    config: &ServerConfig,
+    options: &ServerOptions,
+) -> Result<Option<Bytes>, StartError> {
+    let file = PendingRoot::of(&config.data_dir);
+    let (step, stored) = next_step(config, options)?;
+    match step {
         RootStep::Skip => return Ok(None),
         RootStep::Delete => {
             if file.path().exists() {
@@ -73,22 +97,8 @@ fn update_file(
         RootStep::Create => file.write(b"")?,
         RootStep::Store => {}
         RootStep::Enable => return Ok(stored),
-        RootStep::RefuseEtcdData => {
-            let problem = format!(
-                "it holds etcd's data, and the root password of an earlier start without data. To \
-                 adopt the data with etcd's users and authentication setting, delete {}",
-                file.path().display()
-            );
-            return Err(refusal(&config.data_dir, &problem).into());
-        }
-        RootStep::RefuseLostPassword => {
-            let problem = format!(
-                "an earlier start had a root password, but could not store it. Set \
-                 ETCD_ROOT_PASSWORD or root-password-file again. To serve without authentication, \
-                 delete {}",
-                file.path().display()
-            );
-            return Err(refusal(&config.data_dir, &problem).into());
+        RootStep::RefuseEtcdData | RootStep::RefuseLostPassword => {
+            unreachable!("`next_step` returns refusals as errors")
         }
     }
     let hash = bcrypt::hash(read_password(config, options)?, config.bcrypt_cost);
@@ -107,6 +117,7 @@ fn read_password(config: &ServerConfig, options: &ServerOptions) -> Result<Strin
         // The library's error would quote the value.
         (variable, std::env::var(variable).map_err(|_| "it is not set, or not UTF-8".to_owned()))
     } else {
+        options.check_path("root-password-file")?;
         let text = Limit::PASSWORD.read_text(Path::new(path)).map_err(|error| error.to_string());
         (path, text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned()))
     };

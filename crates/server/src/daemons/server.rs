@@ -9,7 +9,7 @@
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Disk, DiskErrorKind, Instant};
+use kvraft_base::{ClusterId, Disk, DiskErrorKind, Instant};
 use kvraft_kv::{Origin, VERSION_GUARD_FOLDER, Versions, WatchOptions};
 use kvraft_replica::{
     BACKUP_PATH, ClientRequest, DiskSize, Fatal, IntegrityOptions, MachineOptions, MemoryBudget,
@@ -22,7 +22,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     api::{auth::Tokens, serving::Ports},
-    config::{ServerConfig, ServerOptions, describe_listen},
+    config::{ConfigError, ServerConfig, ServerOptions, describe_listen},
     daemons::{
         coord::CoordinatorLink, peer_events::PeerEvents, root_password, security_check,
         version_hold,
@@ -112,19 +112,26 @@ impl Server {
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         config.validate()?;
+        if !options.0.restore_from.is_empty() && read_identity(&config.data_dir)?.is_none() {
+            let why = "`Server` cannot restore a backup; use `Bootstrap::restore`";
+            return Err(ConfigError::of("restore-from", &why).into());
+        }
         let root_hash = root_password::prepare(&config, options).await?;
-        Self::start_prepared(config, options, root_hash, on_fatal).await
+        Self::start_prepared(config, options, root_hash, None, on_fatal).await
     }
 
-    /// `root_hash` is the result of [`root_password::prepare`].
+    /// `root_hash` is the result of [`root_password::prepare`]. `token` is reported to servers that
+    /// want to join.
     pub(super) async fn start_prepared(
         mut config: ServerConfig,
         options: &ServerOptions,
         root_hash: Option<Bytes>,
+        token: Option<ClusterId>,
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         let budget = options.memory_budget();
         let disk_size = fit_defaults(&mut config, budget, options);
+        config.check_distinct_listeners()?;
         let tls = start_tls(&config)?;
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::bind(&config)?.with_root_hash(root_hash);
@@ -147,7 +154,8 @@ impl Server {
             LocationMonitor::start(disk, guard, Arc::clone(&edge)).map_err(StartError::Thread)?;
         let identity = replica.identity.clone();
         let driver = start_driver(replica, &config, &folder, incarnation, &edge)?;
-        let events = PeerEvents::new(&driver, Arc::clone(&ports.tokens), &edge, identity, options);
+        let events =
+            PeerEvents::new(&driver, Arc::clone(&ports.tokens), &edge, identity, options, token);
         if let Err(error) = start_peers(&config, incarnation, peers, tls.peers, events, &edge) {
             driver.stop();
             return Err(error);
@@ -509,15 +517,15 @@ pub fn check_socket_paths(config: &ServerConfig) -> Result<(), StartError> {
     Ok(urls.into_iter().flatten().try_for_each(check_socket_path)?)
 }
 
-/// Binds all addresses for clients and peers, and releases them. Needs a tokio runtime.
+/// Binds all addresses for clients, peers and metrics, and releases them. Needs a tokio runtime.
 ///
 /// # Errors
 /// The error that [`Server::start`] would return.
 pub fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
-    let _peers = Port::bind_peers(config)?;
-    let clients = config.client_listeners();
-    let clients = clients.iter().map(|(address, _)| Port::bind("clients", address));
-    Ok(clients.collect::<Result<Vec<_>, _>>().map(drop)?)
+    config.check_distinct_listeners()?;
+    let listeners = config.listeners_by_role().into_iter();
+    let ports = listeners.map(|(role, address)| Port::bind(role, &address));
+    Ok(ports.collect::<Result<Vec<_>, _>>().map(drop)?)
 }
 
 /// Loads the token signing keys as at startup.
@@ -571,7 +579,7 @@ fn start_peers(
 
 /// Generates this run's incarnation. It exceeds all earlier ones if the clock is correct, and its
 /// random bits make it unique even if not.
-fn new_incarnation() -> u64 {
+pub(super) fn new_incarnation() -> u64 {
     const RANDOM_BITS: u64 = (1 << 10) - 1;
     let now = u64::try_from(wall_time().as_nanos()).unwrap_or(u64::MAX);
     now & !RANDOM_BITS | random_u64() & RANDOM_BITS

@@ -1,6 +1,7 @@
 //! Carries out the decisions of [`Startup`]: reads the disk, queries the peers, and starts and
 //! restarts the server within its process.
 
+mod admission;
 mod adopt;
 mod directory;
 mod founder;
@@ -22,23 +23,24 @@ use kvraft_base::ClusterId;
 use kvraft_replica::{
     Fatal,
     startup::{
-        DiskState, ExpectedCluster, Founding, Outcome, Query, Reclaimer, Refusal, Responses, Role,
-        Settings, Startup, identifying_addresses,
+        Applicant, DiskState, ExpectedCluster, Founding, Outcome, Query, Reclaimer, Refusal,
+        Responses, Role, Settings, Startup, identifying_addresses,
     },
 };
 use tokio::{sync::watch, time};
 
+pub use self::{
+    admission::AdmissionError,
+    founder::Founder,
+    monitor::Restart,
+    rejoiner::{DataLoss, Rejoiner},
+    restore_job::{BackupReader, RestoreJob},
+};
 use self::{
     adopt::Adopter,
     monitor::{Cause, Stop},
     queries::Queries,
     waiting::{Obstacle, WaitLog},
-};
-pub use self::{
-    founder::Founder,
-    monitor::Restart,
-    rejoiner::{DataLoss, Rejoiner},
-    restore_job::{BackupReader, RestoreJob},
 };
 use super::{
     root_password,
@@ -67,6 +69,7 @@ pub struct Starter {
     /// The options of every server that [`Self::start`] starts.
     pub options: ServerOptions,
     startup: Startup,
+    applicant: Applicant,
     founder: Option<Founder>,
     queries: Queries,
     /// Whether the settings alone suffice to find the cluster.
@@ -99,6 +102,7 @@ impl Starter {
         let listed = file.members.iter().filter(|member| is_own(member.id, &member.name));
         let listed = listed.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
         let mut starter = Self::of(config, Founder::new(file), listed.collect(), &file.join_peers);
+        starter.applicant = admission::applicant(file);
         let settings = &mut starter.startup.settings;
         settings.auto_rejoin = config.auto_rejoin;
         if let Some(stated) = file.cluster.filter(|_| starter.founder.is_none()) {
@@ -136,6 +140,7 @@ impl Starter {
         Self {
             options: ServerOptions::default(),
             startup: Startup::new(settings, DiskState::Stored),
+            applicant: Applicant::default(),
             founder,
             queries,
             has_peer_settings,
@@ -179,13 +184,15 @@ impl Starter {
         if auto_rejoin && !self.has_peer_settings {
             tracing::warn!(
                 "auto-rejoin cannot replace a lost disk, because the settings name no other \
-                 server; set `join-peers`"
+                 server; set `join-peers` (with etcd's flags: list them in --initial-cluster)"
             );
         }
         check_layout(&config.data_dir, &self.options)?;
         // Before any wait, because the next start may lack the password.
         root_password::prepare(config, &self.options).await?;
         if layout::holds_etcd_data(&config.data_dir) {
+            self.options.check_path("etcd-wal-dir")?;
+            config.check_distinct_listeners()?;
             let mut adopter = Adopter::start(self, config).await?;
             let prepared = self.prepare(config, Some(&mut adopter)).await;
             adopter.stop(prepared.is_err()).await;
@@ -302,7 +309,7 @@ impl Starter {
             }
             Outcome::Found(Founding::Forced) => directory::force_new_cluster(config).await?,
             Outcome::Replace(targets) => {
-                return match self.request_replacement(targets, responses, config).await {
+                return match self.request_replacement(targets, responses, config, None).await? {
                     Ok(new) => {
                         self.take_member(new, volume, config).await.map(|()| Step::DecideAgain)
                     }
@@ -357,7 +364,9 @@ impl Starter {
         config.validate()?;
         // Use the stored hash: a password in a pipe cannot be read twice.
         let root_hash = root_password::prepare(config, &ServerOptions::default()).await?;
-        Server::start_prepared(config.clone(), &self.options, root_hash, Some(on_fatal)).await
+        let token = self.applicant.token;
+        Server::start_prepared(config.clone(), &self.options, root_hash, token, Some(on_fatal))
+            .await
     }
 }
 

@@ -32,13 +32,14 @@ use super::{
     claims::admit_caller,
     connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, Step, StepTimeout},
     frame::{
-        ConnectionKind, DESCRIBE_HEADER, FEATURE_REPLACE, FEATURES, Hello, HelloError,
-        HelloResponse, LeaseTerms, MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE, PROTOCOL_MAX,
-        PROTOCOL_MEMBERS, seal, unseal,
+        ConnectionKind, DESCRIBE_HEADER, FEATURE_PROCESS, FEATURE_REPLACE, FEATURES, Hello,
+        HelloError, HelloResponse, LeaseTerms, MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE,
+        PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
     },
     identity::{record_rejected_caller, verify_caller},
     link::Peer,
     probe::ask_if_replaced,
+    process::ProcessInfo,
     replace::{self, report_later_member},
     roster::Admission,
     timeout_without_progress, web_socket_config, web_socket_config_for,
@@ -168,6 +169,10 @@ async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, A
     let (socket, hello) = read_hello(net.config.tls.as_deref(), stream, Some(net)).await?;
     if hello.to == MemberId::ZERO && hello.features & FEATURE_REPLACE != 0 {
         let answer = replace::respond(net, &hello).await;
+        return answer_and_close(socket, &answer, AcceptError::QueryServed).await;
+    }
+    if hello.to == MemberId::ZERO && hello.features == FEATURE_PROCESS {
+        let answer = HelloResponse::Process(ProcessInfo::of(net));
         return answer_and_close(socket, &answer, AcceptError::QueryServed).await;
     }
     handshake(net, socket, hello).await

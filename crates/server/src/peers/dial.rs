@@ -312,6 +312,7 @@ async fn handshake(
         | HelloResponse::Adopting(_)
         | HelloResponse::Restoring(_)
         | HelloResponse::Restored(..)
+        | HelloResponse::Process(_)
         | HelloResponse::Database(_) => {
             Err(DecodeError::Unknown { what: "answer", value: answer.encode()[0].into() }.into())
         }

@@ -29,6 +29,8 @@
 //!          u8 19 | `RestoreReport`  in place of 5, from a server that waits to restore a backup
 //!          u8 20 | `RestoredCopy` | u32 count | count times: u32 length | path | u64 size
 //!                                   only to a request for restored files, which follow in frames
+//!          u8 21 | u64 incarnation | u64 cluster | u64 hash of the token, or 0
+//!                                   only to a request for the acceptor's process
 //! ```
 //! All numbers are little-endian. A greeting to member 0 requests the member list, for joining.
 //! Earlier builds reject it.
@@ -51,7 +53,7 @@ use kvraft_replica::{
 };
 use prost::Message as _;
 
-use super::{Introduction, Replaced};
+use super::{Introduction, Replaced, process::ProcessInfo};
 
 /// The oldest supported protocol version.
 const PROTOCOL_MIN: u32 = 1;
@@ -69,6 +71,8 @@ pub(super) const FEATURES: u64 = 0;
 pub(super) const FEATURE_REPLACE: u64 = 1;
 /// In a greeting to member 0: requests etcd's database or the restored files of a waiting server.
 pub(super) const FEATURE_FETCH: u64 = 2;
+/// In a greeting to member 0: requests the acceptor's [`ProcessInfo`].
+pub(super) const FEATURE_PROCESS: u64 = 4;
 
 /// The HTTP header with which a dialer requests the acceptor's description before its greeting.
 pub(super) const DESCRIBE_HEADER: &str = "kvraft-describe";
@@ -291,6 +295,7 @@ pub(super) enum HelloResponse {
     Abandoned,
     Restoring(RestoreReport),
     Restored(RestoredCopy, Vec<(String, u64)>),
+    Process(ProcessInfo),
 }
 
 impl HelloResponse {
@@ -335,6 +340,9 @@ impl HelloResponse {
                     writer.bytes(path.as_bytes()).u64(*size);
                 }
             }
+            Self::Process(ProcessInfo { incarnation, cluster, token }) => {
+                writer.u8(21).u64(*incarnation).u64(cluster.0).u64(token.map_or(0, |it| it.0));
+            }
             Self::Abandoned => {
                 writer.u8(18);
             }
@@ -376,6 +384,11 @@ impl HelloResponse {
             20 => {
                 Ok(Self::Restored(RestoredCopy::decode(&mut reader)?, decode_files(&mut reader)?))
             }
+            21 => Ok(Self::Process(ProcessInfo {
+                incarnation: reader.u64("incarnation")?,
+                cluster: ClusterId(reader.u64("cluster")?),
+                token: Some(reader.u64("token")?).filter(|hash| *hash != 0).map(ClusterId),
+            })),
             other => Err(DecodeError::Unknown { what: "answer", value: u64::from(other) }),
         }
     }

@@ -53,6 +53,7 @@ mod link;
 mod ping;
 mod probe;
 mod problem_log;
+mod process;
 mod queue;
 mod replace;
 mod roster;
@@ -64,7 +65,8 @@ pub use frame::{ConnectionKind, LeaseTerms};
 pub(crate) use identity::Description;
 pub(crate) use probe::{Responder, identify};
 pub use probe::{ask_directories, ask_members, probe_peer};
-pub(crate) use replace::{Replaced, request_replacement};
+pub(crate) use process::ask_process;
+pub(crate) use replace::{ReplaceRequest, Replaced, request_replacement};
 use roster::Roster;
 pub use roster::{Introduction, Peers};
 pub(crate) use standby::{RestoreState, Standby};
@@ -331,12 +333,15 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     /// Called when `peer` has forced a new cluster without this server.
     fn on_abandoned(&self, _peer: MemberId) {}
 
-    /// Replaces a member for a server that has lost its data and has these peer addresses. Returns
-    /// the reason if that fails.
+    /// The unsalted cluster id of the token in this server's settings.
+    fn token(&self) -> Option<ClusterId> {
+        None
+    }
+
+    /// Replaces a member for a server that has lost its data. Returns the reason if that fails.
     fn replace_member<'a>(
         &'a self,
-        _member: MemberId,
-        _addresses: &'a [String],
+        _request: ReplaceRequest<'a>,
     ) -> BoxFuture<'a, Result<Replaced, String>> {
         Box::pin(async { Err("it does not replace members".to_owned()) })
     }

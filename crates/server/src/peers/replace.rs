@@ -15,6 +15,16 @@ use super::{
     probe::ask,
 };
 
+/// A request to replace a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplaceRequest<'a> {
+    pub(crate) member: MemberId,
+    /// The peer addresses of the requesting server.
+    pub(crate) addresses: &'a [String],
+    /// The incarnation that it reports on its peer port. An earlier build sends 0.
+    pub(crate) incarnation: u64,
+}
+
 /// A committed replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Replaced {
@@ -24,7 +34,7 @@ pub(crate) struct Replaced {
     pub(crate) introduction: Introduction,
 }
 
-/// Asks the server at `address` to replace `member`, which has the peer addresses `own`.
+/// Asks the server at `address` to replace a member of `cluster`.
 /// `timeout` limits the wait for the response, once the request is sent.
 ///
 /// # Errors
@@ -32,12 +42,16 @@ pub(crate) struct Replaced {
 pub(crate) async fn request_replacement(
     address: &str,
     tls: Option<&PeerTls>,
-    (cluster, member): (ClusterId, MemberId),
-    own: &[String],
+    cluster: ClusterId,
+    request: ReplaceRequest<'_>,
     timeout: Duration,
 ) -> Result<Replaced, String> {
-    let hello = Hello::new(cluster, member, MemberId::ZERO);
-    let hello = Hello { features: FEATURE_REPLACE, addresses: own.to_vec(), ..hello };
+    let hello = Hello {
+        features: FEATURE_REPLACE,
+        addresses: request.addresses.to_vec(),
+        incarnation: request.incarnation,
+        ..Hello::new(cluster, request.member, MemberId::ZERO)
+    };
     match ask(address, tls, &hello, Timeouts { step: STEP_TIMEOUT_MIN, response: timeout }).await {
         Ok(HelloResponse::Replaced(replaced)) => Ok(replaced),
         Ok(HelloResponse::Refused { reason }) => Err(reason),
@@ -52,7 +66,12 @@ pub(super) async fn respond(net: &Net, hello: &Hello) -> HelloResponse {
         let reason = format!("it belongs to cluster {:x}", net.config.cluster);
         return HelloResponse::Refused { reason };
     }
-    match net.events.replace_member(hello.from, &hello.addresses).await {
+    let request = ReplaceRequest {
+        member: hello.from,
+        addresses: &hello.addresses,
+        incarnation: hello.incarnation,
+    };
+    match net.events.replace_member(request).await {
         Ok(replaced) => HelloResponse::Replaced(replaced),
         Err(reason) => HelloResponse::Refused { reason },
     }

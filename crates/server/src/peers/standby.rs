@@ -1,4 +1,4 @@
-//! The peer port of a server that waits to adopt etcd's data or to restore a backup.
+//! The peer port of a server that waits to adopt etcd's data, to restore a backup or to rejoin.
 //!
 //! A waiting server reports its state in place of a member list, and sends its files to a voter
 //! that asks for them. It refuses every other greeting.
@@ -13,7 +13,8 @@ use super::{
     PeerTls,
     accept::{read_hello, send_answer},
     dial::Socket,
-    frame::{FEATURE_FETCH, Hello, HelloResponse},
+    frame::{FEATURE_FETCH, FEATURE_PROCESS, Hello, HelloResponse},
+    process::ProcessInfo,
     transfer::Transfer,
 };
 use crate::{
@@ -30,6 +31,8 @@ const CONNECTION_COUNT_MAX: usize = 64;
 pub(crate) enum Standby {
     Adopting(Arc<EtcdDirectory>, watch::Receiver<EtcdData>),
     Restoring(watch::Sender<RestoreState>),
+    /// Reports only this incarnation. To any other query, the server appears to be down.
+    Rejoining(u64),
 }
 
 /// The state that a restoring server shares with its peer port.
@@ -77,6 +80,7 @@ impl Standby {
                 let data = data.borrow().clone();
                 respond_adopting(socket, &hello, &directory, data).await
             }
+            Self::Rejoining(incarnation) => respond_rejoining(socket, &hello, incarnation).await,
             Self::Restoring(state) => {
                 if hello.to != MemberId::ZERO {
                     state.send_modify(|state| {
@@ -88,6 +92,19 @@ impl Standby {
             }
         }
     }
+}
+
+async fn respond_rejoining(
+    mut socket: Socket,
+    hello: &Hello,
+    incarnation: u64,
+) -> anyhow::Result<()> {
+    if hello.to != MemberId::ZERO || hello.features != FEATURE_PROCESS {
+        return Ok(());
+    }
+    let process = ProcessInfo { incarnation, ..ProcessInfo::default() };
+    send_answer(&mut socket, &HelloResponse::Process(process)).await?;
+    Transfer::new(socket).close().await
 }
 
 async fn respond_adopting(

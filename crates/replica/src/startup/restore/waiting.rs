@@ -14,14 +14,14 @@ pub enum RestoreWait {
     /// The server at this address has connected, or is known as a member, and may have data.
     #[error(
         "the server at {0} may have this cluster's data. To keep that data, remove restore-from \
-         here, and join that server's cluster. To restore, stop that server, remove it from \
-         join-peers, and restart this one"
+         here, and join that server's cluster. To restore, remove that address from the settings, \
+         and restart this server. Stop that server only if the restore replaces its cluster"
     )]
     Unlisted(String),
     /// The restored cluster would have the id of the lost one, and so continue its backup.
     #[error(
         "a restored cluster needs new ids, but the settings contain fixed ones. On all members, \
-         remove `cluster` or --cluster-id, and any member id that was derived from the token"
+         remove the cluster id (`cluster`), and any member id that was derived from the token"
     )]
     ExplicitIds,
     /// No majority of the clocks agrees on a plausible time.
@@ -45,7 +45,8 @@ pub enum MemberWaitReason {
     /// Its data directory is not empty.
     #[error(
         "has data, but no quorum responds. To keep that data, start the other members, or see \
-         'kvraft recover --help' if they are lost. To restore, empty its data directory"
+         'kvraft recover --help' if they are lost. To replace that data, stop it, and move its \
+         data directory away. For a rehearsal, list only the spare machines as members"
     )]
     HasData,
     /// It would restore something else.

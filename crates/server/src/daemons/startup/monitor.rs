@@ -3,9 +3,7 @@
 use std::{future::pending, time::Duration};
 
 use kvraft_base::{ClusterId, Position};
-use kvraft_replica::startup::{
-    DiskState, Founding, Outcome, Provenance, Query, Refusal, Role, Status,
-};
+use kvraft_replica::startup::{DiskState, Founding, Outcome, Provenance, Query, Role, Status};
 
 use super::{RETRY_INTERVAL, Starter, replace::NewMember};
 use crate::{config::ServerConfig, daemons::server::Server, disk::old_data::Fingerprint};
@@ -52,6 +50,14 @@ fn status(server: &Server, config: &ServerConfig) -> Status {
     }
 }
 
+/// Logs `reason`, unless it is the one that was `logged` last.
+fn log_refusal(reason: String, logged: &mut String) {
+    if reason != *logged {
+        tracing::error!(%reason, "cannot rejoin with this data directory");
+        *logged = reason;
+    }
+}
+
 impl Starter {
     /// Waits until `server` must be stopped and passed to [`Self::resume`]. It is safe to cancel.
     pub async fn monitor(&mut self, server: &Server, config: &ServerConfig) -> Restart {
@@ -87,7 +93,8 @@ impl Starter {
         config: &ServerConfig,
     ) -> Option<Cause> {
         self.configure(config).ok()?;
-        let (volume, mut logged) = (Fingerprint::of(&config.data_dir), None::<Refusal>);
+        let volume = Fingerprint::of(&config.data_dir);
+        let mut logged = String::new();
         loop {
             self.observe(server, config);
             let query = self.startup.query();
@@ -108,14 +115,14 @@ impl Starter {
                     return Some(Cause::Disk(self.startup.disk().clone()));
                 }
                 Outcome::Replace(targets) => {
-                    if let Ok(new) = self.request_replacement(targets, &responses, config).await {
-                        return Some(Cause::Replaced(new, volume));
+                    match self.request_replacement(targets, &responses, config, Some(server)).await
+                    {
+                        Ok(Ok(new)) => return Some(Cause::Replaced(new, volume)),
+                        Ok(Err(_)) => {}
+                        Err(error) => log_refusal(error.to_string(), &mut logged),
                     }
                 }
-                Outcome::Refuse(reason) if logged.as_ref() != Some(&reason) => {
-                    tracing::error!(%reason, "cannot rejoin with this data directory");
-                    logged = Some(reason);
-                }
+                Outcome::Refuse(reason) => log_refusal(reason.to_string(), &mut logged),
                 _ => {}
             }
             let pause = if query == Query::Brief { RETRY_INTERVAL } else { CHECK_INTERVAL };

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use kvraft_base::{MemberId, MemberInfo, Members};
+use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::{
     Contact,
     startup::{ListedMember, Query, Responses, RunningPeer},
@@ -51,6 +52,10 @@ impl Queries {
             self.tls = Some(Arc::new(PeerTls::new(&config.peer_tls).map_err(failed)?));
         }
         Ok(())
+    }
+
+    pub(super) fn configured(&self) -> &BTreeSet<String> {
+        &self.configured
     }
 
     pub(super) fn has_peers(&self) -> bool {
@@ -145,7 +150,12 @@ fn record(responses: &mut Responses, (address, contact, responder): (String, Con
 
 fn running(address: String, description: Description) -> RunningPeer {
     let Description { cluster, identity, introduction } = description;
-    let members = introduction.list.members.into_iter().map(|member| ListedMember {
+    let members = introduction.list.members.into_iter().map(listed_member).collect();
+    RunningPeer { address, cluster, identity, members }
+}
+
+pub(super) fn listed_member(member: pb::Member) -> ListedMember {
+    ListedMember {
         id: MemberId(member.id),
         is_learner: member.is_learner,
         info: MemberInfo {
@@ -153,8 +163,7 @@ fn running(address: String, description: Description) -> RunningPeer {
             peer_addresses: member.peer_ur_ls,
             client_addresses: member.client_ur_ls,
         },
-    });
-    RunningPeer { address, cluster, identity, members: members.collect() }
+    }
 }
 
 fn addresses_except(members: &Members, own: MemberId) -> Vec<String> {

@@ -9,15 +9,17 @@ use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::startup::{
     DiskState, ListedMember, Readded, Responses, RunningPeer, SetAsideProof, Target,
 };
+use tokio::task::JoinSet;
 
 use super::{Starter, directory::provenance};
 use crate::{
     config::{JoinInfo, MemberConfig, ServerConfig},
-    daemons::server::check_start,
+    daemons::server::{Server, check_start, new_incarnation},
     disk::old_data::{Fingerprint, set_aside},
+    net::listener::Port,
     observe::logs::hex,
     os::blocking::on_thread,
-    peers::{Replaced, request_replacement},
+    peers::{PeerNet, ReplaceRequest, Replaced, Standby, request_replacement},
     runtime::start_error::StartError,
 };
 
@@ -35,29 +37,49 @@ pub(super) struct NewMember {
 }
 
 impl Starter {
-    /// Asks the targets in turn. The error holds each one's reason for not replacing the member.
+    /// Asks the targets in turn. The inner error holds each one's reason for not replacing the
+    /// member. `server` is this server, if it is running.
     pub(super) async fn request_replacement(
         &self,
         targets: Vec<Target>,
         responses: &Responses,
         config: &ServerConfig,
-    ) -> Result<NewMember, Vec<String>> {
+        server: Option<&Server>,
+    ) -> Result<Result<NewMember, Vec<String>>, StartError> {
         let (settings, tls) = (&self.startup.settings, self.queries.tls.as_deref());
         let timeout = config.request_time_max() + ROUND_TRIP_TIME_MAX;
+        let peers = server.and_then(|server| server.edge().peers.get());
+        let incarnation = peers.map_or_else(new_incarnation, PeerNet::incarnation);
         let mut reasons = Vec::new();
         for target in targets {
             let peer @ RunningPeer { address, cluster, .. } = &responses.running[target.peer];
+            match self.check_cluster(*cluster, &peer.members).await {
+                Ok(()) => {}
+                Err(error) if error.is_transient() => {
+                    reasons.push(format!("{address}: {error}"));
+                    continue;
+                }
+                Err(error) => return Err(error.at(address)),
+            }
+            // The leader dials the member's address, and expects this process there.
+            let mut listener = JoinSet::new();
+            if server.is_none() && peer.identity.is_current_leader {
+                let standby = Standby::Rejoining(incarnation);
+                listener.spawn(standby.serve(Port::bind_peers(config)?, self.queries.tls.clone()));
+            }
             let addresses = settings.addresses_to_replace(peer, target.member);
-            let ids = (*cluster, target.member);
-            match request_replacement(address, tls, ids, addresses, timeout).await {
+            let request = ReplaceRequest { member: target.member, addresses, incarnation };
+            let response = request_replacement(address, tls, *cluster, request, timeout).await;
+            listener.shutdown().await;
+            match response {
                 Ok(Replaced { member, introduction }) => {
                     let (list, proof) = (introduction.list.members, target.on_committed());
-                    return Ok(NewMember { cluster: *cluster, member, list, proof });
+                    return Ok(Ok(NewMember { cluster: *cluster, member, list, proof }));
                 }
                 Err(reason) => reasons.push(format!("{address}: {reason}")),
             }
         }
-        Err(reasons)
+        Ok(Err(reasons))
     }
 
     /// Sets the old data aside, and gives `config` the new member's ids.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use kvraft_base::{DiskError, Revision};
 use kvraft_kv::{VERSION_GUARD_FOLDER, VERSION_MEMBER_DIRECTORY, Versions};
 use kvraft_replica::startup::{
-    InboundPeers, Query, Restore, RestoreReport, RestoreStep, RestoredCopy,
+    InboundPeers, Query, Responses, Restore, RestoreReport, RestoreStep, RestoreWait, RestoredCopy,
 };
 use kvraft_store::Identity;
 use tokio::{sync::watch, task::JoinSet, time};
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     api::serving::Ports,
-    config::{ServerConfig, ServerOptions, derived_id},
+    config::{ConfigError, ServerConfig, ServerOptions, derived_id},
     daemons::{
         root_password,
         server::{check_layout, check_start, read_identity, start_tls},
@@ -28,8 +28,7 @@ use crate::{
         layout::holds_etcd_data,
         old_data::{Fingerprint, read_provenance},
         pending_root::PendingRoot,
-        refusal,
-        staged_restore::StagedRestore,
+        staged_restore::{self, StagedRestore},
     },
     net::listener::Port,
     observe::logs::hex,
@@ -72,15 +71,50 @@ impl Starter {
         let mut restorer = Restorer::start(self, config)?;
         let agreed = restorer.run(self, config, volume, read).await;
         restorer.tasks.shutdown().await;
+        if agreed.is_err() && restorer.staged.copy.is_none() {
+            restorer.abandon(config);
+            return agreed.map(|_| false);
+        }
         let Some(copy) = agreed? else {
             tracing::warn!(
-                "restore-from is ignored, because the cluster is running. Remove the setting; to \
-                 restore, start all members with it and with empty data directories"
+                "restore-from is ignored, because this server's cluster is running and keeps its \
+                 data. Remove the setting"
             );
             return Ok(false);
         };
         restorer.commit(copy, config, &self.options)?;
         Ok(true)
+    }
+
+    /// Checks the settings that [`Self::restore`] needs to read a backup.
+    ///
+    /// # Errors
+    /// [`ConfigError`] if the path is ambiguous, or the settings state ids.
+    pub fn check_restore(&self) -> Result<(), ConfigError> {
+        if !self.may_change_ids() {
+            return Err(ConfigError::of("restore-from", &RestoreWait::ExplicitIds));
+        }
+        self.options.check_path("restore-from")
+    }
+
+    fn may_change_ids(&self) -> bool {
+        self.founder.as_ref().is_some_and(|founder| !founder.has_explicit_ids)
+    }
+
+    /// Whether a running peer belongs to this server's cluster. Fails if all belong to others.
+    async fn finds_own_cluster(&self, responses: &Responses) -> Result<bool, StartError> {
+        let mut result = Ok(false);
+        for peer in &responses.running {
+            match self.check_cluster(peer.cluster, &peer.members).await {
+                Ok(()) => return Ok(true),
+                Err(error) if error.is_transient() => {
+                    tracing::warn!(reason = %error, "cannot restore the backup yet; retrying");
+                    return Ok(false);
+                }
+                Err(error) => result = Err(error.at(&peer.address)),
+            }
+        }
+        result
     }
 
     async fn reason_not_to_restore(
@@ -106,11 +140,11 @@ struct Restorer {
 
 impl Restorer {
     fn start(starter: &Starter, config: &ServerConfig) -> Result<Self, StartError> {
-        let may_change_ids = starter.founder.as_ref().is_some_and(|it| !it.has_explicit_ids);
+        let derived = &starter.startup.settings.derived;
         let restore = Restore {
             cluster: config.cluster,
             members: config.first_members()?,
-            derived: starter.startup.settings.derived.clone().filter(|_| may_change_ids),
+            derived: if starter.may_change_ids() { derived.clone() } else { None },
             start_revision: starter.options.0.restore_start_revision,
             accepts_remote_peers: config.accepts_remote_peers(),
         };
@@ -138,7 +172,7 @@ impl Restorer {
         Ok(restorer)
     }
 
-    /// Returns the copy to commit, or `None` if a cluster is running.
+    /// Returns the copy to commit, or `None` if this server's cluster is running.
     async fn run(
         &mut self,
         starter: &mut Starter,
@@ -157,12 +191,16 @@ impl Restorer {
             inbound.listen_time = listening_since.elapsed();
             match self.restore.decide(&own, &inbound, &responses) {
                 RestoreStep::Commit(copy) => return Ok(Some(copy)),
-                RestoreStep::Skip => return Ok(None),
+                RestoreStep::Skip => {
+                    if starter.finds_own_cluster(&responses).await? {
+                        return Ok(None);
+                    }
+                }
                 RestoreStep::Acknowledge(attempt) => {
                     self.state.send_modify(|state| state.report.attempt = attempt);
                 }
                 RestoreStep::Read(revision) => {
-                    let founding = self.read(revision, &starter.options, config, read).await?;
+                    let founding = self.read(revision, &starter.options, read).await?;
                     let cluster = self.restore.new_cluster_id(random_u64());
                     let copy = RestoredCopy { attempt: own.attempt, cluster, founding, revision };
                     self.finish_copy(copy, config)?;
@@ -192,9 +230,9 @@ impl Restorer {
         &mut self,
         start_revision: Revision,
         options: &ServerOptions,
-        config: &ServerConfig,
         read: BackupReader,
-    ) -> Result<u64, DiskError> {
+    ) -> Result<u64, StartError> {
+        options.check_path("restore-from")?;
         self.discard_copy()?;
         tracing::info!(revision = start_revision.0, "restoring the backup");
         if options.0.restore_start_revision == Some(start_revision) {
@@ -212,7 +250,7 @@ impl Restorer {
                 cancelled: cancelled.clone(),
             })
         });
-        let failed = |error| refusal(&config.data_dir, &format!("restore-from failed: {error}"));
+        let failed = |error| ConfigError::of("restore-from failed", &error);
         for note in notes.await.map_err(failed)?.lines() {
             match note.strip_prefix("Warning: ") {
                 Some(warning) => tracing::warn!("{warning}"),
@@ -236,6 +274,18 @@ impl Restorer {
         let track = |size| track("fetching the restored data", size, &CancellationToken::new());
         let tls = starter.queries.tls.as_deref();
         fetch_restored(source, tls, (copy, config.member), &disk, track).await
+    }
+
+    /// Deletes the files of a restore that has failed without a copy.
+    fn abandon(self, config: &ServerConfig) {
+        // Another volume may have been mounted.
+        if self.staged.check_location().is_err() {
+            return;
+        }
+        drop(self);
+        if let Err(error) = run_blocking(|| staged_restore::clean_up(&config.data_dir)) {
+            tracing::warn!(%error, "cannot delete the files of the failed restore");
+        }
     }
 
     fn discard_copy(&mut self) -> Result<(), DiskError> {
@@ -295,7 +345,7 @@ impl Restorer {
 fn hash_settings(restore: &Restore, config: &ServerConfig, options: &ServerOptions) -> u64 {
     let keys = ServerOptions::all().iter().map(|option| option.key);
     let keys = keys.filter(|key| key.starts_with("restore-"));
-    let mut parts: Vec<String> = keys.filter_map(|key| options.get(key)).collect();
+    let mut parts: Vec<String> = keys.filter_map(|key| options.get_as_written(key)).collect();
     let version = options.0.version_hold.version().unwrap_or(Versions::OF_BUILD.newest);
     let has_password = PendingRoot::of(&config.data_dir).path().exists();
     parts.push(format!("{version} {:x} {has_password}", restore.cluster));

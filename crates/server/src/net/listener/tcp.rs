@@ -22,6 +22,14 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<(tokio::net::TcpListener, 
     Ok((tokio::net::TcpListener::from_std(listener)?, bound))
 }
 
+/// Checks that `address` can be bound. The socket never listens, so it blocks no starting server.
+pub(crate) fn check_address(mut address: SocketAddr) -> io::Result<()> {
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::UNSPECIFIED.into());
+    }
+    bind_socket(address).map(drop)
+}
+
 fn bind_with(
     address: SocketAddr,
     bind: impl Fn(SocketAddr) -> io::Result<TcpListener>,
@@ -47,7 +55,7 @@ fn bind_with(
     Ok(listener)
 }
 
-fn bind_exactly(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
@@ -55,6 +63,11 @@ fn bind_exactly(address: SocketAddr) -> io::Result<TcpListener> {
     // A restarted server must not wait for its old connections to leave TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+fn bind_exactly(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = bind_socket(address)?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())

@@ -1,0 +1,84 @@
+//! Selects a server's [`StartPlan`], and checks that the server can carry it out.
+
+use anyhow::anyhow;
+use kvraft_server::{ServerOptions, check_identity, check_machine, holds_etcd_data};
+
+use crate::{
+    Bootstrap, Error, Origin, StartPlan, join,
+    plan::{Action, Directory, Fact, decide},
+};
+
+impl Bootstrap {
+    /// Runs the checks of a start, as `--check-config` does, and returns what the start would do.
+    /// It changes nothing, contacts no server, and reads neither the stored data nor a backup.
+    pub fn check(&self) -> Result<&'static StartPlan, Error> {
+        self.check_files()?;
+        let plan = self.checked_plan()?;
+        check_machine(&self.config, &self.options)?;
+        if self.origin == Origin::Cluster {
+            join::check_settings(&self.config, &self.file, &self.login)?;
+        }
+        if plan.restores() {
+            let founder = self.as_initial_member()?;
+            founder.starter().check_restore()?;
+        }
+        Ok(plan)
+    }
+
+    /// Returns the plan, unless that is to refuse the start.
+    pub(crate) fn checked_plan(&self) -> Result<&'static StartPlan, Error> {
+        for key in ["restore-at", "restore-revision"] {
+            if self.is_set(key) && !self.is_set("restore-from") {
+                let error = anyhow!("{key} needs restore-from: set that too, or remove {key}");
+                return Err(Error::Settings(error));
+            }
+        }
+        self.check_data_dir()?;
+        let plan = self.plan();
+        self.check_refusal(plan)?;
+        Ok(plan)
+    }
+
+    pub(crate) fn check_refusal(&self, plan: &StartPlan) -> Result<(), Error> {
+        let data_dir = &self.config.data_dir;
+        match plan.action {
+            Action::Start | Action::Restore => Ok(()),
+            Action::RefuseDirectory => {
+                check_identity(data_dir).map_err(|error| Error::in_data_dir(error, data_dir))
+            }
+            Action::RefuseSettings(advice) => Err(Error::Settings(anyhow!("{plan}. {advice}"))),
+        }
+    }
+
+    pub(crate) fn plan(&self) -> &'static StartPlan {
+        let config = &self.config;
+        let directory = if holds_etcd_data(&config.data_dir) {
+            Directory::Etcd
+        } else if check_identity(&config.data_dir).is_err() {
+            Directory::Damaged
+        } else if self.origin == Origin::Data {
+            Directory::Data
+        } else {
+            Directory::Empty
+        };
+        decide(directory, |fact| match fact {
+            Fact::RestoreFrom => self.is_set("restore-from"),
+            Fact::Force => self.is_set("force-new-cluster"),
+            Fact::Join => self.origin == Origin::Cluster,
+            Fact::Coordinator => matches!(self.origin, Origin::Coordinator(_)),
+            Fact::AutoRejoin => config.auto_rejoin,
+            Fact::Listed => config.members.iter().any(|member| member.id == config.member),
+            // The resolved list of a joining server has placeholders.
+            Fact::ListedWithOthers if self.origin == Origin::Cluster => {
+                self.is_listed_with_others()
+            }
+            Fact::ListedWithOthers => config.members.len() > 1,
+            Fact::Peers => self.starter().has_peer_settings(),
+        })
+    }
+
+    /// Whether an option differs from its default.
+    pub(crate) fn is_set(&self, key: &str) -> bool {
+        self.options.get(key) != ServerOptions::default().get(key)
+    }
+}

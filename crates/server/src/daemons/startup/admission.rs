@@ -1,0 +1,96 @@
+//! Collects the facts from which [`Applicant`] decides whether a server may join a cluster.
+
+use futures::future::join_all;
+use kvraft_base::{ClusterId, MemberInfo};
+use kvraft_proto::etcdserverpb::MemberListResponse;
+use kvraft_replica::startup::{Applicant, Denial, FoundCluster, ListedMember};
+
+use super::{Starter, queries::listed_member};
+use crate::{
+    config::{
+        ConfigError, ConfigFile, MemberEntry, ServerConfig, is_derived_cluster, strip_http_scheme,
+        unsalted_cluster_id,
+    },
+    peers::ask_process,
+    runtime::start_error::StartError,
+};
+
+/// etcd's default token. Its sample configuration has it too, so it identifies no cluster.
+const ETCD_DEFAULT_TOKEN: &str = "etcd-cluster";
+
+/// The reason why a server must not join a cluster, from [`Starter::check_admission`].
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct AdmissionError(Denial);
+
+impl AdmissionError {
+    /// Whether a later attempt may succeed with the same settings.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self.0, Denial::TokenUnknown(_))
+    }
+
+    /// The error of a start that has found the cluster at `address`.
+    pub(super) fn at(&self, address: &str) -> StartError {
+        ConfigError::of(&format!("peer {address}"), self).into()
+    }
+}
+
+pub(super) fn applicant(file: &ConfigFile) -> Applicant {
+    let names_token = file.cluster_token.as_ref().is_some_and(|it| it != ETCD_DEFAULT_TOKEN);
+    let info = |entry: &MemberEntry| MemberInfo {
+        name: entry.name.clone(),
+        peer_addresses: entry.peer.split(',').map(|it| it.trim().to_owned()).collect(),
+        client_addresses: Vec::new(),
+    };
+    Applicant {
+        token: names_token.then(|| ClusterId(unsalted_cluster_id(file))),
+        cluster: file.cluster.map(ClusterId),
+        members: file.members.iter().map(info).collect(),
+    }
+}
+
+impl Starter {
+    /// Checks that the server could start, so that one that cannot is not added to a cluster.
+    ///
+    /// # Errors
+    /// [`StartError`] if a key, a port or the data directory cannot be used.
+    pub async fn prepare_to_join(&mut self, config: &ServerConfig) -> Result<(), StartError> {
+        self.configure(config)?;
+        super::check_start(config).await
+    }
+
+    /// Checks that the settings allow joining the cluster that has sent `list`. Call
+    /// [`Self::prepare_to_join`] first.
+    ///
+    /// # Errors
+    /// If the cluster has another token, or `restore-from` is set and the cluster is another one.
+    pub async fn check_admission(&self, list: &MemberListResponse) -> Result<(), AdmissionError> {
+        let id = ClusterId(list.header.map_or(0, |header| header.cluster_id));
+        let members: Vec<_> = list.members.iter().cloned().map(listed_member).collect();
+        self.check_cluster(id, &members).await
+    }
+
+    pub(super) async fn check_cluster(
+        &self,
+        id: ClusterId,
+        members: &[ListedMember],
+    ) -> Result<(), AdmissionError> {
+        let mut cluster = FoundCluster {
+            id,
+            members: members.to_vec(),
+            has_derived_id: is_derived_cluster(id, members),
+            tokens: Vec::new(),
+        };
+        if self.applicant.needs_tokens(id) {
+            let listed = members.iter().flat_map(|member| &member.info.peer_addresses);
+            let mut addresses = self.queries.configured().clone();
+            addresses.extend(listed.map(|address| strip_http_scheme(address).to_owned()));
+            let tls = self.queries.tls.as_deref();
+            let responses = join_all(addresses.iter().map(|it| ask_process(it, tls))).await;
+            let processes = responses.into_iter().flatten().filter(|it| it.cluster == id);
+            cluster.tokens = processes.map(|process| process.token).collect();
+        }
+        self.applicant.check(&self.startup.settings, &cluster).map_err(AdmissionError)
+    }
+}
