@@ -1,6 +1,7 @@
 //! The search for bugs: draws runs from seeds, sweeps over many seeds, and shrinks failing runs.
 
 mod smaller;
+mod storm;
 mod swarm;
 pub mod sweep;
 

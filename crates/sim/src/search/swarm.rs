@@ -12,6 +12,7 @@ use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, LeaseReads};
 use kvraft_replica::{SNAPSHOT_CHUNK_BYTES, policy::Retention};
 use kvraft_store::Options;
 
+use super::storm;
 use crate::{
     clock::RATE_PPM,
     network::NetworkConfig,
@@ -66,6 +67,9 @@ impl Scenario {
     /// Draws the scenario for a seed.
     #[must_use]
     pub fn draw(seed: u64, choices: Choices) -> Self {
+        if let Some(storm) = storm::draw(seed, choices) {
+            return storm;
+        }
         let draft = draw_draft(seed, choices);
         let plan = Plan::new(draw_clients(seed, &draft), draw_faults(seed, &draft));
         let plan = plan.with_private(draft.policies, draft.lines);
@@ -77,7 +81,7 @@ impl ClusterConfig {
     /// Draws a configuration.
     #[must_use]
     pub fn draw(seed: u64, choices: Choices) -> Self {
-        draw_draft(seed, choices).config
+        Scenario::draw(seed, choices).config
     }
 }
 
