@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use crate::break_raft::classic_bugs;
 use crate::chaos::find_bugs;
 use crate::planted::{Bug, Scratch, planted, switches};
 use crate::processes::Guard;
@@ -39,6 +40,9 @@ const REAL_TIME_FACTOR: u64 = 20;
 pub(crate) struct BugOptions {
     /// Bugs to search for [default: all]
     names: Vec<String>,
+    /// Search for the ten bugs of the guide "Break Raft yourself"
+    #[arg(long, conflicts_with = "names")]
+    classic: bool,
     /// Starting seeds for each bug
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     runs: u64,
@@ -74,6 +78,7 @@ impl BugOptions {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             names: Vec::new(),
+            classic: false,
             runs: 1,
             seconds: SEARCH_SECONDS,
             jobs: u16::try_from(cores).unwrap_or(u16::MAX),
@@ -92,7 +97,8 @@ impl BugOptions {
 /// # Errors
 /// Fails if a bug's check misses it from any starting seed, or the control fails.
 pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
-    let mut bugs = planted(root, &options.names)?;
+    let names = if options.classic { classic_bugs() } else { options.names.clone() };
+    let mut bugs = planted(root, &names)?;
     bugs.retain(|bug| bug.check.is_some() || bug.chaos_check.is_some());
     ensure!(!bugs.is_empty(), "only `cargo xtask model-check --planted` searches for these bugs");
     bugs.retain(|bug| bug.check.is_some() || !options.no_chaos);
@@ -124,9 +130,10 @@ fn simulate(root: &Path, bugs: &[Bug], options: &BugOptions, from: u64) -> Resul
     let binary = folder.path().join("hunt");
     fs::copy(&built, &binary).with_context(|| format!("copying {}", built.display()))?;
 
-    // Space the starts far apart, so that no two runs share seeds.
+    // Space the starts far apart, so that no two runs share seeds. The odd step varies the
+    // distance to the next election storm.
     let starts: Vec<u64> =
-        (0..options.runs).map(|run| from.wrapping_add(run * 1_000_000)).collect();
+        (0..options.runs).map(|run| from.wrapping_add(run * 1_000_001)).collect();
     println!("\n| bug | found by | caught | CPU seconds | seeds | shrunk | other failures |");
     println!("|---|---|--:|--:|--:|---|---|");
     let outcomes = map_parallel(bugs, options.jobs, |bug| {
@@ -261,7 +268,9 @@ fn search_for(binary: &Path, bug: &Bug, starts: &[u64], options: &BugOptions) ->
             Ok(found) => {
                 let seed = found["found"].as_u64().unwrap_or(start);
                 let plan = found["shrunk"]["plan"].as_str().unwrap_or_default();
-                eprint!("  {}, seed {seed}: {}\n{plan}", bug.name, found["detail"]);
+                let seconds = found["seconds"].as_f64().unwrap_or_default();
+                let detail = &found["detail"];
+                eprint!("  {}, seed {seed}, {seconds:.1} CPU seconds: {detail}\n{plan}", bug.name);
             }
             Err(error) => outcome.misses.push(format!("from seed {start}: {error:#}")),
         }

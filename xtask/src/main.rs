@@ -2,6 +2,7 @@
 
 mod api;
 mod bench;
+mod break_raft;
 mod browser_tests;
 mod bugs;
 mod certificate;
@@ -100,6 +101,8 @@ enum Job {
     Determinism,
     /// Plant each of bugs/*.patch in a copy of the tree; the check that it names must find it
     Bugs(BugOptions),
+    /// Follow the guide "Break Raft yourself" with each of its patches
+    BreakRaft(break_raft::BreakRaftOptions),
     /// Count how many of a random sample of mutants the simulator finds
     Mutants(mutants::MutantOptions),
     /// Plant one of bugs/*.patch in a copy of the tree, find it, shrink the failing run, and open
@@ -219,6 +222,7 @@ fn main() -> Result<()> {
         }
         Job::Screenshots { binary } => browser_tests::screenshots(&root, binary),
         Job::Site(options) => site::site(&root, &options),
+        Job::BreakRaft(options) => break_raft::break_raft(&root, &options),
         Job::Recordings(options) => site::recordings::recordings(&root, &options),
         Job::Conformance(options) => conformance::conformance(&root, &options),
         Job::Conditions(options) => conditions::conditions(&root, &options),

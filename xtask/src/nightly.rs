@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
+use crate::break_raft::{BreakRaftOptions, break_raft};
 use crate::browser_tests::{self, browser_tests};
 use crate::bugs::{BugOptions, bugs};
 use crate::conditions::{self, ConditionsOptions, conditions};
@@ -69,6 +70,7 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             browser_tests(root, &kvraft, &["--grep", "@nightly"])
         }),
         Step::new("the tour's recordings", || recordings(root, &RecordingOptions::default())),
+        Step::new("the guide to breaking Raft", || break_raft(root, &BreakRaftOptions::default())),
         Step::new("the site", || {
             site(root, &SiteOptions { binary: Some(kvraft.clone()), test: true })
         }),

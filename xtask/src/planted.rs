@@ -42,9 +42,17 @@ impl Bug {
     }
 
     /// Applies the patch to the files in `folder`.
-    fn apply(&self, folder: &Path) -> Result<()> {
+    pub(crate) fn apply(&self, folder: &Path) -> Result<()> {
+        self.git_apply(folder, &[])
+    }
+
+    pub(crate) fn revert(&self, folder: &Path) -> Result<()> {
+        self.git_apply(folder, &["--reverse"])
+    }
+
+    fn git_apply(&self, folder: &Path, flags: &[&str]) -> Result<()> {
         let mut command = Command::new("git");
-        command.arg("apply").arg(&self.patch).current_dir(folder);
+        command.arg("apply").args(flags).arg(&self.patch).current_dir(folder);
         // The folder may be inside the repository. `GIT_CEILING_DIRECTORIES` stops git from finding
         // that repository and resolving the patch's paths against its root.
         let parent = folder.parent().context("the folder has no parent")?;
@@ -73,7 +81,7 @@ pub(crate) type Sources = BTreeMap<String, String>;
 /// A copy of the tree in the target directory. It reuses the tree's compiled dependencies.
 pub(crate) struct Scratch {
     root: PathBuf,
-    folder: PathBuf,
+    pub(crate) folder: PathBuf,
     target: PathBuf,
 }
 

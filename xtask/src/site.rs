@@ -68,7 +68,7 @@ fn simulate(binary: &Path, plan: &Plan) -> Result<Vec<u8>> {
     Ok(plan.encode(read_run(&folder.path().join("run.html"))?))
 }
 
-fn read_run(page: &Path) -> Result<Run> {
+pub(crate) fn read_run(page: &Path) -> Result<Run> {
     runs_of(&fs::read_to_string(page)?)?.pop().context("the page has no run")
 }
 

@@ -1,7 +1,8 @@
 //! Checks and updates `site/recordings`, the tour's runs with planted bugs.
 //!
 //! A plan `NAME` with a line `# bug: PATCH` is recorded with that patch, as `NAME-bug`. The lesson
-//! on shrinking uses a failing seed instead. The patches only reach a copy of the tree.
+//! on shrinking uses a failing seed instead. Each classic mistake has a shrunk run with the name of
+//! its patch. The patches only reach a copy of the tree.
 //!
 //! Nearly every change to the servers alters the times of a run, and the seeds that fail. The check
 //! therefore records the runs again, and compares only their [`Summary`].
@@ -15,6 +16,7 @@ use kvraft_trace::run::{Change, Role, Run};
 use serde_json::Value;
 
 use super::{read_run, write};
+use crate::break_raft::classic_bugs;
 use crate::planted::{Bug, Scratch, planted, switches};
 use crate::run::json_output;
 
@@ -33,7 +35,7 @@ pub(crate) struct RecordingOptions {
     /// Use this build of `hunt` with the planted bugs instead of building one
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// The first seed to try for the lesson on shrinking; raise it if that lesson rejects the run
+    /// The first seed to try in a search; raise it if the tour rejects the run
     #[arg(long, value_name = "SEED", default_value_t = 0)]
     from: u64,
 }
@@ -42,7 +44,7 @@ struct Recording {
     name: String,
     plan: String,
     run: Run,
-    /// Whether the plan is from `site/plans`, and not from a seed.
+    /// Whether the plan is read from a file, and not drawn from a seed.
     is_scripted: bool,
 }
 
@@ -61,6 +63,7 @@ struct Summary<'a> {
 pub(crate) fn recordings(root: &Path, options: &RecordingOptions) -> Result<()> {
     let mut names = vec![SHRUNK_BUG.to_owned()];
     names.extend(kvraft_tour::plans().filter_map(|plan| bug_of(&plan.text).map(str::to_owned)));
+    names.extend(classic_bugs());
     let bugs = planted(root, &names)?;
     let program = options.binary.clone().map_or_else(|| build(root, &bugs), Ok)?;
     let recorder =
@@ -73,6 +76,9 @@ pub(crate) fn recordings(root: &Path, options: &RecordingOptions) -> Result<()> 
         }
     }
     recordings.extend(recorder.record_shrinking(options.from)?);
+    for bug in classic_bugs() {
+        recordings.push(recorder.record_classic(root, &bug, options.from)?);
+    }
     for recording in recordings {
         let path = root.join(FOLDER).join(&recording.name);
         if options.update {
@@ -132,7 +138,7 @@ impl Recorder {
         write(&self.folder.path().join("run.plan"), &plan.text)?;
         self.find_violation(bug, "--plan run.plan").with_context(|| format!("{name}.plan"))?;
         let command = format!("cargo run -- sim --plan site/plans/{name}.plan --html run.html");
-        let recording = self.collect(name, bug, &command)?;
+        let recording = self.collect(&format!("{name}-bug"), bug, &command)?;
         Ok(Recording { plan: plan.text.clone(), is_scripted: true, ..recording })
     }
 
@@ -141,12 +147,32 @@ impl Recorder {
         let command = "cargo run -- sim --seeds 0..1000 --max-fail 1\n\
                        # Repeat the failing seed with --shrink. It varies between versions.";
         let report = self.find_violation(SHRUNK_BUG, &format!("--from {from}"))?;
-        let whole = self.collect("seed", SHRUNK_BUG, command)?;
+        let whole = self.collect("seed-bug", SHRUNK_BUG, command)?;
+        self.find_and_shrink(SHRUNK_BUG, report["found"].as_u64().context("no seed was found")?)?;
+        Ok([whole, self.collect("shrunk-bug", SHRUNK_BUG, command)?])
+    }
+
+    /// Records the stored plan. If that no longer exposes the bug, shrinks a failing seed instead,
+    /// which the comparison then reports as a changed plan.
+    fn record_classic(&self, root: &Path, bug: &str, from: u64) -> Result<Recording> {
+        let path = format!("{FOLDER}/{bug}.plan");
+        let replay = || {
+            fs::copy(root.join(&path), self.folder.path().join("run.plan"))?;
+            self.find_violation(bug, "--plan run.plan")
+        };
+        if let Err(error) = replay() {
+            println!("searching for a run to replace {path}: {error:#}");
+            self.find_and_shrink(bug, from)?;
+        }
+        let command = format!("cargo run -- sim --plan {path} --html run.html");
+        Ok(Recording { is_scripted: true, ..self.collect(bug, bug, &command)? })
+    }
+
+    fn find_and_shrink(&self, bug: &str, from: u64) -> Result<()> {
+        let report = self.find_violation(bug, &format!("--from {from} --shrink-seconds 600"))?;
         let seed = &report["found"];
-        let arguments = format!("--from {seed} --shrink-seconds 600");
-        let report = self.find_violation(SHRUNK_BUG, &arguments)?;
         ensure!(report["shrunk"]["is_minimal"] == true, "shrinking seed {seed} timed out");
-        Ok([whole, self.collect("shrunk", SHRUNK_BUG, command)?])
+        Ok(())
     }
 
     /// Requires a violation of the check that the bug's patch names.
@@ -160,7 +186,7 @@ impl Recorder {
 
     /// Reads the last run. As a control, its plan must pass without the bug.
     fn collect(&self, name: &str, bug: &str, command: &str) -> Result<Recording> {
-        let name = format!("{name}-bug");
+        let name = name.to_owned();
         let plan = fs::read_to_string(self.folder.path().join("run.plan"))?;
         let mut run = read_run(&self.folder.path().join("run.html"))?;
         run.command =
