@@ -12,10 +12,44 @@ pub(crate) fn found<T>(done: Result<T, DiskError>) -> Result<Option<T>, DiskErro
     }
 }
 
+/// The advice for a server that has refused to start.
+const PUT_BACK_ADVICE: &str = "No file was changed. Put the right files back and start again";
+
 /// The advice for a server whose data no peer can restore.
-const SALVAGE_ADVICE: &str = "No file was changed. Put the right files back and start again, \
-                              restore a backup, or save what is readable with 'kvraft export \
-                              salvaged.db --data-dir DIR --salvage'";
+const SALVAGE_ADVICE: &str = "restore a backup, or save what is readable with 'kvraft export \
+                              salvaged.db --data-dir DIR --salvage', move the data directory away, \
+                              and start the server with --set restore-from=salvaged.db (with \
+                              etcd's flags: --restore-from salvaged.db)";
+
+/// The advice for a server whose peers have the data.
+const REJOIN_ADVICE: &str = "rejoin this server as a new member: 'kvraft member remove', then \
+                             'kvraft server --join' with an empty data directory (with etcd's \
+                             flags: --initial-cluster-state=existing)";
+
+/// Describes the owner of the file at `path`, which is not the expected one.
+fn describe_foreign(
+    path: &str,
+    found: (&ClusterId, &MemberId),
+    expected: (&ClusterId, &MemberId),
+) -> String {
+    let name = |(cluster, member): (&ClusterId, &MemberId)| {
+        format!("member {} of cluster {}", id_text(member.0), id_text(cluster.0))
+    };
+    let owner = if found == expected {
+        format!("another data directory with the same ids, {}", name(found))
+    } else {
+        format!("{}, not to {}", name(found), name(expected))
+    };
+    // This file is compared with the settings, and all others with this file.
+    if path == "identity" {
+        return owner;
+    }
+    format!(
+        "{owner}, so it does not match the file 'identity'. {PUT_BACK_ADVICE}; if this file has \
+         replaced none, move it away. Otherwise {REJOIN_ADVICE}. If it is the only member, \
+         {SALVAGE_ADVICE}"
+    )
+}
 
 /// An error from creating or opening a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,11 +71,8 @@ pub enum OpenError {
     },
     /// The directory holds a member's data, but its identity file is missing or damaged.
     #[error(
-        "{path}: {detail}. Restore this file from a copy of the data directory, or rejoin \
-         this server as a new member: 'kvraft member remove', then 'kvraft server --join' with \
-         an empty data directory. If it is the only member, start a server with the same \
-         settings and an empty data directory, stop it, and copy its 'identity' file into this \
-         data directory"
+        "{path}: {detail}. {PUT_BACK_ADVICE}, or {REJOIN_ADVICE}. If it is the only member, \
+         {SALVAGE_ADVICE}"
     )]
     IdentityLost {
         /// The identity file.
@@ -55,13 +86,11 @@ pub enum OpenError {
         /// The restore marker file.
         path: String,
     },
-    /// The directory belongs to an unexpected cluster or member.
+    /// The directory, or one of its files, has an unexpected owner. If the ids are equal, the file
+    /// comes from another data directory with those ids.
     #[error(
-        "{path}: belongs to member {} of cluster {}, not to member {} of cluster {}",
-        id_text(.member.0),
-        id_text(.cluster.0),
-        id_text(.expected_member.0),
-        id_text(.expected_cluster.0)
+        "{path}: belongs to {}",
+        describe_foreign(.path, (.cluster, .member), (.expected_cluster, .expected_member))
     )]
     Foreign {
         /// The file that records the owner.
@@ -98,9 +127,8 @@ pub enum OpenError {
     },
     /// Term and vote are lost or unreliable, so this member might vote twice in one term.
     #[error(
-        "{path}: {detail}: term and vote are lost, and possibly acknowledged entries; rejoin \
-         this server as a new member: 'kvraft member remove', then 'kvraft server --join' with \
-         an empty data directory; if there is no other member, 'kvraft recover \
+        "{path}: {detail}: term and vote are lost, and possibly acknowledged entries; \
+         {REJOIN_ADVICE}; if there is no other member, 'kvraft recover \
          --force-new-cluster --data-dir DIR' continues with the remaining data"
     )]
     HardStateLost {
@@ -112,8 +140,8 @@ pub enum OpenError {
     /// The journal may have lost acknowledged entries, and there is no other voter.
     #[error(
         "{path}: {detail}: acknowledged writes may be lost, and this is the only voter. \
-         {SALVAGE_ADVICE}. To accept the loss and continue in this directory, run 'kvraft recover \
-         --force-new-cluster --data-dir DIR'"
+         {PUT_BACK_ADVICE}, {SALVAGE_ADVICE}. To accept the loss and continue in this directory, \
+         run 'kvraft recover --force-new-cluster --data-dir DIR'"
     )]
     LogLost {
         /// The file.
@@ -124,7 +152,7 @@ pub enum OpenError {
     /// The table ends before the journal begins, and no other voter can supply the gap.
     #[error(
         "the table ends at {applied} but the journal begins after {released}, and this is the only \
-         voter. {SALVAGE_ADVICE}"
+         voter. {PUT_BACK_ADVICE}, {SALVAGE_ADVICE}"
     )]
     Gap {
         /// The table's applied position.
@@ -139,7 +167,7 @@ pub enum OpenError {
     /// is no other voter.
     #[error(
         "{detail}; the journal, which begins after {released}, cannot rebuild {path}, and this is \
-         the only voter. {SALVAGE_ADVICE}"
+         the only voter. {PUT_BACK_ADVICE}, {SALVAGE_ADVICE}"
     )]
     TableLost {
         /// The table's file.

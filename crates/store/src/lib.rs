@@ -27,6 +27,7 @@
 //!   elsewhere;
 //! - a torn tail may be truncated, but a damaged acknowledged entry may not: the recovered log then
 //!   ends before the damage, and [`Recovered::attested`] or [`Journal::lost_tail`] reports that;
+//! - a file that is bound to another data directory is never used ([`check_bindings`]);
 //! - a start that is refused changes no file;
 //! - a table or segment that may hold acknowledged data is destroyed only with a [`Replacement`];
 //! - a new file is written under a temporary name, synced and renamed, and then its directory is
@@ -59,9 +60,10 @@ pub use note::Note;
 pub use offline::{
     copy::{claim_state, is_state_file, state_files},
     dump::{DumpItem, dump},
-    format::{format, format_for_start, reformat},
+    format::{clear_for_new_member, format, format_for_start, reformat},
     new_cluster::form_new_cluster,
     owner_evidence::OwnerEvidence,
+    ownership::{Signature, check_bindings, is_journal_name, is_records_name},
     restore::{LOST_AND_FOUND, RestoreWriter},
     salvage::{Salvaged, salvage},
 };

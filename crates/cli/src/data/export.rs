@@ -8,6 +8,7 @@ use kvraft_base::{DiskErrorKind, Escaped, units::format_size};
 use kvraft_bootstrap::data_dir::refuse_other_folder;
 use kvraft_migrate::snapshot::{export, salvage};
 use kvraft_server::RealDisk;
+use kvraft_store::{OpenError, OwnerEvidence};
 
 use super::Terminal;
 
@@ -46,7 +47,9 @@ fn advice(problem: DiskErrorKind) -> Option<&'static str> {
 
 pub(crate) fn run(args: &ExportArgs) -> Result<()> {
     let directory = &args.data_dir;
-    refuse_other_folder(directory)?;
+    if !(args.salvage && has_lost_identity(directory)) {
+        refuse_other_folder(directory)?;
+    }
     let disk = RealDisk::open(directory).map_err(|error| match advice(error.kind) {
         Some(advice) => anyhow::Error::new(error).context(advice),
         None => error.into(),
@@ -74,6 +77,18 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         println!("{damage}. The remaining data was readable, but keys may be missing. {advice}");
     }
     Ok(())
+}
+
+/// Whether the directory holds a member's data without a usable identity, which salvage accepts.
+fn has_lost_identity(directory: &Path) -> bool {
+    let Ok(disk) = RealDisk::inspect(directory) else { return false };
+    match kvraft_store::read_identity(&disk) {
+        Err(OpenError::NotFormatted { .. }) => {
+            kvraft_store::refuse_unfinished(&disk).is_ok() && OwnerEvidence::read(&disk).has_data
+        }
+        Err(OpenError::IdentityLost { .. } | OpenError::Foreign { .. }) => true,
+        Ok(_) | Err(_) => false,
+    }
 }
 
 /// Adds the advice to use `--salvage` if the error is damage to the data directory.

@@ -384,6 +384,7 @@ fn load_machine(table: &Table, options: &OpenOptions) -> Result<MachineLane, Sta
 }
 
 const JOURNAL_ADVICE: &str = "bring this server back as a new member: 'kvraft member remove', then \
-                              'kvraft server --join' with an empty data directory. If it is the \
-                              only member, save what is readable with 'kvraft export salvaged.db \
+                              'kvraft server --join' with an empty data directory (with etcd's \
+                              flags: --initial-cluster-state=existing). If it is the only member, \
+                              save what is readable with 'kvraft export salvaged.db \
                               --data-dir DIR --salvage'";

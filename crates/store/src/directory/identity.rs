@@ -22,9 +22,9 @@ pub const FORMAT_VERSION: u32 = 1;
 pub(crate) const READER_VERSION_MIN: u32 = 1;
 pub(crate) const IDENTITY_PATH: &str = "identity";
 pub(crate) const IDENTITY_TEMP_PATH: &str = "identity.new";
-/// The Raft group id in file headers. Always 0; reserved for several groups per directory.
-pub(crate) const GROUP: u64 = 0;
-const IDENTITY_MAGIC: u64 = u64::from_le_bytes(*b"kvraftID");
+/// The Raft group id. Always 0; reserved for several groups per directory.
+const GROUP: u64 = 0;
+pub(crate) const IDENTITY_MAGIC: u64 = u64::from_le_bytes(*b"kvraftID");
 
 /// The member and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,26 +48,6 @@ impl Identity {
     pub fn founding_members(&self) -> Option<&Members> {
         Some(&self.members).filter(|members| members.is_voter(self.member))
     }
-}
-
-/// Checks that the owner `found` in the file at `path` is the expected one.
-pub(crate) fn check_owner(
-    path: &str,
-    found: (ClusterId, MemberId),
-    expected: (ClusterId, MemberId),
-) -> Result<(), OpenError> {
-    if found == expected {
-        return Ok(());
-    }
-    let (cluster, member) = found;
-    let (expected_cluster, expected_member) = expected;
-    Err(OpenError::Foreign {
-        path: path.into(),
-        cluster,
-        member,
-        expected_cluster,
-        expected_member,
-    })
 }
 
 /// Whether the directory holds a complete identity.
@@ -113,6 +93,11 @@ pub fn read_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
     if let Some((_, identity)) = new_cluster::read_marker(disk)? {
         return Ok(identity);
     }
+    read_file(disk)
+}
+
+/// Reads the identity file itself.
+pub(super) fn read_file(disk: &dyn Disk) -> Result<Identity, OpenError> {
     let file = match disk.open(IDENTITY_PATH) {
         Ok(file) => file,
         Err(error) if error.kind == DiskErrorKind::NotFound => {

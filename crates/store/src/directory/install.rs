@@ -21,7 +21,7 @@ use crate::{
 
 pub(crate) const MARKER_PATH: &str = "install";
 pub(crate) const MARKER_TEMP_PATH: &str = "install.new";
-const MARKER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftIN");
+pub(crate) const MARKER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftIN");
 const MARKER_BYTES: usize = 8 + 8 + 8 + 4;
 
 /// The state of a data directory's install marker.

@@ -1,5 +1,6 @@
 //! The small files of a data directory, and file operations that the journal and table share.
 
+pub(crate) mod binding;
 pub(crate) mod detached;
 pub(crate) mod held;
 pub(crate) mod identity;

@@ -7,7 +7,8 @@ use kvraft_base::{Disk, DiskError, Writer};
 
 use crate::{
     directory::{
-        identity::{IDENTITY_SIZE_BYTES_MAX, Identity, encode, parse},
+        binding::Binding,
+        identity::{IDENTITY_SIZE_BYTES_MAX, Identity, encode, parse, read_file},
         small_file,
     },
     error::{OpenError, found},
@@ -15,7 +16,7 @@ use crate::{
 
 pub(crate) const NEW_CLUSTER_PATH: &str = "refound";
 pub(crate) const NEW_CLUSTER_TEMP_PATH: &str = "refound.new";
-const NEW_CLUSTER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftRF");
+pub(crate) const NEW_CLUSTER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftRF");
 /// Combined size of the magic, segment number, length and checksum.
 const FIXED_BYTES: usize = 8 + 8 + 4 + 4;
 
@@ -44,5 +45,9 @@ pub(crate) fn read_marker(disk: &dyn Disk) -> Result<Option<(u64, Identity)>, Op
     let mut reader = reader.ok_or_else(|| damaged("wrong checksum or magic"))?;
     let fields = reader.u64("segment").ok().zip(reader.bytes("identity").ok());
     let (segment, identity) = fields.ok_or_else(|| damaged("cannot be decoded"))?;
-    Ok(Some((segment, parse(&identity, NEW_CLUSTER_PATH)?)))
+    let identity = parse(&identity, NEW_CLUSTER_PATH)?;
+    if let Ok(stored) = read_file(disk) {
+        Binding::of(&identity).check_directory(NEW_CLUSTER_PATH, Binding::of(&stored))?;
+    }
+    Ok(Some((segment, identity)))
 }

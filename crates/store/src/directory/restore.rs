@@ -6,6 +6,7 @@ use crate::error::{OpenError, found};
 
 /// Name of the restore marker file.
 pub const RESTORE_MARKER_PATH: &str = "restore";
+pub(crate) const RESTORE_MARKER_TEXT: &[u8] = b"A restore into this directory has not finished.\n";
 
 /// Rejects a directory whose restore did not finish.
 ///

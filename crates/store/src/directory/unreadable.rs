@@ -11,8 +11,8 @@ use crate::{
     error::found,
 };
 
-pub(super) const UNREADABLE_PATH: &str = "table.unreadable";
-const MARKER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftUR");
+pub(crate) const UNREADABLE_PATH: &str = "table.unreadable";
+pub(crate) const MARKER_MAGIC: u64 = u64::from_le_bytes(*b"kvraftUR");
 const MARKER_BYTES: usize = 8 + 8 + 8 + 4;
 
 const SECTOR_BYTES: usize = 512;

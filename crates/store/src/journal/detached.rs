@@ -50,7 +50,7 @@ impl Journal {
                 }
             }
             if !known.is_empty() && journal.is_missing(PEERS_PATH) {
-                unless_postponed(write_peers(&*journal.disk, journal.cluster, known))?;
+                unless_postponed(write_peers(&*journal.disk, journal.owner, known))?;
             }
             if journal.is_missing(IDENTITY_PATH) {
                 unless_postponed(write_identity(&*journal.disk, own))?;

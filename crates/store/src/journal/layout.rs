@@ -1,6 +1,6 @@
 //! On-disk format of a segment: one header sector, followed by sector-aligned batches.
 //!
-//! Segment header, 512 bytes: magic, format version, minimum reader version, group, cluster,
+//! Segment header, 512 bytes: magic, format version, minimum reader version, directory, cluster,
 //! member, segment number, kind, preceding position, sequence of the last preceding batch, attested
 //! index, hard state, configuration; zeroes; file size in sectors; CRC-32C of all preceding bytes,
 //! seeded with the segment number.
@@ -23,7 +23,10 @@ use kvraft_base::{
     Reader, Term, Writer, checksum_seeded,
 };
 
-use crate::directory::identity::{FORMAT_VERSION, GROUP, READER_VERSION_MIN};
+use crate::directory::{
+    binding::Binding,
+    identity::{FORMAT_VERSION, READER_VERSION_MIN},
+};
 
 pub(crate) const DIR: &str = "journal";
 /// Alignment of batches in bytes: the disk's atomic write unit.
@@ -58,8 +61,8 @@ pub(crate) enum SegmentKind {
 /// The first sector of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    pub(crate) cluster: ClusterId,
-    pub(crate) member: MemberId,
+    /// Older builds write 0 as the directory id, and ignore it.
+    pub(crate) owner: Binding,
     /// The segment number, which is also in the file name. Strictly increasing.
     pub(crate) segment: u64,
     pub(crate) kind: SegmentKind,
@@ -92,7 +95,8 @@ impl SegmentHeader {
         let mut writer = Writer::with_capacity(SECTOR_BYTES);
         let version = if self.is_zeroed { VERSION_ZEROED } else { FORMAT_VERSION };
         writer.u64(SEGMENT_MAGIC).u32(version).u32(READER_VERSION_MIN);
-        writer.u64(GROUP).u64(self.cluster.0).u64(self.member.0).u64(self.segment);
+        let Binding { cluster, member, directory } = self.owner;
+        writer.u64(directory).u64(cluster.0).u64(member.0).u64(self.segment);
         writer.bool(self.kind == SegmentKind::Reset);
         self.prev.encode(&mut writer);
         writer.u64(self.sequence).u64(self.attested.0);
@@ -134,7 +138,7 @@ impl SegmentHeader {
     }
 
     fn decode_fields(reader: &mut Reader, version: u32) -> Result<Self, DecodeError> {
-        reader.u64("group")?;
+        let directory = reader.u64("directory")?;
         let cluster = ClusterId(reader.u64("cluster")?);
         let member = MemberId(reader.u64("member")?);
         let segment = reader.u64("segment")?;
@@ -154,8 +158,7 @@ impl SegmentHeader {
         let members = Some(members).filter(|it| !it.is_empty());
         let members = members.and_then(|it| Members::decode(it).ok());
         Ok(Self {
-            cluster,
-            member,
+            owner: Binding { cluster, member, directory },
             segment,
             kind,
             prev,
@@ -425,7 +428,7 @@ pub(super) fn is_leftover(name: &str) -> bool {
     [".new", ".old", ".refound"].iter().any(|ending| number_of_name(name, ending).is_some())
 }
 
-fn number_of_name(name: &str, ending: &str) -> Option<u64> {
+pub(super) fn number_of_name(name: &str, ending: &str) -> Option<u64> {
     let digits = name.strip_suffix(ending).filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
 }

@@ -38,8 +38,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvraft_base::{
-    ClusterId, Damage, Disk, DiskError, DiskErrorKind, DiskFile, Entry, EntryKind, HardState,
-    Index, MemberId, Members, Position, Term, Write, Writer,
+    Damage, Disk, DiskError, DiskErrorKind, DiskFile, Entry, EntryKind, HardState, Index, Members,
+    Position, Term, Write, Writer,
 };
 
 use self::bounds::Bounds;
@@ -60,12 +60,13 @@ pub(crate) use self::{
     recover::{InspectedJournal, Loss, inspect, list_segments},
     scan::{Part, Scan, scan},
     segment_files::{
-        check_unused, clear_unused, create_first, find_cluster, may_hold_entries, publish_first,
-        stage_first,
+        check_unused, clear_unused, create_first, find_owner, is_own_name, may_hold_entries,
+        publish_first, read_binding, stage_first,
     },
 };
 use crate::{
     directory::{
+        binding::Binding,
         detached::restore_dir,
         install::clear_marker,
         peers::{Directories, write_peers},
@@ -78,8 +79,7 @@ use crate::{
 #[derive(Debug)]
 pub struct Journal {
     disk: Box<dyn Disk>,
-    cluster: ClusterId,
-    member: MemberId,
+    owner: Binding,
     segment_size: u64,
     /// Maximum size of the old entries that are retained only for lagging followers.
     retained_size: u64,
@@ -88,8 +88,8 @@ pub struct Journal {
     /// Locations of the entries from `released` to `last`, in order and without gaps.
     runs: VecDeque<Run>,
     bounds: Bounds,
-    /// Whether the active segment's unwritten part is known to be blank.
-    is_zeroed: bool,
+    /// Whether the active segment is bound, and its unwritten part is known to be blank.
+    has_current_format: bool,
     hard_state: HardState,
     /// The sequence number of the last batch.
     sequence: u64,
@@ -362,7 +362,7 @@ impl Journal {
         }
         // An empty segment accepts a batch of any size, because a new one would fit it no better.
         let is_full = self.end > SECTOR && self.segment_size_limit() < self.end + size;
-        if is_full || !self.is_zeroed { self.rotate() } else { Ok(()) }
+        if is_full || !self.has_current_format { self.rotate() } else { Ok(()) }
     }
 
     /// Whether the last seven batches and a next one of `size` bytes average at least 16 KiB. With
@@ -466,8 +466,7 @@ impl Journal {
     ) -> Result<(), DiskError> {
         let number = self.active().number + 1;
         let header = SegmentHeader {
-            cluster: self.cluster,
-            member: self.member,
+            owner: self.owner,
             segment: number,
             kind,
             prev,
@@ -491,7 +490,7 @@ impl Journal {
         self.filled = file.size()?;
         self.durable_file_size = self.filled;
         self.end = SECTOR;
-        self.is_zeroed = true;
+        self.has_current_format = true;
         self.deferred = None;
         self.segments.push(Segment { number, file, prev: Some(prev), floor: prev.index });
         Ok(())
@@ -573,7 +572,7 @@ impl Journal {
     /// # Errors
     /// Disk errors, after which the journal rejects all further use.
     pub fn remember(&mut self, peers: &Directories) -> Result<(), DiskError> {
-        self.guarded("write peers", |journal| write_peers(&*journal.disk, journal.cluster, peers))
+        self.guarded("write peers", |journal| write_peers(&*journal.disk, journal.owner, peers))
     }
 
     /// Reads the entries `first..=last`, which must follow `prev`. Returns at least one entry, and

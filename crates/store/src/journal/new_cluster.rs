@@ -6,9 +6,7 @@
 //! Invariant: the last batch records all earlier ones as durable, so damage to any entry is
 //! detected as damage and never truncated as a torn tail.
 
-use kvraft_base::{
-    ClusterId, Disk, DiskError, Entry, HardState, Index, MemberId, Position, Writer,
-};
+use kvraft_base::{Disk, DiskError, Entry, HardState, Index, Position, Writer};
 
 use super::{
     DIR, Journal,
@@ -18,12 +16,12 @@ use super::{
     },
     newest,
 };
+use crate::directory::binding::Binding;
 
 /// The log of a directory that is being converted to a new cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewLog<'a> {
-    pub(crate) cluster: ClusterId,
-    pub(crate) member: MemberId,
+    pub(crate) owner: Binding,
     /// The position before the first entry, which is the table's applied position.
     pub(crate) prev: Position,
     pub(crate) hard_state: HardState,
@@ -40,8 +38,7 @@ impl Journal {
         // their numbers are not reused.
         let segment = last.max(newest::read(&*self.disk)?) + 1;
         let header = SegmentHeader {
-            cluster: log.cluster,
-            member: log.member,
+            owner: log.owner,
             segment,
             kind: SegmentKind::Reset,
             prev: log.prev,

@@ -21,7 +21,7 @@ use crate::{
     error::found,
 };
 
-const NAME: &str = "newest";
+pub(super) const NAME: &str = "newest";
 const MAGIC: u64 = u64::from_le_bytes(*b"kvraftJN");
 const SIZE_BYTES: usize = 8 + 8 + 4;
 

@@ -37,6 +37,7 @@ use super::{
 };
 use crate::{
     directory::{
+        binding::Binding,
         identity::{FORMAT_VERSION, Identity},
         replacement::Replacement,
         unreadable::read_around,
@@ -349,7 +350,6 @@ fn read_header(
             return Err(OpenError::Newer { path, needed, supported: FORMAT_VERSION });
         }
     };
-    let expected = (identity.cluster, identity.member);
-    crate::directory::identity::check_owner(&path, (header.cluster, header.member), expected)?;
+    header.owner.check(&path, Binding::of(identity))?;
     Ok(Some(header))
 }

@@ -12,7 +12,15 @@ use super::{
     recover::SegmentPlan,
     tail, truncate_runs,
 };
-use crate::{directory::identity::Identity, error::OpenError, note::Note, options::Options};
+use crate::{
+    directory::{
+        binding::{Binding, UNBOUND},
+        identity::Identity,
+    },
+    error::OpenError,
+    note::Note,
+    options::Options,
+};
 
 /// Damage that stops the replayed log: replay appends no entries until it finds a batch that
 /// continues the log.
@@ -61,7 +69,7 @@ pub(super) struct JournalReplay {
     pub(super) unattested: Option<u64>,
     /// The offset and description of damage at the end of the newest segment.
     pub(super) tail_damage: Option<(u64, &'static str)>,
-    is_zeroed: bool,
+    has_current_format: bool,
     pub(super) needs_segment: bool,
     pub(super) notes: Vec<Note>,
 }
@@ -73,7 +81,8 @@ impl JournalReplay {
 
     pub(super) fn replay_segment(&mut self, found: &Scan, bound: u64, newest: bool) {
         self.end = SECTOR;
-        self.is_zeroed = found.header.as_ref().is_ok_and(|header| header.is_zeroed);
+        let is_current = |it: &SegmentHeader| it.is_zeroed && it.owner.directory != UNBOUND;
+        self.has_current_format = found.header.as_ref().is_ok_and(is_current);
         // Sequence numbers may have been reused, so only a header proves that no batch is missing.
         let is_next = self.segments.last().is_some_and(|last| last.0 + 1 == found.segment);
         if found.header.is_err() || !is_next {
@@ -405,14 +414,13 @@ impl JournalReplay {
         let last = self.last();
         Ok(Journal {
             disk: disk.handle(),
-            cluster: identity.cluster,
-            member: identity.member,
+            owner: Binding::of(identity),
             segment_size: options.segment_size_bytes,
             retained_size: options.retained_size_bytes,
             segments,
             runs: std::mem::take(&mut self.runs),
             bounds: Bounds::read(disk, identity)?,
-            is_zeroed: self.is_zeroed,
+            has_current_format: self.has_current_format,
             damaged_segment: None,
             hard_state: self.hard_state,
             sequence: self.sequence,

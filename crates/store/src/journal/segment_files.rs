@@ -1,14 +1,20 @@
 //! Creates segment files. Each is complete and durable before it is renamed into place.
 
-use kvraft_base::{ClusterId, Disk, DiskError, DiskFile, HardState, Position};
+use kvraft_base::{Disk, DiskError, DiskFile, HardState, Position};
 
 use super::{
-    layout::{DIR, SECTOR, SegmentHeader, SegmentKind, segment_path, temp_path},
+    layout::{
+        DIR, SECTOR, SECTOR_BYTES, SegmentHeader, SegmentKind, is_leftover, number_of_name,
+        segment_path, temp_path,
+    },
     newest,
     recover::{clear_leftovers, list_segments},
     scan::{Part, scan},
 };
-use crate::{directory::identity::Identity, error::OpenError};
+use crate::{
+    directory::{binding::Binding, identity::Identity},
+    error::OpenError,
+};
 
 /// Durably creates the journal of a directory that has no identity file yet.
 pub(crate) fn create_first(
@@ -31,8 +37,7 @@ pub(crate) fn stage_first(
     hard_state: HardState,
 ) -> Result<[Box<dyn DiskFile>; 2], DiskError> {
     let header = SegmentHeader {
-        cluster: identity.cluster,
-        member: identity.member,
+        owner: Binding::of(identity),
         segment: 1,
         kind: SegmentKind::Reset,
         prev: position,
@@ -54,11 +59,10 @@ pub(crate) fn publish_first(disk: &dyn Disk) -> Result<(), DiskError> {
     disk.rename(&temp_path(1), &segment_path(1))
 }
 
-/// Removes the leftovers of an interrupted format. Fails if the journal has been written to since.
+/// Removes the leftovers of an interrupted format. [`check_unused`] must have passed.
 /// The removal becomes durable with the next first segment.
 pub(crate) fn clear_unused(disk: &dyn Disk) -> Result<(), OpenError> {
     clear_leftovers(disk)?;
-    check_unused(disk)?;
     for number in list_segments(disk)? {
         disk.remove(&segment_path(number))?;
     }
@@ -87,10 +91,23 @@ pub(crate) fn may_hold_entries(disk: &dyn Disk, segments: &[u64]) -> bool {
         })
 }
 
-/// The cluster id in the newest intact segment header.
-pub(crate) fn find_cluster(disk: &dyn Disk) -> Option<ClusterId> {
-    let cluster = |number| Some(scan(disk, number).ok()?.header.ok()?.cluster);
-    list_segments(disk).ok()?.into_iter().rev().find_map(cluster)
+/// The owner in the newest intact segment header.
+pub(crate) fn find_owner(disk: &dyn Disk) -> Option<Binding> {
+    list_segments(disk).ok()?.into_iter().rev().find_map(|number| read_binding(disk, number))
+}
+
+/// The owner in a segment's header, if that is intact.
+pub(crate) fn read_binding(disk: &dyn Disk, number: u64) -> Option<Binding> {
+    let sector = disk.open(&segment_path(number)).ok()?.read_vec(0, SECTOR_BYTES).ok()?;
+    Some(SegmentHeader::decode(number, &sector.into()).ok()?.owner)
+}
+
+/// Whether the journal creates files with this name.
+pub(crate) fn is_own_name(name: &str) -> bool {
+    let has_ending = |ending| number_of_name(name, ending).is_some();
+    name == newest::NAME
+        || is_leftover(name)
+        || [".seg", ".term", ".member", ".lost"].into_iter().any(has_ending)
 }
 
 /// Writes a segment to a temporary file, syncs it, and renames it into place.

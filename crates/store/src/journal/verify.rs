@@ -94,7 +94,7 @@ impl Journal {
     ) -> Result<Vec<Damage>, DiskError> {
         self.guarded("repair", |journal| {
             let disk = &*journal.disk;
-            let cluster = journal.cluster;
+            let owner = journal.owner;
             let mut repaired = Vec::new();
             let mut is_damaged = |path: &str, is_valid: &dyn Fn(&[u8]) -> bool| {
                 let Ok(file) = disk.open(path) else { return false };
@@ -110,10 +110,9 @@ impl Journal {
             if is_damaged(IDENTITY_PATH, &is_own) {
                 identity::write_identity(disk, own)?;
             }
-            if is_damaged(PEERS_PATH, &|bytes| {
-                peers::decode(bytes, cluster).as_ref() == Some(known)
-            }) {
-                peers::write_peers(disk, cluster, known)?;
+            if is_damaged(PEERS_PATH, &|bytes| peers::decode(bytes, owner).as_ref() == Some(known))
+            {
+                peers::write_peers(disk, owner, known)?;
             }
             let active = journal.active().number;
             let exists = |bytes: &[u8]| newest::decode(bytes).is_some_and(|it| it <= active);

@@ -1,6 +1,7 @@
 //! Gives the table of one restore to each member of the restored cluster.
 //!
-//! The table and its record segments name no member, so they can be copied as files.
+//! The table stays unbound until each member's first start, so it can be copied as a file, also to
+//! a server of an older build.
 
 use kvraft_base::{Damage, Disk, DiskError, HardState};
 
@@ -8,7 +9,7 @@ use crate::{
     directory::identity::{Identity, write_identity},
     error::{OpenError, found},
     journal,
-    table::{SalvagedTable, TABLE_PATH, records::files},
+    table::{SalvagedTable, TABLE_PATH, records::files, write_binding},
 };
 
 /// The paths of the files that hold a restored directory's state.
@@ -35,12 +36,13 @@ pub fn is_state_file(path: &str) -> bool {
 /// # Errors
 /// Disk failures, and an unreadable table.
 pub fn claim_state(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
-    let Some(position) = SalvagedTable::open_newest(disk)?.applied() else {
+    let Some(position) = SalvagedTable::open_newest(disk, None)?.applied() else {
         let detail = "the restored table has no readable position".into();
         let damage = Damage::Lost { what: TABLE_PATH.into(), detail };
         return Err(OpenError::Table(damage.into()));
     };
     let hard_state = HardState { term: position.term, vote: None, commit: position.index };
+    write_binding(disk, None)?;
     disk.create_dir(journal::DIR)?;
     disk.sync_dir("")?;
     journal::create_first(disk, identity, position, hard_state)?;

@@ -10,11 +10,12 @@ use kvraft_base::{Disk, HardState, Position};
 use crate::{
     directory::{
         identity::{IDENTITY_PATH, IDENTITY_TEMP_PATH, Identity, is_formatted, stage_identity},
+        peers::PEERS_PATH,
         restore::refuse_unfinished,
     },
-    error::OpenError,
+    error::{OpenError, found},
     journal,
-    table::{self, records::files},
+    table::{self, SetAside, records::files},
 };
 
 /// Creates a data directory: an empty journal, an empty table, and finally the identity file.
@@ -64,17 +65,38 @@ pub fn reformat(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
 
 /// Rejects a directory that holds data, and removes the leftovers of an interrupted format.
 pub(crate) fn prepare(disk: &dyn Disk) -> Result<(), OpenError> {
+    check_unformatted(disk)?;
+    disk.create_dir(journal::DIR)?;
+    journal::clear_unused(disk)
+}
+
+/// Prepares a [`format()`] that changes the directory id, after which [`crate::check_bindings`]
+/// would reject the files of an earlier member. If this refuses, it has changed nothing.
+///
+/// # Errors
+/// The same as [`format()`].
+pub fn clear_for_new_member(disk: &dyn Disk) -> Result<(), OpenError> {
+    check_unformatted(disk)?;
+    if !SetAside::list(disk)?.is_empty() {
+        return Err(missing("table.damaged".into()));
+    }
+    // The earlier member has stored no vote or entry. The format makes the removal durable.
+    found(disk.remove(PEERS_PATH))?;
+    Ok(())
+}
+
+fn missing(evidence: String) -> OpenError {
+    let detail = format!("no such file, though {evidence} holds a member's data");
+    OpenError::IdentityLost { path: IDENTITY_PATH.into(), detail }
+}
+
+fn check_unformatted(disk: &dyn Disk) -> Result<(), OpenError> {
     if is_formatted(disk)? {
         return Err(OpenError::InUse { path: IDENTITY_PATH.into() });
     }
     refuse_unfinished(disk)?;
-    disk.create_dir(journal::DIR)?;
     // A missing identity file does not prove that the directory is new.
-    let missing = |found: String| OpenError::IdentityLost {
-        path: IDENTITY_PATH.into(),
-        detail: format!("no such file, though {found} holds a member's data"),
-    };
-    journal::clear_unused(disk).map_err(|error| match error {
+    journal::check_unused(disk).map_err(|error| match error {
         OpenError::InUse { path } => missing(path),
         other => other,
     })?;

@@ -5,5 +5,6 @@ pub(crate) mod dump;
 pub(crate) mod format;
 pub(crate) mod new_cluster;
 pub(crate) mod owner_evidence;
+pub(crate) mod ownership;
 pub(crate) mod restore;
 pub(crate) mod salvage;

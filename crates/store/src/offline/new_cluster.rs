@@ -4,25 +4,26 @@
 //! and its identity file both contain the cluster id, and must change atomically.
 //!
 //! The steps are:
-//! 1. Write a staged segment with the whole new log.
+//! 1. Write a staged segment with the whole new log, and unbind the table.
 //! 2. Rename the marker, which holds the new identity, into place. This is the commit point.
 //! 3. Rename the segment into place.
 //! 4. Replace the identity file.
-//! 5. Remove the marker.
+//! 5. Remove the marker, and bind the table to the new cluster.
 //!
 //! [`crate::open`] completes an interrupted conversion.
 //!
 //! Invariants:
-//! - nothing that recovery uses changes before the marker is renamed;
+//! - no data changes before the marker is renamed;
 //! - the marker is renamed only once the segment is durable, and removed only once the identity is.
 
 use kvraft_base::{Disk, Entry, HardState};
 
 use crate::{
-    directory::{identity::Identity, new_cluster::write_marker},
+    directory::{binding::Binding, identity::Identity, new_cluster::write_marker},
     error::OpenError,
     journal::{NewLog, check_log},
     recovery::{new_cluster::finish, open::Opened},
+    table::write_binding,
 };
 
 /// Converts an open directory to `identity`, with a log that holds `entries` and begins at the
@@ -46,13 +47,15 @@ pub fn form_new_cluster(
         return Err(OpenError::Gap { applied: prev, released });
     }
     check_log(prev, hard_state, entries);
-    let cluster = identity.cluster;
-    let member = identity.member;
-    let log = NewLog { cluster, member, prev, hard_state, entries };
+    let owner = Binding::of(identity);
+    let log = NewLog { owner, prev, hard_state, entries };
     // The new log begins at the table's position, which a killed process may have left unsynced.
     opened.table.begin_writing(|file| file.sync())?;
     let segment = opened.journal.write_new_cluster_segment(log)?;
     drop(opened);
+    // After a crash, an unbound table fits both the old identity and the new one.
+    write_binding(disk, None)?;
     write_marker(disk, segment, identity)?;
-    finish(disk).map(drop)
+    finish(disk)?;
+    Ok(write_binding(disk, Some(owner))?)
 }

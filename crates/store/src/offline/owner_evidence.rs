@@ -32,19 +32,21 @@ impl OwnerEvidence {
     pub fn read(disk: &dyn Disk) -> Self {
         let identity = read_identity(disk).ok();
         let peers = peers::read_with_owner(disk);
-        let cluster =
-            identity.as_ref().map(|it| it.cluster).or_else(|| peers.as_ref().map(|it| it.0));
-        let cluster = cluster.or_else(|| journal::find_cluster(disk));
+        let cluster = identity
+            .as_ref()
+            .map(|it| it.cluster)
+            .or_else(|| peers.as_ref().map(|it| it.0.cluster));
+        let cluster = cluster.or_else(|| Some(journal::find_owner(disk)?.cluster));
         let has_log = match journal::list_segments(disk) {
             Ok(segments) if !segments.is_empty() => journal::may_hold_entries(disk, &segments),
             Err(error) if error.kind != DiskErrorKind::NotFound => true,
             // A directory that has met peers once had a journal.
             Ok(_) | Err(_) => peers.is_some(),
         };
-        let peers = peers.filter(|(owner, _)| Some(*owner) == cluster);
+        let peers = peers.filter(|(owner, _)| Some(owner.cluster) == cluster);
         let mut directories = peers.map(|(_, directories)| directories).unwrap_or_default();
         directories.extend(identity.map(|it| (it.member, it.directory)));
-        let table = SalvagedTable::open_newest(disk).ok();
+        let table = SalvagedTable::open_newest(disk, None).ok();
         let has_data = has_log
             || !SetAside::list(disk).is_ok_and(|set_aside| set_aside.is_empty())
             || disk.list(files::DIR).is_ok_and(|names| !names.is_empty())

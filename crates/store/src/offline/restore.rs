@@ -9,8 +9,9 @@ use kvraft_base::{Disk, HardState, Position, TableOp};
 
 use crate::{
     directory::{
+        binding::Binding,
         identity::{Identity, write_identity},
-        restore::RESTORE_MARKER_PATH,
+        restore::{RESTORE_MARKER_PATH, RESTORE_MARKER_TEXT},
     },
     error::{OpenError, TableError},
     journal,
@@ -50,7 +51,7 @@ impl RestoreWriter {
             prepare(disk)?;
         }
         let marker = disk.create(RESTORE_MARKER_PATH)?;
-        marker.write_at(0, b"A restore into this directory has not finished.\n")?;
+        marker.write_at(0, RESTORE_MARKER_TEXT)?;
         marker.sync()?;
         disk.sync_dir("")?;
         disk.create_dir(journal::DIR)?;
@@ -78,6 +79,7 @@ impl RestoreWriter {
         let commit = position.index;
         let hard_state = HardState { term, vote: None, commit };
         journal::create_first(&*disk, identity, position, hard_state)?;
+        fill.bind(Some(Binding::of(identity)));
         fill.finish(position)?;
         write_identity(&*disk, identity)?;
         disk.remove(RESTORE_MARKER_PATH)?;

@@ -1,19 +1,24 @@
 //! Opens what is readable of a damaged data directory.
+//!
+//! Invariant: files that are bound to different owners are never combined.
 
-use kvraft_base::{Disk, Entry, Index, Position};
+use kvraft_base::{Disk, Entry, Index, Members, Position};
 
 use crate::{
-    directory::identity::{Identity, read_identity},
+    directory::{
+        binding::Binding,
+        identity::{Identity, read_identity},
+    },
     error::OpenError,
     journal::{self, Journal},
     options::Options,
-    table::SalvagedTable,
+    table::{SalvagedTable, TABLE_PATH, read_binding},
 };
 
 /// The readable parts of a data directory.
 #[derive(Debug)]
 pub struct Salvaged {
-    /// The member and cluster that own the directory, or `None` if the identity file is unreadable.
+    /// The member and cluster that own the directory, or `None` if no file names them.
     pub identity: Option<Identity>,
     /// The intact rows of the table. It is empty if `entries` is the whole log.
     pub table: SalvagedTable,
@@ -28,14 +33,31 @@ pub struct Salvaged {
 /// # Errors
 /// If the directory cannot be listed, a file cannot be opened, or the table has an unknown format.
 pub fn salvage(disk: &dyn Disk) -> Result<Salvaged, OpenError> {
-    let table = SalvagedTable::open_newest(disk)?;
-    let identity = read_identity(disk);
+    let identity = find_identity(disk);
+    let table = SalvagedTable::open_newest(disk, identity.as_ref().ok().map(Binding::of))?;
     let applied = table.applied();
     let log = identity.clone().and_then(|identity| read_log(disk, &identity, applied));
     let (entries, log_problem) = log.unwrap_or_else(|error| (Vec::new(), Some(error.to_string())));
     let is_whole_log = entries.first().is_some_and(|first| first.index == Index(1));
     let table = if is_whole_log { SalvagedTable::default() } else { table };
     Ok(Salvaged { identity: identity.ok(), table, entries, log_problem })
+}
+
+/// Reads the identity file. Takes the ids from the journal instead if that file is lost, or if the
+/// journal and the table agree on another owner.
+fn find_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
+    let stored = read_identity(disk);
+    let Some(of_journal) = journal::find_owner(disk) else { return stored };
+    let is_lost = match &stored {
+        Ok(identity) if of_journal.matches(Binding::of(identity)) => false,
+        Ok(_) => read_binding(disk, TABLE_PATH).is_some_and(|it| it.matches(of_journal)),
+        Err(error) => !matches!(error, OpenError::Newer { .. }),
+    };
+    let Binding { cluster, member, directory } = of_journal;
+    match Members::new([member]) {
+        Some(members) if is_lost => Ok(Identity { cluster, member, members, directory }),
+        _ => stored,
+    }
 }
 
 /// Reads the entries after `applied`, or the whole log if it still has the first entry.

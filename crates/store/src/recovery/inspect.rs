@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{
     directory::{
-        identity::{IDENTITY_PATH, Identity, check_owner, read_identity},
+        binding::Binding,
+        identity::{IDENTITY_PATH, Identity, read_identity},
         install::{InstallMarker, MARKER_PATH, read_marker},
         peers::read_peers,
         table_files::{TABLE_PATH, marked_damage},
@@ -53,7 +54,7 @@ pub fn inspect(
     expected: Owner,
 ) -> Result<Inspection, OpenError> {
     let (identity, mut notes) = read_owner(disk, expected)?;
-    let table = inspect_table(disk, options)?;
+    let table = inspect_table(disk, options, Binding::of(&identity))?;
     let damage = match &table {
         Ok(table) => remaining_damage(disk, table)?,
         Err(_) => None,
@@ -93,19 +94,25 @@ fn read_owner(disk: &dyn Disk, expected: Owner) -> Result<(Identity, Vec<Note>),
     // This must come before any other read, because a conversion may be only partly applied.
     let is_new_cluster = new_cluster::finish(disk)?;
     let identity = read_identity(disk)?;
-    let owner = (identity.cluster, identity.member);
-    check_owner(IDENTITY_PATH, owner, expected.unwrap_or(owner))?;
+    if let Some((cluster, member)) = expected {
+        let stored = Binding::of(&identity);
+        stored.check(IDENTITY_PATH, Binding { cluster, member, ..stored })?;
+    }
     let note = is_new_cluster.then_some(Note::NewCluster { cluster: identity.cluster });
     Ok((identity, Vec::from_iter(note)))
 }
 
 /// Returns the table, or its damage. A read error is not damage yet, because it may pass.
-fn inspect_table(disk: &dyn Disk, options: &Options) -> Result<Result<Table, Damage>, OpenError> {
+fn inspect_table(
+    disk: &dyn Disk,
+    options: &Options,
+    owner: Binding,
+) -> Result<Result<Table, Damage>, OpenError> {
     if !options.accepts_damaged_table {
         retry_table(disk)?;
     }
-    match Table::inspect(disk, options) {
-        Ok(table) => Ok(Ok(table)),
+    match Table::inspect(disk, options, owner) {
+        Ok(table) => table.check_owner(owner).map(|()| Ok(table)),
         Err(TableError::Damage(damage @ Damage::Lost { .. })) => Ok(Err(damage)),
         Err(TableError::Damage(Damage::Disk(error))) if error.kind == DiskErrorKind::NotFound => {
             Ok(Err(Damage::Lost { what: error.path, detail: "the file is missing".into() }))
@@ -282,7 +289,7 @@ fn is_alone(
             Ok(members.is_quorum(|voter| voter == me) && !may_have_grown)
         }
         None => {
-            let recorded = read_peers(disk, identity.cluster)?.into_keys();
+            let recorded = read_peers(disk, Binding::of(identity))?.into_keys();
             let has_had_peers = recorded.chain(identity.members.ids()).any(|id| id != me);
             Ok(!has_had_peers && !journal.may_exceed(&identity.members))
         }

@@ -14,10 +14,11 @@ use super::{
 };
 use crate::{
     directory::{
+        binding::Binding,
         identity::{IDENTITY_TEMP_PATH, Identity},
         install::{MARKER_TEMP_PATH, clear_marker},
         new_cluster::NEW_CLUSTER_TEMP_PATH,
-        peers::{Directories, PEERS_TEMP_PATH, read_peers},
+        peers::{Directories, PEERS_TEMP_PATH, read_and_bind_peers, read_peers},
         replacement::Replacement,
         restore::RESTORE_MARKER_PATH,
         table_files::clear_damage_markers,
@@ -113,7 +114,8 @@ impl Inspection {
         if matches!(plan, Plan::CompleteInstall | Plan::RestartLog) {
             restart_log(&mut journal, &table, &identity)?;
         }
-        load(&*disk, identity, journal, table, plan, notes)
+        let peers = read_peers(&*disk, Binding::of(&identity))?;
+        load(peers, identity, journal, table, plan, notes)
     }
 
     fn rebuild(
@@ -162,7 +164,8 @@ impl Inspection {
         clear_marker(disk)?;
         let removed = table.recover_segments(replacement)?;
         notes.extend(removed.into_iter().map(|path| Note::LeftoverRemoved { path }));
-        load(disk, identity, journal, table, plan, notes)
+        let peers = read_and_bind_peers(disk, Binding::of(&identity))?;
+        load(peers, identity, journal, table, plan, notes)
     }
 }
 
@@ -190,7 +193,7 @@ fn restart_log(journal: &mut Journal, table: &Table, identity: &Identity) -> Res
 
 /// Collects the initial state for consensus.
 fn load(
-    disk: &dyn Disk,
+    peers: Directories,
     identity: Identity,
     journal: Journal,
     table: Table,
@@ -217,7 +220,7 @@ fn load(
         applied,
         members: table.members()?.unwrap_or_else(|| identity.members.clone()),
         members_at_base: members_at_base(&journal, &identity),
-        peers: read_peers(disk, identity.cluster)?,
+        peers,
         notes,
     };
     Ok(Opened { identity, journal, table, recovered })

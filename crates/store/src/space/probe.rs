@@ -16,7 +16,7 @@ use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile};
 
 use crate::error::found;
 
-const PROBE_PATH: &str = "probe";
+pub(crate) const PROBE_PATH: &str = "probe";
 
 /// An operation may need this much space for the file system's own data.
 const SLACK_BYTES: u64 = 1 << 20;

@@ -6,7 +6,7 @@
 //! File layout, in pages of 4096 bytes:
 //! - page 0 holds the header in its first 512-byte sector: redb's 320-byte header and, in the last
 //!   40 bytes, the minimum logical length, the checksum seal, magic, version and the sector's
-//!   checksum. The rest of the page is unused;
+//!   checksum. The [`binding`] precedes those 40 bytes. The rest of the page is unused;
 //! - each following group has two pages of checksums (two copies), followed by the 1008 blocks that
 //!   they cover. See [`sums`](super::sums) for which copy is current.
 //!
@@ -42,6 +42,7 @@
 //! The two mutexes exist because redb's trait takes `&self`. No write or sync happens under the
 //! mutex that readers need, because reads run on the thread that sends heartbeats.
 
+pub(super) mod binding;
 mod damaged_file;
 #[cfg(test)]
 mod tests;
@@ -65,13 +66,13 @@ use super::{
         physical_offset,
     },
 };
-use crate::error::TableError;
+use crate::{directory::binding::Binding, error::TableError};
 
 const BLOCK_BYTES: usize = 4096;
 /// The part of the header sector that redb may use.
-const HEADER_BYTES_MAX: usize = SECTOR_BYTES - 40;
+const HEADER_BYTES_MAX: usize = HEADER_LEN.start - binding::SIZE_BYTES;
 /// Location of the minimum logical length in the header sector.
-const HEADER_LEN: Range<usize> = HEADER_BYTES_MAX..HEADER_BYTES_MAX + 8;
+const HEADER_LEN: Range<usize> = SECTOR_BYTES - 40..SECTOR_BYTES - 32;
 /// Location in the header sector of the [`Seal`] (the summary of all block checksums): its
 /// `number`, followed by its `total`.
 const HEADER_NUMBER: Range<usize> = HEADER_LEN.end..HEADER_LEN.end + 8;
@@ -104,6 +105,8 @@ struct State {
     sums: Sums,
     /// The newest header.
     header: [u8; SECTOR_BYTES],
+    /// The binding for the next header.
+    binding: Option<Binding>,
     /// The checksum summary in a header that was written but not yet synced.
     seal_written: Option<Seal>,
     /// The checksum summary in the durable header. `None` after opening an existing file, whose
@@ -129,6 +132,7 @@ impl Blocks {
             len_required: 0,
             sums: Sums::empty(),
             header: [0; SECTOR_BYTES],
+            binding: None,
             seal_written: None,
             seal_durable: Some(Seal::default()),
             is_replaced: false,
@@ -149,6 +153,7 @@ impl Blocks {
     fn read_state(&self) -> Result<(), TableError> {
         let mut state = self.lock();
         state.header = self.read_sector()?;
+        state.binding = binding::decode(&state.header);
         let word = |at: Range<usize>| {
             u64::from_le_bytes(state.header[at].try_into().expect("the slice has 8 bytes"))
         };
@@ -167,6 +172,15 @@ impl Blocks {
         state.len_required = least;
         state.seal_durable = None;
         Ok(())
+    }
+
+    pub(super) fn binding(&self) -> Option<Binding> {
+        self.lock().binding
+    }
+
+    /// Sets the binding, which becomes durable with the next commit.
+    pub(super) fn bind(&self, binding: Option<Binding>) {
+        self.lock().binding = binding;
     }
 
     /// The first failure, if there was one.
@@ -439,6 +453,7 @@ impl State {
     fn next_sector(&mut self) -> [u8; SECTOR_BYTES] {
         let Seal { number, total } = self.sums.sealed();
         let sector = &mut self.header;
+        binding::encode(sector, self.binding);
         sector[HEADER_LEN].copy_from_slice(&self.len_required.to_le_bytes());
         sector[HEADER_NUMBER].copy_from_slice(&number.to_le_bytes());
         sector[HEADER_TOTAL].copy_from_slice(&total.to_le_bytes());

@@ -4,6 +4,7 @@ use kvraft_base::{Disk, Position, TableOp};
 
 use super::{Table, begin_temp, close_temp, publish_temp, records::files};
 use crate::{
+    directory::binding::Binding,
     error::{TableError, found},
     options::Options,
 };
@@ -30,6 +31,11 @@ impl TableBuilder {
 
     pub(super) fn extend(table: Table) -> Self {
         Self { table, pending: Vec::new(), pending_bytes: 0 }
+    }
+
+    /// Sets the table's owner, from the next [`TableBuilder::flush`] on.
+    pub(crate) fn bind(&self, binding: Option<Binding>) {
+        self.table.store.blocks.bind(binding);
     }
 
     /// See [`Table::enable_segments`].

@@ -4,24 +4,41 @@
 
 use std::sync::Arc;
 
-use kvraft_base::{Disk, DiskError, DiskFile};
+use kvraft_base::{Disk, DiskError, DiskFile, Position};
 
 use super::{
-    Store, TABLE_PATH, Table,
+    Store, TABLE_PATH, TEMP_OPTIONS, Table,
+    blocks::Blocks,
     records::files::{self, Files},
     resume::PARTIAL_PATH,
     set_aside::SetAside,
 };
 use crate::{
-    directory::{held::Hold, replacement::Replacement},
-    error::{TableError, found},
+    directory::{binding::Binding, held::Hold, replacement::Replacement},
+    error::{OpenError, TableError, found},
     options::Options,
 };
 
+/// Whether a table exists and has a checkpoint.
+pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
+    if found(disk.open(TABLE_PATH))?.is_none() {
+        return Ok(false);
+    }
+    let store = Store::inspect(disk, &TEMP_OPTIONS, None)?;
+    Ok(store.applied()? != Position::ZERO)
+}
+
 impl Store {
-    pub(super) fn inspect(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
+    /// Opens the table with its writes held. They bind an unbound table to `owner`.
+    fn inspect(
+        disk: &dyn Disk,
+        options: &Options,
+        owner: Option<Binding>,
+    ) -> Result<Self, TableError> {
         let hold = Hold::new(disk.open(TABLE_PATH)?)?;
-        let mut store = Self::of_file(disk, Box::new(hold.clone()), TABLE_PATH, options, false)?;
+        let blocks = Blocks::open(Box::new(hold.clone()), TABLE_PATH)?;
+        blocks.bind(blocks.binding().or(owner));
+        let mut store = Self::of_blocks(disk, blocks, options, false)?;
         store.hold = Some(hold);
         Ok(store)
     }
@@ -30,12 +47,25 @@ impl Store {
 impl Table {
     /// Opens the table of a data directory without changing it. If an operator has put the file
     /// back after a rebuild, it uses the segments that the rebuild has set aside.
-    pub(crate) fn inspect(disk: &dyn Disk, options: &Options) -> Result<Self, TableError> {
-        let table = Self::new(Store::inspect(disk, options)?, options).loaded()?;
+    pub(crate) fn inspect(
+        disk: &dyn Disk,
+        options: &Options,
+        owner: Binding,
+    ) -> Result<Self, TableError> {
+        let table = Self::new(Store::inspect(disk, options, Some(owner))?, options).loaded()?;
         for (number, path) in table.set_aside_segments()? {
             table.use_segment(number, &path)?;
         }
         Ok(table)
+    }
+
+    /// Rejects a table that is bound to another owner.
+    pub(crate) fn check_owner(&self, owner: Binding) -> Result<(), OpenError> {
+        self.binding().map_or(Ok(()), |binding| binding.check(TABLE_PATH, owner))
+    }
+
+    pub(super) fn binding(&self) -> Option<Binding> {
+        self.store.blocks.binding()
     }
 
     /// Ends the inspection, and makes the table durable. Returns the paths of the segments that got

@@ -42,7 +42,11 @@ use kvraft_base::{
 };
 use redb::{Database, Durability, ReadableDatabase, TableDefinition, WriteTransaction};
 
-pub(crate) use self::fill::TableBuilder;
+pub(crate) use self::{
+    blocks::binding::{is_table, read_binding, write_binding},
+    fill::TableBuilder,
+    inspect::is_used,
+};
 use self::{
     blocks::{Backend, Blocks},
     changes::apply,
@@ -101,22 +105,21 @@ impl fmt::Debug for Store {
 
 impl Store {
     fn open(disk: &dyn Disk, path: &str, options: &Options) -> Result<Self, TableError> {
-        Self::of_file(disk, disk.open(path)?, path, options, false)
+        Self::of_blocks(disk, Blocks::open(disk.open(path)?, path)?, options, false)
     }
 
-    /// Opens the database in `file`, or creates one if `new` is set.
-    fn of_file(
+    /// Opens the database in `blocks`, or creates one if `new` is set.
+    fn of_blocks(
         disk: &dyn Disk,
-        file: Box<dyn DiskFile>,
-        path: &str,
+        blocks: Blocks,
         options: &Options,
         new: bool,
     ) -> Result<Self, TableError> {
-        let blocks = Arc::new(Blocks::open(file, path)?);
+        let blocks = Arc::new(blocks);
         if blocks.is_empty() && !new {
             // redb would silently initialize an empty file as a new database.
             let detail = "the file is empty".into();
-            return Err(Damage::Lost { what: path.into(), detail }.into());
+            return Err(Damage::Lost { what: blocks.path().into(), detail }.into());
         }
         let backend = Backend(Arc::clone(&blocks));
         let opened = Database::builder()
@@ -222,15 +225,6 @@ fn fault(blocks: &Blocks, error: &dyn fmt::Display) -> Damage {
         .unwrap_or_else(|| Damage::Lost { what: blocks.path().into(), detail: error.to_string() })
 }
 
-/// Whether a table exists and has a checkpoint.
-pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
-    if found(disk.open(TABLE_PATH))?.is_none() {
-        return Ok(false);
-    }
-    let store = Store::inspect(disk, &TEMP_OPTIONS)?;
-    Ok(store.applied()? != Position::ZERO)
-}
-
 /// Writes an empty table to [`TABLE_TEMP_PATH`]. The caller must sync the file before renaming it.
 pub(crate) fn stage_empty(disk: &dyn Disk) -> Result<Box<dyn DiskFile>, TableError> {
     let (store, hold) = create_held(disk, TABLE_TEMP_PATH)?;
@@ -249,7 +243,8 @@ fn create_temp(disk: &dyn Disk, path: &str) -> Result<Store, TableError> {
 /// redb's first commits would protect nothing.
 fn create_held(disk: &dyn Disk, path: &str) -> Result<(Store, Hold), TableError> {
     let hold = Hold::new(disk.create(path)?)?;
-    let store = Store::of_file(disk, Box::new(hold.clone()), path, &TEMP_OPTIONS, true)?;
+    let blocks = Blocks::open(Box::new(hold.clone()), path)?;
+    let store = Store::of_blocks(disk, blocks, &TEMP_OPTIONS, true)?;
     store.write(|transaction| {
         for table in TableId::ALL {
             transaction.open_table(definition(table))?;

@@ -98,6 +98,7 @@ impl Rewrite {
         let applied = store.applied()?;
         assert_eq!(applied, table.applied(), "the copy must be at the table's position");
         check_row_counts(&store, &table.reader().view()?)?;
+        store.blocks.bind(table.binding());
         store.write(|transaction| self.space.record(transaction, applied))?;
         close_temp(&*self.disk, store)?;
         Ok(true)

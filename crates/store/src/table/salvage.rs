@@ -20,7 +20,10 @@ use super::{
     records::salvage_block,
     set_aside::{Generation, SetAside},
 };
-use crate::error::{TableError, found};
+use crate::{
+    directory::binding::Binding,
+    error::{TableError, found},
+};
 
 /// A part of a table that cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,13 +67,14 @@ pub struct SalvagedTable {
 }
 
 impl SalvagedTable {
-    /// Opens whichever has the newest state: `table`, or one that a rebuild has set aside.
-    pub(crate) fn open_newest(disk: &dyn Disk) -> Result<Self, TableError> {
+    /// Opens whichever has the newest state: `table`, or one that a rebuild has set aside. With an
+    /// `owner`, a table that is bound to another one counts as missing.
+    pub(crate) fn open_newest(disk: &dyn Disk, owner: Option<Binding>) -> Result<Self, TableError> {
         let set_aside = SetAside::list(disk)?;
         let index = |table: &Self| table.applied().map(|applied| applied.index);
         let mut newest: Option<Self> = None;
         for generation in set_aside.generations().chain([Generation::CURRENT]) {
-            let table = Self::open(disk, &set_aside, generation)?;
+            let table = Self::open(disk, &set_aside, generation, owner)?;
             let is_worse = |earlier: &Self| match index(&table) {
                 Some(own) => Some(own) < index(earlier),
                 None => !table.has_records(),
@@ -91,11 +95,17 @@ impl SalvagedTable {
         disk: &dyn Disk,
         set_aside: &SetAside,
         generation: Generation,
+        owner: Option<Binding>,
     ) -> Result<Self, TableError> {
         let path = &generation.table_path();
         let file = found(disk.open(path))?.map(|file| DamagedFile::open(file, path));
+        let is_own = |file: &DamagedFile| match file.binding.zip(owner) {
+            Some((binding, owner)) if generation == Generation::CURRENT => binding.matches(owner),
+            Some((binding, owner)) => binding.shares_directory(owner),
+            None => true,
+        };
         let mut table = Self {
-            file: file.transpose()?.flatten(),
+            file: file.transpose()?.flatten().filter(is_own),
             segments: set_aside.open_segments(disk, generation)?,
             ..Self::default()
         };

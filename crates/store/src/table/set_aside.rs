@@ -42,6 +42,10 @@ impl Generation {
         (generation.extension() == extension).then_some(generation)
     }
 
+    fn of_table(name: &str) -> Option<Self> {
+        Self::parse(name.strip_prefix(TABLE_PATH)?.strip_prefix('.')?)
+    }
+
     fn extension(self) -> String {
         match self {
             Self::FIRST => EXTENSION.to_owned(),
@@ -64,6 +68,17 @@ impl Generation {
     }
 }
 
+/// Whether a rebuild gives a table this name.
+pub(crate) fn is_table_name(name: &str) -> bool {
+    Generation::of_table(name).is_some()
+}
+
+/// Whether a record segment has this name, before or after a rebuild.
+pub(crate) fn is_segment_name(name: &str) -> bool {
+    let Some((_, extension)) = files::parse_name(name) else { return false };
+    extension == files::EXTENSION || Generation::parse(&extension).is_some()
+}
+
 /// The tables and record segments that rebuilds have set aside, each in ascending order.
 #[derive(Debug, Default)]
 pub struct SetAside {
@@ -79,8 +94,7 @@ impl SetAside {
     /// # Errors
     /// When the disk fails.
     pub fn list(disk: &dyn Disk) -> Result<Self, DiskError> {
-        let of_table =
-            |name: &String| Generation::parse(name.strip_prefix(TABLE_PATH)?.strip_prefix('.')?);
+        let of_table = |name: &String| Generation::of_table(name);
         let mut tables: Vec<_> = disk.list("")?.iter().filter_map(of_table).collect();
         tables.sort_unstable();
         let of_segment =

@@ -234,13 +234,16 @@ impl Import {
             chunk.is_some_and(|chunk| chunk.decoded.first().is_some_and(is_segments_row));
         if can_resume && let Some((table, held)) = open_partial(disk, options, current)? {
             let fill = TableBuilder::extend(table);
+            fill.bind(current.binding());
             return Ok(Self { held: Some(held), ..Self::new(fill, options, position) });
         }
         if let Some(proof) = Replacement::by_snapshot(position, current.applied().index) {
             current.remove_unlisted_segments(proof)?;
         }
         let path = if can_resume { PARTIAL_PATH } else { TABLE_TEMP_PATH };
-        Ok(Self::new(TableBuilder::begin(disk, path, options)?, options, position))
+        let fill = TableBuilder::begin(disk, path, options)?;
+        fill.bind(current.binding());
+        Ok(Self::new(fill, options, position))
     }
 
     fn new(fill: TableBuilder, options: &Options, position: Position) -> Self {

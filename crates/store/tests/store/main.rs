@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may unwrap")]
 
+mod bindings;
 mod copied_pages;
 mod crash;
 mod damage;

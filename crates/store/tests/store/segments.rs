@@ -307,7 +307,7 @@ fn damage_affects_single_records_and_is_repaired_from_copies() {
     }
     assert_eq!(table.reader().take_damaged_records().len(), lost.len());
     let without_log = disk.copy();
-    without_log.remove("identity").unwrap();
+    without_log.segments().iter().for_each(|path| without_log.remove(path).unwrap());
     let (salvaged, mut lost_count) = (kvraft_store::salvage(&without_log).unwrap().table, 0);
     salvaged.for_each_loss(&mut |_| lost_count += 1);
     assert_eq!((rows(&salvaged).len(), lost_count), (71, 29));

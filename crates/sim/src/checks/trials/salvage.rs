@@ -13,7 +13,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table, salvage};
 
 use super::Tried;
-use crate::world::{Server, World, record_segments};
+use crate::world::{Server, World, record_segments, segments};
 
 type Rows = BTreeSet<(TableId, Vec<u8>, Vec<u8>)>;
 
@@ -43,8 +43,8 @@ pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tr
     if applied == Index::ZERO {
         return Ok(());
     }
-    // Without the identity the log is unreadable, so salvage uses the table even if the log is whole.
-    disk.remove("identity")?;
+    // Salvage would prefer a whole log to the table.
+    segments(&disk).iter().try_for_each(|path| disk.remove(path))?;
     compare(&disk, &rows, false)?;
     let Some(path) = prng.pick(&record_segments(&disk)).cloned() else { return Ok(()) };
     let offset = prng.below(disk.peek_size(&path).unwrap_or(0).max(1));

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use kvraft_base::DiskFile;
 
-use super::{BLOCK_BYTES, block_sum, is_header_intact};
+use super::{BLOCK_BYTES, binding, block_sum, is_header_intact};
 use crate::{
+    directory::binding::Binding,
     error::TableError,
     table::{
         pages::{self, Header, PageNumber},
@@ -18,6 +19,7 @@ pub(in crate::table) struct DamagedFile {
     file: Box<dyn DiskFile>,
     block_count: u64,
     pub(in crate::table) header: Header,
+    pub(in crate::table) binding: Option<Binding>,
 }
 
 impl DamagedFile {
@@ -35,7 +37,8 @@ impl DamagedFile {
             pages::check_format(&sector, path)?;
         }
         let block_count = block_count(logical_len(size));
-        Ok(Header::parse(&sector).map(|header| Self { file, block_count, header }))
+        let binding = binding::decode(&sector);
+        Ok(Header::parse(&sector).map(|header| Self { file, block_count, header, binding }))
     }
 
     pub(in crate::table) fn block_count(&self) -> u64 {

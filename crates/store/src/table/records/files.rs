@@ -10,7 +10,7 @@ use kvraft_base::{Disk, DiskError, DiskFile};
 use crate::{directory::replacement::Replacement, error::found};
 
 pub(crate) const DIR: &str = "records";
-const EXTENSION: &str = "rec";
+pub(in crate::table) const EXTENSION: &str = "rec";
 
 /// Open segment files by number. A missing file has no entry.
 pub(in crate::table) type Files = BTreeMap<u64, Arc<dyn DiskFile>>;
@@ -29,15 +29,18 @@ pub(in crate::table) fn path_with(number: u64, extension: &str) -> String {
 
 /// Lists the number and the extension of each file whose name begins like a segment's.
 pub(crate) fn list_all(disk: &dyn Disk) -> Result<Vec<(u64, String)>, DiskError> {
-    let parse = |name: &String| {
-        let (digits, extension) = name.split_once('.')?;
-        let number = u64::from_str_radix(digits, 16).ok()?;
-        // Ignore huge numbers. New segments are numbered above all existing files, so a stray file
-        // could otherwise use up the number range.
-        (number < 1 << 48 && path_with(number, extension) == format!("{DIR}/{name}"))
-            .then(|| (number, extension.to_owned()))
-    };
-    Ok(found(disk.list(DIR))?.unwrap_or_default().iter().filter_map(parse).collect())
+    let names = found(disk.list(DIR))?.unwrap_or_default();
+    Ok(names.iter().filter_map(|name| parse_name(name)).collect())
+}
+
+/// Splits a name that begins like a segment's into its number and its extension.
+pub(in crate::table) fn parse_name(name: &str) -> Option<(u64, String)> {
+    let (digits, extension) = name.split_once('.')?;
+    let number = u64::from_str_radix(digits, 16).ok()?;
+    // Ignore huge numbers. New segments are numbered above all existing files, so a stray file
+    // could otherwise use up the number range.
+    (number < 1 << 48 && path_with(number, extension) == format!("{DIR}/{name}"))
+        .then(|| (number, extension.to_owned()))
 }
 
 /// Lists the numbers of the segments. Other files are ignored.

@@ -1,0 +1,127 @@
+//! Distinguishes the store's files from those of another data directory or another program.
+//!
+//! Invariant: no file changes.
+
+use kvraft_base::Disk;
+
+use crate::{
+    directory::{
+        binding::Binding,
+        identity::{IDENTITY_MAGIC, IDENTITY_PATH, IDENTITY_TEMP_PATH, read_identity},
+        install::{MARKER_MAGIC, MARKER_PATH, MARKER_TEMP_PATH},
+        new_cluster::{NEW_CLUSTER_MAGIC, NEW_CLUSTER_PATH, NEW_CLUSTER_TEMP_PATH},
+        peers::{self, PEERS_MAGIC, PEERS_PATH, PEERS_TEMP_PATH},
+        restore::{RESTORE_MARKER_PATH, RESTORE_MARKER_TEXT},
+        table_files::{REBUILD_PATH, TABLE_PATH, TABLE_TEMP_PATH},
+        unreadable::{self, UNREADABLE_PATH},
+    },
+    error::OpenError,
+    journal::{self, layout::segment_path},
+    space::{probe::PROBE_PATH, reserve::RESERVE_PATH},
+    table::{self, resume::PARTIAL_PATH, set_aside},
+};
+
+/// The contents by which a kind of file is recognized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Signature {
+    /// It begins with this number.
+    Magic(u64),
+    /// It holds this text.
+    Text(&'static [u8]),
+    /// It holds one line of the form `WHAT: DETAIL`.
+    DamageReport,
+    /// It begins with the header of a table.
+    Table,
+    /// It holds only zeroes.
+    Zeroes,
+}
+
+impl Signature {
+    /// The number of a file's first bytes that [`Self::matches`] needs.
+    pub const HEAD_BYTES: u64 = 128 * 1024;
+
+    /// The signature of the store's file with this name, directly in a data directory.
+    #[must_use]
+    pub fn of(name: &str) -> Option<Self> {
+        Some(match name {
+            IDENTITY_PATH | IDENTITY_TEMP_PATH => Self::Magic(IDENTITY_MAGIC),
+            PEERS_PATH | PEERS_TEMP_PATH => Self::Magic(PEERS_MAGIC),
+            MARKER_PATH | MARKER_TEMP_PATH => Self::Magic(MARKER_MAGIC),
+            NEW_CLUSTER_PATH | NEW_CLUSTER_TEMP_PATH => Self::Magic(NEW_CLUSTER_MAGIC),
+            UNREADABLE_PATH => Self::Magic(unreadable::MARKER_MAGIC),
+            RESTORE_MARKER_PATH => Self::Text(RESTORE_MARKER_TEXT),
+            REBUILD_PATH => Self::DamageReport,
+            RESERVE_PATH | PROBE_PATH => Self::Zeroes,
+            TABLE_PATH | TABLE_TEMP_PATH | PARTIAL_PATH => Self::Table,
+            _ if set_aside::is_table_name(name) => Self::Table,
+            _ => return None,
+        })
+    }
+
+    /// Whether a file that begins with `head` is of this kind. A crash can leave any file empty or
+    /// blank, and one flipped bit must not turn it into another program's.
+    #[must_use]
+    pub fn matches(self, head: &[u8]) -> bool {
+        let set_bit_count: u32 = head.iter().map(|byte| byte.count_ones()).sum();
+        if set_bit_count <= 1 {
+            return true;
+        }
+        match self {
+            Self::Magic(magic) => begins_alike(head, &magic.to_le_bytes()),
+            Self::Text(text) => head.len() <= text.len() && begins_alike(head, text),
+            Self::DamageReport => {
+                let text = String::from_utf8_lossy(head);
+                text.contains(": ") && text.lines().count() == 1
+            }
+            Self::Table => table::is_table(head),
+            Self::Zeroes => false,
+        }
+    }
+}
+
+/// Whether the two differ in at most one bit, up to the end of the shorter one.
+fn begins_alike(found: &[u8], expected: &[u8]) -> bool {
+    let flipped = found.iter().zip(expected).map(|(one, other)| (one ^ other).count_ones());
+    flipped.sum::<u32>() <= 1
+}
+
+/// Whether the store creates files with this name in the folder `journal`.
+#[must_use]
+pub fn is_journal_name(name: &str) -> bool {
+    journal::is_own_name(name)
+}
+
+/// Whether the store creates files with this name in the folder `records`.
+#[must_use]
+pub fn is_records_name(name: &str) -> bool {
+    set_aside::is_segment_name(name)
+}
+
+/// Checks that no file is bound to another data directory. Unlike [`crate::inspect`], this includes
+/// the files that a start would delete or replace without reading them. It ignores damage.
+///
+/// # Errors
+/// [`OpenError::Foreign`].
+pub fn check_bindings(disk: &dyn Disk) -> Result<(), OpenError> {
+    let owner = match read_identity(disk) {
+        Ok(identity) => Binding::of(&identity),
+        Err(error @ OpenError::Foreign { .. }) => return Err(error),
+        Err(_) => return Ok(()),
+    };
+    for name in disk.list("").unwrap_or_default() {
+        if Signature::of(&name) == Some(Signature::Table)
+            && let Some(binding) = table::read_binding(disk, &name)
+        {
+            binding.check_directory(&name, owner)?;
+        }
+    }
+    for number in journal::list_segments(disk).unwrap_or_default() {
+        if let Some(binding) = journal::read_binding(disk, number) {
+            binding.check_directory(&segment_path(number), owner)?;
+        }
+    }
+    match peers::read_with_owner(disk) {
+        Some((binding, _)) => binding.check_directory(PEERS_PATH, owner),
+        None => Ok(()),
+    }
+}
