@@ -48,7 +48,7 @@ pub use lanes::{
     machine::{MachineLane, MachineOptions, ReadAhead, operation_counts::OperationCounts},
     node::{Node, NodeOptions, Stall, ticket::first_client_ticket},
     open::{OpenOptions, Replica, ReplicaError, open},
-    table::{BACKUP_PATH, Migration, SNAPSHOT_CHUNK_BYTES, TableLane},
+    table::{Migration, SNAPSHOT_CHUNK_BYTES, TableLane},
     version_hold::VersionHold,
 };
 pub use messages::{

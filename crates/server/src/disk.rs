@@ -19,6 +19,7 @@ pub(crate) mod guard;
 pub(crate) mod identity;
 pub(crate) mod layout;
 pub(crate) mod old_data;
+pub(crate) mod own_files;
 pub(crate) mod page_cache;
 pub(crate) mod pending_root;
 mod root;
@@ -95,7 +96,8 @@ impl RealDisk {
         loop {
             let folder = layout::state_directory(directory)?;
             let root = Root::open(&folder)?.locked()?;
-            remove_hidden(&folder)?;
+            // The volatile disk of a killed process leaves files whose names were never durable.
+            own_files::clear_folder(&folder, HIDDEN_DIRECTORY)?;
             if layout::is_moving(directory) {
                 // If the move is undone, the server reports why when it tries again.
                 drop(layout::complete_move(directory)?);
@@ -496,18 +498,6 @@ pub(crate) fn give_to_owner(path: &Path) {
     let owner = fs::metadata(parent_of(path));
     // If even root cannot change the owner, leave it.
     drop(owner.and_then(|owner| lchown(path, Some(owner.uid()), Some(owner.gid()))));
-}
-
-/// Removes the files hidden by the volatile disk of a killed process. Their names were never
-/// durable.
-fn remove_hidden(directory: &Path) -> Result<(), DiskError> {
-    let hidden = directory.join(HIDDEN_DIRECTORY);
-    match fs::remove_dir_all(&hidden) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(failure("remove", &hidden, &error))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Splits a write into the offsets and bytes of its system calls. The splits fall on block

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod containers;
+mod damage_advice;
 #[path = "../support/evidence.rs"]
 mod evidence;
 mod file;

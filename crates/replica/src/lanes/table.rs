@@ -30,10 +30,6 @@ use crate::{
 /// Gb/s.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 128 * 1024;
 
-/// The name of the temporary file that older builds used for backups. A crash of such a build may
-/// have left an empty file with this name.
-pub const BACKUP_PATH: &str = "backup.new";
-
 /// The delay before a write that did not fit on the disk is tried again.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

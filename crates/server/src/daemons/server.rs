@@ -9,11 +9,11 @@
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{ClusterId, Disk, DiskErrorKind, Instant};
+use kvraft_base::{ClusterId, Disk, Instant};
 use kvraft_kv::{Origin, VERSION_GUARD_FOLDER, Versions, WatchOptions};
 use kvraft_replica::{
-    BACKUP_PATH, ClientRequest, DiskSize, Fatal, IntegrityOptions, MachineOptions, MemoryBudget,
-    NodeOptions, Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
+    ClientRequest, DiskSize, Fatal, IntegrityOptions, MachineOptions, MemoryBudget, NodeOptions,
+    Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
 };
 use kvraft_store::{Identity, Options};
 use kvraft_tls::Acceptor;
@@ -361,12 +361,9 @@ fn open(
         let real = RealDisk::open(&config.data_dir)?;
         (real.clone(), Box::new(real))
     };
-    match disk.remove(BACKUP_PATH) {
-        Err(error) if error.kind != DiskErrorKind::NotFound => return Err(error.into()),
-        Ok(()) | Err(_) => {}
-    }
     let is_flat = real.path() == config.data_dir;
     if !kvraft_store::is_formatted(disk.as_ref())? {
+        kvraft_store::clear_for_new_member(disk.as_ref())?;
         tracing::info!(data = %config.data_dir.display(), "initializing a new data directory");
         let identity = Identity {
             cluster: config.cluster,

@@ -24,13 +24,13 @@ use kvraft_base::DiskError;
 use kvraft_replica::startup::Refusal;
 
 use super::{
-    FLIGHT_DIRECTORY, LOCK_FILE, RealDisk,
+    RealDisk,
     etcd::{ADOPTED, is_committing},
     failure,
     guard::{self, Form},
     make_directory, make_unsynced,
     old_data::{REPLACED_DIRECTORY, STAGING_DIRECTORY},
-    refusal, remove_durably, rename, sync_directory,
+    own_files, refusal, remove_durably, rename, sync_directory,
 };
 
 /// etcd's folder in a data directory, and the guard file of the flat layout.
@@ -41,46 +41,23 @@ pub(super) const SNAP: &str = "snap";
 pub(super) const WAL: &str = "wal";
 /// A file that exists if `force-new-cluster` was set at the last start.
 pub(super) const FORCED: &str = "forced";
+pub(super) const FORCED_TEXT: &[u8] = b"force-new-cluster was set at the last start.\n";
 /// The folder that becomes `member` once all files have moved into it.
-const MOVING: &str = "member.kvraft-move";
-
-/// The entries that belong to a member. Each name also covers those that end in one of `SUFFIXES`.
-const NAMES: [&str; 8] =
-    ["journal", "records", "table", "install", "refound", "peers", FLIGHT_DIRECTORY, "identity"];
-const SUFFIXES: [&str; 6] = [".new", ".part", ".damaged", ".rebuild", ".unreadable", ""];
-/// The server's entries that outlast a member.
-const OTHER_NAMES: [&str; 5] = ["reserve", "probe", FORCED, REPLACED_DIRECTORY, STAGING_DIRECTORY];
+pub(super) const MOVING: &str = "member.kvraft-move";
 
 pub(super) fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
 
-/// The entries of `folder` that belong to a member, with the journal first and the identity last.
-pub(super) fn member_files(folder: &Path) -> impl Iterator<Item = String> {
-    let names = NAMES.iter().flat_map(|name| SUFFIXES.map(|suffix| format!("{name}{suffix}")));
-    let names = names.filter(move |name| exists(&folder.join(name)));
-    let mut names: Vec<_> = names.collect();
-    let after_journal = usize::from(names.first().is_some_and(|name| name == "journal"));
-    names.splice(after_journal..after_journal, later_damaged_tables(folder));
-    names.into_iter()
-}
-
-/// The names `table.damaged.2` and so on, which a table gets while `table.damaged` exists.
-fn later_damaged_tables(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let is_numbered = |name: &String| {
-        name.strip_prefix("table.damaged.").is_some_and(|number| number.parse::<u16>().is_ok())
-    };
-    names.filter(is_numbered).collect()
-}
-
+/// The entries that change their place with the layout, with the identity last.
 fn server_files(folder: &Path) -> Vec<String> {
-    let others = OTHER_NAMES.iter().filter(|name| exists(&folder.join(name)));
-    others.map(ToString::to_string).chain(member_files(folder)).collect()
+    let mut names = vec![REPLACED_DIRECTORY.to_owned(), STAGING_DIRECTORY.to_owned()];
+    names.retain(|name| !own_files::member_files(&folder.join(name)).is_empty());
+    names.extend(own_files::server_files(folder));
+    names
 }
 
-fn has_data(folder: &Path) -> bool {
+pub(super) fn has_data(folder: &Path) -> bool {
     ["identity", "journal", "table", "records"].iter().any(|name| exists(&folder.join(name)))
 }
 
@@ -136,7 +113,8 @@ pub fn holds_etcd_data(data_dir: &Path) -> bool {
         && !has_data(&data_dir.join(MEMBER))
 }
 
-/// Rejects a directory that a script for etcd has copied, replaced or deleted only in part.
+/// Rejects a directory that a script for etcd has copied, replaced or deleted only in part, or in
+/// which a start would use or destroy files that are not its own.
 pub(crate) fn check(data_dir: &Path, member_directory: bool) -> Result<(), DiskError> {
     let (folder, member) = (state_directory(data_dir)?, data_dir.join(MEMBER));
     let (is_flat, snap) = (folder == data_dir, member.join(SNAP));
@@ -178,8 +156,10 @@ pub(crate) fn check(data_dir: &Path, member_directory: bool) -> Result<(), DiskE
              put an empty file in its place",
             snap.display()
         )
+    } else if member_directory && !has_data(data_dir) {
+        return own_files::check(data_dir, &member);
     } else {
-        return Ok(());
+        return own_files::check(data_dir, &folder);
     };
     Err(refusal(data_dir, &problem))
 }
@@ -196,8 +176,7 @@ pub(crate) fn create_member_directory(data_dir: &Path) -> Result<(), DiskError> 
     }
     remove_guard(data_dir, data_dir)?;
     make_unsynced(&data_dir.join(MEMBER).join("journal"))?;
-    let lock = data_dir.join(LOCK_FILE);
-    fs::remove_file(&lock).map_err(|error| failure("remove", &lock, &error))
+    own_files::remove_lock(data_dir)
 }
 
 /// Creates the guard file of the flat layout, if it is missing. A failure is only logged. Opening
@@ -223,7 +202,7 @@ pub(super) fn remove_guard(data_dir: &Path, folder: &Path) -> Result<(), DiskErr
 
 /// Whether `force-new-cluster` was set at the last start.
 pub(crate) fn was_forced(data_dir: &Path) -> Result<bool, DiskError> {
-    Ok(exists(&state_directory(data_dir)?.join(FORCED)))
+    Ok(own_files::is_own(&state_directory(data_dir)?, FORCED))
 }
 
 /// Durably records whether `force-new-cluster` is set at this start.
@@ -234,9 +213,10 @@ pub(crate) fn set_forced(data_dir: &Path, is_forced: bool) -> Result<(), DiskErr
     }
     let disk = RealDisk::open(data_dir)?;
     if is_forced {
-        // The content is never read, but some copies omit empty files.
+        own_files::check(data_dir, disk.path())?;
+        // Some copies omit empty files.
         let marker = disk.create(FORCED)?;
-        marker.write_at(0, b"force-new-cluster was set at the last start.\n")?;
+        marker.write_at(0, FORCED_TEXT)?;
         marker.sync()?;
     } else {
         disk.remove(FORCED)?;
@@ -271,7 +251,8 @@ pub(super) fn complete_move(data_dir: &Path) -> Result<Result<(), DiskError>, Di
         .and_then(|()| rename(&moving, &member));
     if moved.is_ok() {
         sync_directory(data_dir)?;
-        remove_durably(&data_dir.join(LOCK_FILE))?;
+        own_files::remove_lock(data_dir)?;
+        sync_directory(data_dir)?;
     } else {
         move_files(&moving, data_dir)?;
         guard::remove(&moving)?;

@@ -20,7 +20,8 @@ use kvraft_replica::startup::{DeleteProof, Provenance, SetAsideProof};
 
 use super::{
     RealDisk, failure, identity,
-    layout::{exists, member_files, remove_guard, state_directory},
+    layout::{exists, remove_guard, state_directory},
+    own_files::{member_files, remove_all, remove_if_empty},
     parent_of, refusal,
 };
 
@@ -88,16 +89,19 @@ pub(crate) fn set_aside(
     expected.check(data_dir)?;
     let disk = RealDisk::open(data_dir)?;
     let folder = disk.path();
-    let is_kept = folder.join(STAGING_DIRECTORY).exists() || Provenance::read(&disk).has_data;
+    let is_interrupted = !member_files(&folder.join(STAGING_DIRECTORY)).is_empty();
+    let is_kept = is_interrupted || Provenance::read(&disk).has_data;
     let failed = |error| failure("move the old data in", folder, &error);
     if is_kept {
         move_files(folder).map_err(failed)?;
     }
+    let (journal, others): (Vec<_>, Vec<_>) =
+        member_files(folder).into_iter().partition(|name| name == "journal");
     // A guard would make the emptied folder look like an incomplete copy, and its absence
     // beside a journal like a reset.
-    remove(&folder.join("journal")).and_then(|()| sync(folder)).map_err(failed)?;
+    remove_all(folder, &journal)?;
     remove_guard(data_dir, folder)?;
-    delete_files(folder).map_err(failed)?;
+    remove_all(folder, &others)?;
     Ok(is_kept.then(|| folder.join(REPLACED_DIRECTORY)))
 }
 
@@ -105,12 +109,13 @@ pub(crate) fn set_aside(
 /// [`STAGING_DIRECTORY`].
 pub(crate) fn find_replaced(data_dir: &Path) -> Vec<OldData> {
     let entries = state_directory(data_dir).ok().and_then(|folder| folder.read_dir().ok());
+    let has_files = |path: &Path| exists(&path.join("identity")) || !member_files(path).is_empty();
     let classify = |entry: fs::DirEntry| {
         let (name, path) = (entry.file_name().into_string().ok()?, entry.path());
         let number = name.strip_prefix(SUPERSEDED_PREFIX);
         let is_superseded = number.is_some_and(|it| it.parse::<u32>().is_ok());
         let is_old = is_superseded || name == REPLACED_DIRECTORY || name == STAGING_DIRECTORY;
-        (is_old && path.is_dir()).then_some(OldData { path, is_superseded })
+        (is_old && has_files(&path)).then_some(OldData { path, is_superseded })
     };
     let mut found: Vec<_> = entries.into_iter().flatten().flatten().filter_map(classify).collect();
     found.sort_by_key(|old| (!old.is_superseded, old.path.clone()));
@@ -122,18 +127,17 @@ pub(crate) fn free_bytes(data_dir: &Path) -> Option<u64> {
     RealDisk::inspect(data_dir).and_then(|disk| disk.free_bytes()).ok()
 }
 
-/// Deletes a folder of old data. The files with its ids go last, so that an interrupted deletion
-/// can be verified and repeated.
+/// Deletes the member's files in a folder of old data. Those with its ids go last, so that an
+/// interrupted deletion can be verified and repeated.
 pub(crate) fn delete_replaced(kept: &Path, _: DeleteProof) -> Result<(), DiskError> {
-    let result =
-        delete_files(kept).and_then(|()| remove(kept)).and_then(|()| sync(parent_of(kept)));
-    result.map_err(|error| failure("delete", kept, &error))
+    remove_all(kept, &member_files(kept))?;
+    remove_if_empty(kept)
 }
 
 fn move_files(data_dir: &Path) -> io::Result<()> {
     let (staging, kept) = (data_dir.join(STAGING_DIRECTORY), data_dir.join(REPLACED_DIRECTORY));
     // Each file moves atomically, so a name that exists twice belongs to two members.
-    if member_files(data_dir).any(|name| exists(&staging.join(name))) {
+    if member_files(data_dir).iter().any(|name| exists(&staging.join(name))) {
         supersede(&staging)?;
     }
     fs::create_dir_all(&staging)?;
@@ -156,10 +160,6 @@ fn supersede(folder: &Path) -> io::Result<()> {
     let unused = paths.find(|path| !exists(path)).ok_or(io::ErrorKind::AlreadyExists)?;
     fs::rename(folder, unused)?;
     sync(parent_of(folder))
-}
-
-fn delete_files(folder: &Path) -> io::Result<()> {
-    member_files(folder).try_for_each(|name| remove(&folder.join(name)).and_then(|()| sync(folder)))
 }
 
 pub(super) fn remove(path: &Path) -> io::Result<()> {
@@ -269,7 +269,7 @@ mod tests {
     fn interrupt_move(data_dir: &Path, count: usize) {
         let staging = data_dir.join(STAGING_DIRECTORY);
         fs::create_dir(&staging).unwrap();
-        for name in member_files(data_dir).take(count) {
+        for name in member_files(data_dir).into_iter().take(count) {
             fs::rename(data_dir.join(&name), staging.join(&name)).unwrap();
         }
     }
@@ -282,12 +282,12 @@ mod tests {
             format_with_data(data_dir, MemberId(1));
             assert!(is_set_aside(data_dir));
             format_with_data(data_dir, MemberId(2));
-            let names: Vec<_> = member_files(data_dir).collect();
+            let names = member_files(data_dir);
             assert!(names.len() <= 4, "{names:?}");
             interrupt_move(data_dir, count);
             assert!(is_set_aside(data_dir));
             assert_eq!(old_owners(data_dir), [(1, true), (2, false)]);
-            assert_eq!(member_files(&kept).collect::<Vec<_>>(), names);
+            assert_eq!(member_files(&kept), names);
         }
     }
 

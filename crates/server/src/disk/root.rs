@@ -15,6 +15,7 @@ use super::{
     LOCK_FILE,
     directory::{Directory, Lookup, look_up},
     failure,
+    own_files::is_lock,
 };
 
 #[derive(Debug)]
@@ -129,6 +130,10 @@ impl Root {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(locked_error(&self.path, &mut lock)),
             Err(TryLockError::Error(error)) => return Err(failed(error)),
+        }
+        // Another program's file serves as the lock too, and keeps its contents.
+        if !is_lock(&self.absolute_path.join(LOCK_FILE)) {
+            return Ok(lock);
         }
         // Overwrite first and truncate afterwards, which needs no free space. On a full disk, a new
         // file stays empty, but the lock still works.

@@ -15,11 +15,11 @@ use kvraft_replica::startup::RestoredCopy;
 use kvraft_store::{Identity, OpenError};
 
 use super::{
-    LOCK_FILE, RealDisk, RealFile,
+    RealDisk, RealFile,
     etcd::ADOPTED,
     guard::{self, Form},
-    layout::{MEMBER, exists, member_files, remove_guard},
-    make_directory, remove_durably, rename, sync_directory,
+    layout::{MEMBER, exists, remove_guard},
+    make_directory, own_files, remove_durably, rename, sync_directory,
 };
 use crate::os::random_u64;
 
@@ -30,6 +30,7 @@ pub const RESTORE_DIRECTORY: &str = "kvraft.restore";
 const COPY: &str = "copy";
 /// `u32 checksum | u8 version | u64 directory id | RestoredCopy, if there is one`
 const RECORD: &str = "record";
+const RECORD_TEMP: &str = "record.new";
 const RECORD_VERSION: u8 = 1;
 const RECORD_SIZE_BYTES_MAX: u64 = 1 << 10;
 
@@ -105,17 +106,20 @@ impl StagedRestore {
         let is_flat = !wants_member_directory && !member.is_dir();
         // An interrupted format leaves files without data.
         remove_guard(&data_dir, disk.path())?;
-        member_files(disk.path()).try_for_each(|name| remove_durably(&disk.path().join(name)))?;
+        own_files::remove_all(disk.path(), &own_files::member_files(disk.path()))?;
+        let target = if is_flat { &data_dir } else { &member };
+        // After the commit point, an entry that is in the way would strand the copy.
+        own_files::check(&data_dir, target)?;
         if !is_flat {
             guard::write(&copy, form)?;
             make_directory(&member)?;
         }
-        let target = if is_flat { &data_dir } else { &member };
         rename(&copy, &target.join(ADOPTED))?;
         sync_directory(target)?;
         sync_directory(&folder)?;
         if !is_flat {
-            remove_durably(&data_dir.join(LOCK_FILE))?;
+            own_files::remove_lock(&data_dir)?;
+            sync_directory(&data_dir)?;
         }
         drop(disk);
         clean_up(&data_dir)
@@ -129,7 +133,7 @@ impl StagedRestore {
         }
         let mut record = Writer::new();
         record.u32(checksum(body.as_slice())).raw(body.as_slice());
-        let file = RealFile::create(self.folder.join(RECORD).with_extension("new"))?;
+        let file = RealFile::create(self.folder.join(RECORD_TEMP))?;
         file.write_at(0, record.as_slice())?;
         file.sync()?;
         rename(file.path(), &self.folder.join(RECORD))?;
@@ -145,8 +149,10 @@ pub(crate) fn clean_up(data_dir: &Path) -> Result<(), DiskError> {
         return Ok(());
     }
     let _lock = RealDisk::open(data_dir)?;
-    remove_durably(&folder.join(RECORD))?;
-    remove_durably(&folder)
+    for name in [RECORD, RECORD_TEMP, COPY] {
+        remove_durably(&folder.join(name))?;
+    }
+    own_files::remove_if_empty(&folder)
 }
 
 /// The copy must be on the file system of `member`, which may be a volume of its own.

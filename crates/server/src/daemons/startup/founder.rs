@@ -14,7 +14,7 @@ use super::{Cause, Starter};
 use crate::{
     config::{ConfigFile, IdSalt, MemberEntry, ServerConfig, normalized_id, unsalted_cluster_id},
     daemons::server::{Server, read_identity},
-    disk::{FLIGHT_DIRECTORY, RealDisk},
+    disk::{FLIGHT_DIRECTORY, RealDisk, own_files},
     runtime::start_error::StartError,
 };
 
@@ -162,7 +162,7 @@ fn reformat(data_dir: &Path, identity: &Identity) -> Result<bool, StartError> {
     }
     // Delete any flight recordings: they carry the previous ids, and would look like those of
     // another server.
-    drop(std::fs::remove_dir_all(disk.path().join(FLIGHT_DIRECTORY)));
+    drop(own_files::clear_folder(disk.path(), FLIGHT_DIRECTORY));
     Ok(true)
 }
 

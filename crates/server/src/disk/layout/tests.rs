@@ -20,7 +20,7 @@ fn directory(entries: &str) -> TempDir {
 }
 
 fn flat() -> TempDir {
-    let (folder, member) = (directory("member peers.pem flight/1"), MemberId(1));
+    let (folder, member) = (directory("member peers.pem flight/000000000001.flight"), MemberId(1));
     let members = Members::new([member]).unwrap();
     let identity = Identity { cluster: ClusterId(1), member, members, directory: 1 };
     kvraft_store::format(&RealDisk::open(folder.path()).unwrap(), &identity).unwrap();
@@ -39,7 +39,9 @@ fn assert_moved(data_dir: &Path) {
     let disk = RealDisk::open(data_dir).unwrap();
     assert_eq!(disk.path(), data_dir.join(MEMBER));
     assert_eq!(names(data_dir), ["member", "peers.pem"]);
-    assert!(disk.path().join("flight/1").exists() && disk.path().join(SNAP).is_file());
+    assert!(
+        disk.path().join("flight/000000000001.flight").exists() && disk.path().join(SNAP).is_file()
+    );
     kvraft_store::open(&disk, &kvraft_store::Options::default(), None).unwrap();
 }
 

@@ -172,7 +172,7 @@ fn create(path: &Path) -> io::Result<File> {
 
 /// Removes group and other permissions from an existing recording.
 pub(crate) fn make_private(directory: &Path) -> io::Result<()> {
-    if !directory.exists() {
+    if !directory.is_dir() {
         return Ok(());
     }
     let close = |path: &Path, mode| match fs::metadata(path)?.permissions().mode() & 0o077 {
