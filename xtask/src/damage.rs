@@ -17,6 +17,9 @@ pub(crate) struct DamageOptions {
     /// One seed, or a range
     #[arg(long, default_value = "0..100")]
     seeds: String,
+    /// Run only the cases whose description has one of these words, such as Table,Foreign
+    #[arg(long, value_name = "WORDS")]
+    only: Option<String>,
     /// Test this program instead of building one
     #[arg(long, value_name = "FILE")]
     kvraft: Option<PathBuf>,
@@ -57,6 +60,7 @@ pub(crate) fn damage(root: &Path, options: &DamageOptions) -> Result<()> {
     let mut command = Command::new(target.join("debug/damage"));
     command.args(["sweep", "--seeds", &options.seeds]);
     command.arg("--kvraft").arg(kvraft).arg("--out").arg(target.join("damage"));
+    command.args(options.only.as_ref().map(|words| format!("--only={words}")));
     command.args(options.jobs.map(|count| format!("--jobs={count}")));
     command.args(options.timeout.map(|seconds| format!("--timeout={seconds}")));
     command.args(options.no_namespaces.then_some("--no-namespaces"));

@@ -2,15 +2,12 @@
 //!
 //! A command must run as printed. Only placeholders and omitted arguments are filled in.
 
-use std::fs;
-
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::{
     api,
-    case::Setup,
     cluster::Cluster,
-    files::{Files, remove_folder},
+    files::Files,
     history::{Reading, Record, WRITES, describe, live},
     observe::{State, Tolerance, observe},
     salvage::read_export,
@@ -24,8 +21,8 @@ pub(crate) enum Advice {
     Recover(Vec<String>),
     /// The arguments of `kvraft member remove`, after which the server joins again.
     Replace(Vec<String>),
-    /// Take the file `identity` from a new server with the same settings.
-    CopyIdentity,
+    /// Move the entries that the message names out of the data directory.
+    MoveAway,
     /// The server has exited in order to rebuild its table at the next start.
     Restart,
 }
@@ -36,7 +33,7 @@ impl Advice {
             Self::Export(_) => "export",
             Self::Recover(_) => "recover",
             Self::Replace(_) => "replace the member",
-            Self::CopyIdentity => "copy the identity",
+            Self::MoveAway => "move the entry away",
             Self::Restart => "restart",
         }
     }
@@ -60,7 +57,7 @@ pub(crate) fn find(text: &str) -> Vec<Advice> {
             }
         }
     }
-    found.extend(text.contains("copy its 'identity' file").then_some(Advice::CopyIdentity));
+    found.extend(text.contains("Move these entries away").then_some(Advice::MoveAway));
     found
 }
 
@@ -95,11 +92,16 @@ pub(crate) fn export(
     let has_all = salvageable.iter().all(|record| saved.contains(record));
     ensure!(has_all, "it saves {}, not {}", describe(&saved), describe(salvageable));
 
-    let output = cluster.run(&["restore", &words[1], "--data-dir", "restored"])?;
-    ensure!(output.is_success, "kvraft restore: {}", output.text.trim());
     let restored = cluster.folder.join("restored");
     let damaged = std::mem::replace(&mut cluster.members[index].data, restored);
-    cluster.members[index].start(&[])?;
+    if cluster.members.len() == 1 {
+        let file = cluster.folder.join(&words[1]);
+        cluster.start(index, &["--set", &format!("restore-from={}", file.display())])?;
+    } else {
+        let output = cluster.run(&["restore", &words[1], "--data-dir", "restored"])?;
+        ensure!(output.is_success, "kvraft restore: {}", output.text.trim());
+        cluster.members[index].start(&[])?;
+    }
     let reading = read_alone(cluster, index);
     cluster.members[index].data = damaged;
     let served = reading?.records;
@@ -115,8 +117,15 @@ pub(crate) fn recover(
     words: &[String],
     salvageable: &[Record],
 ) -> Result<()> {
-    let needs_yes = !words.iter().any(|word| word == "--yes");
-    let output = run_on(cluster, index, words, if needs_yes { &["--yes"] } else { &[] })?;
+    // Without a confirmation, the command refuses.
+    let before = Files::read(&cluster.members[index].data)?;
+    let unconfirmed: Vec<_> = words.iter().filter(|word| *word != "--yes").cloned().collect();
+    drop(run_on(cluster, index, &unconfirmed, &[]));
+    let after = Files::read(&cluster.members[index].data)?;
+    let changed = before.changes(&after);
+    ensure!(changed.is_empty(), "without a confirmation, it has changed {changed:?}");
+
+    let output = run_on(cluster, index, &unconfirmed, &["--yes"])?;
     let (_, rest) = output.split_once("--cluster-id ").context("it prints no cluster id")?;
     let id = rest.split([',', ' ']).next().unwrap_or_default();
     cluster.start(index, &["--cluster-id", id])?;
@@ -142,19 +151,6 @@ pub(crate) fn replace(cluster: &mut Cluster, index: usize, words: &[String]) -> 
     cluster.run_until_success(&arguments)?;
     cluster.members[index].wipe()?;
     cluster.members[index].start(&["--join", &endpoint])
-}
-
-/// Gives a sole member the file `identity` of a new server.
-pub(crate) fn copy_identity(cluster: &mut Cluster, setup: Setup) -> Result<()> {
-    let data = cluster.members[0].data.clone();
-    let damaged = Files::read(&data)?;
-    remove_folder(&data)?;
-    cluster.start(0, &[])?;
-    read_alone(cluster, 0)?;
-    let identity = fs::read(data.join("identity"));
-    let identity = identity.or_else(|_| fs::read(data.join("member/identity")))?;
-    damaged.write(&data)?;
-    Ok(fs::write(data.join(setup.path("identity")), identity)?)
 }
 
 /// Reads all keys from the only running member, and stops it.

@@ -49,11 +49,13 @@ pub(crate) enum Kind {
     Reserve,
     JournalFolder,
     RecordsFolder,
+    /// A file or folder of the operator.
+    UsersEntry,
 }
 
 impl Kind {
     /// The kinds that hold keys are drawn more often.
-    const WEIGHTS: [(Self, usize); 11] = [
+    const WEIGHTS: [(Self, usize); 12] = [
         (Self::Table, 5),
         (Self::RecordSegment, 4),
         (Self::NewestSegment, 5),
@@ -65,6 +67,7 @@ impl Kind {
         (Self::Reserve, 1),
         (Self::JournalFolder, 1),
         (Self::RecordsFolder, 1),
+        (Self::UsersEntry, 3),
     ];
 
     pub(crate) fn is_in_journal(self) -> bool {
@@ -72,16 +75,32 @@ impl Kind {
         matches!(self, NewestSegment | OlderSegment | NewestPointer | Marker | JournalFolder)
     }
 
-    fn mutations(self) -> &'static [Mutation] {
-        use Mutation::{Deleted, Flipped, Outdated, Truncated, Zeroed};
-        match self {
+    /// Whether the files name their owner. Record segments are bound by the table's checksums.
+    pub(crate) fn is_bound(self) -> bool {
+        use Kind::{Identity, JournalFolder, NewestSegment, OlderSegment, Peers, Table};
+        matches!(self, Table | NewestSegment | OlderSegment | Identity | Peers | JournalFolder)
+    }
+
+    fn mutations(self) -> Vec<Mutation> {
+        use Mutation::{Added, Deleted, Flipped, Outdated, Truncated, Zeroed};
+        let mut mutations = match self {
+            Self::UsersEntry => vec![Added],
             // Earlier copies of these have the same contents.
-            Self::Marker | Self::Identity | Self::Peers => &[Flipped, Truncated, Zeroed, Deleted],
+            Self::Marker | Self::Identity | Self::Peers => {
+                vec![Flipped, Truncated, Zeroed, Deleted]
+            }
             // It holds only zeroes.
-            Self::Reserve => &[Flipped, Truncated, Deleted],
-            Self::JournalFolder | Self::RecordsFolder => &[Truncated, Zeroed, Deleted, Outdated],
-            _ => &[Flipped, Flipped, Truncated, Zeroed, Deleted, Outdated],
+            Self::Reserve => vec![Flipped, Truncated, Deleted],
+            Self::JournalFolder | Self::RecordsFolder => vec![Truncated, Zeroed, Deleted, Outdated],
+            _ => vec![Flipped, Flipped, Truncated, Zeroed, Deleted, Outdated],
+        };
+        if self.is_bound() {
+            mutations.extend([Mutation::ForeignCluster, Mutation::ForeignMember]);
+        } else if matches!(self, Self::RecordSegment | Self::RecordsFolder) {
+            // Another member's records may have the same bytes.
+            mutations.push(Mutation::ForeignCluster);
         }
+        mutations
     }
 }
 
@@ -94,6 +113,11 @@ pub(crate) enum Mutation {
     Deleted,
     /// Replaced by an earlier copy.
     Outdated,
+    /// Replaced by that of another cluster with the same settings.
+    ForeignCluster,
+    /// Replaced by that of another member.
+    ForeignMember,
+    Added,
 }
 
 /// The disk space of the damaged members.
@@ -146,10 +170,10 @@ impl Case {
         let mut prng = Prng::new(seed).fork("case");
         let kinds = Kind::WEIGHTS.iter().flat_map(|(kind, weight)| vec![*kind; *weight]);
         let kind = *prng.pick(&kinds.collect::<Vec<_>>()).expect("there are kinds");
-        let mutation = *prng.pick(kind.mutations()).expect("each kind has mutations");
+        let mutation = *prng.pick(&kind.mutations()).expect("each kind has mutations");
+        let needs_peers = kind == Kind::Peers || mutation == Mutation::ForeignMember;
         let (member_count, victims) = match prng.below(4) {
-            // A sole member has no file `peers`.
-            0 | 1 if kind != Kind::Peers => (1, vec![0]),
+            0 | 1 if !needs_peers => (1, vec![0]),
             0 | 2 => (3, vec![prng.one_of(&[0, 1, 2])]),
             _ => (3, vec![0, 1, 2]),
         };
@@ -175,6 +199,12 @@ impl Case {
             steps: draw_steps(&mut prng),
             has_final_restart: prng.chance(1, 4),
         }
+    }
+
+    /// Whether the damage is a file that names another owner.
+    pub(crate) fn has_foreign_owner(&self) -> bool {
+        self.kind.is_bound()
+            && matches!(self.mutation, Mutation::ForeignCluster | Mutation::ForeignMember)
     }
 
     /// Whether no member is intact.
@@ -220,10 +250,11 @@ mod tests {
         let drawn: BTreeSet<_> = (0..20_000).map(|seed| cell(Case::draw(seed, true))).collect();
         for (kind, _) in Kind::WEIGHTS {
             let scopes = [(1, 1), (1, 3), (3, 3)];
-            for scope in &scopes[usize::from(kind == Kind::Peers)..] {
-                for mutation in kind.mutations() {
+            for mutation in kind.mutations() {
+                let needs_peers = kind == Kind::Peers || mutation == Mutation::ForeignMember;
+                for scope in &scopes[usize::from(needs_peers)..] {
                     for has_space in [false, true] {
-                        let cell = (kind, *mutation, *scope, has_space);
+                        let cell = (kind, mutation, *scope, has_space);
                         assert!(drawn.contains(&cell), "{cell:?}");
                     }
                 }

@@ -1,6 +1,10 @@
 //! A copy of a data directory in memory.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
 
 use anyhow::{Context as _, Result};
 
@@ -46,6 +50,21 @@ impl Files {
 
     pub(crate) fn bytes(&self, path: &str) -> Option<&[u8]> {
         self.0.get(path)?.as_deref()
+    }
+
+    /// Adds a file and its folders.
+    pub(crate) fn insert(&mut self, path: &str, contents: &[u8]) {
+        for (end, _) in path.match_indices('/') {
+            self.0.insert(path[..end].to_owned(), None);
+        }
+        self.0.insert(path.to_owned(), Some(contents.to_vec()));
+    }
+
+    /// The paths that were added, removed or changed. Every command writes the file `LOCK`.
+    pub(crate) fn changes<'a>(&'a self, after: &'a Self) -> BTreeSet<&'a String> {
+        let paths = self.0.keys().chain(after.0.keys());
+        let changed = paths.filter(|path| self.0.get(*path) != after.0.get(*path));
+        changed.filter(|path| !Path::new(path).ends_with("LOCK")).collect()
     }
 
     /// The file at `path`, or the folder with its contents.

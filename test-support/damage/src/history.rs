@@ -47,6 +47,15 @@ pub(crate) static WRITES: LazyLock<Vec<Record>> = LazyLock::new(|| {
     (2..).zip(PLAN).map(record).collect()
 });
 
+/// The writes of another cluster: the same keys, revisions and sizes, with other values.
+pub(crate) fn twin_writes() -> Vec<Record> {
+    let mut writes = WRITES.clone();
+    for value in writes.iter_mut().filter_map(|record| record.value.as_mut()) {
+        value.reverse();
+    }
+    writes
+}
+
 /// The newest of `records` for each key that is not deleted.
 pub(crate) fn live<'a>(
     records: impl IntoIterator<Item = &'a Record>,

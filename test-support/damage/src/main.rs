@@ -21,6 +21,7 @@ mod observe;
 mod pacer;
 mod report;
 mod salvage;
+mod strangers;
 mod sweep;
 mod template;
 mod trial;
@@ -42,6 +43,9 @@ enum Job {
         /// One seed, or a range such as 0..1000
         #[arg(long, value_parser = parse_seeds)]
         seeds: Range<u64>,
+        /// Run only the cases whose description has one of these words
+        #[arg(long, value_name = "WORDS", value_delimiter = ',')]
+        only: Vec<String>,
         /// The most cases that run at once. Fewer do while the machine is busy
         #[arg(long, default_value = "24")]
         jobs: NonZeroUsize,
@@ -102,11 +106,17 @@ fn parse_seeds(text: &str) -> Result<Range<u64>> {
 
 fn main() -> Result<()> {
     match Job::parse() {
-        Job::Sweep { mut options, seeds, jobs } => {
+        Job::Sweep { mut options, seeds, only, jobs } => {
             // Commands run in the folder of their case.
             options.kvraft = std::path::absolute(&options.kvraft)?;
             options.out = std::path::absolute(&options.out)?;
-            sweep::run(&options, seeds, jobs)
+            let is_chosen = |seed: &u64| {
+                let description = options.case(*seed).to_string();
+                only.is_empty() || only.iter().any(|word| description.contains(word))
+            };
+            let seeds: Vec<_> = seeds.filter(is_chosen).collect();
+            ensure!(!seeds.is_empty(), "no case matches --only");
+            sweep::run(&options, &seeds, jobs)
         }
         Job::Case { options, seed, first_port } => {
             let report = Trial::prepare(&options, seed, first_port)?.run(options.keep)?;

@@ -21,6 +21,13 @@ pub(crate) struct Damage {
     intact_count: Option<usize>,
 }
 
+impl Damage {
+    /// Damage that excuses no lost write.
+    pub(crate) fn new(path: &str, description: String) -> Self {
+        Self { path: path.to_owned(), description, intact_count: None }
+    }
+}
+
 /// A limit or requirement in `docs/reference/guarantees.md` that excuses a case's lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Exemption {
@@ -59,6 +66,7 @@ pub(crate) fn paths_of(kind: Kind, setup: Setup, files: &Files) -> Vec<String> {
         Kind::OlderSegment => return segments,
         Kind::Marker => return others,
         Kind::RecordSegment => return files.list(&setup.path("records")),
+        Kind::UsersEntry => return Vec::new(),
         Kind::Table => "table",
         Kind::NewestPointer => "journal/newest",
         Kind::Identity => "identity",
@@ -70,17 +78,9 @@ pub(crate) fn paths_of(kind: Kind, setup: Setup, files: &Files) -> Vec<String> {
     Vec::from_iter(Some(setup.path(name)).filter(|path| files.0.contains_key(path)))
 }
 
-/// Damages `files`. `earlier` holds their earlier copies, each with its number of writes.
-pub(crate) fn inflict(
-    case: &Case,
-    files: &mut Files,
-    earlier: &[(usize, Files)],
-    prng: &mut Prng,
-) -> Result<Damage> {
+/// Flips, truncates, zeroes or deletes one of `files`.
+pub(crate) fn inflict(case: &Case, files: &mut Files, prng: &mut Prng) -> Result<Damage> {
     let paths = paths_of(case.kind, case.setup, files);
-    if case.mutation == Mutation::Outdated {
-        return outdate(case, &paths, files, earlier, prng);
-    }
     let path = prng.pick(&paths).with_context(|| format!("there is no {:?}", case.kind))?.clone();
     let before = files.at(&path);
     let mut intact_count = None;
@@ -113,13 +113,14 @@ pub(crate) fn inflict(
     Ok(Damage { path, description, intact_count })
 }
 
-fn outdate(
+/// Puts an earlier copy back. `earlier` holds the copies, each with its number of writes.
+pub(crate) fn outdate(
     case: &Case,
-    paths: &[String],
     files: &mut Files,
     earlier: &[(usize, Files)],
     prng: &mut Prng,
 ) -> Result<Damage> {
+    let paths = paths_of(case.kind, case.setup, files);
     let pairs = paths.iter().flat_map(|path| earlier.iter().map(move |copy| (path, copy)));
     let differs = |(path, (_, copy)): &(&String, &(usize, Files))| {
         copy.0.contains_key(*path) && copy.at(path) != files.at(path)

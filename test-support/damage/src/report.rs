@@ -14,6 +14,8 @@ pub(crate) enum Violation {
     NoAnswer,
     IntactValueRefused,
     FilesChanged,
+    ForeignFileAccepted,
+    UsersFileLost,
     SalvageReduced,
     PutBackFails,
     NoAdvice,

@@ -2,7 +2,7 @@
 
 use std::{fs, ops::ControlFlow, path::Path};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::bolt::Bolt;
 use kvraft_base::take_varint;
 use kvraft_simdisk::SimDisk;
@@ -15,7 +15,11 @@ pub(crate) fn salvage(cluster: &Cluster, files: &Files, scratch: &Path) -> Resul
     files.write(&copy)?;
     let [copy_text, saved_text] = [&copy, &saved].map(|path| path.to_string_lossy());
     let command = ["export", &saved_text, "--data-dir", &copy_text, "--salvage", "--overwrite"];
-    if cluster.run(&command)?.is_success { read_export(&saved) } else { Ok(Vec::new()) }
+    let output = cluster.run(&command)?;
+    let after = Files::read(&copy)?;
+    let changed = files.changes(&after);
+    ensure!(changed.is_empty(), "a salvage has changed {changed:?}");
+    if output.is_success { read_export(&saved) } else { Ok(Vec::new()) }
 }
 
 /// Reads the records of a file in etcd's snapshot format, in the order of their revisions.

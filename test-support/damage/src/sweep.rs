@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     num::NonZeroUsize,
-    ops::Range,
     process::{Command, Stdio},
     thread,
     time::Instant,
@@ -15,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Options,
-    case::Setup,
+    case::{Mutation, Setup},
     files::remove_folder,
     pacer::Pacer,
     report::{Report, Violation},
@@ -39,7 +38,7 @@ struct Totals {
     violations: BTreeMap<Violation, BTreeSet<u64>>,
 }
 
-pub(crate) fn run(options: &Options, seeds: Range<u64>, jobs: NonZeroUsize) -> Result<()> {
+pub(crate) fn run(options: &Options, seeds: &[u64], jobs: NonZeroUsize) -> Result<()> {
     let start = Instant::now();
     if options.no_namespaces {
         println!("without namespaces, a large disk-reserve stands in for each full volume");
@@ -47,10 +46,10 @@ pub(crate) fn run(options: &Options, seeds: Range<u64>, jobs: NonZeroUsize) -> R
         volumes::run(Command::new("unshare").args(NAMESPACES).arg("true"))
             .context("cannot create namespaces: allow user namespaces, or add --no-namespaces")?;
     }
-    let templates = build_templates(options, &seeds)?;
+    let templates = build_templates(options, seeds)?;
     println!("templates: {}, after {:.0?}", templates.len(), start.elapsed());
 
-    let (pending, totals) = (Mutex::new(seeds.clone()), Mutex::new(Totals::default()));
+    let (pending, totals) = (Mutex::new(seeds.iter().copied()), Mutex::new(Totals::default()));
     let pacer = Pacer::default();
     let next_seed = || pending.lock().next();
     let work = || {
@@ -73,16 +72,19 @@ pub(crate) fn run(options: &Options, seeds: Range<u64>, jobs: NonZeroUsize) -> R
         let first: Vec<_> = seeds.iter().take(12).collect();
         println!("{:>6} FAILED with {violation:?}, first in seeds {first:?}", seeds.len());
     }
-    let count = seeds.end - seeds.start;
+    let count = seeds.len();
     ensure!(failed_count == 0, "{failed_count} of {count} cases failed");
     println!("{count} cases passed in {:.0?}", start.elapsed());
     Ok(())
 }
 
-fn build_templates(options: &Options, seeds: &Range<u64>) -> Result<BTreeMap<Setup, Ports>> {
-    let setups: BTreeSet<_> = seeds.clone().map(|seed| options.case(seed).setup).collect();
+fn build_templates(options: &Options, seeds: &[u64]) -> Result<BTreeMap<Setup, Ports>> {
+    let cases: Vec<_> = seeds.iter().map(|seed| options.case(*seed)).collect();
+    let setups: BTreeSet<_> = cases.iter().map(|case| case.setup).collect();
     let build = |setup| {
-        let first = template::build(options, setup);
+        let has_twin =
+            cases.iter().any(|it| it.setup == setup && it.mutation == Mutation::ForeignCluster);
+        let first = template::build(options, setup, has_twin);
         let first =
             first.with_context(|| template::folder(options, setup).display().to_string())?;
         Ok((setup, Ports { first, turn: Mutex::new(()) }))

@@ -5,7 +5,6 @@
 
 use std::{
     fs,
-    ops::Range,
     path::{Path, PathBuf},
 };
 
@@ -16,7 +15,7 @@ use crate::{
     case::{Kind, Setup},
     cluster::{Cluster, PORT_COUNT},
     files::{Files, remove_folder},
-    history::{CHECKPOINTED_COUNT, EARLIER_COUNTS, TEMPLATE_COUNT, WRITES},
+    history::{CHECKPOINTED_COUNT, EARLIER_COUNTS, Record, TEMPLATE_COUNT, WRITES, twin_writes},
     mutation::paths_of,
     salvage::salvage,
 };
@@ -30,13 +29,32 @@ pub(crate) fn copy_path(template: &Path, name: &str, count: usize) -> PathBuf {
     template.join(format!("{name}-after-{count}"))
 }
 
+/// The folder of a second cluster with the same settings and addresses as the template's.
+pub(crate) fn twin_folder(template: &Path) -> PathBuf {
+    template.join("twin")
+}
+
 /// Builds a template, and returns the first of the ports that its members have stored.
-pub(crate) fn build(options: &Options, setup: Setup) -> Result<u16> {
+pub(crate) fn build(options: &Options, setup: Setup, has_twin: bool) -> Result<u16> {
     let folder = folder(options, setup);
     remove_folder(&folder)?;
-    fs::create_dir_all(&folder)?;
     let first_port = kvraft_ports::free_ports(PORT_COUNT)?;
-    let mut cluster = Cluster::new(options, setup, &folder, first_port)?;
+    build_cluster(options, setup, &folder, first_port, &WRITES)?;
+    if has_twin {
+        build_cluster(options, setup, &twin_folder(&folder), first_port, &twin_writes())?;
+    }
+    Ok(first_port)
+}
+
+fn build_cluster(
+    options: &Options,
+    setup: Setup,
+    folder: &Path,
+    first_port: u16,
+    history: &[Record],
+) -> Result<()> {
+    fs::create_dir_all(folder)?;
+    let mut cluster = Cluster::new(options, setup, folder, first_port)?;
     found(&mut cluster, setup, first_port + PORT_COUNT - 1)?;
 
     let [first, second, third] = EARLIER_COUNTS;
@@ -44,22 +62,21 @@ pub(crate) fn build(options: &Options, setup: Setup) -> Result<u16> {
         start(&mut cluster, &[])?;
         // The journal releases entries only after two checkpoints.
         for part in [writes.start..writes.end - 1, writes.end - 1..writes.end] {
-            write(&cluster, part.clone())?;
-            wait_for_checkpoint(&cluster, part.end)?;
+            write(&cluster, &history[part.clone()])?;
+            wait_for_checkpoint(&cluster, &history[..part.end])?;
         }
         cluster.stop()?;
         keep_copies(&cluster, writes.end)?;
     }
 
     start(&mut cluster, &["--set=limits.checkpoint-interval=1h"])?;
-    write(&cluster, CHECKPOINTED_COUNT..third)?;
+    write(&cluster, &history[CHECKPOINTED_COUNT..third])?;
     // Idle servers without checkpoints change no file, so this copy is consistent.
     keep_copies(&cluster, third)?;
-    write(&cluster, third..TEMPLATE_COUNT)?;
+    write(&cluster, &history[third..TEMPLATE_COUNT])?;
     cluster.stop()?;
     keep_copies(&cluster, TEMPLATE_COUNT)?;
-    verify(&cluster, setup)?;
-    Ok(first_port)
+    verify(&cluster, setup, &history[..TEMPLATE_COUNT])
 }
 
 /// Forms the cluster, and waits for its newest formats.
@@ -97,23 +114,23 @@ fn wait_until_applied(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn write(cluster: &Cluster, writes: Range<usize>) -> Result<()> {
-    for record in &WRITES[writes] {
+fn write(cluster: &Cluster, writes: &[Record]) -> Result<()> {
+    for record in writes {
         cluster.retry(|| api::write(&cluster.members[0].client, record))?;
         wait_until_applied(cluster)?;
     }
     Ok(())
 }
 
-/// Waits until each member's table has the first `count` writes, which a salvage shows once the
+/// Waits until each member's table has exactly these writes, which a salvage shows once the
 /// journal is removed.
-fn wait_for_checkpoint(cluster: &Cluster, count: usize) -> Result<()> {
+fn wait_for_checkpoint(cluster: &Cluster, writes: &[Record]) -> Result<()> {
     for member in &cluster.members {
         cluster.retry(|| {
             let mut files = Files::read(&member.data)?;
             files.0.retain(|path, _| !path.contains("journal/"));
             let saved = salvage(cluster, &files, &cluster.folder)?;
-            ensure!(saved == WRITES[..count], "the table of {} lacks writes", member.name);
+            ensure!(saved == writes, "the table of {} lacks writes", member.name);
             Ok(())
         })?;
     }
@@ -128,7 +145,7 @@ fn keep_copies(cluster: &Cluster, count: usize) -> Result<()> {
 }
 
 /// Checks that the template matches its setup, and that a salvage of it yields every write.
-fn verify(cluster: &Cluster, setup: Setup) -> Result<()> {
+fn verify(cluster: &Cluster, setup: Setup, writes: &[Record]) -> Result<()> {
     for member in &cluster.members {
         let files = Files::read(&member.data)?;
         let older = paths_of(Kind::OlderSegment, setup, &files);
@@ -136,7 +153,7 @@ fn verify(cluster: &Cluster, setup: Setup) -> Result<()> {
         let is_released = !oldest.ends_with("0000000000000001.seg");
         ensure!(is_released == setup.is_log_released, "the journal begins with {oldest}");
         let saved = salvage(cluster, &files, &cluster.folder)?;
-        ensure!(saved == WRITES[..TEMPLATE_COUNT], "a salvage of {} is incomplete", member.name);
+        ensure!(saved == writes, "a salvage of {} is incomplete", member.name);
     }
     Ok(())
 }

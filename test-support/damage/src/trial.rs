@@ -5,7 +5,11 @@
 mod checks;
 mod steps;
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::Prng;
@@ -16,10 +20,11 @@ use crate::{
     cluster::Cluster,
     files::Files,
     history::{EARLIER_COUNTS, Record, TEMPLATE_COUNT, WRITES},
-    mutation::{Damage, Exemption, exemption, flip_last_write, inflict},
+    mutation::{Damage, Exemption, exemption, flip_last_write, inflict, outdate},
     observe::{Outcome, State, Tolerance, note_exit, observe},
     report::{Report, Violation},
-    template::{self, copy_path},
+    strangers::{add_bystanders, add_foreign_entry, add_users_entry},
+    template::{self, copy_path, twin_folder},
     volumes,
 };
 
@@ -63,7 +68,6 @@ impl Trial {
         if !options.no_namespaces {
             volumes::isolate(&work)?;
         }
-        let needs_earlier = case.mutation == Mutation::Outdated;
         let template = template::folder(options, case.setup);
         let mut trial = Self {
             prng: Prng::new(seed).fork("trial"),
@@ -82,17 +86,11 @@ impl Trial {
             let name = member.name.clone();
             member.data = trial.work.join(&name).join("data");
             fs::create_dir_all(&member.data)?;
-            let copy = |count| Files::read(&copy_path(&template, &name, count));
+            let intact = Files::read(&copy_path(&template, &name, TEMPLATE_COUNT))?;
             if trial.case.victims.contains(&index) {
-                let counts = EARLIER_COUNTS.iter().filter(|_| needs_earlier);
-                let earlier = counts.map(|count| Ok((*count, copy(*count)?)));
-                trial.damage(
-                    index,
-                    copy(TEMPLATE_COUNT)?,
-                    &earlier.collect::<Result<Vec<_>>>()?,
-                )?;
+                trial.damage(index, intact, &template)?;
             } else {
-                copy(TEMPLATE_COUNT)?.write(&member.data)?;
+                intact.write(&member.data)?;
             }
         }
         let damages: Vec<_> = trial.victims.iter().map(|victim| &victim.damage).collect();
@@ -100,12 +98,42 @@ impl Trial {
         Ok(trial)
     }
 
-    fn damage(&mut self, index: usize, intact: Files, earlier: &[(usize, Files)]) -> Result<()> {
-        let intact = if self.case.has_lost_tail { self.lose_tail(index, intact)? } else { intact };
-        let member = &self.cluster.members[index];
-        let mut prng = self.prng.fork(if self.case.is_damage_alike { "all" } else { &member.name });
+    /// Applies the case's mutation to the files of a member.
+    fn mutate(&mut self, index: usize, files: &mut Files, template: &Path) -> Result<Damage> {
+        let case = &self.case;
+        let members = &self.cluster.members;
+        let name = &members[index].name;
+        let prng = &mut self.prng.fork(if case.is_damage_alike { "all" } else { name });
+        match case.mutation {
+            Mutation::Added => add_users_entry(case.setup, files, prng),
+            Mutation::ForeignCluster => {
+                let source = copy_path(&twin_folder(template), name, TEMPLATE_COUNT);
+                add_foreign_entry(case, files, &Files::read(&source)?, prng)
+            }
+            Mutation::ForeignMember => {
+                let next = &members[(index + 1) % members.len()];
+                let source = copy_path(template, &next.name, TEMPLATE_COUNT);
+                add_foreign_entry(case, files, &Files::read(&source)?, prng)
+            }
+            Mutation::Outdated => {
+                let mut earlier = Vec::new();
+                for count in EARLIER_COUNTS {
+                    earlier.push((count, Files::read(&copy_path(template, name, count))?));
+                }
+                outdate(case, files, &earlier, prng)
+            }
+            _ => inflict(case, files, prng),
+        }
+    }
+
+    fn damage(&mut self, index: usize, mut intact: Files, template: &Path) -> Result<()> {
+        if self.case.has_lost_tail {
+            intact = self.lose_tail(index, intact)?;
+        }
+        add_bystanders(self.case.setup, &mut intact);
         let mut damaged = intact.clone();
-        let damage = inflict(&self.case, &mut damaged, earlier, &mut prng)?;
+        let damage = self.mutate(index, &mut damaged, template)?;
+        let member = &self.cluster.members[index];
         eprintln!("{}: {}: {}", member.name, damage.path, damage.description);
         match self.space {
             Space::Full { free_kib } => {
@@ -157,6 +185,7 @@ impl Trial {
 
     fn take_steps(&mut self) -> Result<()> {
         let mut outcome = self.start()?;
+        self.check_foreign_files_are_refused(&outcome);
         self.report.count(format!("first start: {}", summarize(&outcome)));
         for step in self.case.steps.clone() {
             if self.is_finished || outcome.is_serving() {

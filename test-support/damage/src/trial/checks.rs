@@ -13,14 +13,12 @@ use crate::{
     observe::{Outcome, State, names_space},
     report::Violation,
     salvage::salvage,
+    strangers::lost_users_files,
 };
 
 /// An exit message names its cause with one of these words, or with the damaged file.
 const CAUSE_WORDS: [&str; 7] =
     ["damage", "corrupt", "checksum", "lost", "missing", "older copy", "journal begins after"];
-
-/// The files and folders that hold data.
-const DATA_PATHS: [&str; 5] = ["table", "records", "journal", "identity", "peers"];
 
 impl Trial {
     pub(super) fn check_readings(&mut self, outcome: &Outcome) {
@@ -78,37 +76,45 @@ impl Trial {
         }
     }
 
-    /// Checks what a start has done to the victims that did not serve.
+    pub(super) fn check_foreign_files_are_refused(&mut self, outcome: &Outcome) {
+        let is_running = |index: &usize| !outcome.states[*index].has_exited();
+        if self.case.has_foreign_owner() && self.case.victims.iter().any(is_running) {
+            self.report.fail(Violation::ForeignFileAccepted, outcome.to_string());
+        }
+    }
+
+    /// Checks what a start has done to the victims' files.
     pub(super) fn check_directories(&mut self, outcome: &Outcome, before: &[Files]) -> Result<()> {
         let has_serving_peer = outcome.states.iter().any(State::is_serving);
         for (place, before) in before.iter().enumerate() {
             let index = self.victims[place].index;
             let state = &outcome.states[index];
+            let after = Files::read(&self.cluster.members[index].data)?;
+            let lost = lost_users_files(before, &after);
+            if !lost.is_empty() {
+                self.report.fail(Violation::UsersFileLost, format!("{lost:?}"));
+            }
             // A running member may have learned that a peer has a copy.
             if state.is_serving() || (has_serving_peer && !state.has_exited()) {
                 self.victims[place].salvageable.clear();
                 continue;
             }
-            let after = Files::read(&self.cluster.members[index].data)?;
-            if outcome.states.len() == 1 {
-                self.check_unchanged(state, before, &after);
-            }
+            self.check_unchanged(index, state, before, &after);
             self.check_salvage(place, before, &after)?;
         }
         Ok(())
     }
 
-    /// A sole member that refuses to start changes no data.
-    fn check_unchanged(&mut self, state: &State, before: &Files, after: &Files) {
+    /// A member that refuses to start adds, removes and changes no file.
+    fn check_unchanged(&mut self, index: usize, state: &State, before: &Files, after: &Files) {
         let State::Exited { message, .. } = state else { return };
         // A server that has started has begun a term, and one without space may have tried to.
-        let has_started = self.cluster.members[0].log.read().contains(" serving ");
+        let has_started = self.cluster.members[index].log.read().contains(" serving ");
         if has_started || (self.space != Space::Ample && names_space(message)) {
             return;
         }
-        let files = DATA_PATHS.iter().flat_map(|name| before.at(&self.case.setup.path(name)).0);
-        let changed = files.filter(|(path, contents)| after.0.get(path) != Some(contents));
-        let changed: Vec<_> = changed.map(|(path, _)| path).collect();
+        self.report.count("refusal: compared all files");
+        let changed = before.changes(after);
         if !changed.is_empty() {
             self.report.fail(Violation::FilesChanged, format!("{changed:?}; the server {state}"));
         }
@@ -118,10 +124,7 @@ impl Trial {
     /// files from a salvage, and the next start could then delete them unnoticed.
     fn check_salvage(&mut self, place: usize, before: &Files, after: &Files) -> Result<()> {
         let victim = &mut self.victims[place];
-        let lock = self.case.setup.path("LOCK");
-        let is_other = |(path, _): &(&String, _)| **path != lock;
-        let is_unchanged = before.0.iter().filter(is_other).eq(after.0.iter().filter(is_other));
-        if is_unchanged && victim.salvageable.is_empty() {
+        if before.changes(after).is_empty() && victim.salvageable.is_empty() {
             self.report.count("salvage: a start changed no file");
             return Ok(());
         }

@@ -110,8 +110,7 @@ impl Trial {
         choices.retain(|advice| match advice {
             Advice::Replace(_) => serving_count == 2,
             Advice::Recover(_) => serving_count == 0,
-            Advice::CopyIdentity => is_sole,
-            Advice::Export(_) | Advice::Restart => true,
+            Advice::Export(_) | Advice::MoveAway | Advice::Restart => true,
         });
         let Some(advice) = self.prng.pick(&choices) else {
             if lacked_space {
@@ -171,8 +170,12 @@ impl Trial {
                 self.is_finished = true;
                 outcome
             }
-            Advice::CopyIdentity => {
-                advice::copy_identity(&mut self.cluster, self.case.setup)?;
+            Advice::MoveAway => {
+                for victim in &self.victims {
+                    let member = &self.cluster.members[victim.index];
+                    let aside = member.data.with_file_name("aside");
+                    fs::rename(member.data.join(&victim.damage.path), aside)?;
+                }
                 self.start_with(&Tolerance::default())?
             }
         };
