@@ -179,7 +179,7 @@ fn reject_if_quorum(found: &Survey, reachable: &Reachable) -> Result<()> {
     ensure!(
         !found.has_lost_end,
         "recovery refused: a quorum of cluster {cluster:x} is reachable: {others}. This server \
-         has lost the end of its journal: replace it with 'kvraft member remove {:x}', then \
+         has lost the end of its journal: replace it with 'kvraft member remove {:#x}', then \
          'kvraft server --join' with an empty data directory (with etcd's flags: 'etcdctl member \
          add', and the settings that it prints)",
         found.member.0
@@ -280,7 +280,7 @@ fn next_steps(found: &Survey) -> String {
         "It is member {member:x} of cluster {cluster:x}.\n\nStart it as before, but with \
          --cluster-id {cluster:#x}, or cluster = {quote}{cluster:#x}{quote} in a configuration \
          file. With etcd's flags, change nothing.\nAdd servers with empty data directories with \
-         `kvraft server --join ENDPOINTS`.\nA continuous backup has stopped, and needs a new \
-         directory.\n"
+         `kvraft server --join ENDPOINTS` (with etcd's flags: --initial-cluster-state=existing).\n\
+         A continuous backup has stopped, and needs a new directory.\n"
     )
 }

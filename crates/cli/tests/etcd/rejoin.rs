@@ -348,7 +348,7 @@ fn empty_server_rejoins_only_if_its_next_start_accepts_the_token() {
 
     // The suggested flag overrides the token, also at the next start.
     let suggested = &log[log.find("--cluster-id").unwrap()..];
-    let flags = format!("{wrong} {}", suggested.lines().next().unwrap());
+    let flags = format!("{wrong} {}", suggested.split(" (").next().unwrap());
     cluster.serve(0, &flags);
     id = cluster.await_voter(0, &id);
     cluster.serve(0, &flags);

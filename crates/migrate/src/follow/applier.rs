@@ -118,7 +118,7 @@ impl Applier {
         let rejected = || {
             let (revision, size_bytes) = (change.revision, change.size_bytes());
             let advice = match size_bytes > kvraft_base::limits::REQUEST_SIZE_BYTES_MAX {
-                true => format!(" of about {size_bytes} bytes; check its --max-request-bytes"),
+                true => format!(" of about {size_bytes} bytes; check its max-request-bytes"),
                 false => String::new(),
             };
             format!("the new cluster rejected revision {revision}{advice}")

@@ -69,8 +69,8 @@ pub enum Fatal {
         "member {peer:x} knows this member, {member:x}, by another data directory: this one \
          is new, so the member's votes and acknowledged entries are lost. If the old directory \
          still exists (is the volume mounted?), start with that one. Otherwise bring this \
-         server back as a new member: 'kvraft member remove {member:x}', then 'kvraft server \
-         --join ENDPOINTS', or --initial-cluster-state=existing with etcd's flags, and an \
+         server back as a new member: 'kvraft member remove {member:#x}', then 'kvraft server \
+         --join ENDPOINTS' (with etcd's flags: --initial-cluster-state=existing) with an \
          empty data directory"
     )]
     DiskReplaced {
@@ -85,7 +85,7 @@ pub enum Fatal {
         "this member, {member:x}, acknowledged the log up to {confirmed} to member {peer:x}, \
          but its data directory ends at {last}: it is an older copy, in which votes and \
          acknowledged entries are missing. Start with the newest directory, or bring this \
-         server back as a new member: 'kvraft member remove {member:x}', then 'kvraft server \
+         server back as a new member: 'kvraft member remove {member:#x}', then 'kvraft server \
          --join ENDPOINTS' (with etcd's flags: --initial-cluster-state=existing) with an empty \
          data directory"
     )]
@@ -105,7 +105,7 @@ pub enum Fatal {
         "the log of the leader, member {leader:x}, lacks entries that were committed here, up \
          to index {commit}: another server was started on an older copy of its data, or its \
          disk has lost writes. Save this server's data with 'kvraft export'. Then bring this \
-         server back as a new member, with 'kvraft member remove {member:x}' and 'kvraft \
+         server back as a new member, with 'kvraft member remove {member:#x}' and 'kvraft \
          server --join ENDPOINTS' (with etcd's flags: --initial-cluster-state=existing) with an \
          empty data directory; or stop the others, and continue from this data with \
          'kvraft recover'"

@@ -98,7 +98,8 @@ pub enum Refusal {
     #[error(
         "cluster token mismatch: {address} lists this server in cluster {listed:x}, whose id is \
          not derived from the configured token. Correct the token or the peer addresses. If that \
-         cluster was restored or recovered, add --cluster-id 0x{listed:x}"
+         cluster was restored or recovered, add --cluster-id 0x{listed:x} (with etcd's flags: use \
+         the --initial-cluster-token with which its members run)"
     )]
     ClusterToken {
         /// The peer's address.
@@ -110,7 +111,7 @@ pub enum Refusal {
     #[error(
         "member {0:x} has this server's address and has been started before, but this data \
          directory is empty: a server that has lost its data must join as a new member, after \
-         `kvraft member remove {0:x}` or with --auto-rejoin. With etcd's flags, joining needs \
+         `kvraft member remove {0:#x}` or with --auto-rejoin. With etcd's flags, joining needs \
          --initial-cluster-state=existing"
     )]
     Started(MemberId),
