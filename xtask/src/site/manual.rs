@@ -1,6 +1,6 @@
 //! Renders the tree's Markdown files with mdBook, in the site's folder `manual`.
 //!
-//! The README's table of documents gives the chapters, and the other files follow them. Links to
+//! The table in [`CONTENTS`] gives the chapters, and the other files follow them. Links to
 //! anything but documents and images lead to [`sources`].
 
 use std::fs;
@@ -12,10 +12,12 @@ use anyhow::{Context, Result};
 use super::{sources, tools, write};
 use crate::run::{output, run};
 
+const CONTENTS: &str = "docs/contents.md";
+
 pub(super) fn build(root: &Path, out: &Path) -> Result<()> {
     let (root, book) = (root.canonicalize()?, tempfile::tempdir()?);
     let text_folder = book.path().join("src");
-    let mut summary = summary(&fs::read_to_string(root.join("README.md"))?)?;
+    let mut summary = summary(&fs::read_to_string(root.join(CONTENTS))?)?;
     let git = ["-c", "safe.directory=*", "ls-files", "*.md", "docs/images"];
     for path in output(Command::new("git").args(git).current_dir(&root))?.lines() {
         if !path.ends_with(".md") {
@@ -37,16 +39,18 @@ pub(super) fn build(root: &Path, out: &Path) -> Result<()> {
     run(mdbook.arg("build").arg(book.path()).arg("--dest-dir").arg(out.join("manual")))
 }
 
-/// Turns each row of the README's table of documents into a part of the book.
-fn summary(readme: &str) -> Result<String> {
-    let (_, table) = readme
-        .split_once("| reader | pages |\n|---|---|\n")
-        .context("README.md has no table with the columns `reader` and `pages`")?;
+/// Turns each row of the table of contents into a part of the book.
+fn summary(contents: &str) -> Result<String> {
+    let (_, table) = contents.split_once("| reader | pages |\n|---|---|\n").with_context(|| {
+        format!("{CONTENTS} has no table with the columns `reader` and `pages`")
+    })?;
     let mut summary = "# Summary\n\n[Overview](README.md)\n".to_owned();
     for (reader, pages) in table.lines().map_while(|row| row.strip_prefix("| ")?.split_once(" | "))
     {
         summary.push_str(&format!("\n# {reader}\n\n"));
         for link in pages.trim_end_matches(" |").split(", ").filter(|it| it.ends_with(".md)")) {
+            // The summary is one folder above the contents.
+            let link = link.replace("](", "](docs/").replace("docs/../", "");
             summary.push_str(&format!("- {link}\n"));
         }
     }
@@ -76,10 +80,11 @@ fn link_sources(root: &Path, document: &str, text: &str, out: &Path) -> Result<S
 #[cfg(test)]
 mod tests {
     #[test]
-    fn readme_gives_the_chapters() {
-        let readme = std::fs::read_to_string(crate::run::workspace_root().join("README.md"));
-        let summary = super::summary(&readme.unwrap()).unwrap();
+    fn contents_give_the_chapters() {
+        let contents = std::fs::read_to_string(crate::run::workspace_root().join(super::CONTENTS));
+        let summary = super::summary(&contents.unwrap()).unwrap();
         assert!(summary.contains("# maintainer\n\n- [Architecture](docs/architecture.md)\n"));
+        assert!(summary.contains("- [Contributing](CONTRIBUTING.md)\n"));
         assert!(!summary.contains("crates/client/examples"));
     }
 }

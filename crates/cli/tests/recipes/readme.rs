@@ -98,13 +98,18 @@ fn without_duration(line: &str) -> &str {
 #[test]
 fn simulation_sample_matches_output() {
     let printed = run_script(&folder("readme-simulation"), &recipe(SIMULATION));
-    let faults = printed.split(" faults").next().and_then(|text| text.rsplit(' ').next());
+    let (_, totals) = printed.rsplit_once(" clients, ").unwrap();
+    let faults = totals.split(' ').next();
     let fault_count: u64 = faults.unwrap().parse().unwrap();
     assert!(fault_count <= 40, "{fault_count} faults make an unreadable page: choose another seed");
     let shown = sample("trace hash");
-    let printed: Vec<&str> = printed.lines().map(without_duration).collect();
-    let shown: Vec<&str> = shown.lines().map(without_duration).collect();
-    assert_eq!(printed, shown, "copy the new sample into README.md");
+    let mut lines = printed.lines().map(without_duration);
+    for line in shown.lines().filter(|line| *line != "...").map(without_duration) {
+        assert!(lines.any(|it| it == line), "copy the new sample into README.md:\n{printed}");
+    }
+    for fault in ["crashes", "is disconnected", "partition"] {
+        assert!(shown.contains(fault), "the sample lacks {fault:?}: choose another seed");
+    }
 }
 
 #[test]
