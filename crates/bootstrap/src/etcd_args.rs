@@ -274,7 +274,7 @@ impl Translation {
             if state.is_some_and(|state| state.value == "existing") {
                 self.add("set", "rejoin-if-added=true");
             }
-            self.name_token(named);
+            self.pass_on_token(named);
             return members
                 .map_or(Ok(()), |members| self.add_fallback_addresses(&identity, token, &members));
         }
@@ -306,7 +306,7 @@ impl Translation {
                         return Ok(());
                     }
                 } else {
-                    self.name_token(named);
+                    self.pass_on_token(named);
                 }
                 if others.is_empty() {
                     bail!("{} lists no other member to join", members.label);
@@ -328,7 +328,7 @@ impl Translation {
 
     /// Passes on a token that a joining server compares with its cluster's. Unlike the flag, the
     /// key never overrides stored ids.
-    fn name_token(&mut self, token: Option<String>) {
+    fn pass_on_token(&mut self, token: Option<String>) {
         if let Some(token) = token {
             self.add("set", format!("cluster-token={}", toml::Value::from(token)));
         }

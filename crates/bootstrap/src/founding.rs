@@ -40,7 +40,8 @@ impl Bootstrap {
         if self.stage == Stage::Joined {
             return self.check_data_dir().map(drop);
         }
-        self.report_unused_restore(self.checked_plan()?)?;
+        let plan = self.checked_plan()?;
+        self.report_unused_restore(plan)?;
         match self.origin {
             Origin::Cluster => {
                 let mut starter = self.starter();

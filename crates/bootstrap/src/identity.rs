@@ -107,7 +107,9 @@ fn take_ids(file: &mut ConfigFile, flags: &Flags, identity: &Identity) {
 }
 
 fn take_cluster(file: &mut ConfigFile, flags: &Flags, identity: &Identity) {
-    if !flags.has_cluster {
+    // A token was checked when the server joined, and need not yield the cluster's id.
+    let has_joined = !file.join.is_empty() && identity.founding_members().is_none();
+    if !flags.has_cluster || (has_joined && file.cluster.is_none()) {
         file.cluster = Some(identity.cluster.0);
     }
 }

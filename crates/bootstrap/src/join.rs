@@ -244,7 +244,8 @@ async fn attempt(cluster: &Cluster, own: &Joiner, starter: &Starter) -> Result<P
         )));
     }
     check_voters_reachable(&list.members, own).await.map_err(Failure::Permanent)?;
-    match starter.check_admission(&list).await {
+    let addresses = own.peer.split(',').map(str::to_owned).collect();
+    match starter.check_admission(&list, addresses).await {
         Ok(()) => {}
         Err(error) if error.is_transient() => return Err(Failure::Transient(error.into())),
         Err(error) => return Err(Failure::Permanent(error.into())),

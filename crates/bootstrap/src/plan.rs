@@ -105,10 +105,9 @@ const fn row(directory: Directory, with: &'static [Fact], outcome: &'static str)
 
 const RESTORES: &str = "restores the backup with all members, unless its own cluster is running";
 const REJOINS: &str = "waits for its cluster, and replaces its old member";
-const LIST_MEMBERS: &str = "List the initial members in `members` or --initial-cluster";
 
 static TABLE: &[StartPlan] = &[
-    row(Etcd, &[], "adopts etcd's data"),
+    row(Etcd, &[], "adopts etcd's data, and restores no backup"),
     row(Data, &[Force], "keeps its data, and becomes a cluster of one unless a quorum responds"),
     row(Data, &[RestoreFrom], "starts on its data, and restores nothing"),
     row(Data, &[], "starts on its data"),
@@ -124,11 +123,13 @@ static TABLE: &[StartPlan] = &[
         .without(&[AutoRejoin])
         .refuse("Mount the data. To restore a backup or create a cluster, remove that setting"),
     row(Empty, &[Coordinator, AutoRejoin], "auto-rejoin does not work with a coordinator")
-        .refuse("Set `members` or `join` instead, or remove auto-rejoin"),
+        .refuse("Replace `coord` with `members` or `join`, or remove auto-rejoin"),
     row(Empty, &[Coordinator, RestoreFrom], "restore-from does not work with a coordinator")
-        .refuse(LIST_MEMBERS),
+        .refuse("Remove `coord`, and list the servers in `members` or --initial-cluster"),
     row(Empty, &[Coordinator], "founds an empty cluster with the coordinator's members"),
-    row(Empty, &[], "this server is not an initial member").without(&[Listed]).refuse(LIST_MEMBERS),
+    row(Empty, &[], "this server is not an initial member")
+        .without(&[Listed])
+        .refuse("List it in `members` or --initial-cluster"),
     row(Empty, &[AutoRejoin], "auto-rejoin needs the address of another server")
         .without(&[Peers])
         .refuse(

@@ -44,15 +44,16 @@ impl Bootstrap {
         if plan.directory != Directory::Empty {
             tracing::warn!(
                 "restore-from is ignored, because the data directory has data, which this server \
-                 keeps. After a finished restore, remove the setting"
+                 keeps. After a finished restore, remove the setting. To replace that data with \
+                 the backup, follow \"Restoring\" in docs/guides/backups.md"
             );
         } else if self.is_set("force-new-cluster") {
             tracing::warn!("restore-from is ignored, because force-new-cluster is set");
         } else {
             tracing::warn!(
-                "restore-from cannot act, because this server joins a cluster. To restore, remove \
-                 `join` and `join-peers`, and list this server in `members` (with etcd's flags: \
-                 in --initial-cluster)"
+                "restore-from is ignored, because this server joins a cluster. To restore, remove \
+                 `join` and `join-peers`, and list only the restoring servers in `members` (with \
+                 etcd's flags: in --initial-cluster)"
             );
         }
         Ok(())

@@ -135,7 +135,7 @@ impl Bootstrap {
             login: Login::default(),
             options: ServerOptions::default(),
         };
-        // The options are not set yet, but none of them makes `auto-rejoin` acceptable.
+        // No option can lift a refusal of `auto-rejoin`, so report it before the options are set.
         let plan = bootstrap.plan();
         if plan.with.contains(&Fact::AutoRejoin) {
             bootstrap.check_refusal(plan)?;
@@ -165,6 +165,7 @@ impl Bootstrap {
         }
         if self.origin == Origin::Cluster {
             file.join.clone_from(&self.file.join);
+            file.cluster_token.clone_from(&self.file.cluster_token);
             (file.learner, file.cluster) = (self.file.learner, None);
             let placeholder = file.member.take();
             if let Some(own) = file.members.iter_mut().find(|member| member.id == placeholder) {
@@ -223,9 +224,9 @@ impl Bootstrap {
         Err(Error::IdentityMismatch(format!(
             "data directory {} belongs to member {} of cluster {}, but the settings specify member \
              {} of cluster {}. Check data-dir and {cause}. If the directory is correct, you can \
-             also use its stored ids and members: \
-             leave out member, cluster, cluster-token and members, or the flags --member, --cluster-id, \
-             --initial-cluster-token and --initial-cluster",
+             also use its stored ids and members: leave out member, cluster, cluster-token and \
+             members, or the flags --member, --cluster-id, --initial-cluster-token and \
+             --initial-cluster",
             data_dir.display(),
             id_text(stored.member.0),
             id_text(stored.cluster.0),

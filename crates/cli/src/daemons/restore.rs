@@ -24,7 +24,8 @@ pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
 /// Checks that the backup is intact, and has the requested state.
 pub(super) fn check_backup(options: &ServerOptions) -> Result<()> {
     let source = given(options, FROM).unwrap_or_default();
-    check(Path::new(&source), &restore_options(options)?, &Log(None)).context(FROM)
+    let context = "restore-from is unusable (remove it if the cluster is already running)";
+    check(Path::new(&source), &restore_options(options)?, &Log(None)).context(context)
 }
 
 /// A [`BackupReader`](kvraft_server::BackupReader).

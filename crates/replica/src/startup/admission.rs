@@ -6,7 +6,7 @@
 //! A cluster that was adopted from etcd, recovered or restored offline has an id that no token
 //! yields. Its token is the one in its members' settings, if they have one.
 
-use kvraft_base::{ClusterId, MemberInfo};
+use kvraft_base::ClusterId;
 
 use super::{ListedMember, SALT_MASK, Settings};
 
@@ -17,8 +17,6 @@ pub struct Applicant {
     pub token: Option<ClusterId>,
     /// The cluster id, if the settings state it.
     pub cluster: Option<ClusterId>,
-    /// The setting `members`.
-    pub members: Vec<MemberInfo>,
 }
 
 /// A running cluster.
@@ -73,7 +71,9 @@ impl Applicant {
     /// # Errors
     /// The first check that fails.
     pub fn check(&self, settings: &Settings, cluster: &FoundCluster) -> Result<(), Denial> {
-        if settings.has_restore && !self.belongs_to(settings, &cluster.members) {
+        // A member that has lost its data may still have `restore-from` from a finished restore.
+        let is_listed = cluster.members.iter().any(|member| settings.has_address_of(&member.info));
+        if settings.has_restore && !is_listed {
             return Err(Denial::Restoring(cluster.id));
         }
         if !self.needs_tokens(cluster.id) || cluster.tokens.contains(&self.token) {
@@ -88,19 +88,5 @@ impl Applicant {
             return Err(Denial::Token(cluster.id));
         }
         Ok(())
-    }
-
-    /// Whether the `running` members include this server, or `members` lists it and all of them.
-    /// `restore-from` is then left over from a finished restore.
-    fn belongs_to(&self, settings: &Settings, running: &[ListedMember]) -> bool {
-        if running.iter().any(|member| settings.has_address_of(&member.info)) {
-            return true;
-        }
-        let is_configured = |member: &ListedMember| {
-            let mut addresses = self.members.iter().flat_map(|info| &info.peer_addresses);
-            addresses.any(|address| member.is_at(address))
-        };
-        self.members.iter().any(|info| settings.has_address_of(info))
-            && running.iter().all(is_configured)
     }
 }

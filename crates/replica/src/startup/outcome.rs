@@ -110,7 +110,8 @@ pub enum Refusal {
     /// The directory is empty, but the member at this server's address may have voted.
     #[error(
         "member {0:x} has this server's address and has been started before, but this data \
-         directory is empty: a server that has lost its data must join as a new member, after \
+         directory is empty. If these settings were copied from another machine, remove no \
+         member. Otherwise, a server that has lost its data must join as a new member, after \
          `kvraft member remove {0:#x}` or with --auto-rejoin. With etcd's flags, joining needs \
          --initial-cluster-state=existing"
     )]

@@ -24,7 +24,7 @@ pub(crate) struct PeerEvents {
     pub(crate) identity: Identity,
     /// Set with etcd's flags, because runbooks for etcd rely on abandoned members to exit.
     ends_abandoned_members: bool,
-    token: Option<ClusterId>,
+    cluster_token_hash: Option<ClusterId>,
 }
 
 impl PeerListener for PeerEvents {
@@ -85,8 +85,8 @@ impl PeerListener for PeerEvents {
         edge.on_fatal(Fatal::Removed { index: edge.status_cache.snapshot().raft.last.index });
     }
 
-    fn token(&self) -> Option<ClusterId> {
-        self.token
+    fn cluster_token_hash(&self) -> Option<ClusterId> {
+        self.cluster_token_hash
     }
 
     fn replace_member<'a>(
@@ -107,7 +107,7 @@ impl PeerEvents {
         edge: &Arc<ServerEdge>,
         identity: Identity,
         options: &ServerOptions,
-        token: Option<ClusterId>,
+        cluster_token_hash: Option<ClusterId>,
     ) -> Self {
         // A weak reference avoids a cycle: `ServerEdge` owns the peer transport, which owns this
         // listener.
@@ -117,7 +117,7 @@ impl PeerEvents {
             edge: Arc::downgrade(edge),
             identity,
             ends_abandoned_members: options.0.member_directory,
-            token,
+            cluster_token_hash,
         }
     }
 

@@ -112,7 +112,10 @@ impl Server {
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        if !options.0.restore_from.is_empty() && read_identity(&config.data_dir)?.is_none() {
+        if !options.0.restore_from.is_empty()
+            && config.join.is_none()
+            && read_identity(&config.data_dir)?.is_none()
+        {
             let why = "`Server` cannot restore a backup; use `Bootstrap::restore`";
             return Err(ConfigError::of("restore-from", &why).into());
         }

@@ -40,6 +40,7 @@ use self::{
     adopt::Adopter,
     monitor::{Cause, Stop},
     queries::Queries,
+    replace::Replacement,
     waiting::{Obstacle, WaitLog},
 };
 use super::{
@@ -310,10 +311,10 @@ impl Starter {
             Outcome::Found(Founding::Forced) => directory::force_new_cluster(config).await?,
             Outcome::Replace(targets) => {
                 return match self.request_replacement(targets, responses, config, None).await? {
-                    Ok(new) => {
+                    Replacement::Granted(new) => {
                         self.take_member(new, volume, config).await.map(|()| Step::DecideAgain)
                     }
-                    Err(reasons) => Ok(Step::Wait(Obstacle::Rejections(reasons))),
+                    Replacement::Declined(reasons) => Ok(Step::Wait(Obstacle::Rejections(reasons))),
                 };
             }
             Outcome::Rejoin(readded) => {

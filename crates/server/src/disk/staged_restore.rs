@@ -155,6 +155,13 @@ pub(crate) fn clean_up(data_dir: &Path) -> Result<(), DiskError> {
     own_files::remove_if_empty(&folder)
 }
 
+/// Deletes a failed restore and its lock file, so that `kvraft restore` accepts the directory.
+pub(crate) fn abandon(data_dir: &Path) -> Result<(), DiskError> {
+    clean_up(data_dir)?;
+    let disk = RealDisk::open(data_dir)?;
+    own_files::remove_lock(disk.path())
+}
+
 /// The copy must be on the file system of `member`, which may be a volume of its own.
 fn folder_in(data_dir: &Path) -> PathBuf {
     let (outer, member) = (data_dir.join(RESTORE_DIRECTORY), data_dir.join(MEMBER));

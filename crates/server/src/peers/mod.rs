@@ -334,7 +334,7 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     fn on_abandoned(&self, _peer: MemberId) {}
 
     /// The unsalted cluster id of the token in this server's settings.
-    fn token(&self) -> Option<ClusterId> {
+    fn cluster_token_hash(&self) -> Option<ClusterId> {
         None
     }
 

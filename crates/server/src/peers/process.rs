@@ -24,7 +24,11 @@ pub(crate) struct ProcessInfo {
 impl ProcessInfo {
     pub(super) fn of(net: &Net) -> Self {
         let config = &net.config;
-        Self { incarnation: config.incarnation, cluster: config.cluster, token: net.events.token() }
+        Self {
+            incarnation: config.incarnation,
+            cluster: config.cluster,
+            token: net.events.cluster_token_hash(),
+        }
     }
 }
 

@@ -57,6 +57,7 @@ fn check_finds_a_restore_that_cannot_succeed() {
         ("restore-revision = 2", "restore-revision"),
     ] {
         configure(site, 0, &[alone, RESTORE, setting]).assert_refused(reason);
+        assert_eq!(site.folder.join("m0.etcd").read_dir().unwrap().count(), 0);
     }
     let fixed = configure(site, 0, &[alone, RESTORE, "cluster = 7"]);
     assert!(fixed.check().unwrap_err().contains("needs new ids"));

@@ -30,6 +30,8 @@ fn restoring_spare_never_joins_production_and_restores_as_advised() {
         &[spares, join, peers],
         &[spares, peers, REJOIN],
         &[alone, join],
+        &[&members(site, &[0, 1]), join],
+        &[&format!("members = [{{ id = 1, peer = '{}' }}]", site.peer(0)), join],
         &[original, join, peers],
     ] {
         configure(site, 1, &[settings, &[RESTORE]].concat()).start().assert_fails(NOT_OWN);
@@ -43,8 +45,7 @@ fn restoring_spare_never_joins_production_and_restores_as_advised() {
     assert_eq!(member_ids(site, &production).len(), 1);
 
     configure(site, 1, &[alone, RESTORE]).serve("old");
-    // A list of the whole cluster and this server shows that the setting is left over.
-    configure(site, 2, &[&members(site, &[0, 2]), join, RESTORE]).serve("");
+    configure(site, 2, &[original, join]).serve("");
 }
 
 #[test]
@@ -113,7 +114,10 @@ fn founded_restored_and_adopted_clusters_admit_only_their_token() {
     let joiner = configure(site, 1, &[&join(site), TOKEN]);
     let stated = Launch::new("kvraft server --config m1.toml --cluster-id 7", &[]);
     stated.start(&site.folder, "stated").assert_fails("the settings specify cluster 7");
-    joiner.serve("old");
+    for _ in 0..2 {
+        let launch = joiner.launch("--initial-cluster-token prod");
+        assert_color(site, 1, &launch.start(&site.folder.join("cwd"), "m1"), "old");
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The options that are paths. In a configuration file, they are relative to that file.
 //!
-//! Releases up to 0.3.0 resolved them against the working directory. A path that names something
+//! Earlier builds resolved them against the working directory. A path that names something
 //! else there is therefore rejected, but only when it is read: an unused one stays harmless.
 
 use std::path::{Path, absolute};

@@ -1,14 +1,14 @@
 //! Collects the facts from which [`Applicant`] decides whether a server may join a cluster.
 
 use futures::future::join_all;
-use kvraft_base::{ClusterId, MemberInfo};
+use kvraft_base::ClusterId;
 use kvraft_proto::etcdserverpb::MemberListResponse;
-use kvraft_replica::startup::{Applicant, Denial, FoundCluster, ListedMember};
+use kvraft_replica::startup::{Applicant, Denial, FoundCluster, ListedMember, Settings};
 
 use super::{Starter, queries::listed_member};
 use crate::{
     config::{
-        ConfigError, ConfigFile, MemberEntry, ServerConfig, is_derived_cluster, strip_http_scheme,
+        ConfigError, ConfigFile, ServerConfig, is_derived_cluster, strip_http_scheme,
         unsalted_cluster_id,
     },
     peers::ask_process,
@@ -38,15 +38,9 @@ impl AdmissionError {
 
 pub(super) fn applicant(file: &ConfigFile) -> Applicant {
     let names_token = file.cluster_token.as_ref().is_some_and(|it| it != ETCD_DEFAULT_TOKEN);
-    let info = |entry: &MemberEntry| MemberInfo {
-        name: entry.name.clone(),
-        peer_addresses: entry.peer.split(',').map(|it| it.trim().to_owned()).collect(),
-        client_addresses: Vec::new(),
-    };
     Applicant {
         token: names_token.then(|| ClusterId(unsalted_cluster_id(file))),
         cluster: file.cluster.map(ClusterId),
-        members: file.members.iter().map(info).collect(),
     }
 }
 
@@ -60,19 +54,25 @@ impl Starter {
         super::check_start(config).await
     }
 
-    /// Checks that the settings allow joining the cluster that has sent `list`. Call
-    /// [`Self::prepare_to_join`] first.
+    /// Checks that the settings allow joining the cluster that has sent `list`, at these peer
+    /// `addresses`. Call [`Self::prepare_to_join`] first.
     ///
     /// # Errors
     /// If the cluster has another token, or `restore-from` is set and the cluster is another one.
-    pub async fn check_admission(&self, list: &MemberListResponse) -> Result<(), AdmissionError> {
+    pub async fn check_admission(
+        &self,
+        list: &MemberListResponse,
+        addresses: Vec<String>,
+    ) -> Result<(), AdmissionError> {
         let id = ClusterId(list.header.map_or(0, |header| header.cluster_id));
         let members: Vec<_> = list.members.iter().cloned().map(listed_member).collect();
-        self.check_cluster(id, &members).await
+        let settings = Settings { addresses, ..self.startup.settings.clone() };
+        self.check_cluster(&settings, id, &members).await
     }
 
     pub(super) async fn check_cluster(
         &self,
+        settings: &Settings,
         id: ClusterId,
         members: &[ListedMember],
     ) -> Result<(), AdmissionError> {
@@ -91,6 +91,10 @@ impl Starter {
             let processes = responses.into_iter().flatten().filter(|it| it.cluster == id);
             cluster.tokens = processes.map(|process| process.token).collect();
         }
-        self.applicant.check(&self.startup.settings, &cluster).map_err(AdmissionError)
+        self.applicant.check(settings, &cluster).map_err(AdmissionError)?;
+        if self.applicant.needs_tokens(id) && cluster.tokens.iter().all(Option::is_none) {
+            tracing::warn!("cluster-token is not verified, because no member reports a token");
+        }
+        Ok(())
     }
 }

@@ -5,7 +5,10 @@ use std::{future::pending, time::Duration};
 use kvraft_base::{ClusterId, Position};
 use kvraft_replica::startup::{DiskState, Founding, Outcome, Provenance, Query, Role, Status};
 
-use super::{RETRY_INTERVAL, Starter, replace::NewMember};
+use super::{
+    RETRY_INTERVAL, Starter,
+    replace::{NewMember, Replacement},
+};
 use crate::{config::ServerConfig, daemons::server::Server, disk::old_data::Fingerprint};
 
 /// The interval at which a running server without a leader checks whether it was replaced.
@@ -117,8 +120,8 @@ impl Starter {
                 Outcome::Replace(targets) => {
                     match self.request_replacement(targets, &responses, config, Some(server)).await
                     {
-                        Ok(Ok(new)) => return Some(Cause::Replaced(new, volume)),
-                        Ok(Err(_)) => {}
+                        Ok(Replacement::Granted(new)) => return Some(Cause::Replaced(new, volume)),
+                        Ok(Replacement::Declined(_)) => {}
                         Err(error) => log_refusal(error.to_string(), &mut logged),
                     }
                 }

@@ -36,16 +36,22 @@ pub(super) struct NewMember {
     proof: SetAsideProof,
 }
 
+/// The result of asking the peers to replace a member.
+pub(super) enum Replacement {
+    Granted(NewMember),
+    /// Holds each peer's reason.
+    Declined(Vec<String>),
+}
+
 impl Starter {
-    /// Asks the targets in turn. The inner error holds each one's reason for not replacing the
-    /// member. `server` is this server, if it is running.
+    /// Asks the targets in turn. `server` is this server, if it is running.
     pub(super) async fn request_replacement(
         &self,
         targets: Vec<Target>,
         responses: &Responses,
         config: &ServerConfig,
         server: Option<&Server>,
-    ) -> Result<Result<NewMember, Vec<String>>, StartError> {
+    ) -> Result<Replacement, StartError> {
         let (settings, tls) = (&self.startup.settings, self.queries.tls.as_deref());
         let timeout = config.request_time_max() + ROUND_TRIP_TIME_MAX;
         let peers = server.and_then(|server| server.edge().peers.get());
@@ -53,7 +59,7 @@ impl Starter {
         let mut reasons = Vec::new();
         for target in targets {
             let peer @ RunningPeer { address, cluster, .. } = &responses.running[target.peer];
-            match self.check_cluster(*cluster, &peer.members).await {
+            match self.check_cluster(settings, *cluster, &peer.members).await {
                 Ok(()) => {}
                 Err(error) if error.is_transient() => {
                     reasons.push(format!("{address}: {error}"));
@@ -74,12 +80,17 @@ impl Starter {
             match response {
                 Ok(Replaced { member, introduction }) => {
                     let (list, proof) = (introduction.list.members, target.on_committed());
-                    return Ok(Ok(NewMember { cluster: *cluster, member, list, proof }));
+                    return Ok(Replacement::Granted(NewMember {
+                        cluster: *cluster,
+                        member,
+                        list,
+                        proof,
+                    }));
                 }
                 Err(reason) => reasons.push(format!("{address}: {reason}")),
             }
         }
-        Ok(Err(reasons))
+        Ok(Replacement::Declined(reasons))
     }
 
     /// Sets the old data aside, and gives `config` the new member's ids.

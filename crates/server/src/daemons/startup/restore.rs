@@ -71,11 +71,14 @@ impl Starter {
         let mut restorer = Restorer::start(self, config)?;
         let agreed = restorer.run(self, config, volume, read).await;
         restorer.tasks.shutdown().await;
-        if agreed.is_err() && restorer.staged.copy.is_none() {
-            restorer.abandon(config);
-            return agreed.map(|_| false);
-        }
-        let Some(copy) = agreed? else {
+        let agreed = match agreed {
+            Ok(agreed) => agreed,
+            Err(error) => {
+                restorer.abandon(config);
+                return Err(error);
+            }
+        };
+        let Some(copy) = agreed else {
             tracing::warn!(
                 "restore-from is ignored, because this server's cluster is running and keeps its \
                  data. Remove the setting"
@@ -105,7 +108,7 @@ impl Starter {
     async fn finds_own_cluster(&self, responses: &Responses) -> Result<bool, StartError> {
         let mut result = Ok(false);
         for peer in &responses.running {
-            match self.check_cluster(peer.cluster, &peer.members).await {
+            match self.check_cluster(&self.startup.settings, peer.cluster, &peer.members).await {
                 Ok(()) => return Ok(true),
                 Err(error) if error.is_transient() => {
                     tracing::warn!(reason = %error, "cannot restore the backup yet; retrying");
@@ -276,14 +279,14 @@ impl Restorer {
         fetch_restored(source, tls, (copy, config.member), &disk, track).await
     }
 
-    /// Deletes the files of a restore that has failed without a copy.
+    /// Deletes the files of a failed restore, unless they include a complete copy.
     fn abandon(self, config: &ServerConfig) {
         // Another volume may have been mounted.
-        if self.staged.check_location().is_err() {
+        if self.staged.check_location().is_err() || self.staged.copy.is_some() {
             return;
         }
         drop(self);
-        if let Err(error) = run_blocking(|| staged_restore::clean_up(&config.data_dir)) {
+        if let Err(error) = run_blocking(|| staged_restore::abandon(&config.data_dir)) {
             tracing::warn!(%error, "cannot delete the files of the failed restore");
         }
     }
