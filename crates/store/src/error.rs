@@ -40,14 +40,15 @@ fn describe_foreign(
     } else {
         format!("{}, not to {}", name(found), name(expected))
     };
-    // This file is compared with the settings, and all others with this file.
+    // `identity` is checked against the settings. All other files are checked against `identity`.
     if path == "identity" {
         return owner;
     }
+    let may_be_only_copy = path == "table" || path.starts_with("journal/");
+    let alternative = if may_be_only_copy { "" } else { ", or move this file away" };
     format!(
-        "{owner}, so it does not match the file 'identity'. {PUT_BACK_ADVICE}; if this file has \
-         replaced none, move it away. Otherwise {REJOIN_ADVICE}. If it is the only member, \
-         {SALVAGE_ADVICE}"
+        "{owner}, so it does not match the file 'identity'. {PUT_BACK_ADVICE}{alternative}. \
+         Otherwise {REJOIN_ADVICE}. If it is the only member, {SALVAGE_ADVICE}"
     )
 }
 

@@ -57,7 +57,8 @@ pub(crate) fn find(text: &str) -> Vec<Advice> {
             }
         }
     }
-    found.extend(text.contains("Move these entries away").then_some(Advice::MoveAway));
+    let advises_move = text.contains("Move them away") || text.contains("move this file away");
+    found.extend(advises_move.then_some(Advice::MoveAway));
     found
 }
 

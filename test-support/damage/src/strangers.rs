@@ -39,7 +39,7 @@ pub(crate) fn add_bystanders(setup: Setup, files: &mut Files) {
         files.insert(&setup.path(name), USERS_TEXT);
     }
     if setup.has_member_directory() {
-        for name in ["install", "probe", "peers/notes", "LOCK"] {
+        for name in ["install", "probe", "peers/notes", "records/notes", "table", "LOCK"] {
             files.insert(name, USERS_TEXT);
         }
     }

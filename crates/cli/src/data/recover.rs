@@ -71,6 +71,7 @@ pub(crate) struct RecoverArgs {
 pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     let directory = &args.data_dir;
     refuse_other_folder(directory)?;
+    kvraft_server::check_layout(directory, &kvraft_server::ServerOptions::default())?;
     let named = || format!("data directory {}", directory.display());
     let disk = RealDisk::open(directory)?;
     let options = Options::default();

@@ -58,7 +58,9 @@ fn server_files(folder: &Path) -> Vec<String> {
 }
 
 pub(super) fn has_data(folder: &Path) -> bool {
-    ["identity", "journal", "table", "records"].iter().any(|name| exists(&folder.join(name)))
+    ["identity", "journal", "table", "records"]
+        .iter()
+        .any(|name| own_files::may_hold_data(folder, name))
 }
 
 fn has_old_data(folder: &Path) -> bool {

@@ -30,7 +30,7 @@ use super::{
 const FOLDERS: [&str; 4] = ["journal", "records", FLIGHT_DIRECTORY, HIDDEN_DIRECTORY];
 
 /// The server's files that outlast a member.
-const LASTING_NAMES: [&str; 3] = ["reserve", "probe", FORCED];
+const KEPT_AT_REJOIN: [&str; 3] = ["reserve", "probe", FORCED];
 
 /// The creator of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +55,8 @@ pub(super) fn check(data_dir: &Path, folder: &Path) -> Result<(), DiskError> {
     }
     if !conflicts.is_empty() {
         let problem = format!(
-            "the server needs the names of these entries, but does not recognize their contents: \
-             {}. No file was changed. Move these entries away, and start again",
+            "these files or folders have names that kvraft reserves, but unknown contents: \
+             {}. No file was changed. Move them away, and start again",
             conflicts.join(", ")
         );
         return Err(refusal(data_dir, &problem));
@@ -66,24 +66,44 @@ pub(super) fn check(data_dir: &Path, folder: &Path) -> Result<(), DiskError> {
     kvraft_store::check_bindings(&disk).map_err(|error| refusal(data_dir, &error))
 }
 
+/// Whether `folder` has an entry with this name that is not evidently another program's.
+pub(super) fn may_hold_data(folder: &Path, name: &str) -> bool {
+    let path = folder.join(name);
+    let is_unrelated = match name {
+        "identity" => false,
+        "table" => path.is_dir() || read_head(&path).is_ok_and(|it| !Signature::Table.matches(&it)),
+        _ => {
+            let files = list(&path);
+            let is_other = |file: &String| file != LOST_AND_FOUND && !is_own_name(name, file);
+            path.is_file() || (!files.is_empty() && files.iter().all(is_other))
+        }
+    };
+    exists(&path) && !is_unrelated
+}
+
 /// Whether `folder` has an entry with this name that the server has created.
 pub(super) fn is_own(folder: &Path, name: &str) -> bool {
     matches!(origin_of(folder, name), Ok(Origin::Server))
 }
 
-/// The entries of `folder` that the server has created, with the journal first and the identity
+/// The entries of `folder` that the server has created, with the journal first and the ids
 /// last. The lock, the guard and old data are not included.
 pub(super) fn server_files(folder: &Path) -> Vec<String> {
     let mut names = list(folder);
     names.retain(|name| is_own(folder, name));
-    names.sort_by_key(|name| (name == "identity", name != "journal"));
+    names.sort_by_key(|name| match name.as_str() {
+        "journal" => 0,
+        "peers" => 2,
+        "identity" => 3,
+        _ => 1,
+    });
     names
 }
 
 /// The [`server_files`] that belong to the current member.
 pub(super) fn member_files(folder: &Path) -> Vec<String> {
     let mut names = server_files(folder);
-    names.retain(|name| !LASTING_NAMES.contains(&name.as_str()));
+    names.retain(|name| !KEPT_AT_REJOIN.contains(&name.as_str()));
     names
 }
 
@@ -178,7 +198,7 @@ fn origin_of_folder(folder: &Path, name: &str) -> Origin {
     let path = folder.join(name);
     let mut files = list(&path);
     files.retain(|file| file != LOST_AND_FOUND);
-    let is_unused = path.is_dir() && files.is_empty() && has_run(folder);
+    let is_unused = path.is_dir() && files.is_empty() && may_have_blank_files(folder);
     if is_unused || files.iter().any(|file| is_own_name(name, file)) {
         return Origin::Server;
     }
@@ -196,10 +216,14 @@ fn is_own_file(folder: &Path, name: &str, signature: Signature) -> io::Result<bo
         return Ok(false);
     }
     let head = read_head(&path)?;
+    // These get their names only once their contents are durable.
+    if head.is_empty() && matches!(name, "install" | "refound") {
+        return Ok(false);
+    }
     // A restore creates its marker before any other file.
-    if Signature::Zeroes.matches(&head) && name != RESTORE_MARKER_PATH {
-        let has_outlasted = LASTING_NAMES.contains(&name) && exists(&folder.join(LOCK_FILE));
-        return Ok(has_outlasted || has_run(folder));
+    if Signature::is_blank(&head) && name != RESTORE_MARKER_PATH {
+        let has_outlasted = KEPT_AT_REJOIN.contains(&name) && exists(&folder.join(LOCK_FILE));
+        return Ok(has_outlasted || may_have_blank_files(folder));
     }
     if signature.matches(&head) {
         return Ok(true);
@@ -213,15 +237,15 @@ fn is_own_file(folder: &Path, name: &str, signature: Signature) -> io::Result<bo
 }
 
 /// Whether a server may have left blank files in `folder`.
-fn has_run(folder: &Path) -> bool {
+fn may_have_blank_files(folder: &Path) -> bool {
     has_data(folder) || folder.ends_with(MOVING)
 }
 
-/// Whether `folder` has a member's identity, table or journal, which may be on its way to old data.
+/// Whether `folder` has a member's identity, table or journal, also in the staging folder.
 fn has_member(folder: &Path) -> bool {
     let is_recognized = |name: &str| {
         let Ok(head) = read_head(&folder.join(name)) else { return false };
-        !Signature::Zeroes.matches(&head) && Signature::of(name).is_some_and(|it| it.matches(&head))
+        !Signature::is_blank(&head) && Signature::of(name).is_some_and(|it| it.matches(&head))
     };
     let has_journal =
         |parent: &Path| list(&parent.join("journal")).iter().any(|name| is_journal_name(name));

@@ -89,11 +89,11 @@ fn decode_with_owner(bytes: &[u8]) -> Option<(Binding, Directories)> {
     }
     let cluster = ClusterId(reader.u64("peers cluster").ok()?);
     let count = reader.count("peers", 16).ok()?;
-    let peer = |reader: &mut Reader| {
+    let read_ids = |reader: &mut Reader| {
         Some((MemberId(reader.u64("member").ok()?), reader.u64("directory").ok()?))
     };
-    let peers = (0..count).map(|_| peer(&mut reader)).collect::<Option<_>>()?;
-    let (member, directory) = peer(&mut reader).unwrap_or((MemberId::ZERO, UNBOUND));
+    let peers = (0..count).map(|_| read_ids(&mut reader)).collect::<Option<_>>()?;
+    let (member, directory) = read_ids(&mut reader).unwrap_or((MemberId::ZERO, UNBOUND));
     Some((Binding { cluster, member, directory }, peers))
 }
 

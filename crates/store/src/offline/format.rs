@@ -78,14 +78,14 @@ pub(crate) fn prepare(disk: &dyn Disk) -> Result<(), OpenError> {
 pub fn clear_for_new_member(disk: &dyn Disk) -> Result<(), OpenError> {
     check_unformatted(disk)?;
     if !SetAside::list(disk)?.is_empty() {
-        return Err(missing("table.damaged".into()));
+        return Err(identity_lost_error("table.damaged".into()));
     }
     // The earlier member has stored no vote or entry. The format makes the removal durable.
     found(disk.remove(PEERS_PATH))?;
     Ok(())
 }
 
-fn missing(evidence: String) -> OpenError {
+fn identity_lost_error(evidence: String) -> OpenError {
     let detail = format!("no such file, though {evidence} holds a member's data");
     OpenError::IdentityLost { path: IDENTITY_PATH.into(), detail }
 }
@@ -97,14 +97,14 @@ fn check_unformatted(disk: &dyn Disk) -> Result<(), OpenError> {
     refuse_unfinished(disk)?;
     // A missing identity file does not prove that the directory is new.
     journal::check_unused(disk).map_err(|error| match error {
-        OpenError::InUse { path } => missing(path),
+        OpenError::InUse { path } => identity_lost_error(path),
         other => other,
     })?;
     if table::is_used(disk)? {
-        return Err(missing(table::TABLE_PATH.into()));
+        return Err(identity_lost_error(table::TABLE_PATH.into()));
     }
     if !files::list_all(disk)?.is_empty() {
-        return Err(missing(files::DIR.into()));
+        return Err(identity_lost_error(files::DIR.into()));
     }
     Ok(())
 }

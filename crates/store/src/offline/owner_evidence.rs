@@ -49,7 +49,7 @@ impl OwnerEvidence {
         let table = SalvagedTable::open_newest(disk, None).ok();
         let has_data = has_log
             || !SetAside::list(disk).is_ok_and(|set_aside| set_aside.is_empty())
-            || disk.list(files::DIR).is_ok_and(|names| !names.is_empty())
+            || files::list_all(disk).is_ok_and(|names| !names.is_empty())
             || (exists(disk, TABLE_PATH) && !table.as_ref().is_some_and(is_blank));
         Self { cluster, directories, table: table.unwrap_or_default(), has_data }
     }

@@ -58,12 +58,17 @@ impl Signature {
         })
     }
 
+    /// Whether `head` has only zeroes, apart from one flipped bit.
+    #[must_use]
+    pub fn is_blank(head: &[u8]) -> bool {
+        head.iter().map(|byte| byte.count_ones()).sum::<u32>() <= 1
+    }
+
     /// Whether a file that begins with `head` is of this kind. A crash can leave any file empty or
-    /// blank, and one flipped bit must not turn it into another program's.
+    /// blank, and one damaged byte must not turn it into another program's.
     #[must_use]
     pub fn matches(self, head: &[u8]) -> bool {
-        let set_bit_count: u32 = head.iter().map(|byte| byte.count_ones()).sum();
-        if set_bit_count <= 1 {
+        if Self::is_blank(head) {
             return true;
         }
         match self {
@@ -74,15 +79,15 @@ impl Signature {
                 text.contains(": ") && text.lines().count() == 1
             }
             Self::Table => table::is_table(head),
-            Self::Zeroes => false,
+            Self::Zeroes => head.iter().filter(|byte| **byte != 0).count() <= head.len() / 256,
         }
     }
 }
 
-/// Whether the two differ in at most one bit, up to the end of the shorter one.
+/// Whether `found` is a truncated `expected`, or begins with it apart from one byte.
 fn begins_alike(found: &[u8], expected: &[u8]) -> bool {
-    let flipped = found.iter().zip(expected).map(|(one, other)| (one ^ other).count_ones());
-    flipped.sum::<u32>() <= 1
+    let equal_count = found.iter().zip(expected).filter(|(one, other)| one == other).count();
+    expected.starts_with(found) || equal_count + 1 >= expected.len()
 }
 
 /// Whether the store creates files with this name in the folder `journal`.
@@ -97,17 +102,27 @@ pub fn is_records_name(name: &str) -> bool {
     set_aside::is_segment_name(name)
 }
 
+/// The owner on which the table and the journal agree.
+fn owner_of_data(disk: &dyn Disk) -> Option<Binding> {
+    let of_table = table::read_binding(disk, TABLE_PATH)?;
+    (journal::find_owner(disk)? == of_table).then_some(of_table)
+}
+
 /// Checks that no file is bound to another data directory. Unlike [`crate::inspect`], this includes
 /// the files that a start would delete or replace without reading them. It ignores damage.
 ///
 /// # Errors
-/// [`OpenError::Foreign`].
+/// [`OpenError::Foreign`], or [`OpenError::IdentityLost`] if the identity is the foreign file.
 pub fn check_bindings(disk: &dyn Disk) -> Result<(), OpenError> {
     let owner = match read_identity(disk) {
         Ok(identity) => Binding::of(&identity),
         Err(error @ OpenError::Foreign { .. }) => return Err(error),
         Err(_) => return Ok(()),
     };
+    if owner_of_data(disk).is_some_and(|of_data| !of_data.shares_directory(owner)) {
+        let detail = "belongs to another data directory than the table and the journal".into();
+        return Err(OpenError::IdentityLost { path: IDENTITY_PATH.into(), detail });
+    }
     for name in disk.list("").unwrap_or_default() {
         if Signature::of(&name) == Some(Signature::Table)
             && let Some(binding) = table::read_binding(disk, &name)

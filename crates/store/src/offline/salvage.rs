@@ -34,7 +34,7 @@ pub struct Salvaged {
 /// If the directory cannot be listed, a file cannot be opened, or the table has an unknown format.
 pub fn salvage(disk: &dyn Disk) -> Result<Salvaged, OpenError> {
     let identity = find_identity(disk);
-    let table = SalvagedTable::open_newest(disk, identity.as_ref().ok().map(Binding::of))?;
+    let table = SalvagedTable::open_newest(disk, table_owner(disk, identity.as_ref().ok())?)?;
     let applied = table.applied();
     let log = identity.clone().and_then(|identity| read_log(disk, &identity, applied));
     let (entries, log_problem) = log.unwrap_or_else(|error| (Vec::new(), Some(error.to_string())));
@@ -58,6 +58,22 @@ fn find_identity(disk: &dyn Disk) -> Result<Identity, OpenError> {
         Some(members) if is_lost => Ok(Identity { cluster, member, members, directory }),
         _ => stored,
     }
+}
+
+/// The owner that a table must have. It takes two files that agree to exclude the table.
+fn table_owner(disk: &dyn Disk, identity: Option<&Identity>) -> Result<Option<Binding>, OpenError> {
+    let owner = identity.map(Binding::of);
+    let Some(of_table) = read_binding(disk, TABLE_PATH) else { return Ok(owner) };
+    let Some(of_journal) = journal::find_owner(disk) else { return Ok(Some(of_table)) };
+    let is_confirmed = read_identity(disk)
+        .map(|stored| Binding::of(&stored))
+        .is_ok_and(|stored| stored.matches(of_table) || stored.matches(of_journal));
+    if is_confirmed || of_table.matches(of_journal) {
+        return Ok(owner);
+    }
+    let detail = "belongs to another data directory than the journal, and 'identity' confirms \
+                  neither. Salvage a copy of the directory that has only one of them";
+    Err(OpenError::Damaged { path: TABLE_PATH.into(), detail: detail.into() })
 }
 
 /// Reads the entries after `applied`, or the whole log if it still has the first entry.

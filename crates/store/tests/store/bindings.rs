@@ -60,11 +60,11 @@ fn foreign_file_is_refused_without_a_change() {
             let disk = with_file(&used(&identity()), path, &used(&other));
             let before = disk.files();
             let error = check_bindings(&disk).unwrap_err();
-            assert!(error.to_string().contains(path), "{error}");
+            assert!(error.to_string().starts_with(path), "{error}");
             if path == "peers" {
                 assert!(opened(&disk.copy()).recovered.peers.is_empty());
             } else {
-                assert_eq!(open_error(&disk), error);
+                assert!(matches!(open_error(&disk), OpenError::Foreign { .. }));
             }
             assert_eq!(disk.files(), before, "{path}");
         }
@@ -94,6 +94,16 @@ fn salvage_reads_the_log_despite_a_foreign_damaged_or_missing_identity() {
     disk.remove("identity").unwrap();
     assert_eq!(salvage(&disk).unwrap().entries, expected);
     assert!(salvage(&with_file(&own, SEGMENT, &used(&twin()))).unwrap().entries.is_empty());
+}
+
+#[test]
+fn one_foreign_file_does_not_make_a_salvage_skip_the_table() {
+    let disk = with_file(&used(&identity()), "identity", &used(&twin()));
+    disk.remove(SEGMENT).unwrap();
+    assert_eq!(rows(&salvage(&disk).unwrap().table).len(), 1);
+    let disk = with_file(&used(&identity()), SEGMENT, &used(&twin()));
+    disk.remove("identity").unwrap();
+    assert!(salvage(&disk).unwrap_err().to_string().contains("confirms neither"));
 }
 
 #[test]

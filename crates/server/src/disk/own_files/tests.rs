@@ -86,9 +86,21 @@ fn overwritten_files_of_a_member_count_as_damage() {
 }
 
 #[test]
+fn garbled_byte_does_not_prevent_a_start() {
+    let root = formatted(1);
+    let mut reserve = vec![0; 4096];
+    reserve[7] = 0xff;
+    fs::write(root.path().join("reserve"), reserve).unwrap();
+    fs::write(root.path().join("peers"), b"kv\xffaftPE and more").unwrap();
+    layout::check(root.path(), false).unwrap();
+}
+
+#[test]
 fn member_layout_needs_no_name_outside_member() {
     let root = TempDir::new().unwrap();
-    place(root.path(), "install");
+    for name in ["install", "table", "records/notes", "journal"] {
+        place(root.path(), name);
+    }
     layout::check(root.path(), true).unwrap();
     place(root.path(), "member/install");
     layout::check(root.path(), true).unwrap_err();

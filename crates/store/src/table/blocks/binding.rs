@@ -73,6 +73,7 @@ pub(crate) fn write_binding(disk: &dyn Disk, binding: Option<Binding>) -> Result
 /// Whether a file that begins with `head` is a table, or one whose header a crash has lost.
 pub(crate) fn is_table(head: &[u8]) -> bool {
     head.get(HEADER_MAGIC_AT) == Some(&HEADER_MAGIC[..])
+        || head.first_chunk().and_then(decode).is_some()
         || is_blank(&head[..head.len().min(BLOCK_BYTES)])
 }
 
