@@ -281,7 +281,8 @@ fn next_steps(found: &Survey) -> String {
         "It is member {member:x} of cluster {cluster:x}.\n\nStart it as before, but with \
          --cluster-id {cluster:#x}, or cluster = {quote}{cluster:#x}{quote} in a configuration \
          file. With etcd's flags, change nothing.\nAdd servers with empty data directories with \
-         `kvraft server --join ENDPOINTS` (with etcd's flags: --initial-cluster-state=existing).\n\
+         `kvraft server --join ENDPOINTS` (with etcd's flags: --initial-cluster-state=existing, and \
+         only the current members and the new server in --initial-cluster).\n\
          A continuous backup has stopped, and needs a new directory.\n"
     )
 }

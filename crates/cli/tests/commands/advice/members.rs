@@ -3,7 +3,9 @@
 use std::{fs, process::Command};
 
 use super::{
-    assert_advises, assert_serving, exit_log, finding, origin::Origin, quoted, run_against,
+    assert_advises, assert_serving, exit_log, finding,
+    origin::{Origin, founding_flags},
+    quoted, run_against,
 };
 use crate::nodes::{Node, combined, run, success, text};
 
@@ -57,6 +59,8 @@ fn lose_quorum(origin: Origin, nodes: &mut [Node]) {
     let message = success(&run(&recover));
     if origin == Origin::Adopted {
         assert_advises(&message, "With etcd's flags, change nothing");
+        assert_advises(&message, "only the current members and the new server");
+        nodes[1].flags = founding_flags(&nodes[..2]);
     } else {
         let (_, rest) = message.split_once("as before, but with ").expect(&message);
         nodes[0].flags.extend(rest.split([' ', ',']).take(2).map(str::to_owned));

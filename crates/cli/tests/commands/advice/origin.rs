@@ -118,8 +118,10 @@ fn adopt_and_grow(nodes: &mut [Node]) {
     let id = list.split(',').next().unwrap();
     nodes[0].wait(&["member", "update", id, "--peer", &nodes[0].peer], |_| true);
     for at in 1..nodes.len() {
-        nodes[at].flags = founding_flags(nodes);
+        nodes[at].flags = founding_flags(&nodes[..=at]);
         nodes[at].start(&[EXISTING]);
         assert_serving(&nodes[..=at]);
+        nodes[at].flags = founding_flags(nodes);
+        nodes[at].flags.push(EXISTING.to_owned());
     }
 }
