@@ -16,7 +16,9 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 pub use kvraft_backup::Overrides;
-use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, Restored, restore_with_overrides};
+use kvraft_backup::{
+    BackupError, EtcdFile, NewCluster, RestoreOptions, Restored, restore_with_overrides,
+};
 use kvraft_bootstrap::group_members;
 use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
 
@@ -97,9 +99,14 @@ pub fn run_for_server(
 
 /// Runs the checks of the source that [`run_for_server`] runs before it copies. Writes no data
 /// directory.
-pub fn check(path: &Path, options: &Options, reporter: &dyn Reporter) -> Result<()> {
+pub fn check(
+    path: &Path,
+    options: &Options,
+    overrides: Overrides,
+    reporter: &dyn Reporter,
+) -> Result<()> {
     let request = Request { command: Command::Server, path, point: options.point };
-    with_checked_source(request, options, reporter, |_, _, _| Ok(()))
+    with_checked_source(request, options, overrides, reporter, |_, _, _| Ok(()))
 }
 
 fn restore(
@@ -112,7 +119,7 @@ fn restore(
 ) -> Result<RestoreReport> {
     // Lock and mark the data directory first, because reading the source can take minutes.
     let mut target = Target::claim(data_dir)?;
-    with_checked_source(request, options, reporter, |source, file, mut notes| {
+    with_checked_source(request, options, overrides, reporter, |source, file, mut notes| {
         let disk = target.begin_writing()?;
         let size = file.size_bytes();
         let mut progress = reporter.step("copying", size);
@@ -139,6 +146,7 @@ fn restore(
 fn with_checked_source<T>(
     request: Request<'_>,
     options: &Options,
+    overrides: Overrides,
     reporter: &dyn Reporter,
     read: impl FnOnce(&Source<'_>, &EtcdFile<'_>, String) -> Result<T>,
 ) -> Result<T> {
@@ -150,8 +158,12 @@ fn with_checked_source<T>(
     if chosen.is_none() {
         request.reject_point()?;
     }
-    let warnings = check_source(&source, &file, options, reporter)?;
+    let source_warnings = check_source(&source, &file, options, reporter)?;
     let base = file.revision().map_err(explain)?;
+    let last = chosen.as_ref().map_or(base, |(changes, _)| changes.revision());
+    if let Some(start) = overrides.start_revision.filter(|start| *start <= last) {
+        return Err(explain(BackupError::StartTooLow { start: start.0, revision: last.0 }));
+    }
     let mut notes = summary::end_of_snapshot(base, source.modified_ms);
     if let (Some(archive), Some((changes, warnings))) = (&location.archive, &chosen) {
         file = file.with_changes(changes).map_err(explain)?;
@@ -164,7 +176,7 @@ fn with_checked_source<T>(
             notes.push_str(&summary::later_changes(archive, changes.revision()));
         }
     }
-    notes.push_str(&warnings);
+    notes.push_str(&source_warnings);
     read(&source, &file, notes)
 }
 

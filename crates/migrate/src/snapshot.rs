@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::{Exported, Progress, SalvageReport, sha256};
 use kvraft_base::{DiskFile, units::format_size};
 use kvraft_client::{Client, EndpointId, Error};
-use kvraft_server::{LOCK_FILE, RealDisk};
+use kvraft_server::{LOCK_FILE, REPLACED_DIRECTORY, RealDisk};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -120,13 +120,14 @@ fn reject_server_file(disk: &RealDisk, path: &Path) -> Result<()> {
     let resolve = |it: &Path| it.canonicalize().with_context(|| it.display().to_string());
     let destination = resolve(file::parent_of(path))?.join(path.file_name().unwrap_or_default());
     let directory = resolve(disk.path())?;
-    for name in [LOCK_FILE, "identity", "journal", "peers", "records", "table", "table.damaged"] {
-        ensure!(
-            !destination.starts_with(directory.join(name)),
-            "{} belongs to the server: choose a path outside the data directory",
-            path.display()
-        );
-    }
+    let Ok(inside) = destination.strip_prefix(directory) else { return Ok(()) };
+    let name = inside.iter().next().and_then(|name| name.to_str()).unwrap_or_default();
+    let others = [LOCK_FILE, REPLACED_DIRECTORY, "journal", "records", "member", "snap", "wal"];
+    ensure!(
+        kvraft_store::Signature::of(name).is_none() && !others.contains(&name),
+        "{} belongs to the server: choose a path outside the data directory",
+        path.display()
+    );
     Ok(())
 }
 

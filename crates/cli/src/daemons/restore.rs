@@ -1,6 +1,6 @@
 //! Reads the backup that a server's option `restore-from` names.
 
-use std::{error::Error, path::Path};
+use std::{error::Error, path::Path, time::UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, anyhow};
 use kvraft_backup::RestoreOptions;
@@ -9,6 +9,7 @@ use kvraft_migrate::{
     Progress, Reporter,
     restore::{Options, Overrides, RestorePoint, check, new_cluster, parse_time, run_for_server},
 };
+use kvraft_replica::startup::start_revision_at;
 use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
 
 const FROM: &str = "restore-from";
@@ -25,7 +26,14 @@ pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
 pub(super) fn check_backup(options: &ServerOptions) -> Result<()> {
     let source = given(options, FROM).unwrap_or_default();
     let context = "restore-from is unusable (remove it if the cluster is already running)";
-    check(Path::new(&source), &restore_options(options)?, &Log(None)).context(context)
+    let mut overrides = Overrides::default();
+    // As at a start, the setting only raises the revision that the clock gives.
+    let wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    overrides.start_revision = u64::try_from(wall_ms).ok().and_then(start_revision_at);
+    if let Some(number) = given(options, "restore-start-revision") {
+        overrides.start_revision = overrides.start_revision.max(Some(Revision(number.parse()?)));
+    }
+    check(Path::new(&source), &restore_options(options)?, overrides, &Log(None)).context(context)
 }
 
 /// A [`BackupReader`](kvraft_server::BackupReader).

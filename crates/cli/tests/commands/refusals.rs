@@ -197,7 +197,7 @@ fn refused_restore_leaves_its_source_and_its_directory_unchanged() {
         let site = original.copy("saved saved.db");
         let has_leftovers = prng.chance(1, 2);
         if has_leftovers {
-            site.write("new/data/restore", "");
+            site.write("new/data/restore", "A restore into this directory has not finished.\n");
             site.write("new/data/LOCK", "1\n");
             site.write("new/data/table.new", "rows");
         } else if prng.chance(1, 2) {
@@ -213,7 +213,7 @@ fn refused_restore_leaves_its_source_and_its_directory_unchanged() {
                 "saved.db"
             }
             2 => prng.one_of(&["saved --revision 99", "saved.db --revision 2", "/dev/null"]),
-            3 if !has_leftovers => "saved --start-revision 3",
+            3 => "saved --start-revision 3",
             _ => {
                 let names = ["restore", "LOCK", "journal/monday", "records/a/b", "table/legs", "a"];
                 for _ in 0..prng.between(1, 2) {
@@ -227,7 +227,10 @@ fn refused_restore_leaves_its_source_and_its_directory_unchanged() {
     original.refuse("kvraft import etcd --data-dir etcd/new/data");
     original.write(".hidden.restoring/notes", "mine");
     symlink("missing", original.0.join("link")).unwrap();
-    for data in ["hidden", "link", "saved", "saved.db"] {
+    for (name, text) in [("copied/restore", ""), ("copied/LOCK", "1\n"), ("copied/table", "mine")] {
+        original.write(name, text);
+    }
+    for data in ["copied", "hidden", "link", "saved", "saved.db"] {
         original.refuse(&format!("kvraft restore saved.db --data-dir {data}"));
     }
 }
@@ -240,6 +243,9 @@ fn refused_export_or_recovery_leaves_a_damaged_directory_unchanged() {
     original.succeed(&format!("cp -R '{}' data", servers[0].data.display()));
     original.succeed("rm -rf data/flight data/reserve");
     original.write("old.db", "mine");
+    for name in ["restore", "member --overwrite", "table.damaged.2"] {
+        original.refuse(&format!("kvraft export data/{name} --data-dir data"));
+    }
     for mut prng in cases(16) {
         let site = original.copy("data old.db");
         let mut files = Vec::from_iter(entries(&site.0.join("data")).into_keys());

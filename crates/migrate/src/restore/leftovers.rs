@@ -8,12 +8,12 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use kvraft_server::LOCK_FILE;
-use kvraft_store::{LOST_AND_FOUND, RESTORE_MARKER_PATH};
+use kvraft_store::{LOST_AND_FOUND, RESTORE_MARKER_PATH, is_journal_name, is_records_name};
 
 use crate::file;
 
 /// The store writes this into the marker before it creates any other file.
-const MARKER_TEXT: &[u8] = b"A restore into this directory has not finished.\n";
+pub(super) const MARKER_TEXT: &[u8] = b"A restore into this directory has not finished.\n";
 
 /// The entries of a data directory.
 #[derive(Debug, Default)]
@@ -42,7 +42,8 @@ impl Contents {
                 "identity.new" | "table" | "table.new" if kind.is_file() => {
                     contents.files.push(path);
                 }
-                "journal" | "records" if kind.is_dir() => contents.add_folder(path)?,
+                "journal" if kind.is_dir() => contents.add_folder(path, is_journal_name)?,
+                "records" if kind.is_dir() => contents.add_folder(path, is_records_name)?,
                 _ => contents.foreign.push(path),
             }
         }
@@ -61,7 +62,7 @@ impl Contents {
         Ok(())
     }
 
-    fn add_folder(&mut self, folder: PathBuf) -> Result<()> {
+    fn add_folder(&mut self, folder: PathBuf, is_store_name: fn(&str) -> bool) -> Result<()> {
         let foreign_count = self.foreign.len();
         for entry in list(&folder)? {
             let has_store_name = entry.file_name().to_str().is_some_and(is_store_name);
@@ -91,7 +92,7 @@ impl Contents {
 
     /// Whether a restore has created every entry. An empty marker alone proves nothing about data.
     pub(super) fn is_unfinished_restore(&self) -> bool {
-        let owns_data = self.has_marker_text || self.has_lock || !self.has_data();
+        let owns_data = self.has_marker_text || !self.has_data();
         self.has_marker && owns_data && self.foreign.is_empty()
     }
 
@@ -110,11 +111,4 @@ impl Contents {
 fn list(directory: &Path) -> Result<Vec<DirEntry>> {
     let entries: io::Result<_> = fs::read_dir(directory).and_then(Iterator::collect);
     entries.with_context(|| format!("listing {}", directory.display()))
-}
-
-/// Whether the store has such a file in `journal` or `records`. All but one are numbered.
-fn is_store_name(name: &str) -> bool {
-    let Some((number, extension)) = name.split_once('.') else { return name == "newest" };
-    let is_numbered = number.len() == 16 && number.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_numbered && matches!(extension, "seg" | "new" | "rec" | "term" | "member")
 }

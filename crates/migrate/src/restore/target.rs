@@ -17,7 +17,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_server::{LOCK_FILE, RealDisk};
 use kvraft_store::RESTORE_MARKER_PATH;
 
-use super::leftovers::Contents;
+use super::leftovers::{Contents, MARKER_TEXT};
 use crate::file::{self, parent_of, sync_directory};
 
 /// The state of the directory before the restore.
@@ -79,7 +79,11 @@ impl<'a> Target<'a> {
         if self.has_written {
             // The marker is already gone if verification failed, so put it back first.
             if !Contents::read(self.path)?.has_marker {
-                mark(self.path)?;
+                let marker = kvraft_server::create_file(&self.path.join(RESTORE_MARKER_PATH))?;
+                // Only the next restore needs the text, and a full disk must not prevent this undo.
+                drop(marker.write_at(0, MARKER_TEXT));
+                marker.sync()?;
+                sync_directory(self.path)?;
             }
             let identity = self.path.join("identity");
             if file::link_metadata(&identity)?.is_some() {
@@ -144,7 +148,11 @@ fn create_marked(path: &Path) -> Result<()> {
     if let Some(found) = file::link_metadata(&staging)? {
         // A killed restore leaves at most its lock and its marker there.
         let is_ours = found.is_dir() && Contents::read(&staging)?.is_bare();
-        ensure!(is_ours, "the restore needs the name {}: move it away", staging.display());
+        ensure!(
+            is_ours,
+            "{} is in the way of a temporary directory: move it away",
+            staging.display()
+        );
     }
     let _lock = RealDisk::open(&staging)?;
     mark(&staging)?;

@@ -124,7 +124,7 @@ fn check_rejects_a_missing_revision_and_advises_the_setting() {
     save(&RealDisk::open(root.path()).unwrap(), 4, 8, 1);
     let check_at = |revision| {
         let point = Some(RestorePoint::Revision(Revision(revision)));
-        check(root.path(), &Options { point, ..OPTIONS }, &())
+        check(root.path(), &Options { point, ..OPTIONS }, Overrides::default(), &())
     };
     assert!(format!("{:#}", check_at(6).unwrap_err()).ends_with("set restore-revision=5"));
     check_at(5).unwrap();
