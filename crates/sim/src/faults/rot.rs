@@ -152,15 +152,21 @@ fn is_detectable(
     copy.mend();
     copy.mend_sectors();
     inflict(&copy, place, decay, &mut prng);
+    let stored = copy.contents(path);
     // Unlike `contents`, a read includes the misdirected reads.
     let Ok(after) = copy.open(path).and_then(|it| it.read_vec(0, before.len())) else {
         return false;
     };
     copy.set_contents(path, &after);
-    let sectors = before.chunks(SECTOR_SIZE_BYTES).zip(after.chunks(SECTOR_SIZE_BYTES));
     let mut all = zeroed.clone();
-    for ((old, new), number) in sectors.zip(0..) {
-        all.extend((old != new && new.iter().all(|byte| *byte == 0)).then_some(number * SECTOR));
+    // A misdirected read hides a zeroed sector only once, so the stored bytes count too.
+    for contents in [&stored[..], &after[..]] {
+        let sectors = before.chunks(SECTOR_SIZE_BYTES).zip(contents.chunks(SECTOR_SIZE_BYTES));
+        for ((old, new), number) in sectors.zip(0..) {
+            all.extend(
+                (old != new && new.iter().all(|byte| *byte == 0)).then_some(number * SECTOR),
+            );
+        }
     }
     // The record of an earlier batch's durability is reliable only if it is durable too.
     let is_attested = |offset| disk.is_synced(path) && Some(offset) < attested_end(&copy, path);

@@ -60,3 +60,13 @@ fn transfer_is_retried_until_it_reaches_the_leader() {
         assert_eq!((report.leader_count, notes), (2, Vec::new()), "seed {seed}");
     }
 }
+
+#[test]
+fn lost_last_write_is_skipped_even_behind_a_misdirected_read() {
+    for draw in 0..8 {
+        let PlanRun { notes, .. } = run(&format!(
+            "at 1s misread 3 journal {draw}\nat 1.1s lost-write 3 journal 1\nat 1.2s restart 3"
+        ));
+        assert!(notes.iter().any(|it| it.contains("would look like a torn write")), "{notes:?}");
+    }
+}
