@@ -78,6 +78,8 @@ fn find_and_shrink(tree: &Path, bug: &Bug, search: &str, shrink: &str) -> Result
     let run = read_run(&page)?;
     let check = &run.violations.first().context("the page shows no violation")?.check;
     println!("the page shows a violation of {check}");
+    let is_generic = matches!(&**check, "no-panic" | "run-ends" | "plan-is-sound");
+    ensure!(!is_generic, "{check} does not explain the mistake");
     let is_described = GUIDE.contains(&format!("`{check}`"));
     ensure!(bug.name != EXAMPLE || is_described, "the guide does not mention {check}");
     Ok(())

@@ -66,7 +66,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
     run_steps(vec![
         Step::new("damaged data directories", || damage(root, &DamageOptions::quick(&kvraft))),
         Step::new("simulation", || {
-            run(Command::new(&kvraft).args(["sim", "--seeds", "0..20", "--jobs", "2"]))
+            run(Command::new(&kvraft).args(["sim", "--seeds", "0..27", "--jobs", "2"]))
         }),
         Step::new("determinism", || determinism_across_threads(&kvraft)),
     ])

@@ -23,7 +23,7 @@ use crate::soak::{SoakOptions, soak};
 use crate::suites::all_suites;
 use crate::tools::need;
 
-const SEED_COUNT: u64 = 2000;
+const SEED_COUNT: u64 = 2700;
 const DAMAGE_CASE_COUNT: u64 = 1000;
 const MIX_COUNT: u64 = 60;
 

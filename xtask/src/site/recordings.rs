@@ -1,7 +1,7 @@
 //! Checks and updates `site/recordings`, the tour's runs with planted bugs.
 //!
 //! A plan `NAME` with a line `# bug: PATCH` is recorded with that patch, as `NAME-bug`. The lesson
-//! on shrinking uses a failing seed instead. Each classic mistake has a shrunk run with the name of
+//! on shrinking uses a failing seed instead. Each classic mistake has a short plan with the name of
 //! its patch. The patches only reach a copy of the tree.
 //!
 //! Nearly every change to the servers alters the times of a run, and the seeds that fail. The check
@@ -165,7 +165,8 @@ impl Recorder {
             self.find_and_shrink(bug, from)?;
         }
         let command = format!("cargo run -- sim --plan {path} --html run.html");
-        Ok(Recording { is_scripted: true, ..self.collect(bug, bug, &command)? })
+        let name = bug;
+        Ok(Recording { is_scripted: true, ..self.collect(name, bug, &command)? })
     }
 
     fn find_and_shrink(&self, bug: &str, from: u64) -> Result<()> {
@@ -186,14 +187,13 @@ impl Recorder {
 
     /// Reads the last run. As a control, its plan must pass without the bug.
     fn collect(&self, name: &str, bug: &str, command: &str) -> Result<Recording> {
-        let name = name.to_owned();
         let plan = fs::read_to_string(self.folder.path().join("run.plan"))?;
         let mut run = read_run(&self.folder.path().join("run.html"))?;
         run.command =
             format!("git apply bugs/{bug}.patch\n{command}\ngit apply -R bugs/{bug}.patch");
         let control = self.hunt(NO_BUG, "--plan run.plan")?;
         ensure!(control["check"].is_null(), "{name} also fails without {bug}: {control}");
-        Ok(Recording { name, plan, run, is_scripted: false })
+        Ok(Recording { name: name.to_owned(), plan, run, is_scripted: false })
     }
 
     fn hunt(&self, bug: &str, arguments: &str) -> Result<Value> {

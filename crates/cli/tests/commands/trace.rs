@@ -103,7 +103,7 @@ fn errors_report_their_position() {
 fn simulated_runs_write_traces() {
     let dir = folder("trace-sim");
     let folder = dir.to_str().unwrap();
-    success(&run(&["sim", "--seed", "7", "--trace-dir", folder]));
+    success(&run(&["sim", "--seed", "6", "--trace-dir", folder]));
     let file = dir.join("trace_output.log");
     let verified = trace(&["verify", file.to_str().unwrap()]);
     assert_eq!(verified.status.code(), Some(0), "{}", stdout(&verified));

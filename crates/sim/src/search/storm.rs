@@ -17,18 +17,22 @@ use crate::{
     types::{Choices, ClusterConfig},
 };
 
-/// The last of every this many seeds is a storm. A random choice would leave long gaps.
+/// A seed is a storm if `seed % SEED_PERIOD == SEED_PERIOD - 1`. A random choice would leave gaps.
 const SEED_PERIOD: u64 = 4;
 
 const SERVER_COUNT_MIN: u64 = 3;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_PHASE_ELECTION_TIMEOUTS: u32 = 80;
 
+/// The interval between membership changes.
+const CHANGE_ELECTION_TIMEOUTS: usize = 8;
+
 /// More elections than fit into the fault phase of most storms.
 const ELECTION_COUNT: u64 = 60;
 
 /// Faults that depose the winner of an election. Each lasts until the next winner is deposed.
-const DEPOSITIONS: [&str; 6] = [
+/// Repetition makes a fault more likely.
+const LEADER_FAULTS: [&str; 6] = [
     "isolate it",
     "isolate it",
     "isolate it",
@@ -109,14 +113,16 @@ fn draw_deposition(election: u64, prng: &mut Prng) -> String {
     let millis_max = prng.one_of(&[20, 200, 1_000, 1_000]);
     let delay = seconds(Duration::from_millis(prng.below(millis_max)));
     let repairs = REPAIRS.join(" then 0s ");
-    format!("on election {election} {delay} {repairs} then 0s {}", prng.one_of(&DEPOSITIONS))
+    format!("on election {election} {delay} {repairs} then 0s {}", prng.one_of(&LEADER_FAULTS))
 }
 
 /// Replaces voters in the second half of the storm. Each request comes with repairs, because the
 /// previous change may have left the cluster without a quorum.
 fn draw_timed_faults(prng: &mut Prng) -> Vec<TimedFault> {
     let mut faults = Vec::new();
-    for count in (FIRST_PHASE_ELECTION_TIMEOUTS / 2..FIRST_PHASE_ELECTION_TIMEOUTS).step_by(8) {
+    for count in (FIRST_PHASE_ELECTION_TIMEOUTS / 2..FIRST_PHASE_ELECTION_TIMEOUTS)
+        .step_by(CHANGE_ELECTION_TIMEOUTS)
+    {
         let at = Instant::ZERO + ELECTION_TIMEOUT * count;
         for text in REPAIRS.iter().chain(prng.one_of(&REPLACEMENTS)) {
             faults.push(TimedFault { at, fault: text.parse().expect("the fault is valid") });

@@ -122,7 +122,7 @@ const CONSTANT_FIELDS: &[&str] = &[
     "store.accepts_lost_end",
     // A margin would only hide mistakes in the bound on clock drift.
     "raft.lease.margin",
-    // These affect only the simulator. A seed always leaves some servers broken, if it can.
+    // These affect only the simulator. Except in a storm, a seed leaves some servers broken.
     "trace_line_count",
     "leave_broken",
     "lease.margin",
