@@ -41,7 +41,9 @@ test("a violation @image", async ({ viewer, page }) => {
 });
 
 test("the live page @image", async ({ start, viewer, page }) => {
-  const server = start("sim --ui --seed 1 -n 5");
+  const server = start(
+    "sim --ui --seed 5 -n 5 --clients 2 --ops-max 200 --seconds 600 --profile quiet",
+  );
   await viewer.open((await printedAddress(server)).href);
   const runUntil = async (time: number) => {
     await page.waitForFunction(() => !app.live.isAsking);
