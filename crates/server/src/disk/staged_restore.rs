@@ -33,6 +33,9 @@ const RECORD: &str = "record";
 const RECORD_TEMP: &str = "record.new";
 const RECORD_VERSION: u8 = 1;
 const RECORD_SIZE_BYTES_MAX: u64 = 1 << 10;
+/// The text that states where the copy's data ends. A resumed restore logs it again.
+const NOTES: &str = "notes";
+const NOTES_SIZE_BYTES_MAX: u64 = 64 << 10;
 
 /// An empty data directory that is locked for a restore.
 #[derive(Debug)]
@@ -81,6 +84,20 @@ impl StagedRestore {
         // Before any write, because an incomplete copy may have filled the disk.
         remove_durably(&self.copy_path())?;
         self.write_record(None)
+    }
+
+    /// Stores the notes on a new copy. [`Self::finish_copy`] makes the file's name durable.
+    pub(crate) fn write_notes(&self, notes: &str) -> Result<(), DiskError> {
+        remove_durably(&self.folder.join(NOTES))?;
+        let file = RealFile::create(self.folder.join(NOTES))?;
+        file.write_at(0, notes.as_bytes())?;
+        file.sync()
+    }
+
+    pub(crate) fn read_notes(&self) -> Result<String, DiskError> {
+        let file = RealFile::open(self.folder.join(NOTES))?;
+        let size = usize::try_from(file.size()?.min(NOTES_SIZE_BYTES_MAX)).expect("it is bounded");
+        Ok(String::from_utf8_lossy(&file.read_vec(0, size)?).into_owned())
     }
 
     /// Gives the durable table in [`Self::copy_path`] this server's identity, and records the copy.
@@ -149,7 +166,7 @@ pub(crate) fn clean_up(data_dir: &Path) -> Result<(), DiskError> {
         return Ok(());
     }
     let _lock = RealDisk::open(data_dir)?;
-    for name in [RECORD, RECORD_TEMP, COPY] {
+    for name in [RECORD, RECORD_TEMP, NOTES, COPY] {
         remove_durably(&folder.join(name))?;
     }
     own_files::remove_if_empty(&folder)

@@ -31,7 +31,7 @@ use crate::{
         staged_restore::{self, StagedRestore},
     },
     net::listener::Port,
-    observe::logs::hex,
+    observe::logs::{Severity, hex, log_unfiltered},
     os::{
         blocking::{run_blocking, run_cancellable},
         random_u64,
@@ -152,6 +152,12 @@ impl Restorer {
             accepts_remote_peers: config.accepts_remote_peers(),
         };
         let staged = run_blocking(|| StagedRestore::open(&config.data_dir))?;
+        if staged.copy.is_some() {
+            match run_blocking(|| staged.read_notes()) {
+                Ok(notes) => log_notes(&notes),
+                Err(error) => tracing::warn!(%error, "the age of the restored data is unknown"),
+            }
+        }
         let (tls, ports) = (start_tls(config)?, Ports::bind(config)?);
         let peer_ports = Port::bind_peers(config)?;
         let state = watch::Sender::new(RestoreState {
@@ -254,12 +260,7 @@ impl Restorer {
             })
         });
         let failed = |error| ConfigError::of("restore-from failed", &error);
-        for note in notes.await.map_err(failed)?.lines() {
-            match note.strip_prefix("Warning: ") {
-                Some(warning) => tracing::warn!("{warning}"),
-                None => tracing::info!("{note}"),
-            }
-        }
+        self.record_notes(&notes.await.map_err(failed)?)?;
         Ok(run_blocking(|| read_provenance(&self.staged.copy_path()))?.founding)
     }
 
@@ -276,7 +277,14 @@ impl Restorer {
         // Dropping this future cancels the transfer.
         let track = |size| track("fetching the restored data", size, &CancellationToken::new());
         let tls = starter.queries.tls.as_deref();
-        fetch_restored(source, tls, (copy, config.member), &disk, track).await
+        fetch_restored(source, tls, (copy, config.member), &disk, track).await?;
+        let notes = format!("the log of the member at {source} has the age of the restored data");
+        Ok(self.record_notes(&notes)?)
+    }
+
+    fn record_notes(&self, notes: &str) -> Result<(), DiskError> {
+        log_notes(notes);
+        run_blocking(|| self.staged.write_notes(notes))
     }
 
     /// Deletes the files of a failed restore, unless they include a complete copy.
@@ -341,6 +349,17 @@ impl Restorer {
             "restored the backup"
         );
         Ok(())
+    }
+}
+
+fn log_notes(notes: &str) {
+    for note in notes.lines() {
+        match note.strip_prefix("Warning: ") {
+            Some(warning) => tracing::warn!("{warning}"),
+            None if tracing::enabled!(tracing::Level::INFO) => tracing::info!("{note}"),
+            // The operator needs the age of the data at any log level.
+            None => log_unfiltered(Severity::Warning, note),
+        }
     }
 }
 

@@ -25,6 +25,8 @@ fn stage(data_dir: &Path) -> StagedRestore {
     let mut writer = RestoreWriter::begin(&RealDisk::open(&staged.copy_path()).unwrap()).unwrap();
     header.rows(1).into_iter().for_each(|row| writer.add(row).unwrap());
     writer.finish(&placeholder, applied).unwrap();
+    staged.write_notes("the notes of an earlier copy").unwrap();
+    staged.write_notes("the notes").unwrap();
     staged.finish_copy(RESTORED, &identity(RESTORED.cluster)).unwrap();
     staged
 }
@@ -49,6 +51,7 @@ fn staged_copy_survives_a_restart_and_counts_as_empty_until_the_commit() {
         assert!(try_read(data_dir).is_none() && !read_provenance(data_dir).unwrap().has_data);
         let staged = StagedRestore::open(data_dir).unwrap();
         assert_eq!((staged.directory, staged.copy), (directory, Some(RESTORED)));
+        assert_eq!(staged.read_notes().unwrap(), "the notes");
         assert_eq!(clean_up(data_dir).unwrap_err().kind, DiskErrorKind::Locked);
         staged.commit(wants_member, Form::Folder).unwrap();
         assert_eq!(member.join(layout::WAL).is_dir(), wants_member);
