@@ -361,7 +361,9 @@ fn check_recipient(net: &Net, hello: &Hello) -> Result<(), String> {
     if hello.cluster != config.cluster {
         return Err(format!(
             "cluster id mismatch: member {:x} belongs to cluster {:x}, but this is cluster {:x}. \
-             All initial members need the same token and the same member list",
+             All initial members need the same token and the same member list. A server that \
+             was added later needs an empty directory and `join` \
+             (with etcd's flags: --initial-cluster-state=existing)",
             hello.from, hello.cluster, config.cluster
         ));
     }

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use super::{
     assert_advises, assert_serving, exit_log, finding,
-    origin::{Origin, founding_flags},
+    origin::{EXISTING, Origin, founding_flags},
     quoted, run_against,
 };
 use crate::nodes::{Node, combined, run, success, text};
@@ -22,6 +22,16 @@ fn replace(origin: Origin, nodes: &mut [Node], at: usize) {
 
 fn lose_disk(origin: Origin, nodes: &mut [Node]) {
     nodes[2].wipe().unwrap();
+    if origin == Origin::Adopted {
+        // Without its flag, a server that was added later tries to found another cluster.
+        let node = &mut nodes[2];
+        node.flags.retain(|flag| flag != EXISTING);
+        node.start(&[]);
+        node.wait_for_text("was added later needs", || node.log());
+        assert_advises(&node.log(), EXISTING);
+        node.wipe().unwrap();
+        node.flags.push(EXISTING.to_owned());
+    }
     replace(origin, nodes, 2);
 }
 

@@ -14,7 +14,7 @@ use crate::{
     shell::repository_path,
 };
 
-const EXISTING: &str = "--initial-cluster-state=existing";
+pub(super) const EXISTING: &str = "--initial-cluster-state=existing";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
