@@ -25,7 +25,7 @@ export default {
         logs,
         arrows: votes.map((vote) => vote.arrow("vote")),
         text: `server1 crashes, and the cut links leave only server5 in reach of a majority. server3
-          and server4 never received x, so they vote for it.`,
+          and server4 lack x too, so they can vote for server5.`,
       };
       const crash = rival.next("Crash", { node: "server5" });
       yield {

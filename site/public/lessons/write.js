@@ -40,7 +40,7 @@ export default {
       yield {
         event: commit.expect((it) => it.holders(index, /blue/) === "server1,server2"),
         logs,
-        text: `A majority has the entry on disk, so the leader commits it. Raft guarantees that a
+        text: `A majority has the new entry on disk, so the leader commits it. Raft guarantees that a
           committed entry is never lost or changed.`,
       };
       const reply = commit.next("Reply", { what: "done" });

@@ -36,15 +36,16 @@ export default {
       logs,
       arrows: [answer.arrow(`stored entry ${index}`)],
       text: `The network heals, and ${node} wins term ${term} and copies the old put to
-        ${answer.node}. A majority now has the put, but no entry of term ${term}.`,
+        ${answer.node}. A majority now has the put, but only the leader has an entry of term
+        ${term}.`,
     };
     yield {
       event: failure.expect((it) => it.holders(index, /no-op/) === rival),
       logs,
       culprit: node,
       text: `${node} commits the put, and the simulator stops the run. The log of ${rival} ends in a
-        higher term than that of ${answer.node}, so ${rival} could still win its vote and overwrite
-        the put.`,
+        higher term than that of ${answer.node}, so ${rival} could still win with the vote of
+        ${answer.node}, and overwrite the put.`,
     };
   },
   reason: [

@@ -2,7 +2,7 @@
 export default {
   name: "swap-is-not-joint",
   title: "Change several voters in two steps",
-  summary: "The old and the new majority must share a server.",
+  summary: "During the change, decisions need both the old and the new majority.",
   patch: "source/bugs/swap-is-not-joint.patch.html",
   statement: `The voters are the servers that count towards a majority, and a log entry changes
     their list. If more than one voter is added or removed, these lines begin a “joint
