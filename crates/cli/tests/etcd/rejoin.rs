@@ -37,8 +37,19 @@ struct Client {
 }
 
 impl Client {
+    /// Makes one short attempt, for a caller that retries.
     fn run_at(&self, endpoints: &str, command: &str) -> Result<String, String> {
-        let line = format!("{command} --endpoints {endpoints} --command-timeout 2s {}", self.flags);
+        self.run_within("2s", endpoints, command)
+    }
+
+    /// Runs a command that must succeed, however busy the machine is.
+    fn run_once(&self, command: &str) -> String {
+        self.run_within("2m", &self.endpoints.join(","), command).unwrap()
+    }
+
+    fn run_within(&self, timeout: &str, endpoints: &str, command: &str) -> Result<String, String> {
+        let flags = &self.flags;
+        let line = format!("{command} --endpoints {endpoints} --command-timeout {timeout} {flags}");
         kvraft(&line.split_whitespace().collect::<Vec<_>>())
     }
 
@@ -158,8 +169,8 @@ impl Drop for SetOnDrop<'_> {
 #[test]
 fn each_server_is_wiped_in_turn_under_load_with_tls_and_authentication() {
     let mut cluster = Cluster::start("rejoin-load", true);
-    cluster.client.run("user add root:secret").unwrap();
-    cluster.client.run("auth enable").unwrap();
+    cluster.client.run_once("user add root:secret");
+    cluster.client.run_once("auth enable");
     cluster.client.flags += " --user root:secret";
     let (client, is_done) = (cluster.client.clone(), AtomicBool::new(false));
     let acknowledged = Mutex::new(Vec::new());
