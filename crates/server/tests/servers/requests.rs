@@ -105,6 +105,10 @@ async fn lease_calls_fail_fast_after_long_leader_loss() {
         () = keep_alive_until_refused(&mut leases) => {}
         _ = kv.put(put("v")) => panic!("the second stream waits as long as the first"),
     }
+    // Streams end before the server falls back to its local permissions. Until it does, both calls
+    // below would wait for that moment, and then time out together.
+    let local_read = RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+    while kv.range(local_read.clone()).await.is_err() {}
     let later_put = async {
         // This put serves as a timer: it times out later than a call that waits once for a leader,
         // but earlier than one that waits twice.
