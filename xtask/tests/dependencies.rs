@@ -119,7 +119,7 @@ fn crates_and_their_tests_avoid_heavy_dependencies() {
 const LAYERS: [(&str, &str); 8] = [
     (
         "sim",
-        "time clock heap network trace shrink settings plan types model world checks workloads faults run search replay stage",
+        "wording time clock heap network trace shrink settings plan types model world checks workloads faults run search replay stage",
     ),
     ("kv", "types api index state read machine watch"),
     ("server", "os config disk observe net peers runtime api daemons"),
