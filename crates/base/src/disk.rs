@@ -153,6 +153,10 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
         self.read_vec(offset, size)
     }
 
+    /// Starts to load `size` bytes from `offset` into the system's page cache, without waiting for
+    /// them. This is only a hint, and the default ignores it.
+    fn prefetch(&self, _offset: u64, _size: usize) {}
+
     /// Writes all of `bytes` at `offset`, growing the file if needed. Not durable until `sync`.
     ///
     /// # Errors

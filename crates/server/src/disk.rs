@@ -365,6 +365,10 @@ impl DiskFile for RealFile {
         }
     }
 
+    fn prefetch(&self, offset: u64, size: usize) {
+        page_cache::prefetch(&self.file, offset, size);
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let written = split_write(offset, bytes)
             .try_for_each(|(at, piece)| self.file.write_all_at(piece, at));

@@ -37,3 +37,15 @@ pub(super) fn try_read(file: &File, offset: u64, buffer: &mut [u8]) -> bool {
 pub(super) fn try_read(_: &File, _: u64, _: &mut [u8]) -> bool {
     false
 }
+
+/// Starts to load a part of a file into the page cache.
+#[cfg(target_os = "linux")]
+pub(super) fn prefetch(file: &File, offset: u64, size: usize) {
+    // Without a size, the advice would cover the rest of the file.
+    let Some(size) = std::num::NonZero::new(size as u64) else { return };
+    // The read that follows reports any error.
+    rustix::fs::fadvise(file, offset, Some(size), rustix::fs::Advice::WillNeed).ok();
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn prefetch(_: &File, _: u64, _: usize) {}

@@ -227,6 +227,10 @@ impl DiskFile for Hold {
         Ok(bytes)
     }
 
+    fn prefetch(&self, offset: u64, size: usize) {
+        self.0.file.prefetch(offset, size);
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let Some(mut pending) = self.pending()? else { return self.0.file.write_at(offset, bytes) };
         pending.size = pending.size.max(offset + bytes.len() as u64);

@@ -210,6 +210,10 @@ impl DiskFile for ProbedFile {
         self.file.read_uncached(offset, size)
     }
 
+    fn prefetch(&self, offset: u64, size: usize) {
+        self.file.prefetch(offset, size);
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.shared.run(bytes.len() as u64, || self.file.write_at(offset, bytes))
     }

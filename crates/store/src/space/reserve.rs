@@ -198,6 +198,10 @@ impl DiskFile for ReservedFile {
         self.file.read_uncached(offset, size)
     }
 
+    fn prefetch(&self, offset: u64, size: usize) {
+        self.file.prefetch(offset, size);
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         retry_when_full(&*self.disk, || self.file.write_at(offset, bytes))
     }

@@ -29,6 +29,7 @@ pub(crate) mod files;
 mod read;
 mod recount;
 mod repair;
+mod sequential;
 mod write;
 
 use std::{collections::BTreeMap, ops::ControlFlow};

@@ -23,7 +23,7 @@ use super::{Store, changes::RowTable, records::SegmentView};
 type Rows = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// A key or value, borrowed from its page.
-type Field = AccessGuard<'static, &'static [u8]>;
+pub(super) type Field = AccessGuard<'static, &'static [u8]>;
 
 /// One committed state of the table. It keeps the file open, like [`super::TableReader`].
 pub struct TableView {

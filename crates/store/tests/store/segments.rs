@@ -448,3 +448,53 @@ fn bulk_read_returns_small_large_and_plain_records_and_skips_missing_ones() {
     }
     assert_eq!(table.reader().read_unverified(&[key(7), key(201)]), [None, model.remove(&201)]);
 }
+
+/// A table with 1,000 records of 4 KiB, each in a block of its own.
+fn with_large_records() -> (SimDisk, Table) {
+    let disk = with_log();
+    let options = Options { record_segment_size_bytes: 1 << 20, ..OPTIONS };
+    let mut table = open(&disk, &options, None).unwrap().table;
+    table.enable_segments().unwrap();
+    commit(&mut table, (0..1000).map(|at| put(at, &value(at, 4096))).collect()).unwrap();
+    (disk, table)
+}
+
+#[test]
+fn scan_joins_reads_and_reads_little_beyond_its_end() {
+    let (disk, table) = with_large_records();
+    let view = table.reader().view().unwrap();
+    // This caches the index rows.
+    assert_eq!(rows(&view).len(), 1000);
+    for (count, read_count_max) in [(1, 1), (100, 50), (900, 80)] {
+        let before = disk.stats();
+        let visit = &mut |_: &[u8], _: &[u8]| ControlFlow::Continue(());
+        view.scan(TableId::Records, &[], Some(&key(count)), visit).unwrap();
+        let after = disk.stats();
+        assert!(after.read_count - before.read_count <= read_count_max, "{count} records");
+        assert!(after.read_bytes - before.read_bytes <= count * 4096 * 9 / 8, "{count} records");
+    }
+}
+
+#[test]
+fn damage_within_a_joined_read_affects_only_its_own_record() {
+    let (disk, table) = with_large_records();
+    let paths = files(&disk);
+    assert!(disk.break_sector(&paths[0], 200 * 4096));
+    assert!(disk.damage(&paths[1], 200 * 4096, 1));
+    let truncated = disk.open(&paths[2]).unwrap();
+    truncated.set_len(truncated.size().unwrap() - 1).unwrap();
+    let mut number = 0;
+    let mut damaged = Vec::new();
+    let view = table.reader().view().unwrap();
+    let scanned = view.scan_past_damage(&[], None, &mut |_, row| {
+        match row {
+            Ok(row) => assert!(row == value(number, 4096), "record {number}"),
+            Err(_) => damaged.push(number),
+        }
+        number += 1;
+        ControlFlow::Continue(())
+    });
+    scanned.unwrap();
+    assert_eq!(number, 1000);
+    assert_eq!(damaged, [200, 456, 767]);
+}

@@ -25,6 +25,43 @@ pub(in crate::table) fn record_checksum(key: &[u8], value: &[u8]) -> u32 {
     checksum_append(checksum(key), value)
 }
 
+/// A contiguous part of a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Extent {
+    pub(super) segment: u64,
+    pub(super) offset: u64,
+    pub(super) size: usize,
+}
+
+impl Extent {
+    /// Takes a block's location from the start of its index row.
+    pub(super) fn decode(row: &mut &[u8]) -> Option<Self> {
+        let segment = take_number(row)?;
+        let offset = take_number(row)?;
+        let size = take_size(row)?;
+        offset.checked_add(size as u64)?;
+        Some(Self { segment, offset, size })
+    }
+
+    fn end(self) -> u64 {
+        self.offset + self.size as u64
+    }
+
+    /// Returns the extent that covers both, if `next` follows within `gap_bytes_max`.
+    pub(super) fn join(self, next: Self, gap_bytes_max: u64) -> Option<Self> {
+        let gap = next.offset.checked_sub(self.end())?;
+        let size = usize::try_from(next.end() - self.offset).ok()?;
+        (self.segment == next.segment && gap <= gap_bytes_max).then_some(Self { size, ..self })
+    }
+
+    /// Returns the bytes of `part`, if `data`, which was read from this extent, has all of them.
+    pub(super) fn slice(self, data: &Bytes, part: Self) -> Option<Bytes> {
+        let start = usize::try_from(part.offset.checked_sub(self.offset)?).ok()?;
+        let end = start.checked_add(part.size)?;
+        (self.segment == part.segment && end <= data.len()).then(|| data.slice(start..end))
+    }
+}
+
 /// The location of a block, and its live records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Block {
@@ -64,6 +101,10 @@ impl Record<'_> {
 impl Block {
     pub(super) fn new(segment: u64, offset: u64) -> Self {
         Self { segment, offset, ..Self::default() }
+    }
+
+    pub(super) fn extent(&self) -> Extent {
+        Extent { segment: self.segment, offset: self.offset, size: self.size }
     }
 
     pub(super) fn push(&mut self, key: &[u8], size: usize, checksum: u32) {
@@ -134,9 +175,7 @@ impl Block {
     /// Returns `None` if the row is malformed.
     pub(super) fn decode(row_key: &[u8], mut row: &[u8]) -> Option<Self> {
         let row = &mut row;
-        let segment = take_number(row)?;
-        let offset = take_number(row)?;
-        let size = take_size(row)?;
+        let Extent { segment, offset, size } = Extent::decode(row)?;
         let count = (row.len() / SLOT_BYTES_MIN).min(RECORD_COUNT_MAX);
         let mut keys = Vec::with_capacity(row_key.len() * (count + 1));
         keys.extend_from_slice(row_key);
@@ -159,7 +198,6 @@ impl Block {
             let checksum = u32::from_le_bytes(row.split_off(..4)?.try_into().ok()?);
             slots.push(Slot { key: previous.clone(), value: start..end, checksum });
         }
-        offset.checked_add(size as u64)?;
         Some(Self { segment, offset, size, keys, slots })
     }
 }

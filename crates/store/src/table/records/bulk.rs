@@ -8,16 +8,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvraft_base::Damage;
 
-use super::{block::Block, cache::Loaded};
+use super::{
+    block::{Block, Extent},
+    cache::Loaded,
+    read::PLAIN,
+};
 use crate::table::TableView;
 
 /// A smaller value is read through the cache, because it usually shares its block with others.
 const DIRECT_SIZE_BYTES_MIN: usize = 2048;
 
+/// Linux may cut a longer hint to the device's read-ahead size, which is 128 KiB by default.
+const PREFETCH_SIZE_BYTES_MAX: usize = 128 << 10;
+
 /// A value in memory, or the part of a segment that holds it.
 enum Located {
     Value(Option<Bytes>),
-    Extent(Block),
+    Extent(Extent),
 }
 
 impl TableView {
@@ -34,20 +41,45 @@ impl TableView {
             }
         }
         for adjacent in extents.chunk_by(|(_, one), (_, next)| is_near(one, next)) {
-            let first = &adjacent[0].1;
-            let last = &adjacent[adjacent.len() - 1].1;
-            let start_of = |extent: &Block| {
-                usize::try_from(extent.offset - first.offset).expect("the gaps are small")
-            };
-            let mut whole = Block::new(first.segment, first.offset);
-            whole.size = start_of(last) + last.size;
-            let Ok(data) = self.read_block(&whole) else { continue };
+            let first = adjacent[0].1;
+            let last = adjacent[adjacent.len() - 1].1;
+            let whole = first.join(last, u64::MAX).unwrap_or(first);
+            let Ok(data) = self.read_extent(whole) else { continue };
             for (at, extent) in adjacent {
-                let range = start_of(extent)..start_of(extent) + extent.size;
-                values[*at] = (range.end <= data.len()).then(|| data.slice(range));
+                values[*at] = whole.slice(&data, *extent);
             }
         }
         values
+    }
+
+    /// Starts to load the records with these ascending keys into the system's page cache. Waits
+    /// only for their index rows, and for the records that are plain rows.
+    ///
+    /// # Errors
+    /// [`Damage`] when the table's own file is damaged.
+    pub fn prefetch_records(&self, mut keys: &[Bytes]) -> Result<(), Damage> {
+        let mut extents: Vec<Extent> = Vec::new();
+        while let Some((key, rest)) = keys.split_first()
+            && let Some((row_key, extent)) = self.extents(key)?.next().transpose()?
+        {
+            let shared_count = rest.iter().take_while(|key| &key[..] <= row_key.value()).count();
+            keys = &rest[shared_count..];
+            if let Some(last) = extents.last_mut()
+                && let Some(joined) = last.join(extent, 0)
+                && joined.size <= PREFETCH_SIZE_BYTES_MAX
+            {
+                *last = joined;
+            } else {
+                extents.push(extent);
+            }
+        }
+        for Extent { segment, offset, size } in extents {
+            if let Some(file) = self.segment_file(segment) {
+                file.prefetch(offset, size);
+            }
+        }
+        // The keys after the last block are in the tail.
+        keys.iter().try_for_each(|key| self.value_size(PLAIN, key).map(drop))
     }
 }
 
@@ -90,16 +122,14 @@ impl Locator<'_> {
 }
 
 /// The place of a value in its segment, if `block` has the key and the value is large.
-fn large_extent(block: &Block, key: &[u8]) -> Option<Block> {
+fn large_extent(block: &Block, key: &[u8]) -> Option<Extent> {
     let value = block.find(key).filter(|it| it.value.len() >= DIRECT_SIZE_BYTES_MIN)?.value;
-    let mut extent = Block::new(block.segment, block.offset + value.start as u64);
-    extent.size = value.len();
-    Some(extent)
+    let offset = block.offset + value.start as u64;
+    Some(Extent { segment: block.segment, offset, size: value.len() })
 }
 
 /// Whether one read should cover both extents. The gap stays in memory with them, so it is limited
 /// to a quarter of the second one.
-fn is_near(one: &Block, next: &Block) -> bool {
-    let gap = next.offset.checked_sub(one.offset + one.size as u64);
-    one.segment == next.segment && gap.is_some_and(|gap| gap <= next.size as u64 / 4)
+fn is_near(one: &Extent, next: &Extent) -> bool {
+    one.join(*next, next.size as u64 / 4).is_some()
 }

@@ -13,12 +13,13 @@ use kvraft_base::{
 
 use super::{
     STATE_KEY, State,
-    block::{Block, Record, record_checksum},
+    block::{Block, Extent, Record, record_checksum},
     cache::Loaded,
     files::{self, Files},
+    sequential::SequentialReader,
     undecodable,
 };
-use crate::table::{TableView, changes::RowTable};
+use crate::table::{TableView, changes::RowTable, view::Field};
 
 /// The redb table of the records that are stored as plain rows instead of in segments.
 pub(super) const PLAIN: RowTable = RowTable::State(TableId::Records);
@@ -170,28 +171,50 @@ impl TableView {
         }))
     }
 
+    /// Like [`Self::blocks`], but decodes only the locations.
+    pub(super) fn extents(
+        &self,
+        first: &[u8],
+    ) -> Result<impl Iterator<Item = Result<(Field, Extent), Damage>> + use<'_>, Damage> {
+        Ok(self.range(RowTable::Blocks, first)?.map(|row| {
+            let (key, row) = row?;
+            let extent = Extent::decode(&mut row.value());
+            let extent = extent.ok_or_else(|| undecodable(self, &"malformed block row"))?;
+            Ok((key, extent))
+        }))
+    }
+
+    /// The file of a segment, unless it is missing.
+    pub(super) fn segment_file(&self, segment: u64) -> Option<&dyn DiskFile> {
+        Some(&**self.segments()?.files.get(&segment)?)
+    }
+
     /// Reads the bytes of a block from its file. Returns fewer if the file is missing or truncated.
     pub(super) fn read_block(&self, block: &Block) -> Result<Bytes, DiskError> {
-        self.read_range(block, block.size, |file, offset, size| file.read_vec(offset, size))
+        self.read_extent(block.extent())
+    }
+
+    /// Like [`Self::read_block`], for any part of a segment.
+    pub(super) fn read_extent(&self, extent: Extent) -> Result<Bytes, DiskError> {
+        self.read_range(extent, |file, offset, size| file.read_vec(offset, size))
     }
 
     /// Reads `size` bytes from the start of `block`, bypassing the system's page cache.
     pub(super) fn read_uncached(&self, block: &Block, size: usize) -> Result<Bytes, DiskError> {
-        self.read_range(block, size, |file, offset, size| file.read_uncached(offset, size))
+        let extent = Extent { size, ..block.extent() };
+        self.read_range(extent, |file, offset, size| file.read_uncached(offset, size))
     }
 
     fn read_range(
         &self,
-        block: &Block,
-        size: usize,
+        Extent { segment, offset, size }: Extent,
         read: impl Fn(&dyn DiskFile, u64, usize) -> Result<Vec<u8>, DiskError>,
     ) -> Result<Bytes, DiskError> {
-        let file = self.segments().and_then(|segments| segments.files.get(&block.segment));
-        let Some(file) = file else { return Ok(Bytes::new()) };
-        let data = read(&**file, block.offset, size).or_else(|error| {
-            match usize::try_from(file.size()?.saturating_sub(block.offset)) {
+        let Some(file) = self.segment_file(segment) else { return Ok(Bytes::new()) };
+        let data = read(file, offset, size).or_else(|error| {
+            match usize::try_from(file.size()?.saturating_sub(offset)) {
                 Ok(0) => Ok(Vec::new()),
-                Ok(rest) if rest < size => read(&**file, block.offset, rest),
+                Ok(rest) if rest < size => read(file, offset, rest),
                 Ok(_) | Err(_) => Err(error),
             }
         });
@@ -308,20 +331,27 @@ impl TableView {
         end: Option<&[u8]>,
         visit: &mut RecordVisitor<'_>,
     ) -> Result<(), Damage> {
+        let mut reader = SequentialReader::new(self);
+        let mut outcome = Ok(());
         let mut location = None;
         let mut data = Ok(Bytes::new());
         self.walk(first, end, &mut |key, place| match place {
             Place::Plain(value) => visit(key, Ok(value)),
             Place::Block(block, record) => {
-                let current = Some((block.segment, block.offset, block.size));
+                let current = Some(block.extent());
                 if location != current {
                     location = current;
-                    data = self.read_block(block);
+                    outcome = reader.advance(block, record.key);
+                    if outcome.is_err() {
+                        return ControlFlow::Break(());
+                    }
+                    data = reader.read(block);
                 }
                 let value = data.as_ref().ok().and_then(|data| record.value_in(data));
                 visit(key, value.ok_or_else(|| Unreadable::new(block, record, &data)))
             }
-        })
+        })?;
+        outcome
     }
 
     /// Visits the records in blocks and the plain rows, merged in key order.

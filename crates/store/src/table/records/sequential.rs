@@ -1,0 +1,81 @@
+//! Reads the blocks of a scan, and joins adjacent ones into one read of their file.
+//!
+//! Invariants:
+//! - a scan that stops early has read at most an eighth more than it has passed;
+//! - an unreadable block does not affect its neighbours.
+
+use bytes::Bytes;
+use kvraft_base::{Damage, DiskError};
+
+use super::block::{Block, Extent};
+use crate::table::TableView;
+
+/// Larger reads would leave the CPU's cache before they are verified.
+const READ_SIZE_BYTES_MAX: usize = 256 << 10;
+
+/// A read covers at most this fraction of the bytes that the scan has passed, or else one block.
+const GROWTH_DIVISOR: usize = 8;
+
+/// Copying a gap of this size costs about as much as another read.
+const GAP_BYTES_MAX: u64 = 8 << 10;
+
+pub(super) struct SequentialReader<'a> {
+    view: &'a TableView,
+    /// The last read that covered several blocks.
+    joined: Option<(Extent, Bytes)>,
+    passed_bytes: usize,
+}
+
+impl<'a> SequentialReader<'a> {
+    pub(super) fn new(view: &'a TableView) -> Self {
+        Self { view, joined: None, passed_bytes: 0 }
+    }
+
+    /// Moves to the block that holds `key`, and buffers it if it can share a read with later ones.
+    pub(super) fn advance(&mut self, block: &Block, key: &[u8]) -> Result<(), Damage> {
+        let extent = block.extent();
+        self.passed_bytes = self.passed_bytes.saturating_add(extent.size);
+        if self.buffered(extent).is_some() {
+            return Ok(());
+        }
+        self.joined = None;
+        let whole = self.extend(extent, key)?;
+        if whole != extent {
+            match self.view.read_extent(whole) {
+                Ok(data) => self.joined = Some((whole, data)),
+                // Return to single blocks, whose errors show which of them are unreadable.
+                Err(_) => self.passed_bytes = 0,
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`TableView::read_block`], but uses the buffer.
+    pub(super) fn read(&self, block: &Block) -> Result<Bytes, DiskError> {
+        self.buffered(block.extent()).map_or_else(|| self.view.read_block(block), Ok)
+    }
+
+    fn buffered(&self, extent: Extent) -> Option<Bytes> {
+        let (whole, data) = self.joined.as_ref()?;
+        whole.slice(data, extent)
+    }
+
+    /// Extends the block that holds `key` over the blocks that follow it in its file.
+    fn extend(&self, mut whole: Extent, key: &[u8]) -> Result<Extent, Damage> {
+        let size_max = (self.passed_bytes / GROWTH_DIVISOR).min(READ_SIZE_BYTES_MAX);
+        if size_max / 2 <= whole.size {
+            return Ok(whole);
+        }
+        let mut rows = self.view.extents(key)?;
+        // Skip the row of the block itself.
+        rows.next().transpose()?;
+        for row in rows {
+            let (_, next) = row?;
+            match whole.join(next, GAP_BYTES_MAX) {
+                Some(joined) if joined.size <= size_max => whole = joined,
+                _ => break,
+            }
+        }
+        Ok(whole)
+    }
+}
