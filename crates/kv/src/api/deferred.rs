@@ -63,6 +63,11 @@ impl PairRef {
         matches!(self, Self::Record { row_size, encoded_size, .. } if row_size != encoded_size)
     }
 
+    /// The pair's record, if all of it is returned.
+    pub(crate) fn whole_record(&self) -> Option<IndexedChange> {
+        if self.omits_value() { None } else { self.change() }
+    }
+
     /// Size of the pair as an `mvccpb.KeyValue`.
     pub(crate) fn encoded_size(&self) -> usize {
         match self {
@@ -87,6 +92,8 @@ pub struct DeferredPairs {
     sizes: DeferredSizes,
     /// The store's compaction revision when the pairs were selected.
     compacted: i64,
+    /// Whether a batch has been taken.
+    has_begun: bool,
     _pin: RecordPin,
 }
 
@@ -111,7 +118,7 @@ impl DeferredPairs {
             sizes.largest = sizes.largest.max(size);
             sizes.memory += pair.memory_size();
         }
-        Self { pairs, sizes, compacted, _pin: pin }
+        Self { pairs, sizes, compacted, has_begun: false, _pin: pin }
     }
 
     /// Returns the total sizes of all deferred pairs, including those already taken in batches.
@@ -129,15 +136,24 @@ impl DeferredPairs {
     /// Takes the next pairs, up to `size_bytes_max` bytes in total, or a single larger pair. The
     /// caller must keep `self` until the batch is read, because dropping it unpins the records.
     pub fn next_batch(&mut self, size_bytes_max: usize) -> Option<PairBatch> {
+        if self.is_empty() {
+            return None;
+        }
+        let count = self.batch_length(size_bytes_max);
+        let pairs = self.pairs.drain(..count).collect();
+        let following = self.pairs.iter().take(self.batch_length(size_bytes_max));
+        let following = following.filter_map(PairRef::whole_record).map(|it| it.rev).collect();
+        let has_predecessor = std::mem::replace(&mut self.has_begun, true);
+        Some(PairBatch { pairs, compacted: self.compacted, following, has_predecessor })
+    }
+
+    fn batch_length(&self, size_bytes_max: usize) -> usize {
         let mut size_bytes = 0_usize;
         let fitting = self.pairs.iter().take(BATCH_COUNT_MAX).take_while(|pair| {
             size_bytes += pair.encoded_size();
             size_bytes <= size_bytes_max
         });
-        let count = fitting.count().max(1);
-        let compacted = self.compacted;
-        (!self.is_empty())
-            .then(|| PairBatch { pairs: self.pairs.drain(..count).collect(), compacted })
+        fitting.count().max(1)
     }
 }
 
@@ -160,6 +176,10 @@ impl Hash for DeferredPairs {
 pub struct PairBatch {
     pub(crate) pairs: Vec<PairRef>,
     pub(crate) compacted: i64,
+    /// The records of the next batch.
+    pub(crate) following: Box<[RevKey]>,
+    /// Whether an earlier batch had this one's records in `following`.
+    pub(crate) has_predecessor: bool,
 }
 
 impl PairBatch {

@@ -20,6 +20,18 @@ pub struct StoredPairs {
 }
 
 impl PairBatch {
+    /// The ascending table keys to prefetch before this batch is read, so that the disk stays one
+    /// batch ahead: those of the next batch, and in a response's first batch also its own.
+    #[must_use]
+    pub fn prefetch_keys(&self) -> Vec<Bytes> {
+        let mut revs = self.following.to_vec();
+        if !self.has_predecessor {
+            revs.extend(self.pairs.iter().filter_map(PairRef::whole_record).map(|it| it.rev));
+        }
+        revs.sort_unstable();
+        RevKey::encode_all(revs.into_iter())
+    }
+
     /// Reads the pairs that are intact in the table, in storage order. Also returns a batch of the
     /// others, if there are any.
     #[must_use]
@@ -30,8 +42,9 @@ impl PairBatch {
         };
         let mut rows: Vec<_> = self.pairs.iter().map(head).collect();
         // Skip pairs whose value is omitted: the batch's size limit does not cover their records.
-        let whole = self.pairs.iter().enumerate().filter(|(_, pair)| !pair.omits_value());
-        let mut changes: Vec<_> = whole.filter_map(|(at, it)| Some((at, it.change()?))).collect();
+        let pairs = self.pairs.iter().enumerate();
+        let mut changes: Vec<_> =
+            pairs.filter_map(|(at, it)| Some((at, it.whole_record()?))).collect();
         changes.sort_unstable_by_key(|(_, change)| change.rev);
         let keys = RevKey::encode_all(changes.iter().map(|(_, change)| change.rev));
         for ((at, change), row) in changes.into_iter().zip(table.read_unverified(&keys)) {

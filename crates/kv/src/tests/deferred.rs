@@ -93,6 +93,21 @@ fn only_queued_and_corrupt_records_need_the_state_machine() {
 }
 
 #[test]
+fn each_record_is_prefetched_once_and_one_batch_ahead() {
+    let (machine, _) = filled();
+    let mut pairs = machine.range(range_all()).deferred.unwrap();
+    let batches: Vec<_> = std::iter::from_fn(|| pairs.next_batch(1 << 20)).collect();
+    let keys_of = |batches: &[crate::PairBatch]| {
+        let pairs = batches.iter().flat_map(|batch| &batch.pairs);
+        let mut keys: Vec<_> = pairs.map(|pair| pair.change().unwrap().rev.encode()).collect();
+        keys.sort();
+        keys
+    };
+    let prefetched: Vec<_> = batches.iter().map(crate::PairBatch::prefetch_keys).collect();
+    assert_eq!(prefetched, [keys_of(&batches[..2]), keys_of(&batches[2..]), Vec::new()]);
+}
+
+#[test]
 fn compacted_records_stay_until_the_response_is_dropped() {
     let (mut machine, pairs) = filled();
     let mut listed = machine.range(range_all()).deferred.unwrap();

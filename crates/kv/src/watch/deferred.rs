@@ -80,7 +80,7 @@ impl DeferredEvents {
         let compacted = self.revision.compacted()?;
         let records = self.changes().filter_map(|change| change.previous);
         let pairs: Vec<_> = records.map(|record| PairRef::record(&record)).collect();
-        (!pairs.is_empty()).then_some(PairBatch { pairs, compacted })
+        (!pairs.is_empty()).then(|| PairBatch { pairs, compacted, ..PairBatch::default() })
     }
 
     /// Encodes the events. `rows` are the pairs of [`Self::previous_pairs`].

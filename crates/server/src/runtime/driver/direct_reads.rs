@@ -1,9 +1,13 @@
 //! Reads the pairs of large responses from the table on the blocking pool, off the core thread.
+//!
+//! A response is in key order, so its records are scattered over the segments. While reads miss the
+//! page cache, each batch therefore first requests all records of the next one from the system. The
+//! disk loads them concurrently while this batch is sent, and they take no memory of the process.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Records, RowVisitor, TableId};
+use kvraft_base::MemoryTable;
 use kvraft_kv::{PairBatch, StoredPairs};
 use kvraft_store::{TableReader, TableView};
 use parking_lot::Mutex;
@@ -11,13 +15,22 @@ use parking_lot::Mutex;
 use super::read_ahead::{in_parallel, part_size};
 use crate::disk::page_cache;
 
+/// The number of batches that prefetch after a miss. Successful prefetching hides further misses,
+/// so it must not stop at the first batch that has none.
+const PREFETCH_BATCH_COUNT: u32 = 256;
+
+/// Most index rows are cached even if the records are not, so fewer do not justify a thread.
+const LOOKUPS_PER_THREAD_MIN: usize = 16;
+
 /// The table that the state machine currently reads.
 #[derive(Debug, Default)]
 pub(super) struct DirectReads {
     /// `None` once the core has stopped, so that the table can be opened again.
     table: Mutex<Option<TableReader>>,
-    /// Whether the last batch needed the disk. The next one is then read on several threads.
-    is_cold: AtomicBool,
+    /// The number of batches that will still prefetch. A lost update only shifts that end.
+    prefetch_count: AtomicU32,
+    /// Whether the last prefetch waited for index rows. The next one then uses several threads.
+    is_index_cold: AtomicBool,
 }
 
 impl DirectReads {
@@ -28,41 +41,31 @@ impl DirectReads {
     /// Calls [`PairBatch::read_stored`], which may block.
     pub(super) fn read(&self, batch: PairBatch) -> (StoredPairs, Option<PairBatch>) {
         let table = self.table.lock().clone();
-        match table.and_then(|table| table.view().ok()) {
-            Some(view) => batch.read_stored(&AdaptiveReads { view, is_cold: &self.is_cold }),
+        let Some(view) = table.and_then(|table| table.view().ok()) else {
             // An empty table leaves all pairs to the core, which reports the cause.
-            None => batch.read_stored(&kvraft_base::MemoryTable::default()),
+            return batch.read_stored(&MemoryTable::default());
+        };
+        if let Some(left) = self.prefetch_count.load(Relaxed).checked_sub(1) {
+            self.prefetch_count.store(left, Relaxed);
+            self.prefetch(&view, &batch.prefetch_keys());
         }
-    }
-}
-
-/// A view that spreads a bulk read over several threads after a page cache miss.
-struct AdaptiveReads<'a> {
-    view: TableView,
-    is_cold: &'a AtomicBool,
-}
-
-impl Records for AdaptiveReads<'_> {
-    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        self.view.read(table, key)
+        let read = batch.read_stored(&view);
+        if page_cache::take_miss() {
+            self.prefetch_count.store(PREFETCH_BATCH_COUNT, Relaxed);
+        }
+        read
     }
 
-    fn scan(
-        &self,
-        table: TableId,
-        first: &[u8],
-        end: Option<&[u8]>,
-        visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Damage> {
-        self.view.scan(table, first, end, visit)
-    }
-
-    fn read_unverified(&self, keys: &[Bytes]) -> Vec<Option<Bytes>> {
-        let is_cold = self.is_cold.load(Ordering::Relaxed);
-        let parts = keys.chunks(if is_cold { part_size(keys.len()) } else { usize::MAX });
-        let parts =
-            in_parallel(parts, |keys| (self.view.read_unverified(keys), page_cache::take_miss()));
-        self.is_cold.store(parts.iter().any(|(_, has_missed)| *has_missed), Ordering::Relaxed);
-        parts.into_iter().flat_map(|(rows, _)| rows).collect()
+    fn prefetch(&self, view: &TableView, keys: &[Bytes]) {
+        let keys_per_thread = match self.is_index_cold.load(Relaxed) {
+            true => part_size(keys.len()).max(LOOKUPS_PER_THREAD_MIN),
+            false => usize::MAX,
+        };
+        let misses = in_parallel(keys.chunks(keys_per_thread), |keys| {
+            // The core reports the damage when the response needs these records.
+            view.prefetch_records(keys).ok();
+            page_cache::take_miss()
+        });
+        self.is_index_cold.store(misses.contains(&true), Relaxed);
     }
 }
