@@ -3,13 +3,11 @@
 //! The database's own header gives its size, so the checksum is found even if the file was padded.
 
 use kvraft_base::DiskFile;
-use sha2::{Digest as _, Sha256};
 
-use super::{BackupError, Progress};
+use super::BackupError;
 use crate::bolt::Bolt;
 
 const SUM_SIZE_BYTES: usize = 32;
-const READ_SIZE_BYTES: u64 = 1 << 20;
 
 /// The kind of a file that [`verify_checksum`] accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,18 +20,21 @@ pub enum Checksum {
 
 /// Verifies a snapshot of kvraft or etcd, or recognises a raw etcd database.
 ///
+/// `sha256` hashes the given number of bytes from the start of the file. The caller supplies it,
+/// because the fast implementations are in libraries that a deterministic crate cannot use.
+///
 /// # Errors
 /// [`BackupError::WrongChecksum`], [`BackupError::NoChecksum`], and errors of the file.
 pub fn verify_checksum(
     file: &dyn DiskFile,
-    progress: &mut Progress<'_>,
+    sha256: impl FnOnce(u64) -> Result<[u8; SUM_SIZE_BYTES], BackupError>,
 ) -> Result<Checksum, BackupError> {
     let bolt = Bolt::open(file)?;
     let (size, page_size, file_size) = (bolt.size_bytes(), bolt.page_size_bytes(), file.size()?);
     let tail = file.read_vec(size, to_usize(page_size.min(file_size - size)))?;
     let (stored, padding) = tail.split_at(tail.len().min(SUM_SIZE_BYTES));
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    if !is_zero(stored) && sha256(file, size, progress)? == stored {
+    if !is_zero(stored) && sha256(size)? == stored {
         return Ok(Checksum::Verified);
     }
     // No checksum matches, so this may be a raw etcd database. Its data is followed by whole
@@ -49,27 +50,6 @@ pub fn verify_checksum(
     }
 }
 
-/// Computes the SHA-256 of the first `size` bytes of a file.
-///
-/// # Errors
-/// [`BackupError::Cancelled`], and disk failures.
-pub fn sha256(
-    file: &dyn DiskFile,
-    size: u64,
-    progress: &mut Progress<'_>,
-) -> Result<[u8; SUM_SIZE_BYTES], BackupError> {
-    let (mut sum, mut at) = (Sha256::new(), 0);
-    while at < size {
-        let part = READ_SIZE_BYTES.min(size - at);
-        sum.update(file.read_vec(at, to_usize(part))?);
-        at += part;
-        if !progress(part) {
-            return Err(BackupError::Cancelled);
-        }
-    }
-    Ok(sum.finalize().into())
-}
-
 fn to_usize(size: u64) -> usize {
-    usize::try_from(size).expect("reads are at most 1 MiB")
+    usize::try_from(size).expect("a page is at most 64 KiB")
 }

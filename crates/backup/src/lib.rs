@@ -31,7 +31,7 @@ mod stopped;
 mod verify;
 mod write;
 
-pub use checksum::{Checksum, sha256, verify_checksum};
+pub use checksum::{Checksum, verify_checksum};
 pub use etcd::{
     Digest, MemberSummary, Missing, WalDamage, missing_in_wal, summarize_member, v2_keys,
 };

@@ -4,6 +4,7 @@ use std::{cell::Cell, ops::ControlFlow};
 
 use kvraft_base::{Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, Members, Records, TableId};
 use kvraft_kv::{LeaseTime, StateHeader, read_lease_row};
+use kvraft_store::TableView;
 use serde::Serialize;
 
 use super::{
@@ -29,50 +30,80 @@ pub struct BackupMembers {
 /// # Errors
 /// [`BackupError`]. The file is unusable afterwards.
 pub fn write_backup(
-    records: &dyn Records,
+    records: &impl Records,
     members: &BackupMembers,
     file: &dyn DiskFile,
     progress: &mut Progress<'_>,
 ) -> Result<u64, BackupError> {
-    write_state(records, members, BoltWriter::new(file), progress)
+    write_state(records, members, BoltWriter::new(file), put_records, progress)
 }
 
 /// Passes the file that [`write_backup`] would write to `send`, in order and without storing it.
 /// `send` receives each piece and the number of bytes after it, and returns whether to continue.
 ///
-/// The file begins with its size and root page, so `records` is read twice and must not change.
+/// The file begins with its size and root page. A first pass computes them from the sizes in the
+/// table's index, so the record segments are read only once.
 ///
 /// # Errors
-/// [`BackupError`].
+/// [`BackupError`]. A part of the file may have been sent.
 pub fn stream_backup(
-    records: &dyn Records,
+    view: &TableView,
     members: &BackupMembers,
     send: &mut dyn FnMut(&[u8], u64) -> bool,
     progress: &mut Progress<'_>,
 ) -> Result<(), BackupError> {
-    let mut meta_pages = Vec::new();
-    let keep_meta = BoltWriter::with_sink(|offset, piece| {
+    let mut sent_meta = Vec::new();
+    let measuring = BoltWriter::measuring(&mut sent_meta);
+    let size_bytes = write_state(view, members, measuring, put_record_sizes, progress)?;
+    let is_wanted = Cell::new(send(&sent_meta, size_bytes - META_SIZE_BYTES));
+    let mut actual_meta = Vec::new();
+    let sending = BoltWriter::with_sink(|offset, piece| {
         if offset < META_SIZE_BYTES {
-            meta_pages.extend_from_slice(piece);
-        }
-        Ok(())
-    });
-    let size_bytes = write_state(records, members, keep_meta, progress)?;
-    let is_wanted = Cell::new(send(&meta_pages, size_bytes - META_SIZE_BYTES));
-    let send_rest = BoltWriter::with_sink(|offset, piece| {
-        if offset >= META_SIZE_BYTES && is_wanted.get() {
+            actual_meta.extend_from_slice(piece);
+        } else if is_wanted.get() {
             is_wanted.set(send(piece, size_bytes.saturating_sub(offset + piece.len() as u64)));
         }
         Ok(())
     });
-    write_state(records, members, send_rest, &mut |size| is_wanted.get() && progress(size))?;
+    let progress = &mut |size| is_wanted.get() && progress(size);
+    write_state(view, members, sending, put_records, progress)?;
+    if actual_meta != sent_meta {
+        let detail = "two reads of one commit returned different rows".into();
+        return Err(Damage::Lost { what: "table".into(), detail }.into());
+    }
     if is_wanted.get() { Ok(()) } else { Err(BackupError::Cancelled) }
 }
 
-fn write_state(
-    records: &dyn Records,
+fn put_records(
+    records: &impl Records,
+    writer: &mut BoltWriter<'_>,
+    progress: &mut Progress<'_>,
+) -> Result<(), BackupError> {
+    copy(records, TableId::Records, progress, &mut |key, row| Ok(writer.put(key, row)?))
+}
+
+fn put_record_sizes(
+    view: &TableView,
+    writer: &mut BoltWriter<'_>,
+    progress: &mut Progress<'_>,
+) -> Result<(), BackupError> {
+    let mut outcome = Ok(());
+    view.scan_record_sizes(&mut |key, size| {
+        outcome = match progress(0) {
+            true => writer.put_size(key, size).map_err(BackupError::from),
+            false => Err(BackupError::Cancelled),
+        };
+        if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    outcome
+}
+
+/// Writes all buckets, and returns the file's size. `fill_keys` fills the bucket of the records.
+fn write_state<R: Records>(
+    records: &R,
     members: &BackupMembers,
     mut writer: BoltWriter<'_>,
+    fill_keys: impl FnOnce(&R, &mut BoltWriter<'_>, &mut Progress<'_>) -> Result<(), BackupError>,
     progress: &mut Progress<'_>,
 ) -> Result<u64, BackupError> {
     let values = StateHeader::read(records)?;
@@ -86,7 +117,7 @@ fn write_state(
     writer.bucket("cluster")?;
     writer.put(b"clusterVersion", STORAGE_VERSION.as_bytes())?;
     writer.bucket(KEY)?;
-    copy(records, TableId::Records, progress, &mut |key, row| Ok(writer.put(key, row)?))?;
+    fill_keys(records, &mut writer, progress)?;
     writer.bucket(LEASE)?;
     copy(records, TableId::Leases, progress, &mut |key, row| {
         let (lease, time) = read_lease_row(key, row).map_err(row_error(LEASE, key))?;

@@ -1,4 +1,4 @@
-//! Looks up local files, and writes backup files atomically.
+//! Looks up and hashes local files, and writes backup files atomically.
 //!
 //! Invariants: the file gets its final name only when it is complete and durable, and replaces an
 //! existing file only on request.
@@ -10,11 +10,14 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kvraft_backup::{BackupError, Progress};
 use kvraft_base::{Disk as _, DiskError, DiskFile};
 use kvraft_server::RealDisk;
+use openssl::sha::Sha256;
 
 /// A lock file holds a process id and a line break.
 const LOCK_SIZE_BYTES_MAX: usize = 11;
+const READ_SIZE_BYTES: usize = 256 << 10;
 
 /// A partial file with a temporary name.
 pub(crate) struct PartialFile {
@@ -150,9 +153,38 @@ pub(crate) fn open(path: &Path) -> Result<Box<dyn DiskFile>> {
     Ok(RealDisk::inspect_folder(parent_of(path))?.open(name)?)
 }
 
+/// Computes the SHA-256 of the first `size` bytes of a file.
+pub(crate) fn sha256(
+    file: &dyn DiskFile,
+    size: u64,
+    progress: &mut Progress<'_>,
+) -> Result<[u8; 32], BackupError> {
+    let mut sum = Sha256::new();
+    let mut buffer = vec![0; READ_SIZE_BYTES];
+    for offset in (0..size).step_by(READ_SIZE_BYTES) {
+        buffer.truncate(usize::try_from(size - offset).unwrap_or(usize::MAX));
+        file.read_at(offset, &mut buffer)?;
+        sum.update(&buffer);
+        if !progress(buffer.len() as u64) {
+            return Err(BackupError::Cancelled);
+        }
+    }
+    Ok(sum.finish())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hash_covers_exactly_the_requested_bytes() {
+        let bytes: Vec<u8> = (0..=250).cycle().take(3 * READ_SIZE_BYTES).collect();
+        let file = kvraft_simdisk::SimDisk::default().set_contents("file", &bytes);
+        for size in [0, 1, READ_SIZE_BYTES, 2 * READ_SIZE_BYTES + 1] {
+            let sum = sha256(&*file, size as u64, &mut |_| true).unwrap();
+            assert_eq!(sum, openssl::sha::sha256(&bytes[..size]));
+        }
+    }
 
     /// A destination that is a directory is rejected up front, because the final rename would fail.
     #[test]

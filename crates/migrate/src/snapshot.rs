@@ -3,17 +3,22 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use kvraft_backup::{Exported, Progress, SalvageReport, sha256};
+use bytes::Bytes;
+use kvraft_backup::{Exported, Progress, SalvageReport};
 use kvraft_base::{DiskFile, units::format_size};
 use kvraft_client::{Client, EndpointId, Error};
 use kvraft_server::{LOCK_FILE, REPLACED_DIRECTORY, RealDisk};
-use sha2::{Digest as _, Sha256};
+use openssl::sha::Sha256;
+use tokio::{sync::mpsc, task::spawn_blocking};
 
 use crate::{
     Reporter,
     bucket::Store,
     file::{self, PartialFile},
 };
+
+/// The number of received parts that may wait to be hashed. A part has 32 KiB.
+const QUEUED_COUNT_MAX: usize = 32;
 
 /// Saves a running cluster to `path`. Dropping the future removes the partial file.
 pub async fn save(
@@ -109,7 +114,7 @@ fn write_stopped<T>(
     let table_size = paths.filter_map(|path| path.metadata().ok()).map(|it| it.len()).sum();
     let (size_bytes, done) = write(file, &mut reporter.step("writing", table_size))
         .with_context(|| format!("data directory {}", disk.path().display()))?;
-    let sum = sha256(file, size_bytes, &mut reporter.step("checksum", size_bytes))?;
+    let sum = file::sha256(file, size_bytes, &mut reporter.step("checksum", size_bytes))?;
     file.write_at(size_bytes, &sum)?;
     partial.finish()?;
     Ok(done)
@@ -139,19 +144,32 @@ pub(crate) async fn download(
     reporter: &dyn Reporter,
 ) -> Result<u64> {
     let mut snapshot = client.snapshot(endpoint).await.context("requesting a snapshot")?;
-    let (mut size, mut sum, mut progress) = (0, Sha256::new(), None);
-    // The last chunk is the checksum of all earlier chunks.
-    let mut last = bytes::Bytes::new();
+    let (unhashed, parts) = mpsc::channel(QUEUED_COUNT_MAX);
+    let is_intact = spawn_blocking(|| ends_with_checksum(parts));
+    let mut size = 0;
+    let mut progress = None;
     while let Some(part) = snapshot.next().await.context("receiving the snapshot")? {
-        sum.update(&last);
-        last = part.blob;
-        file.write_at(size, &last)?;
-        size += last.len() as u64;
+        let part_size = part.blob.len() as u64;
+        file.write_at(size, &part.blob)?;
+        size += part_size;
         let start = || reporter.step("saving", part.remaining_bytes + size);
-        ensure!(progress.get_or_insert_with(start)(last.len() as u64), "the backup was cancelled");
+        ensure!(progress.get_or_insert_with(start)(part_size), "the backup was cancelled");
+        unhashed.send(part.blob).await?;
     }
-    ensure!(sum.finalize()[..] == last[..], "the snapshot does not match its checksum: try again");
+    drop(unhashed);
+    ensure!(is_intact.await?, "the snapshot does not match its checksum: try again");
     Ok(size)
+}
+
+/// Whether the last part is the SHA-256 of all earlier parts. Blocks until the channel is closed.
+fn ends_with_checksum(mut parts: mpsc::Receiver<Bytes>) -> bool {
+    let mut sum = Sha256::new();
+    let mut last = Bytes::new();
+    while let Some(part) = parts.blocking_recv() {
+        sum.update(&last);
+        last = part;
+    }
+    sum.finish()[..] == last[..]
 }
 
 /// Returns the id and name of the leader, which has every acknowledged write, or else of any server

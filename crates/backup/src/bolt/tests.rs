@@ -29,7 +29,22 @@ fn write(buckets: &BTreeMap<String, Rows>) -> Box<dyn DiskFile> {
     }
     let size = writer.finish().unwrap();
     assert_eq!(file.size().unwrap(), size);
+    assert_measured(buckets, &*file);
     file
+}
+
+/// Asserts that the sizes of the values alone give the file's size and meta pages.
+fn assert_measured(buckets: &BTreeMap<String, Rows>, file: &dyn DiskFile) {
+    let mut meta_pages = Vec::new();
+    let mut writer = BoltWriter::measuring(&mut meta_pages);
+    for (name, rows) in buckets {
+        writer.bucket(name).unwrap();
+        for (key, value) in rows {
+            writer.put_size(key, value.len()).unwrap();
+        }
+    }
+    assert_eq!(writer.finish().unwrap(), file.size().unwrap());
+    assert_eq!(meta_pages, file.read_vec(0, 2 * 4096).unwrap());
 }
 
 fn rows(bolt: &Bolt<'_>, name: &str) -> Result<Rows, BoltError> {
@@ -75,6 +90,18 @@ proptest! {
             prop_assert_eq!(bolt.last(bolt.bucket(name).unwrap()).unwrap(), last);
         }
         prop_assert!(bolt.bucket("missing").is_none());
+    }
+}
+
+/// Enough inline buckets need several pages, so their sizes affect the meta pages.
+#[test]
+fn buckets_around_the_inline_limit_round_trip() {
+    let bucket = |size| (format!("{size:04}"), Rows::from([(vec![1], vec![2; size])]));
+    let buckets = (970..1010).map(bucket).collect();
+    let file = write(&buckets);
+    let bolt = Bolt::open(&*file).unwrap();
+    for (name, expected) in &buckets {
+        assert_eq!(&rows(&bolt, name).unwrap(), expected);
     }
 }
 

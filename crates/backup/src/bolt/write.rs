@@ -15,8 +15,8 @@ use super::layout::{
 const PAGE_SIZE: usize = 4096;
 /// The size of the two meta pages at the start of a file that [`BoltWriter`] writes.
 pub const META_SIZE_BYTES: u64 = 2 * PAGE_SIZE as u64;
-/// Amount of data to buffer before each write.
-const BUFFER_SIZE_BYTES: usize = 1 << 20;
+/// Amount of data to buffer before each write. It fits into the CPU's cache.
+const BUFFER_SIZE_BYTES: usize = 256 << 10;
 /// A bucket up to this size is stored inline in its parent leaf.
 const INLINE_SIZE_BYTES_MAX: usize = PAGE_SIZE / 4;
 /// The minimum number of children per branch page. bbolt panics when it deletes a key from a page
@@ -43,8 +43,20 @@ impl<'f> BoltWriter<'f> {
     /// pages come first, in order and without gaps from offset [`META_SIZE_BYTES`]. The meta pages
     /// at the start of the file come last.
     pub fn with_sink(sink: impl FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f) -> Self {
-        let pages = Pages { sink: Sink(Box::new(sink)), buffer: Vec::new(), written: 2, next: 2 };
+        let sink = Sink(Box::new(sink));
+        let pages = Pages { sink, is_measuring: false, buffer: Vec::new(), written: 2, next: 2 };
         Self { pages, root: Tree::default(), open: None }
+    }
+
+    /// Creates a writer that only computes the file's size, and appends its meta pages to
+    /// `meta_pages`. Neither depends on the bytes of any value.
+    pub(crate) fn measuring(meta_pages: &'f mut Vec<u8>) -> Self {
+        let mut writer = Self::with_sink(|_, page| {
+            meta_pages.extend_from_slice(page);
+            Ok(())
+        });
+        writer.pages.is_measuring = true;
+        writer
     }
 
     /// Finishes the current bucket and starts a new one.
@@ -69,7 +81,14 @@ impl<'f> BoltWriter<'f> {
     /// When there is no bucket, or the key is empty or does not sort after the previous one.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), DiskError> {
         let (_, tree) = self.open.as_mut().expect("a bucket must be started before its keys");
-        tree.put(&mut self.pages, key, value, 0)
+        tree.put(&mut self.pages, key, value, value.len(), 0)
+    }
+
+    /// As [`Self::put`], for a [measuring](Self::measuring) writer and a value of this size.
+    pub(crate) fn put_size(&mut self, key: &[u8], size: usize) -> Result<(), DiskError> {
+        assert!(self.pages.is_measuring, "a file needs the bytes of its values");
+        let (_, tree) = self.open.as_mut().expect("a bucket must be started before its keys");
+        tree.put(&mut self.pages, key, &[], size, 0)
     }
 
     /// Completes the file, which is not synced yet, and returns its size.
@@ -80,7 +99,7 @@ impl<'f> BoltWriter<'f> {
         self.close()?;
         let root = self.root.finish(&mut self.pages)?;
         let free_list = self.pages.next;
-        self.pages.add(FLAG_FREE_LIST, 0, &[])?;
+        self.pages.add(FLAG_FREE_LIST, &Node::default())?;
         self.pages.flush()?;
         let end = self.pages.next;
         let page_size = u32::try_from(PAGE_SIZE).expect("the page size fits in u32");
@@ -107,7 +126,7 @@ impl<'f> BoltWriter<'f> {
                 value.resize(BUCKET_SIZE, 0);
             }
         }
-        self.root.put(&mut self.pages, &name, &value, ELEMENT_IS_BUCKET)
+        self.root.put(&mut self.pages, &name, &value, value.len(), ELEMENT_IS_BUCKET)
     }
 }
 
@@ -129,6 +148,8 @@ impl std::fmt::Debug for Sink<'_> {
 #[derive(Debug)]
 struct Pages<'f> {
     sink: Sink<'f>,
+    /// Whether pages are only counted, so that `buffer` stays empty.
+    is_measuring: bool,
     buffer: Vec<u8>,
     /// Number of the first page in the buffer.
     written: u64,
@@ -137,12 +158,15 @@ struct Pages<'f> {
 
 impl Pages<'_> {
     /// Appends a page and returns its number.
-    fn add(&mut self, flags: u16, count: usize, body: &[u8]) -> Result<u64, DiskError> {
+    fn add(&mut self, flags: u16, node: &Node) -> Result<u64, DiskError> {
         let id = self.next;
-        let used = (HEADER_SIZE + body.len()).div_ceil(PAGE_SIZE);
+        let used = (HEADER_SIZE + node.size()).div_ceil(PAGE_SIZE);
         self.next += used as u64;
-        header(id, flags, count, used - 1).encode(&mut self.buffer);
-        self.buffer.extend(body);
+        if self.is_measuring {
+            return Ok(id);
+        }
+        header(id, flags, node.elements.len(), used - 1).encode(&mut self.buffer);
+        node.encode(&mut self.buffer);
         self.buffer.resize(self.buffer.len().next_multiple_of(PAGE_SIZE), 0);
         if self.buffer.len() >= BUFFER_SIZE_BYTES {
             self.flush()?;
@@ -177,23 +201,27 @@ struct Tree {
 }
 
 impl Tree {
+    /// Adds a key whose value has `size` bytes. A measuring writer may leave `value` empty.
     fn put(
         &mut self,
         pages: &mut Pages<'_>,
         key: &[u8],
         value: &[u8],
+        size: usize,
         flags: u32,
     ) -> Result<(), DiskError> {
         assert!(self.last_key.as_slice() < key, "keys must be ascending and non-empty");
         self.last_key.clear();
         self.last_key.extend(key);
-        if !self.leaf.is_empty() && !self.leaf.has_room(key.len() + value.len()) {
-            let full = std::mem::take(&mut self.leaf);
-            let id = pages.add(FLAG_LEAF, full.elements.len(), &full.body())?;
-            self.add_child(pages, 0, &full.first_key, id)?;
+        if !self.leaf.is_empty() && !self.leaf.has_room(key.len() + size) {
+            let id = pages.add(FLAG_LEAF, &self.leaf)?;
+            let first_key = std::mem::take(&mut self.leaf.first_key);
+            self.leaf.clear();
+            self.add_child(pages, 0, &first_key, id)?;
         }
-        let size = u32::try_from(value.len()).expect("a value is smaller than 4 GiB");
-        self.leaf.push(key, value, Kind::Leaf { flags, value_size: size });
+        let value_size = u32::try_from(size).expect("a value is smaller than 4 GiB");
+        self.leaf.push(key, value, Kind::Leaf { flags, value_size });
+        self.leaf.omitted_bytes += size - value.len();
         Ok(())
     }
 
@@ -214,7 +242,7 @@ impl Tree {
             let full = std::mem::take(node);
             node.push(&last_key, &[], Kind::Branch { child: last });
             node.push(key, &[], Kind::Branch { child });
-            let id = pages.add(FLAG_BRANCH, full.elements.len(), &full.body())?;
+            let id = pages.add(FLAG_BRANCH, &full)?;
             return self.add_child(pages, level + 1, &full.first_key, id);
         }
         node.push(key, &[], Kind::Branch { child });
@@ -229,20 +257,20 @@ impl Tree {
         }
         let mut page = Vec::new();
         header(0, FLAG_LEAF, self.leaf.elements.len(), 0).encode(&mut page);
-        page.extend(self.leaf.body());
+        self.leaf.encode(&mut page);
         Some(page)
     }
 
     /// Writes the remaining pages and returns the root's page number.
     fn finish(mut self, pages: &mut Pages<'_>) -> Result<u64, DiskError> {
         let leaf = std::mem::take(&mut self.leaf);
-        let mut id = pages.add(FLAG_LEAF, leaf.elements.len(), &leaf.body())?;
+        let mut id = pages.add(FLAG_LEAF, &leaf)?;
         let mut first_key = leaf.first_key;
         let mut level = 0;
         while level < self.branches.len() {
             self.add_child(pages, level, &first_key, id)?;
             let node = std::mem::take(&mut self.branches[level]);
-            id = pages.add(FLAG_BRANCH, node.elements.len(), &node.body())?;
+            id = pages.add(FLAG_BRANCH, &node)?;
             first_key = node.first_key;
             level += 1;
         }
@@ -256,6 +284,8 @@ struct Node {
     elements: Vec<Element>,
     /// Keys and values.
     data: Vec<u8>,
+    /// The size of the values that a measuring writer has left out of `data`.
+    omitted_bytes: usize,
     first_key: Vec<u8>,
 }
 
@@ -279,7 +309,14 @@ impl Node {
     }
 
     fn size(&self) -> usize {
-        ELEMENT_SIZE * self.elements.len() + self.data.len()
+        ELEMENT_SIZE * self.elements.len() + self.data.len() + self.omitted_bytes
+    }
+
+    /// Removes all elements, and keeps the buffers.
+    fn clear(&mut self) {
+        self.elements.clear();
+        self.data.clear();
+        self.omitted_bytes = 0;
     }
 
     fn has_room(&self, size: usize) -> bool {
@@ -303,9 +340,8 @@ impl Node {
         (self.data.split_off(last.begin), child)
     }
 
-    /// Encodes the page without its header.
-    fn body(&self) -> Vec<u8> {
-        let mut body = Vec::with_capacity(self.size());
+    /// Appends the page, without its header, to `body`.
+    fn encode(&self, body: &mut Vec<u8>) {
         for (number, element) in self.elements.iter().enumerate() {
             let position = ELEMENT_SIZE * (self.elements.len() - number) + element.begin;
             let position = u32::try_from(position).expect("a page is smaller than 4 GiB");
@@ -323,6 +359,6 @@ impl Node {
             }
         }
         body.extend(&self.data);
-        body
+        body.resize(body.len() + self.omitted_bytes, 0);
     }
 }

@@ -7,8 +7,8 @@ use kvraft_backup::{
     BackupError, Checksum, Digest, EtcdFile, Missing, NewCluster, Overrides, RestoreOptions,
     Restored,
     bolt::{Bolt, BoltWriter},
-    export, missing_in_wal, restore, restore_with_overrides, sha256, stored_version,
-    summarize_member, verify, verify_checksum,
+    export, missing_in_wal, restore, restore_with_overrides, stored_version, summarize_member,
+    verify, verify_checksum,
 };
 use kvraft_base::{
     ClusterId, Disk, DiskFile, HardState, Index, LeaseId, MemberId, Members, Prng, Revision, Term,
@@ -19,6 +19,7 @@ use kvraft_raft::RoleName;
 use kvraft_replica::Replica;
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, OpenError};
+use sha2::{Digest as _, Sha256};
 
 use crate::{append, crash, put_entry};
 
@@ -462,13 +463,16 @@ fn bytes_of(file: &dyn DiskFile) -> Vec<u8> {
 fn checksum_is_verified_wherever_the_file_ends() {
     let own = write_buckets(&small_sample());
     let size = own.size().expect("the disk works");
-    let sum = sha256(&*own, size, &mut |_| true).expect("the disk works");
+    let sum = Sha256::digest(bytes_of(&*own));
     own.write_at(size, &sum).expect("the disk works");
     for (whole, is_etcds) in [(bytes_of(&*own), false), (bytes_of(&*sample()), true)] {
         let check = |bytes: &[u8], size: usize| {
             let mut bytes = bytes.to_vec();
             bytes.resize(size, 0);
-            verify_checksum(&*file_of(&bytes), &mut |_| true)
+            verify_checksum(&*file_of(&bytes), |size| {
+                let size = usize::try_from(size).expect("it is small");
+                Ok(Sha256::digest(&bytes[..size]).into())
+            })
         };
         let (size, pages) = (whole.len(), whole.len().next_multiple_of(4096));
         let mut damaged = whole.clone();

@@ -97,7 +97,8 @@ impl<'a> Source<'a> {
         if self.wal.is_some() && !file.is_kvraft_backup() {
             return Ok(None);
         }
-        match verify_checksum(&*self.file, &mut reporter.step("checksum", file.size_bytes())) {
+        let mut progress = reporter.step("checksum", file.size_bytes());
+        match verify_checksum(&*self.file, |size| file::sha256(&*self.file, size, &mut progress)) {
             Ok(Checksum::Verified) => Ok(None),
             Ok(Checksum::RawDatabase) => Ok(Some(NO_CHECKSUM)),
             Err(error) => Err(self.explain(error)),

@@ -3,7 +3,6 @@
 use kvraft_backup::{
     archive::{Archive, ArchiveWriter, base_name},
     bolt::BoltWriter,
-    sha256,
 };
 use kvraft_base::{Disk, Index, Revision, checksum, checksum_append};
 use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate, record_key};
@@ -29,7 +28,7 @@ fn save(disk: &dyn Disk, count: i64, key_size_bytes: usize, value_size_bytes: us
     let mut bolt = BoltWriter::new(&*base);
     bolt.bucket("key").unwrap();
     let size = bolt.finish().unwrap();
-    base.write_at(size, &sha256(&*base, size, &mut |_| true).unwrap()).unwrap();
+    base.write_at(size, &crate::file::sha256(&*base, size, &mut |_| true).unwrap()).unwrap();
 
     let update = |revision| MetadataUpdate {
         index: Index(1),

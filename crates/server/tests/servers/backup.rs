@@ -1,5 +1,7 @@
 //! Tests `Maintenance.Snapshot`, as used by `etcdctl` and `kvraft backup`.
 
+use std::os::unix::fs::FileExt as _;
+
 use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
 use kvraft_base::{Disk as _, MemberId, Members};
 use kvraft_proto::etcdserverpb::{
@@ -7,6 +9,7 @@ use kvraft_proto::etcdserverpb::{
     maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{RealDisk, Server, ServerConfig};
+use kvraft_wait::soon;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tonic::{Code, transport::Channel};
@@ -68,6 +71,35 @@ async fn snapshot_restores_to_the_same_hash() {
     let file = EtcdFile::open(&*saved).unwrap();
     let restored = restore(&disk, &file, &new, RestoreOptions::default(), &mut |_| true).unwrap();
     assert_eq!(verify(&disk, &restored).unwrap().hash, hash);
+}
+
+/// Values are first read while the file is being sent, so damage must end the stream with an error.
+#[apply(bounded_test)]
+async fn damaged_record_fails_the_snapshot_before_its_checksum() {
+    let (server, config, _directory) = start_single(|_| {}).await;
+    let mut maintenance = MaintenanceClient::new(channel(&config));
+    let mut kv = KvClient::new(channel(&config));
+    // A download causes a checkpoint, which uses segments once the cluster version is stored.
+    let path = soon(async || {
+        fill(&mut kv, 1).await;
+        let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+        while parts.message().await.unwrap().is_some() {}
+        let segments = std::fs::read_dir(config.data_dir.join("records")).ok()?;
+        let mut paths = segments.map(|segment| segment.unwrap().path());
+        paths.find(|path| path.metadata().is_ok_and(|file| file.len() >= 4 << 20))
+    })
+    .await;
+    let segment = std::fs::File::options().write(true).open(path).unwrap();
+    segment.write_all_at(b"damage", 7 << 19).unwrap();
+
+    let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+    let mut received_count = 0;
+    while let Ok(part) = parts.message().await {
+        assert!(part.expect("the stream ends with an error").remaining_bytes > 0);
+        received_count += 1;
+    }
+    assert!(received_count > 0);
+    server.stop().await;
 }
 
 /// Concurrent backups are all complete, although only two are sent at a time.

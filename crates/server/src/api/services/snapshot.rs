@@ -6,7 +6,11 @@
 //! As in etcd, parts have 32 KiB, and a final part holds the file's SHA-256. The snapshot is of the
 //! local state, so a backup needs no quorum.
 //!
+//! Three stages run concurrently: one thread generates the file, another hashes it, and a task
+//! sends it. The hash is OpenSSL's, which uses SIMD on a CPU without SHA instructions.
+//!
 //! Invariants:
+//! - the checksum is sent only if the whole file was generated without an error;
 //! - at most [`DOWNLOAD_COUNT_MAX`] views are open, however many clients there are;
 //! - a download is aborted only if it is stalled, or slow while its slot or disk space is needed;
 //! - the client has the permission in a state that is at least as new as its view;
@@ -19,11 +23,11 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use kvraft_backup::{BackupError, BackupMembers, STORAGE_VERSION, stream_backup};
+use kvraft_backup::{BackupError, BackupMembers, Progress, STORAGE_VERSION, stream_backup};
 use kvraft_kv::{Action, Query, Requester, StateHeader};
 use kvraft_proto::etcdserverpb as pb;
 use kvraft_store::TableView;
-use sha2::{Digest as _, Sha256};
+use openssl::sha::Sha256;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, mpsc},
     task::spawn_blocking,
@@ -43,8 +47,14 @@ use crate::{
 /// The number of snapshot bytes per response message, as in etcd.
 const PART_SIZE_BYTES: usize = 32 * 1024;
 
+/// The stages pass the file on in pieces of this size, however large its values are.
+const PIECE_SIZE_BYTES: usize = 8 * PART_SIZE_BYTES;
+
+/// The number of pieces or parts that may wait between two stages.
+const QUEUED_COUNT_MAX: usize = 4;
+
 /// Maximum concurrent snapshot downloads. With two, a single slow client neither delays other
-/// backups nor is aborted because of them. Each download takes a thread and a few MiB of memory.
+/// backups nor is aborted because of them. Each download takes two threads and a few MiB of memory.
 const DOWNLOAD_COUNT_MAX: usize = 2;
 
 /// A client is slow if it reads less than 1 MiB/s while the server waits for it for this long.
@@ -89,7 +99,7 @@ type Piece = (Bytes, u64);
 impl Service {
     pub(super) async fn stream_snapshot(&self) -> Result<BoxStream<pb::SnapshotResponse>, Status> {
         let by = self.identity(Urgency::Ordinary).await?;
-        let (client, mut parts) = mpsc::channel(1);
+        let (client, mut parts) = mpsc::channel(QUEUED_COUNT_MAX);
         // Download in a separate task, which can abort a stalled download. The response stream
         // could not, because it is not polled while its client does not read.
         let service = self.clone();
@@ -131,12 +141,25 @@ impl Service {
             Ok((slot, view, members))
         };
         let (_slot, view, members) = self.while_wanted(client, begin).await?;
-        let (began, (sender, pieces)) = (Instant::now(), mpsc::channel(1));
-        let generator = spawn_blocking(move || generate(&view, &members, &sender));
-        let forwarded = self.while_wanted(client, self.forward(pieces, client)).await;
-        let generated = generator.await.map_err(|_| stopped())?;
+        let began = Instant::now();
+        let (to_hasher, unhashed) = mpsc::channel(QUEUED_COUNT_MAX);
+        let (to_client, pieces) = mpsc::channel(QUEUED_COUNT_MAX);
+        let hashed = to_client.clone();
+        let hasher = spawn_blocking(move || hash(unhashed, &hashed));
+        let generator = spawn_blocking(move || {
+            generate(&view, &members, &to_hasher, &mut |_| !to_client.is_closed())?;
+            Ok(to_client)
+        });
+        let finish = async {
+            let generated = generator.await.map_err(|_| stopped())?;
+            let sum = hasher.await.map_err(|_| stopped())?;
+            let to_client = generated.map_err(|error| errors::backup_failed(&error))?;
+            to_client.send((sum, 0)).await.map_err(|_| stopped())
+        };
+        let forward = self.while_wanted(client, self.forward(pieces, client));
+        let (forwarded, finished) = tokio::join!(forward, finish);
         forwarded?;
-        generated.map_err(|error| errors::backup_failed(&error))?;
+        finished?;
         self.0.edge.metrics.operations.on_backup_written(began.elapsed());
         Ok(())
     }
@@ -204,25 +227,46 @@ impl Service {
     }
 }
 
-/// Sends the snapshot file and then its checksum to `pieces`, blocking the calling thread. All
-/// pieces of the file but the last are multiples of [`PART_SIZE_BYTES`].
+/// Sends the snapshot file to `pieces`, blocking the calling thread. All pieces but the last have
+/// [`PIECE_SIZE_BYTES`].
 fn generate(
     view: &TableView,
     members: &BackupMembers,
     pieces: &mpsc::Sender<Piece>,
+    progress: &mut Progress<'_>,
 ) -> Result<(), BackupError> {
-    let (mut sum, mut buffer) = (Sha256::new(), Vec::new());
-    let mut send = |bytes: &[u8], after: u64| {
-        sum.update(bytes);
-        buffer.extend_from_slice(bytes);
-        let kept = if after == 0 { 0 } else { buffer.len() % PART_SIZE_BYTES };
-        let rest = buffer.split_off(buffer.len() - kept);
-        let piece = std::mem::replace(&mut buffer, rest);
-        pieces.blocking_send((piece.into(), after + kept as u64)).is_ok()
+    let mut buffer = Vec::new();
+    let mut send = |mut bytes: &[u8], after: u64| {
+        while !bytes.is_empty() {
+            let room = PIECE_SIZE_BYTES - buffer.len();
+            let (head, rest) = bytes.split_at(room.min(bytes.len()));
+            buffer.reserve_exact(room);
+            buffer.extend_from_slice(head);
+            bytes = rest;
+            let remaining_bytes = after + rest.len() as u64;
+            if buffer.len() == PIECE_SIZE_BYTES || remaining_bytes == 0 {
+                let piece = Bytes::from(std::mem::take(&mut buffer));
+                if pieces.blocking_send((piece, remaining_bytes)).is_err() {
+                    return false;
+                }
+            }
+        }
+        true
     };
-    stream_backup(view, members, &mut send, &mut |_| !pieces.is_closed())?;
-    let last = (Bytes::copy_from_slice(&sum.finalize()), 0);
-    pieces.blocking_send(last).map_err(|_| BackupError::Cancelled)
+    stream_backup(view, members, &mut send, progress)
+}
+
+/// Passes pieces on until either channel is closed, and returns their SHA-256. Blocks the calling
+/// thread.
+fn hash(mut unhashed: mpsc::Receiver<Piece>, hashed: &mpsc::Sender<Piece>) -> Bytes {
+    let mut sum = Sha256::new();
+    while let Some((piece, after)) = unhashed.blocking_recv() {
+        sum.update(&piece);
+        if hashed.blocking_send((piece, after)).is_err() {
+            break;
+        }
+    }
+    Bytes::copy_from_slice(&sum.finish())
 }
 
 fn stopped() -> Status {

@@ -310,6 +310,20 @@ impl TableView {
         Ok(self.last_key(PLAIN)?.max(self.last_key(RowTable::Blocks)?))
     }
 
+    /// Visits the key and the value's size of every record, without reading any segment.
+    ///
+    /// # Errors
+    /// [`Damage`] when the table is unreadable.
+    pub fn scan_record_sizes(
+        &self,
+        visit: &mut dyn FnMut(&[u8], usize) -> ControlFlow<()>,
+    ) -> Result<(), Damage> {
+        self.walk(&[], None, &mut |key, place| match place {
+            Place::Plain(value) => visit(key, value.len()),
+            Place::Block(_, record) => visit(key, record.value.len()),
+        })
+    }
+
     /// Visits the keys and checksums of the records in `first..end`, without reading any segment.
     pub(in crate::table) fn scan_checksums(
         &self,
