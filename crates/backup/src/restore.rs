@@ -326,6 +326,8 @@ pub struct Restored {
     pub(super) sum: u32,
     /// The total size of the records' keys.
     pub(super) keys_size_bytes: u64,
+    /// The total size of the records.
+    pub(super) size_bytes: u64,
 }
 
 /// Restores a file into an empty directory, as the data directory of a new cluster.
@@ -400,6 +402,7 @@ fn fill(
         last: (0, 0),
         record_count: 0,
         keys_size_bytes: 0,
+        size_bytes: 0,
         sum: checksum(KEY.as_bytes()),
         lease_sum: 0,
     };
@@ -433,6 +436,7 @@ fn fill(
         has_auth: accounts.status.enabled,
         sum: copy.sum,
         keys_size_bytes: copy.keys_size_bytes,
+        size_bytes: copy.size_bytes,
     })
 }
 
@@ -463,6 +467,7 @@ struct RestoreState {
     last: (i64, u32),
     record_count: u64,
     keys_size_bytes: u64,
+    size_bytes: u64,
     sum: u32,
     lease_sum: u32,
 }
@@ -543,6 +548,7 @@ impl RestoreState {
         }
         self.record_count += 1;
         self.keys_size_bytes += record.key.len() as u64;
+        self.size_bytes += row.len() as u64;
         self.sum = checksum_append(checksum_append(self.sum, key), row);
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(row));
         Ok(self.filling.add(TableOp::Put { table: TableId::Records, key, value })?)

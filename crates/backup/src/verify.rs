@@ -3,16 +3,17 @@
 //! The sizes are fixed, and fit a small memory limit. Most reads are sequential, and the system's
 //! page cache serves the others.
 
-use std::ops::ControlFlow;
+mod record_sum;
 
-use kvraft_base::{Disk, Index, Instant, Records, Revision, TableId, checksum, checksum_append};
+use kvraft_base::{Disk, Index, Instant, Records, Revision};
 use kvraft_kv::{
     Answer, HashKvResponse, IndexContext, IndexOptions, Indexer, Kv, Query, Requester,
     VERSION_STORAGE, Versions,
 };
 use kvraft_store::{Options, Table};
 
-use super::{BackupError, KEY, Progress, Restored};
+use self::record_sum::RecordSum;
+use super::{BackupError, Progress, Restored};
 
 /// With this many records, or keys of this total size, the index is built on disk, in runs of about
 /// that size.
@@ -50,7 +51,7 @@ pub fn verify_with_progress(
 }
 
 /// As [`verify`], without the further pass that computes the hash. `progress` receives the size of
-/// the records once, and about as much again for building an index.
+/// each record once, and 0 during other work.
 ///
 /// # Errors
 /// As [`verify`], and if `progress` cancels.
@@ -69,35 +70,32 @@ fn read_back(
 ) -> Result<(Kv, Table), BackupError> {
     let options = Options { cache_size_bytes: TABLE_CACHE_SIZE_BYTES, ..Options::default() };
     let mut table = kvraft_store::open(disk, &options, None)?.table;
-    let is_large = restored.record_count >= MEMTABLE_COUNT_MAX
-        || restored.keys_size_bytes >= MEMTABLE_KEYS_SIZE_BYTES_MAX;
-    if is_large && restored.cluster_version >= VERSION_STORAGE {
-        build_index(disk, &mut table, index_options(restored), progress)?;
-    }
-    let reader = table.reader();
-    let mut kv = Kv::load(&reader, Versions::OF_BUILD)?;
-    kv.set_index_options(index_options(restored));
     // Checksum the table's rows directly. The state machine's hash skips compacted records, which
     // the backup file may still contain.
-    let (mut found, mut is_cancelled) = (checksum(KEY.as_bytes()), false);
-    reader.scan(TableId::Records, &[], None, &mut |key, row| {
-        found = checksum_append(checksum_append(found, key), row);
-        is_cancelled = !progress((key.len() + row.len()) as u64);
-        if is_cancelled { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
-    if is_cancelled {
-        return Err(BackupError::Cancelled);
+    let mut sum = RecordSum::new();
+    if is_large(restored) && restored.cluster_version >= VERSION_STORAGE {
+        build_index(disk, &mut table, &mut sum, progress)?;
     }
+    let reader = table.reader();
+    let mut kv = sum.observe(&reader, progress, |records| Kv::load(records, Versions::OF_BUILD))?;
+    kv.set_index_options(index_options());
+    let found = sum.finish(&reader, progress)?;
     if found != restored.sum {
         return Err(BackupError::Differs { expected: restored.sum, found });
     }
     Ok((kv, table))
 }
 
-fn index_options(restored: &Restored) -> IndexOptions {
+/// Whether a start without an index on disk would hold too many keys, or read too many bytes.
+fn is_large(restored: &Restored) -> bool {
+    restored.record_count >= MEMTABLE_COUNT_MAX
+        || restored.keys_size_bytes >= MEMTABLE_KEYS_SIZE_BYTES_MAX
+        || restored.size_bytes >= IndexOptions::default().memtable_size_bytes_max
+}
+
+fn index_options() -> IndexOptions {
     IndexOptions {
-        // The indexer skips a table with fewer records than this, even if their keys are long.
-        memtable_count_max: restored.record_count.clamp(1, MEMTABLE_COUNT_MAX),
+        memtable_count_max: MEMTABLE_COUNT_MAX,
         // Keys may take an eighth of this size.
         memtable_size_bytes_max: 8 * MEMTABLE_KEYS_SIZE_BYTES_MAX,
         cache_size_bytes: INDEX_CACHE_SIZE_BYTES,
@@ -108,11 +106,11 @@ fn index_options(restored: &Restored) -> IndexOptions {
 fn build_index(
     disk: &dyn Disk,
     table: &mut Table,
-    options: IndexOptions,
+    sum: &mut RecordSum,
     progress: &mut Progress<'_>,
 ) -> Result<(), BackupError> {
     let reader = table.reader();
-    let Some(mut indexer) = Indexer::for_restored(&reader, options)? else {
+    let Some(mut indexer) = Indexer::for_restored(&reader, index_options())? else {
         return Ok(());
     };
     let room_bytes = &|_| disk.free_bytes().unwrap_or(u64::MAX);
@@ -125,10 +123,8 @@ fn build_index(
         dead_bytes_max: u64::MAX,
     };
     while indexer.has_work(context) {
-        if !progress(SLICE_SIZE_BYTES as u64) {
-            return Err(BackupError::Cancelled);
-        }
-        let ops = indexer.step(&reader.view()?, context, SLICE_SIZE_BYTES)?.ops;
+        let step = |records: &dyn Records| indexer.step(records, context, SLICE_SIZE_BYTES);
+        let ops = sum.observe(&reader.view()?, progress, step)?.ops;
         if !ops.is_empty() {
             table.write_rows(&ops)?;
         }

@@ -202,7 +202,8 @@ impl<'f> Bolt<'f> {
         *pages_left =
             pages_left.checked_sub(used).ok_or_else(|| wrong("the tree contains a cycle"))?;
         if more > 0 {
-            bytes.extend(self.file.read_vec(offset + self.page_size, to_size(more))?);
+            bytes.resize(to_size(self.page_size + more), 0);
+            self.file.read_at(offset + self.page_size, &mut bytes[to_size(self.page_size)..])?;
         }
         Ok(Page { header, bytes, id, offset })
     }

@@ -27,7 +27,7 @@ const ME: MemberId = MemberId(1);
 /// The sample's hash according to `etcdctl endpoint hashkv` on etcd 3.7.
 const ETCDS_HASH: u32 = 3_779_582_133;
 
-fn file_of(bytes: &[u8]) -> Box<dyn DiskFile> {
+pub(crate) fn file_of(bytes: &[u8]) -> Box<dyn DiskFile> {
     SimDisk::default().set_contents("file", bytes)
 }
 
@@ -132,7 +132,7 @@ fn revision_bump_marks_history_as_compacted() {
     assert!(matches!(error, BackupError::NoRoom { .. }), "{error}");
 }
 
-fn restore_at(
+pub(crate) fn restore_at(
     disk: &SimDisk,
     file: &dyn DiskFile,
     start: Option<i64>,
@@ -295,7 +295,7 @@ fn small_sample() -> Buckets {
     read_buckets(&*sample(), 20)
 }
 
-fn write_buckets(buckets: &Buckets) -> Box<dyn DiskFile> {
+pub(crate) fn write_buckets(buckets: &Buckets) -> Box<dyn DiskFile> {
     let file = file_of(&[]);
     let mut writer = BoltWriter::new(&*file);
     for (name, rows) in buckets {
@@ -454,7 +454,7 @@ fn mutated_wal_is_read_up_to_the_damage_or_rejected() {
     assert!(10 < read_count && read_count < 500, "{read_count} were read");
 }
 
-fn bytes_of(file: &dyn DiskFile) -> Vec<u8> {
+pub(crate) fn bytes_of(file: &dyn DiskFile) -> Vec<u8> {
     let size = file.size().expect("the disk works");
     file.read_vec(0, usize::try_from(size).expect("it is small")).expect("the disk works")
 }

@@ -194,7 +194,7 @@ impl Indexer {
     }
 
     /// Creates an indexer that indexes a restored table before any state is loaded from it. Returns
-    /// `None` if the table is small enough for an index in memory.
+    /// `None` if the table is empty or has an index already.
     ///
     /// # Errors
     /// [`StateError`] if the table cannot be read.
@@ -203,12 +203,7 @@ impl Indexer {
         options: IndexOptions,
     ) -> Result<Option<Self>, StateError> {
         let Some(meta) = Meta::load(records, Versions::OF_BUILD)? else { return Ok(None) };
-        let mut left = options.memtable_count_max;
-        records.scan(TableId::Records, &[], None, &mut |_, _| {
-            left = left.saturating_sub(1);
-            if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
-        let is_needed = left == 0 && Manifest::load(records, &meta)?.is_none();
+        let is_needed = Manifest::load(records, &meta)?.is_none();
         let flushes = [(Index::ZERO, meta.revision)].into();
         Ok(is_needed.then(|| Self { options, stage: Stage::Permitted, flushes, ..Self::default() }))
     }

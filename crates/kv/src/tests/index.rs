@@ -473,12 +473,12 @@ fn restored_table_is_indexed_before_it_is_loaded() {
     // contain compacted records.
     pair.request(compact(Revision(80)));
     pair.checkpoint(usize::MAX);
-    assert!(Indexer::for_restored(&pair.memory, IndexOptions::tiny(100)).unwrap().is_none());
     let mut indexer = Indexer::for_restored(&pair.memory, IndexOptions::tiny(8)).unwrap().unwrap();
     while indexer.has_work(context(Index::ZERO, false)) {
         let ops = indexer.step(&pair.memory, context(Index::ZERO, false), 1_000).unwrap().ops;
         pair.memory.commit(Checkpoint { applied: Position::ZERO, ops });
     }
+    assert!(Indexer::for_restored(&pair.memory, IndexOptions::tiny(8)).unwrap().is_none());
     let probe = Probe::new(&pair.memory, false);
     Kv::load(&probe, Versions::OF_BUILD).unwrap();
     assert_eq!(probe.record_count.get(), 0);

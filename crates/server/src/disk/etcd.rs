@@ -23,7 +23,7 @@ use std::{
 };
 
 use kvraft_backup::{BackupError, Digest, EtcdFile, summarize_member};
-use kvraft_base::{Disk as _, DiskError, DiskErrorKind, DiskFile};
+use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile};
 use kvraft_kv::AlarmKind;
 use kvraft_replica::startup::{Conversion, EtcdData, EtcdState};
 use kvraft_store::Identity;
@@ -235,7 +235,7 @@ impl EtcdDirectory {
         let Conversion { cluster, member, members, position, .. } = conversion.clone();
         let identity = Identity { cluster, member, members, directory: random_u64() | 1 };
         let (disk, seed) = (RealDisk::open(&self.member.join(STAGING))?, conversion.seed());
-        let written = with_background_sync(&disk, |disk| {
+        let write = |disk: &dyn Disk| {
             let progress = &mut track("converting etcd's data", size, cancelled);
             let file = EtcdFile::open(fetched.as_ref().unwrap_or(&self.database))?;
             let restored = kvraft_backup::adopt(disk, &file, &identity, position, seed, progress)?;
@@ -243,10 +243,10 @@ impl EtcdDirectory {
                 let path = fetched.path();
                 fs::remove_file(path).map_err(|error| failure("remove", path, &error))?;
             }
-            let progress = &mut track("verifying the converted data", 2 * size, cancelled);
+            let progress = &mut track("verifying the converted data", size, cancelled);
             kvraft_backup::verify_without_hash(disk, &restored, progress)
-        });
-        written?.map_err(failed)?;
+        };
+        with_background_sync(&disk, |disk| write(disk).map_err(failed))?;
         finish_copy(&disk, &format!("{}{seed}\n", origin(own))).map(|()| Converted::Staged)
     }
 

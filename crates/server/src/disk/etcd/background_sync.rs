@@ -4,17 +4,35 @@
 //! nothing is durable or ordered, so this suits only files that are discarded after a crash.
 
 use std::{
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    },
     thread,
 };
 
 use kvraft_base::{Disk, DiskError, DiskFile};
 
-/// Bounds the open files and the unwritten data.
-const PENDING_COUNT_MAX: usize = 64;
+/// Bounds the open files and the unwritten data. A record segment takes two jobs, so the disk can
+/// still be writing a few GB while the copy is verified.
+const PENDING_COUNT_MAX: usize = 256;
+
+#[derive(Debug)]
+struct SharedFile {
+    file: Box<dyn DiskFile>,
+    /// Whether a sync is queued and has not begun, so that it will cover every write so far.
+    is_queued: AtomicBool,
+}
+
+impl SharedFile {
+    fn new(file: Box<dyn DiskFile>) -> Arc<Self> {
+        Arc::new(Self { file, is_queued: AtomicBool::new(false) })
+    }
+}
 
 enum Job {
-    File(Arc<dyn DiskFile>),
+    File(Arc<SharedFile>),
     Directory(String),
 }
 
@@ -25,20 +43,27 @@ struct Queued<T> {
     jobs: mpsc::SyncSender<Job>,
 }
 
-/// Runs `work`, which must close all of its files, and then waits for its syncs.
-pub(super) fn with_background_sync<T>(
+/// Runs `work`, which must close all of its files. If it succeeds, waits for its syncs.
+pub(super) fn with_background_sync(
     disk: &dyn Disk,
-    work: impl FnOnce(&dyn Disk) -> T,
-) -> Result<T, DiskError> {
+    work: impl FnOnce(&dyn Disk) -> Result<(), DiskError>,
+) -> Result<(), DiskError> {
     let (jobs, receiver) = mpsc::sync_channel(PENDING_COUNT_MAX);
+    let has_failed = AtomicBool::new(false);
     let run = |job| match job {
-        Job::File(file) => file.sync(),
+        _ if has_failed.load(Ordering::SeqCst) => Ok(()),
+        Job::File(shared) => {
+            shared.is_queued.store(false, Ordering::SeqCst);
+            shared.file.sync()
+        }
         Job::Directory(path) => disk.sync_dir(&path),
     };
     thread::scope(|scope| {
         let syncer = scope.spawn(move || receiver.into_iter().try_for_each(run));
         let result = work(&Queued { inner: disk.handle(), jobs });
-        syncer.join().expect("a sync returns an error instead of panicking").map(|()| result)
+        has_failed.store(result.is_err(), Ordering::SeqCst);
+        syncer.join().expect("a sync returns an error instead of panicking")?;
+        result
     })
 }
 
@@ -59,11 +84,11 @@ impl Disk for Queued<Box<dyn Disk>> {
     }
 
     fn open(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        Ok(self.wrap::<Arc<dyn DiskFile>>(self.inner.open(path)?.into()))
+        Ok(self.wrap(SharedFile::new(self.inner.open(path)?)))
     }
 
     fn create(&self, path: &str) -> Result<Box<dyn DiskFile>, DiskError> {
-        Ok(self.wrap::<Arc<dyn DiskFile>>(self.inner.create(path)?.into()))
+        Ok(self.wrap(SharedFile::new(self.inner.create(path)?)))
     }
 
     fn create_dir(&self, path: &str) -> Result<(), DiskError> {
@@ -92,25 +117,25 @@ impl Disk for Queued<Box<dyn Disk>> {
     }
 }
 
-impl DiskFile for Queued<Arc<dyn DiskFile>> {
+impl DiskFile for Queued<Arc<SharedFile>> {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
-        self.inner.read_at(offset, buffer)
+        self.inner.file.read_at(offset, buffer)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.inner.write_at(offset, bytes)
+        self.inner.file.write_at(offset, bytes)
     }
 
     fn size(&self) -> Result<u64, DiskError> {
-        self.inner.size()
+        self.inner.file.size()
     }
 
     fn set_len(&self, size: u64) -> Result<(), DiskError> {
-        self.inner.set_len(size)
+        self.inner.file.set_len(size)
     }
 
     fn allocate(&self, size: u64) -> Result<(), DiskError> {
-        self.inner.allocate(size)
+        self.inner.file.allocate(size)
     }
 
     /// Does nothing: write-backs serve only to keep the syncs of a running server's journal short.
@@ -119,7 +144,9 @@ impl DiskFile for Queued<Arc<dyn DiskFile>> {
     }
 
     fn sync(&self) -> Result<(), DiskError> {
-        self.enqueue(Job::File(Arc::clone(&self.inner)));
+        if !self.inner.is_queued.swap(true, Ordering::SeqCst) {
+            self.enqueue(Job::File(Arc::clone(&self.inner)));
+        }
         Ok(())
     }
 }
@@ -137,11 +164,17 @@ mod tests {
         for seed in 0..20 {
             let (disk, mut prng) = (SimDisk::default(), Prng::new(seed));
             let write = |disk: &dyn Disk| {
-                for name in names() {
-                    let file = disk.create(&name).unwrap();
-                    file.write_at(0, name.as_bytes()).and_then(|()| file.sync()).unwrap();
+                let files: Vec<_> = names().map(|name| disk.create(&name).unwrap()).collect();
+                // There are more files than the queue holds, so each file's sync has begun before
+                // the next round writes to it.
+                for size in 1..=3 {
+                    for (file, name) in files.iter().zip(names()) {
+                        file.sync()?;
+                        file.write_at(0, &name.as_bytes()[..size])?;
+                        file.sync()?;
+                    }
                 }
-                disk.sync_dir("").unwrap();
+                disk.sync_dir("")
             };
             with_background_sync(&disk, write).unwrap();
             let policy = CrashPolicy::draw(&mut prng);
@@ -157,6 +190,6 @@ mod tests {
     fn failed_sync_is_returned() {
         let folder = tempfile::TempDir::new().unwrap();
         let disk = crate::disk::RealDisk::open(folder.path()).unwrap();
-        with_background_sync(&disk, |disk| disk.sync_dir("missing").unwrap()).unwrap_err();
+        with_background_sync(&disk, |disk| disk.sync_dir("missing")).unwrap_err();
     }
 }

@@ -9,7 +9,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_SIZE_BYTES: u64 = 1 << 20;
 
 /// Returns a callback that counts the bytes of a task with about `total_bytes`, and logs them from
-/// time to time. It returns false once the task is cancelled.
+/// time to time. It returns false once the task is cancelled. A count of 0 marks a step of other
+/// work.
 pub(crate) fn track(
     task: &'static str,
     total_bytes: u64,
@@ -19,7 +20,7 @@ pub(crate) fn track(
     let (mut bytes, mut next_check, mut logged_at) = (0, 0, Instant::now());
     move |more| {
         bytes += more;
-        if bytes < next_check {
+        if more > 0 && bytes < next_check {
             return true;
         }
         next_check = bytes + CHECK_SIZE_BYTES;
