@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests may unwrap")]
 
 mod bindings;
+mod cleaning;
 mod copied_pages;
 mod crash;
 mod damage;

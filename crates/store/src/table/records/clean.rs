@@ -3,6 +3,7 @@
 //!
 //! Invariants:
 //! - a cleaning needs space for at most one segment;
+//! - for [`CleaningGoal::Sparse`], a cleaning writes at most twice what it frees;
 //! - a damaged record is never moved. Its segment is skipped until a repair or a removal.
 
 use std::collections::BTreeSet;
@@ -21,12 +22,16 @@ use crate::{error::TableError, table::Table};
 /// Bytes counted against the size limit of [`Table::clean`] for each index row that it visits.
 const ROW_COST_BYTES: usize = 64;
 
+/// Dead records that would fill no more than this many segments are not worth extra writes.
+const TOLERATED_SEGMENT_COUNT: u64 = 8;
+
 /// Selects the segments to clean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CleaningGoal {
     /// Segments in which removed (dead) records take more than half of the bytes, so that cleaning
-    /// writes less than it frees. The newest segment also needs `dead_bytes_min` dead bytes, or a
-    /// quarter of a full segment if that is less.
+    /// writes less than it frees. A third is enough while over a third of a large table is dead.
+    /// The newest segment also needs `dead_bytes_min` dead bytes, or a quarter of a full segment if
+    /// that is less.
     Sparse {
         /// The bytes of removed records that the newest segment needs before it is cleaned.
         dead_bytes_min: u64,
@@ -55,17 +60,30 @@ struct Job {
 }
 
 impl SegmentList {
-    fn is_due(&self, number: u64, segment: &Segment, goal: CleaningGoal, sizes: Sizes) -> bool {
-        let dead = segment.dead_bytes();
-        match goal {
-            CleaningGoal::Sparse { dead_bytes_min } => {
-                // The head is still growing, so a few dead bytes are no reason to replace it.
-                let is_worthwhile = dead >= dead_bytes_min.min(sizes.segment_bytes / 4);
-                dead > segment.live_bytes && (self.head != Some(number) || is_worthwhile)
+    /// The live bytes that cleaning may write for each byte that it frees.
+    fn write_factor(&self, sizes: Sizes) -> u64 {
+        let dead: u64 = self.segments.values().map(Segment::dead_bytes).sum();
+        let (_, live) = self.space();
+        let tolerated = sizes.segment_bytes.saturating_mul(TOLERATED_SEGMENT_COUNT);
+        if dead > tolerated.max(live / 2) { 2 } else { 1 }
+    }
+
+    fn due(&self, goal: CleaningGoal, sizes: Sizes) -> impl Iterator<Item = (u64, &Segment)> {
+        let write_factor = self.write_factor(sizes);
+        let segments = self.segments.iter().map(|(number, segment)| (*number, segment));
+        segments.filter(move |&(number, segment)| {
+            let dead = segment.dead_bytes();
+            match goal {
+                CleaningGoal::Sparse { dead_bytes_min } => {
+                    // The head is still growing, so a few dead bytes are no reason to replace it.
+                    let is_worthwhile = dead >= dead_bytes_min.min(sizes.segment_bytes / 4);
+                    dead * write_factor > segment.live_bytes
+                        && (self.head != Some(number) || is_worthwhile)
+                }
+                CleaningGoal::Scarce => dead > segment.written_bytes / 16,
+                CleaningGoal::AllBelow(end) => dead > 0 && number < end,
             }
-            CleaningGoal::Scarce => dead > segment.written_bytes / 16,
-            CleaningGoal::AllBelow(end) => dead > 0 && number < end,
-        }
+        })
     }
 }
 
@@ -92,19 +110,18 @@ impl Table {
         self.sparsest(goal).map(|(_, segment)| segment.live_bytes)
     }
 
+    fn cleanable(&self, goal: CleaningGoal) -> impl Iterator<Item = (u64, &Segment)> {
+        let due = self.segments.iter().flat_map(move |list| list.due(goal, self.sizes));
+        due.filter(|(number, _)| !self.cleaning.damaged.contains(number))
+    }
+
     fn sparsest(&self, goal: CleaningGoal) -> Option<(u64, &Segment)> {
-        let list = self.segments.as_ref()?;
-        let segments = list.segments.iter().map(|(number, segment)| (*number, segment));
-        let is_due = |(number, segment): &(u64, &Segment)| {
-            list.is_due(*number, segment, goal, self.sizes)
-                && !self.cleaning.damaged.contains(number)
-        };
-        segments.filter(is_due).min_by_key(|(_, segment)| segment.live_bytes)
+        self.cleanable(goal).min_by_key(|(_, segment)| segment.live_bytes)
     }
 
     /// Plans a job that cleans the eligible segment with the fewest live bytes. Segments adjacent
-    /// in key order are added as long as the job writes less than it frees, so that small files do
-    /// not accumulate.
+    /// in key order are added as long as the job writes less than it frees. For a small file it
+    /// may write twice as much, because each file takes a descriptor.
     fn plan_job(&self, goal: CleaningGoal, room_bytes: u64) -> Option<Job> {
         let list = self.segments.as_ref()?;
         let (first, segment) = self.sparsest(goal)?;
@@ -123,8 +140,10 @@ impl Table {
                 let more_dead = dead + segment.dead_bytes();
                 let is_excluded =
                     list.head == Some(**number) || self.cleaning.damaged.contains(number);
+                let is_small = segment.length <= self.sizes.segment_bytes / 2;
+                let worthwhile_bytes = if is_small { 2 * more_dead } else { more_dead };
                 if is_excluded
-                    || more_live > more_dead.min(self.sizes.segment_bytes).min(room_bytes)
+                    || more_live > worthwhile_bytes.min(self.sizes.segment_bytes).min(room_bytes)
                 {
                     break;
                 }
