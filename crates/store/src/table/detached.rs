@@ -59,7 +59,11 @@ impl Table {
 
     /// Takes over the open record segments of the table of which this is a rewrite. Opening them
     /// by name misses the detached ones.
-    pub fn inherit_segments(&self, original: &Self) {
+    pub fn inherit_segments(&mut self, original: &Self) {
+        let pins = &mut self.cleaning.inherited_pins;
+        pins.clone_from(&original.cleaning.inherited_pins);
+        pins.retain(|pin| pin.strong_count() > 0);
+        pins.push(Arc::downgrade(&original.pin));
         let files = original.store.segments.files().clone();
         if let Some(files) = files {
             self.store.segments.publish(files);

@@ -259,7 +259,7 @@ fn rewrite(
     let slice = rewrite_slice(storage, size_bytes);
     if storage.rewriting.run_slice(now, disk, &storage.table, slice)? {
         storage.table.keep_foreign_file()?;
-        let table = storage.rewriting.install(disk, &storage.options)?;
+        let mut table = storage.rewriting.install(disk, &storage.options)?;
         table.inherit_segments(&storage.table);
         storage.table.set_replaced();
         storage.table = table;

@@ -1,5 +1,7 @@
 //! Tests of upkeep on a nearly full disk, and of the space that a rewrite returns.
 
+mod reclaiming;
+
 use kvraft_kv::{DiskDemand, IndexOptions, VERSION_STORAGE};
 use kvraft_replica::RepairIn;
 

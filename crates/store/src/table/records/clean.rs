@@ -6,7 +6,7 @@
 //! - for [`CleaningGoal::Sparse`], a cleaning writes at most twice what it frees;
 //! - a damaged record is never moved. Its segment is skipped until a repair or a removal.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Weak};
 
 use bytes::Bytes;
 use kvraft_base::Damage;
@@ -48,6 +48,8 @@ pub enum CleaningGoal {
 pub(in crate::table) struct Cleaning {
     job: Option<Job>,
     pub(super) damaged: BTreeSet<u64>,
+    /// Counts the pinned views of the tables of which this one is a rewrite.
+    pub(in crate::table) inherited_pins: Vec<Weak<()>>,
 }
 
 #[derive(Clone, Debug)]
@@ -98,6 +100,12 @@ impl Table {
     #[must_use]
     pub fn segment_count(&self) -> usize {
         self.segments.as_ref().map_or(0, |list| list.segments.len())
+    }
+
+    /// Whether a [`Table::pinned_view`] keeps segments open, so that removing them frees no space.
+    #[must_use]
+    pub fn has_pinned_segments(&self) -> bool {
+        self.is_pinned() || self.cleaning.inherited_pins.iter().any(|pin| pin.strong_count() > 0)
     }
 
     /// The free disk space needed to clean the next segment, or `None` if `goal` is met. It is 0

@@ -8,7 +8,7 @@ use kvraft_base::{Damage, DiskError, DiskErrorKind, Instant};
 use kvraft_store::{CleaningGoal, Table, TableError};
 
 use crate::{
-    budget::Purpose,
+    budget::{Purpose, SpaceBudget},
     lanes::table::storage::Storage,
     messages::{Fatal, LaneOutput},
 };
@@ -16,9 +16,8 @@ use crate::{
 /// The delay after a step that ran out of space although the disk seemed to have enough.
 const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Segment cleaning never counts as behind with less dead space than this, because unthrottled
-/// cleaning slows clients down.
-const BACKLOG_BYTES_MIN: u64 = 256 << 20;
+/// The size of a large backlog, in segments: 256 MiB by default.
+const BACKLOG_SEGMENT_COUNT: u64 = 8;
 
 /// The progress of moving an older table's records into segments.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,12 +81,7 @@ impl SegmentUpkeep {
         }
         let budget = storage.budget();
         let room_bytes = budget.available(Purpose::Reclaim);
-        let automatic = if budget.allows(Purpose::Optional) {
-            CleaningGoal::Sparse { dead_bytes_min: storage.options.rewrite_from_bytes }
-        } else {
-            CleaningGoal::Scarce
-        };
-        let goal = asked.unwrap_or(automatic);
+        let goal = asked.or_else(|| automatic_goal(storage, &budget))?;
         match storage.table.cleaning_bytes(goal) {
             Some(needed) if needed <= room_bytes => Some(SegmentTask::Clean { goal, room_bytes }),
             needed_bytes => asked.map(|_| SegmentTask::Answer { needed_bytes }),
@@ -127,6 +121,26 @@ impl SegmentUpkeep {
     }
 }
 
+/// The goal of cleaning without a defragmentation, or `None` while it waits for a backup or
+/// snapshot. Those keep the old files open, so cleaning would only take more space.
+fn automatic_goal(storage: &Storage, budget: &SpaceBudget) -> Option<CleaningGoal> {
+    let is_pinned = storage.table.has_pinned_segments();
+    if !budget.allows(Purpose::Optional) {
+        return (!is_pinned).then_some(CleaningGoal::Scarce);
+    }
+    // Backups that follow each other without a gap must not prevent cleaning forever.
+    (!is_pinned || is_cleaning_behind(storage)).then(|| sparse_goal(storage))
+}
+
+fn sparse_goal(storage: &Storage) -> CleaningGoal {
+    CleaningGoal::Sparse { dead_bytes_min: storage.options.rewrite_from_bytes }
+}
+
+/// The amount of dead records from which freeing their space is worth slowing clients down.
+pub(super) fn large_backlog_bytes(storage: &Storage) -> u64 {
+    storage.options.record_segment_size_bytes.saturating_mul(BACKLOG_SEGMENT_COUNT)
+}
+
 fn no_space(needed_bytes: u64) -> DiskError {
     let detail = format!("no space to move the {needed_bytes} live bytes of a record segment");
     DiskError { kind: DiskErrorKind::Full, operation: "clean", path: "records".to_owned(), detail }
@@ -138,5 +152,5 @@ pub(super) fn is_cleaning_behind(storage: &Storage) -> bool {
     let all = storage.table.space();
     let own = storage.table.file_space();
     let dead_bytes = all.free_bytes().saturating_sub(own.free_bytes());
-    dead_bytes > all.in_use_bytes.saturating_mul(2).max(BACKLOG_BYTES_MIN)
+    dead_bytes > all.in_use_bytes.saturating_mul(2).max(large_backlog_bytes(storage))
 }
