@@ -244,6 +244,26 @@ impl Indexer {
         self.compactions.front().is_some_and(|first| first.at <= upto)
     }
 
+    /// Whether a purge has begun, and has more records to find or is waiting for their removal.
+    #[must_use]
+    pub fn is_purging(&self) -> bool {
+        self.purge.is_some()
+    }
+
+    /// An estimate of the size of the indexed records that the pending compactions drop. It assumes
+    /// that records have equal sizes, and that the history is spread evenly over its revisions.
+    #[must_use]
+    pub fn compacted_bytes(&self) -> u64 {
+        let Some(last) = self.compactions.back() else { return 0 };
+        let Manifest { indexed, purged, totals, .. } = self.manifest;
+        let history_count = totals.change_count.saturating_sub(totals.live_count);
+        let history_bytes = totals.size_bytes / totals.change_count.max(1) * history_count;
+        let compacted_count = u128::from(last.revision.min(indexed).abs_diff(purged));
+        let revision_count = u128::from(indexed.abs_diff(purged).max(1));
+        let compacted_bytes = u128::from(history_bytes) * compacted_count / revision_count;
+        u64::try_from(compacted_bytes).unwrap_or(history_bytes)
+    }
+
     /// Whether the table has temporary rows: the output of an unfinished merge, or replaced runs.
     #[must_use]
     pub fn has_temporary_rows(&self) -> bool {

@@ -205,6 +205,11 @@ impl TableLane {
         self.upkeep.is_urgent(&self.storage)
     }
 
+    /// Whether background work has so much space to free that small steps would take minutes.
+    pub(crate) fn has_large_backlog(&self) -> bool {
+        self.upkeep.has_large_backlog()
+    }
+
     /// Sets how many bytes each step of background work processes: the size of one snapshot chunk
     /// if `is_throttled`, and the full amount otherwise.
     pub fn set_throttled(&mut self, is_throttled: bool) {

@@ -1,7 +1,8 @@
 //! Throttles the table's background work (upkeep) while clients are active.
 //!
 //! Removing compacted revisions and rewriting the table compete with requests for CPU and for the
-//! disk. At full speed, they raise the p99 latency of puts several times over.
+//! disk. At full speed, they raise the p99 latency of puts several times over. Upkeep
+//! therefore gets a tenth of the time, in small steps. To free much space, it gets three quarters.
 
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use crate::lanes::{machine::operation_counts::OperationCounts, table::TableLane}
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 /// The pause after a step of background work is this many times as long as the step took.
 const REST_FACTOR: u32 = 9;
+/// While much space waits to be freed, the pause is instead this fraction of the step's time.
+const BACKLOG_REST_DIVISOR: u32 = 3;
 /// The maximum pause, so that upkeep still progresses on a slow disk.
 const REST_MAX: Duration = Duration::from_millis(100);
 
@@ -38,17 +41,19 @@ impl UpkeepPace {
         counts: OperationCounts,
         is_needed: bool,
     ) -> Option<Duration> {
-        let rest = self.rest(now, took, counts, is_needed || lane.is_upkeep_urgent());
-        lane.set_throttled(rest.is_some());
+        let wanted =
+            if lane.has_large_backlog() { took / BACKLOG_REST_DIVISOR } else { took * REST_FACTOR };
+        let rest = self.rest(now, wanted, counts, is_needed || lane.is_upkeep_urgent());
+        // A small step spends most of its time on the syncs of its commit.
+        lane.set_throttled(rest.is_some() && !lane.has_large_backlog());
         rest
     }
 
-    /// How long to pause after a step of background work that lasted `took`; `None` means full
-    /// speed.
+    /// How long to pause after a step of background work, up to `wanted`; `None` means full speed.
     fn rest(
         &mut self,
         now: Instant,
-        took: Duration,
+        wanted: Duration,
         counts: OperationCounts,
         is_urgent: bool,
     ) -> Option<Duration> {
@@ -57,7 +62,7 @@ impl UpkeepPace {
             self.active_at = Some(now);
         }
         let is_active = self.active_at.is_some_and(|at| now < at + ACTIVE_FOR);
-        (is_active && !is_urgent).then(|| (took * REST_FACTOR).min(REST_MAX))
+        (is_active && !is_urgent).then(|| wanted.min(REST_MAX))
     }
 }
 
@@ -79,7 +84,7 @@ mod tests {
             (1_020, 1, 1, false, 1, Some(9)),
         ] {
             let counts = OperationCounts { puts, ranges, ..OperationCounts::default() };
-            let rest = pace.rest(start + ms(at_ms), ms(took_ms), counts, is_urgent);
+            let rest = pace.rest(start + ms(at_ms), ms(took_ms) * REST_FACTOR, counts, is_urgent);
             assert_eq!(rest, rest_ms.map(ms), "at {at_ms} ms");
         }
     }

@@ -17,7 +17,7 @@ pub use self::segments::Migration;
 use self::{
     defragment::Defragmentation,
     index::IndexUpkeep,
-    segments::{SegmentTask, SegmentUpkeep, is_cleaning_behind},
+    segments::{SegmentTask, SegmentUpkeep, is_cleaning_behind, large_backlog_bytes, sparse_goal},
     tombstones::TombstoneUpkeep,
 };
 use super::{
@@ -56,6 +56,8 @@ pub(super) struct Upkeep {
     is_queued: bool,
     /// Whether the steps are small, to limit their effect on client latency.
     is_throttled: bool,
+    /// Whether much space waits to be freed. It stays set until all of that space is free.
+    has_large_backlog: bool,
 }
 
 impl Upkeep {
@@ -69,6 +71,7 @@ impl Upkeep {
             was_indexing: false,
             is_queued: false,
             is_throttled: false,
+            has_large_backlog: false,
         }
     }
 
@@ -159,6 +162,17 @@ impl Upkeep {
             || is_cleaning_behind(storage)
     }
 
+    pub(super) fn has_large_backlog(&self) -> bool {
+        self.has_large_backlog
+    }
+
+    fn measure_backlog(&mut self, storage: &Storage) {
+        let compacted_bytes = self.index.indexer().compacted_bytes();
+        let backlog_bytes = compacted_bytes + storage.table.cleanable_bytes(sparse_goal(storage));
+        let small_bytes = if self.has_large_backlog { 0 } else { large_backlog_bytes(storage) };
+        self.has_large_backlog = backlog_bytes > small_bytes;
+    }
+
     pub(super) fn set_throttled(&mut self, is_throttled: bool) {
         self.is_throttled = is_throttled;
     }
@@ -172,7 +186,13 @@ impl Upkeep {
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) {
-        if !self.is_queued && self.next_task(storage, repair, is_receiving, now).is_some() {
+        if self.is_queued {
+            return;
+        }
+        if self.next_task(storage, repair, is_receiving, now).is_none() {
+            self.has_large_backlog = false;
+        } else {
+            self.measure_backlog(storage);
             self.is_queued = true;
             out.push(LaneOutput::Table(TableIn::GoOn));
         }
@@ -193,9 +213,11 @@ impl Upkeep {
             || if is_receiving { None } else { self.segments.next_task(storage, now) };
         let removing = self.index.removing();
         // Alternate between index work and segment work, so that a long index merge does not hold
-        // up segment cleaning, which frees disk space.
-        let yields =
-            self.was_indexing && !self.index.indexer().is_behind() && segment_task().is_some();
+        // up segment cleaning, which frees disk space. A purge goes first, because cleaning would
+        // move the records that it is about to remove.
+        let indexer = self.index.indexer();
+        let may_yield = self.was_indexing && !indexer.is_behind() && !indexer.is_purging();
+        let yields = may_yield && segment_task().is_some();
         if !yields && self.index.has_work(storage, repair, now) {
             Some(Task::Index)
         } else if self.index.is_removal_due(storage, now) {

@@ -118,6 +118,12 @@ impl Table {
         self.sparsest(goal).map(|(_, segment)| segment.live_bytes)
     }
 
+    /// The size of the dead records in the segments that `goal` selects.
+    #[must_use]
+    pub fn cleanable_bytes(&self, goal: CleaningGoal) -> u64 {
+        self.cleanable(goal).map(|(_, segment)| segment.dead_bytes()).sum()
+    }
+
     fn cleanable(&self, goal: CleaningGoal) -> impl Iterator<Item = (u64, &Segment)> {
         let due = self.segments.iter().flat_map(move |list| list.due(goal, self.sizes));
         due.filter(|(number, _)| !self.cleaning.damaged.contains(number))

@@ -132,7 +132,7 @@ fn automatic_goal(storage: &Storage, budget: &SpaceBudget) -> Option<CleaningGoa
     (!is_pinned || is_cleaning_behind(storage)).then(|| sparse_goal(storage))
 }
 
-fn sparse_goal(storage: &Storage) -> CleaningGoal {
+pub(super) fn sparse_goal(storage: &Storage) -> CleaningGoal {
     CleaningGoal::Sparse { dead_bytes_min: storage.options.rewrite_from_bytes }
 }
 

@@ -1,5 +1,7 @@
 //! Tests of when, and how fast, upkeep returns the space of a compaction.
 
+use kvraft_replica::{OperationCounts, policy::UpkeepPace};
+
 use super::*;
 
 const KEY_COUNT: u32 = 400;
@@ -77,4 +79,39 @@ fn backup_delays_neither_overdue_cleaning_nor_a_defragmentation() {
     assert!(table.segments().len() < segments.len());
     assert!(table.defragment());
     assert!(table.segments()[0] > segments[20]);
+}
+
+#[test]
+fn no_value_is_moved_until_all_compacted_records_are_removed() {
+    let mut table = Fixture::with_segments();
+    table.lane.set_throttled(true);
+    table.overwrite(9, VALUE_BYTES);
+    let segments = table.segments();
+    table.turn_until(|it| !it.lane.has_compacted_records());
+    assert_eq!(table.segments().last(), segments.last());
+    table.settle();
+    assert!(table.segments()[0] > segments[20]);
+}
+
+#[test]
+fn pauses_are_short_from_a_large_compaction_until_its_space_is_free() {
+    let took = Duration::from_millis(1);
+    let counts = OperationCounts { puts: 1, ..OperationCounts::default() };
+    let rest = |table: &mut Fixture| {
+        UpkeepPace::default().next_slice(&mut table.lane, Instant::ZERO, took, counts, false)
+    };
+    let mut table = Fixture::with_segments();
+    table.overwrite(7, VALUE_BYTES);
+    let segments = table.segments();
+    table.turn_until(Fixture::is_flushed);
+    assert!(table.lane.has_compacted_records());
+    while table.segments()[0] <= segments[20] {
+        assert_eq!(rest(&mut table), Some(took / 3));
+        table.turn();
+    }
+    table.settle();
+    table.overwrite(1, VALUE_BYTES);
+    table.turn_until(Fixture::is_flushed);
+    assert!(table.lane.has_compacted_records());
+    assert_eq!(rest(&mut table), Some(took * 9));
 }
