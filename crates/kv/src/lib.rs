@@ -75,6 +75,7 @@ pub use machine::{
     memory::{MemoryUse, deletion_bytes_within},
     prefetch::Prefetch,
     read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
+    record_hash::{HashPart, HashProgress, RecordHash},
 };
 pub use read::{
     options::ReadOptions, pair_loader::INLINE_SIZE_BYTES_MAX, range_cursor::PART_SIZE_BYTES,

@@ -14,5 +14,6 @@ mod metadata;
 pub(crate) mod prefetch;
 mod quotas;
 pub(crate) mod read_cursor;
+pub(crate) mod record_hash;
 mod revocation;
 mod txn;

@@ -14,6 +14,7 @@ mod metadata;
 mod model;
 mod quotas;
 mod random;
+mod record_hash;
 mod scenarios;
 mod script;
 mod sessions;

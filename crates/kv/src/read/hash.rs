@@ -40,6 +40,10 @@ pub(crate) struct HashCursor {
     /// The running CRC-32C.
     sum: u32,
     rule: Rule,
+    /// The first revision to include.
+    first: i64,
+    /// The hash ends with the revision at which the included records have used this up.
+    left_bytes: u64,
 }
 
 /// Selects the records that a hash includes.
@@ -74,8 +78,25 @@ impl HashCursor {
         Self::new(Rule::Everything)
     }
 
+    /// Like [`Self::of_revision`], for about `size_bytes` of the records from revision `first` on.
+    pub(crate) fn of_part(revision: i64, first: i64, size_bytes: u64) -> Self {
+        let whole = Self::new(Rule::Revision { revision, keeps_any: None });
+        Self { first, left_bytes: size_bytes.max(1), ..whole }
+    }
+
     fn new(rule: Rule) -> Self {
-        Self { from_key: Vec::new(), after: None, sum: checksum(BUCKET), rule }
+        let sum = checksum(BUCKET);
+        Self { from_key: Vec::new(), after: None, sum, rule, first: 0, left_bytes: u64::MAX }
+    }
+
+    pub(crate) fn sum(&self) -> u32 {
+        self.sum
+    }
+
+    /// The first revision of the next part, if this hash has reached its size.
+    pub(crate) fn next_part(&self) -> Option<Revision> {
+        let last = self.after?;
+        (self.left_bytes == 0).then(|| Revision(last.main.saturating_add(1)))
     }
 
     /// Builds the response once [`Self::advance`] has returned true.
@@ -98,14 +119,14 @@ impl HashCursor {
         view: &View<'_>,
         budget: &mut WorkBudget,
     ) -> Result<bool, Damage> {
-        let Self { from_key, after, sum, rule } = self;
+        let Self { from_key, after, sum, rule, first, left_bytes } = self;
         if let Rule::Revision { revision, keeps_any: keeps_any @ None } = rule {
             *keeps_any = has_any_key(view, *revision, from_key, budget)?;
             if keeps_any.is_none() {
                 return Ok(false);
             }
         }
-        let first = after.map_or((0, 0), |rev| (rev.main, rev.sub + 1));
+        let first = after.map_or((*first, 0), |rev| (rev.main, rev.sub + 1));
         // Hashes one record. Returns `None` to continue the scan, `Some(true)` if the hash is
         // complete, and `Some(false)` if the budget is spent.
         let mut add = |row_key: &[u8], row: &[u8]| -> Result<Option<bool>, Damage> {
@@ -116,11 +137,16 @@ impl HashCursor {
             if rule.last(view) < rev.main {
                 return Ok(Some(true));
             }
+            if *left_bytes == 0 && after.is_some_and(|last| last.main < rev.main) {
+                return Ok(Some(true));
+            }
             if view.compacted < rev.main
                 || (survives_compaction(view, rev, fields.key, budget)?
                     && rule.counts_survivor(view, rev, fields.key, budget)?)
             {
                 *sum = checksum_append(checksum_append(*sum, row_key), row);
+                // Only included records count, because members remove the others at different times.
+                *left_bytes = left_bytes.saturating_sub(row.len() as u64);
             }
             *after = Some(rev);
             Ok(budget.is_spent().then_some(false))

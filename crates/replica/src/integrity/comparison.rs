@@ -4,6 +4,9 @@
 //! at exactly that index, and reports the result. A member that has already passed the index, or
 //! whose hash is interrupted by a compaction, a snapshot or a damaged record, reports nothing.
 //!
+//! A large store cannot hash all its records between two compactions. Once a compaction has
+//! interrupted the leader's hash, the leader therefore compares the records in parts, one per round.
+//!
 //! Invariants:
 //! - only hashes of the same kind and index are compared, so a slow, restarted or damaged member
 //!   never raises the alarm;
@@ -12,11 +15,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
     time::Duration,
 };
 
 use kvraft_base::{Damage, Index, Instant, MemberId, Members, Records, Revision};
-use kvraft_kv::{Answer, Kv, Query, ReadCursor, Requester, VERSION_STORAGE, WorkBudget};
+use kvraft_kv::{HashPart, HashProgress, Kv, RecordHash, VERSION_STORAGE, WorkBudget};
 
 use super::{IntegrityOptions, Message};
 use crate::messages::{ComparisonIn, HashKind, IntegrityEvent, LaneOutput, NodeIn};
@@ -27,6 +31,10 @@ const STATE_INTERVAL_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60 * 60);
 /// The pause between two slices of a record hash. It limits the default slices to 32 MiB/s.
 const SLICE_PAUSE: Duration = Duration::from_millis(8);
+/// The size of a part of the records, in slices: 256 MiB by default.
+const PART_SLICE_COUNT: u64 = 1024;
+/// The longest pause between two parts. Slower members finish the previous part meanwhile.
+const PART_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The comparisons of both kinds of hash, as the leader and as a member.
 #[derive(Debug)]
@@ -49,6 +57,38 @@ struct Schedule {
     /// The applied index shortly before the next round, from which the write rate is estimated.
     sample: Option<Index>,
     round: Option<Round>,
+    /// The revisions that are left, while the records are compared in parts.
+    remaining: Option<RangeInclusive<Revision>>,
+}
+
+impl Schedule {
+    fn retry_delay(&self) -> Duration {
+        let delay_max = if self.remaining.is_some() { PART_PAUSE_MAX } else { RETRY_DELAY_MAX };
+        self.interval.unwrap_or_default().min(delay_max)
+    }
+
+    fn next_part(&self, options: &IntegrityOptions) -> HashPart {
+        let Some(remaining) = &self.remaining else { return HashPart::WHOLE };
+        let size_bytes = (options.slice_size_bytes as u64).saturating_mul(PART_SLICE_COUNT);
+        HashPart { first: *remaining.start(), size_bytes }
+    }
+
+    /// Handles a compaction during the leader's own hash. `newest` is the store's revision.
+    fn on_interrupted(&mut self, now: Instant, newest: Revision) {
+        self.remaining.get_or_insert(Revision(0)..=newest);
+        self.due_at = now + self.retry_delay();
+    }
+
+    /// Handles the end of the leader's own hash. The next part follows even without a majority,
+    /// because members with an earlier build never respond.
+    fn on_hashed(&mut self, now: Instant, next: Option<Revision>) {
+        let Some(remaining) = self.remaining.take() else { return };
+        self.remaining = next.map(|next| next..=*remaining.end()).filter(|rest| !rest.is_empty());
+        self.due_at = match self.remaining {
+            Some(_) => now + self.retry_delay(),
+            None => now + self.interval.unwrap_or_default(),
+        };
+    }
 }
 
 #[derive(Debug)]
@@ -66,6 +106,7 @@ struct Job {
     leader: MemberId,
     round: u64,
     index: Index,
+    part: HashPart,
     step: Step,
 }
 
@@ -73,14 +114,18 @@ struct Job {
 enum Step {
     /// The log index at which to hash has not been applied yet.
     Waiting,
-    /// The records are being hashed. `compacted` is the compaction revision when the scan began;
-    /// the hash is abandoned if it changes.
     Scanning {
-        cursor: Box<ReadCursor>,
-        compacted: Revision,
+        hash: Box<RecordHash>,
         slice_at: Instant,
     },
-    Done(u64),
+    /// A compaction has ended the scan. Members apply it at different points of their scans, so
+    /// their hashes would differ.
+    Interrupted,
+    /// `next` is the first revision after the hashed part, if there may be more records.
+    Done {
+        hash: u64,
+        next: Option<Revision>,
+    },
 }
 
 impl Comparison {
@@ -90,6 +135,7 @@ impl Comparison {
             due_at: interval.map_or(Instant::NEVER, |it| now + it.min(RETRY_DELAY_MAX)),
             sample: None,
             round: None,
+            remaining: None,
         };
         let interval = options.comparison_interval;
         let schedules = [interval.map(|it| it.min(STATE_INTERVAL_MAX)), interval].map(schedule);
@@ -100,7 +146,7 @@ impl Comparison {
         let slices = self.jobs.iter().flatten().map(|job| match job.step {
             Step::Waiting => Instant::NEVER,
             Step::Scanning { slice_at, .. } => slice_at,
-            Step::Done(_) => Instant::ZERO,
+            Step::Interrupted | Step::Done { .. } => Instant::ZERO,
         });
         let slice_at = slices.min().unwrap_or(Instant::NEVER);
         // Only the leader starts rounds.
@@ -128,11 +174,11 @@ impl Comparison {
                 }
             }
             ComparisonIn::Message { from, bytes } => match Message::decode(bytes) {
-                Ok(Message::HashWanted { kind, round, index }) => {
+                Ok(Message::HashWanted { kind, round, index, part }) => {
                     if let Some(kv) = kv {
                         self.begin_job(
                             kind,
-                            Job { leader: from, round, index, step: Step::Waiting },
+                            Job { leader: from, round, index, part, step: Step::Waiting },
                             kv,
                         );
                     }
@@ -164,13 +210,10 @@ impl Comparison {
                 continue;
             }
             job.step = match kind {
-                HashKind::State => Step::Done(kv.state_hash()),
+                HashKind::State => Step::Done { hash: kv.state_hash(), next: None },
                 HashKind::Records => {
-                    let query = Box::new(Query::HashKv { revision: kv.revision() });
-                    let query = Query::OnBehalfOf { by: Requester::server(), query };
-                    let cursor = Box::new(ReadCursor::new(query));
-                    let compacted = kv.compacted();
-                    Step::Scanning { cursor, compacted, slice_at: Instant::ZERO }
+                    let hash = Box::new(RecordHash::new(kv, job.part));
+                    Step::Scanning { hash, slice_at: Instant::ZERO }
                 }
             };
         }
@@ -191,12 +234,19 @@ impl Comparison {
             let Some(job) = self.jobs[kind as usize].take() else { continue };
             let job = job.advance(now, kv, records, self.options.slice_size_bytes)?;
             match job {
-                Some(Job { leader, round, step: Step::Done(hash), .. }) if leader == self.me => {
+                Some(Job { leader, round, step: Step::Done { hash, next }, .. })
+                    if leader == self.me =>
+                {
+                    self.schedules[kind as usize].on_hashed(now, next);
                     self.on_hash(kind, round, leader, hash, out);
                 }
-                Some(Job { leader, round, step: Step::Done(hash), .. }) => {
+                Some(Job { leader, round, step: Step::Done { hash, .. }, .. }) => {
                     Message::Hash { kind, round, hash }.send(leader, out);
                 }
+                Some(Job { leader, step: Step::Interrupted, .. }) if leader == self.me => {
+                    self.schedules[kind as usize].on_interrupted(now, kv.revision());
+                }
+                Some(Job { step: Step::Interrupted, .. }) => {}
                 job => self.jobs[kind as usize] = job,
             }
         }
@@ -213,7 +263,7 @@ impl Comparison {
         let schedule = &mut self.schedules[kind as usize];
         let applied = kv.applied().index;
         let sample = schedule.sample.take();
-        schedule.due_at = now + schedule.interval.unwrap_or_default().min(RETRY_DELAY_MAX);
+        schedule.due_at = now + schedule.retry_delay();
         if peers.is_empty() || is_scanning || kv.cluster_version() < VERSION_STORAGE {
             return;
         }
@@ -231,8 +281,10 @@ impl Comparison {
             last.finish(kind, out);
         }
         let round = now.0;
-        peers.into_iter().for_each(|to| Message::HashWanted { kind, round, index }.send(to, out));
-        self.begin_job(kind, Job { leader: self.me, round, index, step: Step::Waiting }, kv);
+        let part = schedule.next_part(&self.options);
+        let request = Message::HashWanted { kind, round, index, part };
+        peers.into_iter().for_each(|to| request.send(to, out));
+        self.begin_job(kind, Job { leader: self.me, round, index, part, step: Step::Waiting }, kv);
     }
 
     fn on_hash(
@@ -257,7 +309,9 @@ impl Comparison {
         if let Some(agreed) = round.hashes.values().copied().find(is_majority) {
             if !std::mem::replace(&mut round.has_majority, true) {
                 out.push(IntegrityEvent::Compared(kind).into());
-                schedule.due_at = round.began + schedule.interval.unwrap_or_default();
+                if schedule.remaining.is_none() {
+                    schedule.due_at = round.began + schedule.interval.unwrap_or_default();
+                }
             }
             for (member, _) in round.hashes.iter().filter(|(_, hash)| **hash != agreed) {
                 if round.blamed.insert(*member) {
@@ -295,22 +349,17 @@ impl Job {
     ) -> Result<Option<Self>, Damage> {
         match &mut self.step {
             Step::Waiting if kv.applied().index > self.index => return Ok(None),
-            // Abandon the hash after a compaction. It changes which records are hashed, and members
-            // apply it at different points of their scans, so their hashes would differ.
-            Step::Scanning { compacted, .. } if *compacted != kv.compacted() => return Ok(None),
-            Step::Scanning { cursor, slice_at, .. } if *slice_at <= now => {
+            Step::Scanning { hash, slice_at } if *slice_at <= now => {
                 *slice_at = now + SLICE_PAUSE;
-                if kv.can_read(cursor) {
-                    match kv.read_within(records, cursor, &mut WorkBudget::of_bytes(size_bytes))? {
-                        Some(Ok(Answer::HashKv(found))) => {
-                            self.step = Step::Done(found.hash.into())
-                        }
-                        Some(_) => return Ok(None),
-                        None => {}
+                match hash.advance(kv, records, &mut WorkBudget::of_bytes(size_bytes))? {
+                    HashProgress::Unfinished => {}
+                    HashProgress::Compacted => self.step = Step::Interrupted,
+                    HashProgress::Done { hash, next } => {
+                        self.step = Step::Done { hash: hash.into(), next }
                     }
                 }
             }
-            Step::Waiting | Step::Scanning { .. } | Step::Done(_) => {}
+            Step::Waiting | Step::Scanning { .. } | Step::Interrupted | Step::Done { .. } => {}
         }
         Ok(Some(self))
     }

@@ -3,7 +3,8 @@
 //! Any message may be lost, duplicated or delayed. Earlier builds drop all of them.
 
 use bytes::Bytes;
-use kvraft_base::{DecodeError, Index, MemberId, Reader, Writer};
+use kvraft_base::{DecodeError, Index, MemberId, Reader, Revision, Writer};
+use kvraft_kv::HashPart;
 
 use crate::messages::{ConnectionKind, Frame, HashKind, LaneOutput, send};
 
@@ -15,6 +16,8 @@ const KIND_HASH_WANTED: u8 = 5;
 const KIND_HASH: u8 = 6;
 const KIND_DISCARD_WANTED: u8 = 7;
 const KIND_DISCARD_GRANTED: u8 = 8;
+/// A kind of its own, so that builds without parts drop it instead of hashing all records.
+const KIND_PART_HASH_WANTED: u8 = 9;
 
 /// The maximum number of records in one request or response.
 pub(super) const RECORD_COUNT_MAX: usize = 256;
@@ -39,8 +42,8 @@ pub(crate) enum Message {
     DiscardWanted { round: u64, applied: Index, room_bytes: u64 },
     /// Grants a `DiscardWanted` request: the sender's table is intact, newer, and fits.
     DiscardGranted { round: u64, table_bytes: u64 },
-    /// Requests a hash of the state at `index`.
-    HashWanted { kind: HashKind, round: u64, index: Index },
+    /// Requests a hash of the state at `index`. `part` applies only to a hash of records.
+    HashWanted { kind: HashKind, round: u64, index: Index, part: HashPart },
     /// The response.
     Hash { kind: HashKind, round: u64, hash: u64 },
 }
@@ -54,7 +57,7 @@ impl Message {
 
     /// Whether an encoded message belongs to the hash comparison, as opposed to repair.
     pub(crate) fn is_comparison(encoded: &[u8]) -> bool {
-        matches!(encoded.first(), Some(&(KIND_HASH_WANTED | KIND_HASH)))
+        matches!(encoded.first(), Some(&(KIND_HASH_WANTED | KIND_PART_HASH_WANTED | KIND_HASH)))
     }
 
     fn encode(&self) -> Bytes {
@@ -83,8 +86,12 @@ impl Message {
             Self::DiscardGranted { round, table_bytes } => {
                 writer.u8(KIND_DISCARD_GRANTED).u64(*round).u64(*table_bytes);
             }
-            Self::HashWanted { kind, round, index } => {
+            Self::HashWanted { kind, round, index, part: HashPart::WHOLE } => {
                 writer.u8(KIND_HASH_WANTED).u8(*kind as u8).u64(*round).u64(index.0);
+            }
+            Self::HashWanted { kind, round, index, part } => {
+                writer.u8(KIND_PART_HASH_WANTED).u8(*kind as u8).u64(*round).u64(index.0);
+                writer.i64(part.first.0).u64(part.size_bytes);
             }
             Self::Hash { kind, round, hash } => {
                 writer.u8(KIND_HASH).u8(*kind as u8).u64(*round).u64(*hash);
@@ -117,10 +124,15 @@ impl Message {
                 round: reader.u64("round")?,
                 table_bytes: reader.u64("table size")?,
             },
-            KIND_HASH_WANTED => Self::HashWanted {
+            kind @ (KIND_HASH_WANTED | KIND_PART_HASH_WANTED) => Self::HashWanted {
                 kind: decode_kind(&mut reader)?,
                 round: reader.u64("round")?,
                 index: Index(reader.u64("index")?),
+                part: if kind == KIND_HASH_WANTED {
+                    HashPart::WHOLE
+                } else {
+                    decode_part(&mut reader)?
+                },
             },
             KIND_HASH => Self::Hash {
                 kind: decode_kind(&mut reader)?,
@@ -156,6 +168,11 @@ fn decode_copy(reader: &mut Reader) -> Result<RecordCopy, DecodeError> {
     Ok((key, value.transpose()?))
 }
 
+fn decode_part(reader: &mut Reader) -> Result<HashPart, DecodeError> {
+    let first = Revision(reader.i64("first revision")?);
+    Ok(HashPart { first, size_bytes: reader.u64("part size")? })
+}
+
 fn decode_kind(reader: &mut Reader) -> Result<HashKind, DecodeError> {
     match reader.u8("hash kind")? {
         0 => Ok(HashKind::State),
@@ -172,6 +189,8 @@ mod tests {
         let round = 7;
         let applied = Index(9);
         let copies = vec![("a".into(), Some("value".into())), ("b".into(), None)];
+        let kind = HashKind::Records;
+        let part = HashPart { first: Revision(5), size_bytes: 6 };
         vec![
             Message::RecordsWanted(vec!["a".into(), "b".into()]),
             Message::Records { applied, copies },
@@ -179,7 +198,8 @@ mod tests {
             Message::RebuildGranted { round },
             Message::DiscardWanted { round, applied, room_bytes: 3 },
             Message::DiscardGranted { round, table_bytes: 4 },
-            Message::HashWanted { kind: HashKind::Records, round, index: applied },
+            Message::HashWanted { kind, round, index: applied, part: HashPart::WHOLE },
+            Message::HashWanted { kind, round, index: applied, part },
             Message::Hash { kind: HashKind::State, round, hash: u64::MAX },
         ]
     }

@@ -1,6 +1,7 @@
 //! Tests of whole servers, each with all lanes and a simulated disk, that are stepped manually:
 //! joining, falling behind the journal, losing the table, client responses, and recordings.
 
+mod comparison;
 mod disk_states;
 mod index;
 mod limits;
