@@ -115,3 +115,27 @@ fn gradual_removal_bounds_space_writes_and_files() {
         table.assert_intact();
     }
 }
+
+#[test]
+fn removal_reads_no_value_and_cleaning_joins_its_reads() {
+    let mut table = Fixture::new(6, 8192);
+    let before = table.disk.stats();
+    table.remove(|number| number % 3 > 0);
+    let removed = table.disk.stats();
+    assert!(removed.read_bytes - before.read_bytes < 10 * 8192);
+    assert_eq!(table.clean(), table.live_bytes());
+    let read_count = table.disk.stats().read_count - removed.read_count;
+    assert!(read_count < 50, "{read_count} reads for 200 records");
+    table.assert_intact();
+}
+
+#[test]
+fn bad_sector_in_a_dead_record_does_not_prevent_cleaning() {
+    let mut table = Fixture::new(1, 8192);
+    table.remove(|number| number % 3 > 0);
+    let (path, _) = table.files().pop_first().unwrap();
+    assert!(table.disk.break_sector(&path, 8192));
+    table.clean();
+    assert!(!table.files().contains_key(&path));
+    table.assert_intact();
+}

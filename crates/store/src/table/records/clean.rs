@@ -15,6 +15,7 @@ use super::{
     Segment, SegmentList, Sizes,
     edit::Edit,
     read::{Unreadable, unless_severed},
+    sequential::SequentialReader,
     successor,
 };
 use crate::{error::TableError, table::Table};
@@ -204,6 +205,7 @@ impl Job {
         let view = edit.view;
         let mut damaged = Vec::new();
         let mut visited_bytes = 0;
+        let mut reader = SequentialReader::for_sparse(view, size_bytes);
         let mut blocks = view.blocks(&self.next)?;
         while visited_bytes < size_bytes.max(1) {
             let found = blocks.next().transpose()?.filter(|(row_key, _)| *row_key <= self.last);
@@ -218,7 +220,8 @@ impl Job {
                 continue;
             }
             visited_bytes += block.size;
-            let data = unless_severed(view.read_block(&block))?;
+            reader.advance(&block, &row_key)?;
+            let data = unless_severed(reader.read(&block))?;
             let bytes = data.as_deref().unwrap_or_default();
             if let Some(record) = block.records().find(|record| record.value_in(bytes).is_none()) {
                 view.store().segments.report(&Unreadable::new(&block, &record, &data).record);

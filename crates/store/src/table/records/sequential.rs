@@ -19,16 +19,26 @@ const GROWTH_DIVISOR: usize = 8;
 /// Copying a gap of this size costs about as much as another read.
 const GAP_BYTES_MAX: u64 = 8 << 10;
 
+/// The gap that cleaning reads across. Its segments are old, and rarely in the page cache.
+const SPARSE_GAP_BYTES_MAX: u64 = 64 << 10;
+
 pub(super) struct SequentialReader<'a> {
     view: &'a TableView,
     /// The last read that covered several blocks.
     joined: Option<(Extent, Bytes)>,
     passed_bytes: usize,
+    gap_bytes_max: u64,
 }
 
 impl<'a> SequentialReader<'a> {
     pub(super) fn new(view: &'a TableView) -> Self {
-        Self { view, joined: None, passed_bytes: 0 }
+        Self { view, joined: None, passed_bytes: 0, gap_bytes_max: GAP_BYTES_MAX }
+    }
+
+    /// Creates a reader for `size_bytes` of the blocks in sparse segments. It starts with reads as
+    /// large as if it had already passed them.
+    pub(super) fn for_sparse(view: &'a TableView, size_bytes: usize) -> Self {
+        Self { view, joined: None, passed_bytes: size_bytes, gap_bytes_max: SPARSE_GAP_BYTES_MAX }
     }
 
     /// Moves to the block that holds `key`, and buffers it if it can share a read with later ones.
@@ -71,7 +81,7 @@ impl<'a> SequentialReader<'a> {
         rows.next().transpose()?;
         for row in rows {
             let (_, next) = row?;
-            match whole.join(next, GAP_BYTES_MAX) {
+            match whole.join(next, self.gap_bytes_max) {
                 Some(joined) if joined.size <= size_max => whole = joined,
                 _ => break,
             }
