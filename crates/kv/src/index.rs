@@ -15,6 +15,7 @@
 
 mod batch;
 mod count_log;
+mod deletion_slice;
 mod gap;
 mod handover;
 mod history;
@@ -25,6 +26,7 @@ mod key_map;
 mod key_sizes;
 mod load;
 mod memtable;
+mod range_tombstone;
 pub(crate) mod removed;
 pub(crate) mod runs;
 mod search;
@@ -48,6 +50,7 @@ use self::{
     count_log::CountLog,
     history::History,
     key_sizes::KeySizes,
+    range_tombstone::RangeTombstone,
     runs::{BlockCache, Manifest, Run, RunEntry, RunReader, Target},
 };
 use crate::types::{
@@ -165,6 +168,8 @@ pub(crate) struct Index {
     #[serde(skip)]
     disk: Option<DiskIndex>,
     #[serde(skip)]
+    range_tombstone: Option<RangeTombstone>,
+    #[serde(skip)]
     count_log: CountLog,
     #[serde(skip)]
     pub(crate) key_sizes: KeySizes,
@@ -259,15 +264,21 @@ impl Index {
         (after, revision): (i64, i64),
         budget: &mut WorkBudget,
     ) -> Result<Option<Found>, Damage> {
-        let found = self.find_in_memory(key, revision);
-        let Some((reader, runs)) = self.runs(records).filter(|_| found.is_none()) else {
-            return Ok(found);
-        };
-        budget.spend_lookup();
-        let runs = &runs[runs.partition_point(|run| run.last_revision <= after)..];
-        Ok(reader.find(runs, Target::at(key, revision))?.map(Found::from))
+        let mut found = self.find_in_memory(key, revision);
+        if found.is_none()
+            && let Some((reader, runs)) = self.runs(records)
+        {
+            budget.spend_lookup();
+            let runs = &runs[runs.partition_point(|run| run.last_revision <= after)..];
+            found = reader.find(runs, Target::at(key, revision))?.map(Found::from);
+        }
+        if let Some(tombstone) = &self.range_tombstone {
+            found = found.map(|found| tombstone.mask(key, revision, found));
+        }
+        Ok(found)
     }
 
+    /// Searches only the memtables, and ignores a range tombstone.
     pub(crate) fn find_in_memory(&self, key: &[u8], revision: i64) -> Option<Found> {
         let flushed = self.disk.as_ref().and_then(|disk| disk.flushed.as_ref());
         let histories = self.memtables().chain(flushed).filter_map(|it| it.keys.get(key));
@@ -292,7 +303,8 @@ impl Index {
             return Ok(Walk::Memtable { keys: iter, end: keys.end, revision });
         };
         runs.1.iter().for_each(|_| budget.spend_lookup());
-        Walk::merged(self.memtables(), runs, &keys, revision, self.block_size_bytes())
+        let walk = Walk::merged(self.memtables(), runs, &keys, revision, self.block_size_bytes())?;
+        Ok(walk.masked_by(self.range_tombstone.as_ref()))
     }
 
     /// Counts the keys in an interval that are live at `revision`.

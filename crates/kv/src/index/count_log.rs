@@ -3,22 +3,43 @@
 //! The number of keys at a past revision is their number now, minus the deltas logged since. A full
 //! chunk is sorted by key when a count first needs it, so that later counts only search it.
 //!
-//! Invariant: the log has every creation and deletion after `covers_from`.
+//! Invariant: the log has every creation and deletion after `covers_from`, except for `omissions`.
 
 use std::{collections::VecDeque, sync::OnceLock};
 
 use super::{Count, IndexOptions};
-use crate::types::{span::Interval, work_budget::WorkBudget};
+use crate::types::{
+    span::{Interval, KeyRange},
+    work_budget::WorkBudget,
+};
 
 const CHUNK_KEYS_SIZE_BYTES_MAX: usize = 64 << 10;
 /// The memory per entry in addition to its key, including its place in the sorted order.
 const ENTRY_SIZE_BYTES: usize = 32;
+/// Each count checks all omissions, so older ones shorten the log instead.
+const OMISSION_COUNT_MAX: usize = if cfg!(test) { 2 } else { 16 };
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct CountLog {
     covers_from: i64,
     chunks: VecDeque<Chunk>,
+    /// In revision order.
+    omissions: VecDeque<Omission>,
     pub(super) size_bytes: usize,
+}
+
+/// The keys of a range tombstone. They are not logged, because they arrive after later changes.
+#[derive(Clone, Debug)]
+struct Omission {
+    keys: KeyRange,
+    /// The first revision at which these keys can be counted, or `None` during the expansion.
+    revision: Option<i64>,
+}
+
+impl Omission {
+    fn affects(&self, revision: i64, keys: &Interval<'_>) -> bool {
+        self.revision.is_none_or(|first| revision < first) && self.keys.interval().overlaps(keys)
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -62,6 +83,21 @@ impl CountLog {
         }
     }
 
+    /// Makes all counts that overlap `keys` unavailable.
+    pub(super) fn begin_omission(&mut self, keys: KeyRange) {
+        if self.omissions.len() == OMISSION_COUNT_MAX {
+            let dropped = self.omissions.pop_front().and_then(|oldest| oldest.revision);
+            let dropped = dropped.expect("one range tombstone is expanded at a time");
+            self.covers_from = self.covers_from.max(dropped);
+        }
+        self.omissions.push_back(Omission { keys, revision: None });
+    }
+
+    /// Makes those counts available again from `revision` on.
+    pub(super) fn end_omission(&mut self, revision: i64) {
+        self.omissions.back_mut().expect("an omission has begun").revision = Some(revision);
+    }
+
     /// Drops the chunks that no count at `revision` or later needs.
     pub(super) fn drop_upto(&mut self, revision: i64) {
         while self.chunks.front().is_some_and(|chunk| chunk.last_revision() <= revision) {
@@ -72,7 +108,7 @@ impl CountLog {
     fn drop_oldest(&mut self) {
         let Some(chunk) = self.chunks.pop_front() else { return };
         self.size_bytes -= chunk.keys.len() + chunk.entries.len() * ENTRY_SIZE_BYTES;
-        self.covers_from = chunk.last_revision();
+        self.covers_from = self.covers_from.max(chunk.last_revision());
     }
 
     /// The sum of the deltas after `revision` in an interval of keys.
@@ -82,7 +118,8 @@ impl CountLog {
         keys: &Interval<'_>,
         budget: &mut WorkBudget,
     ) -> Count {
-        if revision < self.covers_from {
+        let is_omitted = self.omissions.iter().any(|it| it.affects(revision, keys));
+        if revision < self.covers_from || is_omitted {
             return Count::Unavailable;
         }
         let mut sum = 0;

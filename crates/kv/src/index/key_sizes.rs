@@ -3,7 +3,8 @@
 //! The runs do not store this total, and a start must not read them. So it is measured on request,
 //! by one walk in slices, and kept up to date from then on.
 //!
-//! Invariant: `size_bytes` is the total size of the live keys before `next`.
+//! Invariant: `size_bytes` is the total size of the live keys before `next`. A key under a range
+//! tombstone counts until the expansion reaches it.
 
 use kvraft_base::{Damage, Records};
 
@@ -16,9 +17,15 @@ use crate::types::{
 
 /// The space for reclaiming the keys that one revision has deleted.
 #[derive(Clone, Copy, Debug, Default)]
-struct Deletion {
+pub(super) struct Deletion {
     revision: i64,
     reclaim_bytes: u64,
+}
+
+impl Deletion {
+    pub(super) fn at(revision: i64) -> Self {
+        Self { revision, reclaim_bytes: 0 }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -59,18 +66,29 @@ impl KeySizes {
 
     /// Records that a key was created (`delta` is 1) or deleted (-1) at `revision`.
     pub(super) fn on_change(&mut self, key: &[u8], revision: i64, delta: i8) {
+        if delta > 0 {
+            return self.add_if_measured(key, delta);
+        }
+        let is_continued = self.newest_deletion.revision == revision;
+        let mut deletion = if is_continued { self.newest_deletion } else { Deletion::at(revision) };
+        self.on_deleted(key, &mut deletion);
+    }
+
+    /// Records one more key of `deletion`, which need not be the newest one.
+    pub(super) fn on_deleted(&mut self, key: &[u8], deletion: &mut Deletion) {
+        self.add_if_measured(key, -1);
+        deletion.reclaim_bytes += disk_cost::reclaiming(key);
+        if deletion.revision >= self.newest_deletion.revision {
+            self.newest_deletion = *deletion;
+        }
+        if deletion.reclaim_bytes >= self.largest_deletion.reclaim_bytes {
+            self.largest_deletion = *deletion;
+        }
+    }
+
+    fn add_if_measured(&mut self, key: &[u8], delta: i8) {
         if self.next.as_deref().is_none_or(|next| key < next) {
             self.add(key, delta);
-        }
-        if delta < 0 {
-            let newest = &mut self.newest_deletion;
-            if newest.revision != revision {
-                *newest = Deletion { revision, reclaim_bytes: 0 };
-            }
-            newest.reclaim_bytes += disk_cost::reclaiming(key);
-            if newest.reclaim_bytes >= self.largest_deletion.reclaim_bytes {
-                self.largest_deletion = *newest;
-            }
         }
     }
 
@@ -90,6 +108,10 @@ impl Index {
         budget: &mut WorkBudget,
     ) -> Result<(), Damage> {
         let Some(from) = &self.key_sizes.next else { return Ok(()) };
+        // A walk would skip the keys that the expansion has yet to subtract.
+        if self.range_tombstone.is_some() {
+            return Ok(());
+        }
         let mut sizes = KeySizes { next: None, ..self.key_sizes };
         // Include the changes of a partially applied entry, as `on_change` does.
         let mut walk = self.walk(records, (Span::new(b"\0", b"\0"), from), i64::MAX, budget)?;

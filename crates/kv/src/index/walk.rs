@@ -4,7 +4,7 @@ use std::{iter::Peekable, ops::Bound};
 
 use kvraft_base::Damage;
 
-use super::{Found, Memtable};
+use super::{Found, Memtable, RangeTombstone};
 use crate::{
     index::{
         history::History,
@@ -37,6 +37,7 @@ pub(crate) struct Merged<'a> {
     /// `memtables` and `runs` are both ordered newest first.
     memtables: Vec<Peekable<key_map::Iter<'a, History>>>,
     runs: Vec<RunCursor>,
+    range_tombstone: Option<&'a RangeTombstone>,
     end: Option<&'a [u8]>,
     revision: i64,
     key: Vec<u8>,
@@ -64,12 +65,21 @@ impl<'a> Walk<'a> {
             reader,
             memtables,
             runs,
+            range_tombstone: None,
             end: keys.end,
             revision,
             key: Vec::new(),
             deleted_bytes: 0,
             block_size_bytes: block_size_bytes as u64,
         }))
+    }
+
+    /// Hides the keys that `tombstone` has deleted from a merged walk.
+    pub(super) fn masked_by(mut self, tombstone: Option<&'a RangeTombstone>) -> Self {
+        if let Self::Merged(merged) = &mut self {
+            merged.range_tombstone = tombstone;
+        }
+        self
     }
 
     pub(crate) fn next_key(&mut self) -> Result<Option<Visit<'_>>, Damage> {
@@ -117,7 +127,10 @@ impl Merged<'_> {
             Some(_) => *deleted_bytes += key.len() as u64 + ENTRY_SIZE_BYTES,
             None => {}
         }
-        let found = found.or_else(|| entry.map(Found::from));
+        found = found.or_else(|| entry.map(Found::from));
+        if let Some(tombstone) = self.range_tombstone {
+            found = found.map(|found| tombstone.mask(key, *revision, found));
+        }
         Ok(Some((key, found.filter(Found::is_live))))
     }
 }

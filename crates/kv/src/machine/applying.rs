@@ -18,7 +18,7 @@ use crate::{
     api::{
         auth::Requester,
         command::{Command, Header, Origin, SessionOp},
-        request::{CompactRequest, PutRequest, Request, RequestOp},
+        request::{CompactRequest, DeleteRangeRequest, PutRequest, Request, RequestOp},
         request_error::RequestError,
         response::{CompactResponse, Response, ResponseOp},
     },
@@ -67,6 +67,8 @@ pub(crate) struct EntryInProgress {
 #[derive(Clone, Debug)]
 enum Work {
     Put(PutRequest),
+    /// An unstarted deletion without a limit, which may become a range tombstone.
+    Delete(DeleteRangeRequest),
     Txn(TxnExecution),
     Compact(Compaction),
     Revoke(Revocation, Response),
@@ -87,14 +89,17 @@ impl Kv {
         records: &dyn Records,
         entry: &Entry,
     ) -> Result<Option<Applied>, StateError> {
-        match self.apply_within(records, entry, &mut WorkBudget::UNLIMITED.clone())? {
+        let mut budget = WorkBudget::UNLIMITED;
+        let progress = self.apply_within(records, entry, &mut budget)?;
+        self.expand_deletion(records, &mut budget)?;
+        match progress {
             Progress::Done(applied) => Ok(applied),
             Progress::Unfinished => unreachable!("an unlimited budget is never exhausted"),
         }
     }
 
     /// Starts or continues applying the next entry, until it is done or the budget is exhausted.
-    /// Always makes at least one step.
+    /// Always makes at least one step. A large deletion may leave work for [`Kv::expand_deletion`].
     ///
     /// # Errors
     /// [`StateError::Damage`] if a required record is missing or corrupt in the table. The call can
@@ -162,6 +167,14 @@ impl Kv {
                     RevisionWriter::begin(self, records).put_standalone(put, allowance, budget);
                 Some(ReadError::split(done.map(Response::Put))?)
             }
+            Work::Delete(delete) => match self.delete_with_range_tombstone(records, at, delete)? {
+                Some(response) => Some(Ok(Response::DeleteRange(response))),
+                None => {
+                    let op = RequestOp::DeleteRange(delete.clone());
+                    applying.work = Work::Txn(TxnExecution::new(op, None));
+                    self.advance_work(records, at, applying, budget)?
+                }
+            },
             Work::Txn(execution) => {
                 ReadError::split(execution.advance(self, records, allowance, budget))?
                     .transpose()
@@ -186,9 +199,12 @@ impl Kv {
     pub(crate) fn compacting(&self) -> Option<i64> {
         match &self.applying.as_ref()?.work {
             Work::Compact(compacting) => Some(compacting.revision),
-            Work::Put(_) | Work::Txn(_) | Work::Revoke(..) | Work::Quota(_) | Work::Finished(_) => {
-                None
-            }
+            Work::Put(_)
+            | Work::Delete(_)
+            | Work::Txn(_)
+            | Work::Revoke(..)
+            | Work::Quota(_)
+            | Work::Finished(_) => None,
         }
     }
 
@@ -289,6 +305,7 @@ impl Kv {
         let limit = command.deletion_bytes_max.map(DeletionLimit::new);
         let result = match command.request {
             Request::Put(put) => return Work::Put(put),
+            Request::DeleteRange(delete) if limit.is_none() => return Work::Delete(delete),
             Request::DeleteRange(delete) => {
                 return Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete), limit));
             }

@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - changes are returned in order and without gaps, excluding those of a partially applied entry;
+//! - they end before a deletion that is still being expanded;
 //! - one call does a bounded amount of work, and may stop within a revision.
 
 use std::ops::ControlFlow;
@@ -36,7 +37,10 @@ impl Kv {
         budget: &mut WorkBudget,
     ) -> Result<Option<ChangesResponse>, Damage> {
         let from = wanted.from;
-        let revision = self.summary.meta.revision;
+        let revision = match self.index.expanding_revision() {
+            Some(incomplete) => incomplete - 1,
+            None => self.summary.meta.revision,
+        };
         if revision < from.revision {
             return Ok(None);
         }
@@ -49,6 +53,9 @@ impl Kv {
         let mut changes = Vec::new();
         let mut next = Cursor::at(revision + 1);
         let mut add = |rev: RevKey, row: Bytes| {
+            if rev.main > revision {
+                return Ok(ControlFlow::Break(()));
+            }
             budget.spend_put(row.len());
             let change = self.change(records, &wanted.with_prev, (rev, row), budget)?;
             if let Some(prev_kv) = &change.prev_kv {

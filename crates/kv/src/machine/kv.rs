@@ -82,7 +82,8 @@ pub(crate) struct Summary {
 
 impl Summary {
     pub(crate) fn of(meta: Meta, index: &Index, sessions: &Sessions, leases: &Leases) -> Self {
-        let (index, sessions, leases) = (index.totals(), sessions.totals(), leases.totals());
+        let (index, sessions, leases) =
+            (index.visible_totals(), sessions.totals(), leases.totals());
         Self { meta, index, sessions, leases }
     }
 }
@@ -259,9 +260,12 @@ impl Kv {
     /// The next changes to write to the table: those of the oldest entries that are not
     /// checkpointed. Includes only whole entries, at least one, and otherwise stays within
     /// `size_bytes_max`. Returns the same changes until [`Kv::on_checkpointed`] is called, and
-    /// `None` if everything is checkpointed.
+    /// `None` if everything is checkpointed or while [`Kv::is_expanding`].
     #[must_use]
     pub fn pending_checkpoint(&self, size_bytes_max: usize) -> Option<PendingCheckpoint> {
+        if self.is_expanding() {
+            return None;
+        }
         PendingCheckpoint::new(self.overlay.prefix(size_bytes_max).cloned().collect())
     }
 
@@ -311,11 +315,13 @@ impl Kv {
     }
 
     /// A digest of the records that the index retains, for checking it against another index.
-    /// `None` while an entry is partially applied, or while compacted changes await their purge.
+    /// `None` while an entry is partially applied or expanded, or while compacted changes await
+    /// their purge.
     #[must_use]
     pub fn retained_digest(&self) -> Option<u64> {
         let is_purged = self.index.manifest().is_none_or(|it| it.purged >= self.meta.compacted);
-        (is_purged && !self.is_applying()).then(|| self.index.totals().digest)
+        let is_complete = !self.is_applying() && !self.is_expanding();
+        (is_purged && is_complete).then(|| self.index.totals().digest)
     }
 
     /// The running digest of all changes, which serializing the state omits. `None` before
@@ -332,6 +338,7 @@ impl Kv {
 
     /// A digest of all replicated state, including records. It is equal on members that applied the
     /// same entries, regardless of their checkpoints. Its cost is independent of the state's size.
+    /// It must not be compared while [`Kv::is_expanding`].
     #[must_use]
     pub fn state_hash(&self) -> u64 {
         let members = self.members.as_ref().map_or(0, |members| checksum(&members.encode()));

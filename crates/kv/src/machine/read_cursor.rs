@@ -208,6 +208,8 @@ impl Kv {
             // A compaction cannot affect deferred pairs: their records are pinned, and are read
             // without the index.
             Query::Pairs(_) => return true,
+            // A hash needs all records of a deletion.
+            Query::Hash | Query::HashKv { .. } if self.is_expanding() => return false,
             _ => {}
         }
         let Some(revision) = self.compacting() else { return true };

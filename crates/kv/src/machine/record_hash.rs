@@ -67,6 +67,10 @@ impl RecordHash {
         if kv.compacted() != self.compacted || kv.compacting().is_some() {
             return Ok(HashProgress::Compacted);
         }
+        // The records of a deletion are incomplete until it is expanded.
+        if kv.is_expanding() {
+            return Ok(HashProgress::Unfinished);
+        }
         if !self.cursor.advance(&kv.view_at(records, self.revision.0), budget)? {
             return Ok(HashProgress::Unfinished);
         }

@@ -490,29 +490,12 @@ impl<'a> RevisionWriter<'a> {
     ) -> Result<bool, Damage> {
         let span = Span::new(&delete.key, &delete.range_end);
         let main = self.begin + 1;
-        // Collect the keys before deleting them, because the index cannot change while `walk`
-        // borrows it.
-        let (mut keys, mut live, mut is_done) = (Vec::new(), Vec::new(), true);
-        let mut walk = self.view().walk(span, &progress.from, main, budget)?;
-        while let Some((key, found)) = walk.next_key()? {
-            budget.spend_key();
-            if let Some(found) = found {
-                budget.spend_changes(1);
-                live.push((keys.len()..keys.len() + key.len(), found.change));
-                keys.extend_from_slice(key);
-            }
-            if budget.is_spent() {
-                (progress.from, is_done) = (successor(key), false);
-                break;
-            }
-        }
         let Kv { index, overlay, leases, quotas, .. } = &mut *self.kv;
-        let live_keys = live.iter().map(|(key, _)| &keys[key.clone()]);
-        index.delete(live_keys, |key| overlay.delete_record(main, key));
-        for (key, before) in live {
-            let key = &keys[key];
+        let slice = index.keys_to_delete(self.records, (span, &progress.from), main, budget)?;
+        index.delete(slice.iter().map(|(key, _)| key), |key| overlay.delete_record(main, key));
+        for (key, before) in slice.iter() {
             if delete.prev_kv {
-                progress.previous.push_back(PairRef::record(&before));
+                progress.previous.push_back(PairRef::record(before));
             }
             progress.response.deleted += 1;
             self.count += 1;
@@ -520,6 +503,8 @@ impl<'a> RevisionWriter<'a> {
             quotas.on_change(key, before.size_bytes, 0);
         }
         progress.response.revision = Revision(self.revision());
-        Ok(is_done)
+        let Some(next) = slice.next else { return Ok(true) };
+        progress.from = next;
+        Ok(false)
     }
 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     api::request_error::RequestError,
     state::overlay::Overlay,
-    types::{codec::check_version, damage::lost},
+    types::{codec::check_version, damage::lost, span::Interval},
 };
 
 /// The maximum TTL of a lease, in seconds. Matches etcd's.
@@ -205,6 +205,12 @@ impl Leases {
             found.keys.remove(key);
             self.keys_size_bytes = self.keys_size_bytes.saturating_sub(key.len());
         }
+    }
+
+    /// Whether any of `keys` is attached to a lease.
+    pub(crate) fn has_key_in(&self, keys: &Interval<'_>) -> bool {
+        let from = (Bound::Included(&*keys.first), Bound::Unbounded);
+        self.attached.range::<[u8], _>(from).next().is_some_and(|(key, _)| keys.contains(key))
     }
 
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {

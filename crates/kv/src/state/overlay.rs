@@ -76,6 +76,9 @@ pub(crate) struct Overlay {
     view: BTreeMap<TableId, BTreeMap<Bytes, Slot>>,
     /// The changes that the entry being applied has made so far.
     open: TableChanges,
+    /// The records of the range tombstone that is being expanded. Its batch has none yet.
+    #[serde(skip)]
+    expanded: Rows,
     size_bytes: usize,
     /// The disk space that the tombstones in `batches` will take.
     #[serde(skip)]
@@ -91,6 +94,29 @@ impl Overlay {
     /// Writes a tombstone for a key, as the next record of the entry that is being applied.
     pub(crate) fn delete_record(&mut self, main: i64, key: &[u8]) -> IndexedChange {
         self.open.records.delete(main, key)
+    }
+
+    /// Writes the next record of the range tombstone at revision `main`.
+    pub(crate) fn expand_record(&mut self, main: i64, key: &[u8]) -> IndexedChange {
+        self.expanded.delete(main, key)
+    }
+
+    /// Moves those records to their batch, and adds their `digest` to it and to all later batches.
+    pub(crate) fn finish_expansion(&mut self, main: i64, digest: u64) {
+        let mut records = std::mem::take(&mut self.expanded);
+        records.close();
+        self.size_bytes += records.size_bytes();
+        self.tombstones_disk_bytes += records.tombstones_disk_bytes;
+        let first = self.batch_index(main);
+        let batch = Arc::make_mut(&mut self.batches[first]);
+        assert!(batch.meta.revision == main, "the deletion is not checkpointed");
+        assert!(batch.changes.records.count() == 0, "the deletion has no other records");
+        batch.size_bytes += records.size_bytes();
+        batch.changes.records = records;
+        for batch in self.batches.range_mut(first..) {
+            let meta = &mut Arc::make_mut(batch).meta;
+            meta.changes_digest = meta.changes_digest.wrapping_add(digest);
+        }
     }
 
     /// Sets a row, as part of the entry at `index` that is being applied.
@@ -242,9 +268,11 @@ impl Overlay {
     }
 
     /// The disk space that the queued tombstones will take, including those of the entry that is
-    /// being applied.
+    /// being applied or expanded.
     pub(crate) fn tombstones_disk_bytes(&self) -> u64 {
-        self.tombstones_disk_bytes + self.open.records.tombstones_disk_bytes
+        self.tombstones_disk_bytes
+            + self.open.records.tombstones_disk_bytes
+            + self.expanded.tombstones_disk_bytes
     }
 
     /// The bytes queued, including bookkeeping overhead.

@@ -22,7 +22,11 @@ use bytes::Bytes;
 use kvraft_base::{Damage, DecodeError, Index, Reader, Records, TableId, Writer, checksum, mix};
 use serde::{Deserialize, Serialize};
 
-use crate::{api::quota::Quota, state::overlay::Overlay, types::damage::undecodable};
+use crate::{
+    api::quota::Quota,
+    state::overlay::Overlay,
+    types::{damage::undecodable, span::Interval},
+};
 
 /// The keys of the quotas' rows are `ROWS_FIRST..ROWS_END`.
 const ROWS_FIRST: &[u8] = b"quota/";
@@ -84,6 +88,13 @@ impl Quotas {
     /// Whether any quota applies to `key`.
     pub(crate) fn covers(&self, key: &[u8]) -> bool {
         !self.is_empty() && covering(&self.by_prefix, key).next().is_some()
+    }
+
+    /// Whether any quota applies to any of `keys`.
+    pub(crate) fn overlaps(&self, keys: &Interval<'_>) -> bool {
+        let from = (Bound::Included(&*keys.first), Bound::Unbounded);
+        let next = self.by_prefix.range::<[u8], _>(from).next();
+        self.covers(&keys.first) || next.is_some_and(|(prefix, _)| keys.contains(prefix))
     }
 
     /// Records that the live record of `key` changes its size. A key that is not live has size 0.

@@ -1,6 +1,7 @@
 //! The index on disk, with tiny runs. A state machine whose index stays in memory is the oracle.
 
 mod dead_entries;
+mod range_tombstones;
 
 use std::{cell::Cell, collections::VecDeque, ops::Bound, sync::Arc};
 
@@ -65,8 +66,19 @@ impl Pair {
         pair
     }
 
-    /// Applies a request in small slices, with background work between them.
+    /// Applies a request completely.
     fn request(&mut self, request: Request) {
+        self.apply(request);
+        self.expand(usize::MAX);
+        self.compare_state();
+    }
+
+    fn expand(&mut self, size_bytes: usize) {
+        self.kv.expand_deletion(&self.memory, &mut WorkBudget::of_bytes(size_bytes)).unwrap();
+    }
+
+    /// Applies a request in small slices, with background work between them.
+    fn apply(&mut self, request: Request) {
         let command = Command::new(Origin::default(), 0, request.clone()).encode();
         let entry =
             Entry::new(Term(1), self.kv.applied().index.next(), EntryKind::Command, command);
@@ -77,9 +89,9 @@ impl Pair {
                 Progress::Done(applied) => break assert_eq!(applied, expected, "{request:?}"),
                 Progress::Unfinished => _ = self.work(300) | self.deliver(),
             }
+            self.expand(1);
         }
         self.oracle.log.push(entry);
-        self.compare_state();
     }
 
     fn compare_state(&self) {

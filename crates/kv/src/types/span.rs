@@ -23,6 +23,33 @@ impl Interval<'_> {
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         *self.first <= *key && self.end.is_none_or(|end| key < end)
     }
+
+    pub(crate) fn overlaps(&self, other: &Interval<'_>) -> bool {
+        self.contains(&other.first) || other.contains(&self.first)
+    }
+}
+
+/// A non-empty interval that owns its bounds.
+#[derive(Clone, Debug)]
+pub(crate) struct KeyRange {
+    first: Box<[u8]>,
+    end: Option<Box<[u8]>>,
+}
+
+impl KeyRange {
+    /// Like [`Span::new`], but returns `None` for a single key and for an empty interval.
+    pub(crate) fn new(key: &[u8], range_end: &[u8]) -> Option<Self> {
+        let interval = Span::new(key, range_end).interval(&[])?;
+        Some(Self { first: key.into(), end: interval.end.map(Box::from) })
+    }
+
+    pub(crate) fn interval(&self) -> Interval<'_> {
+        Interval { first: Cow::Borrowed(&self.first), end: self.end.as_deref() }
+    }
+
+    pub(crate) fn span(&self) -> Span<'_> {
+        Span { first: &self.first, end: self.end.as_deref().map_or(End::Open, End::Before) }
+    }
 }
 
 /// The smallest key after `key`.

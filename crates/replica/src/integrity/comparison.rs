@@ -3,6 +3,7 @@
 //! The leader picks a log index that the members are about to apply. Each member hashes its state
 //! at exactly that index, and reports the result. A member that has already passed the index, or
 //! whose hash is interrupted by a compaction, a snapshot or a damaged record, reports nothing.
+//! Neither does it report a state hash for an index that it passes while it expands a deletion.
 //!
 //! A large store cannot hash all its records between two compactions. Once a compaction has
 //! interrupted the leader's hash, the leader therefore compares the records in parts, one per round.
@@ -210,6 +211,7 @@ impl Comparison {
                 continue;
             }
             job.step = match kind {
+                HashKind::State if kv.is_expanding() => continue,
                 HashKind::State => Step::Done { hash: kv.state_hash(), next: None },
                 HashKind::Records => {
                     let hash = Box::new(RecordHash::new(kv, job.part));

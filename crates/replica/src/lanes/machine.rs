@@ -234,7 +234,7 @@ impl MachineLane {
         let is_suspended = self.suspended.apply_at.is_some();
         let can_read = self.readings.iter().any(|(_, it)| !is_suspended || self.kv.can_read(it));
         let has_work = self.can_apply() || can_read || self.kv.has_removed();
-        let has_work = has_work || self.kv.is_tracking_lost_records();
+        let has_work = has_work || self.kv.is_expanding() || self.kv.is_tracking_lost_records();
         if has_work || has_changes || self.demand.is_measuring || self.kv.has_index_requests() {
             return Instant::ZERO;
         }
@@ -461,6 +461,7 @@ impl MachineLane {
             self.note_misses();
         }
         self.table.set_recording(false);
+        let has_expanded = self.expand_deletion()?;
         self.report_demand(out)?;
         if !leases.is_empty() {
             out.push(LaneOutput::Node(NodeIn::Leases { all: false, leases }));
@@ -472,13 +473,28 @@ impl MachineLane {
         }
         let index = self.kv.applied().index;
         assert!(before <= index, "the applied index never decreases");
-        if before < index || (self.kv.is_applying() && self.suspended.apply_at.is_none()) {
+        let is_continuing = self.kv.is_applying() && self.suspended.apply_at.is_none();
+        if before < index || is_continuing || has_expanded {
             out.push(LaneOutput::Node(NodeIn::Applied { index, answered }));
         }
         if version < self.kv.cluster_version() {
             out.push(self.version_output());
         }
         Ok(())
+    }
+
+    /// Continues the expansion of a large deletion. Returns false if there is none.
+    fn expand_deletion(&mut self) -> Result<bool, Damage> {
+        if !self.kv.is_expanding() {
+            return Ok(false);
+        }
+        // A write needs several turns, so each of them expands only a part of a slice.
+        let mut budget = WorkBudget::of_bytes(self.options.slice_size_bytes).take_part();
+        self.kv.expand_deletion(&self.table, &mut budget)?;
+        if let Some(comparison) = &mut self.comparison {
+            comparison.on_applied(&self.kv);
+        }
+        Ok(true)
     }
 
     fn version_output(&self) -> LaneOutput {
@@ -616,7 +632,7 @@ impl MachineLane {
     }
 
     fn checkpoint(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        if self.pending_checkpoint_at.is_some() {
+        if self.pending_checkpoint_at.is_some() || self.kv.is_expanding() {
             return;
         }
         if self.kv.applied() == self.checkpointed_upto {

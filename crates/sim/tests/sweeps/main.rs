@@ -4,6 +4,7 @@ mod cluster;
 mod membership;
 #[path = "../support/plans.rs"]
 mod plans;
+mod range_tombstones;
 mod regress;
 mod room;
 mod rot;

@@ -26,7 +26,8 @@ use crate::{
 
 const MANY_KEYS: &str = "more than 64 keys";
 const VERY_MANY_KEYS: &str = "more than 1,024 keys";
-pub(crate) const COUNTERS: &[&str] = &[MANY_KEYS, VERY_MANY_KEYS];
+const EXPANDING: &str = "steps that left a range tombstone unexpanded";
+pub(crate) const COUNTERS: &[&str] = &[MANY_KEYS, VERY_MANY_KEYS, EXPANDING];
 
 /// An empty table. The replayed store keeps everything in memory.
 #[derive(Debug)]
@@ -114,6 +115,9 @@ impl Observer for States {
                 if world.servers[&id].tamper.is_none() {
                     out.record(self.check(world, id));
                 }
+                let lanes = world.servers.lanes(id);
+                let is_expanding = lanes.is_some_and(|it| it.machine.kv().is_expanding());
+                out.counts.add(EXPANDING, u64::from(is_expanding));
                 self.checked.extend(
                     world.servers.lanes(id).map(|it| (id, it.machine.kv().applied().index)),
                 );
@@ -212,6 +216,10 @@ impl States {
                 entry_name(applied)
             ));
         }
+        // The hash covers all earlier changes, and is checked in the step that ends the expansion.
+        if kv.is_expanding() {
+            return Ok(());
+        }
         match kv.state_hash() {
             found if found == hash => Ok(()),
             found => Err(format!(
@@ -243,7 +251,7 @@ impl States {
             return Ok(());
         };
         contents::compare(kv, table, model, state)?;
-        if kv.is_index_on_disk() && kv.applied() == self.replayed.applied() {
+        if kv.is_index_on_disk() && !kv.is_expanding() && kv.applied() == self.replayed.applied() {
             compare_hashes(kv, table, &self.replayed)?;
         }
         Ok(())
