@@ -1,5 +1,6 @@
 //! Commands that inspect and change a running cluster.
 
+mod audit_files;
 pub(crate) mod member;
 pub(crate) mod move_leader;
 mod queues;

@@ -1,9 +1,10 @@
 //! The client API. A request passes from a [`transport`] through [`dispatch`] to [`services`].
 //!
-//! Each of these three depends only on the later ones, and on the shared modules `auth`,
+//! Each of these three depends only on the later ones, and on the shared modules `audit`, `auth`,
 //! `call_context`, `errors`, `message` and `request_permit`. [`serving`] connects them when the
 //! server starts.
 
+mod audit;
 pub(crate) mod auth;
 mod call_context;
 mod dispatch;

@@ -1,6 +1,7 @@
-//! Logs, metrics, traces and activity tracking.
+//! Logs, metrics, traces, activity tracking and the audit log.
 
 pub(crate) mod activity;
+pub(crate) mod audit;
 pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod slow_requests;

@@ -7,6 +7,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     io::IsTerminal as _,
+    path::PathBuf,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -14,7 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures::future::join_all;
-use kvraft_base::units::format_age;
+use kvraft_base::{Escaped, units::format_age};
 use kvraft_client::{
     Client, EndpointId, Error, prefix_end,
     proto::{
@@ -27,7 +28,7 @@ use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tonic::Code;
 
-use super::queues::Queues;
+use super::{audit_files::find_changes, queues::Queues};
 use crate::{
     common::{
         connection::Connection,
@@ -107,13 +108,17 @@ pub(crate) async fn top(args: TopArgs) -> Result<()> {
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft who config/limits
-  kvraft who config/ --prefix -n 50")]
+  kvraft who config/ --prefix -n 50
+  kvraft who config/limits --from a/audit.log b/audit.log b/audit.log.1.gz")]
 pub(crate) struct WhoArgs {
     /// The key
     key: String,
     /// All keys with this prefix
     #[arg(long)]
     prefix: bool,
+    /// Read these audit logs, which may be gzipped, instead of querying the servers
+    #[arg(long, value_name = "FILE", num_args = 1..)]
+    from: Vec<PathBuf>,
     /// Number of changes to show
     #[arg(short = 'n', long, default_value_t = 10)]
     rows: u32,
@@ -125,11 +130,19 @@ pub(crate) struct WhoArgs {
 }
 
 pub(crate) async fn who(args: WhoArgs) -> Result<()> {
-    let client = all_members(&args.connection).await?;
     let key = args.key.into_bytes();
     let range_end = if args.prefix { prefix_end(&key) } else { Default::default() };
     let key = if key.is_empty() { b"\0".to_vec() } else { key };
     let wanted = ChangesRequest { key: key.into(), range_end, limit: args.rows };
+    if !args.from.is_empty() {
+        let changes = find_changes(&args.from, wanted)?;
+        ensure!(
+            !changes.is_empty(),
+            "these audit logs have no such change; each member logs only its own clients"
+        );
+        return print_changes(&changes, args.write_out);
+    }
+    let client = all_members(&args.connection).await?;
     let state = if args.prefix { None } else { read_metadata(&client, &wanted.key).await.ok() };
     let responses = query_all(&client, |endpoint| client.changes(endpoint, wanted.clone())).await?;
     let mut changes: Vec<Change> =
@@ -142,20 +155,24 @@ pub(crate) async fn who(args: WhoArgs) -> Result<()> {
              elections are not recorded"
         );
     }
-    match args.write_out {
-        Format::Json => {
-            let changes: Result<Vec<_>> = changes.iter().map(change_as_json).collect();
-            print(&json_line(&changes?)?)?;
-        }
-        Format::Table => {
-            let header = ["when", "revision", "change", "key", "client", "user"];
-            print(table(header, changes.iter().map(row)).as_bytes())?;
-        }
-    }
+    print_changes(&changes, args.write_out)?;
     if let Some(note) = state.and_then(|state| later_change(&state, &changes[0])) {
         eprintln!("{note}");
     }
     Ok(())
+}
+
+fn print_changes(changes: &[Change], format: Format) -> Result<()> {
+    match format {
+        Format::Json => {
+            let changes: Result<Vec<_>> = changes.iter().map(change_as_json).collect();
+            print(&json_line(&changes?)?)
+        }
+        Format::Table => {
+            let header = ["when", "revision", "change", "key", "client", "user"];
+            print(table(header, changes.iter().map(row)).as_bytes())
+        }
+    }
 }
 
 /// Reads the key's metadata, without its value. The read is serializable, so it may be stale.
@@ -317,7 +334,7 @@ fn operation_text(Change { key, range_end, is_delete, .. }: &Change) -> String {
         b"" => "delete".to_owned(),
         b"\0" => "delete all from".to_owned(),
         end if end == prefix_end(key) => "delete prefix".to_owned(),
-        end => format!("delete range up to {}", text(end)),
+        end => format!("delete range up to {}", Escaped(end)),
     }
 }
 
@@ -326,9 +343,9 @@ fn row(change: &Change) -> [String; 6] {
         format!("{} ago", age(change.time_ms)),
         change.revision.to_string(),
         operation_text(change),
-        text(&change.key),
-        change.client.clone(),
-        change.user.clone(),
+        Escaped(&change.key).to_string(),
+        Escaped(change.client.as_bytes()).to_string(),
+        Escaped(change.user.as_bytes()).to_string(),
     ]
 }
 

@@ -4,6 +4,7 @@
 
 #[cfg(target_os = "linux")]
 mod advice;
+mod audit;
 mod backup;
 mod bad_input;
 mod ca_replacement;

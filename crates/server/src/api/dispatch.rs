@@ -1,9 +1,9 @@
 //! The request pipeline, which every transport uses for every gRPC call.
 //!
 //! In order: call metrics, `hasleader`, `grpc-timeout`, request memory and size limits,
-//! decompression, activity tracking, the wait at the permission gate, and the caller's identity and
-//! permission. New checks belong here. The conditions that end a running stream are in
-//! `services::streams`.
+//! decompression, activity tracking, the audit log, the wait at the permission gate, and the
+//! caller's identity and permission. New checks belong here. The conditions that end a running
+//! stream are in `services::streams`.
 //!
 //! Each call runs in a [`CallContext`], with which `services::scheduling` queues its reads and
 //! writes fairly.
@@ -39,6 +39,7 @@ use self::{
 };
 use crate::{
     api::{
+        audit,
         auth::{Caller, ClientIdentity},
         call_context::CallContext,
         errors::{self, Certainty},
@@ -75,8 +76,10 @@ pub(super) enum Reply {
 enum Payload {
     /// A decoded request and its encoded size.
     Kv(KvRequest, usize),
-    /// Messages for tonic to decode.
-    Encoded(Body),
+    /// A message for tonic to decode.
+    Encoded(Bytes),
+    /// A stream of such messages.
+    Stream(Body),
 }
 
 impl Dispatcher {
@@ -203,7 +206,7 @@ impl Dispatcher {
         } else {
             // The stream takes the permit: waiting while holding a second one could deadlock.
             let permit = std::mem::replace(&mut permit, self.new_permit());
-            Payload::Encoded(message::charge_stream(Body::new(body), memory.clone(), permit))
+            Payload::Stream(message::charge_stream(Body::new(body), memory.clone(), permit))
         };
         CallContext::enter(Stage::Admit);
         let size_bytes = if let Payload::Kv(_, size) = payload { size } else { 0 };
@@ -211,19 +214,29 @@ impl Dispatcher {
             Payload::Kv(KvRequest::Range(range), _) => CallKind::of_range(range.serializable),
             _ => CallKind::of(head.uri.path()),
         };
-        self.service.admit(kind, size_bytes).await?;
+        let audited = self.begin_audit(&head, &payload)?;
         let caller = Caller::of(&head.headers, &self.client);
         let calling = pin!(async {
+            self.service.admit(kind, size_bytes).await?;
             // The rare steps are boxed, so that the futures of `KV` calls stay small.
             if let Some(action) = required_permission(head.uri.path()) {
                 Box::pin(self.service.permit_call(head.uri.path(), action)).await?;
             }
-            match payload {
-                Payload::Kv(request, _) => self.call_kv(request, head.headers).await,
-                Payload::Encoded(body) => Box::pin(self.call_tonic(head, body, permit)).await,
-            }
+            let body = match payload {
+                Payload::Kv(request, _) => return self.call_kv(request, head.headers).await,
+                Payload::Encoded(message) => Body::new(Full::new(message)),
+                Payload::Stream(body) => body,
+            };
+            Box::pin(self.call_tonic(head, body, permit)).await
         });
-        caller.run(calling).await
+        let Some(audited) = audited else { return caller.run(calling).await };
+        match audit::scope(Some(audited.clone()), caller.run(calling)).await {
+            Ok(Reply::Http(response)) => Ok(Reply::Http(audited.observe(response))),
+            reply => {
+                audited.finish(reply.as_ref().err());
+                reply
+            }
+        }
     }
 
     /// Decompresses a call's only message, and decodes it if it is for a [`KvMethod`]. Malformed
@@ -248,7 +261,7 @@ impl Dispatcher {
                 return Ok(Payload::Kv(request, body.len()));
             }
         }
-        Ok(Payload::Encoded(Body::new(Full::new(body))))
+        Ok(Payload::Encoded(body))
     }
 
     async fn call_tonic(

@@ -115,6 +115,12 @@ pub(crate) fn exceeds_request_memory() -> Status {
     )
 }
 
+/// Strict mode has rejected the request. Another server may be able to log it.
+pub(crate) fn audit_blocked() -> Status {
+    let text = "kvraft: this server cannot write its audit log, and audit-log-strict is set";
+    with_certainty(Status::unavailable(text), Certainty::Failed)
+}
+
 /// This server is shutting down.
 pub(crate) fn stopped(certainty: Certainty) -> Status {
     with_certainty(Status::unavailable("etcdserver: server stopped"), certainty)

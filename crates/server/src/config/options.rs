@@ -19,7 +19,7 @@ use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
 pub use self::value::OptionKind;
-use self::value::Value;
+use self::value::{RotationSize, Value};
 use super::{
     ConfigError, ConfigFile, Fallback, Setting,
     file::suggest,
@@ -91,6 +91,10 @@ impl ServerOptions {
 
     pub(crate) fn has_root_password(&self) -> bool {
         !self.0.root_password_file.is_empty() || !self.0.root_password_variable.is_empty()
+    }
+
+    pub(crate) fn audits_to_stdout(&self) -> bool {
+        matches!(self.0.audit_log.as_str(), "stdout" | "-" | "/dev/stdout")
     }
 
     /// Formats the options as lines of a configuration file, which belong before its first table.
@@ -265,6 +269,37 @@ declare_options! {
         etcd_flag: Some("restore-start-revision"),
         help: "the lowest first revision of the restored cluster, if the clocks cannot be trusted. \
                It must exceed all that clients have seen, so it is valid for one restore",
+    }
+    audit_log: String {
+        key: "audit-log",
+        default: "",
+        etcd_flag: Some("audit-log"),
+        help: "a file, or `stdout`, that receives the [audit log](audit-log.md); empty disables it",
+    }
+    audit_log_reads: String {
+        key: "audit-log-reads",
+        default: "",
+        etcd_flag: Some("audit-log-reads"),
+        help: "also audit reads and watches under these prefixes, separated by commas; `*` is all \
+               keys",
+    }
+    audit_log_strict: bool {
+        key: "audit-log-strict",
+        default: "false",
+        etcd_flag: Some("audit-log-strict"),
+        help: "reject audited requests while the audit log is blocked, instead of dropping lines",
+    }
+    audit_log_size: RotationSize {
+        key: "audit-log-size",
+        default: "64MiB",
+        etcd_flag: Some("audit-log-size"),
+        help: "the size at which the audit log is rotated; 0 leaves that to `logrotate`",
+    }
+    audit_log_files: u64 {
+        key: "audit-log-files",
+        default: "4",
+        etcd_flag: Some("audit-log-files"),
+        help: "the number of rotated audit logs to keep; 0 keeps all",
     }
     root_password_file: String {
         key: "root-password-file",

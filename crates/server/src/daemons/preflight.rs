@@ -10,6 +10,7 @@ use crate::{
     config::{ConfigError, ListenAddress, ServerConfig, ServerOptions},
     disk::{RealDisk, layout::holds_etcd_data, old_data::read_provenance},
     net::listener::tcp,
+    observe::audit,
     runtime::start_error::StartError,
 };
 
@@ -19,6 +20,7 @@ use crate::{
 /// # Errors
 /// [`StartError`], which names the address or the setting.
 pub fn check_machine(config: &ServerConfig, options: &ServerOptions) -> Result<(), StartError> {
+    audit::check(options)?;
     config.check_distinct_listeners()?;
     for (role, address) in config.listeners_by_role() {
         let ListenAddress::Tcp(address) = address else { continue };

@@ -37,7 +37,7 @@ use crate::{
         late_address,
         listener::{Port, check_socket_path},
     },
-    observe::{logs::hex, tracer::Tracer},
+    observe::{audit::AuditWriter, logs::hex, tracer::Tracer},
     os::{blocking::on_thread, output::flush_output, random_u64, wall_ms, wall_time},
     peers::{LeaseTerms, PeerConfig, PeerNet, PeerTls},
     runtime::{
@@ -69,6 +69,7 @@ pub struct Server {
     driver: Arc<Driver>,
     edge: Arc<ServerEdge>,
     location: LocationMonitor,
+    audit: Option<AuditWriter>,
     /// The timeout for the leadership transfer: one election timeout, since a new election would
     /// not be faster, capped so that it does not delay shutdown for long.
     transfer_timeout: Duration,
@@ -151,6 +152,7 @@ impl Server {
         let edge = Arc::new(ServerEdge::new(&config, hold, budget, tracer, on_fatal));
         edge.directory.get_or_init(|| replica.identity.directory);
         edge.metrics.integrity.on_recovered(&replica.notes);
+        let audit = start_audit(&config, options, &edge)?;
         let folder = disk.path().to_owned();
         let guard = (folder != config.data_dir).then(|| GuardUpdater::new(folder.clone()));
         let location =
@@ -192,6 +194,7 @@ impl Server {
             driver,
             edge,
             location,
+            audit,
             transfer_timeout: config.election_timeout.min(TRANSFER_TIMEOUT_MAX),
             stopping: stopping.drop_guard(),
             serving,
@@ -235,6 +238,7 @@ impl Server {
         let stopped = tokio::task::spawn_blocking(move || {
             drop(self.location);
             driver.stop();
+            drop(self.audit);
         });
         stopped.await.expect("stopping only joins threads, so it cannot panic");
         if let Some(traces) = self.traces {
@@ -458,6 +462,21 @@ fn start_driver(
     let first = status_cache.snapshot().raft.membership;
     status_cache.set_first_members(&first);
     Ok(Arc::new(driver))
+}
+
+fn start_audit(
+    config: &ServerConfig,
+    options: &ServerOptions,
+    edge: &ServerEdge,
+) -> Result<Option<AuditWriter>, ConfigError> {
+    let status_cache = Arc::clone(&edge.status_cache);
+    let is_disk_low =
+        move || status_cache.try_snapshot().is_some_and(|it| it.condition.is_disk_low);
+    let writer = AuditWriter::start(config, options, edge.memory.budget, is_disk_low)?;
+    if let Some(AuditWriter(log)) = &writer {
+        edge.audit.get_or_init(|| Arc::clone(log));
+    }
+    Ok(writer)
 }
 
 /// Starts the flight recorder. The server also runs if this fails.

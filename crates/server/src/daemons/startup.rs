@@ -188,6 +188,7 @@ impl Starter {
                  server; set `join-peers` (with etcd's flags: list them in --initial-cluster)"
             );
         }
+        crate::observe::audit::check(&self.options)?;
         check_layout(&config.data_dir, &self.options)?;
         // Before any wait, because the next start may lack the password.
         root_password::prepare(config, &self.options).await?;

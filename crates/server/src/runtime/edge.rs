@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use crate::{
     config::ServerConfig,
-    observe::{logs::hex, metrics::Metrics, tracer::Tracer},
+    observe::{audit::AuditLog, logs::hex, metrics::Metrics, tracer::Tracer},
     peers::{Introduction, PeerNet, Peers, SendError},
     runtime::{
         delegation::Delegation,
@@ -51,6 +51,8 @@ pub(crate) struct ServerEdge {
     pub(crate) on_fatal: FatalHandler,
     pub(crate) tracer: Option<Arc<Tracer>>,
     pub(crate) metrics: Arc<Metrics>,
+    /// Set before any request is served, if the audit log is enabled.
+    pub(crate) audit: OnceLock<Arc<AuditLog>>,
     pub(crate) scheduler: RequestScheduler,
     pub(crate) memory: Arc<MemoryMonitor>,
     pub(crate) peer_buffers: crate::config::memory::PeerBuffers,
@@ -103,6 +105,7 @@ impl ServerEdge {
             on_fatal,
             tracer,
             metrics,
+            audit: OnceLock::new(),
             scheduler: RequestScheduler::new(SchedulerOptions {
                 queued_size_bytes_max: config.limits.waiting_size_max(),
                 overdue_after: config.request_time_max() / 7,
@@ -337,6 +340,9 @@ impl ServerEdge {
         // A removed leader's last frames transfer its leadership.
         self.flush_peers();
         flush_flight_recorders();
+        if let Some(audit) = self.audit.get() {
+            audit.flush();
+        }
         (self.on_fatal)(&fatal);
     }
 

@@ -1,6 +1,7 @@
 //! Tests authorization on real servers: the whole API against a table that matches etcd 3.7, and
 //! the effects of permission changes.
 
+mod audit;
 mod link;
 mod phases;
 

@@ -1,14 +1,25 @@
-//! Records requests for `kvraft top`, and the changes that they make for `kvraft who`.
+//! Records requests for `kvraft top` and the audit log, and their changes for `kvraft who`.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvraft_proto::etcdserverpb::{self as pb, request_op::Request as Op, response_op::Response};
+use tonic::{Status, codegen::http::request::Parts};
 
-use super::{Dispatcher, kv::KvRequest};
+use super::{
+    Dispatcher, Payload,
+    kv::{KvMethod, KvRequest},
+};
 use crate::{
-    api::auth::Caller,
-    observe::activity::{Access, Changed},
+    api::{
+        audit::{self, AuditedCall, requests},
+        auth::Caller,
+        message::plain_content,
+    },
+    observe::{
+        activity::{Access, Changed},
+        audit::Record,
+    },
 };
 
 impl Dispatcher {
@@ -17,12 +28,45 @@ impl Dispatcher {
         activity.count(self.client.address(), size_bytes, || main_key(request));
     }
 
-    /// Records changed keys for `kvraft who`, and attributes them to the current caller.
+    /// Returns `None` while the audit log is off.
+    pub(super) fn begin_audit(
+        &self,
+        head: &Parts,
+        payload: &Payload,
+    ) -> Result<Option<AuditedCall>, Status> {
+        let Some(log) = self.state().edge.audit.get() else { return Ok(None) };
+        let action = requests::action_of(head.uri.path());
+        let mut record =
+            Record { action, client: Arc::clone(self.client.address()), ..Record::default() };
+        match payload {
+            Payload::Kv(KvRequest::Range(it), _) => requests::describe_range(it, &mut record),
+            Payload::Kv(KvRequest::Put(it), _) => requests::describe_put(it, &mut record),
+            Payload::Kv(KvRequest::DeleteRange(it), _) => {
+                requests::describe_delete(it, &mut record)
+            }
+            Payload::Kv(KvRequest::Txn(it), _) => requests::describe_txn(it, &mut record),
+            // The dispatcher has already failed to decode this request.
+            Payload::Encoded(_) if KvMethod::of(head.uri.path()).is_some() => {
+                record.is_malformed = true;
+            }
+            Payload::Encoded(message) => {
+                record.is_malformed = match plain_content(message, &head.headers) {
+                    Some(content) => requests::describe_encoded(content, &mut record).is_err(),
+                    None => true,
+                };
+            }
+            Payload::Stream(_) => {}
+        }
+        AuditedCall::begin(log, record).map(Some)
+    }
+
+    /// Records the keys that the current caller has changed, for `kvraft who` and the audit log.
     pub(super) fn record_changes(
         &self,
         header: Option<pb::ResponseHeader>,
-        changes: impl IntoIterator<Item = Changed>,
+        changes: impl IntoIterator<Item = Changed> + AsRef<[Changed]>,
     ) {
+        audit::note_changes(changes.as_ref());
         let state = self.state();
         // Record no user while authentication is disabled, because the name that the caller claims
         // is then unverified.

@@ -15,7 +15,10 @@ use kvraft_replica::policy::tokens::{LoginError, expected_password};
 use tonic::Status;
 
 use super::{GrpcRequest, GrpcResult, Service, errors, expect_reply};
-use crate::api::auth::{HashError, Tokens};
+use crate::api::{
+    audit,
+    auth::{HashError, Tokens},
+};
 
 type Header = Option<pb::ResponseHeader>;
 
@@ -99,6 +102,10 @@ impl Auth for Service {
             let enable = AuthRequest::Enable { token_key: random_token_key()? };
             Self::as_server(self.change_auth(enable)).await?;
             login = read_login().await.map_err(errors::login_unavailable)?;
+        }
+        // An unknown name may be a password that was typed into the wrong field.
+        if login.user.is_some() {
+            audit::note(|record| record.user = Some((Bytes::from(name.clone()), "password")));
         }
         let (hash, since) = expected_password(&login).map_err(|error| match error {
             LoginError::Disabled => errors::auth_not_enabled(),

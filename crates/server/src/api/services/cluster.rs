@@ -67,6 +67,7 @@ impl Cluster for Service {
         // promoted, and a requested voter may still be a learner.
         let with_requested_role = |member| pb::Member { is_learner, ..member };
         let id = change.id();
+        crate::api::audit::note(|record| record.set_id("member", id.0));
         let list = view.list().into_iter();
         let members =
             list.map(|it| if it.id == id.0 { with_requested_role(it) } else { it }).collect();

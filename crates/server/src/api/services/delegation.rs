@@ -79,10 +79,9 @@ impl Service {
         let claimed = self.claimed_identity(&caller);
         let request = AccessRequest { by: claimed.clone().unwrap_or_default(), lease };
         let AccessResponse { login, verdict } = self.ask_leader(&request).await;
-        if login.status.enabled
-            && !claimed.is_some_and(|by| self.is_authentic(&caller, &by, &login))
-        {
-            return Err(errors::invalid_token());
+        if login.status.enabled {
+            let verified = claimed.filter(|by| self.is_authentic(&caller, by, &login));
+            self.audit_user(&caller, &verified.ok_or_else(errors::invalid_token)?);
         }
         verdict.map_err(errors::refused)
     }

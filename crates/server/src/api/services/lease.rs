@@ -17,7 +17,7 @@ use super::{
     reply::outcome_by,
     streams::unreadable,
 };
-use crate::runtime::request_memory::Urgency;
+use crate::{api::audit, runtime::request_memory::Urgency};
 
 /// Maximum concurrent keep-alives per stream.
 const KEEP_ALIVE_COUNT_MAX: usize = 1000;
@@ -112,6 +112,7 @@ impl Service {
             let lease = if id == LeaseId::NONE { random_id() } else { id };
             match self.propose(Request::GrantLease { lease, ttl_s }, 0, None).await {
                 Ok(Response::LeaseGranted { revision, lease, ttl_s }) => {
+                    audit::note(|record| record.set_id("lease", lease.0.cast_unsigned()));
                     return Ok((lease, ttl_s, revision));
                 }
                 Ok(_) => return Err(errors::unexpected_reply()),

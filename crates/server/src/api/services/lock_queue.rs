@@ -4,8 +4,8 @@ use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use kvraft_base::{LeaseId, Revision};
 use kvraft_kv::{
-    Answer, Query, RangeRequest, RangeResponse, Request, Response, TxnRequest, TxnResponse,
-    WatchRequest,
+    Answer, Query, RangeRequest, RangeResponse, Request, Response, ResponseOp, TxnRequest,
+    TxnResponse, WatchRequest,
 };
 use kvraft_replica::policy::{
     PermissionGate,
@@ -15,7 +15,14 @@ use parking_lot::Mutex;
 use tonic::{Code, Status};
 
 use super::{Service, errors, expect_reply};
-use crate::{api::auth::Caller, runtime::watch::WatchStream};
+use crate::{
+    api::{
+        audit::{self, AuditedCall},
+        auth::Caller,
+    },
+    observe::audit::Operation,
+    runtime::watch::WatchStream,
+};
 
 /// The server operations that a queue needs. It is a trait so that tests can delay or drop
 /// responses.
@@ -73,6 +80,7 @@ pub(super) async fn run(store: &impl Store, call: QueueCall) -> Result<Option<Re
 pub(super) async fn enter<S: Store>(store: &S, call: QueueCall) -> Result<RunningCall<S>, Status> {
     let mut running = RunningCall { store: store.clone(), call };
     let entering = async move { running.step().await.map(|_| running) };
+    let entering = audit::scope(AuditedCall::current(), entering);
     let entered = tokio::spawn(Caller::current().run(entering)).await;
     entered.map_err(|_| errors::stopped(errors::Certainty::Unknown))?
 }
@@ -121,6 +129,7 @@ impl Store for Service {
     async fn commit(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let done = self.propose(Request::Txn(txn), 0, None).await;
         expect_reply!(Response::Txn(mut done) = done.map_err(|status| without_rejection_code(&status))?);
+        audit_change(&done);
         self.load_txn(&mut done).await.map(|()| done)
     }
 
@@ -177,6 +186,20 @@ impl Service {
         let granted = self.grant_lease(LeaseId::NONE, LEASE_TTL_S).await;
         granted.map(|(lease, ..)| lease).map_err(|status| without_rejection_code(&status))
     }
+}
+
+/// Marks the key of `Unlock`, `Resign` or `Proclaim` as changed, if the transaction has changed it.
+fn audit_change(done: &TxnResponse) {
+    let operation = match done.responses.first() {
+        Some(ResponseOp::Put(_)) => Operation::Put,
+        Some(ResponseOp::DeleteRange(delete)) if delete.deleted > 0 => Operation::Delete,
+        _ => return,
+    };
+    audit::note(|record| {
+        for access in &mut record.keys {
+            access.is_changed |= access.operation == operation;
+        }
+    });
 }
 
 /// The TTL of the lease for a session that supplies none, as in etcd.

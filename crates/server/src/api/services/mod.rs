@@ -90,6 +90,7 @@ use self::{
 };
 use crate::{
     api::{
+        audit,
         auth::{Passwords, Tokens},
         call_context::CallContext,
         errors::{self, Certainty},
@@ -224,6 +225,7 @@ impl Service {
         reason = "the `header` field of every response is an `Option`"
     )]
     fn header(&self, revision: Revision) -> Option<pb::ResponseHeader> {
+        audit::note(|record| record.revision = revision.0);
         Some(pb::ResponseHeader {
             cluster_id: self.0.cluster.0,
             member_id: self.0.member.0,

@@ -13,7 +13,10 @@ use tonic::Status;
 
 use super::{Service, errors, expect_reply, gate::CallKind};
 use crate::{
-    api::auth::{Caller, SimpleTokens, Tokens},
+    api::{
+        audit,
+        auth::{Caller, SimpleTokens, Tokens},
+    },
     runtime::request_memory::Urgency,
 };
 
@@ -66,17 +69,31 @@ impl Service {
         if !status.enabled {
             return Ok(Requester::default());
         }
-        match Caller::current() {
-            Caller::Anonymous => Ok(Requester::default()),
-            Caller::Server => Ok(Requester::server()),
+        let caller = Caller::current();
+        let identity = match &caller {
+            Caller::Anonymous => Requester::default(),
+            Caller::Server => Requester::server(),
             Caller::Certificate(name) => {
-                Ok(Requester { user: certificate_user(&name), auth_revision: status.revision })
+                Requester { user: certificate_user(name), auth_revision: status.revision }
             }
             Caller::Token(token) => {
-                let found = self.read_token(&token, status, urgency).await?;
-                found.ok_or_else(errors::invalid_token)
+                let found = self.read_token(token, status, urgency).await?;
+                found.ok_or_else(errors::invalid_token)?
             }
-        }
+        };
+        self.audit_user(&caller, &identity);
+        Ok(identity)
+    }
+
+    /// Records the verified identity of `caller` for the audit log.
+    pub(super) fn audit_user(&self, caller: &Caller, identity: &Requester) {
+        let kind = match (caller, &*self.0.tokens) {
+            (Caller::Anonymous | Caller::Server, _) => return,
+            (Caller::Certificate(_), _) => "certificate",
+            (Caller::Token(_), Tokens::Simple(_)) => "token",
+            (Caller::Token(_), Tokens::Jwt(_)) => "jwt",
+        };
+        audit::note(|record| record.user = Some((identity.user.clone(), kind)));
     }
 
     /// Revalidates the caller while a response is still being sent. A changed password ends the

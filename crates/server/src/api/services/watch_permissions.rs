@@ -14,7 +14,10 @@ use kvraft_kv::{Action, Answer, AuthStatus, Query, Requester, WatchRequest, Watc
 use tonic::{Code, Status};
 
 use super::{Service, errors, expect_reply};
-use crate::runtime::request_memory::Urgency;
+use crate::{
+    api::audit::{self, AuditedCall},
+    runtime::request_memory::Urgency,
+};
 
 /// First key and exclusive end.
 type Span = (Bytes, Bytes);
@@ -49,11 +52,14 @@ impl WatchPermissions {
         request: &mut WatchRequest,
     ) -> Result<(), Status> {
         let status = service.known_auth_status().await?;
+        let audited = AuditedCall::begin_watcher(&request.key, &request.range_end)?;
+        let finish_audit = |error: Option<&Status>| audited.iter().for_each(|it| it.finish(error));
         self.status.get_or_insert(status);
         if !status.enabled {
             // Record that authentication is disabled, so that enabling it ends the stream and the
             // client recreates its watchers.
             self.status = Some(status);
+            finish_audit(None);
             return Ok(());
         }
         let key =
@@ -63,9 +69,12 @@ impl WatchPermissions {
             // Skip the permission check, because a negative start revision is rejected later for
             // any user.
             self.creating.push_back(Ok(span));
+            finish_audit(Some(&Status::out_of_range("negative start revision")));
             return Ok(());
         }
-        let requested = match self.authorize(service, span).await {
+        let authorized = audit::scope(audited.clone(), self.authorize(service, span)).await;
+        finish_audit(authorized.as_ref().err());
+        let requested = match authorized {
             Ok(span) => Ok(span),
             Err(status) => Err(cancel_reason(&status).ok_or(status)?),
         };

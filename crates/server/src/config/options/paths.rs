@@ -10,6 +10,9 @@ use super::{ConfigError, ServerOptions};
 impl ServerOptions {
     /// Resolves relative paths against `folder`, which holds the configuration file.
     pub(in crate::config) fn resolve_paths(&mut self, folder: &Path) {
+        if !self.0.audit_log.is_empty() && !self.audits_to_stdout() {
+            self.0.audit_log = folder.join(&self.0.audit_log).display().to_string();
+        }
         let values = &mut self.0;
         for (key, path) in [
             ("etcd-wal-dir", &mut values.etcd_wal_dir),

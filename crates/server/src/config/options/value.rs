@@ -149,3 +149,23 @@ impl Value for MemoryLimit {
         self.0.map_or_else(|| 0.into(), |size| format_exact_size(size).into())
     }
 }
+
+/// The size at which a log is rotated, or 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RotationSize(pub(crate) u64);
+
+impl Value for RotationSize {
+    const KIND: OptionKind = OptionKind::Number;
+
+    /// Rejects a number that was probably meant as megabytes, which would keep only a few lines.
+    fn parse(text: &str) -> Result<Self, String> {
+        match u64::parse(text)? {
+            1..16_384 => Err(format!("{text:?} is below 16KiB: use a size such as 64MiB, or 0")),
+            size => Ok(Self(size)),
+        }
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        format_exact_size(self.0).into()
+    }
+}

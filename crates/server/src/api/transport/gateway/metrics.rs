@@ -12,7 +12,10 @@ use prometheus_client::metrics::{counter::ConstCounter, gauge::ConstGauge};
 
 use crate::{
     api::services::ETCD_VERSION,
-    observe::metrics::{Registry, id_labels},
+    observe::{
+        audit,
+        metrics::{Registry, id_labels},
+    },
     peers::{PeerCounts, PeerNet},
     runtime::{driver::ServerStatus, edge::ServerEdge},
 };
@@ -26,6 +29,7 @@ pub(crate) fn page(edge: &ServerEdge, mut scrape: Registry) -> String {
     collect_store(&mut scrape, &status, edge);
     collect_health(&mut scrape, &status);
     collect_permissions(&mut scrape, edge);
+    audit::collect(edge.audit.get().map(AsRef::as_ref), &mut scrape);
     edge.memory.collect(&mut scrape);
     if let Some(peers) = edge.peers.get() {
         collect_peers(&mut scrape, status.raft.id, peers);

@@ -1,0 +1,110 @@
+//! The audit log of real servers, as `jq` and `kvraft who --from` read it.
+
+use std::{collections::BTreeMap, fs, io::Write as _, path::PathBuf, process::Command};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flate2::{Compression, write::GzEncoder};
+use kvraft_base::Prng;
+use kvraft_client::proto::etcdserverpb::{PutRequest, kv_client::KvClient};
+use serde_json::Value;
+
+use crate::nodes::{
+    Node, TEST_TIME_MAX, assert_fails, assert_succeeds, block_on, folder, found, nodes, run,
+    stderr, success, text,
+};
+
+/// Puts random binary keys at once, and returns those that are acknowledged, by revision.
+async fn put_keys(node: &Node, seed: u64, on_first: impl FnOnce()) -> BTreeMap<i64, String> {
+    let kv = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
+    let mut prng = Prng::new(seed);
+    let mut puts = tokio::task::JoinSet::new();
+    for _ in 0..100 {
+        let mut random = [0; 24];
+        prng.fill(&mut random);
+        let key = [b"k\"}\n\\x41".as_slice(), &random].concat();
+        let put = PutRequest { key: key.clone().into(), ..PutRequest::default() };
+        let mut kv = kv.clone();
+        puts.spawn(async move {
+            Some((kv.put(put).await.ok()?.into_inner().header?.revision, STANDARD.encode(key)))
+        });
+    }
+    let first = puts.join_next().await.unwrap().unwrap();
+    on_first();
+    puts.join_all().await.into_iter().chain([first]).flatten().collect()
+}
+
+#[test]
+fn each_acknowledged_write_has_one_line_across_leader_changes_and_restarts() {
+    let mut nodes = nodes("audit", 3);
+    let logs = nodes[0].data.with_file_name("logs");
+    for node in &mut nodes {
+        let path = format!("--set=audit-log={}", text(&logs.join(&node.name)));
+        node.flags.extend([path, "--set=audit-log-size=32KiB".to_owned()]);
+    }
+    found(&mut nodes, &[]);
+    let mut acknowledged = BTreeMap::new();
+    // Each server stops under load, so a leader does too.
+    for (seed, node) in (0..).zip(&mut nodes) {
+        node.put("ready", "");
+        acknowledged.extend(block_on(put_keys(node, seed, || node.signal("TERM"))));
+        node.take_process().unwrap().wait(TEST_TIME_MAX).unwrap();
+        node.start(&[]);
+        node.put("ready", "");
+        acknowledged.extend(block_on(put_keys(node, seed + 3, || ())));
+    }
+    assert!(acknowledged.len() > 100);
+    for node in &mut nodes {
+        node.take_process().unwrap().stop("TERM", TEST_TIME_MAX).unwrap();
+    }
+    let files: Vec<PathBuf> = fs::read_dir(&logs).unwrap().map(|it| it.unwrap().path()).collect();
+    let filter = r#"select(.event.outcome == "success") | .kvraft.revision"#;
+    let revisions = success(&Command::new("jq").arg(filter).args(&files).output().unwrap());
+    for revision in acknowledged.keys().map(i64::to_string) {
+        assert_eq!(revisions.lines().filter(|it| *it == revision).count(), 1, "{revision}");
+    }
+
+    // One file is compressed and has a torn line, and another is named twice.
+    let plain = fs::read(&files[0]).unwrap();
+    let mut gzip = GzEncoder::new(fs::File::create(&files[0]).unwrap(), Compression::fast());
+    gzip.write_all(&[&plain[..], &plain[..30]].concat()).unwrap();
+    gzip.finish().unwrap();
+    let mut who = vec!["who", "k", "--prefix", "-n", "999", "--from", text(&files[1])];
+    who.extend(files.iter().map(|path| text(path)));
+    assert_succeeds(&run(&who), &[r#"k"}\n\\x41"#]);
+    who.extend(["-w", "json"]);
+    let output = run(&who);
+    assert!(stderr(&output).contains("torn or of another format: 1"));
+    assert!(!stderr(&output).contains("crashes"));
+    let changes: Vec<Value> = serde_json::from_str(&success(&output)).unwrap();
+    for (revision, key) in acknowledged {
+        let found = changes.iter().filter(|it| it["key"] == key).map(|it| it["revision"].as_i64());
+        assert_eq!(Vec::from_iter(found), [Some(revision)]);
+    }
+}
+
+#[test]
+fn standard_output_receives_the_log() {
+    let mut nodes = nodes("audit-stdout", 1);
+    found(&mut nodes, &["--set", "audit-log=stdout"]);
+    nodes[0].put("k", "v");
+    nodes[0].wait_for_text(r#"{"op":"put","key":"k","changed":true}"#, || nodes[0].log());
+}
+
+#[test]
+fn wrong_settings_and_files_are_rejected() {
+    let folder = folder("audit-settings");
+    let other = folder.join("other");
+    fs::write(&other, "other\n").unwrap();
+    let data = folder.join("data");
+    for (flag, expected) in [
+        ("--audit-log-strict".to_owned(), "name a file, or `stdout`"),
+        (format!("--audit-log={}", text(&folder)), "is a directory"),
+        (format!("--audit-log={}", text(&other)), "not an audit log"),
+    ] {
+        assert_fails(
+            &run(&["etcd", "--data-dir", text(&data), &flag, "--check-config"]),
+            &[expected],
+        );
+    }
+    assert_fails(&run(&["who", "k", "--from", text(&other)]), &["not an audit log"]);
+}

@@ -1,0 +1,182 @@
+//! Observes each call for the audit log.
+//!
+//! The dispatcher creates an [`AuditedCall`] from the decoded request, and serves the call in its
+//! scope. The services [`note`] the facts that only they learn, such as the verified user.
+//!
+//! Invariants:
+//! - an audited call gets one line, before its first message or its error is sent. If it is
+//!   cancelled or times out earlier, its outcome is unknown;
+//! - any call that ends with a denial gets a line for that.
+
+pub(super) mod requests;
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Poll, ready},
+};
+
+use bytes::Bytes;
+use futures::{future::Either, stream};
+use http_body::Body as _;
+use http_body_util::StreamBody;
+use kvraft_kv::RequestError;
+use kvraft_proto::METADATA_OUTCOME;
+use parking_lot::Mutex;
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::http::{HeaderMap, Response},
+};
+
+use self::requests::Class;
+use crate::{
+    api::errors,
+    observe::{
+        activity::Changed,
+        audit::{Admission, AuditLog, Operation, Outcome, Record},
+    },
+};
+
+tokio::task_local! {
+    static CURRENT: AuditedCall;
+}
+
+#[derive(Clone)]
+pub(super) struct AuditedCall(Arc<Mutex<State>>);
+
+struct State {
+    log: Arc<AuditLog>,
+    record: Record,
+    /// Set while the call still needs a line, whatever its outcome.
+    pending: Option<Admission>,
+}
+
+impl AuditedCall {
+    /// Fails if strict mode rejects the request.
+    pub(super) fn begin(log: &Arc<AuditLog>, record: Record) -> Result<Self, Status> {
+        let is_audited_read = record.keys.iter().any(|access| log.is_audited_read(access));
+        let pending = match Class::of(&record) {
+            Class::Unaudited if !is_audited_read => None,
+            class => Some(log.admit(class == Class::Essential && !is_audited_read)),
+        };
+        if pending == Some(Admission::Rejected) {
+            return Err(errors::audit_blocked());
+        }
+        Ok(Self(Arc::new(Mutex::new(State { log: Arc::clone(log), record, pending }))))
+    }
+
+    pub(super) fn current() -> Option<Self> {
+        CURRENT.try_with(Clone::clone).ok()
+    }
+
+    /// Begins the audit of one watcher of the current stream.
+    pub(super) fn begin_watcher(key: &Bytes, range_end: &Bytes) -> Result<Option<Self>, Status> {
+        let Some(stream) = Self::current() else { return Ok(None) };
+        let stream = stream.0.lock();
+        let client = Arc::clone(&stream.record.client);
+        let mut record = Record { action: "Watch/Watch".into(), client, ..Record::default() };
+        record.add_key(Operation::Read, key, range_end);
+        Self::begin(&stream.log, record).map(Some)
+    }
+
+    /// Records the call's result; `None` is a success.
+    pub(super) fn finish(&self, error: Option<&Status>) {
+        let mut state = self.0.lock();
+        let State { log, record, pending } = &mut *state;
+        let outcome = error.map_or(Outcome::Success, |status| outcome_of(status, record));
+        if pending.is_some() || outcome == Outcome::Denied {
+            record.error = error.map(|status| status.message().to_owned());
+            log.append(record, outcome, pending.take().unwrap_or(Admission::BestEffort));
+        }
+        // A transaction's keys would keep its request in memory while a large response is sent.
+        if record.keys.len() > 1 {
+            record.keys = Vec::new();
+        }
+    }
+
+    /// Takes the result from a response. Streams check permissions while their body is polled.
+    pub(super) fn observe(self, response: Response<Body>) -> Response<Body> {
+        let error_in = |headers: &HeaderMap| {
+            Status::from_header_map(headers).filter(|it| it.code() != Code::Ok)
+        };
+        if let Some(status) = error_in(response.headers()) {
+            self.finish(Some(&status));
+            return response;
+        }
+        response.map(|mut body| {
+            let frames = stream::poll_fn(move |context| {
+                let poll = || Pin::new(&mut body).poll_frame(context);
+                let frame = ready!(CURRENT.sync_scope(self.clone(), poll));
+                match &frame {
+                    Some(Ok(frame)) => {
+                        self.finish(frame.trailers_ref().and_then(error_in).as_ref())
+                    }
+                    Some(Err(status)) => self.finish(Some(status)),
+                    None => {}
+                }
+                Poll::Ready(frame)
+            });
+            Body::new(StreamBody::new(frames))
+        })
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        if let Some(admission) = self.pending {
+            self.record.error = Some("cancelled or timed out".to_owned());
+            self.log.append(&mut self.record, Outcome::Unknown, admission);
+        }
+    }
+}
+
+/// Runs `work` with `call` as the current call.
+pub(super) fn scope<F: Future>(
+    call: Option<AuditedCall>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    match call {
+        Some(call) => Either::Left(CURRENT.scope(call, work)),
+        None => Either::Right(work),
+    }
+}
+
+/// Updates the record of the current call. Does nothing while the log is off.
+pub(super) fn note(update: impl FnOnce(&mut Record)) {
+    CURRENT.try_with(|call| update(&mut call.0.lock().record)).ok();
+}
+
+/// Marks the operations that made `changes`. Both are in the order of the request.
+pub(super) fn note_changes(changes: &[Changed]) {
+    note(|record| {
+        let mut keys = record.keys.iter_mut();
+        for Changed { key, range_end, is_delete, .. } in changes {
+            let operation = if *is_delete { Operation::Delete } else { Operation::Put };
+            let found = keys.find(|it| {
+                it.operation == operation && it.key == *key && it.range_end == *range_end
+            });
+            if let Some(access) = found {
+                access.is_changed = true;
+            }
+        }
+    });
+}
+
+fn outcome_of(status: &Status, record: &Record) -> Outcome {
+    // Compare messages, because the lock and election services replace the code.
+    let is = |other: Status| other.message() == status.message();
+    let is_denied = is(errors::permission_denied())
+        || is(errors::invalid_token())
+        || is(errors::auth_failed())
+        || is(errors::no_password())
+        || is(errors::refused(RequestError::AuthRevisionOld))
+        || (is(errors::refused(RequestError::UserEmpty)) && record.user.is_none());
+    if is_denied {
+        Outcome::Denied
+    } else if status.metadata().get(METADATA_OUTCOME).is_some_and(|it| it == "unknown") {
+        Outcome::Unknown
+    } else {
+        Outcome::Failure
+    }
+}

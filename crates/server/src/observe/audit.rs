@@ -1,0 +1,296 @@
+//! The audit log: a bounded queue of JSON lines, and the thread that writes them.
+//!
+//! Invariants:
+//! - no request waits for the destination;
+//! - a line that does not fit into the queue is counted, and a later line reports the gap;
+//! - in strict mode, a line that [`AuditLog::admit`] has guaranteed is never dropped.
+//!   The queue can therefore exceed its limit by one line per request in flight.
+
+mod destination;
+mod record;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use kvraft_replica::{MemoryBudget, MemoryShare};
+use parking_lot::{Condvar, Mutex};
+use time::OffsetDateTime;
+
+use self::destination::Destination;
+pub(crate) use self::record::{KeyAccess, Operation, Outcome, Record};
+use super::metrics::Registry;
+use crate::{
+    config::{ConfigError, ServerConfig, ServerOptions},
+    os::wall_ms,
+};
+
+/// The memory for the queue and for the batch that is being written.
+const BUFFERS_SIZE_BYTES: usize = 32 << 20;
+/// The pause between two batches, which saves a wake-up and a system call per line.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// A destination that takes longer for one batch is blocked. A flush waits no longer.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(3);
+
+pub(crate) struct AuditLog {
+    read_prefixes: Vec<String>,
+    is_strict: bool,
+    queue_size_bytes_max: usize,
+    queue: Mutex<Queue>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Queue {
+    lines: Vec<u8>,
+    /// The field that identifies this server.
+    service: String,
+    /// The start of each line of the millisecond `head_ms`.
+    head: String,
+    head_ms: u64,
+    /// The time of the first dropped line that the log does not report yet, and their number.
+    gap: Option<(u64, u64)>,
+    writing_since: Option<Instant>,
+    is_failing: bool,
+    is_closed: bool,
+    dropped_count: u64,
+    rejected_count: u64,
+}
+
+/// The decision on an audited request, before it takes effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// Its line will be queued.
+    Guaranteed,
+    /// Its line is dropped if the queue is full.
+    BestEffort,
+    Rejected,
+}
+
+/// Dropping this writes the remaining lines, and ends the thread.
+pub(crate) struct AuditWriter(pub(crate) Arc<AuditLog>);
+
+/// Checks the audit settings, and changes nothing.
+pub(crate) fn check(options: &ServerOptions) -> Result<(), ConfigError> {
+    let values = &options.0;
+    if !values.audit_log.is_empty() {
+        return destination::check(options).map_err(|error| unusable(options, &error));
+    }
+    if values.audit_log_strict || !values.audit_log_reads.is_empty() {
+        let why = "audit-log-strict and audit-log-reads need it; name a file, or `stdout`";
+        return Err(ConfigError::of("audit-log", &why));
+    }
+    Ok(())
+}
+
+fn unusable(options: &ServerOptions, error: &io::Error) -> ConfigError {
+    ConfigError::of("audit-log", &format!("cannot write to {}: {error}", options.0.audit_log))
+}
+
+impl AuditWriter {
+    /// Starts the log if it is enabled. `is_disk_low` refers to the data directory.
+    pub(crate) fn start(
+        config: &ServerConfig,
+        options: &ServerOptions,
+        budget: MemoryBudget,
+        is_disk_low: impl Fn() -> bool + Send + 'static,
+    ) -> Result<Option<Self>, ConfigError> {
+        check(options)?;
+        if options.0.audit_log.is_empty() {
+            return Ok(None);
+        }
+        let destination = Destination::open(config, options, Box::new(is_disk_low));
+        let destination = destination.map_err(|error| unusable(options, &error))?;
+        let service = serde_json::json!({
+            "id": format!("{:x}", config.member),
+            "node": { "name": config.own_info().name },
+        });
+        let mut queue = Queue { service: service.to_string(), ..Queue::default() };
+        queue.push(br#""event":{"action":"Audit/Start"}"#);
+        let prefixes = options.0.audit_log_reads.split(',').map(str::trim);
+        let prefixes = prefixes.filter(|prefix| !prefix.is_empty());
+        let log = Arc::new(AuditLog {
+            read_prefixes: prefixes.map(|it| it.trim_end_matches('*').to_owned()).collect(),
+            is_strict: options.0.audit_log_strict,
+            queue_size_bytes_max: budget.cap(BUFFERS_SIZE_BYTES, MemoryShare::Backlog) / 2,
+            queue: Mutex::new(queue),
+            changed: Condvar::new(),
+        });
+        let shared = Arc::clone(&log);
+        let thread = std::thread::Builder::new().name("kvraft-audit".to_owned());
+        thread.spawn(move || shared.run(destination)).map_err(|error| unusable(options, &error))?;
+        Ok(Some(Self(log)))
+    }
+}
+
+impl Drop for AuditWriter {
+    fn drop(&mut self) {
+        let mut queue = self.0.queue.lock();
+        queue.report_gap();
+        queue.push(br#""event":{"action":"Audit/Stop"}"#);
+        queue.is_closed = true;
+        drop(queue);
+        self.0.changed.notify_all();
+        self.0.flush();
+    }
+}
+
+impl AuditLog {
+    /// Whether `access` can reveal a key under one of the prefixes in `audit-log-reads`.
+    pub(crate) fn is_audited_read(&self, access: &KeyAccess) -> bool {
+        let (key, end) = (&access.key[..], &access.range_end[..]);
+        let overlaps = |prefix: &[u8]| {
+            key.starts_with(prefix) || (key < prefix && (end == b"\0" || end > prefix))
+        };
+        access.operation == Operation::Read
+            && self.read_prefixes.iter().any(|prefix| overlaps(prefix.as_bytes()))
+    }
+
+    /// `is_essential` marks a request that an operator needs to free space.
+    pub(crate) fn admit(&self, is_essential: bool) -> Admission {
+        if !self.is_strict {
+            return Admission::BestEffort;
+        }
+        let mut queue = self.queue.lock();
+        if !self.is_blocked(&queue) {
+            return Admission::Guaranteed;
+        }
+        if is_essential {
+            return Admission::BestEffort;
+        }
+        queue.rejected_count += 1;
+        Admission::Rejected
+    }
+
+    /// In strict mode, the second half of the queue is left for essential requests and denials.
+    fn is_blocked(&self, queue: &Queue) -> bool {
+        queue.is_failing
+            || queue.is_closed
+            || queue.lines.len() > self.queue_size_bytes_max / 2
+            || queue.writing_since.is_some_and(|since| since.elapsed() > WRITE_TIME_MAX)
+    }
+
+    pub(crate) fn append(&self, record: &mut Record, outcome: Outcome, admission: Admission) {
+        // A long line loses its last keys. Keep changes, then audited reads, then other writes.
+        record.keys.sort_by_key(|it| {
+            (!it.is_changed, !self.is_audited_read(it), it.operation == Operation::Read)
+        });
+        let fields = record.encode(outcome);
+        let mut queue = self.queue.lock();
+        if queue.lines.len() >= self.queue_size_bytes_max && admission != Admission::Guaranteed {
+            queue.dropped_count += 1;
+            let (_, count) = queue.gap.get_or_insert_with(|| (wall_ms(), 0));
+            *count += 1;
+            return;
+        }
+        queue.push(&fields);
+        drop(queue);
+        self.changed.notify_all();
+    }
+
+    /// Waits until the queued lines are written, with a timeout. Call it before the process exits.
+    pub(crate) fn flush(&self) {
+        let is_busy = |queue: &mut Queue| !queue.lines.is_empty() || queue.writing_since.is_some();
+        let mut queue = self.queue.lock();
+        if self.changed.wait_while_for(&mut queue, is_busy, WRITE_TIME_MAX).timed_out() {
+            tracing::error!("audit log is blocked at shutdown; its queued lines are lost");
+        }
+    }
+
+    /// Writes batches until the log is closed, and retries failed writes.
+    fn run(&self, mut destination: Destination) {
+        let mut batch = Vec::new();
+        let mut synced_at = Instant::now();
+        loop {
+            let is_last = self.take_batch(&mut batch);
+            let needs_sync = is_last || synced_at.elapsed() >= SYNC_INTERVAL;
+            let mut rest = batch.as_slice();
+            while let Err(error) = destination.write(&mut rest, needs_sync) {
+                let mut queue = self.queue.lock();
+                if !std::mem::replace(&mut queue.is_failing, true) {
+                    tracing::error!(%error, "cannot write the audit log; retrying");
+                }
+                if queue.is_closed {
+                    return;
+                }
+                drop(queue);
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+            if needs_sync {
+                synced_at = Instant::now();
+            }
+            let mut queue = self.queue.lock();
+            queue.writing_since = None;
+            if destination.take_sync_failure() {
+                queue.push(br#""event":{"action":"Audit/SyncFailed"}"#);
+            }
+            if std::mem::take(&mut queue.is_failing) {
+                tracing::info!("audit log is writable again");
+            }
+            drop(queue);
+            self.changed.notify_all();
+            if is_last {
+                return;
+            }
+            std::thread::sleep(BATCH_INTERVAL);
+        }
+    }
+
+    /// Waits for lines or for the next sync, and replaces `batch`. Returns whether it is the last.
+    fn take_batch(&self, batch: &mut Vec<u8>) -> bool {
+        batch.clear();
+        let mut queue = self.queue.lock();
+        self.changed.wait_while_for(&mut queue, |queue| queue.lines.is_empty(), SYNC_INTERVAL);
+        queue.report_gap();
+        std::mem::swap(&mut queue.lines, batch);
+        queue.writing_since = Some(Instant::now());
+        queue.is_closed
+    }
+}
+
+/// Adds the log's metrics to a scrape. Without a log, they are 0.
+pub(crate) fn collect(log: Option<&AuditLog>, r: &mut Registry) {
+    let read = |of: fn(&Queue) -> u64| log.map_or(0, |log| of(&log.queue.lock()));
+    let help = "Audit lines that were dropped, because the destination was slow or failing";
+    r.counter("kvraft_audit_dropped_lines_total", help, read(|it| it.dropped_count));
+    let help = "Requests that audit-log-strict has rejected";
+    r.counter("kvraft_audit_rejected_requests_total", help, read(|it| it.rejected_count));
+    let is_blocked = log.is_some_and(|log| log.is_blocked(&log.queue.lock()));
+    r.flag("kvraft_audit_blocked", "1 while the audit log is slow or failing", is_blocked);
+}
+
+impl Queue {
+    /// Adds a line with the time, this server's identity, and `fields`.
+    fn push(&mut self, fields: &[u8]) {
+        let now_ms = wall_ms();
+        if now_ms != self.head_ms || self.head.is_empty() {
+            let time = format_time(now_ms);
+            self.head = format!(r#"{{"@timestamp":"{time}","service":{},"#, self.service);
+            self.head_ms = now_ms;
+        }
+        self.lines.extend_from_slice(self.head.as_bytes());
+        self.lines.extend_from_slice(fields);
+        self.lines.extend_from_slice(b"}\n");
+    }
+
+    fn report_gap(&mut self) {
+        let Some((since_ms, count)) = self.gap.take() else { return };
+        tracing::warn!(count, "dropped audit lines, because the destination was slow or failing");
+        let event = format!(r#"{{"action":"Audit/Gap","start":"{}"}}"#, format_time(since_ms));
+        self.push(format!(r#""event":{event},"kvraft":{{"dropped_lines":{count}}}"#).as_bytes());
+    }
+}
+
+/// Formats a time as in RFC 3339. The width is fixed, so that `sort` can merge logs.
+fn format_time(wall_ms: u64) -> String {
+    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(wall_ms) * 1_000_000);
+    let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    let (hour, minute, second, milli) = time.to_hms_milli();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", time.date())
+}

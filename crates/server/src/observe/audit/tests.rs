@@ -1,0 +1,109 @@
+use std::{
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use kvraft_wait::{apply, bounded_test, until};
+use serde_json::Value;
+
+use super::*;
+
+/// Starts a log in the file `log`, with a small queue and no space while `is_low` is set.
+fn start(folder: &Path, settings: &[(&str, &str)], is_low: Arc<AtomicBool>) -> AuditWriter {
+    let address = "127.0.0.1:0".parse().unwrap();
+    let mut config = ServerConfig::alone(folder.to_owned(), address, address);
+    config.limits.disk_reserve = 0;
+    let mut options = ServerOptions::default();
+    options.set("audit-log", folder.join("log").to_str().unwrap()).unwrap();
+    for (key, value) in settings {
+        options.set(key, value).unwrap();
+    }
+    let is_low = move || is_low.load(Ordering::Relaxed);
+    AuditWriter::start(&config, &options, MemoryBudget::new(64 << 20), is_low).unwrap().unwrap()
+}
+
+fn append(log: &AuditLog, revision: i64, admission: Admission) {
+    let mut record = Record { action: "x".repeat(1000).into(), revision, ..Record::default() };
+    log.append(&mut record, Outcome::Success, admission);
+}
+
+/// The values of a numeric field in the lines of a file.
+fn numbers(folder: &Path, name: &str, field: &str) -> Vec<i64> {
+    let text = fs::read_to_string(folder.join(name)).unwrap_or_default();
+    let lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    lines.filter_map(|line| line["kvraft"][field].as_i64()).collect()
+}
+
+#[apply(bounded_test)]
+async fn full_queue_drops_only_unguaranteed_lines_and_reports_the_gap() {
+    let folder = tempfile::tempdir().unwrap();
+    let is_low = Arc::new(AtomicBool::new(true));
+    let writer = start(folder.path(), &[], Arc::clone(&is_low));
+    until(async || writer.0.queue.lock().is_failing).await;
+    (1..3000).for_each(|revision| append(&writer.0, revision, writer.0.admit(false)));
+    append(&writer.0, 3000, Admission::Guaranteed);
+    is_low.store(false, Ordering::Relaxed);
+    until(async || !numbers(folder.path(), "log", "dropped_lines").is_empty()).await;
+    let dropped = writer.0.queue.lock().dropped_count.cast_signed();
+    assert_eq!(numbers(folder.path(), "log", "dropped_lines"), [dropped]);
+    let expected: Vec<_> = (1..3000 - dropped).chain([3000]).collect();
+    assert_eq!(numbers(folder.path(), "log", "revision"), expected);
+}
+
+#[apply(bounded_test)]
+async fn rotation_keeps_the_newest_lines_in_private_files() {
+    let folder = tempfile::tempdir().unwrap();
+    let settings = [("audit-log-size", "16KiB"), ("audit-log-files", "2")];
+    let writer = start(folder.path(), &settings, Arc::default());
+    (1..=81).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
+    let revisions = |name| numbers(folder.path(), name, "revision");
+    until(async || revisions("log").contains(&81)).await;
+    let kept = ["log.2", "log.1", "log"].map(revisions).concat();
+    assert_eq!(kept, Vec::from_iter(kept[0]..=81));
+    assert_eq!(revisions("log.1").len(), 14);
+    let modes = fs::read_dir(&folder).unwrap().map(|it| it.unwrap().metadata().unwrap().mode());
+    assert_eq!(Vec::from_iter(modes), [0o100_600; 3]);
+}
+
+#[apply(bounded_test)]
+async fn log_continues_after_a_torn_line_a_rename_and_a_truncation() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("log");
+    let writer = start(folder.path(), &[], Arc::default());
+    let expect = async |revision| {
+        append(&writer.0, revision, Admission::BestEffort);
+        until(async || numbers(folder.path(), "log", "revision") == [revision]).await;
+    };
+    expect(1).await;
+    fs::rename(&path, folder.path().join("old")).unwrap();
+    fs::write(&path, r#"{"@time"#).unwrap();
+    expect(2).await;
+    assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+    fs::write(&path, "").unwrap();
+    expect(3).await;
+}
+
+#[apply(bounded_test)]
+async fn long_line_keeps_changes_and_audited_reads_and_reports_its_cuts() {
+    let folder = tempfile::tempdir().unwrap();
+    let writer = start(folder.path(), &[("audit-log-reads", "a, s/")], Arc::default());
+    let long = bytes::Bytes::from(vec![0xff; 5000]);
+    let mut record = Record { user: Some((long.clone(), "token")), ..Record::default() };
+    (0..98).for_each(|_| record.add_key(Operation::Read, &long, &long));
+    record.add_key(Operation::Read, &"r".into(), &"t".into());
+    record.add_key(Operation::Put, &"p".into(), &"".into());
+    record.add_key(Operation::Delete, &"d".into(), &"".into());
+    record.keys[99].is_changed = true;
+    writer.0.append(&mut record, Outcome::Success, Admission::BestEffort);
+    until(async || numbers(folder.path(), "log", "cut_keys") == [93]).await;
+    let text = fs::read_to_string(folder.path().join("log")).unwrap();
+    assert!(text.len() < 64 << 10);
+    let line: Value = serde_json::from_str(text.lines().next_back().unwrap()).unwrap();
+    assert_eq!(line["kvraft"]["keys"][0]["key"], "p");
+    assert_eq!(line["kvraft"]["keys"][1]["key"], "r");
+    assert_eq!(line["kvraft"]["keys"][2]["key"], "d");
+    assert_eq!(line["kvraft"]["keys"][6]["key_cut_bytes"], 5000 - 1024);
+    assert_eq!(line["user"]["name_cut_bytes"], 5000 - 1024);
+}
