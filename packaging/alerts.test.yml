@@ -236,3 +236,18 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="KvraftLowMemory", instance="a"}', value: 1}
+
+  - name: a blocked audit log fires, as do new drops and rejections, but not old ones
+    interval: 1m
+    input_series:
+      - {series: 'kvraft_audit_blocked{instance="a"}', values: 1x10}
+      - {series: 'kvraft_audit_dropped_lines_total{instance="b"}', values: 0x5 3x4}
+      - {series: 'kvraft_audit_rejected_requests_total{instance="c"}', values: 0x5 3x4}
+      - {series: 'kvraft_audit_dropped_lines_total{instance="d"}', values: 3x10}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="KvraftAuditLogBlocked", instance="a"}', value: 1}
+          - {labels: '{alertname="KvraftAuditLogBlocked", instance="b"}', value: 1}
+          - {labels: '{alertname="KvraftAuditLogBlocked", instance="c"}', value: 1}

@@ -209,6 +209,17 @@ groups:
           runbook: docs/guides/operations.md#finding-what-is-wrong
           summary: "{{ $labels.instance }} is near its memory limit."
 
+      - alert: KvraftAuditLogBlocked
+        expr: >-
+          kvraft_audit_blocked == 1
+          or increase(kvraft_audit_dropped_lines_total[10m]) > 0
+          or increase(kvraft_audit_rejected_requests_total[10m]) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook: docs/reference/audit-log.md#a-blocked-log
+          summary: "{{ $labels.instance }} cannot write its audit log in time."
+
       # The ranges keep these two alerts pending while a failing backup restarts.
       - alert: KvraftBackupBehind
         expr: last_over_time(kvraft_backup_age_seconds[3m]) > 60

@@ -47,6 +47,7 @@ func TestChartRejectsContradictoryValues(t *testing.T) {
 		"tls.clientCertAuth=true": "needs tls.secretName",
 		"backup.location=/tmp":    "does not match",
 		"restore.revision=5":      "need restore.location",
+		"audit.strict=true":       "need audit.log",
 		"monitoring.rules=a.yml":  "--set-file",
 
 		"restore.location=s3://a,restore.revision=5,restore.at=now":       "only one",
@@ -78,11 +79,13 @@ func TestChartRendersPodSettings(t *testing.T) {
 	c := newChartSite(t)
 	manifest := c.render(currentChart, `{image: a, backup: {location: "s3://a"}, tls: null,
 		omitUserIds: true, priorityClassName: high, autoCompactionRetention: 1000000,
+		audit: {log: stdout, reads: [/a/, /b/], strict: true},
 		podAnnotations: {team: a, prometheus.io/scrape: "false"},
 		restore: {location: "s3://b", revision: 9000000000001}}`)
 	for text, count := range map[string]int{
 		"runAsUser": 0, "Group:": 0, "runAsNonRoot: true": 2, `priorityClassName: "high"`: 2,
 		"team: a": 2, `scrape: "false"`: 2, `scrape: "true"`: 0, "retention=1000000 ": 1, "e+": 0,
+		"--audit-log=stdout": 1, "--audit-log-reads=/a/,/b/": 1, "--audit-log-strict": 1,
 	} {
 		c.expectCount(manifest, text, count)
 	}

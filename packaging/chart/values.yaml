@@ -54,6 +54,14 @@ rootPassword:
   # with this password, and the backup logs in with it.
   secretName: ""
 
+audit:
+  # `stdout`, or a file on the volume, such as /var/lib/kvraft/audit.log. Enables the audit log.
+  log: ""
+  # Prefixes whose reads and watches are logged too.
+  reads: []
+  # Rejects audited requests while the log is blocked, instead of dropping lines.
+  strict: false
+
 s3:
   # A Secret with the AWS_ variables for backups and restores.
   secretName: ""

@@ -113,6 +113,9 @@ securityContext:
 {{- if and (.tls).clientCertAuth (.backup).location (not (.backup).tlsSecretName) }}
 {{- fail "with tls.clientCertAuth, the backup needs a certificate: set backup.tlsSecretName" }}
 {{- end }}
+{{- if and (or (.audit).reads (.audit).strict) (not (.audit).log) }}
+{{- fail "audit.reads and audit.strict need audit.log" }}
+{{- end }}
 {{- if and (.restore).at (int64 (.restore).revision) }}
 {{- fail "set only one of restore.at and restore.revision" }}
 {{- end }}

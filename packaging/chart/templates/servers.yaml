@@ -81,6 +81,15 @@ spec:
             - --trusted-ca-file=/etc/kvraft/tls/ca.crt
             - --client-cert-auth
             {{- end }}
+            {{- with (.Values.audit).log }}
+            - {{ print "--audit-log=" . | quote }}
+            {{- end }}
+            {{- with (.Values.audit).reads }}
+            - {{ print "--audit-log-reads=" (join "," .) | quote }}
+            {{- end }}
+            {{- if (.Values.audit).strict }}
+            - --audit-log-strict
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
