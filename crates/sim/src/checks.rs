@@ -49,7 +49,8 @@ pub(crate) use membership::rejoin::{Observed, RejoinReport};
 pub(crate) use storage::integrity::explain_stall;
 
 /// The checks that have their own lines in a plan.
-pub(crate) const REGISTRATIONS: &[Registration] = &[quiescence::REGISTRATION];
+pub(crate) const REGISTRATIONS: &[Registration] =
+    &[quiescence::REGISTRATION, damage_trials::REGISTRATION];
 
 /// The names of the checks' own coverage counters.
 pub(crate) const COUNTERS: &[&[&str]] = &[

@@ -14,15 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_base::{Disk, MemberId, Prng};
 use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
-use kvraft_store::{DumpItem, dump};
 
 use super::tolerance::{NEEDS_DATA, can_others_lead, may_lose, spare};
 use crate::{
     checks::exemptions,
     plan::{Decay, Fault, Part},
     world::{
-        Actor, Lifecycle, Registration, Signal, World, has_journal_damage, record_segments,
-        segments,
+        Actor, Lifecycle, Registration, SET_ASIDE_COUNT_MAX, Signal, World, attested_end,
+        has_journal_damage, record_segments, segments,
     },
 };
 
@@ -75,7 +74,7 @@ fn check_damage_is_tolerable(
             may_lose(world, id)
                 || can_others_lead(world, id)
                     && !has_journal_damage(&world.servers[&id].disk)
-                    && world.servers[&id].set_aside_count() < 8
+                    && world.servers[&id].set_aside_count() < SET_ASIDE_COUNT_MAX
         }
     };
     if !may_hit {
@@ -157,24 +156,28 @@ fn is_detectable(
     let Ok(after) = copy.open(path).and_then(|it| it.read_vec(0, before.len())) else {
         return false;
     };
-    copy.set_contents(path, &after);
-    let mut all = zeroed.clone();
-    // A misdirected read hides a zeroed sector only once, so the stored bytes count too.
+    let mut all = BTreeSet::new();
+    // A read is misdirected only once, so a start may see either version of the segment.
     for contents in [&stored[..], &after[..]] {
         let sectors = before.chunks(SECTOR_SIZE_BYTES).zip(contents.chunks(SECTOR_SIZE_BYTES));
-        for ((old, new), number) in sectors.zip(0..) {
-            all.extend(
-                (old != new && new.iter().all(|byte| *byte == 0)).then_some(number * SECTOR),
-            );
+        let mut last_zeroed = None;
+        for ((old, new), offset) in sectors.zip((0..).step_by(SECTOR_SIZE_BYTES)) {
+            if (old != new || zeroed.contains(&offset)) && new.iter().all(|byte| *byte == 0) {
+                all.insert(offset);
+                last_zeroed = Some(offset);
+            }
+        }
+        if last_zeroed.is_none() {
+            continue;
+        }
+        copy.set_contents(path, contents);
+        // The record of an earlier batch's durability is reliable only if it is durable too.
+        if !disk.is_synced(path) || last_zeroed >= attested_end(&copy, path) {
+            return false;
         }
     }
-    // The record of an earlier batch's durability is reliable only if it is durable too.
-    let is_attested = |offset| disk.is_synced(path) && Some(offset) < attested_end(&copy, path);
-    let is_detectable = all.last().copied().is_none_or(is_attested);
-    if is_detectable {
-        *zeroed = all;
-    }
-    is_detectable
+    *zeroed = all;
+    true
 }
 
 /// Makes a sector unreadable. The server may give up its data, so the limits of
@@ -219,32 +222,6 @@ fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
     let is_newest = segments.last() == Some(&path);
     Some(Place { path, size, is_newest })
 }
-
-/// The offset up to which a segment's batches are recorded as durable by a later batch.
-fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
-    let mut batches = Vec::new();
-    dump(disk, &mut |item| {
-        if let DumpItem::Batch { path: at, offset, sequence, .. } = item
-            && at == path
-        {
-            batches.push((offset, sequence));
-        }
-    })
-    .ok()?;
-    let file = disk.open(path).ok()?;
-    let mut durable = 0;
-    for (offset, _) in &batches {
-        let mut field = [0; 8];
-        file.read_at(offset + DURABLE_OFFSET, &mut field).ok()?;
-        durable = durable.max(u64::from_le_bytes(field));
-    }
-    let (offset, sequence) = *batches.iter().find(|(_, sequence)| durable < *sequence)?;
-    // If the first unattested batch is damaged, its offset is unknown.
-    (sequence == durable + 1).then_some(offset)
-}
-
-/// The offset of the field in which a batch records which earlier batches were durable.
-const DURABLE_OFFSET: u64 = 24;
 
 /// Picks the offset of a byte to damage. Prefers a non-zero byte, because most of a file is
 /// preallocated space.

@@ -6,8 +6,10 @@
 //!
 //! Invariants:
 //! - a read returns the acknowledged value, or fails;
-//! - a sole member serves or exits, and a refused start changes no file;
+//! - a sole voter serves or exits, because a learner can supply only records;
+//! - a refused start changes no file;
 //! - starts that do not end in serving never reduce what salvage saves;
+//! - a value that no server returns stays salvageable, if it was;
 //! - once the files are back, every server serves every key.
 //!
 //! Not covered: runs with authentication, and runs that end with unrepaired damage.
@@ -15,10 +17,10 @@
 mod cluster;
 mod harm;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvraft_base::{Disk as _, MemberId, Prng};
+use kvraft_base::{Disk as _, MemberId, Members, Prng};
 use kvraft_simdisk::SimDisk;
 
 use self::{
@@ -28,9 +30,10 @@ use self::{
 use super::{Tried, cut_power, offline, table_trials::can_try};
 use crate::{
     checks::exemptions,
+    plan::Words,
     types::Rule,
     wording::plain,
-    world::{Findings, Notice, Observer, Stage, World, segments},
+    world::{Findings, Notice, Observer, Registration, Stage, World, segments},
 };
 
 const ALONE: &str = "single server damaged";
@@ -45,6 +48,16 @@ const ONE_IN: u64 = 3;
 /// record segments, some in the table, and some only in the journal.
 const ROUND_COUNT: u64 = 3;
 
+pub(crate) const REGISTRATION: Registration = Registration {
+    forms: &["damage-trials N"],
+    validate: |line| Words::validate(line, parse),
+    ..Registration::EMPTY
+};
+
+fn parse(words: &mut Words<'_>) -> Result<u64, String> {
+    words.bounded("count", 1_000)
+}
+
 #[derive(Debug)]
 pub(crate) struct DamageTrials;
 
@@ -52,16 +65,22 @@ impl Observer for DamageTrials {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let Notice::Stage(Stage::Verdict) = notice else { return };
         let mut prng = world.root.fork("damage trials");
-        if !prng.chance(1, ONE_IN) || world.ledger.model.newest().accounts.is_enabled() {
+        let drawn_count = u64::from(prng.chance(1, ONE_IN));
+        if world.ledger.model.newest().accounts.is_enabled() {
             return;
         }
-        let Some(cluster) = copy_cluster(world, &mut prng) else { return };
-        let harm = Harm::draw(&mut prng);
-        let mut trial = Trial { cluster, prng, harm, acknowledged: BTreeMap::new() };
-        if let Err(error) = trial.run(world, out) {
-            let count = trial.cluster.machines.len();
-            let detail = format!("with {} on {count} of {count} servers: {error}", plain(&harm));
-            out.fail(Rule::LAST_COPY_IS_KEPT, detail);
+        for _ in 0..world.plan.parsed("damage-trials", parse).pop().unwrap_or(drawn_count) {
+            let Some(cluster) = copy_cluster(world, &mut prng) else { return };
+            let harm = Harm::draw(&mut prng);
+            let acknowledged = BTreeMap::new();
+            let mut trial = Trial { cluster, prng, harm, acknowledged, losable: BTreeSet::new() };
+            if let Err(error) = trial.run(world, out) {
+                let count = trial.cluster.machines.len();
+                let detail =
+                    format!("with {} on {count} of {count} servers: {error}", plain(&harm));
+                return out.fail(Rule::LAST_COPY_IS_KEPT, detail);
+            }
+            prng = trial.prng;
         }
     }
 }
@@ -82,11 +101,16 @@ fn copy_cluster(world: &World, prng: &mut Prng) -> Option<Cluster> {
     Some(Cluster::new(machines, now))
 }
 
+/// Some of the acknowledged keys, for each server.
+type Keys = BTreeMap<MemberId, Vec<Bytes>>;
+
 struct Trial {
     cluster: Cluster,
     prng: Prng,
     harm: Harm,
     acknowledged: BTreeMap<Bytes, Bytes>,
+    /// The keys of a last batch that is damaged on every voter that had it.
+    losable: BTreeSet<Bytes>,
 }
 
 impl Trial {
@@ -101,6 +125,7 @@ impl Trial {
         if !self.cluster.await_service() {
             return Err("no server serves before the damage".into());
         }
+        let members = self.cluster.members().expect("a server serves");
         let Some(outdated) = self.write_keys() else {
             let state = world.ledger.model.newest();
             let may_reject = !state.alarms.is_empty() || !state.quotas.is_empty();
@@ -108,27 +133,43 @@ impl Trial {
                 .then_some(())
                 .ok_or_else(|| "every put fails before the damage".into());
         };
+        self.damage_and_start(&members, &outdated, out)
+    }
+
+    fn damage_and_start(
+        &mut self,
+        members: &Members,
+        outdated: &BTreeMap<MemberId, Files>,
+        out: &mut Findings,
+    ) -> Tried {
+        let sole_voter =
+            self.cluster.ids().into_iter().find(|id| members.is_quorum(|it| it == *id));
+        let may_lose = sole_voter.is_none() && self.harm.may_hit_last_batch();
+        let attested =
+            may_lose.then(|| self.each_disk(|disk| self.keys_in(&harm::attested_files(disk))));
         let intact = self.each_disk(files_of);
         let mut damaged = BTreeMap::new();
         for (id, machine) in &self.cluster.machines {
             let path = self.harm.inflict(&machine.disk, &outdated[id], &mut self.prng, out);
             damaged.insert(*id, path);
         }
-        let is_alone = damaged.len() == 1;
-        out.counts.add(if is_alone { ALONE } else { ALIKE }, 1);
-        // Only a majority has the last writes, and damage to their batches hides that they existed.
-        let may_lose = !is_alone && self.harm.may_hit_last_batch();
-        let (before, saved) = (self.each_disk(files_of), self.salvaged_keys());
+        out.counts.add(if sole_voter.is_some() { ALONE } else { ALIKE }, 1);
+        let before = self.each_disk(files_of);
+        let saved = self.salvaged_keys();
+        if let Some(attested) = attested {
+            self.losable = self.losable_keys(members, &attested, &saved);
+        }
         for is_first in [true, false] {
             self.start()?;
             if is_first && may_lose {
                 self.check_logs_are_uncut(&before)?;
             }
             if self.cluster.await_service() {
-                return self.check_reads(may_lose, out);
+                let unread = self.check_reads(out)?;
+                return self.check_unread(unread, &saved);
             }
-            if is_alone && !self.cluster.has_exited() {
-                return Err("the sole member neither serves nor exits".into());
+            if sole_voter.is_some_and(|id| self.waits_in_vain(id)) {
+                return Err("the sole voter neither serves nor exits".into());
             }
             self.cluster.stop_all();
             self.check_salvage(&saved)?;
@@ -139,8 +180,37 @@ impl Trial {
             are_all_back &=
                 harm::put_back(&machine.disk, damaged[id].as_ref(), &intact[id], &before[id]);
         }
-        // The members may have elected a leader without their last batches, and then lacked space.
-        self.check_restored(may_lose && !are_all_back, out)
+        // Otherwise the members may have elected a leader without their last batches, and then
+        // lacked space.
+        if are_all_back {
+            self.losable.clear();
+        }
+        self.check_restored(out)
+    }
+
+    /// The keys that no voter has any more, and that a quorum had only in its last batch, or never.
+    fn losable_keys(&self, members: &Members, attested: &Keys, saved: &Keys) -> BTreeSet<Bytes> {
+        let mut keys: BTreeSet<Bytes> = self.acknowledged.keys().cloned().collect();
+        keys.retain(|key| {
+            let has_key = |all: &Keys, id| all.get(&id).is_some_and(|own| own.contains(key));
+            members.is_quorum(|id| !has_key(attested, id))
+                && members.voters().iter().all(|id| !has_key(saved, *id))
+        });
+        keys
+    }
+
+    /// Whether the limit on damaged last batches covers the loss of this key.
+    fn may_lose(&self, key: &Bytes, out: &mut Findings) -> bool {
+        let is_logged = self.cluster.machines.values().any(|it| it.has_logged_lost_tail);
+        out.counts.add_if(exemptions::QUORUM_NEEDS_DATA, is_logged && self.losable.contains(key))
+    }
+
+    /// Whether a sole voter that does not serve keeps running, although no peer can help it.
+    fn waits_in_vain(&self, voter: MemberId) -> bool {
+        match self.cluster.machines.len() {
+            1 => !self.cluster.has_exited(),
+            _ => self.cluster.machines[&voter].runs_with_all_records(),
+        }
     }
 
     /// Writes keys, and cuts the power. Returns the files as they were after the first round.
@@ -194,22 +264,42 @@ impl Trial {
         Ok(())
     }
 
-    fn check_reads(&mut self, may_lose: bool, out: &mut Findings) -> Tried {
+    /// Returns the keys whose reads failed on every server.
+    fn check_reads(&mut self, out: &mut Findings) -> Tried<BTreeSet<Bytes>> {
+        let mut unread: BTreeSet<Bytes> = self.acknowledged.keys().cloned().collect();
         for (id, key, read) in self.read_all(1) {
+            if read != Read::Failed {
+                unread.remove(&key);
+            }
             match read {
                 Read::Value(value) if value == self.acknowledged[&key] => {}
                 Read::Failed => {}
-                Read::Missing if out.counts.add_if(exemptions::QUORUM_NEEDS_DATA, may_lose) => {}
+                Read::Missing if self.may_lose(&key, out) => {}
                 Read::Missing => return Err(format!("server {id} has lost {}", plain(&key)).into()),
                 Read::Value(_) => {
                     return Err(format!("server {id} has changed {}", plain(&key)).into());
                 }
             }
         }
-        Ok(())
+        Ok(unread)
     }
 
-    fn check_salvage(&self, before: &BTreeMap<MemberId, Vec<Bytes>>) -> Tried {
+    /// Checks that serving without some values has not destroyed their last intact copy.
+    fn check_unread(&mut self, mut unread: BTreeSet<Bytes>, before: &Keys) -> Tried {
+        let is_in = |all: &Keys, key: &Bytes| all.values().any(|own| own.contains(key));
+        unread.retain(|key| is_in(before, key) && !self.losable.contains(key));
+        if unread.is_empty() {
+            return Ok(());
+        }
+        self.cluster.stop_all();
+        let after = self.salvaged_keys();
+        match unread.iter().find(|key| !is_in(&after, key)) {
+            Some(key) => Err(format!("after a start, no server can salvage {}", plain(key)).into()),
+            None => Ok(()),
+        }
+    }
+
+    fn check_salvage(&self, before: &Keys) -> Tried {
         for (id, saved) in self.salvaged_keys() {
             if let Some(key) = before[&id].iter().find(|key| !saved.contains(key)) {
                 return Err(
@@ -220,15 +310,14 @@ impl Trial {
         Ok(())
     }
 
-    fn check_restored(&mut self, may_lose: bool, out: &mut Findings) -> Tried {
+    fn check_restored(&mut self, out: &mut Findings) -> Tried {
         let prefix = "after the files were put back";
         self.cluster.start_all().map_err(|error| format!("{prefix}, a start fails: {error}"))?;
         if !self.cluster.await_service() {
             return Err(format!("{prefix}, no server serves").into());
         }
         for (id, key, read) in self.read_all(SERVICE_TIMEOUT_COUNT) {
-            let is_lost = read == Read::Missing;
-            let is_exempt = out.counts.add_if(exemptions::QUORUM_NEEDS_DATA, may_lose && is_lost);
+            let is_exempt = read == Read::Missing && self.may_lose(&key, out);
             if !is_exempt && read != Read::Value(self.acknowledged[&key].clone()) {
                 return Err(format!("{prefix}, server {id} does not return {}", plain(&key)).into());
             }
@@ -247,17 +336,25 @@ impl Trial {
     }
 
     /// The keys whose values are in a salvaged backup of each disk.
-    fn salvaged_keys(&self) -> BTreeMap<MemberId, Vec<Bytes>> {
+    fn salvaged_keys(&self) -> Keys {
         self.each_disk(|disk| {
             let target = SimDisk::default();
             let file = target.create("backup").expect("the disk is unlimited");
             // A failure saves nothing, which the result shows.
             drop(kvraft_backup::salvage(disk, ("http", "http"), &*file, &mut |_| true));
-            let backup = String::from_utf8_lossy(&target.contents("backup")).into_owned();
-            let is_saved = |value: &Bytes| backup.contains(&*String::from_utf8_lossy(value));
-            let saved = self.acknowledged.iter().filter(|(_, value)| is_saved(value));
-            saved.map(|(key, _)| key.clone()).collect()
+            self.keys_in(&files_of(&target))
         })
+    }
+
+    /// The keys whose values occur in these files.
+    fn keys_in(&self, files: &Files) -> Vec<Bytes> {
+        let texts: Vec<_> = files.values().map(|bytes| String::from_utf8_lossy(bytes)).collect();
+        let occurs = |value: &Bytes| {
+            let value = String::from_utf8_lossy(value);
+            texts.iter().any(|text| text.contains(&*value))
+        };
+        let found = self.acknowledged.iter().filter(|(_, value)| occurs(value));
+        found.map(|(key, _)| key.clone()).collect()
     }
 
     fn each_disk<T>(&self, read: impl Fn(&SimDisk) -> T) -> BTreeMap<MemberId, T> {

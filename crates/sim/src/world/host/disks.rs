@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvraft_base::{Index, Instant, MemberId};
+use kvraft_base::{Disk as _, Index, Instant, MemberId};
 use kvraft_simdisk::{DiskCosts, Incident, SimDisk};
+use kvraft_store::{DumpItem, dump};
 
 use crate::world::{LANE_DELAY, Server, World};
 
@@ -221,4 +222,29 @@ pub(crate) fn has_journal_damage(disk: &SimDisk) -> bool {
 
 pub(crate) fn has_table_damage(disk: &SimDisk) -> bool {
     is_damaged(disk, "table") || record_segments(disk).iter().any(|path| is_damaged(disk, path))
+}
+
+/// The offset at which a segment's last batches begin. An intact batch records that everything
+/// before it was durable. Returns `None` if no intact batch records anything.
+pub(crate) fn attested_end(disk: &SimDisk, path: &str) -> Option<u64> {
+    /// The offset of the field in which a batch records which earlier batches were durable.
+    const DURABLE_OFFSET: u64 = 24;
+    let mut batches = Vec::new();
+    dump(disk, &mut |item| {
+        if let DumpItem::Batch { path: at, offset, sequence, .. } = item
+            && at == path
+        {
+            batches.push((offset, sequence));
+        }
+    })
+    .ok()?;
+    let file = disk.open(path).ok()?;
+    let mut durable = 0;
+    for (offset, _) in &batches {
+        let mut field = [0; 8];
+        file.read_at(offset + DURABLE_OFFSET, &mut field).ok()?;
+        durable = durable.max(u64::from_le_bytes(field));
+    }
+    let (offset, _) = batches.iter().rfind(|(_, sequence)| *sequence <= durable + 1)?;
+    Some(*offset)
 }

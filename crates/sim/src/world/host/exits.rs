@@ -18,7 +18,7 @@ use crate::{
 const REMOVED_START_COUNT_MAX: u64 = 3;
 
 /// The documented number of damaged tables after which the operator must replace a disk.
-const SET_ASIDE_COUNT_MAX: usize = 16;
+pub(crate) const SET_ASIDE_COUNT_MAX: usize = 16;
 
 impl World {
     pub(in crate::world) fn on_fatal(&mut self, id: MemberId, fatal: &Fatal) {

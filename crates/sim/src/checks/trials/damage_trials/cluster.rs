@@ -3,15 +3,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{MemberId, Ticket};
+use kvraft_base::{MemberId, Members, Ticket};
 use kvraft_kv::{
     Answer, Command, DeleteRangeRequest, Origin, PutRequest, Query, RangeRequest, Request,
 };
 use kvraft_replica::{
     ClientRequest, ConnectionKind, Fatal, Host, LaneId, LaneIn, NodeIn, NotSent, Now, OpenOptions,
-    Outcome, Replica, ReplicaError, Reply, route,
+    Outcome, Replica, ReplicaError, Reply, StoredPart, route,
 };
 use kvraft_simdisk::SimDisk;
+use kvraft_store::Note;
 
 /// The time for which a request is repeated, in election timeouts. It covers a rebuild.
 pub(super) const SERVICE_TIMEOUT_COUNT: u32 = 40;
@@ -31,6 +32,8 @@ pub(super) enum Read {
 pub(super) struct Machine {
     pub(super) disk: SimDisk,
     pub(super) options: OpenOptions,
+    /// Whether any start has logged the loss of the journal's last batch.
+    pub(super) has_logged_lost_tail: bool,
     replica: Option<Replica>,
     exit_count: u32,
 }
@@ -48,11 +51,17 @@ impl Machine {
         options.node.retain_count = of_run.node.retain_count;
         options.integrity.retry_interval = Duration::from_millis(100);
         let options = OpenOptions { versions, incarnation, seed, ..options };
-        Self { disk, options, replica: None, exit_count: 0 }
+        Self { disk, options, has_logged_lost_tail: false, replica: None, exit_count: 0 }
     }
 
     pub(super) fn has_incomplete_log(&self) -> bool {
         self.replica.as_ref().is_some_and(|replica| replica.node.status().log_incomplete)
+    }
+
+    /// Whether the server runs, and has no damaged record that a peer could supply.
+    pub(super) fn runs_with_all_records(&self) -> bool {
+        let status = self.replica.as_ref().map(|replica| replica.table.damage_status());
+        status.is_some_and(|status| status.piece_counts[StoredPart::Records as usize] == 0)
     }
 
     fn stop(&mut self) {
@@ -85,6 +94,13 @@ impl Cluster {
         self.machines.keys().copied().collect()
     }
 
+    /// The configuration of the running server with the longest log.
+    pub(super) fn members(&self) -> Option<Members> {
+        let replicas = self.machines.values().filter_map(|machine| machine.replica.as_ref());
+        let status = replicas.map(|replica| replica.node.status()).max_by_key(|it| it.last)?;
+        Some(Members::clone(&status.membership.members))
+    }
+
     fn machine(&mut self, id: MemberId) -> &mut Machine {
         self.machines.get_mut(&id).expect("the id is a member's")
     }
@@ -93,7 +109,10 @@ impl Cluster {
         let now = self.now;
         let machine = self.machine(id);
         machine.options.incarnation += 1;
-        machine.replica = Some(kvraft_replica::open(&machine.disk, machine.options.clone(), now)?);
+        let replica = kvraft_replica::open(&machine.disk, machine.options.clone(), now)?;
+        machine.has_logged_lost_tail |=
+            replica.notes.iter().any(|note| matches!(note, Note::TailLost { .. }));
+        machine.replica = Some(replica);
         for peer in self.ids() {
             if peer != id && self.machines[&peer].replica.is_some() {
                 self.deliver(id, LaneIn::Node(NodeIn::Connected(peer)));

@@ -7,7 +7,7 @@ use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
 
 use crate::{
     checks::exemptions,
-    world::{Findings, record_segments, segments},
+    world::{Findings, attested_end, record_segments, segments},
 };
 
 /// The contents of a disk's files, by path.
@@ -80,7 +80,9 @@ impl Harm {
         // These would remove the last batches, and look like a torn write.
         let is_hidden = self.target == Target::NewestSegment
             && match self.mutation {
-                Mutation::Zero | Mutation::Outdate => true,
+                Mutation::Zero => offset >= tail_offset(disk, &path),
+                // An older copy has zeroes in place of all later batches.
+                Mutation::Outdate => *outdated.get(&path)? != bytes,
                 Mutation::Truncate => offset >= recorded_size(&bytes, offset)?,
                 Mutation::Flip | Mutation::Delete => false,
             };
@@ -117,6 +119,24 @@ impl Harm {
             }
         }
     }
+}
+
+/// The offset of a segment's last batches, whose durability no later batch records.
+fn tail_offset(disk: &SimDisk, path: &str) -> usize {
+    let offset = attested_end(disk, path).and_then(|offset| usize::try_from(offset).ok());
+    offset.unwrap_or(SECTOR_SIZE_BYTES)
+}
+
+/// Reads the journal without its last batches, and all other files. A server detects the loss of
+/// any write that is in them.
+pub(super) fn attested_files(disk: &SimDisk) -> Files {
+    let mut files = files_of(disk);
+    if let Some(path) = segments(disk).pop()
+        && let Some(bytes) = files.get_mut(&path)
+    {
+        bytes.truncate(tail_offset(disk, &path));
+    }
+    files
 }
 
 /// Picks a non-zero byte, because most of a file is unused. Prefers the first and last ones.
