@@ -16,15 +16,18 @@ mod tests;
 mod trials;
 
 use self::{
-    api::{delivery, history, leases, lock_queues, online_backups, responses, watches},
+    api::{
+        delivery, history, lease_timers, leases, lock_queues, online_backups, responses, watches,
+    },
     auth::{permissions, root_setup, tokens},
     consensus::{
-        acknowledgements, commitment, elections, flow_control, hints, placement, read_leases,
+        acknowledgements, commitment, confirmations, elections, flow_control, hints, placement,
+        read_leases,
     },
     limits::{fair_shares, memory, queues, reserves, resources, retention, space},
     liveness::{failures, health, idle, outages, policies, progress, quiescence, syncing},
     membership::{configurations, copies, decisions, rejoin, versions},
-    storage::{discards, durability, exits, integrity, recounts, states},
+    storage::{discards, durability, exits, grants, integrity, recounts, states},
     trials::{
         backups, crash_trials, damage_trials, flights, offline, start_trials, storage_trials,
         table_trials,
@@ -116,10 +119,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(config.is_rehearsed, backups::Backups::new(&world.root)),
         only_if(config.lease.is_some(), read_leases::ReadLeases::default()),
         only_if(world.plan.lines("record-flights").next().is_some(), flights::Flights),
-        only_if(
-            world.plan.lines("expect-rest").next().is_some(),
-            quiescence::Quiescence::default(),
-        ),
+        only_if(has_line("expect-rest"), quiescence::Quiescence::default()),
         only_if(!world.plan.policies.is_empty(), policies::PolicyDecisions::default()),
         only_if(!world.plan.policies.is_empty(), permissions::KnownPermissions),
         only_if(!world.plan.policies.is_empty(), outages::Outages::default()),
@@ -139,6 +139,9 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(storage_trials::StorageTrials),
         always(damage_trials::DamageTrials),
         always(memory::MemoryShares::default()),
+        always(grants::Grants::default()),
+        always(confirmations::Confirmations::default()),
+        always(lease_timers::LeaseTimers::default()),
     ];
     checks.into_iter().flatten().collect()
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod delivery;
 pub(super) mod history;
+pub(super) mod lease_timers;
 pub(super) mod leases;
 pub(super) mod lock_queues;
 pub(super) mod online_backups;

@@ -2,6 +2,7 @@
 
 pub(super) mod acknowledgements;
 pub(super) mod commitment;
+pub(super) mod confirmations;
 pub(super) mod elections;
 pub(super) mod flow_control;
 pub(super) mod hints;

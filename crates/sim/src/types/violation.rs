@@ -168,10 +168,12 @@ rules! {
     FLIGHT_RECORDING_REPLAYS: "flight-recording-replays", StateIsReplayed;
     IDLE_CLUSTER_RESTS: "idle-cluster-rests", NothingLeaks;
     LAST_COPY_IS_KEPT: "last-copy-is-kept", Recovery;
+    LEASE_TIMERS_ARE_SAFE: "lease-timers-are-safe", LeaseLivesItsTime;
     LOCKS_ARE_EXCLUSIVE: "locks-are-exclusive", Linearizable;
     MEMORY_IS_SHARED: "memory-is-shared", Progress;
     OUTAGES_ARE_HANDLED_IN_TIME: "outages-are-handled-in-time", Progress;
     READ_LEASE_IS_EXCLUSIVE: "read-lease-is-exclusive", Linearizable;
+    READS_ARE_CONFIRMED: "reads-are-confirmed", Linearizable;
     REQUESTS_WAIT_FOR_NO_TIMER: "requests-wait-for-no-timer", Convergence;
     RESERVE_IS_MAINTAINED: "reserve-is-maintained", RoomIsUsed;
     RESPONSES_MATCH_THE_MODEL: "responses-match-the-model", Linearizable;

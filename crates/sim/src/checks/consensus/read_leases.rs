@@ -52,7 +52,7 @@ impl Observer for ReadLeases {
     }
 }
 
-fn has_excess_drift(world: &World) -> bool {
+pub(super) fn has_excess_drift(world: &World) -> bool {
     let rates = || world.servers.values().map(|server| server.clock.rate_ppm());
     let (slowest, fastest) = (rates().fold(RATE_PPM, u64::min), rates().fold(RATE_PPM, u64::max));
     let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
@@ -60,7 +60,7 @@ fn has_excess_drift(world: &World) -> bool {
 }
 
 /// The wall clock minus the monotonic clock. A suspend changes it.
-fn wall_offset_ms(world: &World, id: MemberId) -> u64 {
+pub(super) fn wall_offset_ms(world: &World, id: MemberId) -> u64 {
     let now = world.servers[&id].now(world.now);
     now.wall_ms.wrapping_sub(now.instant.0 / 1_000_000)
 }

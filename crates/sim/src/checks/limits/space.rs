@@ -4,6 +4,8 @@
 //! disk of the leader or of a voter that the quorum needs is nearly full. Deletes, compactions and
 //! reads are always admitted, and so are all requests once the reports of that have expired.
 //!
+//! A server renews its report only while its journal responds, so a hung disk blocks no writes.
+//!
 //! Not covered: how soon rejections must start. A table may exceed its quota until a checkpoint.
 
 use std::collections::BTreeMap;
@@ -11,7 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvraft_base::{Index, MemberId, Ticket};
 use kvraft_kv::{Command, Response, Stats};
-use kvraft_replica::{ClientRequest, Failure, LaneId, NodeIn, Outcome};
+use kvraft_replica::{ClientRequest, Failure, Frame, LaneId, NodeIn, Outcome};
 use kvraft_simdisk::SimDisk;
 
 use crate::{
@@ -27,6 +29,9 @@ const ROW_EXTRA_BYTES_MAX: u64 = 200;
 
 /// The maximum total size of the rows for members, users, roles and versions.
 const OTHER_ROWS_BYTES_MAX: u64 = 4 << 10;
+
+/// The first report needs no measurement, and one measurement may have been under way.
+const UNMEASURED_REPORT_COUNT_MAX: u32 = 2;
 
 /// An upper bound on the table size for a store with these statistics. The content counts twice,
 /// because pages may be half empty.
@@ -62,10 +67,13 @@ pub(crate) struct SpaceRejections {
     sizes: BTreeMap<Index, u64>,
     /// The last entry in each server's table.
     stored: BTreeMap<MemberId, Index>,
+    /// The reports that each server has sent to each peer since its journal last responded.
+    report_counts: BTreeMap<MemberId, BTreeMap<MemberId, u32>>,
 }
 
 impl Observer for SpaceRejections {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        self.check_renewals(notice, out);
         match *notice {
             Notice::Request { id, ticket, request: ClientRequest::Propose(payload), .. } => {
                 self.proposed.insert((id, ticket), payload.clone());
@@ -157,6 +165,25 @@ fn may_be_needed(world: &World, id: MemberId) -> bool {
 }
 
 impl SpaceRejections {
+    fn check_renewals(&mut self, notice: &Notice<'_>, out: &mut Findings) {
+        match *notice {
+            Notice::Stepped { id, lane: LaneId::Journal, .. }
+            | Notice::FrameSent {
+                from: id, frame: Frame::Room { refuses_growth: false }, ..
+            }
+            | Notice::Ended(id) => drop(self.report_counts.remove(&id)),
+            Notice::FrameSent { from, to, frame: Frame::Room { .. }, .. } => {
+                let count = self.report_counts.entry(from).or_default().entry(to).or_default();
+                *count += 1;
+                if *count > UNMEASURED_REPORT_COUNT_MAX {
+                    let detail = format!("server {from} blocks writes without measuring its disk");
+                    out.fail(Check::RoomIsUsed, detail);
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// Sets `was_full` if the size at the previous checkpoint plus all growth since exceeds the
     /// quota. A checkpoint also writes compacted records, which are removed afterwards.
     fn on_table_output(&mut self, world: &World, id: MemberId, output: &NodeIn) {
