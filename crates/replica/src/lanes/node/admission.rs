@@ -108,6 +108,10 @@ impl Admission {
     /// Prepares a command that is about to be proposed. Returns `None` for a deletion that must
     /// wait: see [`DeletionLimits::limit`].
     pub(super) fn prepare_proposal(&mut self, cx: &Context, payload: Bytes) -> Option<Bytes> {
+        assert!(
+            !cx.is_leading() || !self.lacks_room_for(cx, &payload),
+            "a command that lacks space is rejected before it is proposed"
+        );
         self.disk.on_propose(cx, &payload);
         self.deletions.limit(cx, self.decide_deletion(cx), payload)
     }

@@ -328,6 +328,10 @@ impl DiskSpace {
             Mode::Scarce if may_pause && !self.allows(Purpose::ReplicatedPut) => Mode::Paused,
             Mode::Scarce | Mode::Paused | Mode::Exhausted => Mode::Scarce,
         };
+        if self.mode == Mode::Paused {
+            assert!(!cx.is_leading(), "a leader never pauses replication");
+            assert!(!health.is_needed_for_quorum(cx), "a member that the quorum needs replicates");
+        }
         if self.was_falling_behind != self.is_falling_behind() {
             self.was_falling_behind = self.is_falling_behind();
             out.push(LaneOutput::Table(TableIn::Repair(RepairIn::DroppingEntries(

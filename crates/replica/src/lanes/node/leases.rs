@@ -498,6 +498,8 @@ impl LeaseTimers {
             );
             return;
         }
+        assert!(cx.is_leading(), "only a leader runs timers");
+        assert_eq!(cx.raft.term_at(self.applied), self.term, "earlier terms are applied first");
         // A deposed leader must not renew leases. One read confirms the leadership for all requests
         // that have arrived so far.
         if !self.requests.is_empty() {

@@ -283,6 +283,7 @@ impl Repair {
                 let timing = (now, &self.options);
                 let scrubber = &mut self.scrubber;
                 if self.grants.on_request(timing, (from, round), is_intact, scrubber) {
+                    self.assert_is_source();
                     Message::RebuildGranted { round }.send(from, out);
                 }
             }
@@ -311,6 +312,8 @@ impl Repair {
                 if let Some(table_bytes) = table_bytes
                     && is_verified
                 {
+                    self.assert_is_source();
+                    assert!(!self.discard.is_requested(), "a requester grants no discard");
                     Message::DiscardGranted { round, table_bytes }.send(from, out);
                 }
             }
@@ -335,6 +338,15 @@ impl Repair {
         let is_clean =
             self.records.count() == 0 && self.blocks.is_none() && self.detached_count() == 0;
         is_voter && is_clean && !self.is_load_pending
+    }
+
+    /// Guards a permission, after which this table may be the last copy.
+    fn assert_is_source(&self) {
+        let is_voter = self.members.as_ref().is_some_and(|members| members.is_voter(self.me));
+        assert!(is_voter, "only a voter can lead, and send a snapshot");
+        assert!(!self.has_damaged_records(), "a source has all its records");
+        assert!(self.blocks.is_none(), "a source has all its blocks");
+        assert_eq!(self.detached_count(), 0, "a source has all its files");
     }
 
     /// Whether any record is known to be damaged.
