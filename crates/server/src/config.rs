@@ -51,7 +51,6 @@ pub use self::{
 };
 pub(crate) use self::{
     address::{is_of_this_machine, listen_address, strip_http_scheme},
-    bounds::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX},
     ids::{is_derived_cluster, normalized_id, unsalted_cluster_id},
     listen::{ListenAddress, TlsMode, default_client_address},
     log_filter::parse_filter,

@@ -1,9 +1,10 @@
 //! Shares the memory for requests and responses among client connections.
 //!
-//! There is one way to reserve memory: [`ClientMemory::reserve`] grants it, or queues the caller. A
-//! caller reserves from the pools in the order of [`Pool`], so waiting cannot deadlock.
+//! Every pool grants a demand, or queues the caller. [`ClientMemory::reserve`] charges a client's
+//! connection, and `admission` uses the pools that all clients share. A caller reserves from the
+//! pools in the order of [`Pool`], and from the shared ones last, so waiting cannot deadlock.
 //!
-//! Invariants:
+//! Invariants of each [`Pool`]:
 //! - a client gets a further grant only if that leaves as much free as the client then holds, so it
 //!   takes at most half of what the others leave (Choudhury and Hahne: "Dynamic Queue Length
 //!   Thresholds for Shared-Memory Packet Switches", 1998);
@@ -13,6 +14,7 @@
 //! - a client is disconnected only if it is stalled, and the stalled clients leave too little of a
 //!   pool for a waiting caller. Those that hold the most go first, until enough is left.
 
+mod admission;
 mod eviction;
 mod fair_pool;
 mod json;
@@ -27,6 +29,9 @@ use std::{
 
 use self::fair_pool::{FairPool, Waiting};
 pub use self::{
+    admission::{
+        REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX, Urgency, is_large_write, unreserved_bytes,
+    },
     json::{JSON_WAIT_TIME_MAX, JsonBudget},
     sizes::{memory_of_answer, memory_of_response, result_bytes_max},
 };
@@ -162,8 +167,11 @@ impl Progress {
 /// The pools of one server. `T` is the caller's handle for a queued demand.
 #[derive(Debug)]
 pub struct ClientMemory<T> {
-    /// Each [`Pool`], followed by a pool of size 0 for its oversized demands.
+    /// Each [`Pool`], followed by a pool of size 0 for its oversized demands. The shared pools come
+    /// last.
     pools: Vec<FairPool<T>>,
+    /// The number of queued callers in all pools.
+    waiting_count: usize,
     /// For each client that held memory at the last tick: its sending, and its reading.
     progress: BTreeMap<u64, [Progress; 2]>,
 }
@@ -187,7 +195,8 @@ impl<T> ClientMemory<T> {
             pools.push(FairPool::new(size_bytes, queue_bytes, queue_ratio));
             pools.push(FairPool::new(0, queue_bytes, 1));
         }
-        Self { pools, progress: BTreeMap::new() }
+        pools.extend(admission::shared_pools(waiting_size_bytes));
+        Self { pools, waiting_count: 0, progress: BTreeMap::new() }
     }
 
     /// Grants, queues or rejects a demand. `waiter` is called only if it is queued.
@@ -195,17 +204,37 @@ impl<T> ClientMemory<T> {
         let Demand { client, pool, size_bytes, waiting_bytes } = demand;
         let [ordinary, oversized] = pool.indexes();
         let at = if self.pools[ordinary].is_oversized(size_bytes) { oversized } else { ordinary };
+        self.reserve_at(at, client, size_bytes, waiting_bytes, waiter)
+    }
+
+    fn reserve_at(
+        &mut self,
+        at: usize,
+        client: u64,
+        size_bytes: usize,
+        waiting_bytes: usize,
+        waiter: impl FnOnce() -> T,
+    ) -> Reserved {
+        if let Some(grant) = self.try_grant(at, client, size_bytes) {
+            return Reserved::Granted(grant);
+        }
+        let pool = &mut self.pools[at];
+        if waiting_bytes > 0 && pool.is_queue_full(client) {
+            return Reserved::Rejected;
+        }
+        self.waiting_count += 1;
+        let waiting = Waiting { size_bytes, waiting_bytes, waiter: waiter() };
+        Reserved::Queued(Place { client, at, number: pool.enqueue(client, waiting) })
+    }
+
+    fn try_grant(&mut self, at: usize, client: u64, size_bytes: usize) -> Option<Grant> {
         let pool = &mut self.pools[at];
         // Free memory is not enough: small demands must not keep overtaking a large one that waits.
-        if pool.is_next(client) && pool.has_room(client, size_bytes) {
-            pool.change_held(client, 0, size_bytes);
-            Reserved::Granted(Grant { client, at, size_bytes })
-        } else if waiting_bytes > 0 && pool.is_queue_full(client) {
-            Reserved::Rejected
-        } else {
-            let waiting = Waiting { size_bytes, waiting_bytes, waiter: waiter() };
-            Reserved::Queued(Place { client, at, number: pool.enqueue(client, waiting) })
+        if !pool.is_next(client) || !pool.has_room(client, size_bytes) {
+            return None;
         }
+        pool.change_held(client, 0, size_bytes);
+        Some(Grant { client, at, size_bytes })
     }
 
     /// Accounts for memory that is in use already, in place of an `earlier` estimate. This can
@@ -235,14 +264,20 @@ impl<T> ClientMemory<T> {
     /// Removes a caller from the queue. Returns `None` if its memory was granted already.
     pub fn cancel(&mut self, place: Place) -> Option<T> {
         let waiting = self.pools[place.at].dequeue(place.client, place.number)?;
+        self.waiting_count -= 1;
         Some(waiting.waiter)
     }
 
     /// Grants the next queued demand that fits. Call it after each other change, until it returns
     /// `None`.
     pub fn grant_next(&mut self) -> Option<(T, Grant)> {
+        // Every request gets here, so the usual case must not visit the pools.
+        if self.waiting_count == 0 {
+            return None;
+        }
         self.pools.iter_mut().enumerate().find_map(|(at, pool)| {
             let (client, waiting) = pool.grant_next()?;
+            self.waiting_count -= 1;
             Some((waiting.waiter, Grant { client, at, size_bytes: waiting.size_bytes }))
         })
     }
@@ -283,7 +318,7 @@ impl<T> ClientMemory<T> {
     /// The number of queued callers.
     #[must_use]
     pub fn waiting_count(&self) -> usize {
-        self.pools.iter().map(FairPool::waiting_count).sum()
+        self.waiting_count
     }
 
     /// Shortens the queue of requests by the memory that connections take beyond a fifth of the

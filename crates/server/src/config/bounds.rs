@@ -12,6 +12,7 @@ use kvraft_base::{
 use kvraft_kv::{RequestLimits, WatchOptions};
 use kvraft_replica::{
     DiskSize, MachineOptions, MemoryBudget, MemoryShare, NodeOptions, OpenOptions,
+    policy::client_memory::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX},
 };
 use kvraft_store::Options;
 use serde::{Deserialize, Serialize};
@@ -273,12 +274,6 @@ fn limit(key: &'static str, number: u64, why: &'static str) -> ConfigError {
 fn size(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
-
-/// The overhead of a pending request: its task, stream and map entries.
-pub(crate) const REQUEST_OVERHEAD_BYTES: usize = 2048;
-
-/// Additional memory that only urgent requests, such as keep-alives, may use.
-pub(crate) const URGENT_SIZE_BYTES_MAX: usize = 4 << 20;
 
 /// The default memory for pending requests: enough for 32,768 small ones, or 40 of maximum size.
 const WAITING_SIZE_DEFAULT: u64 = 64 << 20;

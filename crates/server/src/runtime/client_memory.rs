@@ -25,7 +25,8 @@ const NAME_COUNT_MAX: usize = 10;
 /// How long metrics name a disconnected client.
 const REPORT_TIME: Duration = Duration::from_secs(300);
 
-type Pools = ClientMemory<oneshot::Sender<Grant>>;
+type Waiter = oneshot::Sender<Grant>;
+type Pools = ClientMemory<Waiter>;
 
 /// A client's address, and the memory that it held.
 type Holder = (Arc<str>, usize);

@@ -4,6 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The client of all demands on a shared pool. Its grants are not attributed to it, so it may fill
+/// the pool, is served in FIFO order, and is never evicted.
+pub(super) const ALL_CLIENTS: u64 = u64::MAX;
+
 #[derive(Debug)]
 pub(super) struct Waiting<T> {
     pub(super) size_bytes: usize,
@@ -62,9 +66,18 @@ impl<T> FairPool<T> {
         }
     }
 
+    /// A pool for [`ALL_CLIENTS`], whose caller bounds the queue.
+    pub(super) fn shared(size_bytes: usize) -> Self {
+        Self::new(size_bytes, usize::MAX, 1)
+    }
+
     /// A quarter of the queue always stays available, so that the pool is kept busy.
     pub(super) fn withhold_from_queue(&mut self, size_bytes: usize) {
         self.withheld_bytes = size_bytes.min(self.waiting_bytes_max / 4 * 3);
+    }
+
+    pub(super) fn resize(&mut self, size_bytes: usize) {
+        self.size_bytes = size_bytes;
     }
 
     pub(super) fn grow(&mut self, size_bytes: usize) {
@@ -91,8 +104,8 @@ impl<T> FairPool<T> {
         self.held_bytes + self.waiting_bytes
     }
 
-    pub(super) fn waiting_count(&self) -> usize {
-        self.clients.values().map(|client| client.queue.len()).sum()
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
     }
 
     /// Whether a new demand of this client ranks before all queued ones.
@@ -126,6 +139,9 @@ impl<T> FairPool<T> {
 
     pub(super) fn change_held(&mut self, id: u64, released_bytes: usize, taken_bytes: usize) {
         self.held_bytes = self.held_bytes - released_bytes + taken_bytes;
+        if id == ALL_CLIENTS {
+            return;
+        }
         self.update(id, |client| {
             client.held_bytes = client.held_bytes - released_bytes + taken_bytes;
         });

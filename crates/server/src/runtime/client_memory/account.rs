@@ -17,7 +17,7 @@ use kvraft_replica::policy::client_memory::{
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::ClientPools;
+use super::{ClientPools, Pools, Waiter};
 
 /// Messages up to this size are not charged: an open call already uses as much memory.
 pub(crate) const SMALL_SIZE_BYTES: usize = 4 << 10;
@@ -151,16 +151,32 @@ impl Account {
         }
         let waiting_bytes = kept_bytes.map_or(0, |kept_bytes| SMALL_SIZE_BYTES + kept_bytes);
         let demand = Demand { client: self.connection, pool, size_bytes, waiting_bytes };
+        self.reserve_with(kept_bytes.is_some(), |pools, waiter| pools.reserve(demand, waiter))
+    }
+
+    /// Takes the memory that `grant` returns, if any.
+    pub(crate) fn try_reserve_with(
+        self: &Arc<Self>,
+        grant: impl FnOnce(&mut Pools) -> Option<Grant>,
+    ) -> Option<Reservation> {
+        self.pools.update(grant).map(|grant| self.reservation(grant))
+    }
+
+    /// Carries out the decision of `reserve`. With `may_fail`, the wait has a time limit.
+    pub(crate) fn reserve_with(
+        self: &Arc<Self>,
+        may_fail: bool,
+        reserve: impl FnOnce(&mut Pools, &mut dyn FnMut() -> Waiter) -> Reserved,
+    ) -> Reserving {
         let mut receiver = None;
-        let new_waiter = || {
+        let mut new_waiter = || {
             let (waiter, granted) = oneshot::channel();
             receiver = Some(granted);
             waiter
         };
-        match (self.pools.update(|pools| pools.reserve(demand, new_waiter)), receiver) {
+        match (self.pools.update(|pools| reserve(pools, &mut new_waiter)), receiver) {
             (Reserved::Granted(grant), _) => Reserving::Granted(self.reservation(grant)),
             (Reserved::Queued(place), Some(granted)) => {
-                let may_fail = kept_bytes.is_some();
                 Reserving::Queued(Queued { account: Arc::clone(self), place, granted, may_fail })
             }
             (Reserved::Queued(_) | Reserved::Rejected, _) => Reserving::Rejected,
