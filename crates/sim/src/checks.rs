@@ -24,7 +24,7 @@ use self::{
         acknowledgements, commitment, confirmations, elections, flow_control, hints, placement,
         read_leases,
     },
-    limits::{fair_shares, memory, queues, reserves, resources, retention, space},
+    limits::{admission, fair_shares, memory, queues, reserves, resources, retention, space},
     liveness::{failures, health, idle, outages, policies, progress, quiescence, syncing},
     membership::{configurations, copies, decisions, rejoin, versions},
     storage::{discards, durability, exits, grants, integrity, recounts, states},
@@ -75,6 +75,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     storage_trials::COUNTERS,
     damage_trials::COUNTERS,
     memory::COUNTERS,
+    admission::COUNTERS,
 ];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
@@ -139,6 +140,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(storage_trials::StorageTrials),
         always(damage_trials::DamageTrials),
         always(memory::MemoryShares::default()),
+        only_if(has_line("request-memory"), admission::Admission::default()),
         always(grants::Grants::default()),
         always(confirmations::Confirmations::default()),
         always(lease_timers::LeaseTimers::default()),

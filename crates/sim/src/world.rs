@@ -42,6 +42,7 @@ use crate::{
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
 pub(crate) use cluster::members::{first_directory, has_same_roles};
 pub(crate) use draws::Purpose;
+pub(crate) use edge::admission::{AdmissionEvent, AdmissionReport, AdmissionStep, REQUEST_MEMORY};
 pub(crate) use edge::calls::{Call, CallRequest, DELEGATED, DefragmentRequested};
 pub(crate) use edge::deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
 pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
@@ -154,6 +155,8 @@ pub(crate) struct World {
     disk_prng: Prng,
     conditions: Conditions,
     slow_reads: Option<host::slow_reads::SlowReads>,
+    /// The servers' `waiting-size`, if the run limits the memory for requests.
+    pub(crate) waiting_size_bytes: Option<usize>,
     pub(crate) repairs: Repairs,
     pub(crate) ledger: Ledger,
     causes: Causes,
@@ -186,6 +189,7 @@ impl World {
             disk_prng: root.fork("disk costs"),
             conditions: Conditions::default(),
             slow_reads: None,
+            waiting_size_bytes: None,
             repairs: Repairs::default(),
             ledger: Ledger::new(initial_members(config.servers)),
             causes: Causes::default(),

@@ -1,5 +1,6 @@
 //! Checks of the use of memory and disk space, and of each client's share.
 
+pub(super) mod admission;
 pub(super) mod fair_shares;
 pub(super) mod memory;
 pub(super) mod queues;

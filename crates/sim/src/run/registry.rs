@@ -7,7 +7,7 @@ use crate::{
     plan::{Plan, PlanError, PlanReader, Words, read_lines, with_expected},
     types::Sizes,
     workloads,
-    world::{Registration, SLOW_READS},
+    world::{REQUEST_MEMORY, Registration, SLOW_READS},
 };
 
 const SIZES: Registration = Registration {
@@ -20,11 +20,11 @@ const SIZES: Registration = Registration {
 /// The registrations, in the order in which they are drawn and created. Workloads adapt to the
 /// lasting conditions, and sizes to the workloads' data.
 pub(crate) fn registrations() -> impl Iterator<Item = &'static Registration> {
-    faults::ALL
-        .iter()
-        .chain(workloads::ALL)
-        .chain(checks::REGISTRATIONS)
-        .chain([&SLOW_READS, &SIZES])
+    faults::ALL.iter().chain(workloads::ALL).chain(checks::REGISTRATIONS).chain([
+        &SLOW_READS,
+        &REQUEST_MEMORY,
+        &SIZES,
+    ])
 }
 
 /// The names of the coverage counters that are not in [`Sometimes`](crate::types::Sometimes).

@@ -1,5 +1,6 @@
 //! The path of a request between a client and a server's lanes, and the policies around it.
 
+pub(super) mod admission;
 pub(super) mod calls;
 pub(super) mod deferred;
 pub(super) mod delegation;

@@ -183,7 +183,7 @@ impl World {
             }
         }
         match admission {
-            WriteAdmission::Propose => self.submit_admitted(id, ticket, request, caller),
+            WriteAdmission::Propose => self.reserve_request(id, ticket, request, caller),
             WriteAdmission::Wait => self.after(TICK, move |world| {
                 if world.is_pending(id, ticket) {
                     world.admit_for_memory((id, ticket), (request, caller), since);

@@ -118,6 +118,7 @@ impl World {
             let Some(waiter) = world.server(id).tickets.remove(&ticket) else { return };
             world.sometimes.cancelled += 1;
             world.end_scheduled(id, ticket, None);
+            world.release_request(id, ticket);
             // The request may have just been sent to `Node`, and must arrive first.
             world.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Cancel(ticket)));
             waiter(world, None);
@@ -143,6 +144,7 @@ impl World {
     pub(in crate::world) fn end_request(&mut self, id: MemberId, reply: Reply) {
         if let Some(waiter) = self.server(id).tickets.remove(&reply.ticket) {
             self.record_reply_time(id);
+            self.release_request(id, reply.ticket);
             self.defer(|world| waiter(world, Some(reply)));
         }
     }

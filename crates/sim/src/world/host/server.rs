@@ -23,7 +23,7 @@ use crate::{
     wording::plain,
     world::{
         Flight, World,
-        edge::{memory::Memory, policies::Policies, scheduling::Scheduling},
+        edge::{admission::Admissions, memory::Memory, policies::Policies, scheduling::Scheduling},
     },
 };
 
@@ -55,6 +55,7 @@ pub(crate) struct Lanes {
     pub(in crate::world) policies: Policies,
     pub(in crate::world) scheduling: Option<Scheduling>,
     pub(in crate::world) memory: Memory,
+    pub(in crate::world) admissions: Option<Admissions>,
     /// The watch streams that have ended because their deferred events could not be read.
     pub(in crate::world) aborted_streams: Vec<u64>,
 }
@@ -255,6 +256,7 @@ impl Server {
             policies: Policies::new(self.id),
             scheduling: None,
             memory: Memory::new(),
+            admissions: None,
             aborted_streams: Vec::new(),
         });
         Ok(found)
