@@ -16,6 +16,7 @@ pub mod lock_queue;
 mod membership;
 mod memory_pressure;
 mod permission_gate;
+pub mod read_buffers;
 mod rejoin;
 mod root_user;
 pub mod tokens;

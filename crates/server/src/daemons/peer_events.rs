@@ -135,7 +135,7 @@ impl PeerEvents {
         // request in it. A bulk frame needs no rejection, because its delivery is retried.
         let refusable = kind == ConnectionKind::Control && Frame::is_forward(&payload);
         let forward = refusable.then(|| payload.clone());
-        let taken = self.driver.on_frame(peer, payload);
+        let taken = self.driver.on_frame(peer, kind, payload);
         if !taken
             && let Some(answer) = forward.and_then(|it| Frame::answer_to_dropped(&it))
             && let Some(edge) = self.edge.upgrade()

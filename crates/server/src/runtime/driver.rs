@@ -41,8 +41,8 @@ use kvraft_base::{Damage, DiskError, Instant, MemberId, Ticket, limits};
 use kvraft_kv::{Alarm, AlarmKind, PairBatch, RequestLimits, StoredPairs};
 use kvraft_raft::Status;
 use kvraft_replica::{
-    ClientRequest, LaneIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply, Stall,
-    first_client_ticket,
+    ClientRequest, ConnectionKind, LaneIn, NodeIn, Now, OperationCounts, Outcome, Replica, Reply,
+    Stall, first_client_ticket, policy::read_buffers::ReadBuffers,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{
@@ -161,6 +161,9 @@ pub(crate) struct Driver {
     /// Total size in bytes of the peer frames queued for the core.
     peer_frames_size: Arc<AtomicUsize>,
     peer_frames_size_max: usize,
+    read_buffers: Mutex<ReadBuffers>,
+    /// The size of `read_buffers`, so that a small frame takes no lock.
+    read_buffers_size: AtomicUsize,
     threads: Mutex<Vec<JoinHandle<()>>>,
     clock: Clock,
     watchers: Watchers,
@@ -274,6 +277,8 @@ impl Driver {
             request_memory,
             peer_frames_size,
             peer_frames_size_max,
+            read_buffers: Mutex::default(),
+            read_buffers_size: AtomicUsize::new(0),
             threads: Mutex::new(threads),
             clock,
             watchers,
@@ -291,9 +296,10 @@ impl Driver {
         tokio::time::sleep(at.since(self.now())).await;
     }
 
-    /// The size of the peers' frames that wait for the core.
+    /// The size of the peers' frames that wait for the core, and of their read buffers.
     pub(crate) fn peer_frames_size_bytes(&self) -> usize {
         self.peer_frames_size.load(Ordering::Relaxed)
+            + self.read_buffers_size.load(Ordering::Relaxed)
     }
 
     pub(crate) fn request_memory(&self) -> &RequestMemory {
@@ -397,11 +403,16 @@ impl Driver {
 
     /// Queues a peer frame for the next [`Driver::on_delivered`]. Returns false if the inbox is
     /// full.
-    pub(crate) fn on_frame(&self, from: MemberId, frame: Bytes) -> bool {
+    pub(crate) fn on_frame(&self, from: MemberId, kind: ConnectionKind, frame: Bytes) -> bool {
+        if frame.len() > ReadBuffers::NEGLIGIBLE_BYTES {
+            self.update_read_buffers(|buffers| buffers.on_frame(from, kind, frame.len()));
+        }
+        let buffers_size = self.read_buffers_size.load(Ordering::Relaxed);
+        let backlog_max = ReadBuffers::backlog_bytes_max(self.peer_frames_size_max, buffers_size);
         let size = limits::peer_frame_cost(frame.len());
         let before = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
         // Only the backlog counts against the share, or a larger frame could never be received.
-        let most = limits::PEER_INBOX_SIZE_BYTES_MAX.min(self.peer_frames_size_max + size);
+        let most = limits::PEER_INBOX_SIZE_BYTES_MAX.min(backlog_max + size);
         let room = limits::peer_frame_fits(frame.len(), before, most);
         if room {
             self.core.put(CoreIn::Lane(LaneIn::Node(NodeIn::Frame { from, frame })));
@@ -411,6 +422,12 @@ impl Driver {
         room
     }
 
+    fn update_read_buffers(&self, change: impl FnOnce(&mut ReadBuffers)) {
+        let mut buffers = self.read_buffers.lock();
+        change(&mut buffers);
+        self.read_buffers_size.store(buffers.size_bytes(), Ordering::Relaxed);
+    }
+
     /// Processes the queued frames. The caller must not hold any lock.
     pub(crate) fn on_delivered(&self) {
         self.core.step();
@@ -418,6 +435,9 @@ impl Driver {
 
     /// A peer's connection came up or went down.
     pub(crate) fn on_connection(&self, peer: MemberId, up: bool) {
+        if !up {
+            self.update_read_buffers(|buffers| buffers.on_disconnected(peer));
+        }
         let input = if up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
         self.core.send(CoreIn::Lane(LaneIn::Node(input)));
     }
