@@ -103,6 +103,23 @@ fn table_that_is_put_back_after_any_step_of_a_rebuild_has_its_values() {
 }
 
 #[test]
+fn salvage_prefers_a_partly_rebuilt_table_that_the_log_continues() {
+    let directory = Directory::new(ALONE, 0, false);
+    let disk = &directory.disk;
+    disk.flip("table", 9, 4);
+    for path in disk.paths().into_iter().filter(|path| path.ends_with(".rec")) {
+        disk.flip(&path, 100, 1);
+    }
+    let mut at = opened(disk);
+    let log = at.recovered.tail.clone();
+    at.table.commit(&checkpoint(&log[..30])).unwrap();
+    assert!(release(&mut at.journal, Index(30)).unwrap().index > Index::ZERO);
+    let salvaged = salvage(disk).unwrap();
+    salvaged.table.for_each_loss(&mut |loss| panic!("{loss:?}"));
+    assert_eq!(salvaged.entries, log[30..]);
+}
+
+#[test]
 fn renaming_the_damaged_table_back_costs_no_values() {
     let directory = Directory::new(CLUSTER, 35, false);
     let disk = &directory.disk;

@@ -235,6 +235,39 @@ fn watch(group: &mut Group, request: WatchRequest) -> Option<Vec<i64>> {
     Some(revisions)
 }
 
+/// With the index on disk, a start reads no old record, and so does not find its damage.
+#[test]
+fn whole_log_is_not_released_before_the_table_of_a_start_is_verified() {
+    for is_damaged in [false, true] {
+        let mut group = Group::alone(|options| {
+            on_disk(options);
+            options.integrity.scrub_interval = None;
+            options.node.retain_count = 100;
+        });
+        until(&mut group, |it| it.kv(A).cluster_version() == Versions::OF_BUILD.newest);
+        let (_, current) = write_notes(&mut group);
+        until(&mut group, |it| {
+            write(it, "other", &"o".repeat(100));
+            wait(it, MILLISECOND * 10);
+            it.replica(A).table.index_status().indexed > current
+        });
+        assert_eq!(group.status(A).released.index.0, 0);
+        if is_damaged {
+            flip(&group, A, "<current value>", 0xff);
+        }
+        assert!(restart(&mut group));
+        until(&mut group, |it| {
+            // A rebuild from the journal needs a restart.
+            if !it.is_running(A) {
+                it.start(A);
+            }
+            it.put(A, 100);
+            it.status(A).released.index.0 > 0
+        });
+        assert_eq!(value(&mut group, "note", 0).as_deref(), Some("<current value>"));
+    }
+}
+
 #[test]
 fn sole_member_starts_without_an_overwritten_value() {
     for mask in [0x04, 0xff] {
