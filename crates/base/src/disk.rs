@@ -157,6 +157,10 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// them. This is only a hint, and the default ignores it.
     fn prefetch(&self, _offset: u64, _size: usize) {}
 
+    /// Starts to write the file's changed pages to the device, without waiting for them, and drops
+    /// its other pages from the system's page cache. This is only a hint, and the default ignores it.
+    fn evict(&self) {}
+
     /// Writes all of `bytes` at `offset`, growing the file if needed. Not durable until `sync`.
     ///
     /// # Errors

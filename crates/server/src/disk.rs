@@ -365,6 +365,10 @@ impl DiskFile for RealFile {
         }
     }
 
+    fn evict(&self) {
+        page_cache::evict(&self.file);
+    }
+
     fn prefetch(&self, offset: u64, size: usize) {
         page_cache::prefetch(&self.file, offset, size);
     }

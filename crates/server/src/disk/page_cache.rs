@@ -49,3 +49,13 @@ pub(super) fn prefetch(file: &File, offset: u64, size: usize) {
 
 #[cfg(not(target_os = "linux"))]
 pub(super) fn prefetch(_: &File, _: u64, _: usize) {}
+
+/// Starts to write a file's dirty pages, and drops its clean ones.
+#[cfg(target_os = "linux")]
+pub(super) fn evict(file: &File) {
+    // The next sync reports any failed write.
+    rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).ok();
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn evict(_: &File) {}

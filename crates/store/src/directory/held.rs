@@ -227,6 +227,10 @@ impl DiskFile for Hold {
         Ok(bytes)
     }
 
+    fn evict(&self) {
+        self.0.file.evict();
+    }
+
     fn prefetch(&self, offset: u64, size: usize) {
         self.0.file.prefetch(offset, size);
     }

@@ -210,6 +210,10 @@ impl DiskFile for ProbedFile {
         self.file.read_uncached(offset, size)
     }
 
+    fn evict(&self) {
+        self.file.evict();
+    }
+
     fn prefetch(&self, offset: u64, size: usize) {
         self.file.prefetch(offset, size);
     }

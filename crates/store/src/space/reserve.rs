@@ -198,6 +198,10 @@ impl DiskFile for ReservedFile {
         self.file.read_uncached(offset, size)
     }
 
+    fn evict(&self) {
+        self.file.evict();
+    }
+
     fn prefetch(&self, offset: u64, size: usize) {
         self.file.prefetch(offset, size);
     }

@@ -1,8 +1,11 @@
 //! Populates a new table with rows, next to the existing table, if any.
 
-use kvraft_base::{Disk, Position, TableOp};
+use kvraft_base::{Disk, Position, TableId, TableOp};
 
-use super::{Table, begin_temp, close_temp, publish_temp, records::files};
+use super::{
+    Table, begin_temp, close_temp, publish_temp,
+    records::{SegmentStream, files},
+};
 use crate::{
     directory::binding::Binding,
     error::{TableError, found},
@@ -15,6 +18,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct TableBuilder {
     pub(super) table: Table,
+    /// The uncommitted records that are already in a file. They precede `pending`.
+    stream: Option<SegmentStream>,
     pending: Vec<TableOp>,
     pending_bytes: usize,
 }
@@ -30,7 +35,7 @@ impl TableBuilder {
     }
 
     pub(super) fn extend(table: Table) -> Self {
-        Self { table, pending: Vec::new(), pending_bytes: 0 }
+        Self { table, stream: None, pending: Vec::new(), pending_bytes: 0 }
     }
 
     /// Sets the table's owner, from the next [`TableBuilder::flush`] on.
@@ -48,6 +53,40 @@ impl TableBuilder {
         if self.buffer([row], size_bytes) >= BATCH_BYTES {
             self.flush(Position::ZERO)?;
         }
+        Ok(())
+    }
+
+    /// Writes the first of `rows` directly to segments, as far as they are records that follow all
+    /// earlier ones. Returns their number.
+    pub(super) fn stream(
+        &mut self,
+        rows: &[TableOp],
+        position: Position,
+    ) -> Result<usize, TableError> {
+        if !self.pending.is_empty() {
+            return Ok(0);
+        }
+        let mut count = 0;
+        while let Some(TableOp::Put { table: TableId::Records, key, value }) = rows.get(count) {
+            if !self.stream.as_ref().is_some_and(|stream| stream.accepts(key)) {
+                self.commit_stream(position)?;
+                self.stream = SegmentStream::begin(&self.table, key)?;
+            }
+            let Some(stream) = &mut self.stream else { break };
+            if let Err(error) = stream.append(key, value) {
+                // A segment with a partly written record must never be committed.
+                self.stream = None;
+                return Err(error.into());
+            }
+            count += 1;
+        }
+        Ok(count)
+    }
+
+    fn commit_stream(&mut self, position: Position) -> Result<(), TableError> {
+        let Some(stream) = self.stream.take() else { return Ok(()) };
+        self.table.write(position, |table| stream.finish(table))?;
+        drop(self.table.take_changes());
         Ok(())
     }
 
@@ -78,6 +117,7 @@ impl TableBuilder {
 
     /// Commits the buffered rows, and stores the space estimate for `position`.
     pub(super) fn flush(&mut self, position: Position) -> Result<(), TableError> {
+        self.commit_stream(position)?;
         let ops = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
         self.table.write(position, |table| table.plan_ops(|| ops.iter()))?;

@@ -30,6 +30,7 @@ mod read;
 mod recount;
 mod repair;
 mod sequential;
+mod stream;
 mod write;
 
 use std::{collections::BTreeMap, ops::ControlFlow};
@@ -39,7 +40,7 @@ use kvraft_base::{Damage, DecodeError, Reader, Writer};
 
 pub(super) use self::{
     block::record_checksum, cache::Shared, clean::Cleaning, edit::Plan, read::SegmentView,
-    repair::salvage_block,
+    repair::salvage_block, stream::SegmentStream,
 };
 pub use self::{
     clean::CleaningGoal,
@@ -98,6 +99,18 @@ struct Segment {
 }
 
 impl Segment {
+    /// Counts a block that was appended.
+    fn add_block(&mut self, block: &block::Block, row_key: &Bytes) {
+        if self.last.is_empty() || *row_key < self.first {
+            self.first = row_key.clone();
+        }
+        self.last = row_key.clone().max(self.last.clone());
+        self.length = block.offset + block.size as u64;
+        self.written_bytes += block.size as u64;
+        self.live_bytes += block.size as u64;
+        self.live_count += block.record_count() as u64;
+    }
+
     fn dead_bytes(&self) -> u64 {
         self.written_bytes.saturating_sub(self.live_bytes)
     }

@@ -183,7 +183,7 @@ impl Export {
 pub struct Import {
     fill: TableBuilder,
     held: Option<Held>,
-    /// Rows are committed once this many bytes have arrived.
+    /// Buffered rows are committed once they have this many bytes.
     batch_bytes: usize,
     position: Position,
     members: Option<Members>,
@@ -357,7 +357,9 @@ impl Import {
             Row::Full(op) => Ok(op),
             Row::Held { .. } => Err(order("omits a record that this server does not hold".into())),
         });
-        let ops: Vec<TableOp> = ops.collect::<Result<_, _>>()?;
+        let mut ops: Vec<TableOp> = ops.collect::<Result<_, _>>()?;
+        let streamed_count = self.fill.stream(&ops, self.position)?;
+        ops.drain(..streamed_count);
         // Count the whole chunk's size, because any one op keeps the chunk's buffer in memory.
         let size_bytes = if ops.is_empty() { 0 } else { chunk.rows.len() };
         if self.fill.buffer(ops, size_bytes) >= self.batch_bytes {

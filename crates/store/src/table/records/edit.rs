@@ -166,15 +166,7 @@ impl<'a> Edit<'a> {
         let Some(block) = self.block.take() else { return };
         let last = block.records().next_back().expect("a new block has a record");
         let row_key = Bytes::copy_from_slice(last.key);
-        let segment = self.segment(block.segment);
-        if segment.last.is_empty() || row_key < segment.first {
-            segment.first = row_key.clone();
-        }
-        segment.last = row_key.clone().max(segment.last.clone());
-        segment.length = block.offset + block.size as u64;
-        segment.written_bytes += block.size as u64;
-        segment.live_bytes += block.size as u64;
-        segment.live_count += block.record_count() as u64;
+        self.segment(block.segment).add_block(&block, &row_key);
         if self.list.state.boundary < row_key {
             self.list.state.boundary = row_key.clone();
         }
