@@ -18,7 +18,7 @@ use std::{fmt, ops::ControlFlow};
 use bytes::Bytes;
 use kvraft_base::{
     Damage, DecodeError, Disk, META_APPLIED, Members, Position, Reader, Records, TableId, TableOp,
-    Writer, checksum_seeded,
+    Writer, checksum_seeded, limits::FRAME_SIZE_BYTES_MAX,
 };
 
 use super::{
@@ -35,15 +35,10 @@ use crate::{
 /// The source of an outgoing snapshot: a consistent view of the table.
 pub struct Export {
     view: TableView,
-    has_segments: bool,
     /// The receiver already has the records with keys below this key, so their values are omitted.
     held_end: Vec<u8>,
-    position: Position,
-    members: Option<Members>,
     next: Option<Cursor>,
-    number: u32,
-    row_count: u64,
-    rows_sum: u32,
+    encoder: Encoder,
 }
 
 /// The position of the next row: in `table`, at the key `first` or later.
@@ -56,8 +51,8 @@ struct Cursor {
 impl fmt::Debug for Export {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Export")
-            .field("position", &self.position)
-            .field("number", &self.number)
+            .field("position", &self.encoder.position)
+            .field("number", &self.encoder.number)
             .finish_non_exhaustive()
     }
 }
@@ -65,116 +60,168 @@ impl fmt::Debug for Export {
 impl Export {
     pub(super) fn begin(table: &Table) -> Result<Self, TableError> {
         // Commits need `&mut Table`, so these reads all see the same state.
-        Ok(Self {
-            view: table.pinned_view()?,
+        let view = table.pinned_view()?;
+        let encoder = Encoder {
             has_segments: table.has_segments(),
-            held_end: Vec::new(),
             position: table.store.applied()?,
             members: table.store.members()?,
-            next: Some(Cursor { table: 0, first: Vec::new() }),
             number: 0,
             row_count: 0,
             rows_sum: 0,
-        })
+        };
+        let next = Some(Cursor { table: 0, first: Vec::new() });
+        Ok(Self { view, held_end: Vec::new(), next, encoder })
     }
 
     /// The last entry whose effects are in the snapshot.
     #[must_use]
     pub fn position(&self) -> Position {
-        self.position
+        self.encoder.position
     }
 
     /// The configuration at the snapshot's position, or `None` for the bootstrap configuration.
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
-        self.members.as_ref()
+        self.encoder.members.as_ref()
     }
 
     /// Stops sending the values of records that the receiver already has: those whose keys start
     /// with a big-endian number below `end`. The receiver gets `end` from [`Import::held_end`].
     pub fn omit_held(&mut self, end: u64) {
-        if self.has_segments {
+        if self.encoder.has_segments {
             self.held_end = end.to_be_bytes().to_vec();
         }
     }
 
-    /// The next chunk, of about `size_bytes` but at least one row; `None` after the last.
+    /// Passes the next chunks to `emit`, until it breaks or the snapshot ends. Each has about
+    /// `size_bytes`, but at least one row. The chunks of one call share one scan, and so its large
+    /// reads, but their contents do not depend on where the calls end.
     ///
     /// # Errors
-    /// [`TableError::Damage`].
-    pub fn next_chunk(&mut self, size_bytes: usize) -> Result<Option<Bytes>, TableError> {
-        let Some(cursor) = self.next.clone() else { return Ok(None) };
-        let (rows, count, next) = self.collect(cursor, size_bytes)?;
-        self.row_count += u64::from(count);
-        // This checksum spans all chunks, so it detects a mix of chunks that are each intact.
-        self.rows_sum = checksum_seeded(self.rows_sum.into(), rows.as_slice());
-        let mut writer = Writer::with_capacity(rows.len() + CHUNK_OVERHEAD_BYTES);
-        let first = self.number == 0;
-        let last = next.is_none();
-        writer.u32(CHUNK_MAGIC).u32(self.number).bool(first).bool(last);
-        if first {
+    /// [`TableError::Damage`]. The next call continues after the last emitted chunk.
+    pub fn read_chunks(
+        &mut self,
+        size_bytes: usize,
+        emit: &mut dyn FnMut(Bytes) -> ControlFlow<()>,
+    ) -> Result<(), TableError> {
+        let Self { view, held_end, next, encoder } = self;
+        let Some(cursor) = next.clone() else { return Ok(()) };
+        let capacity = size_bytes.min(FRAME_SIZE_BYTES_MAX);
+        let mut chunk = encoder.begin(0);
+        let flow = scan_from(view, cursor, held_end, &mut |table, tag, key, value| {
+            // A chunk takes at least one row, so that a large row cannot stall the transfer.
+            if chunk.count > 0 && chunk.rows().len() + key.len() + value.len() > size_bytes {
+                *next = Some(Cursor { table, first: key.to_vec() });
+                emit(encoder.finish(std::mem::take(&mut chunk), false))?;
+            }
+            if chunk.count == 0 {
+                // Allocate for a large row too, because growing would double the buffer.
+                chunk = encoder.begin(capacity.max(key.len() + value.len()));
+            }
+            chunk.push(tag, key, value);
+            ControlFlow::Continue(())
+        })?;
+        if flow.is_continue() {
+            *next = None;
+            _ = emit(encoder.finish(chunk, true));
+        }
+        Ok(())
+    }
+}
+
+/// Receives a row's [`Cursor::table`], its table id in the chunk, its key and its value.
+type ExportVisitor<'a> = dyn FnMut(usize, u8, &[u8], &[u8]) -> ControlFlow<()> + 'a;
+
+/// Visits the rows of all tables from `cursor` on, and returns whether `visit` has stopped that.
+fn scan_from(
+    view: &TableView,
+    mut cursor: Cursor,
+    held_end: &[u8],
+    visit: &mut ExportVisitor<'_>,
+) -> Result<ControlFlow<()>, Damage> {
+    let mut flow = ControlFlow::Continue(());
+    // The receiver has kept these records, so checksums suffice to confirm them.
+    if cursor.table == TableId::Records as usize && cursor.first.as_slice() < held_end {
+        view.scan_checksums(&cursor.first, held_end, &mut |key, checksum| {
+            flow = visit(cursor.table, HELD_RECORD, key, &checksum.to_le_bytes());
+            flow
+        })?;
+        cursor.first = held_end.to_vec();
+    }
+    while flow.is_continue()
+        && let Some(&table) = TableId::ALL.get(cursor.table)
+    {
+        view.scan(table, &cursor.first, None, &mut |key, value| {
+            flow = visit(cursor.table, table as u8, key, value);
+            flow
+        })?;
+        cursor = Cursor { table: cursor.table + 1, first: Vec::new() };
+    }
+    Ok(flow)
+}
+
+/// Writes the fields around the rows of each chunk.
+struct Encoder {
+    has_segments: bool,
+    position: Position,
+    members: Option<Members>,
+    /// The number of the next chunk.
+    number: u32,
+    row_count: u64,
+    rows_sum: u32,
+}
+
+/// A chunk that can take more rows. Its last flag and its row count are not written yet.
+#[derive(Default)]
+struct OpenChunk {
+    writer: Writer,
+    rows_at: usize,
+    count: u32,
+}
+
+impl OpenChunk {
+    fn push(&mut self, tag: u8, key: &[u8], value: &[u8]) {
+        self.writer.u8(tag).bytes(key).bytes(value);
+        self.count += 1;
+    }
+
+    fn rows(&self) -> &[u8] {
+        &self.writer.as_slice()[self.rows_at..]
+    }
+}
+
+impl Encoder {
+    fn begin(&self, capacity: usize) -> OpenChunk {
+        let mut writer = Writer::with_capacity(capacity + CHUNK_OVERHEAD_BYTES);
+        let is_first = self.number == 0;
+        writer.u32(CHUNK_MAGIC).u32(self.number).bool(is_first).bool(false);
+        if is_first {
             let members = self.members.as_ref().map(Members::encode).unwrap_or_default();
             self.position.encode(&mut writer);
             writer.bytes(&members);
         }
-        writer.u32(count).raw(rows.as_slice());
-        if last {
+        writer.u32(0);
+        let mut chunk = OpenChunk { rows_at: writer.len(), writer, count: 0 };
+        if is_first && self.has_segments {
+            chunk.push(TableId::Meta as u8, SEGMENTS_KEY, &[]);
+        }
+        chunk
+    }
+
+    fn finish(&mut self, chunk: OpenChunk, is_last: bool) -> Bytes {
+        self.row_count += u64::from(chunk.count);
+        // This checksum spans all chunks, so it detects a mix of chunks that are each intact.
+        self.rows_sum = checksum_seeded(self.rows_sum.into(), chunk.rows());
+        let OpenChunk { mut writer, rows_at, count } = chunk;
+        writer.replace(rows_at - size_of::<u32>(), &count.to_le_bytes());
+        if is_last {
+            writer.replace(LAST_FLAG_OFFSET, &[1]);
             writer.u64(self.row_count).u32(self.rows_sum);
         }
         let sum = checksum_seeded(self.number.into(), writer.as_slice());
         writer.u32(sum);
         self.number += 1;
-        self.next = next;
-        Ok(Some(writer.finish()))
-    }
-
-    /// Encodes rows starting at `cursor`. Returns the encoding, the row count and the next cursor.
-    fn collect(
-        &self,
-        mut cursor: Cursor,
-        size_bytes: usize,
-    ) -> Result<(Writer, u32, Option<Cursor>), TableError> {
-        let mut rows = Writer::new();
-        let mut count = 0;
-        if self.number == 0 && self.has_segments {
-            rows.u8(TableId::Meta as u8).bytes(SEGMENTS_KEY).bytes(&[]);
-            count += 1;
-        }
-        // The receiver has kept these records, so checksums suffice to confirm them.
-        if cursor.table == TableId::Records as usize && cursor.first < self.held_end {
-            let mut next = None;
-            self.view.scan_checksums(&cursor.first, &self.held_end, &mut |key, checksum| {
-                if count > 0 && size_bytes < rows.len() {
-                    next = Some(Cursor { first: key.to_vec(), ..cursor });
-                    return ControlFlow::Break(());
-                }
-                rows.u8(HELD_RECORD).bytes(key).bytes(&checksum.to_le_bytes());
-                count += 1;
-                ControlFlow::Continue(())
-            })?;
-            if next.is_some() {
-                return Ok((rows, count, next));
-            }
-            cursor.first.clone_from(&self.held_end);
-        }
-        while let Some(&table) = TableId::ALL.get(cursor.table) {
-            let mut next = None;
-            self.view.scan(table, &cursor.first, None, &mut |key, value| {
-                // A chunk takes at least one row, so that a large row cannot stall the transfer.
-                if count > 0 && size_bytes < rows.len() + key.len() + value.len() {
-                    next = Some(key.to_vec());
-                    return ControlFlow::Break(());
-                }
-                rows.u8(table as u8).bytes(key).bytes(value);
-                count += 1;
-                ControlFlow::Continue(())
-            })?;
-            if let Some(first) = next {
-                return Ok((rows, count, Some(Cursor { first, ..cursor })));
-            }
-            cursor = Cursor { table: cursor.table + 1, first: Vec::new() };
-        }
-        Ok((rows, count, None))
+        writer.finish()
     }
 }
 
@@ -502,6 +549,8 @@ const SEGMENTS_KEY: &[u8] = b"segments";
 /// In place of a table id, marks a record whose value is omitted.
 const HELD_RECORD: u8 = 0x80;
 const CHUNK_MAGIC: u32 = u32::from_le_bytes(*b"kvSN");
+/// The last flag follows the magic, the number and the first flag.
+const LAST_FLAG_OFFSET: usize = 4 + 4 + 1;
 /// Upper bound on a chunk's size without its rows. Even a first chunk with a seven-member
 /// configuration needs far less.
 const CHUNK_OVERHEAD_BYTES: usize = 512;

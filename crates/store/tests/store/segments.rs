@@ -13,7 +13,7 @@ use crate::{
     disk::{DiskExt, Loss, losses},
     world::{
         Failed, OPTIONS, append_synced, applied_row, chunks, crash_at_each_step, entry, formatted,
-        hard_state, key, opened, position, rows,
+        hard_state, key, next_chunk, opened, position, rows,
     },
 };
 
@@ -356,7 +356,7 @@ fn snapshot_replaces_the_segments_atomically() {
 fn transfer(source: &Table, import: &mut Import, count_max: usize) -> Result<usize, Failed> {
     let (mut export, mut size_bytes) = (source.export()?, 0);
     for _ in 0..count_max {
-        let Some(chunk) = export.next_chunk(600)? else { break };
+        let Some(chunk) = next_chunk(&mut export, 600)? else { break };
         size_bytes += chunk.len();
         import.push(chunk)?;
         if let Some(end) = import.held_end() {
@@ -367,7 +367,7 @@ fn transfer(source: &Table, import: &mut Import, count_max: usize) -> Result<usi
 }
 
 fn begin_import(disk: &SimDisk, current: &Table, source: &Table) -> Result<Import, TableError> {
-    let first = source.export()?.next_chunk(600)?.unwrap();
+    let first = next_chunk(&mut source.export()?, 600)?.unwrap();
     Import::begin_or_resume(disk, &OPTIONS, current, (source.applied(), &first))
 }
 

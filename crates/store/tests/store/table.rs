@@ -12,7 +12,8 @@ use kvraft_store::{Import, ImportError, Table, TableError};
 use crate::{
     disk::{DiskExt, Loss},
     world::{
-        OPTIONS, applied_row, checkpoint, chunks, entry, formatted, key, opened, position, rows,
+        OPTIONS, applied_row, checkpoint, chunks, entry, formatted, key, next_chunk, opened,
+        position, rows,
     },
 };
 
@@ -93,7 +94,7 @@ fn snapshot_includes_every_table() {
         table.commit(&checkpoint(&[entry(2, at.index.0 + 1, 5)])).unwrap();
         let disk = formatted();
         let mut import = Import::begin(&disk, &OPTIONS, at).unwrap();
-        while let Some(chunk) = export.next_chunk(size).unwrap() {
+        while let Some(chunk) = next_chunk(&mut export, size).unwrap() {
             import.push(chunk).unwrap();
         }
         assert_eq!(import.members(), export.members());

@@ -1,5 +1,7 @@
 //! A workload over a whole data directory and a model of what must survive it.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use kvraft_base::{
     Checkpoint, ClusterId, Disk, DiskError, Entry, EntryKind, HardState, Index, META_APPLIED,
@@ -7,7 +9,8 @@ use kvraft_base::{
 };
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{
-    Identity, Import, Journal, OpenError, Opened, Options, RetentionBounds, Table, format, open,
+    Export, Identity, Import, Journal, OpenError, Opened, Options, RetentionBounds, Table,
+    TableError, format, open,
 };
 
 use crate::disk::{DiskExt, Loss, new_disk};
@@ -137,7 +140,7 @@ pub(crate) fn rows(records: &dyn Records) -> Rows {
     let mut rows = Vec::new();
     let visit = &mut |key: &[u8], value: &[u8]| {
         rows.push((key.to_vec(), value.to_vec()));
-        std::ops::ControlFlow::Continue(())
+        ControlFlow::Continue(())
     };
     records.scan(TableId::Records, &[], None, visit).unwrap();
     rows
@@ -352,7 +355,7 @@ pub(crate) fn snapshot() -> Vec<Bytes> {
 
 pub(crate) fn chunks(table: &Table, size: usize) -> Vec<Bytes> {
     let mut export = table.export().unwrap();
-    std::iter::from_fn(|| export.next_chunk(size).unwrap()).collect()
+    std::iter::from_fn(|| next_chunk(&mut export, size).unwrap()).collect()
 }
 
 pub(crate) fn import(disk: &SimDisk, at: Position, chunks: &[Bytes]) -> Result<Import, Failed> {
@@ -405,4 +408,14 @@ pub(crate) fn open_with_flipped_bytes(
 /// Releases the whole segments up to `upto`.
 pub(crate) fn release(journal: &mut Journal, upto: Index) -> Result<Position, DiskError> {
     journal.trim(RetentionBounds { after: upto, useful_after: upto, is_scarce: false }, None)
+}
+
+/// Reads one chunk, or returns `None` after the last.
+pub(crate) fn next_chunk(export: &mut Export, size: usize) -> Result<Option<Bytes>, TableError> {
+    let mut next = None;
+    export.read_chunks(size, &mut |chunk| {
+        next = Some(chunk);
+        ControlFlow::Break(())
+    })?;
+    Ok(next)
 }

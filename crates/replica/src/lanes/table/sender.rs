@@ -5,9 +5,11 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::ControlFlow,
     time::Duration,
 };
 
+use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, Position, Term};
 use kvraft_store::{Export, Table, TableError, is_record_damage};
 
@@ -21,6 +23,10 @@ pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 128;
 /// of a connection's queue, and allows 200 Mbit/s at a round trip of 300 ms.
 pub(super) const IN_FLIGHT_SIZE_BYTES_MAX: usize = 8 << 20;
 
+/// New chunks are read once this many fit in the window, or a quarter of a small window. They then
+/// share their reads of the disk, and their writes to the socket.
+const BURST_COUNT_MAX: usize = 8;
+
 /// The variation in latency that does not count as queueing.
 const JITTER_MAX: Duration = Duration::from_millis(50);
 
@@ -33,6 +39,10 @@ struct Window {
 }
 
 impl Window {
+    fn burst_count(&self) -> usize {
+        (self.count / 4).clamp(1, BURST_COUNT_MAX)
+    }
+
     fn on_acknowledged(&mut self, latency: Duration) {
         self.latency_min = self.latency_min.min(latency);
         let is_queueing = latency > self.latency_min * 2 + JITTER_MAX;
@@ -60,16 +70,41 @@ struct Outgoing {
     /// The last chunk retransmitted because of a gap. Each chunk is retransmitted this way at most
     /// once, because acknowledgements may be duplicated too.
     repeated: Option<u64>,
-    exhausted: bool,
     /// Whether the next chunk needs a damaged record. The transfer's view of the table is fixed and
     /// will not include the repaired record, so the transfer restarts after the repair.
     is_suspended: bool,
 }
 
 impl Outgoing {
-    fn has_room(&self) -> bool {
-        let size_bytes: usize = self.in_flight.iter().map(|(chunk, _)| chunk.bytes.len()).sum();
-        self.in_flight.len() < self.window.count && size_bytes < IN_FLIGHT_SIZE_BYTES_MAX
+    /// Fills the window with new chunks, if it has room for a burst.
+    fn read_burst(&mut self, chunk_size_bytes: usize) -> Result<Vec<Bytes>, TableError> {
+        let mut size_bytes: usize = self.in_flight.iter().map(|(chunk, _)| chunk.bytes.len()).sum();
+        let free_count = self.window.count.saturating_sub(self.in_flight.len());
+        let burst_count = self.window.burst_count();
+        let burst_bytes = chunk_size_bytes.saturating_mul(burst_count);
+        let has_room = free_count >= burst_count
+            && size_bytes <= IN_FLIGHT_SIZE_BYTES_MAX.saturating_sub(burst_bytes);
+        let mut burst = Vec::new();
+        if self.is_suspended || !has_room {
+            return Ok(burst);
+        }
+        let read = self.export.read_chunks(chunk_size_bytes, &mut |bytes| {
+            size_bytes += bytes.len();
+            burst.push(bytes);
+            if burst.len() < free_count && size_bytes < IN_FLIGHT_SIZE_BYTES_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        match read {
+            // A damaged record may be repaired, so keep the transfer's progress.
+            Err(TableError::Damage(damage)) if is_record_damage(&damage) => {
+                self.is_suspended = true
+            }
+            read => read?,
+        }
+        Ok(burst)
     }
 
     /// On a duplicate acknowledgement of `taken`, returns the next chunk, which was lost or
@@ -131,7 +166,6 @@ impl SnapshotSender {
             last: None,
             next_seq: 0,
             repeated: None,
-            exhausted: false,
             is_suspended: false,
         };
         self.outgoing.insert(to, outgoing);
@@ -153,17 +187,7 @@ impl SnapshotSender {
             outgoing.sent_count += 1;
             out.push(LaneOutput::Node(NodeIn::SnapshotChunk { to, chunk: chunk.clone() }));
         }
-        while !outgoing.exhausted && !outgoing.is_suspended && outgoing.has_room() {
-            let chunk = outgoing.export.next_chunk(self.chunk_size_bytes);
-            // A damaged record may be repaired, so keep the transfer's progress.
-            if matches!(&chunk, Err(TableError::Damage(damage)) if is_record_damage(damage)) {
-                outgoing.is_suspended = true;
-                break;
-            }
-            let Some(bytes) = chunk? else {
-                outgoing.exhausted = true;
-                break;
-            };
+        for bytes in outgoing.read_burst(self.chunk_size_bytes)? {
             let chunk = SnapshotChunk {
                 term: outgoing.term,
                 position: outgoing.position,

@@ -168,7 +168,7 @@ fn withdraw_discard(trial: &mut Trial<'_>) -> Tried {
 }
 
 /// Each prompt acknowledgement must widen the window by one chunk, and its first duplicate must
-/// cause a retransmission.
+/// cause a retransmission. The window must be refilled once a quarter of it, or 8 chunks, are free.
 fn send_snapshot(trial: &mut Trial<'_>) -> Tried {
     trial.options.snapshot_chunk_bytes = 64;
     let (mut replica, to) = (trial.open()?, MemberId(u64::MAX));
@@ -183,13 +183,17 @@ fn send_snapshot(trial: &mut Trial<'_>) -> Tried {
         seqs.collect::<Vec<_>>()
     };
     let mut sent_count = step(TableIn::Export { to, term: Term(1) }).len() as u64;
+    let mut has_ended = sent_count < INITIAL_CHUNK_COUNT_MAX as u64;
     for seq in 0..CHUNK_COUNT {
         let [new, resent, again] =
             [(); 3].map(|()| step(TableIn::ExportTaken { to, position, seq }));
-        // Only the end of the snapshot leaves a part of the window unused.
-        let has_ended = sent_count < INITIAL_CHUNK_COUNT_MAX as u64 + 2 * seq;
-        let is_next =
-            [sent_count, sent_count + 1].starts_with(&new) && (!has_ended || new.is_empty());
+        let window = INITIAL_CHUNK_COUNT_MAX as u64 + seq + 1;
+        let window_end = seq + 1 + window;
+        let is_due = !has_ended && window_end - sent_count >= (window / 4).min(8);
+        let burst = if is_due { Vec::from_iter(sent_count..window_end) } else { Vec::new() };
+        let is_next = burst.starts_with(&new);
+        // Only the end of the snapshot shortens a burst.
+        has_ended |= new.len() < burst.len();
         sent_count += new.len() as u64;
         let lost = (sent_count > seq + 2).then_some(seq + 1);
         if !is_next || resent != lost.as_slice() || !again.is_empty() {
