@@ -1,6 +1,7 @@
 //! The journal and table threads, which block on disk IO.
 
 mod migration_log;
+mod table_queue;
 mod upkeep_timer;
 
 use std::{
@@ -21,7 +22,7 @@ use kvraft_replica::{
 use kvraft_store::TableView;
 use tokio::sync::oneshot;
 
-use self::upkeep_timer::UpkeepTimer;
+use self::{table_queue::TableQueue, upkeep_timer::UpkeepTimer};
 use super::{Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning};
 use crate::runtime::edge::ServerEdge;
 
@@ -116,13 +117,14 @@ pub(super) fn run_journal(
 
 pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: &DiskLaneHost) {
     let DiskLaneHost { edge, clock, .. } = host;
+    let mut inputs = TableQueue::new(inputs);
     let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
     let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
     let (mut pace, mut timer) = (UpkeepPace::default(), UpkeepTimer::default());
     // When the next step of background work (compaction or defragmentation) is due, if any.
     let mut slice_due: Option<StdInstant> = None;
     loop {
-        // Once a step of background work is due, at most one message is handled before it, so
+        // Once a step of background work is due, at most one batch is handled before it, so
         // messages cannot starve it.
         let wait = match slice_due {
             None if lane.has_compacted_records() => PIN_POLL_INTERVAL,
@@ -132,7 +134,7 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         let message = inputs.recv_timeout(wait.min(lane.deadline().since(clock.instant())));
         let is_request = matches!(message, Ok(TableMsg::Request(..)));
         match message {
-            Ok(TableMsg::In(input)) => inbox.push(input),
+            Ok(TableMsg::In(input)) => inputs.take_batch(input, &mut inbox),
             Ok(TableMsg::Request(request, waiter)) => {
                 inbox.extend(
                     matches!(request, TableRequest::Defragmented).then_some(TableIn::Defragment),
