@@ -28,7 +28,7 @@ pub(super) const LOADS: [(&str, &str); 7] = [
 /// This load writes more than the journal retains, so a new member needs a snapshot.
 const SNAPSHOT_LOAD: &str = "put-crowd";
 
-/// That snapshot can have several GB, and `snapshot-rate` limits its transfer.
+/// That snapshot can have several GB.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Runs each load on a new cluster, then kills and restarts a server, and adds one.

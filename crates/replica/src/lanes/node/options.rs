@@ -50,7 +50,7 @@ impl Default for NodeOptions {
             retain_count: 10_000,
             reserve_size_bytes: kvraft_store::Options::default().reserve_size_bytes,
             parked_time_max: Duration::from_secs(5),
-            snapshot_rate: 64 << 20,
+            snapshot_rate: 512 << 20,
             clock_drift_ppm_max: 500,
             version_interval: Duration::from_secs(2),
             lone_founder_waits: false,

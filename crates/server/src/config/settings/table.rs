@@ -372,7 +372,7 @@ pub(super) const LIMITS: &[Row] = &[
     fixed("max-txn-ops", "128", "operations per transaction branch, up to 65536"),
     fixed(
         "snapshot-rate",
-        r#""64MiB""#,
+        r#""512MiB""#,
         "snapshot bytes that a leader sends per second; at least 64KiB",
     ),
     fixed(
