@@ -274,6 +274,33 @@ fn missing_chunk_is_retransmitted_once() {
     );
 }
 
+#[test]
+fn large_window_is_refilled_in_bursts_within_its_size_limit() {
+    let mut kv = Kv::new();
+    let value = Bytes::from(vec![7; 100_000]);
+    for key in 0..250 {
+        let put =
+            PutRequest { key: vec![key; 8].into(), value: value.clone(), ..PutRequest::default() };
+        apply(&mut kv, Some(Request::Put(put)));
+    }
+    let mut sender = lane(A);
+    step(&mut sender, commit(&kv));
+    let opened = step(&mut sender, TableIn::Export { to: C, term: Term(1) });
+    let mut in_flight = VecDeque::from(chunks(opened));
+    let mut burst_count = 0;
+    let mut chunk_count = 0;
+    while let Some(chunk) = in_flight.pop_front() {
+        let burst = chunks(acknowledge(&mut sender, 250, chunk.seq));
+        chunk_count += 1;
+        burst_count += usize::from(!burst.is_empty());
+        in_flight.extend(burst);
+        let size_bytes: usize = in_flight.iter().map(|chunk| chunk.bytes.len()).sum();
+        assert!(size_bytes <= (8 << 20) + SNAPSHOT_CHUNK_BYTES, "{size_bytes}");
+    }
+    assert_eq!(chunk_count, 250);
+    assert!(burst_count < 50, "{burst_count}");
+}
+
 /// Acknowledgements never trigger a resend of the last chunk, because no later chunk can reveal a
 /// gap.
 #[test]

@@ -398,6 +398,93 @@ fn interrupted_transfer_resumes_with_a_newer_compacted_snapshot() {
     assert!(3 * sizes[0] < sizes[sizes.len() - 1], "held values are not sent again: {sizes:?}");
 }
 
+/// A table with more than three segments of records of random sizes, and its model.
+fn random_source(options: &Options, prng: &mut Prng) -> (Table, Model) {
+    let mut table = open(&with_log(), options, None).unwrap().table;
+    table.enable_segments().unwrap();
+    let segment_bytes = options.record_segment_size_bytes;
+    let mut model = Model::new();
+    let mut total_bytes = 0;
+    while total_bytes < 4 * segment_bytes {
+        let any_size = prng.below(segment_bytes / 5);
+        let size = prng.one_of(&[0, 1, 100, segment_bytes / 16, any_size]);
+        let number = model.len() as u64 + 1;
+        model.insert(number, value(number, usize::try_from(size).unwrap()));
+        total_bytes += size;
+    }
+    commit(&mut table, model.iter().map(|(number, value)| put(*number, value)).collect()).unwrap();
+    (table, model)
+}
+
+#[test]
+fn chunks_do_not_depend_on_the_size_of_bursts() {
+    for seed in 0..20 {
+        let prng = &mut Prng::new(seed);
+        let source = random_source(&OPTIONS, prng).0;
+        let size = prng.one_of(&[1, 300, 2000]);
+        let expected = chunks(&source, size);
+        let mut export = source.export().unwrap();
+        let mut found = Vec::new();
+        let emit = &mut |chunk| {
+            found.push(chunk);
+            if prng.below(5) == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        for _ in 0..=expected.len() {
+            export.read_chunks(size, emit).unwrap();
+        }
+        assert!(found == expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn snapshot_is_complete_after_random_crashes_and_suspensions() {
+    for seed in 0..40 {
+        let prng = &mut Prng::new(seed);
+        let record_segment_size_bytes = if seed % 8 == 0 { 1 << 20 } else { 4096 };
+        let options = Options { record_segment_size_bytes, ..OPTIONS };
+        let (source, mut model) = random_source(&options, prng);
+        let chunks = chunks(&source, 600);
+        let receive = |disk: &SimDisk, count_max| -> Result<Import, Failed> {
+            let current = open(disk, &options, None)?.table;
+            let start = (source.applied(), &chunks[0]);
+            let mut import = Import::begin_or_resume(disk, &options, &current, start)?;
+            transfer(&source, &mut import, count_max)?;
+            Ok(import)
+        };
+        let mut disk = with_log();
+        for _ in 0..prng.below(4) {
+            disk.lose_power_after(prng.below(300));
+            let count_max = usize::try_from(prng.below(chunks.len() as u64)).unwrap();
+            let suspended = receive(&disk, count_max).and_then(|import| Ok(import.suspend()?));
+            assert!(suspended.is_ok() || disk.has_lost_power(), "seed {seed}");
+            disk = disk.after_crash(Loss::Torn(seed));
+        }
+        receive(&disk, usize::MAX).unwrap().install_keeping_log().unwrap();
+        let mut table = open(&disk.after_crash(Loss::All), &options, None).unwrap().table;
+        assert_matches(&table.reader(), &model, prng);
+        // Removals and cleaning rely on the counters and key bounds of the received segments.
+        let mut next = model.len() as u64 + 1;
+        for _ in 0..10 {
+            write_randomly(&mut table, &mut model, &mut next, prng);
+        }
+        assert_matches(&table.reader(), &model, prng);
+        remove(&mut table, model.into_keys()).unwrap();
+        assert_eq!(table.segment_count(), 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn abandoned_import_removes_its_uncommitted_segment() {
+    let source = filled().1;
+    for count in 1..=chunks(&source, 600).len() {
+        let disk = with_log();
+        let mut import = begin_import(&disk, &opened(&disk).table, &source).unwrap();
+        transfer(&source, &mut import, count).unwrap();
+        import.abandon().unwrap();
+        assert!(files(&disk).is_empty(), "after {count} chunks");
+    }
+}
+
 #[test]
 fn resumed_transfer_fails_if_a_held_record_is_missing() {
     let (mut compacted, whole) = (filled().1, filled().1);
