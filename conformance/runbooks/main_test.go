@@ -93,14 +93,20 @@ func (s *site) await(what string, condition func() error) {
 		if err == nil {
 			return
 		}
-		for _, p := range s.processes {
-			if !p.mayExit && p.hasExited() {
-				s.Fatalf("waiting for %s: %s has exited: %v", what, p.name, p.command.ProcessState)
-			}
-		}
+		s.failOnExit(what)
 		if time.Now().After(deadline) {
 			s.Fatalf("timed out waiting for %s: %v", what, err)
 		}
 		time.Sleep(pause)
+	}
+}
+
+// failOnExit fails the wait for `what` if a server has exited unexpectedly.
+func (s *site) failOnExit(what string) {
+	s.Helper()
+	for _, p := range s.processes {
+		if !p.mayExit && p.hasExited() {
+			s.Fatalf("waiting for %s: %s has exited: %v", what, p.name, p.command.ProcessState)
+		}
 	}
 }

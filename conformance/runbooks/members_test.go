@@ -85,6 +85,13 @@ func (s *site) join(m *machine, members ...*machine) {
 // joinAsLearner adds m to the members as a learner, and starts it.
 func (s *site) joinAsLearner(m *machine, members ...*machine) {
 	s.Helper()
+	s.launchLearner(m, members...)
+	s.expectMembers(members, m)
+}
+
+// launchLearner is joinAsLearner without the wait for m.
+func (s *site) launchLearner(m *machine, members ...*machine) {
+	s.Helper()
 	s.call(members[0], "a new learner", func(ctx context.Context, c *clientv3.Client) error {
 		return errorOf(c.MemberAddAsLearner(ctx, []string{m.peerURL}))
 	}, rpctypes.ErrPeerURLExist)
@@ -93,7 +100,6 @@ func (s *site) joinAsLearner(m *machine, members ...*machine) {
 	}
 	m.configure("existing", append(slices.Clone(members), m)...)
 	s.launch(m)
-	s.expectMembers(members, m)
 }
 
 func (s *site) leader(voters []*machine) (leader *machine) {

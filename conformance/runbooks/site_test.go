@@ -32,6 +32,8 @@ type site struct {
 	observed  []string
 	// flags and environment are passed to every server.
 	flags, environment []string
+	// wrapper is a command that executes each server, such as one that limits its memory.
+	wrapper []string
 	// tls is the clients' configuration. If it is set, all URLs use https.
 	tls         *tls.Config
 	dialOptions []grpc.DialOption
@@ -171,7 +173,9 @@ func (s *site) launch(m *machine) {
 		"--advertise-client-urls=" + m.clientURL,
 		"--listen-peer-urls=" + m.peerURL,
 	})
-	m.process = s.spawn(m.name, filepath.Join(s.dir, m.name, "etcd"), flags...)
+	program := filepath.Join(s.dir, m.name, "etcd")
+	command := slices.Concat(s.wrapper, []string{program}, flags)
+	m.process = s.spawn(m.name, command[0], command[1:]...)
 }
 
 // start starts the servers, and waits until all of them serve.
