@@ -22,6 +22,7 @@
 //!
 //! The disk lanes are not replayed. Their responses are recorded as inputs of the other lanes.
 
+mod compression;
 mod digest;
 mod inputs;
 mod omitted;
@@ -31,6 +32,7 @@ mod replay;
 mod segment;
 mod turns;
 
+pub use compression::compress_block;
 pub use playback::{Divergence, NamedSegment, Outcome, SeenTurn, owner, replay, text_of_panic};
 pub use redact::redacted;
 pub use replay::{Difference, Played, Replay};

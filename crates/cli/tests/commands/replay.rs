@@ -118,6 +118,10 @@ fn replay_of_killed_cluster_yields_the_same_digests() {
     let root = nodes[0].data.parent().unwrap().to_owned();
     let has_rows = |step: Step| format!("{:?}", step.end).contains("rows: [Some(");
     assert!(nodes.iter().all(|node| steps(node).any(has_rows)), "the table was read");
+    for marker in [SECRET, KEY] {
+        let has_marker = |step: Step| format!("{:?}", step.turn.node).contains(marker);
+        assert!(nodes.iter().all(|node| steps(node).any(has_marker)), "{marker}");
+    }
 
     let page = root.join("run.html");
     let data: Vec<&str> = nodes.iter().map(|node| text(&node.data)).collect();
@@ -154,7 +158,7 @@ fn assert_states_match(printed: &str) {
     assert_eq!(states.len(), indexes.len(), "{printed}");
 }
 
-/// Counts the files under `folder` that contain `what`.
+/// Counts the files under `folder` that contain `what`. Redacted copies are not compressed.
 fn count(folder: &Path, what: &str) -> usize {
     let holds = |path: PathBuf| {
         if path.is_dir() {
@@ -167,10 +171,6 @@ fn count(folder: &Path, what: &str) -> usize {
 }
 
 fn assert_redaction(root: &Path, data: &[&str]) {
-    for folder in data {
-        let flight = Path::new(folder).join("flight");
-        assert!(count(&flight, SECRET) > 0 && count(&flight, KEY) > 0, "{folder}");
-    }
     for (name, more, keys_stay) in [("copy", None, true), ("bare", Some("--redact-keys"), false)] {
         let folder = root.join(name);
         let (copy, page) = (folder.join("flights"), folder.join("run.html"));

@@ -29,6 +29,7 @@ const BLOCK_SIZE_BYTES: usize = 1 << 20;
 const NO_FRAME: u8 = 0xff;
 
 /// Returns the bytes of a redacted copy of `segment`. Unreadable turns are omitted.
+/// The copy is not compressed, so that its owner can search it for secrets.
 ///
 /// # Errors
 /// [`SegmentError`] if the segment's image is from another version.

@@ -6,6 +6,7 @@
 //! magic "kvraftfr" | u32 format version | u32 size | header | u32 checksum
 //! block: u32 size | u32 checksum | u8 kind | content
 //!   1 image    2 records: the inputs and result of each turn    3 end: u8 reason
+//!   4 one of those blocks, compressed
 //! ```
 //!
 //! Invariant: nothing after the first invalid block is read.
@@ -15,16 +16,20 @@ use kvraft_base::{ClusterId, DecodeError, MemberId, Reader, Writer, checksum_see
 
 use super::{
     Image, ImageError,
+    compression::decompress_block,
     turns::{End, Turn, decode_end, decode_turn},
 };
 
 /// The version of the files that this program writes, and the only one that it reads.
-pub const FORMAT_VERSION: u32 = 15;
+pub const FORMAT_VERSION: u32 = 16;
 
 const MAGIC: &[u8; 8] = b"kvraftfr";
 const BLOCK_HEAD_BYTES: usize = 8;
 const KIND_IMAGE: u8 = 1;
 const KIND_END: u8 = 3;
+
+/// The limit on the decompressed blocks of a file, which bounds the memory for a forged one.
+const CONTENT_SIZE_BYTES_MAX: u64 = 4 << 30;
 
 /// A segment's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -185,15 +190,15 @@ impl Segment {
     /// Parses a segment file.
     ///
     /// # Errors
-    /// [`SegmentError`] if the header or the initial image is missing.
+    /// [`SegmentError`] if the header or the initial image is missing, or the content is too large.
     pub fn read(file: &Bytes) -> Result<Self, SegmentError> {
-        let (header, mut offset) = read_header(file)?;
-        let image = read_block(file, offset)?;
+        let (header, image_offset) = read_header(file)?;
+        let (image, mut offset) = read_block(file, image_offset)?;
         if image.first() != Some(&KIND_IMAGE) {
-            return Err(SegmentError::new(offset, "the file does not begin with a state image"));
+            let what = "the file does not begin with a state image";
+            return Err(SegmentError::new(image_offset, what));
         }
-        let image_offset = offset;
-        offset += BLOCK_HEAD_BYTES + image.len();
+        let mut content_size_bytes = image.len() as u64;
         let mut segment = Self {
             header,
             image: image.slice(1..),
@@ -204,10 +209,14 @@ impl Segment {
         };
         // A crash can tear the last block. The turns before it are still worth replaying.
         while segment.cut.is_none() && segment.torn.is_none() && offset < file.len() {
+            if content_size_bytes > CONTENT_SIZE_BYTES_MAX {
+                return Err(SegmentError::new(offset, "the decompressed file exceeds 4 GiB"));
+            }
             match read_block(file, offset) {
-                Ok(block) => {
+                Ok((block, next_offset)) => {
                     segment.add(offset, &block);
-                    offset += BLOCK_HEAD_BYTES + block.len();
+                    content_size_bytes += block.len() as u64;
+                    offset = next_offset;
                 }
                 Err(error) => segment.torn = Some(error),
             }
@@ -354,7 +363,8 @@ fn decode_header(inner: Bytes) -> Result<Header, DecodeError> {
     Ok(header)
 }
 
-fn read_block(file: &Bytes, offset: usize) -> Result<Bytes, SegmentError> {
+/// Returns the decompressed block at `offset`, and the offset of the next one.
+fn read_block(file: &Bytes, offset: usize) -> Result<(Bytes, usize), SegmentError> {
     let torn = |what: &str| SegmentError::new(offset, what);
     let mut reader = Reader::new(file.slice(offset.min(file.len())..));
     let size = reader.u32("size of a block").map_err(|_| torn("a block is truncated"))?;
@@ -364,5 +374,6 @@ fn read_block(file: &Bytes, offset: usize) -> Result<Bytes, SegmentError> {
     if found != checksum_seeded(offset as u64, &block) {
         return Err(torn("the checksum of a block does not match"));
     }
-    Ok(block)
+    let block = decompress_block(block).ok_or_else(|| torn("a block cannot be decompressed"))?;
+    Ok((block, offset + BLOCK_HEAD_BYTES + size))
 }

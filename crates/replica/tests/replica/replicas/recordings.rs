@@ -15,8 +15,8 @@ use kvraft_replica::{
     ClientRequest, Frame, LaneId, LaneOutput, MachineIn, NodeIn, Now, OpenOptions, Replica,
     SnapshotChunk,
     flight::{
-        Cut, Image, Replay, Segment, TurnWriter, end_block, image_block, records_block, redacted,
-        seal_block,
+        Cut, Image, Replay, Segment, TurnWriter, compress_block, end_block, image_block,
+        records_block, redacted, seal_block,
     },
     route,
 };
@@ -273,6 +273,43 @@ fn damaged_blocks_are_refused_or_read() {
         let segment = Segment::read(&file.into()).unwrap();
         segment.steps().for_each(drop);
     });
+}
+
+/// A block with one turn of 100 puts.
+fn block_of_puts() -> Vec<u8> {
+    let mut written = TurnWriter::default();
+    let inputs: Vec<_> = (0..100).map(put).collect();
+    assert!(written.turn(Now::default(), &inputs, &[]));
+    records_block(written.bytes())
+}
+
+#[test]
+fn compressed_block_yields_the_same_turns() {
+    let read = |block: &[u8]| {
+        let file = file_of(&header(), &[&[1], block, &compress_block(&end_block(Cut::Full))]);
+        let segment = Segment::read(&file.into()).unwrap();
+        assert_eq!(segment.cut, Some(Cut::Full));
+        format!("{:?}", segment.steps().next().unwrap().unwrap())
+    };
+    let block = block_of_puts();
+    let stored = compress_block(&block);
+    assert!(stored.len() < block.len() / 3, "{} of {}", stored.len(), block.len());
+    assert_eq!(read(&stored), read(&block));
+}
+
+#[test]
+fn malformed_compressed_block_with_a_valid_checksum_is_reported() {
+    let is_torn = |block: &[u8]| {
+        Segment::read(&file_of(&header(), &[&[1], block]).into()).unwrap().torn.is_some()
+    };
+    let stored = compress_block(&block_of_puts()).into_owned();
+    for at in 0..stored.len() {
+        assert!(is_torn(&stored[..at]), "truncated at {at}");
+        let mut changed = stored.clone();
+        changed[at] ^= 0x80;
+        // A change after the kind and the size may yield another valid block.
+        assert!(is_torn(&changed) || at >= 5, "changed at {at}");
+    }
 }
 
 /// A recording holds only the size of a snapshot chunk. Without a limit, a few forged bytes could

@@ -1,5 +1,8 @@
 //! The files of a recording: numbered segments, evicted oldest first.
 //!
+//! Blocks count with their size before compression, because that determines the memory and time of
+//! a replay. Files of earlier processes count with their size on disk.
+//!
 //! Invariant: only the owner can read them. They contain values, password hashes, and the token
 //! signing key.
 
@@ -12,7 +15,7 @@ use std::{
 };
 
 use kvraft_replica::flight::{
-    Cut, Follows, Header, Image, end_block, header_bytes, image_block, seal_block,
+    Cut, Follows, Header, Image, compress_block, end_block, header_bytes, image_block, seal_block,
 };
 
 use super::FlightConfig;
@@ -32,6 +35,8 @@ pub(super) struct Ring {
     /// The size of the current file. `head_bytes` is the size of its header and state image.
     size_bytes: u64,
     head_bytes: u64,
+    /// The file offset of the next block. Invariant: `offset <= size_bytes`.
+    offset: u64,
 }
 
 impl Ring {
@@ -43,7 +48,7 @@ impl Ring {
             .map(|(number, path)| Ok((number, fs::metadata(path)?.len())))
             .collect::<io::Result<_>>()?;
         let number = kept.back().map_or(0, |(number, _)| *number);
-        Ok(Self { config, kept, file: None, number, size_bytes: 0, head_bytes: 0 })
+        Ok(Self { config, kept, file: None, number, size_bytes: 0, head_bytes: 0, offset: 0 })
     }
 
     fn segment_size_bytes(&self) -> u64 {
@@ -84,6 +89,7 @@ impl Ring {
         file.write_all(&header)?;
         self.file = Some(file);
         self.size_bytes = header.len() as u64;
+        self.offset = self.size_bytes;
         self.append(&image)?;
         self.head_bytes = self.size_bytes;
         Ok(true)
@@ -123,9 +129,11 @@ impl Ring {
     /// Adds a block to the current file, if there is one.
     pub(super) fn append(&mut self, block: &[u8]) -> io::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
-        let head = seal_block(self.size_bytes, block);
+        let stored = compress_block(block);
+        let head = seal_block(self.offset, &stored);
         file.write_all(&head)?;
-        file.write_all(block)?;
+        file.write_all(&stored)?;
+        self.offset += (head.len() + stored.len()) as u64;
         self.size_bytes += (head.len() + block.len()) as u64;
         self.make_room(0)
     }
@@ -238,6 +246,17 @@ mod tests {
         fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
         make_private(&directory).unwrap();
         assert_eq!((mode(&directory), mode(&file)), (0o700, 0o600));
+    }
+
+    #[test]
+    fn blocks_are_compressed_but_count_with_their_full_size() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = path_of(directory.path(), 1);
+        let mut ring = open(directory.path());
+        ring.file = Some(create(&path).unwrap());
+        ring.append(&[2; 1000]).unwrap();
+        assert!(ring.is_full());
+        assert!(fs::metadata(path).unwrap().len() < 100);
     }
 
     /// If the disk fills up suddenly, the recorder frees most of its space.

@@ -7,6 +7,7 @@ use kvraft_proto::etcdserverpb::{
     alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
     request_op::Request as Op, watch_client::WatchClient,
 };
+use kvraft_replica::flight::Segment;
 use kvraft_server::{FLIGHT_DIRECTORY, ServerConfig, flight_files};
 use tonic::{Code, transport::Channel};
 
@@ -89,7 +90,8 @@ async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
         kv(&config).put(put(marker, 1)).await.ok()?;
         let (_, newest) = flight_files(&config.data_dir.join(FLIGHT_DIRECTORY)).ok()?.pop()?;
         let bytes = std::fs::read(newest).ok()?;
-        String::from_utf8_lossy(&bytes).contains(marker).then_some(())
+        let mut steps = Segment::read(&bytes.into()).ok()?.steps().flatten();
+        steps.any(|step| format!("{:?}", step.turn.node).contains(marker)).then_some(())
     })
     .await;
     server.stop().await;
