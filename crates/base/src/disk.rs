@@ -161,6 +161,10 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// its other pages from the system's page cache. This is only a hint, and the default ignores it.
     fn evict(&self) {}
 
+    /// Closes a file whose removal is durable, and whose content no other handle needs. The disk may
+    /// truncate it in steps, so that freeing its space does not delay the syncs of other files.
+    fn close_gradually(self: Box<Self>) {}
+
     /// Writes all of `bytes` at `offset`, growing the file if needed. Not durable until `sync`.
     ///
     /// # Errors

@@ -15,6 +15,7 @@
 mod concurrent;
 mod directory;
 pub(crate) mod etcd;
+mod gradual_free;
 pub(crate) mod guard;
 pub(crate) mod identity;
 pub(crate) mod layout;
@@ -363,6 +364,12 @@ impl DiskFile for RealFile {
             Some(read) => read.map_err(|error| failure("read", &self.path, &error)),
             None => self.read_vec(offset, size),
         }
+    }
+
+    fn close_gradually(self: Box<Self>) {
+        // After any error, dropping the file frees its space at once.
+        let shrink = move || drop(gradual_free::shrink(&self.file));
+        drop(std::thread::Builder::new().name("kvraft-close".into()).spawn(shrink));
     }
 
     fn evict(&self) {

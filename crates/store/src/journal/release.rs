@@ -177,8 +177,15 @@ impl Journal {
             restore_dir(&*self.disk, DIR)?;
         }
         found(self.disk.remove(&segment_path(segment.number)))?;
-        drop(segment);
-        self.disk.sync_dir(DIR)
+        if self.is_scarce {
+            // Some file systems free a closed file's space only when its directory is synced.
+            drop(segment);
+            return self.disk.sync_dir(DIR);
+        }
+        // The removal must be durable first, or a crash could leave a truncated segment.
+        self.disk.sync_dir(DIR)?;
+        segment.file.close_gradually();
+        Ok(())
     }
 
     /// Rotates the active segment if much of it is obsolete, since only whole segments can be

@@ -210,6 +210,10 @@ impl DiskFile for ProbedFile {
         self.file.read_uncached(offset, size)
     }
 
+    fn close_gradually(self: Box<Self>) {
+        self.file.close_gradually();
+    }
+
     fn evict(&self) {
         self.file.evict();
     }

@@ -198,6 +198,10 @@ impl DiskFile for ReservedFile {
         self.file.read_uncached(offset, size)
     }
 
+    fn close_gradually(self: Box<Self>) {
+        self.file.close_gradually();
+    }
+
     fn evict(&self) {
         self.file.evict();
     }
