@@ -33,6 +33,7 @@ mod scan;
 mod segment_files;
 mod tail;
 mod verify;
+mod zero_fill;
 
 use std::collections::VecDeque;
 
@@ -49,6 +50,7 @@ use self::layout::{
     segment_path,
 };
 use self::segment_files::{FILL_BYTES, FIRST_BYTES, create_segment};
+use self::zero_fill::ZeroFill;
 pub use self::{
     bounds::LostTail,
     release::{LAGGING_RETENTION_FACTOR, RetentionBounds},
@@ -106,8 +108,9 @@ pub struct Journal {
     configurations: Configurations,
     /// Offset of the next batch in the last segment.
     end: u64,
-    /// Size of the last segment's file, including preallocated zeroes.
+    /// Size of the last segment's file, including its blank end.
     filled: u64,
+    zero_fill: ZeroFill,
     /// The value of `filled` at the last sync.
     durable_file_size: u64,
     /// Buffer for the last batch and its trailing zeroes. Reused for the next batch.
@@ -307,20 +310,11 @@ impl Journal {
             entry_count,
             file_size: self.durable_file_size,
         };
-        let is_bulk = self.is_bulk(size);
-        let fill_bytes = self.fill_bytes();
+        let padded_size = self.preallocate(size)?;
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
         assert!(self.batch.len() as u64 == size, "the batch must have its computed size");
-        // Preallocate with zeroes in the same write. Later appends then do not change the file
-        // size, which makes their syncs cheaper, and the bytes after the last batch are known to be
-        // zero.
-        if self.filled < self.end + size {
-            let step = (self.end + size).next_multiple_of(fill_bytes).min(self.segment_size);
-            self.filled = if is_bulk { self.end + size } else { step.max(self.end + size) };
-            let room = usize::try_from(self.filled - self.end).expect("segments fit in memory");
-            self.batch.pad_to(room);
-        }
+        self.batch.pad_to(padded_size);
         active.file.write_at(self.end, self.batch.as_slice())?;
         if 2 * FILL_BYTES < self.batch.len() as u64 {
             // Free the oversized buffer after a large batch.
@@ -365,13 +359,20 @@ impl Journal {
         if is_full || !self.has_current_format { self.rotate() } else { Ok(()) }
     }
 
-    /// Whether the last seven batches and a next one of `size` bytes average at least 16 KiB. With
-    /// such large batches, preallocating the file with zeroes would double the bytes written and
-    /// speed up only a few syncs.
-    fn is_bulk(&self, size: u64) -> bool {
-        const BULK_BATCH_BYTES: u64 = 16 << 10;
-        let recent: u64 = self.runs.iter().rev().take(7).map(|run| run.size).sum();
-        recent + size >= 8 * BULK_BATCH_BYTES
+    /// Makes room for a batch of `size` bytes. Returns its size with the zeroes to write after it.
+    fn preallocate(&mut self, size: u64) -> Result<usize, DiskError> {
+        let batch_end = self.end + size;
+        let old_file_size = self.filled;
+        // The file grows ahead of the log, so that its recorded size reveals a truncation.
+        if self.filled < batch_end {
+            let step_end = batch_end.next_multiple_of(self.fill_bytes()).min(self.segment_size);
+            self.filled = step_end.max(batch_end);
+        }
+        let write_end = self.zero_fill.advance(&self.runs, batch_end, self.filled);
+        if self.filled > old_file_size.max(write_end) {
+            self.active().file.set_len(self.filled)?;
+        }
+        Ok(usize::try_from(write_end - self.end).expect("segments fit in memory"))
     }
 
     fn check_hard_state(&self, next: HardState) {
@@ -488,6 +489,7 @@ impl Journal {
         let file = create_segment(&*self.disk, header, self.fill_bytes().min(self.segment_size))?;
         newest::write(&*self.disk, number)?;
         self.filled = file.size()?;
+        self.zero_fill = ZeroFill::new(self.filled);
         self.durable_file_size = self.filled;
         self.end = SECTOR;
         self.has_current_format = true;

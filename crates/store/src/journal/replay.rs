@@ -11,6 +11,7 @@ use super::{
     layout::{BatchHeader, HeaderFault, SECTOR, SegmentHeader, SegmentKind, segment_path},
     recover::SegmentPlan,
     tail, truncate_runs,
+    zero_fill::ZeroFill,
 };
 use crate::{
     directory::{
@@ -435,6 +436,7 @@ impl JournalReplay {
             // The whole size counts as durable, because the file is synced before anything is
             // appended.
             durable_file_size: filled,
+            zero_fill: ZeroFill::new(filled),
             batch: Writer::new(),
             is_scarce: false,
             has_lost_end: false,

@@ -140,8 +140,7 @@ fn write_temp(
     Ok(file)
 }
 
-/// Preallocation step: zeroes are written this far ahead of the log. A sync that changes the file's
-/// size or layout costs about twice as much, and happens only once per step.
+/// Preallocation step: the file grows this far ahead of the log.
 pub(super) const FILL_BYTES: u64 = 1024 * 1024;
 /// Initial size of a new data directory's first segment, and of a segment on a nearly full disk.
 /// It is small to save space, and grows with the first batches.

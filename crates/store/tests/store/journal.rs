@@ -5,7 +5,7 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{DumpItem, Note, OpenError, Options, RetentionBounds, dump, open};
 
 use crate::{
-    disk::{DiskExt, Loss},
+    disk::{DiskExt, Loss, losses},
     world::{
         OPTIONS, append_all, append_synced, checkpoint, entry, formatted, hard_state, open_error,
         opened, position, release, write,
@@ -314,6 +314,58 @@ fn large_batches_are_not_preceded_by_zeroes() {
     }
     assert!(disk.stats().written_bytes - before < 5_500_000, "{:?}", disk.stats());
     assert_eq!(opened(&disk.after_crash(Loss::All)).recovered.last, position(1, 40));
+}
+
+/// Appends a batch of `count` entries of 360 bytes, and returns the bytes written to the disk.
+fn append_puts(disk: &SimDisk, at: &mut kvraft_store::Opened, count: u64) -> u64 {
+    let before = disk.stats().written_bytes;
+    let first = at.journal.last().index.0 + 1;
+    let entries = (first..first + count).map(|index| entry(1, index, 335)).collect();
+    append_synced(at, hard_state(1, 1, 0), None, entries);
+    disk.stats().written_bytes - before
+}
+
+#[test]
+fn zeroes_stop_under_concurrent_writers_and_resume_for_a_single_one() {
+    let disk = formatted();
+    let mut at = open(&disk, &Options::default(), None).unwrap();
+    let counts = [40, 1, 2, 30, 7].repeat(50);
+    let written: u64 = counts.iter().map(|count| append_puts(&disk, &mut at, *count)).sum();
+    assert!(written < at.journal.size_after(Index(0)) + (64 << 10), "{written}");
+    let single: Vec<_> = (0..200).map(|_| append_puts(&disk, &mut at, 1)).collect();
+    let fill_count = single.iter().filter(|size| **size > 512).count();
+    assert!((1..=3).contains(&fill_count), "{single:?}");
+}
+
+#[test]
+fn truncation_of_a_segment_without_zeroes_is_detected() {
+    const PATH: &str = "journal/0000000000000001.seg";
+    let disk = formatted();
+    let mut at = open(&disk, &Options::default(), None).unwrap();
+    for _ in 0..5 {
+        append_puts(&disk, &mut at, 400);
+    }
+    drop(at);
+    disk.set_contents(PATH, &disk.contents(PATH)[..500_000]);
+    let reopened = open(&disk, &Options::default(), None);
+    assert!(!reopened.is_ok_and(|at| at.journal.lost_tail().is_none()));
+}
+
+#[test]
+fn power_loss_during_a_write_into_a_hole_keeps_all_synced_entries() {
+    let disk = formatted();
+    disk.allow_sparse_files();
+    let mut at = open(&disk, &Options::default(), None).unwrap();
+    for index in 1..=8 {
+        let entries = vec![entry(1, index, 200_000)];
+        at.journal.append(&write(hard_state(1, 1, 0), None, entries)).unwrap();
+        for loss in losses(index, 2) {
+            let crashed = opened(&disk.after_crash(loss));
+            assert!(crashed.recovered.last.index >= Index(index - 1));
+            assert_eq!(crashed.journal.lost_tail(), None);
+        }
+        at.journal.sync().unwrap();
+    }
 }
 
 #[test]
