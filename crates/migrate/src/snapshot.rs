@@ -17,7 +17,7 @@ use crate::{
     file::{self, PartialFile},
 };
 
-/// The number of received parts that may wait to be hashed. A part has 32 KiB.
+/// The number of received parts that may wait to be hashed. A part has up to 32 KiB.
 const QUEUED_COUNT_MAX: usize = 32;
 
 /// Saves a running cluster to `path`. Dropping the future removes the partial file.

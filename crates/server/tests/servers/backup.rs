@@ -56,8 +56,8 @@ async fn snapshot_restores_to_the_same_hash() {
     let (sum, remaining) = blobs.pop().unwrap();
     let bytes: Vec<u8> = blobs.iter().flat_map(|(blob, _)| blob.to_vec()).collect();
     assert_eq!((&sum[..], remaining), (&Sha256::digest(&bytes)[..], 0));
-    assert_eq!(blobs[0].0.len(), 32 << 10);
-    assert_eq!(blobs[0].1, (bytes.len() - (32 << 10)) as u64);
+    assert_eq!(blobs[0].0.len(), 28 << 10);
+    assert_eq!(blobs[0].1, (bytes.len() - (28 << 10)) as u64);
     let left = std::fs::read_dir(directory.path().join("data")).unwrap();
     let is_backup = |name: std::ffi::OsString| name.to_string_lossy().starts_with("backup");
     assert!(!left.into_iter().any(|entry| is_backup(entry.unwrap().file_name())));

@@ -3,8 +3,8 @@
 //! The file is generated from a view of the table while the client reads it, so it takes no disk
 //! space. But the view keeps the table from freeing space, so a download must make progress.
 //!
-//! As in etcd, parts have 32 KiB, and a final part holds the file's SHA-256. The snapshot is of the
-//! local state, so a backup needs no quorum.
+//! As in etcd, a final part holds the file's SHA-256. The snapshot is of the local state, so a
+//! backup needs no quorum.
 //!
 //! Three stages run concurrently: one thread generates the file, another hashes it, and a task
 //! sends it. The hash is OpenSSL's, which uses SIMD on a CPU without SHA instructions.
@@ -44,8 +44,9 @@ use crate::{
     runtime::{driver::TableRequest, request_memory::Urgency},
 };
 
-/// The number of snapshot bytes per response message, as in etcd.
-const PART_SIZE_BYTES: usize = 32 * 1024;
+/// The number of snapshot bytes per response message. With etcd's 32 KiB, the encoded message
+/// exceeds a size class of Go's gRPC client, which then clears a buffer of 1 MiB for each part.
+const PART_SIZE_BYTES: usize = 28 * 1024;
 
 /// The stages pass the file on in pieces of this size, however large its values are.
 const PIECE_SIZE_BYTES: usize = 8 * PART_SIZE_BYTES;
