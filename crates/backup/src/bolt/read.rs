@@ -23,6 +23,9 @@ const BRANCH_SIZE_BYTES_MAX: u64 = 4 << 20;
 const BUCKET_COUNT_MAX: usize = 1024;
 /// Valid page sizes: at least 1 KiB, and at most 64 KiB, the largest that machines use.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 1024..=1 << 16;
+/// A page within this distance after the previous one is left to the system's read-ahead. Also the
+/// limit of one prefetch.
+const READ_AHEAD_BYTES: u64 = 128 << 10;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
@@ -172,9 +175,26 @@ impl<'f> Bolt<'f> {
             BucketRoot::Root(id) => self.page(*id, &mut pages_left)?,
             BucketRoot::Inline(page) => page.clone(),
         };
-        let mut cursor = Cursor { bolt: self, path: vec![(first, 0)], pages_left, last_key: None };
+        let mut cursor =
+            Cursor { bolt: self, path: vec![(first, 0)], pages_left, last_key: None, leaf_size: 0 };
         cursor.advance()?;
         Ok(cursor)
+    }
+
+    /// Starts to load the scattered children of a branch, so that their reads overlap. etcd reuses
+    /// free pages, so after compactions the order of keys is unrelated to that of the file.
+    fn prefetch_children(&self, branch: &Page, child_size: usize) {
+        let size = child_size.clamp(to_size(self.page_size), to_size(READ_AHEAD_BYTES));
+        let mut previous = branch.offset;
+        // The cursor reports a damaged element when it reaches it.
+        let children = (0..branch.header.count).map_while(|at| branch.child(at).ok());
+        for (_, id) in children.filter(|(_, id)| *id < self.end) {
+            let offset = id * self.page_size;
+            if !(previous..previous + READ_AHEAD_BYTES).contains(&offset) {
+                self.file.prefetch(offset, size);
+            }
+            previous = offset;
+        }
     }
 
     /// Reads a tree page and its overflow pages.
@@ -217,6 +237,8 @@ pub struct Cursor<'b> {
     path: Vec<(Page, u16)>,
     pages_left: u64,
     last_key: Option<Vec<u8>>,
+    /// The size of the largest leaf since the last branch, as an estimate for the next leaves.
+    leaf_size: usize,
 }
 
 impl Cursor<'_> {
@@ -266,6 +288,11 @@ impl Cursor<'_> {
             }
             if self.path.len() == DEPTH_MAX {
                 return Err(child.damaged("the tree is too deep"));
+            }
+            if child.header.flags == FLAG_LEAF {
+                self.leaf_size = self.leaf_size.max(child.bytes.len());
+            } else {
+                self.bolt.prefetch_children(&child, std::mem::take(&mut self.leaf_size));
             }
             self.path.push((child, 0));
         }
