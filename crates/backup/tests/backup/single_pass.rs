@@ -1,9 +1,9 @@
-//! Tests of the streamed backup and of the verification, which each read the records only once.
+//! Tests of the streamed backup, the restore and its verification, which each make one pass.
 
 use kvraft_backup::{
     BackupError, BackupMembers, Restored, stream_backup, verify_without_hash, write_backup,
 };
-use kvraft_base::{MemberId, Members, Prng, Revision};
+use kvraft_base::{DiskFile, MemberId, Members, Prng, Revision};
 use kvraft_kv::{KeyValue, Kv, Versions, record_key};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::Options;
@@ -13,8 +13,8 @@ use crate::etcd::{bytes_of, file_of, restore_at, write_buckets};
 /// With the second size, the index is built on disk, in two runs.
 const KEY_SIZES: [usize; 2] = [10, 30_000];
 
-/// Restores one put for each value.
-fn restore_values(key_size: usize, values: &[Vec<u8>], hold: Option<u32>) -> (SimDisk, Restored) {
+/// A database with one put for each value.
+fn database_of(key_size: usize, values: &[Vec<u8>]) -> Box<dyn DiskFile> {
     let row = |(value, number): (&Vec<u8>, u8)| {
         let revision = Revision(number.into());
         let pair = KeyValue {
@@ -27,7 +27,11 @@ fn restore_values(key_size: usize, values: &[Vec<u8>], hold: Option<u32>) -> (Si
         };
         (record_key(revision, 0, false).to_vec(), pair.encode().to_vec())
     };
-    let file = write_buckets(&[("key", values.iter().zip(2..).map(row).collect())].into());
+    write_buckets(&[("key", values.iter().zip(2..).map(row).collect())].into())
+}
+
+fn restore_values(key_size: usize, values: &[Vec<u8>], hold: Option<u32>) -> (SimDisk, Restored) {
+    let file = database_of(key_size, values);
     let disk = SimDisk::default();
     let restored = restore_at(&disk, &*file, None, hold).expect("the file is valid");
     (disk, restored)
@@ -57,6 +61,27 @@ fn streamed_backup_equals_the_written_one() {
         };
         stream_backup(&view, &members, &mut receive, &mut |_| true).unwrap();
         assert!(streamed == bytes_of(&*file), "seed {seed}");
+    }
+}
+
+/// The records after the first 4 MiB go directly to a segment.
+#[test]
+fn streamed_restore_is_atomic_under_power_loss() {
+    let file = database_of(10, &vec![vec![1; 1 << 20]; 5]);
+    let expected = restore_at(&SimDisk::default(), &*file, None, None).unwrap();
+    let mut prng = Prng::new(1);
+    for change in 1.. {
+        let disk = SimDisk::default();
+        disk.set_crash_point(change);
+        let is_done = restore_at(&disk, &*file, None, None).is_ok();
+        let disk = crate::crash(&disk, &mut prng);
+        if is_done || kvraft_store::is_formatted(&disk).unwrap() {
+            verify_without_hash(&disk, &expected, &mut |_| true).unwrap();
+        }
+        if is_done {
+            assert_eq!(disk.paths().iter().filter(|path| path.ends_with(".rec")).count(), 2);
+            break;
+        }
     }
 }
 

@@ -49,6 +49,9 @@ impl TableBuilder {
     }
 
     pub(crate) fn add(&mut self, row: TableOp) -> Result<(), TableError> {
+        if self.stream(std::slice::from_ref(&row), Position::ZERO)? > 0 {
+            return Ok(());
+        }
         let size_bytes = row.size_bytes() + size_of::<TableOp>();
         if self.buffer([row], size_bytes) >= BATCH_BYTES {
             self.flush(Position::ZERO)?;

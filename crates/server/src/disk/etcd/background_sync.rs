@@ -138,6 +138,9 @@ impl DiskFile for Queued<Arc<SharedFile>> {
         self.inner.file.allocate(size)
     }
 
+    /// Does nothing: the verification is about to read these pages.
+    fn evict(&self) {}
+
     /// Does nothing: write-backs serve only to keep the syncs of a running server's journal short.
     fn write_back(&self) -> Result<(), DiskError> {
         Ok(())

@@ -1,4 +1,4 @@
-//! Writes the records of an incoming snapshot to a new segment as they arrive.
+//! Writes the records of an incoming snapshot or a restore to a new segment as they arrive.
 //!
 //! An [`Edit`](super::edit::Edit) needs all values of its commit in memory. Here they go to the
 //! file at once, so the disk works while more arrive, and a whole segment takes one commit.
