@@ -174,9 +174,11 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("auth-token", "auth-token"),
     ("auth-token-ttl", "auth-token-ttl"),
     ("bcrypt-cost", "bcrypt-cost"),
-    // `auto-rejoin` and `leader-priority` are kvraft extensions, not etcd flags.
+    // The next four are kvraft extensions, not etcd flags.
     ("auto-rejoin", "auto-rejoin"),
     ("leader-priority", "leader-priority"),
+    ("retained-entries", "limits.retained-entries"),
+    ("retained-size", "limits.retained-size"),
     ("enable-grpc-gateway", "enable-grpc-gateway"),
     ("host-whitelist", "host-whitelist"),
     ("auto-tls", "auto-tls"),

@@ -199,6 +199,8 @@ fn numbers_keep_their_meaning() {
         ("--auto-compaction-retention=0h", "etcd-cluster"),
         ("--quota-backend-bytes=-1", "limits.quota=off"),
         ("--max-request-bytes=33554432", "limits.max-request-bytes=33554432"),
+        ("--retained-entries=200000", "limits.retained-entries=200000"),
+        ("--retained-size=2GiB", "limits.retained-size=2GiB"),
         ("--max-txn-ops=10000", "limits.max-txn-ops=10000"),
         ("--watch-progress-notify-interval=0s", "etcd-cluster"),
         ("--watch-progress-notify-interval=50ms", "progress-notify-interval=100ms"),
