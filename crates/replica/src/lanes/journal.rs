@@ -63,7 +63,7 @@ impl JournalLane {
             budget: SpaceBudget::new(reserve),
             unsampled_bytes: 0,
             checkpointed,
-            checks: Checks::default(),
+            checks: Checks::new(checkpointed),
             deferred: Deferred::default(),
             failed: false,
         }
@@ -177,6 +177,9 @@ impl JournalLane {
             self.journal.remember(&directories).map_err(Fatal::Journal)?;
             self.checks.peers.clone_from(&directories);
             out.push(LaneOutput::Node(NodeIn::Remembered(directories)));
+        }
+        if let Some(release) = &release {
+            self.request_verification(release.needs, out).map_err(Fatal::Journal)?;
         }
         for check in checks {
             self.check(check, out).map_err(Fatal::Journal)?;

@@ -318,8 +318,7 @@ pub fn open(disk: &dyn Disk, options: OpenOptions, now: Now) -> Result<Replica, 
         now.instant,
         machine.is_loading(),
     );
-    let is_unverified = recovered.released == Position::ZERO && table.verify_if_low(now.instant);
-    journal.set_table_damaged(machine.is_loading() || is_unverified);
+    journal.set_table_damaged(machine.is_loading());
     machine.start_comparison(options.integrity, now.instant);
     node.init_table_status(table.is_over_quota(), table.has_room());
     let watch = WatchHub::new(options.watch);

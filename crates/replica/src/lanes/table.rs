@@ -87,17 +87,6 @@ impl TableLane {
         self.repair = Repair::new(me, options, now, is_load_pending);
     }
 
-    /// Verifies the whole table if space is short, and returns whether it does. The journal would
-    /// otherwise release the entries at once that can rebuild a damaged table.
-    pub(crate) fn verify_if_low(&mut self, now: Instant) -> bool {
-        let is_low = !self.storage.budget().allows(Purpose::Optional);
-        let is_due = is_low && self.checkpointed() > Index::ZERO;
-        if is_due {
-            self.repair.distrust(now);
-        }
-        is_due
-    }
-
     /// The last entry whose effects are in the table.
     #[must_use]
     pub fn checkpointed(&self) -> Index {

@@ -143,6 +143,8 @@ pub enum RepairIn {
     Restored(Replacement),
     /// Whether the node drops entries for lack of space. Sent on change.
     DroppingEntries(bool),
+    /// The journal is about to release a log that can rebuild the table.
+    VerifyTable,
 }
 
 /// A request from the table lane to the journal lane.
@@ -158,6 +160,8 @@ pub enum JournalCheck {
     /// Releases the checkpointed entries. Responds with [`RepairIn::JournalReleased`] if a start
     /// without the table would request a snapshot, instead of replaying the journal.
     ReleaseForDiscard,
+    /// The response to [`RepairIn::VerifyTable`]. Any damage was reported before it.
+    TableVerified,
 }
 
 /// An input to the machine lane's hash comparison.

@@ -51,6 +51,14 @@ impl Journal {
         self.guarded("release", |journal| journal.try_trim(needs, lagging_match))
     }
 
+    /// Whether [`Journal::trim`] may release entries of an undamaged log.
+    ///
+    /// # Errors
+    /// When the size of a segment cannot be read.
+    pub fn may_trim(&self, needs: RetentionBounds) -> Result<bool, DiskError> {
+        Ok(needs.is_scarce || self.releasable(needs, needs.after)?.is_some())
+    }
+
     /// Releases as many of the entries up to `upto` as possible, however small the journal is.
     ///
     /// # Errors

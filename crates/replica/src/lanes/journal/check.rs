@@ -1,7 +1,7 @@
 //! The journal lane's part of scrubbing. See [`crate::integrity`].
 
 use kvraft_base::{Damage, DiskError, Index};
-use kvraft_store::{Directories, Identity};
+use kvraft_store::{Directories, Identity, RetentionBounds};
 
 use super::JournalLane;
 use crate::{
@@ -22,6 +22,26 @@ pub(super) struct Checks {
     /// Whether the table is about to be rebuilt from the journal, so that nothing may be released.
     retains_all: bool,
     is_table_damaged: bool,
+    table: TableTrust,
+}
+
+/// A start reads only a part of the table, so the rest may be damaged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum TableTrust {
+    Unverified,
+    Verifying,
+    /// This process has written or verified the whole table.
+    #[default]
+    Verified,
+}
+
+impl Checks {
+    /// The state after a start on a table with the entries up to `checkpointed`.
+    pub(super) fn new(checkpointed: Index) -> Self {
+        let is_empty = checkpointed == Index::ZERO;
+        let table = if is_empty { TableTrust::Verified } else { TableTrust::Unverified };
+        Self { table, ..Self::default() }
+    }
 }
 
 impl JournalLane {
@@ -39,11 +59,28 @@ impl JournalLane {
     /// Whether no entry may be released. A whole log may be the last copy of what a damaged table
     /// has lost, and rebuilds the table unless a peer repairs it within the repair timeout.
     pub(super) fn retains_all(&self) -> bool {
-        let is_whole = || {
-            self.journal.replacement(Index::ZERO).is_some()
-                && self.journal.damaged_until().is_none()
-        };
-        self.checks.retains_all || (self.checks.is_table_damaged && is_whole())
+        let is_suspect = self.checks.is_table_damaged || self.checks.table != TableTrust::Verified;
+        self.checks.retains_all || (is_suspect && self.is_whole())
+    }
+
+    fn is_whole(&self) -> bool {
+        self.journal.replacement(Index::ZERO).is_some() && self.journal.damaged_until().is_none()
+    }
+
+    /// Asks the table lane to verify the table, once a whole log has entries to release.
+    pub(super) fn request_verification(
+        &mut self,
+        needs: RetentionBounds,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(), DiskError> {
+        if self.checks.table == TableTrust::Unverified
+            && self.is_whole()
+            && self.journal.may_trim(needs)?
+        {
+            self.checks.table = TableTrust::Verifying;
+            out.push(to_table(RepairIn::VerifyTable));
+        }
+        Ok(())
     }
 
     pub(super) fn check(
@@ -55,6 +92,10 @@ impl JournalLane {
             JournalCheck::Verify { first, size_bytes } => (first, size_bytes),
             JournalCheck::Files => return self.restore_files(out),
             JournalCheck::ReleaseForDiscard => return self.release_for_discard(out),
+            JournalCheck::TableVerified => {
+                self.checks.table = TableTrust::Verified;
+                return Ok(());
+            }
             JournalCheck::RetainForRebuild => {
                 if !self.checks.retains_all && self.journal.can_rebuild_table()? {
                     self.checks.retains_all = true;

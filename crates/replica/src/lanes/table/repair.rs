@@ -15,6 +15,7 @@ mod lost;
 mod rebuild;
 mod records;
 mod scrub;
+mod verification;
 
 use std::collections::BTreeSet;
 
@@ -26,6 +27,7 @@ use self::{
     file_check::FileCheck,
     lost::Lost,
     rebuild::exit_for_rebuild,
+    verification::Verification,
 };
 use super::{receiver::SnapshotReceiver, storage::Storage};
 use crate::{
@@ -70,8 +72,7 @@ pub(super) struct Repair {
     reported: DamageStatus,
     /// Whether the journal lane knows of damage to the table.
     was_damaged: bool,
-    /// The table counts as damaged until a pass that began at this time has finished.
-    distrusted_at: Option<Instant>,
+    verification: Option<Verification>,
 }
 
 /// Blocks of the file `table` that are in use and damaged.
@@ -120,24 +121,14 @@ impl Repair {
             discard_requests: Verifications::default(),
             reported: DamageStatus::default(),
             was_damaged: is_load_pending,
-            distrusted_at: None,
+            verification: None,
         }
-    }
-
-    /// Treats the table as damaged until all of it is verified.
-    pub(super) fn distrust(&mut self, now: Instant) {
-        self.scrubber.request_pass(now);
-        self.distrusted_at = Some(now);
-        self.was_damaged = true;
     }
 
     /// Notifies the journal lane when the table becomes damaged, or intact again.
     fn report_damage(&mut self, out: &mut Vec<LaneOutput>) {
-        self.distrusted_at.take_if(|at| self.scrubber.has_verified(*at));
-        let is_damaged = self.is_load_pending
-            || self.has_damaged_records()
-            || self.blocks.is_some()
-            || self.distrusted_at.is_some();
+        let is_damaged =
+            self.is_load_pending || self.has_damaged_records() || self.blocks.is_some();
         if std::mem::replace(&mut self.was_damaged, is_damaged) != is_damaged {
             out.push(LaneOutput::Journal(JournalIn::TableDamaged(is_damaged)));
         }
@@ -194,6 +185,9 @@ impl Repair {
     }
 
     pub(super) fn deadline(&self) -> Instant {
+        if self.is_verification_due() {
+            return Instant::ZERO;
+        }
         let Self { scrubber, records, blocks, rebuild, files, .. } = self;
         // Ignore the scrubber's deadline while a backlog of damaged records pauses it. The timer
         // for requesting copies of those records still wakes the lane.
@@ -234,6 +228,7 @@ impl Repair {
             // a copy.
             RepairIn::ReadFailed { is_blocking: false } => {}
             RepairIn::EntryStuck(damage) => self.exit_without_copy(damage)?,
+            RepairIn::VerifyTable => self.begin_verification(storage)?,
             RepairIn::JournalInsufficient => self.on_journal_insufficient()?,
             RepairIn::JournalVerified { next, size_bytes } => {
                 self.on_verified(storage, now, size_bytes, next.map(Stage::Journal), out);
@@ -370,6 +365,9 @@ impl Repair {
             && let Some(stage) = self.scrubber.take_due(now)
         {
             self.scrub(storage, now, stage, out)?;
+        }
+        if self.is_verification_due() {
+            self.verify(storage, now, out)?;
         }
         let has_rewritten = storage.rewriting.outcome().is_some();
         let is_due = |it: &DamagedBlocks| it.check_at <= now || (it.is_rewriting && has_rewritten);
