@@ -34,13 +34,28 @@ pub struct Salvaged {
 /// If the directory cannot be listed, a file cannot be opened, or the table has an unknown format.
 pub fn salvage(disk: &dyn Disk) -> Result<Salvaged, OpenError> {
     let identity = find_identity(disk);
-    let table = SalvagedTable::open_newest(disk, table_owner(disk, identity.as_ref().ok())?)?;
+    let table = choose_table(disk, identity.as_ref().ok())?;
     let applied = table.applied();
     let log = identity.clone().and_then(|identity| read_log(disk, &identity, applied));
     let (entries, log_problem) = log.unwrap_or_else(|error| (Vec::new(), Some(error.to_string())));
     let is_whole_log = entries.first().is_some_and(|first| first.index == Index(1));
     let table = if is_whole_log { SalvagedTable::default() } else { table };
     Ok(Salvaged { identity: identity.ok(), table, entries, log_problem })
+}
+
+/// Opens the newest table, unless a partly rebuilt one and the log replace it without a loss.
+fn choose_table(disk: &dyn Disk, identity: Option<&Identity>) -> Result<SalvagedTable, OpenError> {
+    let owner = table_owner(disk, identity)?;
+    let newest = SalvagedTable::open_newest(disk, owner)?;
+    if let Some(identity) = identity
+        && let Some(rebuilt) = newest.open_rebuilt(disk, owner)?
+        && let Ok((entries, None)) = read_log(disk, identity, rebuilt.applied())
+        && entries.last().map(|last| last.index) >= newest.applied().map(|applied| applied.index)
+        && rebuilt.is_intact()
+    {
+        return Ok(rebuilt);
+    }
+    Ok(newest)
 }
 
 /// Reads the identity file. Takes the ids from the journal instead if that file is lost, or if the

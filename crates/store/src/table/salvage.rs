@@ -86,6 +86,28 @@ impl SalvagedTable {
         Ok(newest.unwrap_or_default())
     }
 
+    /// Opens `table`, if it is behind this one, as it is during a rebuild.
+    pub(crate) fn open_rebuilt(
+        &self,
+        disk: &dyn Disk,
+        owner: Option<Binding>,
+    ) -> Result<Option<Self>, TableError> {
+        let set_aside = SetAside::list(disk)?;
+        if set_aside.is_empty() {
+            return Ok(None);
+        }
+        let current = Self::open(disk, &set_aside, Generation::CURRENT, owner)?;
+        let is_behind = current.applied().is_some() && current.applied() < self.applied();
+        Ok(is_behind.then_some(current))
+    }
+
+    /// Whether every row and page is readable. Reads the whole table.
+    pub(crate) fn is_intact(&self) -> bool {
+        let mut is_intact = true;
+        self.for_each_loss(&mut |_| is_intact = false);
+        is_intact
+    }
+
     fn has_records(&self) -> bool {
         let tables = [RowTable::State(TableId::Records), RowTable::Blocks];
         tables.iter().any(|table| self.leaves.get(&table.number()).is_some_and(|it| !it.is_empty()))
