@@ -1,6 +1,7 @@
 //! Violates each membership rule on purpose, to test that the checks detect it.
 
 mod causes;
+mod decisions;
 
 use std::sync::Arc;
 
