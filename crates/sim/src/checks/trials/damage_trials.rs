@@ -159,12 +159,20 @@ impl Trial {
         if let Some(attested) = attested {
             self.losable = self.losable_keys(members, &attested, &saved);
         }
+        // In some trials, the journals can release their entries before a read finds the damage.
+        let releases_first = self.prng.chance(1, 2);
+        if releases_first {
+            self.cluster.machines.values_mut().for_each(|it| it.options.node.retain_count = 0);
+        }
         for is_first in [true, false] {
             self.start()?;
             if is_first && may_lose {
                 self.check_logs_are_uncut(&before)?;
             }
             if self.cluster.await_service() {
+                if releases_first {
+                    self.cluster.await_checkpoints();
+                }
                 let unread = self.check_reads(out)?;
                 return self.check_unread(unread, &saved);
             }
