@@ -186,6 +186,7 @@ impl Upkeep {
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) {
+        self.segments.track_pins(&storage.table, now);
         if self.is_queued {
             return;
         }

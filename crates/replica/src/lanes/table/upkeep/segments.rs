@@ -16,6 +16,9 @@ use crate::{
 /// The delay after a step that ran out of space although the disk seemed to have enough.
 const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// The longest time for which backups and snapshots postpone cleaning on a low disk.
+const PIN_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(300);
+
 /// The size of a large backlog, in segments: 256 MiB by default.
 const BACKLOG_SEGMENT_COUNT: u64 = 8;
 
@@ -35,6 +38,8 @@ pub(super) struct SegmentUpkeep {
     /// The reason why the last defragmentation failed.
     refusal: Option<DiskError>,
     not_before: Instant,
+    /// The time since which backups or snapshots have pinned the segments without a gap.
+    pinned_since: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +61,12 @@ impl SegmentUpkeep {
     pub(super) fn ask(&mut self, table: &Table) {
         let goal = CleaningGoal::AllBelow(table.next_segment_number());
         let asked = table.cleaning_bytes(goal).map(|_| goal);
-        *self = Self { asked, ..Self::default() };
+        *self = Self { asked, pinned_since: self.pinned_since, ..Self::default() };
+    }
+
+    pub(super) fn track_pins(&mut self, table: &Table, now: Instant) {
+        let since = self.pinned_since.unwrap_or(now);
+        self.pinned_since = table.has_pinned_segments().then_some(since);
     }
 
     /// The result of the requested cleaning, once it has finished.
@@ -81,7 +91,8 @@ impl SegmentUpkeep {
         }
         let budget = storage.budget();
         let room_bytes = budget.available(Purpose::Reclaim);
-        let goal = asked.or_else(|| automatic_goal(storage, &budget))?;
+        let has_waited = self.pinned_since.is_some_and(|since| now >= since + PIN_WAIT_MAX);
+        let goal = asked.or_else(|| automatic_goal(storage, &budget, has_waited))?;
         match storage.table.cleaning_bytes(goal) {
             Some(needed) if needed <= room_bytes => Some(SegmentTask::Clean { goal, room_bytes }),
             needed_bytes => asked.map(|_| SegmentTask::Answer { needed_bytes }),
@@ -110,8 +121,8 @@ impl SegmentUpkeep {
         match result {
             // The table is still usable, and this work can wait.
             Err(TableError::Damage(Damage::Disk(error))) if !storage.table.has_failed() => {
-                let refusal = self.asked.map(|_| error);
-                *self = Self { asked: None, refusal, not_before: now + RETRY_INTERVAL };
+                self.refusal = self.asked.take().map(|_| error);
+                self.not_before = now + RETRY_INTERVAL;
                 return Ok(());
             }
             result => result?,
@@ -123,12 +134,18 @@ impl SegmentUpkeep {
 
 /// The goal of cleaning without a defragmentation, or `None` while it waits for a backup or
 /// snapshot. Those keep the old files open, so cleaning would only take more space.
-fn automatic_goal(storage: &Storage, budget: &SpaceBudget) -> Option<CleaningGoal> {
+///
+/// The wait is limited, because backups may follow each other without a gap. A later backup does
+/// not pin the segments that were cleaned before it began.
+fn automatic_goal(
+    storage: &Storage,
+    budget: &SpaceBudget,
+    has_waited: bool,
+) -> Option<CleaningGoal> {
     let is_pinned = storage.table.has_pinned_segments();
     if !budget.allows(Purpose::Optional) {
-        return (!is_pinned).then_some(CleaningGoal::Scarce);
+        return (!is_pinned || has_waited).then_some(CleaningGoal::Scarce);
     }
-    // Backups that follow each other without a gap must not prevent cleaning forever.
     (!is_pinned || is_cleaning_behind(storage)).then(|| sparse_goal(storage))
 }
 

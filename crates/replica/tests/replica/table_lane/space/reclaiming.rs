@@ -56,6 +56,21 @@ fn cleaning_waits_for_a_backup_and_resumes_without_a_write() {
 }
 
 #[test]
+fn backup_delays_cleaning_on_a_low_disk_for_at_most_five_minutes() {
+    let mut table = Fixture::with_segments();
+    let _backup = table.lane.begin_backup().unwrap();
+    table.overwrite(7, VALUE_BYTES);
+    table.leave_free(8 << 20);
+    table.step(vec![TableIn::Demand(DiskDemand::new(0, 8 << 20, 0))]);
+    let segments = table.segments();
+    table.settle();
+    assert_eq!(table.segments(), segments);
+    table.now.instant = table.now.instant + SECOND * 300;
+    table.settle();
+    assert!(table.segments()[0] > segments[20]);
+}
+
+#[test]
 fn cleaning_waits_for_a_snapshot_that_began_before_a_rewrite() {
     let mut table = Fixture::with_segments();
     table.step(vec![TableIn::Export { to: C, term: Term(1) }]);
