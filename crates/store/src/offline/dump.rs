@@ -1,6 +1,6 @@
 //! Read-only dump of a journal for operators, including its damaged regions.
 
-use kvraft_base::{Disk, DiskErrorKind, Entry, HardState, Index, Position};
+use kvraft_base::{Disk, DiskError, Entry, HardState, Index, Position};
 
 use crate::{
     directory::identity,
@@ -83,23 +83,26 @@ pub enum DumpItem {
 /// error here.
 pub fn dump(disk: &dyn Disk, visit: &mut dyn FnMut(DumpItem)) -> Result<(), OpenError> {
     identity::read_identity(disk)?;
-    let segments = journal::list_segments(disk)?;
-    for number in &segments {
-        let found = match journal::scan(disk, *number) {
-            Err(error)
-                if error.kind == DiskErrorKind::NotFound && Some(number) != segments.last() =>
-            {
-                visit(DumpItem::Released { path: segment_path(*number) });
-                continue;
-            }
-            found => found?,
-        };
+    for number in journal::list_segments(disk)? {
+        let scanned = journal::scan(disk, number);
+        // A server truncates a segment after removing it, so even a successful scan may be partial.
+        if is_released(disk, number)? {
+            visit(DumpItem::Released { path: segment_path(number) });
+            continue;
+        }
+        let found = scanned?;
         dump_header(&found, visit);
         for part in found.parts {
             dump_part(&found.path, part, visit);
         }
     }
     Ok(())
+}
+
+/// Whether the segment has been removed, and the journal continues in a newer one.
+fn is_released(disk: &dyn Disk, number: u64) -> Result<bool, DiskError> {
+    let segments = journal::list_segments(disk)?;
+    Ok(!segments.contains(&number) && segments.last().is_some_and(|newest| *newest > number))
 }
 
 fn dump_header(found: &Scan, visit: &mut dyn FnMut(DumpItem)) {
