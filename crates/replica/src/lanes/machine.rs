@@ -7,8 +7,8 @@ use std::{
 
 use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Ticket};
 use kvraft_kv::{
-    Applied, ChangesRequest, IndexOptions, Kv, Progress, Query, ReadCursor, ReadOptions, Response,
-    StateError, Versions, WorkBudget,
+    Applied, ChangesRequest, Feed, IndexOptions, Kv, Progress, Query, ReadCursor, ReadOptions,
+    Response, StateError, Versions, WorkBudget,
 };
 use kvraft_store::TableReader;
 use serde::{Deserialize, Serialize};
@@ -97,6 +97,10 @@ const CHECKPOINT_BYTES_PER_ENTRY: u64 = 2 << 10;
 /// A checkpoint of fewer entries would save little memory, and cost as many syncs.
 const CHECKPOINT_ENTRY_COUNT_MIN: u64 = 4096;
 
+/// The time that checkpoints wait for the next request of the live watch feed after an expansion.
+/// The feed stops without notice when its last watcher is cancelled.
+const LIVE_FEED_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// Applies committed entries in order to the key-value state.
 ///
 /// Invariants:
@@ -137,6 +141,10 @@ pub struct MachineLane {
     /// When the next periodic checkpoint is due. Set while there are in-memory changes to
     /// checkpoint.
     checkpoint_due: Option<Instant>,
+    /// Set by an expansion, which delays the live watch feed, and extended while that feed reads
+    /// compacted changes. It can read them only from the overlay, so a checkpoint would cancel its
+    /// watchers.
+    checkpoint_deferred_until: Option<Instant>,
     cache_expiry_due: Instant,
     failed: bool,
     /// Whether rows read from the table while applying are retained for a recording.
@@ -183,6 +191,7 @@ impl MachineLane {
             checkpoint_excess_bytes: 0,
             checkpointed_upto,
             checkpoint_due: None,
+            checkpoint_deferred_until: None,
             cache_expiry_due: Instant::ZERO,
             failed: false,
             is_recorded: false,
@@ -239,8 +248,11 @@ impl MachineLane {
             return Instant::ZERO;
         }
         // Only one checkpoint is written at a time, and its completion arrives as an input.
-        let checkpoint =
-            if self.pending_checkpoint_at.is_none() { self.checkpoint_due } else { None };
+        let checkpoint = if self.pending_checkpoint_at.is_none() {
+            self.checkpoint_deferred_until.or(self.checkpoint_due)
+        } else {
+            None
+        };
         let comparison = self.comparison.as_ref().map(Comparison::deadline);
         checkpoint.into_iter().chain(comparison).fold(self.suspended.deadline(), Instant::min)
     }
@@ -398,6 +410,7 @@ impl MachineLane {
         self.checkpoint_excess_bytes = 0;
         self.checkpointed_upto = position;
         self.checkpoint_due = None;
+        self.checkpoint_deferred_until = None;
         self.backlog.clear();
         // Partial query results are from the old state, so each query starts over when it is next
         // served.
@@ -461,7 +474,7 @@ impl MachineLane {
             self.note_misses();
         }
         self.table.set_recording(false);
-        let has_expanded = self.expand_deletion()?;
+        let has_expanded = self.expand_deletion(now)?;
         self.report_demand(out)?;
         if !leases.is_empty() {
             out.push(LaneOutput::Node(NodeIn::Leases { all: false, leases }));
@@ -484,10 +497,11 @@ impl MachineLane {
     }
 
     /// Continues the expansion of a large deletion. Returns false if there is none.
-    fn expand_deletion(&mut self) -> Result<bool, Damage> {
+    fn expand_deletion(&mut self, now: Instant) -> Result<bool, Damage> {
         if !self.kv.is_expanding() {
             return Ok(false);
         }
+        self.checkpoint_deferred_until.get_or_insert(now);
         // A write needs several turns, so each of them expands only a part of a slice.
         let mut budget = WorkBudget::of_bytes(self.options.slice_size_bytes).take_part();
         self.kv.expand_deletion(&self.table, &mut budget)?;
@@ -589,6 +603,12 @@ impl MachineLane {
     fn send_changes(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         for wanted in std::mem::take(&mut self.wanted) {
+            if wanted.feed == Feed::Live
+                && let Some(until) = &mut self.checkpoint_deferred_until
+            {
+                let is_compacted = wanted.from.revision < self.kv.compacted().0;
+                *until = if is_compacted { now + LIVE_FEED_TIMEOUT } else { now };
+            }
             let mut part = budget.take_part();
             match self.kv.changes(&self.table, &wanted, &mut part) {
                 Ok(Some(changes)) => out.push(LaneOutput::Watch(changes)),
@@ -632,7 +652,9 @@ impl MachineLane {
     }
 
     fn checkpoint(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        if self.pending_checkpoint_at.is_some() || self.kv.is_expanding() {
+        self.checkpoint_deferred_until.take_if(|until| *until <= now);
+        let is_deferred = self.checkpoint_deferred_until.is_some() || self.kv.is_expanding();
+        if self.pending_checkpoint_at.is_some() || is_deferred {
             return;
         }
         if self.kv.applied() == self.checkpointed_upto {

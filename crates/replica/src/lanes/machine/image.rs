@@ -85,6 +85,7 @@ impl MachineLane {
             checkpoint_excess_bytes: image.checkpoint_excess_bytes,
             checkpointed_upto: image.checkpointed_upto,
             checkpoint_due: image.checkpoint_due,
+            checkpoint_deferred_until: None,
             cache_expiry_due: Instant::ZERO,
             failed: image.failed,
             is_recorded: false,
