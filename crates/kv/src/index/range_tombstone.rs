@@ -12,7 +12,8 @@ use kvraft_base::{Damage, Index as LogIndex, Records};
 
 use super::{Found, Index, RequestKind, Totals, key_sizes::Deletion};
 use crate::types::{
-    indexed_change::IndexedChange, rev_key::RevKey, span::KeyRange, work_budget::WorkBudget,
+    damage::lost, indexed_change::IndexedChange, rev_key::RevKey, span::KeyRange,
+    work_budget::WorkBudget,
 };
 
 /// A range tombstone causes a flush, so it needs this fraction of a memtable's changes.
@@ -92,6 +93,13 @@ impl Index {
         let revision = tombstone.revision;
         let rest = (tombstone.keys.span(), &tombstone.from[..]);
         let slice = self.keys_to_delete(records, rest, revision - 1, budget)?;
+        let count = slice.iter().len() as u64;
+        let is_short = slice.next.is_none() && count < tombstone.remaining_count;
+        if is_short || count > tombstone.remaining_count {
+            let detail =
+                format!("its key count differs from the keys deleted at revision {revision}");
+            return Err(lost("key index", detail));
+        }
 
         let tombstone = self.range_tombstone.as_mut().expect("it was found above");
         let mut frozen = self.disk.iter_mut().flat_map(|disk| &mut disk.frozen);
@@ -100,7 +108,7 @@ impl Index {
         memtable.delete_ascending(slice.iter().map(|(key, _)| key), |key| {
             let change = write(key);
             tombstone.digest = tombstone.digest.wrapping_add(change.digest());
-            tombstone.remaining_count = tombstone.remaining_count.saturating_sub(1);
+            tombstone.remaining_count -= 1;
             self.key_sizes.on_deleted(key, &mut tombstone.space);
             change
         });

@@ -275,9 +275,9 @@ impl Overlay {
             + self.expanded.tombstones_disk_bytes
     }
 
-    /// The bytes queued, including bookkeeping overhead.
+    /// The bytes queued, including bookkeeping overhead and the records of an unfinished expansion.
     pub(crate) fn size_bytes(&self) -> usize {
-        self.size_bytes
+        self.size_bytes + self.expanded.size_bytes()
     }
 }
 

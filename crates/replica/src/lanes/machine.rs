@@ -474,6 +474,7 @@ impl MachineLane {
             self.note_misses();
         }
         self.table.set_recording(false);
+        // This runs even if the overlay is full, because checkpoints wait for it.
         let has_expanded = self.expand_deletion(now)?;
         self.report_demand(out)?;
         if !leases.is_empty() {

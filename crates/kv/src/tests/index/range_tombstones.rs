@@ -15,6 +15,7 @@ use crate::{
         harness::{compact, delete_all, put, range_all},
         random,
     },
+    types::span::KeyRange,
 };
 
 #[derive(Clone, Debug)]
@@ -158,4 +159,29 @@ fn checkpoints_and_hashes_wait_for_the_expansion_but_puts_do_not() {
     assert!(pair.kv.can_read(&ReadCursor::new(Query::Hash)));
     assert_eq!(hash(&pair.kv, &pair.memory), hash(&pair.oracle.kv, &pair.oracle.memory));
     pair.compare_tables();
+}
+
+#[test]
+fn overlay_size_grows_during_the_expansion() {
+    let mut pair = filled(256, 6_000);
+    pair.apply(Request::DeleteRange(delete_all(false)));
+    let size_before = pair.kv.overlay_size_bytes();
+    while pair.kv.is_expanding() && pair.kv.overlay_size_bytes() == size_before {
+        pair.expand(2_000);
+    }
+    assert!(pair.kv.is_expanding());
+}
+
+#[test]
+fn expansion_reports_a_wrong_count_as_damage() {
+    for count in [99, 101] {
+        let mut pair = filled(16, 100);
+        let keys = KeyRange::new(b"\0", b"\0").unwrap();
+        let revision = pair.kv.revision().0 + 1;
+        let at = pair.kv.applied().index.next();
+        pair.kv.index.add_range_tombstone(keys, count, revision, at);
+        let mut budget = WorkBudget::UNLIMITED;
+        let damage = pair.kv.expand_deletion(&pair.memory, &mut budget).unwrap_err();
+        assert!(format!("{damage:?}").contains("key count differs"));
+    }
 }
