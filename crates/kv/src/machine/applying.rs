@@ -67,8 +67,8 @@ pub(crate) struct EntryInProgress {
 #[derive(Clone, Debug)]
 enum Work {
     Put(PutRequest),
-    /// An unstarted deletion without a limit, which may become a range tombstone.
-    Delete(DeleteRangeRequest),
+    /// An unstarted deletion, which may become a range tombstone.
+    Delete(DeleteRangeRequest, Option<DeletionLimit>),
     Txn(TxnExecution),
     Compact(Compaction),
     Revoke(Revocation, Response),
@@ -167,14 +167,16 @@ impl Kv {
                     RevisionWriter::begin(self, records).put_standalone(put, allowance, budget);
                 Some(ReadError::split(done.map(Response::Put))?)
             }
-            Work::Delete(delete) => match self.delete_with_range_tombstone(records, at, delete)? {
-                Some(response) => Some(Ok(Response::DeleteRange(response))),
-                None => {
-                    let op = RequestOp::DeleteRange(delete.clone());
-                    applying.work = Work::Txn(TxnExecution::new(op, None));
-                    self.advance_work(records, at, applying, budget)?
+            Work::Delete(delete, limit) => {
+                match self.delete_with_range_tombstone(records, at, delete, limit.as_ref())? {
+                    Some(response) => Some(Ok(Response::DeleteRange(response))),
+                    None => {
+                        let op = RequestOp::DeleteRange(delete.clone());
+                        applying.work = Work::Txn(TxnExecution::new(op, limit.take()));
+                        self.advance_work(records, at, applying, budget)?
+                    }
                 }
-            },
+            }
             Work::Txn(execution) => {
                 ReadError::split(execution.advance(self, records, allowance, budget))?
                     .transpose()
@@ -200,7 +202,7 @@ impl Kv {
         match &self.applying.as_ref()?.work {
             Work::Compact(compacting) => Some(compacting.revision),
             Work::Put(_)
-            | Work::Delete(_)
+            | Work::Delete(..)
             | Work::Txn(_)
             | Work::Revoke(..)
             | Work::Quota(_)
@@ -305,10 +307,7 @@ impl Kv {
         let limit = command.deletion_bytes_max.map(DeletionLimit::new);
         let result = match command.request {
             Request::Put(put) => return Work::Put(put),
-            Request::DeleteRange(delete) if limit.is_none() => return Work::Delete(delete),
-            Request::DeleteRange(delete) => {
-                return Work::Txn(TxnExecution::new(RequestOp::DeleteRange(delete), limit));
-            }
+            Request::DeleteRange(delete) => return Work::Delete(delete, limit),
             Request::Txn(txn) => return Work::Txn(TxnExecution::new(RequestOp::Txn(txn), limit)),
             Request::Compact(compact) => match self.admit_compaction(&compact) {
                 // With the index on the disk, only record the compaction revision. The `Indexer`

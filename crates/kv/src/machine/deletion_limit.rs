@@ -37,6 +37,11 @@ impl DeletionLimit {
         Self { bytes_max, used_bytes: 0, last_key: Vec::new(), from: Vec::new(), rejection: None }
     }
 
+    /// Whether `count` more keys that total `keys_size_bytes` stay within the limit.
+    pub(crate) fn admits(&self, count: u64, keys_size_bytes: u64) -> bool {
+        self.used_bytes + disk_cost::deletions(count, keys_size_bytes) <= self.bytes_max
+    }
+
     fn part_bytes_max(&self) -> u64 {
         self.bytes_max / 4 * 3
     }

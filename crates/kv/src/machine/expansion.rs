@@ -13,7 +13,10 @@ use kvraft_base::{Damage, Index, Records};
 use crate::{
     api::{request::DeleteRangeRequest, response::DeleteRangeResponse},
     index::Count,
-    machine::kv::{Kv, Summary},
+    machine::{
+        deletion_limit::DeletionLimit,
+        kv::{Kv, Summary},
+    },
     types::{span::KeyRange, version::VERSION_STORAGE, work_budget::WorkBudget},
 };
 
@@ -32,6 +35,7 @@ impl Kv {
         records: &dyn Records,
         at: Index,
         delete: &DeleteRangeRequest,
+        limit: Option<&DeletionLimit>,
     ) -> Result<Option<DeleteRangeResponse>, Damage> {
         let is_supported = self.is_index_on_disk() && self.cluster_version() >= VERSION_STORAGE;
         if !is_supported || self.is_expanding() || delete.prev_kv {
@@ -48,6 +52,12 @@ impl Kv {
         let count = self.index.count(records, &keys, self.meta.revision, &mut budget)?;
         let Count::Exact(deleted) = count else { return Ok(None) };
         if deleted.unsigned_abs() < self.index.range_tombstone_count_min() {
+            return Ok(None);
+        }
+        // Each record contains its key. This bound differs between members, but a member that
+        // visits the keys instead also admits every deletion that the bound admits.
+        let keys_size_bytes_max = self.index.totals().size_bytes;
+        if limit.is_some_and(|limit| !limit.admits(deleted.unsigned_abs(), keys_size_bytes_max)) {
             return Ok(None);
         }
         self.meta.revision += 1;

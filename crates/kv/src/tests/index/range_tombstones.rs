@@ -15,7 +15,7 @@ use crate::{
         harness::{compact, delete_all, put, range_all},
         random,
     },
-    types::span::KeyRange,
+    types::{disk_cost, span::KeyRange, version::VERSION_DELETION_LIMITS},
 };
 
 #[derive(Clone, Debug)]
@@ -183,5 +183,26 @@ fn expansion_reports_a_wrong_count_as_damage() {
         let mut budget = WorkBudget::UNLIMITED;
         let damage = pair.kv.expand_deletion(&pair.memory, &mut budget).unwrap_err();
         assert!(format!("{damage:?}").contains("key count differs"));
+    }
+}
+
+#[test]
+fn limited_deletion_uses_a_range_tombstone_only_if_it_certainly_fits() {
+    let cost = 100 * disk_cost::deletion(b"k0000");
+    for (bytes_max, is_expanding) in [(cost - 1, false), (cost, false), (1_000 * cost, true)] {
+        let mut pair = filled(16, 100);
+        pair.request(Request::RaiseVersion { version: VERSION_DELETION_LIMITS });
+        let mut command =
+            Command::new(Origin::default(), 0, Request::DeleteRange(delete_all(false)));
+        command.deletion_bytes_max = Some(bytes_max);
+        let index = pair.kv.applied().index.next();
+        let entry = Entry::new(Term(1), index, EntryKind::Command, command.encode());
+        let mut budget = WorkBudget::UNLIMITED;
+        let progress = pair.kv.apply_within(&pair.memory, &entry, &mut budget).unwrap();
+        let expected = pair.oracle.kv.apply(&pair.oracle.memory, &entry).unwrap();
+        assert_eq!(progress, Progress::Done(expected));
+        assert_eq!(pair.kv.is_expanding(), is_expanding);
+        pair.expand(usize::MAX);
+        pair.compare_state();
     }
 }
