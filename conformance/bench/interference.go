@@ -71,8 +71,18 @@ func pauseOf(job func(*bench)) preparer {
 	}
 }
 
+// deleteAll deletes all keys, and waits for the event of the last one, because a server may
+// acknowledge a deletion before it has written the tombstones.
 func deleteAll(b *bench) {
+	watching, stop := context.WithCancel(b.ctx)
+	defer stop()
+	watcher := b.connections[0].Watch(watching, key(b.keys-1), clientv3.WithCreatedNotify(), clientv3.WithFilterPut())
+	created := <-watcher
+	check(created.Err())
 	expect("deleted keys", int(must(b.connections[0].Delete(b.ctx, key(0), b.toEnd())).Deleted), b.keys)
+	deleted := <-watcher
+	check(deleted.Err())
+	expect("events of the last key", len(deleted.Events), 1)
 }
 
 // compactAll compacts the whole history, and waits until the leader has removed it. It does not ask
