@@ -141,6 +141,8 @@ async fn operations_survive_leader_failure() {
     command.args(["tracing-server", "--listen", &tracing, "--output-file"]).arg(&trace);
     command.arg("--shiviz-output-file").arg(root.join("shiviz_output.log"));
     let mut tracing_server = spawn(&mut command, &root.join("tracing.log"));
+    // A client that cannot reach the tracing server yet sends its requests without trace tokens.
+    until(async || TcpStream::connect(&tracing).await.is_ok()).await;
     (0..3).for_each(|at| cluster.start(at));
     let builder = cluster.builder().trace_to(tracing, "client1").wait_for_all();
     let client = builder.connect().await.unwrap();
