@@ -194,7 +194,7 @@ impl TableLane {
         self.upkeep.is_urgent(&self.storage)
     }
 
-    /// Whether background work has so much space to free that small steps would take minutes.
+    /// Whether the backlog of reclaimable space would take minutes to free in small steps.
     pub(crate) fn has_large_backlog(&self) -> bool {
         self.upkeep.has_large_backlog()
     }
