@@ -129,7 +129,7 @@ const LAYERS: [(&str, &str); 8] = [
     ("client", "error diagnosis connection api recipes"),
     (
         "chaos",
-        "encoding findings plan cluster command report proxy options workloads runner shrinking",
+        "encoding findings plan command host cluster report proxy options workloads runner shrinking",
     ),
 ];
 

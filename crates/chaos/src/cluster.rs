@@ -1,4 +1,4 @@
-//! A temporary cluster of real server processes behind link proxies.
+//! A temporary cluster of server processes behind link proxies.
 
 pub(crate) mod links;
 pub(crate) mod local;
@@ -20,7 +20,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kvraft_base::MemberId;
 use kvraft_control::ServerState;
-use kvraft_launcher::{Janitor, Member};
+use kvraft_launcher::Member;
 use kvraft_sim::{Fault, MemberChoice, Target};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -33,6 +33,7 @@ use crate::{
         program::{Addresses, ServerProgram, Tuning},
         timeline::{Timeline, TimelineEvent},
     },
+    host::{Host, ServerProcess},
     plan::{check_fault, check_servers, target_of},
 };
 
@@ -71,6 +72,7 @@ impl Wiring {
 
 struct Server {
     member: Member,
+    process: Option<Box<dyn ServerProcess>>,
     is_paused: bool,
 }
 
@@ -85,15 +87,15 @@ pub(crate) struct Cluster {
     links: Links,
     probe: Probe,
     timeline: Timeline,
-    janitor: Arc<Janitor>,
+    host: Arc<dyn Host>,
     scratch: PathBuf,
     _reserved: Vec<ReservedPort>,
 }
 
 impl Drop for Cluster {
-    /// Cleans up after a failed start. The proxies' tasks share the janitor, and may outlive this.
+    /// Cleans up after a failed start. The proxies' tasks share the host, and may outlive this.
     fn drop(&mut self) {
-        self.janitor.finish();
+        self.host.finish();
     }
 }
 
@@ -101,6 +103,7 @@ impl Cluster {
     /// Starts the servers, and waits until each knows a leader. With `has_request_proxy`, also
     /// returns the routes that the request proxy must serve.
     pub(crate) async fn start(
+        host: Arc<dyn Host>,
         program: &ServerProgram,
         first_port: Option<u16>,
         server_count: u64,
@@ -113,22 +116,18 @@ impl Cluster {
             let port = u16::try_from(port).context("the ports of the servers exceed 65535")?;
             wiring.add_server(server, port, has_request_proxy).await?;
         }
-        let directory = tempfile::Builder::new().prefix("kvraft-chaos-").tempdir();
-        let directory = directory.context("cannot create a temporary directory; check TMPDIR")?;
-        let janitor = Janitor::start(Some(directory.path()))?;
-        let root = directory.keep();
+        let root = host.directory();
         let scratch = root.join("scratch");
         fs::create_dir(&scratch).with_context(|| format!("cannot create {}", scratch.display()))?;
-        let members = program.members(&root, &wiring.addresses, tuning)?;
-        let servers = members.into_iter().map(|mut member| {
-            member.janitor = Some(Arc::clone(&janitor));
-            Server { member, is_paused: false }
-        });
+        let members = program.members(root, &wiring.addresses, tuning)?;
+        let servers =
+            members.into_iter().map(|member| Server { member, process: None, is_paused: false });
         let servers = Arc::new(Mutex::new((1..).zip(servers).collect::<BTreeMap<u64, _>>()));
         let shared = Arc::clone(&servers);
-        let pid = |(n, it): (&u64, &Server)| Some((*n, it.member.process().ok()?.pid()));
+        let pid = |(n, it): (&u64, &Server)| Some((*n, it.process.as_ref()?.pid()));
         let pids = Box::new(move || shared.lock().iter().filter_map(pid).collect());
-        let owners = Processes { pids, admits_others: false };
+        let owners =
+            Processes { pids, admits_others: host.admits_other_servers(), table: host.processes() };
         let mut cluster = Self {
             probe: Probe::new((1..).zip(wiring.addresses.iter().map(|it| it.listen_client)))?,
             addresses: wiring.addresses,
@@ -137,7 +136,7 @@ impl Cluster {
             crashes: Mutex::default(),
             links: Links::start(wiring.peers, wiring.clients, owners),
             timeline: Timeline::new(),
-            janitor,
+            host,
             scratch,
             _reserved: wiring.reserved,
         };
@@ -166,8 +165,8 @@ impl Cluster {
         &self.scratch
     }
 
-    pub(crate) fn janitor(&self) -> &Janitor {
-        &self.janitor
+    pub(crate) fn host(&self) -> &dyn Host {
+        &*self.host
     }
 
     pub(crate) fn client_connection_count(&self) -> u64 {
@@ -257,7 +256,7 @@ impl Cluster {
     pub(crate) async fn stop(&self) {
         let _change = self.change.lock().await;
         self.kill(&self.servers()).await;
-        self.janitor.finish();
+        self.host.finish();
     }
 
     async fn apply(&self, fault: &Fault, targets: &[u64]) -> Result<()> {
@@ -290,8 +289,8 @@ impl Cluster {
     async fn kill(&self, numbers: &[u64]) {
         let mut killed = Vec::new();
         for (&server, it) in self.servers.lock().iter_mut().filter(|it| numbers.contains(it.0)) {
-            if let Ok(process) = it.member.take_process() {
-                drop(process.signal("KILL"));
+            if let Some(process) = it.process.take() {
+                process.kill();
                 self.timeline.record(TimelineEvent::Process { server, state: ServerState::Down });
                 killed.push(process);
             }
@@ -302,8 +301,9 @@ impl Cluster {
 
     fn restart(&self, server: u64) -> Result<()> {
         let mut servers = self.servers.lock();
-        if let Some(it) = servers.get_mut(&server).filter(|it| it.member.process().is_err()) {
-            it.member.start(&[]).with_context(|| format!("cannot start server {server}"))?;
+        if let Some(it) = servers.get_mut(&server).filter(|it| it.process.is_none()) {
+            let started = self.host.start_server(&mut it.member);
+            it.process = Some(started.with_context(|| format!("cannot start server {server}"))?);
             it.is_paused = false;
             self.timeline.record(TimelineEvent::Process { server, state: ServerState::Running });
         }
@@ -313,10 +313,10 @@ impl Cluster {
     fn set_paused(&self, server: u64, is_paused: bool) {
         let mut servers = self.servers.lock();
         if let Some(it) = servers.get_mut(&server).filter(|it| it.is_paused != is_paused)
-            && let Ok(process) = it.member.process()
+            && let Some(process) = &it.process
         {
             it.is_paused = is_paused;
-            drop(process.signal(if is_paused { "STOP" } else { "CONT" }));
+            process.set_paused(is_paused);
             let state = if is_paused { ServerState::Paused } else { ServerState::Running };
             self.timeline.record(TimelineEvent::Process { server, state });
         }
@@ -339,8 +339,9 @@ impl Cluster {
     /// Forgets the processes that have exited, and records those that failed. A removed member
     /// exits successfully.
     fn reap(&self) {
-        for (&server, Server { member, .. }) in self.servers.lock().iter_mut() {
-            let Some(status) = member.reap() else { continue };
+        for (&server, Server { member, process, .. }) in self.servers.lock().iter_mut() {
+            let Some(status) = process.as_mut().and_then(|it| it.try_wait()) else { continue };
+            *process = None;
             self.timeline.record(TimelineEvent::Process { server, state: ServerState::Down });
             if !status.success() {
                 let log = member.log.tail();
@@ -376,7 +377,7 @@ impl Cluster {
 
     fn running(&self) -> Vec<u64> {
         let servers = self.servers.lock();
-        let running = servers.iter().filter(|(_, it)| !it.is_paused && it.member.process().is_ok());
+        let running = servers.iter().filter(|(_, it)| !it.is_paused && it.process.is_some());
         running.map(|(server, _)| *server).collect()
     }
 }

@@ -61,6 +61,8 @@ pub enum Ending {
         /// The signal's number.
         signal: i32,
     },
+    /// A simulated program panicked. It is never restarted, so that its assertions fail the run.
+    Panicked,
     /// The command was stopped as planned, after [`Options::stop_after`](crate::Options).
     Stopped,
     /// The command was stopped because it exceeded a timeout.
@@ -72,6 +74,7 @@ impl fmt::Display for Ending {
         match self {
             Self::Exited { code } => write!(f, "exited with {code}"),
             Self::Signaled { signal } => write!(f, "was ended by signal {signal}"),
+            Self::Panicked => f.write_str("panicked"),
             Self::Stopped => f.write_str("ran until it was stopped"),
             Self::TimedOut => f.write_str("timed out and was stopped"),
         }
@@ -125,6 +128,7 @@ impl CommandReport {
             Ending::Exited { code: 0 } | Ending::Stopped if self.has_connected => None,
             Ending::Exited { code: 0 } | Ending::Stopped => Some("never-connected"),
             Ending::TimedOut if !self.has_connected => Some("never-connected"),
+            Ending::Panicked => Some("command-panicked"),
             Ending::TimedOut => Some("command-timed-out"),
             Ending::Exited { .. } | Ending::Signaled { .. } => Some("command-failed"),
         }
@@ -155,29 +159,37 @@ impl fmt::Display for CommandReport {
 
 /// The last part of the captured output of one or more commands.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tail(Arc<Mutex<VecDeque<u8>>>);
+pub struct Tail(Arc<Mutex<VecDeque<u8>>>);
 
 impl Tail {
+    /// Appends output, and drops the oldest bytes beyond the size limit.
+    pub fn append(&self, bytes: &[u8]) {
+        let mut output = self.0.lock();
+        output.extend(bytes);
+        let excess = output.len().saturating_sub(OUTPUT_SIZE_BYTES_MAX);
+        output.drain(..excess);
+    }
+
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(self.0.lock().make_contiguous()).into_owned()
     }
 }
 
 /// A running command and its descendants.
-pub(crate) struct UserCommand<'a> {
+pub(crate) struct UserCommand {
     child: Child,
     /// `None` once the group is killed, because its id may then be reused.
     group: Option<u32>,
-    janitor: &'a Janitor,
+    janitor: Arc<Janitor>,
     reader: JoinSet<()>,
 }
 
-impl<'a> UserCommand<'a> {
+impl UserCommand {
     pub(crate) fn start(
         mut command: Command,
         destination: CommandOutput,
         output: &Tail,
-        janitor: &'a Janitor,
+        janitor: Arc<Janitor>,
     ) -> Result<Self> {
         // Never pass a terminal as stdin: the command runs in a background process group, so
         // reading from the terminal would suspend it.
@@ -244,9 +256,6 @@ impl<'a> UserCommand<'a> {
 async fn keep_tail(mut pipe: pipe::Receiver, output: Tail) {
     let mut buffer = vec![0; 16 * 1024];
     while let Ok(size @ 1..) = pipe.read(&mut buffer).await {
-        let mut output = output.0.lock();
-        output.extend(&buffer[..size]);
-        let excess = output.len().saturating_sub(OUTPUT_SIZE_BYTES_MAX);
-        output.drain(..excess);
+        output.append(&buffer[..size]);
     }
 }

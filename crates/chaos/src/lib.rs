@@ -20,6 +20,7 @@ mod cluster;
 mod command;
 mod encoding;
 mod findings;
+pub mod host;
 mod options;
 mod plan;
 mod proxy;
@@ -43,6 +44,6 @@ pub use plan::{
     DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX,
     requests::{RequestFault, RequestOptions},
 };
-pub use report::{InjectedFault, Report, TestCounts, Verdict, Violation};
-pub use runner::{NotStarted, run};
+pub use report::{InjectedFault, Report, TestCounts, Verdict, Violation, text};
+pub use runner::{NotStarted, run, run_on};
 pub use shrinking::shrink;

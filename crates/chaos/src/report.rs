@@ -1,6 +1,7 @@
 //! The result of a run.
 
 mod page;
+pub mod text;
 pub(crate) mod transcript;
 
 use std::time::Duration;
@@ -45,7 +46,9 @@ pub struct Violation {
 }
 
 impl Violation {
-    pub(crate) fn new(check: Check, detail: String) -> Self {
+    /// Creates a violation that refers to no operations.
+    #[must_use]
+    pub fn new(check: Check, detail: String) -> Self {
         Self { check: check.name(), detail, operations: Vec::new() }
     }
 }
@@ -111,6 +114,9 @@ pub struct Report {
     pub coverage: Vec<Coverage>,
     /// Limitations of the analysis of the command's requests.
     pub notes: Vec<String>,
+    /// Whether the times are simulated, which the page then states.
+    #[serde(skip)]
+    pub has_virtual_time: bool,
     #[serde(skip)]
     pub(crate) requests: Vec<RecordedRequest>,
     #[serde(skip)]
@@ -134,6 +140,7 @@ impl Report {
             findings: Vec::new(),
             coverage: Vec::new(),
             notes: Vec::new(),
+            has_virtual_time: false,
             requests: Vec::new(),
             history: History::new(),
             events: Vec::new(),
@@ -150,6 +157,12 @@ impl Report {
         }
     }
 
+    /// Adds a change of a server's role to the page, for a run that did not poll the roles.
+    pub fn add_role(&mut self, at: Duration, server: u64, term: u64, is_leader: bool) {
+        let index = self.events.partition_point(|(time, _)| *time <= at);
+        self.events.insert(index, (at, TimelineEvent::Role { server, term, is_leader }));
+    }
+
     /// The overall result.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
@@ -164,7 +177,8 @@ impl Report {
         self.failures().rev().max_by_key(|(verdict, _)| *verdict)
     }
 
-    pub(crate) fn failures(&self) -> impl DoubleEndedIterator<Item = (Verdict, &'static str)> {
+    /// The kind and stable name of each failure.
+    pub fn failures(&self) -> impl DoubleEndedIterator<Item = (Verdict, &'static str)> {
         let violations = self.violations.iter().map(|it| (Verdict::Violation, it.check));
         let findings = self.findings.iter().map(|it| {
             (if it.is_proven { Verdict::Mistake } else { Verdict::Suspicious }, it.mistake)

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::{
     cluster::{Cluster, links::Route, program::Tuning},
+    host::{Host, native::NativeHost},
     options::{Interrupted, Options},
     plan::Plan,
     report::{Report, Violation},
@@ -30,6 +31,14 @@ impl fmt::Display for NotStarted {
 /// If the cluster or the command cannot be started, or the run is [`Interrupted`]. A failed command
 /// or check is not an error, but part of the report.
 pub async fn run(options: &Options, plan: &Plan) -> Result<Report> {
+    run_on(Arc::new(NativeHost::new().context(NotStarted)?), options, plan).await
+}
+
+/// Like [`run`], with the processes of `host`.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_on(host: Arc<dyn Host>, options: &Options, plan: &Plan) -> Result<Report> {
     let is_built_in = options.command.is_empty();
     let has_request_proxy = !is_built_in && options.inspects_requests;
     ensure!(
@@ -42,6 +51,7 @@ pub async fn run(options: &Options, plan: &Plan) -> Result<Report> {
     };
     let started = Instant::now();
     let start = Cluster::start(
+        host,
         &options.program,
         options.first_port,
         plan.server_count,

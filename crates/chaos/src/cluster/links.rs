@@ -8,7 +8,6 @@
 //!   the end of the stream, until it is repaired or the connection times out;
 //! - a connection is established only while both of its directions are open.
 
-mod owner;
 mod pipe;
 #[cfg(test)]
 mod tests;
@@ -33,9 +32,12 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-pub(crate) use self::owner::{has_open, remote_end};
 use self::pipe::{Pipe, Throttle};
-use crate::{cluster::ports::listen, plan::CLIENTS};
+use crate::{
+    cluster::ports::listen,
+    host::{ProcessTable, procfs::Procfs},
+    plan::CLIENTS,
+};
 
 /// A connection that is blocked for this long is closed. This bounds the open files during a long
 /// partition, in which servers keep redialling.
@@ -60,6 +62,7 @@ pub(crate) struct Processes {
     /// Whether processes that are not in `pids`, such as a server that joins later, may connect to
     /// peer ports.
     pub(crate) admits_others: bool,
+    pub(crate) table: &'static dyn ProcessTable,
 }
 
 /// A directed link.
@@ -121,7 +124,7 @@ impl Links {
             routes.push(Route { server, listener, upstream });
             addresses.push(address);
         }
-        let processes = Processes { pids: Box::new(pids), admits_others: false };
+        let processes = Processes { pids: Box::new(pids), admits_others: false, table: &Procfs };
         Ok((Self::start(routes, Vec::new(), processes), addresses))
     }
 
@@ -267,8 +270,9 @@ async fn accept(route: Route, is_peer: bool, shared: Arc<Shared>) {
 impl Shared {
     /// Identifies the server that opened a connection to a peer port.
     async fn source(&self, stream: &TcpStream) -> io::Result<Endpoint> {
-        let socket = remote_end(stream).await?;
-        match (self.processes.pids)().into_iter().find(|(_, pid)| has_open(*pid, &socket)) {
+        let table = self.processes.table;
+        let socket = table.remote_socket(stream).await?;
+        match (self.processes.pids)().into_iter().find(|(_, pid)| table.has_socket(*pid, socket)) {
             Some((source, _)) => Ok(Endpoint::Server(MemberId(source))),
             None if self.processes.admits_others => Ok(Endpoint::Server(MemberId::ZERO)),
             None => Err(io::ErrorKind::PermissionDenied.into()),

@@ -16,9 +16,10 @@ use tokio::{
 
 use crate::{
     cluster::{
-        links::{Links, Processes, Route, has_open},
+        links::{Links, Processes, Route},
         probe::Probe,
     },
+    host::{procfs::Procfs, sockets::has_open},
     plan::{check_fault, check_servers, list, target_of},
 };
 
@@ -127,7 +128,7 @@ impl LocalCluster {
         }
         let all = servers.clone();
         let pids = move || all.iter().filter_map(|it| Some((it.number, it.last_pid()?))).collect();
-        let processes = Processes { pids: Box::new(pids), admits_others: true };
+        let processes = Processes { pids: Box::new(pids), admits_others: true, table: &Procfs };
         let links = (!peers.is_empty()).then(|| Links::start(peers, clients, processes));
         let probe = Probe::new(servers.iter().map(|it| (it.number, it.listen_client)))?;
         Ok(Self { servers, links, probe, restarts: Mutex::new(restarts) })

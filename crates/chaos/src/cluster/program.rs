@@ -69,6 +69,14 @@ impl ServerProgram {
         Ok(Self { path, is_etcd, version })
     }
 
+    /// The kvraft server that is linked into this program, for a [`Host`](crate::host::Host) that
+    /// needs no executable.
+    #[must_use]
+    pub fn linked() -> Self {
+        let version = concat!("kvraft ", env!("CARGO_PKG_VERSION")).to_owned();
+        Self { path: PathBuf::new(), is_etcd: false, version }
+    }
+
     /// The program's name and version.
     #[must_use]
     pub fn version(&self) -> &str {

@@ -27,12 +27,13 @@ const SCRIPT_SIZE_BYTES_MAX: u64 = 256 * 1024;
 
 /// The values that a command receives in placeholders and environment variables.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Environment<'a> {
-    pub(crate) endpoints: &'a [SocketAddr],
+pub struct Environment<'a> {
+    /// The client address of each server.
+    pub endpoints: &'a [SocketAddr],
     /// An empty directory that all commands of the run share.
-    pub(crate) directory: &'a Path,
-    /// The number of this copy of the command, from 1.
-    pub(crate) replica: usize,
+    pub directory: &'a Path,
+    /// The number of this copy of the command, from 1. It is 0 for the user's check.
+    pub replica: usize,
     /// Whether the user requested replicas. Otherwise `{replica}` is not a placeholder.
     pub(crate) is_replicated: bool,
 }

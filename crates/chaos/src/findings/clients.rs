@@ -15,8 +15,10 @@ const WORKER_TIME_MIN: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProcessId(usize);
 
+/// The relation between a process and the client for which it sends requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
+    /// A client of its own.
     #[default]
     Program,
     /// A command that sends requests for its caller, or that only wraps another command.

@@ -36,12 +36,13 @@ use super::{
     senders::Senders,
 };
 use crate::{
-    cluster::{Cluster, links::remote_end},
+    cluster::Cluster,
     findings::{
         clients::ProcessId,
         keys::{KeyRange, pattern},
         log::{Log, LogEnd, Sender},
     },
+    host::ProcessTable,
     plan::requests::{Effect, RequestFault, RequestOptions, Trigger},
 };
 
@@ -148,11 +149,17 @@ impl Injector {
         update(&mut recorder, self.cluster.timeline().now())
     }
 
+    pub(super) fn processes(&self) -> &'static dyn ProcessTable {
+        self.cluster.host().processes()
+    }
+
     /// Returns the process at the other end of a new connection.
     pub(super) async fn identify(self: &Arc<Self>, stream: &TcpStream) -> ProcessId {
-        let Ok(socket) = remote_end(stream).await else { return ProcessId::default() };
+        let Ok(socket) = self.processes().remote_socket(stream).await else {
+            return ProcessId::default();
+        };
         let injector = Arc::clone(self);
-        let found = spawn_blocking(move || injector.senders.lock().identify(&injector, &socket));
+        let found = spawn_blocking(move || injector.senders.lock().identify(&injector, socket));
         found.await.ok().flatten().unwrap_or_default()
     }
 

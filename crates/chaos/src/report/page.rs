@@ -24,7 +24,8 @@ impl Report {
     /// `command` is the command line that repeats the run.
     #[must_use]
     pub fn page(&self, command: &str) -> String {
-        let mut run = Run::new(format!("chaos, seed {}", self.plan.seed), Clock::Wall);
+        let clock = if self.has_virtual_time { Clock::Virtual } else { Clock::Wall };
+        let mut run = Run::new(format!("chaos, seed {}", self.plan.seed), clock);
         (run.command, run.version) = (command.to_owned(), self.server_program.clone());
         let add = |number| (number, run.add_node(format!("server{number}"), NodeKind::Server));
         let servers: BTreeMap<u64, NodeId> = (1..=self.plan.server_count).map(add).collect();

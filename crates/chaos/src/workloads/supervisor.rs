@@ -8,7 +8,8 @@ use tokio::time::sleep;
 
 use crate::{
     cluster::Cluster,
-    command::{Ending, Tail, UserCommand, environment::Environment},
+    command::{Ending, Tail, environment::Environment},
+    host::CommandProcess,
     options::Options,
 };
 
@@ -17,9 +18,9 @@ const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// The number of consecutive failures without any fault after which a copy is not restarted.
 const FAILURE_COUNT_MAX: usize = 3;
 
-struct Replica<'a> {
+struct Replica {
     number: usize,
-    command: UserCommand<'a>,
+    command: Box<dyn CommandProcess>,
     /// The endings after which the copy was restarted.
     restarts: Vec<Ending>,
 }
@@ -29,7 +30,7 @@ struct Replica<'a> {
 pub(crate) struct Replicas<'a> {
     options: &'a Options,
     cluster: &'a Cluster,
-    all: Vec<Replica<'a>>,
+    all: Vec<Replica>,
     output: Tail,
 }
 
@@ -47,13 +48,11 @@ impl<'a> Replicas<'a> {
     /// Waits until all copies have succeeded, or one has failed and is not restarted.
     pub(crate) async fn wait(&mut self) -> Result<Ending> {
         let Self { options, cluster, all, output } = self;
-        let supervise = async |replica: &mut Replica<'a>| match replica
-            .supervise(options, cluster, output)
-            .await
-        {
-            Ok(Ending::Exited { code: 0 }) => Ok(()),
-            other => Err(other),
-        };
+        let supervise =
+            async |replica: &mut Replica| match replica.supervise(options, cluster, output).await {
+                Ok(Ending::Exited { code: 0 }) => Ok(()),
+                other => Err(other),
+            };
         let ended = try_join_all(all.iter_mut().map(supervise)).await;
         ended.err().unwrap_or(Ok(Ending::Exited { code: 0 }))
     }
@@ -72,11 +71,11 @@ impl<'a> Replicas<'a> {
     }
 }
 
-impl<'a> Replica<'a> {
+impl Replica {
     async fn supervise(
         &mut self,
         options: &Options,
-        cluster: &'a Cluster,
+        cluster: &Cluster,
         output: &Tail,
     ) -> Result<Ending> {
         let mut failure_count = 0;
@@ -87,7 +86,7 @@ impl<'a> Replica<'a> {
             let is_excused =
                 has_succeeded || cluster.timeline().last_fault_at() >= Some(started_at);
             failure_count = if is_excused { 0 } else { failure_count + 1 };
-            let is_done = has_succeeded && !options.is_service();
+            let is_done = (has_succeeded && !options.is_service()) || ending == Ending::Panicked;
             if options.replica_count.is_none() || is_done || failure_count == FAILURE_COUNT_MAX {
                 return Ok(ending);
             }
@@ -99,15 +98,14 @@ impl<'a> Replica<'a> {
     }
 }
 
-fn launch<'a>(
+fn launch(
     options: &Options,
-    cluster: &'a Cluster,
+    cluster: &Cluster,
     replica: usize,
     output: &Tail,
-) -> Result<UserCommand<'a>> {
+) -> Result<Box<dyn CommandProcess>> {
     let (endpoints, directory) = (&cluster.endpoints(), cluster.scratch_directory());
     let is_replicated = options.replica_count.is_some();
     let environment = Environment { endpoints, directory, replica, is_replicated };
-    let command = environment.command(&options.command)?;
-    UserCommand::start(command, options.output, output, cluster.janitor())
+    cluster.host().start_command(&options.command, environment, options.output, output)
 }

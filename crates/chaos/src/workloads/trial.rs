@@ -7,10 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     cluster::{Cluster, links::Route},
-    command::{
-        CheckReport, CommandOutput, CommandReport, Ending, Tail, UserCommand,
-        environment::Environment,
-    },
+    command::{CheckReport, CommandOutput, CommandReport, Ending, Tail, environment::Environment},
     findings::{Coverage, RECOVERY_TIME, log::LogEnd},
     options::{Interrupted, Options},
     plan::Plan,
@@ -99,7 +96,7 @@ impl Trial<'_> {
             _ if report.check.as_ref().is_some_and(|check| !check.has_passed) => LogEnd::Failed,
             Ending::Exited { code: 0 } => LogEnd::Succeeded,
             Ending::Stopped | Ending::TimedOut => LogEnd::Interrupted,
-            Ending::Exited { .. } | Ending::Signaled { .. } => LogEnd::Failed,
+            Ending::Exited { .. } | Ending::Signaled { .. } | Ending::Panicked => LogEnd::Failed,
         };
         match &self.proxy {
             Some(proxy) => proxy.finish(end, &options.requests.waivers, report).await,
@@ -158,11 +155,14 @@ impl Trial<'_> {
         let (endpoints, directory) =
             (&self.cluster.direct_addresses(), self.cluster.scratch_directory());
         let words = ["sh", "-c", script].map(Into::into);
-        let command = Environment { endpoints, directory, replica: 0, is_replicated: false }
-            .command(&words)?;
+        let environment = Environment { endpoints, directory, replica: 0, is_replicated: false };
         let output = Tail::default();
-        let mut command =
-            UserCommand::start(command, CommandOutput::Capture, &output, self.cluster.janitor())?;
+        let mut command = self.cluster.host().start_command(
+            &words,
+            environment,
+            CommandOutput::Capture,
+            &output,
+        )?;
         let ending = timeout(CHECK_TIME_MAX, command.wait()).await.unwrap_or(Ok(Ending::TimedOut));
         command.stop().await;
         let (ending, output) = (ending?, output.text());

@@ -1,6 +1,5 @@
 //! `kvraft chaos`: injects seeded faults into a temporary cluster of real processes.
 
-mod report;
 mod sweep;
 
 use std::{
@@ -16,7 +15,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use kvraft_base::units::format_exact_millis;
 use kvraft_chaos::{
     CommandOutput, DURATION_DEFAULT, DURATION_MAX, FaultSelection, Interrupted, Options, Plan,
-    Report, RequestOptions, SERVER_COUNT_MAX, ServerProgram, Verdict, Waiver,
+    Report, RequestOptions, SERVER_COUNT_MAX, ServerProgram, Verdict, Waiver, text as report,
 };
 use kvraft_input::Limit;
 use serde_json::json;

@@ -25,7 +25,7 @@ impl Fixture {
             (route(1).await, route(2).await, route(2).await);
         let own = if is_member { std::process::id() } else { 0 };
         let pids = Box::new(move || BTreeMap::from([(1, own)]));
-        let processes = Processes { pids, admits_others: false };
+        let processes = Processes { pids, admits_others: false, table: &Procfs };
         let links = Links::start(vec![first, second], vec![clients], processes);
         Self { links, peer, client, server }
     }

@@ -1,17 +1,22 @@
 //! The text report of one run.
 
-use kvraft_chaos::{Coverage, Finding, Plan, Report, TestCounts, Verdict};
+use crate::{
+    findings::{Coverage, Finding},
+    plan::Plan,
+    report::{Report, TestCounts, Verdict},
+};
 
 /// The number of injected faults that a report lists.
 const LISTED_FAULT_COUNT_MAX: usize = 30;
 
 /// The line that announces a run.
-pub(super) fn heading(plan: &Plan, program: &str) -> String {
+pub fn heading(plan: &Plan, program: &str) -> String {
     let servers = count(plan.server_count, "server");
     format!("seed {}: {servers} of {program}, {}\n", plan.seed, plan_size(plan))
 }
 
-pub(super) fn plan_size(plan: &Plan) -> String {
+/// The number of a plan's faults, in words.
+pub fn plan_size(plan: &Plan) -> String {
     match plan.fault_count() {
         0 => "no faults".to_owned(),
         1 => "1 planned fault".to_owned(),
@@ -20,7 +25,7 @@ pub(super) fn plan_size(plan: &Plan) -> String {
 }
 
 /// The outcome, and for a run that is not clean its faults and the command that repeats it.
-pub(super) fn text(report: &Report, repeat: &str) -> String {
+pub fn text(report: &Report, repeat: &str) -> String {
     let mut lines = Vec::new();
     let is_clean = report.verdict() == Verdict::Clean;
     if !is_clean && !report.faults.is_empty() {
@@ -60,7 +65,7 @@ pub(super) fn text(report: &Report, repeat: &str) -> String {
 }
 
 /// States whether a mistake was judged, or else why not and what would help.
-pub(super) fn coverage(coverage: &Coverage) -> String {
+pub fn coverage(coverage: &Coverage) -> String {
     let Some(reason) = &coverage.reason else { return "provoked and judged".to_owned() };
     let state = if coverage.is_provoked { "provoked, but not judged" } else { "not provoked" };
     let advice = coverage.flag.as_ref().map(|flag| format!("; try {flag}")).unwrap_or_default();
@@ -68,7 +73,7 @@ pub(super) fn coverage(coverage: &Coverage) -> String {
 }
 
 /// A line for each mistake, or one line if all have the same text.
-pub(super) fn coverage_table(rows: impl Iterator<Item = (&'static str, String)>) -> Option<String> {
+pub fn coverage_table(rows: impl Iterator<Item = (&'static str, String)>) -> Option<String> {
     let rows: Vec<_> = rows.collect();
     let (_, first) = rows.first()?;
     if rows.iter().all(|(_, text)| text == first) {
@@ -93,6 +98,6 @@ fn finding(finding: &Finding) -> String {
 }
 
 /// A number with its noun.
-pub(super) fn count(number: u64, noun: &str) -> String {
+pub fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -7,7 +7,7 @@ use std::{
     fs,
     io::{self, Read as _},
     net::Ipv4Addr,
-    path::{Path, PathBuf},
+    path::Path,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -28,8 +28,8 @@ const RESPONSE_INODE_OFFSET: usize = 84;
 /// longer exists from a kernel without TCP diagnostics, since both give the same error.
 static HAS_DIAGNOSTICS: AtomicBool = AtomicBool::new(false);
 
-/// Returns the name of the socket that is connected to `stream`, for [`has_open`].
-pub(crate) async fn remote_end(stream: &TcpStream) -> io::Result<PathBuf> {
+/// Returns the inode of the socket that is connected to `stream`.
+pub(super) async fn remote_inode(stream: &TcpStream) -> io::Result<u32> {
     let (local, remote) = (stream.peer_addr()?.port(), stream.local_addr()?.port());
     // Reading all of `/proc/net/tcp` is so slow that handshakes can time out on a busy machine. It
     // is only the fallback for kernels without socket diagnostics.
@@ -43,7 +43,7 @@ pub(crate) async fn remote_end(stream: &TcpStream) -> io::Result<PathBuf> {
     };
     // A closed socket has inode 0.
     let inode = inode.filter(|inode| *inode != 0).ok_or(io::ErrorKind::ConnectionAborted)?;
-    Ok(format!("socket:[{inode}]").into())
+    Ok(inode)
 }
 
 /// Queries the kernel for the inode of the loopback socket with these ports.
