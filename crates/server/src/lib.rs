@@ -55,6 +55,7 @@ pub use kvraft_authority::AuthorityRewriter;
 pub use kvraft_tls::{TlsError, TlsSettings};
 pub use observe::logs::{LOG_COLOUR_VARIABLE, LogStyle, Severity, log_unfiltered, start_logs};
 pub use os::contain::is_panic_contained;
+pub use os::exit::set_exit_hook;
 pub use os::memory::{set_memory_release_hook, use_small_pages};
 pub use os::open_files::raise_open_files_limit;
 pub use os::output::{Output, flush_output, stderr, stdout};

@@ -3,6 +3,7 @@
 pub(crate) mod blocking;
 pub(crate) mod cgroup;
 pub(crate) mod contain;
+pub(crate) mod exit;
 pub(crate) mod memory;
 pub(crate) mod open_files;
 pub(crate) mod output;
@@ -17,13 +18,14 @@ pub fn random_u64() -> u64 {
 /// A monotonic clock that keeps running while the machine is suspended, unlike
 /// [`std::time::Instant`]. To the replica, a suspend then looks like a paused process.
 pub(crate) fn boot_time() -> std::time::Duration {
-    use rustix::time::{ClockId, clock_gettime};
+    // `nix` calls libc, whose clock `kvraft-test` replaces. `rustix` would bypass it.
+    use nix::time::{ClockId, clock_gettime};
     #[cfg(target_os = "linux")]
-    const CLOCK: ClockId = ClockId::Boottime;
+    const CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
     // On macOS, this clock counts sleep.
     #[cfg(not(target_os = "linux"))]
-    const CLOCK: ClockId = ClockId::Monotonic;
-    clock_gettime(CLOCK).try_into().expect("a monotonic clock is not negative")
+    const CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
+    clock_gettime(CLOCK).expect("every supported system has this clock").into()
 }
 
 /// The wall clock, as the time since the Unix epoch.

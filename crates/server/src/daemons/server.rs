@@ -38,7 +38,7 @@ use crate::{
         listener::{Port, check_socket_path},
     },
     observe::{audit::AuditWriter, logs::hex, tracer::Tracer},
-    os::{blocking::on_thread, output::flush_output, random_u64, wall_ms, wall_time},
+    os::{blocking::on_thread, exit::exit, output::flush_output, random_u64, wall_ms, wall_time},
     peers::{LeaseTerms, PeerConfig, PeerNet, PeerTls},
     runtime::{
         announce::announce,
@@ -318,7 +318,7 @@ async fn abandon_when_removed(driver: Arc<Driver>, status_cache: Arc<StatusCache
 /// on failure leaves it stopped.
 pub(super) fn exit_process(fatal: &Fatal) {
     flush_output();
-    std::process::exit(i32::from(!matches!(fatal, Fatal::Removed { .. })));
+    exit(i32::from(!matches!(fatal, Fatal::Removed { .. })));
 }
 
 /// Checks that a server could start on an empty data directory: its keys, its ports, and its access
