@@ -96,7 +96,9 @@ fn cores_depend_on_what_they_may() {
 }
 
 /// Packages, and dependencies that would make their builds wait for most of the workspace.
-const UNWANTED: [(&str, &[&str]); 6] = [
+const UNWANTED: [(&str, &[&str]); 7] = [
+    // It replaces functions of libc in every program that links it.
+    ("kvraft", &["kvraft-test"]),
     ("kvraft-server", &["object_store"]),
     ("kvraft-ui", &["kvraft-chaos", "kvraft-server", "kvraft-sim"]),
     ("kvraft-chaos", &["kvraft-server"]),
@@ -116,7 +118,8 @@ fn crates_and_their_tests_avoid_heavy_dependencies() {
 }
 
 /// The top-level modules of a crate, lowest first. Each may use only itself and earlier ones.
-const LAYERS: [(&str, &str); 8] = [
+const LAYERS: [(&str, &str); 9] = [
+    ("test", "kernel cluster settings run search simulation"),
     (
         "sim",
         "wording time clock heap network trace shrink settings plan types model world checks workloads faults run search replay stage",

@@ -32,7 +32,8 @@ fn entries(folder: &str) -> Vec<String> {
 
 pub(super) fn all() -> Vec<Message> {
     let mut messages = Vec::new();
-    for folder in entries("crates") {
+    // The program does not link `test`, whose messages advise commands of cargo.
+    for folder in entries("crates").into_iter().filter(|folder| folder != "crates/test") {
         add_sources(&format!("{folder}/src"), &mut messages);
     }
     let path = "packaging/alerts.yml";

@@ -1,0 +1,131 @@
+//! One run of a plan, in a real process of its own.
+//!
+//! Libraries keep state in statics, so only a new process repeats a run. The test therefore starts
+//! its own executable again, where the same test reaches [`child::main`]. The two processes
+//! exchange files in a temporary directory.
+
+pub(crate) mod child;
+mod host;
+
+use std::{
+    fs::{self, File},
+    io::{BufRead as _, BufReader},
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result};
+use kvraft_chaos::Plan;
+use kvraft_launcher::Log;
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+use crate::settings::Test;
+
+/// Marks the process of a run, and names its directory.
+pub(crate) const RUN_VARIABLE: &str = "KVRAFT_TEST_RUN";
+/// Passes the command that replays a run, for its report.
+const REPLAY_VARIABLE: &str = "KVRAFT_TEST_REPLAY";
+
+pub(crate) const PLAN_FILE: &str = "run.plan";
+pub(crate) const PAGE_FILE: &str = "run.html";
+const TRACE_FILE: &str = "trace.log";
+const OUTCOME_FILE: &str = "outcome.json";
+
+/// The failure of a run that produced no report.
+pub(crate) const ABORTED: &str = "run-aborted";
+
+/// The result that a run's process returns.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Outcome {
+    /// The stable names of the failures, worst first.
+    pub(crate) failures: Vec<String>,
+    /// The names of the unproven findings that do not fail the run.
+    pub(crate) suspicions: Vec<String>,
+    pub(crate) report: String,
+    pub(crate) virtual_time: Duration,
+}
+
+/// A finished run. Dropping it removes its files.
+pub(crate) struct Run {
+    pub(crate) plan: Plan,
+    pub(crate) outcome: Outcome,
+    directory: TempDir,
+}
+
+impl Run {
+    /// Runs `plan`. `replay` is the command that the report offers.
+    pub(crate) fn execute(test: &Test, plan: &Plan, replay: &str) -> Result<Self> {
+        let parent = test.directory();
+        fs::create_dir_all(&parent)
+            .with_context(|| format!("cannot create {}", parent.display()))?;
+        let directory =
+            tempfile::Builder::new().prefix("run-").rand_bytes(12).tempdir_in(parent)?;
+        let files = files(directory.path(), plan.seed);
+        fs::create_dir(&files)?;
+        fs::write(directory.path().join(PLAN_FILE), plan.to_string())?;
+
+        let mut log = Log::new(directory.path().join("process.log"));
+        let output = log.open()?;
+        let mut command = test.command();
+        command.env(RUN_VARIABLE, directory.path()).env(REPLAY_VARIABLE, replay);
+        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+        let status = command.status().context("cannot start the test's executable again")?;
+
+        let outcome = match fs::read(directory.path().join(OUTCOME_FILE)) {
+            Ok(json) if status.success() => serde_json::from_slice(&json)?,
+            _ => {
+                let report = format!(
+                    "seed {} ended without a report ({status}):\n{}\n\nrepeat: {replay}\n",
+                    plan.seed,
+                    log.tail()
+                );
+                Outcome { failures: vec![ABORTED.to_owned()], report, ..Outcome::default() }
+            }
+        };
+        Ok(Self { plan: plan.clone(), outcome, directory })
+    }
+
+    /// Describes the first line in which the traces of two runs differ.
+    pub(crate) fn find_difference(&self, other: &Self) -> Result<Option<String>> {
+        let open = |run: &Self| File::open(run.files().join(TRACE_FILE)).map(BufReader::new);
+        let mut first_lines = open(self)?.lines();
+        let mut second_lines = open(other)?.lines();
+        let mut number = 0_u64;
+        loop {
+            number += 1;
+            let first = first_lines.next().transpose()?;
+            let second = second_lines.next().transpose()?;
+            if first != second {
+                return Ok(Some(format!(
+                    "line {number} of {TRACE_FILE}:\n  first run:  {}\n  second run: {}",
+                    first.as_deref().unwrap_or("(end)"),
+                    second.as_deref().unwrap_or("(end)")
+                )));
+            }
+            if first.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Moves the run's trace, logs and page to `destination`, and replaces older ones.
+    pub(crate) fn keep(&self, destination: &Path) -> Result<()> {
+        let context = || format!("cannot replace {}", destination.display());
+        if destination.exists() {
+            fs::remove_dir_all(destination).with_context(context)?;
+        }
+        fs::rename(self.directory.path().join(PLAN_FILE), self.files().join(PLAN_FILE))?;
+        fs::rename(self.files(), destination).with_context(context)
+    }
+
+    fn files(&self) -> PathBuf {
+        files(self.directory.path(), self.plan.seed)
+    }
+}
+
+/// The folder in which `kvraft_chaos` saves a failed run. The trace and the page are added to it.
+fn files(directory: &Path, seed: u64) -> PathBuf {
+    directory.join(format!("seed-{seed}"))
+}

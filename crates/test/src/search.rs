@@ -1,0 +1,246 @@
+//! Runs the seeds of a simulation, checks that they repeat, and shrinks the first failure.
+//!
+//! Invariant: the result does not depend on the number of cores or on the machine's load.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    num::NonZero,
+    ops::Range,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+use kvraft_chaos::{Plan, text};
+use kvraft_sim::Judged;
+use parking_lot::Mutex;
+
+use crate::{
+    run::{ABORTED, PAGE_FILE, PLAN_FILE, Run},
+    settings::{PLAN_VARIABLE, SEEDS_VARIABLE, Settings, Test},
+};
+
+/// The failure of the lowest seed that failed. Its text is the whole report.
+pub struct Failure {
+    name: String,
+    plan: String,
+    report: String,
+    directory: PathBuf,
+}
+
+impl Failure {
+    /// The stable name, such as `unfenced-lock`, `command-panicked` or `not-deterministic`.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The smallest plan that was found to fail, with its seed.
+    #[must_use]
+    pub fn plan(&self) -> &str {
+        &self.plan
+    }
+
+    /// The directory with the trace, logs and page of that plan.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\n\n{}files: {}", self.name, self.report, self.directory.display())
+    }
+}
+
+// A test that returns or unwraps a failure prints this form.
+impl fmt::Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+enum SeedResult {
+    Passed(Run),
+    Failed(Run),
+    Diverged { runs: Box<[Run; 2]>, difference: String },
+}
+
+/// The state that the threads of a sweep share.
+#[derive(Default)]
+struct Sweep {
+    remaining: Range<u64>,
+    virtual_time: Duration,
+    /// The lowest seed of each unproven finding.
+    suspicions: BTreeMap<String, u64>,
+    failures: BTreeMap<u64, Result<SeedResult>>,
+}
+
+impl Sweep {
+    fn next_seed(&mut self) -> Option<u64> {
+        if self.failures.is_empty() { self.remaining.next() } else { None }
+    }
+
+    fn add(&mut self, seed: u64, result: Result<SeedResult>) {
+        let Ok(SeedResult::Passed(run)) = result else {
+            self.failures.insert(seed, result);
+            return;
+        };
+        self.virtual_time += run.outcome.virtual_time;
+        for name in run.outcome.suspicions {
+            let lowest = self.suspicions.entry(name).or_insert(seed);
+            *lowest = seed.min(*lowest);
+        }
+    }
+}
+
+pub(crate) struct Search {
+    pub(crate) test: Test,
+    pub(crate) settings: Settings,
+}
+
+impl Search {
+    /// Runs seeds on all cores until one fails. Prints a summary if none does.
+    pub(crate) fn find_failure(&self) -> Result<Option<Failure>> {
+        let started = Instant::now();
+        let seeds = &self.settings.seeds;
+        let sweep = Mutex::new(Sweep { remaining: seeds.clone(), ..Sweep::default() });
+        let run_seeds = || {
+            for seed in std::iter::from_fn(|| sweep.lock().next_seed()) {
+                let result = self.run_seed(seed);
+                sweep.lock().add(seed, result);
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 0..thread::available_parallelism().map_or(1, NonZero::get) {
+                scope.spawn(run_seeds);
+            }
+        });
+        let Sweep { virtual_time, suspicions, failures, .. } = sweep.into_inner();
+        match failures.into_values().next().transpose()? {
+            Some(SeedResult::Failed(run)) => return self.report_failure(run).map(Some),
+            Some(SeedResult::Diverged { runs, difference }) => {
+                return self.report_divergence(&runs, &difference).map(Some);
+            }
+            Some(SeedResult::Passed(_)) | None => {}
+        }
+        for (name, seed) in suspicions {
+            println!("suspicious: {name}, first in seed {seed}; `strict()` shows its report");
+        }
+        println!(
+            "{} passed: {:.1} s of virtual time in {:.1} s",
+            text::count(seeds.end - seeds.start, "seed"),
+            virtual_time.as_secs_f64(),
+            started.elapsed().as_secs_f64()
+        );
+        Ok(None)
+    }
+
+    fn run_seed(&self, seed: u64) -> Result<SeedResult> {
+        let plan = self.settings.plan(seed);
+        let replay = self.replay_seed(seed);
+        let run = Run::execute(&self.test, &plan, &replay)?;
+        if run.outcome.failures == [ABORTED] {
+            return Ok(SeedResult::Failed(run));
+        }
+        let has_failed = !run.outcome.failures.is_empty();
+        if has_failed || seed == self.settings.seeds.start || self.settings.repeats_all_seeds {
+            let second = Run::execute(&self.test, &plan, &replay)?;
+            if second.outcome.failures == [ABORTED] {
+                return Ok(SeedResult::Failed(second));
+            }
+            if let Some(difference) = run.find_difference(&second)? {
+                return Ok(SeedResult::Diverged { runs: Box::new([run, second]), difference });
+            }
+        }
+        Ok(if has_failed { SeedResult::Failed(run) } else { SeedResult::Passed(run) })
+    }
+
+    /// The command that repeats a seed, with any plan from the environment.
+    fn replay_seed(&self, seed: u64) -> String {
+        let plan = std::env::var(PLAN_VARIABLE).ok().map(|path| (PLAN_VARIABLE, path));
+        self.test.replay_command(plan.into_iter().chain([(SEEDS_VARIABLE, seed.to_string())]))
+    }
+
+    fn directory(&self, run: &Run, suffix: &str) -> PathBuf {
+        self.test.directory().join(format!("seed-{}{suffix}", run.plan.seed))
+    }
+
+    fn report_divergence(&self, [first, second]: &[Run; 2], difference: &str) -> Result<Failure> {
+        let directory = self.directory(first, "");
+        first.keep(&directory)?;
+        second.keep(&directory.join("second"))?;
+        let seed = first.plan.seed;
+        let mut report = format!(
+            "seed {seed} is not deterministic: two runs differ from {difference}\n\
+             The usual causes are a file, a process id, a memory address, or a thread or value \
+             that the test created before the simulation.\n\n"
+        );
+        match [first, second].into_iter().find(|run| !run.outcome.failures.is_empty()) {
+            Some(failed) => report += &failed.outcome.report,
+            None => report += &format!("repeat: {}\n", self.replay_seed(seed)),
+        }
+        let name = "not-deterministic".to_owned();
+        Ok(Failure { name, plan: first.plan.to_string(), report, directory })
+    }
+
+    fn report_failure(&self, mut run: Run) -> Result<Failure> {
+        let name = run.outcome.failures[0].clone();
+        let mut directory = self.directory(&run, "");
+        run.keep(&directory)?;
+        let mut report = String::new();
+        let shrunk_directory = self.directory(&run, "-shrunk");
+        if name != ABORTED
+            && let Some(shrunk) = self.shrink(&run.plan, &name, &shrunk_directory)?
+        {
+            report = format!(
+                "{}\nfails with {}. This smaller plan fails too:\n\n{}\n",
+                self.replay_seed(run.plan.seed),
+                text::plan_size(&run.plan),
+                shrunk.plan
+            );
+            run = shrunk;
+            directory = shrunk_directory;
+            run.keep(&directory)?;
+        }
+        report += &run.outcome.report;
+        if name != ABORTED {
+            report += &format!("view: {}\n", directory.join(PAGE_FILE).display());
+        }
+        Ok(Failure { name, plan: run.plan.to_string(), report, directory })
+    }
+
+    /// Returns the run of the smallest plan with the same failure, unless that is `plan` itself.
+    fn shrink(&self, plan: &Plan, failure: &str, directory: &Path) -> Result<Option<Run>> {
+        let path = directory.join(PLAN_FILE).display().to_string();
+        let replay = self.test.replay_command([(PLAN_VARIABLE, path)]);
+        let mut budget = 0..self.settings.shrink_run_count_max;
+        let mut smallest = Ok(None);
+        let judge = |candidates: &[Plan]| {
+            for (index, plan) in candidates.iter().enumerate() {
+                if budget.next().is_none() {
+                    return Judged::Stop;
+                }
+                match Run::execute(&self.test, plan, &replay) {
+                    Ok(run) if run.outcome.failures.iter().any(|name| name == failure) => {
+                        smallest = Ok(Some(run));
+                        return Judged::Fails(index, plan.clone());
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        smallest = Err(error);
+                        return Judged::Stop;
+                    }
+                }
+            }
+            Judged::NoneFails
+        };
+        kvraft_sim::shrink(plan.clone(), judge, |_| {});
+        smallest
+    }
+}

@@ -1,0 +1,134 @@
+//! The definition of a simulation, and the identity of the test that runs it.
+
+use std::{env, ops::Range, path::PathBuf, process::Command, sync::Arc, thread, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use kvraft_chaos::{FaultSelection, Options, Plan};
+
+use crate::cluster::{Cluster, ProgramResult};
+
+pub(crate) const SEEDS_VARIABLE: &str = "KVRAFT_TEST_SEEDS";
+pub(crate) const PLAN_VARIABLE: &str = "KVRAFT_TEST_PLAN";
+
+/// The main function of a user's program or check.
+pub(crate) type Program = Arc<dyn Fn(Cluster) -> ProgramResult + Send + Sync>;
+
+/// The values that the methods of `Simulation` set.
+pub(crate) struct Settings {
+    pub(crate) seeds: Range<u64>,
+    pub(crate) server_count: u64,
+    pub(crate) server_settings: Vec<String>,
+    pub(crate) duration: Duration,
+    pub(crate) faults: FaultSelection,
+    /// Replaces the random plans, apart from their seeds.
+    pub(crate) plan: Option<Plan>,
+    pub(crate) options: Options,
+    /// `None` for the built-in test.
+    pub(crate) program: Option<Program>,
+    pub(crate) check: Option<Program>,
+    pub(crate) is_strict: bool,
+    pub(crate) repeats_all_seeds: bool,
+    pub(crate) shrink_run_count_max: usize,
+}
+
+impl Settings {
+    /// Applies the variables that select other seeds or a plan.
+    pub(crate) fn read_environment(&mut self) -> Result<()> {
+        if let Some(path) = env::var_os(PLAN_VARIABLE) {
+            let context = || format!("cannot read {PLAN_VARIABLE}={}", path.display());
+            let text = std::fs::read_to_string(&path).with_context(context)?;
+            self.set_plan(text.parse::<Plan>().with_context(context)?);
+            self.shrink_run_count_max = 0;
+        }
+        if let Some(text) = env::var_os(SEEDS_VARIABLE) {
+            self.seeds = text.to_str().and_then(parse_seeds).with_context(|| {
+                format!("{SEEDS_VARIABLE} must be a seed such as 7, or a range such as 0..100")
+            })?;
+        }
+        ensure!(!self.seeds.is_empty(), "the range of seeds is empty");
+        Ok(())
+    }
+
+    pub(crate) fn set_plan(&mut self, plan: Plan) {
+        self.seeds = plan.seed..plan.seed.saturating_add(1);
+        self.plan = Some(plan);
+    }
+
+    pub(crate) fn plan(&self, seed: u64) -> Plan {
+        if let Some(plan) = &self.plan {
+            return Plan { seed, ..plan.clone() };
+        }
+        let requests = self.program.as_ref().map(|_| &self.options.requests);
+        Plan::draw(seed, self.server_count, self.duration, &self.faults, requests)
+    }
+}
+
+fn parse_seeds(text: &str) -> Option<Range<u64>> {
+    if let Some((start, end)) = text.split_once("..") {
+        return Some(start.parse().ok()?..end.parse().ok()?);
+    }
+    let seed: u64 = text.parse().ok()?;
+    Some(seed..seed.checked_add(1)?)
+}
+
+/// The running `#[test]`.
+pub(crate) struct Test {
+    name: String,
+    executable: PathBuf,
+}
+
+impl Test {
+    /// Identifies the test by its thread, which the test harness names after it.
+    pub(crate) fn current() -> Result<Self> {
+        let thread = thread::current();
+        let name = thread.name().filter(|name| *name != "main");
+        let name = name.context("run the simulation in a `#[test]`, on that test's own thread")?;
+        Ok(Self { name: name.to_owned(), executable: env::current_exe()? })
+    }
+
+    /// The command that runs only this test, in a new process.
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new(&self.executable);
+        command.args(["--exact", &self.name, "--include-ignored", "--nocapture"]);
+        command
+    }
+
+    /// The shell command that runs this test with these variables set.
+    pub(crate) fn replay_command(
+        &self,
+        variables: impl IntoIterator<Item = (&'static str, String)>,
+    ) -> String {
+        let package = env::var("CARGO_PKG_NAME").map(|name| format!(" -p {name}"));
+        let package = package.unwrap_or_default();
+        let assign =
+            |(name, value): (_, String)| format!("{name}='{}' ", value.replace('\'', r"'\''"));
+        let variables: String = variables.into_iter().map(assign).collect();
+        let target = self.integration_target().map(|name| format!(" --test {name}"));
+        let target = target.unwrap_or_default();
+        format!("{variables}cargo test{package}{target} -- --exact {}", self.name)
+    }
+
+    /// The directory for this test's runs: `target/PROFILE/kvraft-test/FILE/TEST`.
+    pub(crate) fn directory(&self) -> PathBuf {
+        let mut directory = self.executable.clone();
+        directory.pop();
+        if directory.ends_with("deps") {
+            directory.pop();
+        }
+        directory.join("kvraft-test").join(self.target()).join(self.name.replace("::", "-"))
+    }
+
+    /// The name of the executable, without cargo's hash.
+    fn target(&self) -> String {
+        let file = self.executable.file_name().unwrap_or_default().to_string_lossy();
+        file.rsplit_once('-').map_or(&*file, |(name, _hash)| name).to_owned()
+    }
+
+    /// The target's name if its source is in `tests`. `cargo test` may omit it by default.
+    fn integration_target(&self) -> Option<String> {
+        let path =
+            PathBuf::from(env::var_os("CARGO_MANIFEST_DIR")?).join("tests").join(self.target());
+        let exists = path.with_extension("rs").exists() || path.join("main.rs").exists();
+        exists.then(|| self.target())
+    }
+}

@@ -1,0 +1,138 @@
+//! The detection, shrinking and reports of failures.
+
+use std::{fs, io::Read as _, process::Command, time::Duration};
+
+use kvraft_client::Operation;
+use kvraft_test::{Cluster, ProgramResult, Simulation};
+use tokio::time::sleep;
+
+use crate::{calm, connect};
+
+async fn write_under_lock(cluster: Cluster, is_fenced: bool) -> ProgramResult {
+    let client = connect(&cluster);
+    for round in 0..3 {
+        let lease = client.lease(Duration::from_secs(1)).await?;
+        let lock = lease.lock("lock").await?;
+        sleep(Duration::from_millis(200)).await;
+        let value = format!("replica {}, round {round}", cluster.replica());
+        if is_fenced {
+            client
+                .transaction()
+                .when(lock.held())
+                .then(Operation::put("report", value))
+                .commit()
+                .await?;
+        } else {
+            client.put("report", value).await?;
+        }
+        lease.close().await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn unfenced_lock_fails_and_shrinks_to_one_fault() {
+    let simulation = Simulation::new().servers(1).replicas(2);
+    let failure = simulation.try_run(async |it| write_under_lock(it, false).await).unwrap_err();
+    println!("{failure}");
+    assert_eq!(failure.name(), "unfenced-lock");
+    let plan: kvraft_chaos::Plan = failure.plan().parse().unwrap();
+    assert_eq!(plan.fault_count(), 1);
+    for file in ["run.html", "run.plan", "requests.log", "server-1.log", "trace.log"] {
+        assert!(fs::metadata(failure.directory().join(file)).unwrap().len() > 0, "{file}");
+    }
+    // The page takes its leaders from these lines.
+    let log = fs::read_to_string(failure.directory().join("server-1.log")).unwrap();
+    assert!(log.contains(" became leader term="), "{log}");
+}
+
+#[test]
+fn fenced_lock_passes() {
+    Simulation::new().seeds(0..4).replicas(2).run(async |it| write_under_lock(it, true).await);
+}
+
+#[test]
+fn saved_plan_replays_the_same_trace() {
+    let plan = "seed 7\nset servers 1\non put 2 lose-response\non txn 1 lose-response";
+    let result = Simulation::new().plan(plan).try_run(async |cluster| {
+        connect(&cluster).put("a", "1").await?;
+        connect(&cluster).put("b", "2").await?;
+        Ok(())
+    });
+    let failure = result.unwrap_err();
+    assert_eq!(failure.name(), "command-failed");
+    if std::env::var_os("KVRAFT_TEST_PLAN").is_some() {
+        return;
+    }
+    let name = "failures::saved_plan_replays_the_same_trace";
+    assert!(failure.to_string().contains(&format!("-- --exact {name}")), "{failure}");
+    let replayed = failure.directory().with_file_name("seed-7");
+    fs::remove_dir_all(&replayed).unwrap();
+    let mut replay = Command::new(std::env::current_exe().unwrap());
+    replay.args(["--exact", name]).env("KVRAFT_TEST_PLAN", failure.directory().join("run.plan"));
+    assert!(replay.output().unwrap().status.success());
+    let traces = [failure.directory(), &replayed].map(|it| fs::read(it.join("trace.log")).unwrap());
+    assert!(traces[0] == traces[1]);
+}
+
+#[test]
+fn panic_in_a_task_fails_a_supervised_replica() {
+    let result = calm().replicas(1).shrink_runs(0).try_run(async |cluster| {
+        connect(&cluster).put("k", "v").await?;
+        // A restarted replica would succeed.
+        if fs::File::create_new(cluster.directory().join("started")).is_ok() {
+            drop(tokio::spawn(async { panic!("the invariant is broken") }).await);
+        }
+        Ok(())
+    });
+    let failure = result.unwrap_err();
+    assert_eq!(failure.name(), "command-panicked");
+    assert!(failure.to_string().contains("the invariant is broken"), "{failure}");
+}
+
+#[test]
+fn failed_check_fails_the_seed() {
+    let simulation = calm().shrink_runs(0).check(async |_| Err("the sum is wrong".into()));
+    let result = simulation.try_run(async |it| Ok(connect(&it).put("k", "v").await.map(drop)?));
+    assert_eq!(result.unwrap_err().name(), "check-failed");
+}
+
+#[test]
+fn unseeded_source_is_reported_with_the_first_difference() {
+    let result = calm().try_run(async |cluster| {
+        let mut bytes = [0; 16];
+        fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+        connect(&cluster).put("nonce", bytes.to_vec()).await?;
+        Ok(())
+    });
+    let failure = result.unwrap_err();
+    println!("{failure}");
+    assert_eq!(failure.name(), "not-deterministic");
+    let report = failure.to_string();
+    let line = report.lines().find(|line| line.contains("second run:")).unwrap();
+    assert!(line.contains("from program-1") && line.contains("nonce"));
+}
+
+#[test]
+fn value_from_an_earlier_thread_is_reported() {
+    let time = std::thread::spawn(std::time::SystemTime::now).join().unwrap();
+    let result = calm().try_run(async move |cluster| {
+        connect(&cluster).put("time", format!("{time:?}")).await?;
+        Ok(())
+    });
+    assert_eq!(result.unwrap_err().name(), "not-deterministic");
+}
+
+#[test]
+#[should_panic = "no-such-key"]
+fn unknown_server_setting_is_named() {
+    calm().server_setting("no-such-key=1").run_built_in();
+}
+
+#[test]
+#[should_panic = "only one simulation"]
+fn second_simulation_in_a_test_is_rejected() {
+    for _ in 0..2 {
+        calm().run(async |it| Ok(connect(&it).put("k", "v").await.map(drop)?));
+    }
+}

@@ -1,0 +1,38 @@
+//! Tests of the simulation itself, and of servers and clients in virtual time.
+
+#![cfg(all(target_os = "linux", target_env = "gnu"))]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod failures;
+mod kernel;
+mod outages;
+mod servers;
+
+use std::time::Duration;
+
+use kvraft_client::Client;
+use kvraft_test::{Cluster, Simulation};
+
+/// One seed, on a single server without faults.
+fn calm() -> Simulation {
+    Simulation::new().servers(1).faults("none").seeds(0..1)
+}
+
+fn connect(cluster: &Cluster) -> Client {
+    Client::builder().endpoints(cluster.endpoints()).build().unwrap()
+}
+
+fn connect_to(endpoint: &str) -> Client {
+    Client::builder().endpoints([endpoint]).build().unwrap()
+}
+
+/// Repeats `attempt` until it succeeds. The simulation's timeout bounds the wait.
+async fn retry<T, E: std::fmt::Display>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
+    loop {
+        match attempt().await {
+            Ok(value) => return value,
+            Err(error) => println!("retrying: {error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
