@@ -25,6 +25,7 @@ use crate::tools::need;
 
 const SEED_COUNT: u64 = 2700;
 const DAMAGE_CASE_COUNT: u64 = 1000;
+const WHOLE_SEED_COUNT: u64 = 200;
 const MIX_COUNT: u64 = 60;
 
 /// The number of times that the tests with real servers are repeated.
@@ -32,7 +33,8 @@ const ROUND_COUNT: u32 = 6;
 
 /// Runs every check. All seeds derive from `seed`, which defaults to the number of days since 1970.
 pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
-    let others: &[&str] = &["curl", "git", "go", "javac", "minio", "mvn", "psql", "python3"];
+    let others: &[&str] =
+        &["curl", "git", "go", "javac", "minio", "mvn", "protoc", "psql", "python3"];
     let tools = [
         others,
         browser_tests::TOOLS,
@@ -62,6 +64,7 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             let seeds = format!("{first}..{}", first + SEED_COUNT);
             run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
         }),
+        Step::new("whole servers in virtual time", || simulate_whole_servers(root, first)),
         Step::new("damaged data directories", || {
             damage(root, &DamageOptions::of_seeds(&kvraft, first..first + DAMAGE_CASE_COUNT))
         }),
@@ -86,6 +89,16 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
         Step::new("determinism across build profiles", || determinism(root)),
         Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),
     ])
+}
+
+/// Sweeps new seeds, and runs the guide's example with `etcd-client`.
+fn simulate_whole_servers(root: &Path, first: u64) -> Result<()> {
+    let mut sweep = cargo(root);
+    sweep.args(["test", "--workspace", "--test", "simulated", "under_random_faults"]);
+    run(sweep.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + WHOLE_SEED_COUNT)))?;
+    // The example starts from the workspace's versions of all libraries.
+    std::fs::copy(root.join("Cargo.lock"), root.join("conformance/rust/Cargo.lock"))?;
+    run(cargo(root).args(["test", "--manifest-path", "conformance/rust/Cargo.toml"]))
 }
 
 fn test_bucket(root: &Path, store: &str, seed: u64) -> Result<()> {
