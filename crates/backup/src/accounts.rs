@@ -48,7 +48,8 @@ fn write_user(
     writer: &mut BoltWriter<'_>,
     (name, password, roles): (Bytes, Password, Vec<Bytes>),
 ) -> Result<(), DiskError> {
-    let (mut row, mut options) = (Vec::new(), Vec::new());
+    let mut row = Vec::new();
+    let mut options = Vec::new();
     put_bytes(&mut row, 1, &name);
     if !password.hash.is_empty() {
         put_bytes(&mut row, 2, &password.hash);
@@ -71,7 +72,8 @@ fn encode_permission(permission: &Permission) -> Vec<u8> {
 
 /// Reads the users, roles and authentication status from an etcd file.
 pub(super) fn read_accounts(file: &EtcdFile<'_>) -> Result<Accounts, BackupError> {
-    let (mut users, mut roles) = (Vec::new(), Vec::new());
+    let mut users = Vec::new();
+    let mut roles = Vec::new();
     file.rows(AUTH_USERS, &mut |key, row| {
         users.push(read_user(key, row).map_err(row_error(AUTH_USERS, key))?);
         Ok(())
@@ -96,7 +98,9 @@ pub(super) fn require_root(accounts: &Accounts) -> Result<(), BackupError> {
 }
 
 fn read_user(name: &[u8], row: &[u8]) -> Result<(Bytes, Password, Vec<Bytes>), DecodeError> {
-    let (mut password, mut roles, mut options) = (Password::default(), Vec::new(), &[][..]);
+    let mut password = Password::default();
+    let mut roles = Vec::new();
+    let mut options = &[][..];
     fields(row, |number, field| match (number, field) {
         (2, Field::Bytes(hash)) => password.hash = Bytes::copy_from_slice(hash),
         (3, Field::Bytes(role)) => roles.push(Bytes::copy_from_slice(role)),
@@ -131,7 +135,9 @@ fn read_role(name: &[u8], row: &[u8]) -> Result<(Bytes, Vec<Permission>), Decode
 
 /// Returns `None` for an unknown permission kind, which etcd stores but which grants no access.
 fn read_permission(row: &[u8]) -> Result<Option<Permission>, DecodeError> {
-    let (mut kind, mut key, mut range_end) = (0, Bytes::new(), Bytes::new());
+    let mut kind = 0;
+    let mut key = Bytes::new();
+    let mut range_end = Bytes::new();
     fields(row, |number, field| match (number, field) {
         (1, Field::Number(value)) => kind = value,
         (2, Field::Bytes(bytes)) => key = Bytes::copy_from_slice(bytes),

@@ -30,7 +30,9 @@ pub fn verify_checksum(
     sha256: impl FnOnce(u64) -> Result<[u8; SUM_SIZE_BYTES], BackupError>,
 ) -> Result<Checksum, BackupError> {
     let bolt = Bolt::open(file)?;
-    let (size, page_size, file_size) = (bolt.size_bytes(), bolt.page_size_bytes(), file.size()?);
+    let size = bolt.size_bytes();
+    let page_size = bolt.page_size_bytes();
+    let file_size = file.size()?;
     let tail = file.read_vec(size, to_usize(page_size.min(file_size - size)))?;
     let (stored, padding) = tail.split_at(tail.len().min(SUM_SIZE_BYTES));
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);

@@ -134,7 +134,9 @@ pub fn force_new_cluster(
     let identity = Identity { cluster, member: found.member, members: members.clone(), directory };
     let last = entries.last().map_or(found.last, Entry::position);
     kvraft_store::form_new_cluster(disk, opened, &identity, hard_state, &entries)?;
-    let (term, attested, has_lost_end) = (hard_state.term, last.index, false);
+    let term = hard_state.term;
+    let attested = last.index;
+    let has_lost_end = false;
     Ok(Survey { cluster, members, term, last, attested, has_lost_end, ..found })
 }
 
@@ -142,7 +144,8 @@ pub fn force_new_cluster(
 pub(crate) fn open(disk: &dyn Disk, options: &Options) -> Result<Opened, RecoverError> {
     let options = Options { accepts_lost_end: true, ..options.clone() };
     let opened = kvraft_store::open(disk, &options, None)?;
-    let (applied, released) = (opened.recovered.applied, opened.recovered.released);
+    let applied = opened.recovered.applied;
+    let released = opened.recovered.released;
     if applied.index < released.index {
         return Err(RecoverError::StateMissing { applied, released });
     }

@@ -360,7 +360,8 @@ pub fn restore_with_overrides(
     let start = Start { options, overrides, position: POSITION, alarms: BTreeSet::new() };
     fill(disk, file, start, progress, |values, sums| {
         let cluster = cluster_id(new, version, values, sums);
-        let (member, members) = (new.member, new.members.clone());
+        let member = new.member;
+        let members = new.members.clone();
         (Identity { cluster, member, members, directory: new.directory }, cluster.0)
     })
 }
@@ -416,7 +417,8 @@ fn fill(
     let lost = copy.restore_leases(file.changes)?;
     let revision = copy.last.0.max(file.compacted.0).max(1);
     let values = start.header(revision, file.compacted)?;
-    let (user_count, role_count) = (accounts.users.len(), accounts.roles.len());
+    let user_count = accounts.users.len();
+    let role_count = accounts.roles.len();
     let accounts_sum = copy.accounts(&accounts)?;
     let (identity, seed) = identify(values, [copy.sum, accounts_sum, copy.lease_sum]);
     for row in values.rows_at(seed, cluster_version).into_iter().chain(alarms_row(start.alarms)) {
@@ -474,7 +476,9 @@ struct RestoreState {
 
 /// Reads etcd's `leasepb.Lease`.
 pub(super) fn decode_lease(key: &[u8], row: &[u8]) -> Result<(LeaseId, LeaseTime), BackupError> {
-    let (mut lease, mut ttl_s, mut left_s) = (LeaseId::NONE, 0, 0);
+    let mut lease = LeaseId::NONE;
+    let mut ttl_s = 0;
+    let mut left_s = 0;
     let read = fields(row, |number, field| match (number, field) {
         (1, Field::Number(value)) => lease = LeaseId(value.cast_signed()),
         (2, Field::Number(value)) => ttl_s = value.cast_signed(),
@@ -550,7 +554,8 @@ impl RestoreState {
         self.keys_size_bytes += record.key.len() as u64;
         self.size_bytes += row.len() as u64;
         self.sum = checksum_append(checksum_append(self.sum, key), row);
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(row));
+        let key = Bytes::copy_from_slice(key);
+        let value = Bytes::copy_from_slice(row);
         Ok(self.filling.add(TableOp::Put { table: TableId::Records, key, value })?)
     }
 

@@ -114,7 +114,8 @@ fn build_index(
         return Ok(());
     };
     let room_bytes = &|_| disk.free_bytes().unwrap_or(u64::MAX);
-    let (now, checkpointed) = (Instant::ZERO, Index::ZERO);
+    let now = Instant::ZERO;
+    let checkpointed = Index::ZERO;
     let context = IndexContext {
         now,
         checkpointed,

@@ -63,7 +63,8 @@ pub fn decode(what: &'static str, reader: &mut Reader) -> Result<Bytes, DecodeEr
     match usize::try_from(size) {
         Ok(size) if size <= SIZE_BYTES_MAX => Ok(zeroes(size)),
         _ => {
-            let (value, limit) = (u64::from(size), SIZE_BYTES_MAX as u64);
+            let value = u64::from(size);
+            let limit = SIZE_BYTES_MAX as u64;
             Err(DecodeError::TooLarge { what, value, limit })
         }
     }

@@ -296,7 +296,8 @@ impl Coordinator {
         let members: Vec<MemberEntry> =
             gathered.iter().map(|(id, (_, hello))| entry(*id, hello)).collect();
         for (id, (link, hello)) in gathered {
-            let (token, members) = (self.settings.token.clone(), members.clone());
+            let token = self.settings.token.clone();
+            let members = members.clone();
             let welcome = Membership { member: id, token, members };
             out.push(Output::Server(link, ToServer::Welcome(welcome)));
             // The server must still create its data directory, so it counts as alive only once it
@@ -311,8 +312,10 @@ impl Coordinator {
             return out.push(Output::Close(link));
         };
         let id = *id;
-        let (term, leads) = (report.term, report.leads);
-        (server.report, server.last_contact) = (report, now);
+        let term = report.term;
+        let leads = report.leads;
+        server.report = report;
+        server.last_contact = now;
         if std::mem::take(&mut server.has_failed) {
             out.push(Output::Event(Event::ServerRecovered(id)));
         }
@@ -410,8 +413,12 @@ impl Coordinator {
 
 impl Server {
     fn new(link: LinkId, hello: Hello, now: Instant) -> Self {
-        let (link, report) = (Some(link), Report::default());
-        let (is_alive, is_new, has_joined, has_failed) = (false, true, false, false);
+        let link = Some(link);
+        let report = Report::default();
+        let is_alive = false;
+        let is_new = true;
+        let has_joined = false;
+        let has_failed = false;
         Self { link, hello, report, last_contact: now, is_alive, is_new, has_joined, has_failed }
     }
 }

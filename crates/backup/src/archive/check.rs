@@ -27,11 +27,14 @@ impl Archive {
     pub fn check_changes(&self, progress: &mut Progress<'_>) -> Result<Coverage, BackupError> {
         let first = *self.bases.first().ok_or(ArchiveError::Empty)?;
         let mut coverage = Coverage::default();
-        let (mut spans, mut reached, mut was_broken) = (Vec::new(), first, false);
+        let mut spans = Vec::new();
+        let mut reached = first;
+        let mut was_broken = false;
         for log in &self.logs[self.first_log_at(first)..] {
             let name = log_name(*log);
             let mut frames = Frames::open(&*self.disk, &name)?;
-            let (mut last, mut is_continuation) = (*log, false);
+            let mut last = *log;
+            let mut is_continuation = false;
             while let Some(item) = frames.next_item()? {
                 match item {
                     Item::Begin(place) => is_continuation = place.newest.is_some(),
@@ -48,7 +51,8 @@ impl Archive {
                 coverage.problems.push(format!("the changes file before {name} is missing"));
             }
             let broken = frames.broken()?.filter(|it| it.kind != BrokenKind::TornOrTruncated);
-            (reached, was_broken) = (reached.max(last), broken.is_some());
+            reached = reached.max(last);
+            was_broken = broken.is_some();
             coverage.problems.extend(broken.map(|broken| broken.to_string()));
             merge(&mut spans, *log..=last);
             if !progress(frames.at()) {

@@ -312,7 +312,8 @@ impl Chosen<'_> {
 
     /// Passes the records after the base to `take`.
     pub(crate) fn records(&self, take: &mut RowSink<'_>) -> Result<(), BackupError> {
-        let (base, wanted) = (self.base, self.revision);
+        let base = self.base;
+        let wanted = self.revision;
         let ScanResult { reached, broken, .. } =
             self.archive.walk(base, wanted, &mut BTreeMap::new(), take)?;
         // The files may have changed since the state was selected.

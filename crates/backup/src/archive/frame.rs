@@ -49,7 +49,8 @@ impl Header {
             return Ok(None);
         }
         let bytes = Bytes::from(file.read_vec(0, 21)?);
-        let (sum, mut reader) = (checksum(&bytes[..17]), Reader::new(bytes));
+        let sum = checksum(&bytes[..17]);
+        let mut reader = Reader::new(bytes);
         let mut decode = || {
             let magic = reader.u64("magic").ok()?;
             let durable_size_bytes = reader.u64("durable size").ok()?;

@@ -125,7 +125,8 @@ impl Item {
     }
 
     pub(super) fn decode_all(body: Bytes) -> Result<Vec<Self>, DecodeError> {
-        let (mut reader, mut items) = (Reader::new(body), Vec::new());
+        let mut reader = Reader::new(body);
+        let mut items = Vec::new();
         while reader.remaining() > 0 {
             items.push(Self::decode(&mut reader)?);
         }
@@ -141,7 +142,8 @@ impl Item {
                 if format != FORMAT {
                     return Err(DecodeError::Unknown { what: "format", value: format.into() });
                 }
-                let (cluster, revision) = (reader.u64("cluster")?, revision(reader)?);
+                let cluster = reader.u64("cluster")?;
+                let revision = revision(reader)?;
                 let has_newest = reader.bool("newest change")?;
                 let newest = has_newest.then(|| Row::decode(reader)).transpose()?;
                 Self::Begin(Place { cluster, revision, newest })
@@ -170,7 +172,9 @@ impl Item {
                 Self::Edits { cursor: cursor(reader)?, edits: MetadataEdit::decode_all(reader)? }
             }
             GAP => {
-                let (cursor, from, until) = (cursor(reader)?, revision(reader)?, revision(reader)?);
+                let cursor = cursor(reader)?;
+                let from = revision(reader)?;
+                let until = revision(reader)?;
                 Self::Gap {
                     cursor,
                     gap: Gap { from, until, edits: MetadataEdit::decode_all(reader)? },
@@ -192,7 +196,8 @@ mod tests {
     /// A crafted file can have valid checksums, so the decoder must handle arbitrary bytes.
     #[test]
     fn mutated_items_do_not_panic() {
-        let (revision, cursor) = (Revision(17), Index(30));
+        let revision = Revision(17);
+        let cursor = Index(30);
         let row = Row { is_tombstone: false, bytes: Bytes::from_static(b"\n\x01k") };
         let edits = vec![MetadataEdit::Lease { id: LeaseId(5), ttl_s: Some(60) }];
         let items = [

@@ -134,7 +134,8 @@ mod tests {
     use super::*;
 
     fn mark((revision, second): (i64, u64)) -> Option<Mark> {
-        let (revision, wall_ms) = (Revision(revision), 1000 * second);
+        let revision = Revision(revision);
+        let wall_ms = 1000 * second;
         (revision.0 > 0).then_some(Mark { revision, wall_ms, metadata_version: Some(0) })
     }
 

@@ -255,12 +255,14 @@ impl Archive {
     /// When the disk fails.
     pub fn last_readable_change(&self) -> Result<Option<Place>, DiskError> {
         for log in self.logs.iter().rev() {
-            let (mut frames, mut last) = (Frames::open(&*self.disk, &log_name(*log))?, None);
+            let mut frames = Frames::open(&*self.disk, &log_name(*log))?;
+            let mut last = None;
             while let Some(item) = frames.next_item()? {
                 match (item, &mut last) {
                     (Item::Begin(begin), _) => last = Some(begin),
                     (Item::Change { revision, rows }, Some(place)) => {
-                        (place.revision, place.newest) = (revision, rows.last().map(Row::detached));
+                        place.revision = revision;
+                        place.newest = rows.last().map(Row::detached);
                     }
                     _ => {}
                 }

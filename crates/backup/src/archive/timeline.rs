@@ -26,7 +26,8 @@ impl Timeline {
             Item::Begin(place) => *self = Self { revision: place.revision, ..Self::default() },
             Item::Change { revision, .. } => self.revision = *revision,
             Item::Snapshot { version, cursor, metadata } => {
-                (self.version, self.cursor) = (*version, *cursor);
+                self.version = *version;
+                self.cursor = *cursor;
                 self.metadata = Some(metadata.clone());
             }
             Item::Edits { cursor, edits } => {

@@ -46,7 +46,8 @@ impl Window {
         let (old, new) = buffer.split_at_mut(kept.len());
         old.copy_from_slice(&kept);
         self.file.read_at(offset + kept.len() as u64, new)?;
-        (self.start, self.buffer) = (offset, buffer.into());
+        self.start = offset;
+        self.buffer = buffer.into();
         Ok(Some(self.buffer.slice(..size)))
     }
 }
@@ -60,13 +61,15 @@ mod tests {
 
     #[test]
     fn reads_in_any_order_equal_slices_of_the_file() {
-        let (mut prng, bytes) = (Prng::new(1), Vec::from_iter(0..200));
+        let mut prng = Prng::new(1);
+        let bytes = Vec::from_iter(0..200);
         let mut draw = |max| usize::try_from(prng.between(0, max)).unwrap();
         for read_ahead_bytes in [0, 1, 30, 500] {
             let file = SimDisk::default().set_contents("file", &bytes);
             let mut window = Window::new(file, read_ahead_bytes).unwrap();
             for _ in 0..5000 {
-                let (offset, size) = (draw(210), 1 + draw(60));
+                let offset = draw(210);
+                let size = 1 + draw(60);
                 let found = window.read(offset as u64, size).unwrap();
                 assert_eq!(found.as_deref(), bytes.get(offset..offset + size));
             }

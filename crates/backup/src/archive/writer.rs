@@ -147,7 +147,9 @@ impl ArchiveWriter {
     fn reopen(disk: &dyn Disk, after: Revision) -> Result<Option<Self>, ArchiveError> {
         let name = log_name(after);
         let mut frames = Frames::open(disk, &name)?;
-        let (mut place, mut mark, mut timeline) = (None, None, Timeline::default());
+        let mut place = None;
+        let mut mark = None;
+        let mut timeline = Timeline::default();
         let mut start_bytes = None;
         while let Some(item) = frames.next_item()? {
             start_bytes.get_or_insert_with(|| frames.at());
@@ -155,7 +157,8 @@ impl ArchiveWriter {
             match (item, &mut place) {
                 (Item::Begin(begin), _) => place = Some(begin),
                 (Item::Change { revision, rows }, Some(place)) => {
-                    (place.revision, place.newest) = (revision, rows.last().map(Row::detached));
+                    place.revision = revision;
+                    place.newest = rows.last().map(Row::detached);
                 }
                 (Item::Mark(newest), _) => mark = Some(newest),
                 _ => {}
@@ -169,13 +172,15 @@ impl ArchiveWriter {
         let (Some(place), Some(mark), Some(start_bytes)) = (place, mark, start_bytes) else {
             return Ok(None);
         };
-        let (size_bytes, is_legacy) = (frames.at(), frames.header().is_none());
+        let size_bytes = frames.at();
+        let is_legacy = frames.header().is_none();
         let log = LogFile { file: disk.open(&name)?, after, start_bytes, size_bytes, is_legacy };
         log.file.set_len(size_bytes)?;
         log.file.sync()?;
         log.write_header(false)?;
         log.file.sync()?;
-        let (disk, file_size_bytes_max) = (disk.handle(), FILE_SIZE_BYTES_MAX);
+        let disk = disk.handle();
+        let file_size_bytes_max = FILE_SIZE_BYTES_MAX;
         Ok(Some(Self { disk, log, place, mark, timeline, file_size_bytes_max, repaired }))
     }
 
@@ -243,7 +248,8 @@ impl ArchiveWriter {
             self.timeline.apply(&item);
             match item {
                 Item::Change { revision, mut rows } => {
-                    (self.place.revision, self.place.newest) = (revision, rows.pop());
+                    self.place.revision = revision;
+                    self.place.newest = rows.pop();
                 }
                 Item::Mark(mark) => self.mark = mark,
                 _ => {}

@@ -313,7 +313,8 @@ impl Bucket {
         if header.flags != FLAG_LEAF {
             return Err(page.damaged("an inline bucket is not a leaf"));
         }
-        let (id, offset) = (page.id, page.offset);
+        let id = page.id;
+        let offset = page.offset;
         Ok(Self(BucketRoot::Inline(Page { header, bytes: bytes.to_vec(), id, offset })))
     }
 }

@@ -149,7 +149,8 @@ fn reading_a_corrupt_file_terminates() {
     let count = read_all(&*sample()).unwrap();
     let mut prng = Prng::new(1);
     let mut below = |limit: usize| usize::try_from(prng.next_u64() % limit as u64).unwrap();
-    let (mut refused, mut read) = (0, 0);
+    let mut refused = 0;
+    let mut read = 0;
     for _ in 0..3000 {
         let mut bytes = whole.clone();
         // Corrupt the start of a page, where the header and the elements are.

@@ -85,7 +85,8 @@ impl EtcdFile<'_> {
                 return Ok(false);
             }
         }
-        let (mut old, mut new) = (older.record_cursor()?, self.record_cursor()?);
+        let mut old = older.record_cursor()?;
+        let mut new = self.record_cursor()?;
         loop {
             let (order, (key, row)) = match (old.row()?, new.row()?) {
                 (Some(old), Some(new)) if old.0 == new.0 && old.1 != new.1 => return Ok(false),

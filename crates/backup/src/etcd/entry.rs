@@ -138,7 +138,8 @@ fn decode_v2(bytes: &[u8]) -> Option<Effect> {
         let member = serde_json::from_slice(bytes_field(bytes, 4)?).ok()?;
         return Some(Effect::Publish(parse_id(id)?, member));
     }
-    let (is_directory, is_recursive) = (is_set(bytes, 5), is_set(bytes, 12));
+    let is_directory = is_set(bytes, 5);
+    let is_recursive = is_set(bytes, 12);
     let is_conditional = is_set(bytes, 6) || is_set(bytes, 7);
     let key = client_key(&path)?;
     Some(Effect::V2(match bytes_field(bytes, 2)? {

@@ -78,7 +78,8 @@ impl Roster {
         let mut roster = Self { removed: removed.collect(), ..Self::default() };
         for (id, node) in snap.list(&["0", "members"]) {
             let part = |name| serde_json::from_str(node["Children"][name]["Value"].as_str()?).ok();
-            let (id, mut member): (_, Member) = (parse_id(id)?, part("raftAttributes")?);
+            let id = parse_id(id)?;
+            let mut member: Member = part("raftAttributes")?;
             // Up to 3.5.30, an update of a learner's URLs lists it as a voter (etcd#21737).
             member.is_learner =
                 (member.is_learner || snap.learners.contains(&id)) && !snap.voters.contains(&id);
@@ -137,7 +138,8 @@ impl Roster {
                 draft.voters.insert(id);
             }
             draft.id_max = draft.id_max.max(id);
-            let (peer_addresses, client_addresses) = (addresses(peer_urls), addresses(client_urls));
+            let peer_addresses = addresses(peer_urls);
+            let client_addresses = addresses(client_urls);
             draft.infos.insert(id, MemberInfo { name, peer_addresses, client_addresses });
         }
         draft

@@ -36,7 +36,8 @@ pub(super) fn read_records(
     segments: &[Box<dyn DiskFile>],
     mut take: impl FnMut(u64, &[u8]) -> Result<bool, BackupError>,
 ) -> Result<Option<WalDamage>, BackupError> {
-    let (mut crc, count) = (None, segments.len());
+    let mut crc = None;
+    let count = segments.len();
     for (file, number) in segments.iter().zip(1..) {
         let mut segment = Segment { file: &**file, size: file.size()?, start: 0, buffer: vec![] };
         let mut offset = 0;
@@ -49,7 +50,8 @@ pub(super) fn read_records(
             if expected.map(u64::from) != Some(stored) || (offset > 0 && !take(kind, data)?) {
                 break;
             }
-            (crc, offset) = (expected, next);
+            crc = expected;
+            offset = next;
         }
         // etcd syncs the first records of a segment before it gives the file its name.
         if offset == 0 || !segment.ends_at(offset, number == count)? {
@@ -89,7 +91,8 @@ impl Segment<'_> {
 
     /// Returns the record in the frame at `offset`, and the offset of the next frame.
     fn frame(&mut self, offset: u64) -> Result<Option<(&[u8], u64)>, DiskError> {
-        let (start, (size, padding)) = (offset + LENGTH_SIZE_BYTES, self.sizes(offset)?);
+        let start = offset + LENGTH_SIZE_BYTES;
+        let (size, padding) = self.sizes(offset)?;
         if size == 0 || size > RECORD_SIZE_BYTES_MAX || start + size > self.size {
             return Ok(None);
         }
@@ -98,7 +101,8 @@ impl Segment<'_> {
 
     /// Whether only zeros follow `offset`, or in the last segment the beginning of one frame.
     fn ends_at(&mut self, offset: u64, is_last: bool) -> Result<bool, DiskError> {
-        let (start, written) = (offset + LENGTH_SIZE_BYTES, self.end_of_data(offset)?);
+        let start = offset + LENGTH_SIZE_BYTES;
+        let written = self.end_of_data(offset)?;
         if written == offset || !is_last {
             return Ok(written == offset);
         }
@@ -114,7 +118,8 @@ impl Segment<'_> {
 
     /// The offset after the last byte that is not zero, but at least `first`.
     fn end_of_data(&mut self, first: u64) -> Result<u64, DiskError> {
-        let (mut end, mut zeros) = (self.size, Vec::new());
+        let mut end = self.size;
+        let mut zeros = Vec::new();
         while end > first {
             let start = end.saturating_sub(READ_SIZE_BYTES).max(first);
             let bytes = self.read(start, end - start)?;

@@ -56,7 +56,8 @@ fn snapshot(index: u64) -> Record {
 }
 
 fn encode(segments: &[&[Record]]) -> Vec<Vec<u8>> {
-    let (mut crc, header) = (0, [(4, Vec::new()), (1, message(&[1, 9], 4, &[]))]);
+    let mut crc = 0;
+    let header = [(4, Vec::new()), (1, message(&[1, 9], 4, &[]))];
     let mut frame = |(kind, data): &Record| {
         crc = checksum_append(crc, data);
         let record = message(&[*kind, crc.into()], 3, data);
@@ -165,7 +166,9 @@ fn members_come_from_the_newest_intact_snap_file_that_the_wal_records() {
 #[test]
 fn members_of_etcd_3_6_come_from_the_database_with_rafts_promotions() {
     let read = |snaps, log| hosts(&summarize(("3.6.0", 5), snaps, log).unwrap());
-    let (snaps, log, promotion) = ([snap(5, "x")], [put(5), snapshot(5)], [change(5, "promote 2")]);
+    let snaps = [snap(5, "x")];
+    let log = [put(5), snapshot(5)];
+    let promotion = [change(5, "promote 2")];
     assert_eq!(
         [read(&[], &log), read(&snaps, &log), read(&[], &promotion)],
         ["a (b)", "a b", "a b"]
@@ -207,7 +210,8 @@ fn damage_never_hides_a_later_write() {
     let last_write = intact[2].iter().rposition(|byte| *byte != 0).unwrap() - 300;
     let mut prng = Prng::new(1);
     for (number, offset) in (0..3).flat_map(|it| (0..intact[it].len()).map(move |at| (it, at))) {
-        let (mut flipped, mut zeroed) = (intact.clone(), intact.clone());
+        let mut flipped = intact.clone();
+        let mut zeroed = intact.clone();
         flipped[number][offset] ^= 1 << (prng.next_u64() % 8);
         zeroed[number].iter_mut().take(last_write).skip(offset).take(512).for_each(|it| *it = 0);
         for result in [last_missing(&flipped), last_missing(&zeroed)] {

@@ -58,7 +58,8 @@ impl Wal {
         // A snapshot from the leader replaces the log.
         let snapshot = wal.snapshots.range(..=wal.commit).next_back();
         if let Some(&index) = snapshot.filter(|index| **index > wal.last_index) {
-            (wal.base, wal.last_index) = (index, index);
+            wal.base = index;
+            wal.last_index = index;
         }
         Ok(wal)
     }

@@ -64,7 +64,8 @@ fn run(disk: &dyn Disk, restored: &Restored) -> Replica {
 
 #[test]
 fn restored_etcd_snapshot_has_the_same_hash() {
-    let (disk, file) = (SimDisk::default(), sample());
+    let disk = SimDisk::default();
+    let file = sample();
     let restored = restore_to(&disk, &*file).expect("it is restored");
     assert_eq!((restored.revision, restored.compacted), (Revision(17), Revision(8)));
     assert_eq!((restored.record_count, restored.lease_count), (825, 2));
@@ -78,7 +79,9 @@ fn restored_etcd_snapshot_has_the_same_hash() {
 
 #[test]
 fn export_and_restore_round_trip() {
-    let (first, second, file) = (SimDisk::default(), SimDisk::default(), file_of(&[]));
+    let first = SimDisk::default();
+    let second = SimDisk::default();
+    let file = file_of(&[]);
     let restored = restore_to(&first, &*sample()).expect("restored");
     let done =
         export(&first, ("http", "http"), &*file, &mut |_| true).expect("the export succeeds");
@@ -87,8 +90,8 @@ fn export_and_restore_round_trip() {
     assert_eq!(again, restored, "the cluster id is derived from the contents");
     assert_eq!(verify(&second, &again).expect("the copy matches").hash, ETCDS_HASH);
     // Users and roles are also byte-identical to etcd's.
-    let (mut ours, mut etcds) =
-        (read_buckets(&*file, usize::MAX), read_buckets(&*sample(), usize::MAX));
+    let mut ours = read_buckets(&*file, usize::MAX);
+    let mut etcds = read_buckets(&*sample(), usize::MAX);
     for buckets in [&mut ours, &mut etcds] {
         buckets.retain(|name, _| !["key", "meta"].contains(name));
         // etcd writes this key only if authentication has been enabled.
@@ -104,8 +107,8 @@ fn authentication_stays_on() {
     let root = b"\x0a\x04root\x12\x04hash\x1a\x04root".to_vec();
     let auth = ("auth", [(b"authEnabled".to_vec(), vec![1])].into());
     let users = ("authUsers", [(b"root".to_vec(), root)].into());
-    let (disk, file) =
-        (SimDisk::default(), write_buckets(&[auth, users, ("key", [].into())].into()));
+    let disk = SimDisk::default();
+    let file = write_buckets(&[auth, users, ("key", [].into())].into());
     let restored = restore_to(&disk, &*file).expect("restored");
     verify(&disk, &restored).expect("the copy matches");
     assert!(run(&disk, &restored).machine.kv().auth_status().enabled);
@@ -138,8 +141,10 @@ pub(crate) fn restore_at(
     start: Option<i64>,
     hold: Option<u32>,
 ) -> Result<Restored, BackupError> {
-    let (options, mut overrides) = (RestoreOptions::default(), Overrides::default());
-    (overrides.start_revision, overrides.version_hold) = (start.map(Revision), hold);
+    let options = RestoreOptions::default();
+    let mut overrides = Overrides::default();
+    overrides.start_revision = start.map(Revision);
+    overrides.version_hold = hold;
     restore_with_overrides(
         disk,
         &EtcdFile::open(file)?,
@@ -168,14 +173,17 @@ fn start_revision_must_exceed_that_of_the_backup() {
 fn held_restore_has_the_version_and_formats_of_the_hold() {
     // These keys are long enough for an index on disk.
     let row = |number: u8| {
-        let (key, revision) = (vec![number; 30_000].into(), Revision(number.into()));
-        let (create_revision, mod_revision) = (revision, revision);
+        let key = vec![number; 30_000].into();
+        let revision = Revision(number.into());
+        let create_revision = revision;
+        let mod_revision = revision;
         let pair =
             KeyValue { key, create_revision, mod_revision, version: 1, ..KeyValue::default() };
         (kvraft_kv::record_key(revision, 0, false).to_vec(), pair.encode().to_vec())
     };
     let file = write_buckets(&[("key", (2..150).map(row).collect())].into());
-    let (newest, mut clusters) = (Versions::OF_BUILD.newest, Vec::new());
+    let newest = Versions::OF_BUILD.newest;
+    let mut clusters = Vec::new();
     for (hold, version) in [(4, 5), (7, 7), (8, 8), (newest + 1, newest)] {
         let disk = SimDisk::default();
         let restored = restore_at(&disk, &*file, None, Some(hold)).expect("restored");
@@ -243,14 +251,17 @@ fn key_with_a_missing_lease_is_kept() {
     let mut rows = BTreeMap::new();
     for (revision, key, lease) in [(2, "a", 7), (3, "b", 8), (4, "b", 0)] {
         let row_key = [&i64::to_be_bytes(revision)[..], b"_", &[0; 8]].concat();
-        let (create_revision, mod_revision) = (Revision(revision.min(3)), Revision(revision));
-        let (key, value) = (Bytes::from(key), Bytes::new());
+        let create_revision = Revision(revision.min(3));
+        let mod_revision = Revision(revision);
+        let key = Bytes::from(key);
+        let value = Bytes::new();
         let version = revision - create_revision.0 + 1;
         let lease = LeaseId(lease);
         let row = KeyValue { key, create_revision, mod_revision, version, value, lease }.encode();
         rows.insert(row_key, row.to_vec());
     }
-    let (disk, file) = (SimDisk::default(), write_buckets(&[("key", rows)].into()));
+    let disk = SimDisk::default();
+    let file = write_buckets(&[("key", rows)].into());
     let restored = restore_to(&disk, &*file).expect("restored");
     assert_eq!((restored.lease_count, restored.lost_lease_count), (1, 1));
     verify(&disk, &restored).expect("it can be loaded");
@@ -329,7 +340,8 @@ fn snapshot_with_a_bumped_revision_is_restored() {
         let key = [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
         buckets.get_mut("key").expect("the item exists").insert(key, Vec::new());
     }
-    let (disk, file) = (SimDisk::default(), write_buckets(&buckets));
+    let disk = SimDisk::default();
+    let file = write_buckets(&buckets);
     let restored = restore_to(&disk, &*file).expect("restored");
     assert_eq!(restored.revision, Revision(2_000));
     verify(&disk, &restored).expect("the copy matches");
@@ -348,7 +360,8 @@ fn different_leases_give_a_different_cluster_id() {
     let before = cluster(&buckets);
     assert_eq!(cluster(&buckets), before);
     // A lease id and a TTL.
-    let (key, row) = (99_i64.to_be_bytes().to_vec(), vec![8, 99, 16, 60]);
+    let key = 99_i64.to_be_bytes().to_vec();
+    let row = vec![8, 99, 16, 60];
     buckets.get_mut("lease").expect("the item exists").insert(key, row);
     assert_ne!(cluster(&buckets), before);
 }
@@ -371,7 +384,8 @@ fn mutated_rows_are_rejected_or_servable() {
     let whole = small_sample();
     let mut restored_count = 0;
     for seed in 0..200 {
-        let (mut prng, mut buckets) = (Prng::new(seed), whole.clone());
+        let mut prng = Prng::new(seed);
+        let mut buckets = whole.clone();
         let names: Vec<_> = whole.keys().copied().collect();
         let rows = buckets.get_mut(prng.pick(&names).expect("some")).expect("the item exists");
         let keys: Vec<_> = rows.keys().cloned().collect();
@@ -380,7 +394,8 @@ fn mutated_rows_are_rejected_or_servable() {
         let key = if prng.chance(1, 4) { mutated(key, &mut prng) } else { key.clone() };
         rows.insert(key, mutated(&row, &mut prng));
         rows.remove(&b""[..]);
-        let (disk, file) = (SimDisk::default(), write_buckets(&buckets));
+        let disk = SimDisk::default();
+        let file = write_buckets(&buckets);
         if let Ok(restored) = restore_to(&disk, &*file) {
             verify(&disk, &restored).expect("the restored state can be served");
             restored_count += 1;
@@ -392,7 +407,8 @@ fn mutated_rows_are_rejected_or_servable() {
 /// The first 20 kB of an etcd WAL, and the offsets at which its frames end.
 fn wal_frames() -> (Vec<u8>, Vec<usize>) {
     let log = unpack(include_bytes!("../../../../testdata/etcd-3.7/log.wal.gz"));
-    let (mut ends, mut end) = (Vec::new(), 0);
+    let mut ends = Vec::new();
+    let mut end = 0;
     while end < 20_000 {
         let size = log.read_vec(end as u64, 4).expect("the sample is longer");
         let size = u32::from_le_bytes(size.try_into().expect("four bytes were read"));
@@ -474,7 +490,8 @@ fn checksum_is_verified_wherever_the_file_ends() {
                 Ok(Sha256::digest(&bytes[..size]).into())
             })
         };
-        let (size, pages) = (whole.len(), whole.len().next_multiple_of(4096));
+        let size = whole.len();
+        let pages = whole.len().next_multiple_of(4096);
         let mut damaged = whole.clone();
         // Unused space in a meta page, which only the checksum covers.
         damaged[1000] ^= 1;
@@ -520,7 +537,8 @@ fn remaining_lease_time_is_kept_but_hidden_from_etcd() {
 /// `..` is a record that etcd has deleted. A compaction at revision 5 has at least begun.
 fn database_of(history: &str, is_finished: bool) -> Box<dyn DiskFile> {
     let row = |(change, revision): (&str, u8)| {
-        let ([kind, key], is_put) = (*change.as_bytes().first_chunk()?, change.starts_with('+'));
+        let [kind, key] = *change.as_bytes().first_chunk()?;
+        let is_put = change.starts_with('+');
         let row = [0x0a, 1, key, 0x10, 2, 0x18, revision, 0x20, 1];
         let row_key = kvraft_kv::record_key(Revision(revision.into()), 0, !is_put).to_vec();
         (kind != b'.').then(|| (row_key, row[..if is_put { row.len() } else { 3 }].to_vec()))
@@ -554,7 +572,8 @@ fn hash_of_a_member_does_not_depend_on_the_progress_of_a_compaction() {
 
 #[test]
 fn newer_database_continues_an_older_one_only_with_equal_records() {
-    let (begun, finished) = (("+a +a +b -b +a", false), (".. +a .. -b +a", true));
+    let begun = ("+a +a +b -b +a", false);
+    let finished = (".. +a .. -b +a", true);
     for (older, newer, continues) in [
         (begun, (".. +a .. .. +a +c", true), true),
         (finished, ("+a +a +b -b +a +c", false), true),

@@ -21,7 +21,8 @@ impl Coordinator {
             let timeout = report_interval.max(requested_interval).saturating_mul(lost_msgs_thresh);
             let wait = if server.link.is_some() { timeout } else { RECONNECT_GRACE.min(timeout) };
             if server.is_alive && wait < now.since(server.last_contact) {
-                (server.is_alive, server.has_failed) = (false, true);
+                server.is_alive = false;
+                server.has_failed = true;
                 self.is_view_stale = true;
                 has_one_failed = true;
                 out.push(Output::Event(Event::ServerFailed(*id)));
@@ -47,7 +48,8 @@ impl Coordinator {
 
     /// Whether enough voters are alive to elect a leader.
     fn has_quorum(&self) -> bool {
-        let (voters, view) = (self.voters(), self.view());
+        let voters = self.voters();
+        let view = self.view();
         majority(voters.len()) <= voters.iter().filter(|id| view.contains(id)).count()
     }
 

@@ -334,7 +334,8 @@ fn report_without_a_join_closes_the_connection() {
 #[test]
 fn damaged_lines_are_refused_or_answered() {
     let last = LogEnd { term: 3, index: 17 };
-    let (voters, identity) = (vec![1, 2, 3], Some(crate::ClusterIdentity::new(7, [5, 6], true)));
+    let voters = vec![1, 2, 3];
+    let identity = Some(crate::ClusterIdentity::new(7, [5, 6], true));
     let report = Report { term: 3, leads: true, leader: Some(1), last, voters, identity };
     let returning = Hello { member: Some(2), cluster: Some(7), ..hello(20) };
     let lines = [

@@ -100,7 +100,9 @@ impl Command {
     /// A command without session, user and auth.
     #[must_use]
     pub fn new(origin: Origin, time_ms: u64, request: Request) -> Self {
-        let (session, user, deletion_bytes_max) = (None, Bytes::new(), None);
+        let session = None;
+        let user = Bytes::new();
+        let deletion_bytes_max = None;
         Self { origin, time_ms, session, user, auth_revision: 0, request, deletion_bytes_max }
     }
 

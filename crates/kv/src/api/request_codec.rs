@@ -359,7 +359,8 @@ pub(crate) fn check_depth(depth: usize) -> Result<(), DecodeError> {
     if depth <= DEPTH_MAX {
         return Ok(());
     }
-    let (value, limit) = (depth as u64, DEPTH_MAX as u64);
+    let value = depth as u64;
+    let limit = DEPTH_MAX as u64;
     Err(DecodeError::TooLarge { what: "transaction depth", value, limit })
 }
 

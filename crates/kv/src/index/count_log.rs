@@ -70,7 +70,8 @@ impl CountLog {
             // The next chunk probably needs as much as the full one, and growing would copy it.
             let sizes = self.chunks.back().map(|full| (full.keys.len(), full.entries.len()));
             let (size_bytes, count) = sizes.unwrap_or_default();
-            let (keys, entries) = (Vec::with_capacity(size_bytes), Vec::with_capacity(count));
+            let keys = Vec::with_capacity(size_bytes);
+            let entries = Vec::with_capacity(count);
             let count_max = options.count_chunk_length;
             self.chunks.push_back(Chunk { keys, entries, count_max, sorted: OnceLock::new() });
         }

@@ -188,7 +188,8 @@ impl Index {
     pub(crate) fn adopt(&mut self, number: u64, manifest: Manifest) {
         let disk =
             self.disk.get_or_insert_with(|| DiskIndex::new(Manifest::default(), &self.options));
-        let (mut replaced, mut indexed) = (Vec::new(), disk.manifest.indexed);
+        let mut replaced = Vec::new();
+        let mut indexed = disk.manifest.indexed;
         while let Some((last, memtable)) = disk.frozen.pop_front_if(|it| it.0 <= manifest.indexed) {
             replaced.extend(disk.flushed.replace(memtable));
             indexed = last;
@@ -204,7 +205,9 @@ impl Index {
 
     /// Requests the flush and the purge that are due. Call only between entries.
     pub(crate) fn request_work(&mut self, meta: &Meta, pins: &mut PinSource) {
-        let (at, revision, compacted) = (meta.applied.index, meta.revision, meta.compacted);
+        let at = meta.applied.index;
+        let revision = meta.revision;
+        let compacted = meta.compacted;
         self.count_log.drop_upto(compacted);
         self.release_reclaimed(compacted);
         let options = self.manifest().map_or(self.options, |it| self.options.scaled_to(it));

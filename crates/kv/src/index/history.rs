@@ -123,7 +123,8 @@ mod tests {
 
     /// Builds a history and its totals from these changes.
     fn history_of(changes: impl IntoIterator<Item = IndexedChange>) -> (History, Totals) {
-        let (mut history, mut totals) = (None::<History>, Totals::default());
+        let mut history = None::<History>;
+        let mut totals = Totals::default();
         for change in changes {
             let generation = Generation { create_revision: 1, version: change.rev.main };
             let generation = (!change.rev.tombstone).then_some(generation);
@@ -153,7 +154,9 @@ mod tests {
             let (before, totals) =
                 history_of((0..6).map(|at| change(2 + at, deleted >> at & 1 == 1)));
             for revision in 1..9 {
-                let (mut after, mut totals, mut removed) = (before.clone(), totals, Vec::new());
+                let mut after = before.clone();
+                let mut totals = totals;
+                let mut removed = Vec::new();
                 let is_left = after.compact(revision, &mut totals, &mut removed);
                 for later in revision..9 {
                     let at = |it: &History| it.upto(later).copied().filter(|it| !it.rev.tombstone);

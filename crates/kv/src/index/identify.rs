@@ -149,8 +149,8 @@ mod tests {
 
     #[test]
     fn claim_is_accepted_only_if_the_next_record_needs_it() {
-        let (put, tombstone) =
-            (|version| Some(entry(20, Some((2, version)))), Some(entry(20, None)));
+        let put = |version| Some(entry(20, Some((2, version))));
+        let tombstone = Some(entry(20, None));
         assert!(is_accepted(-1, Some(2), put(4)));
         assert!(is_accepted(19, None, put(4)));
         assert!(is_accepted(19, None, tombstone));

@@ -217,8 +217,9 @@ impl Indexer {
         match request.kind {
             RequestKind::Open(manifest) => {
                 self.published.push_back((0, manifest.runs.iter().map(|run| run.id).collect()));
-                (self.stage, self.boundary, self.manifest) =
-                    (Stage::Opened, manifest.indexed, manifest);
+                self.stage = Stage::Opened;
+                self.boundary = manifest.indexed;
+                self.manifest = manifest;
                 self.dead.is_incomplete = self.has_dead_entries();
             }
             RequestKind::Create { size_bytes } => {
@@ -366,7 +367,8 @@ impl Indexer {
             }
             Task::Create => {
                 let meta = Meta::load(records, Versions::OF_BUILD)?.unwrap_or(Meta::FRESH);
-                (self.stage, self.manifest.created) = (Stage::Running, meta.revision);
+                self.stage = Stage::Running;
+                self.manifest.created = meta.revision;
                 self.cache = BlockCache::new(self.options.cache_size_bytes / 4);
                 step.ops.push(self.manifest.op());
             }
@@ -409,7 +411,8 @@ impl Indexer {
     /// Finds the runs that have rows but are not in the manifest, and the highest id in use.
     fn find_orphans(&mut self, records: &dyn Records) -> Result<(), Damage> {
         loop {
-            let (first, end) = (row_key(self.last_run_id + 1, 0), row_key(u64::MAX / 2, 0));
+            let first = row_key(self.last_run_id + 1, 0);
+            let end = row_key(u64::MAX / 2, 0);
             let mut found = None;
             records.scan(TableId::Index, &first, Some(&end), &mut |key, _| {
                 found = key.first_chunk::<8>().map(|id| big_endian(id));
@@ -444,7 +447,8 @@ impl Indexer {
         while left > 0
             && let Some(at) = self.deletable()
         {
-            let (first, end) = (row_key(self.obsolete[at], 0), row_key(self.obsolete[at] + 1, 0));
+            let first = row_key(self.obsolete[at], 0);
+            let end = row_key(self.obsolete[at] + 1, 0);
             records.scan(TableId::Index, &first, Some(&end), &mut |key, row| {
                 let key = Bytes::copy_from_slice(key);
                 step.ops.push(TableOp::Delete { table: TableId::Index, key });

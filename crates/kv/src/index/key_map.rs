@@ -122,7 +122,8 @@ impl<V> KeyMap<V> {
                 if at == block.entries.len() && keys.len() > BLOCK_COUNT_MAX {
                     block.entries.reserve_exact(BLOCK_COUNT_MAX - at);
                 }
-                let (mut total, mut upper) = (0, None);
+                let mut total = 0;
+                let mut upper = None;
                 while upper.is_none()
                     && let Some(key) = keys.next_if(|key| end.is_none_or(|end| *key < end))
                 {
@@ -366,7 +367,8 @@ impl<V> Block<V> {
         };
         let (Some(value), weight) = change(None) else { return (0, None) };
         let at = at.unwrap_or_else(|| self.count_before(key));
-        let (entry, mark) = ((key.into(), value), mark(key));
+        let entry = (key.into(), value);
+        let mark = mark(key);
         if self.entries.len() < BLOCK_COUNT_MAX {
             self.insert(at, entry, mark, weight);
             return (weight.into(), None);
@@ -394,7 +396,8 @@ impl<V> Block<V> {
         self.entries.insert(at, entry);
         self.marks.copy_within(at..len, at + 1);
         self.weights.copy_within(at..len, at + 1);
-        (self.marks[at], self.weights[at]) = (mark, weight);
+        self.marks[at] = mark;
+        self.weights[at] = weight;
     }
 
     fn split_off(&mut self, at: usize) -> Self {
@@ -412,7 +415,8 @@ impl<V> Block<V> {
     fn retain(&mut self, bounds: Bounds<'_>, keep: &mut impl FnMut(&[u8], &mut V) -> bool) -> i64 {
         let Self { entries, heads, marks, weights } = self;
         let within = within(entries, bounds);
-        let (mut at, mut weight) = (within.start, 0);
+        let mut at = within.start;
+        let mut weight = 0;
         let removed = entries.extract_if(within, |(key, value)| {
             let stays = keep(key, value);
             if stays {

@@ -65,7 +65,8 @@ impl LoadedIndex {
         lease_count: usize,
         is_granted: impl Fn(LeaseId) -> bool,
     ) -> Result<Self, Damage> {
-        let (manifest, options) = (Manifest::load(records, meta)?, IndexOptions::default());
+        let manifest = Manifest::load(records, meta)?;
+        let options = IndexOptions::default();
         let indexed = manifest.as_ref().map(|manifest| manifest.indexed);
         let mut loader = Loader {
             reader: RunReader { records, cache: &BlockCache::new(CACHE_SIZE_BYTES) },

@@ -46,7 +46,9 @@ impl RetainedTombstones {
                 none.insert((revision, first_row(revision).to_vec()))
             }
         };
-        let (first, end, mut is_done) = (next.clone(), first_row(revision.saturating_add(1)), true);
+        let first = next.clone();
+        let end = first_row(revision.saturating_add(1));
+        let mut is_done = true;
         records.scan(TableId::Records, &first, Some(&end), &mut |row_key, row| {
             if RevKey::decode(row_key).is_ok_and(|it| it.tombstone) {
                 self.records_bytes += space_of(row_key, row.len());

@@ -111,7 +111,8 @@ impl Merged<'_> {
         };
         key.clear();
         key.extend_from_slice(least);
-        let (mut found, mut is_newest) = (None, true);
+        let mut found = None;
+        let mut is_newest = true;
         for keys in memtables {
             if let Some((_, history)) = keys.next_if(|(next, _)| *next == key.as_slice()) {
                 found = found.or_else(|| Found::in_history(history, *revision, is_newest));

@@ -302,7 +302,9 @@ impl Kv {
         if let Err(rejected) = checked.and_then(|()| self.alarms.check(&command.request)) {
             return Work::Finished(Err(rejected));
         }
-        let (at, clock_ms, revision) = (entry.index, self.meta.clock_ms, self.revision());
+        let at = entry.index;
+        let clock_ms = self.meta.clock_ms;
+        let revision = self.revision();
         let owner = self.auth.status().enabled.then_some(&command.user);
         let limit = command.deletion_bytes_max.map(DeletionLimit::new);
         let result = match command.request {
@@ -422,7 +424,8 @@ struct Compaction {
 
 impl Compaction {
     fn advance(&mut self, kv: &mut Kv, at: Index, budget: &mut WorkBudget) -> Option<Response> {
-        let (after, mut removed) = (self.after.take(), Vec::new());
+        let after = self.after.take();
+        let mut removed = Vec::new();
         self.after = kv.index.active.compact(self.revision, after, budget, &mut removed);
         self.removed.extend((!removed.is_empty()).then_some(removed));
         if self.after.is_some() {

@@ -66,7 +66,8 @@ impl DeletionLimit {
             }
         }
         if !std::mem::take(&mut self.last_key).is_empty() {
-            let (key, range_end) = (delete.key.clone(), delete.range_end.clone());
+            let key = delete.key.clone();
+            let range_end = delete.range_end.clone();
             self.rejection.get_or_insert(RequestError::DeletionTooLarge { key, range_end });
         }
         self.from.clear();
@@ -94,7 +95,8 @@ impl DeletionLimit {
         leases: &Leases,
         lease: LeaseId,
     ) -> Result<(), RequestError> {
-        let (mut used_bytes, mut key_count) = (self.used_bytes, 0);
+        let mut used_bytes = self.used_bytes;
+        let mut key_count = 0;
         for key in leases.keys(lease) {
             used_bytes += disk_cost::deletion(key);
             key_count += u64::from(used_bytes <= self.part_bytes_max());

@@ -71,7 +71,8 @@ impl Kv {
     /// The current demand, including that of a partially applied entry.
     #[must_use]
     pub fn disk_demand(&self) -> DiskDemand {
-        let (totals, keys) = (self.index.totals(), &self.index.key_sizes);
+        let totals = self.index.totals();
+        let keys = &self.index.key_sizes;
         let pending = self.overlay.tombstones_disk_bytes() + self.index.unflushed_disk_bytes();
         let deletion = disk_cost::deletions(totals.live_count, keys.size_bytes);
         // Each record contains its key.

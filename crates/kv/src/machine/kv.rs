@@ -82,8 +82,9 @@ pub(crate) struct Summary {
 
 impl Summary {
     pub(crate) fn of(meta: Meta, index: &Index, sessions: &Sessions, leases: &Leases) -> Self {
-        let (index, sessions, leases) =
-            (index.visible_totals(), sessions.totals(), leases.totals());
+        let index = index.visible_totals();
+        let sessions = sessions.totals();
+        let leases = leases.totals();
         Self { meta, index, sessions, leases }
     }
 }
@@ -333,7 +334,8 @@ impl Kv {
 
     /// Restores [`Kv::changes_digest`] in a deserialized state.
     pub fn restore_changes_digest(&mut self, digest: u64) {
-        (self.meta.changes_digest, self.summary.meta.changes_digest) = (digest, digest);
+        self.meta.changes_digest = digest;
+        self.summary.meta.changes_digest = digest;
     }
 
     /// A digest of all replicated state, including records. It is equal on members that applied the

@@ -120,7 +120,8 @@ impl Kv {
         *search_from =
             self.index.search(records, first, revisions, budget, &mut |key, change| {
                 if let Some(slot @ None) = changes.get_mut(&change.rev) {
-                    let (key, change) = (Bytes::copy_from_slice(key), *change);
+                    let key = Bytes::copy_from_slice(key);
+                    let change = *change;
                     *slot =
                         Some(LostChange { key, change, obsolete_at: None, is_substituted: false });
                 }

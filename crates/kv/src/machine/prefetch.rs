@@ -124,7 +124,8 @@ impl Prefetch {
         needs_records: bool,
     ) {
         let in_memory = range_end.is_empty().then(|| kv.index.find_in_memory(key, i64::MAX));
-        let (key, range_end) = (key.clone(), range_end.clone());
+        let key = key.clone();
+        let range_end = range_end.clone();
         self.reads.extend(match in_memory.flatten() {
             Some(found) => {
                 (needs_records && found.is_live()).then(|| Read::Record(found.change.rev.encode()))

@@ -83,7 +83,8 @@ impl ReadCursor {
         let mut by = Requester::default();
         let mut query: Box<Query> = query.into();
         while let Query::OnBehalfOf { by: requester, query: inner } = *query {
-            (by, query) = (requester, inner);
+            by = requester;
+            query = inner;
         }
         Self { by, query, index: Index::ZERO, progress: None }
     }
@@ -419,8 +420,10 @@ impl Kv {
             }
             Query::OnBehalfOf { .. } => unreachable!("`ReadCursor::new` unwraps `OnBehalfOf`"),
         };
-        let (revision, compacted) = (self.meta.revision, self.meta.compacted);
-        let (done, done_size_bytes) = (Vec::new(), 0);
+        let revision = self.meta.revision;
+        let compacted = self.meta.compacted;
+        let done = Vec::new();
+        let done_size_bytes = 0;
         let allowance = InlineAllowance(self.read_options.inline_size_bytes_max);
         Ok(Progress { revision, compacted, succeeded, done, done_size_bytes, allowance, current })
     }

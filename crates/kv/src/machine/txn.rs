@@ -268,7 +268,8 @@ impl TxnExecution {
             if !picker.advance(&writer.view(), &mut self.steps, budget)? {
                 return Ok(None);
             }
-            let (left, read) = (ANSWER_SIZE_BYTES_MAX, PairsRead::default());
+            let left = ANSWER_SIZE_BYTES_MAX;
+            let read = PairsRead::default();
             self.stage = Stage::Check(StepChecker { left, from: Vec::new(), read });
         }
         if let Some(limit) = &mut self.limit {
@@ -280,7 +281,8 @@ impl TxnExecution {
                 }
                 self.place += 1;
             }
-            (self.place, self.limit) = (0, None);
+            self.place = 0;
+            self.limit = None;
         }
         if let Stage::Check(checker) = &mut self.stage {
             while let Some(step) = self.steps.get(self.place) {
@@ -404,7 +406,8 @@ impl<'a> RevisionWriter<'a> {
                 if delete.loader.is_none() && !self.delete(request, delete, budget)? {
                     return Ok(false);
                 }
-                let (view, previous) = (self.view(), std::mem::take(&mut delete.previous));
+                let view = self.view();
+                let previous = std::mem::take(&mut delete.previous);
                 let loader = delete
                     .loader
                     .get_or_insert_with(|| PairLoader::new(&view, previous, allowance));
@@ -418,7 +421,8 @@ impl<'a> RevisionWriter<'a> {
             Step::Do(RequestOp::Txn(_)) => unreachable!("nested transactions are flattened"),
             Step::End { succeeded, count } => {
                 let responses = answers.split_off(answers.len() - count);
-                let (revision, succeeded) = (Revision(0), *succeeded);
+                let revision = Revision(0);
+                let succeeded = *succeeded;
                 ResponseOp::Txn(TxnResponse { revision, succeeded, responses })
             }
         };
@@ -441,7 +445,8 @@ impl<'a> RevisionWriter<'a> {
             newest = self.view().find(&put.key, self.revision(), budget)?.map(|found| found.change);
         }
         // Nothing changes until all reads have succeeded, so that a failed put can be repeated.
-        let (mut previous, mut allowance_left) = (PairLoader::default(), *allowance);
+        let mut previous = PairLoader::default();
+        let mut allowance_left = *allowance;
         if let Some(change) = newest.filter(|_| put.prev_kv) {
             let pairs = [PairRef::record(&change)].into();
             previous = PairLoader::new(&self.view(), pairs, &mut allowance_left);
@@ -477,7 +482,8 @@ impl<'a> RevisionWriter<'a> {
         *allowance = allowance_left;
         leases.attach(&put.key, lease);
         self.count += 1;
-        let (prev_kv, deferred) = (previous.kvs.pop(), previous.deferred);
+        let prev_kv = previous.kvs.pop();
+        let deferred = previous.deferred;
         Ok(PutResponse { revision: Revision(main), prev_kv, deferred })
     }
 

@@ -101,7 +101,8 @@ impl HashCursor {
 
     /// Builds the response once [`Self::advance`] has returned true.
     pub(crate) fn finish(&self, view: &View<'_>) -> Answer {
-        let (revision, hash) = (Revision(view.revision), self.sum);
+        let revision = Revision(view.revision);
+        let hash = self.sum;
         match self.rule {
             Rule::Everything => Answer::Hash { revision, hash },
             Rule::Revision { revision: last, .. } => Answer::HashKv(HashKvResponse {

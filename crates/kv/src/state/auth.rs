@@ -173,7 +173,8 @@ impl Auth {
     fn set(&mut self, row: rows::Row) {
         match row {
             rows::Row::State { status, token_key } => {
-                (self.status, self.token_key) = (status, token_key);
+                self.status = status;
+                self.token_key = token_key;
             }
             rows::Row::User(name, user) => drop(self.users.insert(name, user)),
             rows::Row::Role(name, role) => drop(self.roles.insert(name, role)),

@@ -34,7 +34,8 @@ impl StateHeader {
     /// [`StateError`].
     pub fn read(records: &dyn Records) -> Result<Self, StateError> {
         let meta = Meta::load(records, Versions::OF_BUILD)?.unwrap_or(Meta::FRESH);
-        let (revision, compacted) = (Revision(meta.revision), Revision(meta.compacted));
+        let revision = Revision(meta.revision);
+        let compacted = Revision(meta.compacted);
         Ok(Self { applied: meta.applied, revision, compacted })
     }
 
@@ -106,7 +107,8 @@ impl<'a> Record<'a> {
         let rev = RevKey::decode(row_key)?;
         let fields = Fields::of_record(rev, row)?;
         let RevKey { main, sub, tombstone } = rev;
-        let (key, lease) = (fields.key, fields.lease);
+        let key = fields.key;
+        let lease = fields.lease;
         Ok(Self { revision: Revision(main), sub, is_tombstone: tombstone, key, lease })
     }
 }
@@ -148,7 +150,8 @@ pub fn record_key(revision: Revision, sub: u32, is_tombstone: bool) -> Bytes {
 /// The row of a lease.
 #[must_use]
 pub fn lease_row(lease: LeaseId, time: LeaseTime) -> TableOp {
-    let (key, value) = (leases::row_key(lease), leases::encode(time));
+    let key = leases::row_key(lease);
+    let value = leases::encode(time);
     TableOp::Put { table: TableId::Leases, key, value }
 }
 

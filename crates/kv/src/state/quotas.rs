@@ -35,7 +35,8 @@ const ROWS_END: &[u8] = b"quota0";
 impl Quota {
     fn decode(row: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(Bytes::copy_from_slice(row));
-        let (size_bytes_max, used_bytes) = (reader.u64("quota")?, reader.u64("quota usage")?);
+        let size_bytes_max = reader.u64("quota")?;
+        let used_bytes = reader.u64("quota usage")?;
         reader.finish().map(|()| Self { size_bytes_max, used_bytes })
     }
 
@@ -145,7 +146,8 @@ impl Quotas {
     }
 
     pub(crate) fn load(records: &dyn Records) -> Result<Self, Damage> {
-        let (mut quotas, mut outcome) = (Self::default(), Ok(()));
+        let mut quotas = Self::default();
+        let mut outcome = Ok(());
         records.scan(TableId::Meta, ROWS_FIRST, Some(ROWS_END), &mut |key, row| {
             let prefix = key.strip_prefix(ROWS_FIRST).unwrap_or(key);
             outcome = Quota::decode(row).map(|quota| quotas.replace(prefix, Some(quota)));

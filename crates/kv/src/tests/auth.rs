@@ -49,7 +49,9 @@ fn grant(machine: &mut Machine, role: &str, permission: Permission) -> Outcome {
 }
 
 fn revoke(machine: &mut Machine, role: &str, key: &str, range_end: &str) -> Outcome {
-    let (role, key, range_end) = (text(role), text(key), text(range_end));
+    let role = text(role);
+    let key = text(key);
+    let range_end = text(range_end);
     change(machine, AuthRequest::RevokePermission { role, key, range_end })
 }
 
@@ -170,7 +172,8 @@ fn role_changes_apply_to_their_users() {
 /// Checks each kind of request as the user `u`, as an anonymous client and as the server.
 #[test]
 fn every_request_kind_is_authorized() {
-    let (allowed, denied) = (Ok(()), Err(RequestError::PermissionDenied));
+    let allowed = Ok(());
+    let denied = Err(RequestError::PermissionDenied);
     let scripted = [
         ("put a1 1 prev", &allowed),
         ("put b 1", &denied),
@@ -223,7 +226,8 @@ fn every_query_kind_is_authorized() {
         let by = if user.is_empty() { Requester::default() } else { identity(machine, user) };
         machine.query(&on_behalf_of(by, query.clone())).map(drop)
     };
-    let (allowed, denied) = (Ok(()), Err(RequestError::PermissionDenied));
+    let allowed = Ok(());
+    let denied = Err(RequestError::PermissionDenied);
     let user = |name| Query::Auth(AuthQuery::User { name: text(name) });
     let role = |name| Query::Auth(AuthQuery::Role { name: text(name) });
     for (query, expected) in [
@@ -273,7 +277,8 @@ fn stale_auth_revision_is_rejected_but_retryable() {
     let machine = &mut machine_with_users();
     let old = identity(machine, "u");
     let opened = machine.request_by(old.clone(), None, Request::OpenSession { ttl_ms: 0 });
-    let (session, put) = (session(opened.position.index.0, 1, 0), put("a", ""));
+    let session = session(opened.position.index.0, 1, 0);
+    let put = put("a", "");
     add_role(machine, "other").unwrap();
     let rejected = machine.request_by(old, session, put.clone());
     assert_eq!(rejected.result, Err(RequestError::AuthRevisionOld));
@@ -296,7 +301,8 @@ fn stale_auth_revision_is_rejected_but_retryable() {
 fn enabling_auth_invalidates_existing_sessions() {
     let machine = &mut Machine::at_version(VERSION_AUTH);
     let opened = machine.request(Request::OpenSession { ttl_ms: 0 });
-    let (session, put) = (session(opened.position.index.0, 1, 0), put("a", ""));
+    let session = session(opened.position.index.0, 1, 0);
+    let put = put("a", "");
     machine.request_by(Requester::default(), session, put.clone()).result.unwrap();
     add_user(machine, "root").unwrap();
     add_role(machine, "root").unwrap();
@@ -447,7 +453,8 @@ fn permission_check_does_not_visit_every_role() {
     }
     assert!(check_read(machine, "k7").0);
     assert_eq!([check_read(machine, "k8"), check_read(machine, "k")], [(true, 0), (false, 0)]);
-    let (user, role) = (text("u"), text("k8"));
+    let user = text("u");
+    let role = text("k8");
     let revoked = Request::Auth(AuthRequest::RevokeRole { user, role });
     // The harness would apply the entry to a copy, whose cache is empty.
     let command = Command::new(Origin::default(), 0, revoked).by(Requester::server()).encode();
@@ -525,7 +532,8 @@ proptest! {
             } else {
                 has_end && within.all(is_known)
             };
-            let (key, range_end) = (text(&span.0), text(&span.1));
+            let key = text(&span.0);
+            let range_end = text(&span.1);
             let range = Query::Range(RangeRequest { key, range_end, ..RangeRequest::default() });
             let by = identity(machine, "u");
             let found = machine.query(&on_behalf_of(by, range)).is_ok();

@@ -182,7 +182,8 @@ fn unknown_fields_are_skipped() {
 /// Every error round-trips through its encoding. Errors that etcd also has use etcd's message.
 #[test]
 fn errors_round_trip() {
-    let (client, op) = (ClientId(1), OpId(2));
+    let client = ClientId(1);
+    let op = OpId(2);
     let mut with_fields = vec![
         RequestError::OpAcknowledged { client, op },
         RequestError::WindowFull { client },

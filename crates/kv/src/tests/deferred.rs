@@ -13,7 +13,8 @@ const KEY_COUNT: u8 = 6;
 
 /// Large keys with large values. The orders by key, revision and value all differ.
 fn filled() -> (Machine, Vec<KeyValue>) {
-    let (mut machine, mut pairs) = (Machine::default(), Vec::new());
+    let mut machine = Machine::default();
+    let mut pairs = Vec::new();
     for number in (0..KEY_COUNT).map(|place| place * 5 % KEY_COUNT) {
         let key = Bytes::from(vec![1 + number; 300_000]);
         machine.request(put(&key, vec![number.wrapping_mul(100); 200_000])).result.unwrap();
@@ -31,7 +32,8 @@ pub(super) fn read_all(
     machine: &Machine,
     pairs: &mut DeferredPairs,
 ) -> Result<Vec<KeyValue>, RequestError> {
-    let (mut kvs, mut encoded) = (Vec::new(), kvraft_base::Writer::new());
+    let mut kvs = Vec::new();
+    let mut encoded = kvraft_base::Writer::new();
     while let Some(batch) = pairs.next_batch(1 << 20) {
         let (stored, rest) = batch.read_stored(&machine.memory);
         let rest = machine.query(&Query::Pairs(rest.unwrap_or_default()))?;
@@ -57,7 +59,8 @@ fn deferred_pairs_are_sorted_filtered_and_limited() {
     let (machine, pairs) = filled();
     for sort_target in [SortTarget::Key, SortTarget::Mod, SortTarget::Value] {
         for keys_only in [false, true] {
-            let (sort_order, min_mod_revision) = (SortOrder::Descend, Revision(3));
+            let sort_order = SortOrder::Descend;
+            let min_mod_revision = Revision(3);
             let sorted = RangeRequest { sort_target, sort_order, limit: 4, ..range_all() };
             let request = RangeRequest { min_mod_revision, keys_only, ..sorted };
             let mut expected = pairs.clone();
@@ -140,7 +143,8 @@ fn an_expired_pin_fails_the_response_and_a_lost_record_is_damage() {
 
     machine.request(Request::DeleteRange(delete_all(false)));
     compact_all(&mut machine);
-    let (late, applied) = (Instant::ZERO + PIN_TIME_MAX, machine.kv.applied().index);
+    let late = Instant::ZERO + PIN_TIME_MAX;
+    let applied = machine.kv.applied().index;
     while let Some(key) = machine.removing.next_key(late, applied) {
         machine.memory.0.remove(&(TableId::Records, key));
     }
@@ -157,8 +161,8 @@ fn a_session_keeps_every_result_that_fits() {
     let cases = [(1, INLINE_SIZE_BYTES_MAX - 100, true), (2, INLINE_SIZE_BYTES_MAX, false)];
     for (op, size, is_kept) in cases {
         machine.request(put("k", vec![7; size])).result.unwrap();
-        let (session, delete) =
-            (session(client.0, op, op - 1), Request::DeleteRange(delete_all(true)));
+        let session = session(client.0, op, op - 1);
+        let delete = Request::DeleteRange(delete_all(true));
         let first = machine.request_as(session, delete.clone()).result;
         assert_eq!(first.as_ref().is_ok_and(Response::has_deferred), !is_kept);
         let dropped = Err(RequestError::ResultDropped { client, op: OpId(op) });

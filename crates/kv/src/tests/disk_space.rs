@@ -76,7 +76,8 @@ fn limit_is_undecodable_before_its_version() {
 
 #[test]
 fn keys_are_measured_exactly_while_they_change() {
-    let (mut machine, mut prng) = (Machine::default(), Prng::new(1));
+    let mut machine = Machine::default();
+    let mut prng = Prng::new(1);
     let mut change = |machine: &mut Machine| {
         let number = prng.between(1, 60);
         let key = format!("{number}{}", "x".repeat(usize::try_from(number).unwrap()));

@@ -154,7 +154,8 @@ impl Machine {
 }
 
 pub(super) fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Request {
-    let (key, value) = (key.as_ref().to_vec().into(), value.as_ref().to_vec().into());
+    let key = key.as_ref().to_vec().into();
+    let value = value.as_ref().to_vec().into();
     Request::Put(PutRequest { key, value, ..PutRequest::default() })
 }
 

@@ -180,8 +180,8 @@ impl Pair {
         self.kv = Kv::load(&self.memory, Versions::OF_BUILD).unwrap();
         self.kv.set_index_options(self.options);
         let applied = self.kv.applied();
-        (self.indexer, self.removing) =
-            (Indexer::from_table(applied), RemovalQueue::from_table(applied));
+        self.indexer = Indexer::from_table(applied);
+        self.removing = RemovalQueue::from_table(applied);
         self.updates.clear();
         // A backup has the records but no index, even in the middle of a purge.
         let mut backup = self.memory.clone();
@@ -214,7 +214,8 @@ impl Pair {
 }
 
 fn context(checkpointed: Index, is_removing: bool) -> IndexContext<'static> {
-    let (now, dead_bytes_max) = (Instant::ZERO, u64::MAX);
+    let now = Instant::ZERO;
+    let dead_bytes_max = u64::MAX;
     IndexContext { now, checkpointed, is_removing, room_bytes: &|_| u64::MAX, dead_bytes_max }
 }
 
@@ -359,10 +360,11 @@ fn page_with_exact_count_takes_one_slice_at_current_and_recent_revisions() {
         for (revision, limit, count) in
             [(past, 1, 1_950), (Revision(0), 1, 1_965), (past, 0, 1_950)]
         {
-            let (key, count_only) = ("k0050".into(), limit == 0);
+            let key = "k0050".into();
+            let count_only = limit == 0;
             let range = RangeRequest { key, limit, count_only, revision, ..range_all() };
-            let (mut reading, mut budget) =
-                (ReadCursor::new(Query::Range(range)), WorkBudget::of_bytes(30_000));
+            let mut reading = ReadCursor::new(Query::Range(range));
+            let mut budget = WorkBudget::of_bytes(30_000);
             let answer = pair.kv.read_within(&pair.memory, &mut reading, &mut budget).unwrap();
             assert!(matches!(answer, Some(Ok(Answer::Range(range))) if range.count == count));
         }
@@ -537,12 +539,14 @@ fn prefetch_covers_the_reads_of_an_entry() {
     let line = "txn if value:k0004=v then ( put k0102 w prev ) ( put new w ) ( get k0203 k0209 ) \
                 ( del k0250 k0260 prev )";
     let entry = next_entry(&pair.kv, parse_request(line));
-    let (ahead, probe) = (Probe::new(&pair.memory, false), Probe::new(&pair.memory, false));
+    let ahead = Probe::new(&pair.memory, false);
+    let probe = Probe::new(&pair.memory, false);
     let mut prefetch = Prefetch::new(&pair.kv);
     prefetch.add_entry(&pair.kv, &entry);
     (0..3).for_each(|part| prefetch.fetch(&ahead, part, 3));
     pair.kv.apply(&probe, &entry).unwrap();
-    let (ahead, reads) = (ahead.reads.into_inner(), probe.reads.into_inner());
+    let ahead = ahead.reads.into_inner();
+    let reads = probe.reads.into_inner();
     assert!(reads.len() > 20 && reads.iter().all(|read| ahead.contains(read)));
 }
 
@@ -554,12 +558,14 @@ fn prefetch_of_a_page_covers_its_reads_and_stops_at_its_limit() {
     pair.settle();
     pair.crash();
     let query = Query::Range(RangeRequest { key: "k0100".into(), limit: 5, ..range_all() });
-    let (ahead, probe) = (Probe::new(&pair.memory, false), Probe::new(&pair.memory, false));
+    let ahead = Probe::new(&pair.memory, false);
+    let probe = Probe::new(&pair.memory, false);
     let mut prefetch = Prefetch::new(&pair.kv);
     prefetch.add_query(&pair.kv, &query);
     prefetch.fetch(&ahead, 0, 1);
     pair.kv.query(&probe, &query).unwrap().unwrap();
-    let (ahead, reads) = (ahead.reads.into_inner(), probe.reads.into_inner());
+    let ahead = ahead.reads.into_inner();
+    let reads = probe.reads.into_inner();
     assert!(reads.len() > 5 && reads.iter().all(|read| ahead.contains(read)));
     assert!(ahead.len() < 2 * reads.len(), "{} reads instead of {}", ahead.len(), reads.len());
 }
@@ -585,7 +591,8 @@ fn missing_or_mutated_index_rows_are_damage_or_harmless() {
         assert!(serve(&memory).is_err(), "{place:?} is missing");
     }
     for at in 0..pair.memory.0[manifest].len() {
-        let (mut memory, mut row) = (pair.memory.clone(), pair.memory.0[manifest].to_vec());
+        let mut memory = pair.memory.clone();
+        let mut row = pair.memory.0[manifest].to_vec();
         row[at] ^= 0x81;
         memory.0.insert(manifest.clone(), row.into());
         drop(serve(&memory));

@@ -10,7 +10,8 @@ use crate::{Metadata, MetadataChange, MetadataContent, MetadataUpdate};
 fn damaged_updates_are_rejected_or_round_trip() {
     let metadata =
         Metadata::new(Metadata::default().accounts().unwrap(), [(LeaseId(5), 60)].into());
-    let (index, revision) = (Index(9), Revision(4));
+    let index = Index(9);
+    let revision = Revision(4);
     let edits = [metadata.diff(&Metadata::default()), Metadata::default().diff(&metadata)];
     let changes = edits.map(|edits| MetadataChange { index, revision, edits }).to_vec();
     let samples = [MetadataContent::Full(metadata), MetadataContent::Changes(changes)]

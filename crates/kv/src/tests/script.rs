@@ -156,7 +156,8 @@ fn show_txn(txn: &TxnResponse) -> String {
 
 /// `key=value[create,mod,version]`.
 fn show_kv(kv: &KeyValue) -> String {
-    let (key, value) = (kv.key.escape_ascii(), kv.value.escape_ascii());
+    let key = kv.key.escape_ascii();
+    let value = kv.value.escape_ascii();
     format!("{key}={value}[{},{},{}]", kv.create_revision, kv.mod_revision, kv.version)
 }
 
@@ -260,7 +261,8 @@ impl<'a> Words<'a> {
     }
 
     fn delete(&mut self) -> DeleteRangeRequest {
-        let (key, range_end) = (self.bytes(), self.end());
+        let key = self.bytes();
+        let range_end = self.end();
         DeleteRangeRequest { key, range_end, prev_kv: !self.options().is_empty() }
     }
 

@@ -118,7 +118,8 @@ fn many_sessions_expire_at_once() {
 }
 
 fn large_put(key: &'static str, prev_kv: bool) -> Request {
-    let (key, value) = (key.into(), vec![7; 400_000].into());
+    let key = key.into();
+    let value = vec![7; 400_000].into();
     Request::Put(PutRequest { key, value, prev_kv, ..PutRequest::default() })
 }
 
@@ -158,8 +159,10 @@ fn large_result_is_not_kept() {
         machine.request(large_put(key, false));
     }
     machine.request(Request::OpenSession { ttl_ms: 0 });
-    let (client, op) = (ClientId(4), OpId(1));
-    let (session, delete) = (session(4, 1, 0), parse_request("del a z prev"));
+    let client = ClientId(4);
+    let op = OpId(1);
+    let session = session(4, 1, 0);
+    let delete = parse_request("del a z prev");
     let first = machine.request_as(session, delete.clone());
     assert!(first.result.is_ok());
     let again = machine.request_as(session, delete);

@@ -104,7 +104,8 @@ fn a_sliced_query_sees_one_revision() {
         let before = machine.query(&query);
         let (sliced, _) = read(&mut machine, &query, |machine, _| {
             machine.request(put(key(prng.below(60)), "meanwhile"));
-            let (first, end) = (prng.below(60), prng.below(60));
+            let first = prng.below(60);
+            let end = prng.below(60);
             machine.run(&format!("del k{first:02} k{end:02}"));
             machine.write_checkpoint(1 + usize::try_from(prng.below(2000)).unwrap());
         });
@@ -144,7 +145,8 @@ fn compaction_restarts_a_query() {
 #[test]
 fn transaction_chooses_its_branch_again_after_a_compaction() {
     let line = r"read txn if version:k50>0 then ( get k50 ) else ( get \0 \0 ) ( get k01 rev=30 )";
-    let (mut machine, query) = (filled(), parse_query(line));
+    let mut machine = filled();
+    let query = parse_query(line);
     let (sliced, _) = read(&mut machine, &query, |machine, count| {
         if count == 10 {
             machine.request(put(key(50), "newer"));
@@ -271,7 +273,8 @@ fn upcoming_records_predict_the_next_slice() {
         if range.is_filtered() || range.sort_target == SortTarget::Value {
             continue;
         }
-        let (mut reading, mut is_done) = (ReadCursor::new(query.clone()), false);
+        let mut reading = ReadCursor::new(query.clone());
+        let mut is_done = false;
         let mut is_forecast = range.is_natural();
         while !is_done {
             let mut upcoming = Vec::new();

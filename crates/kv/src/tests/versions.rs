@@ -130,7 +130,8 @@ fn table_with_an_unsupported_version_is_rejected() {
     assert!(matches!(rejected, StateError::Unsupported(_)), "{rejected}");
     let place = (TableId::Meta, Bytes::from_static(META_STATE));
     let mut row = machine.memory.0[&place].to_vec();
-    (row[0], row[25]) = (9, 77);
+    row[0] = 9;
+    row[25] = 77;
     row.push(0);
     machine.memory.0.insert(place, row.into());
     let rejected = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap_err();

@@ -250,7 +250,8 @@ fn watchers_of_a_stream_share_their_events() {
     (0..2).for_each(|_| fixture.put("b"));
     responses.extend(fixture.serve(1 << 20));
 
-    let (mut counts, mut size_bytes) = (BTreeMap::new(), 0);
+    let mut counts = BTreeMap::new();
+    let mut size_bytes = 0;
     for (_, response) in responses {
         size_bytes += response.size_bytes();
         for part in split(response, 0).into_iter().filter(|part| !part.created) {
@@ -271,7 +272,8 @@ fn split(mut response: WatchResponse, size_bytes: usize) -> Vec<WatchResponse> {
 #[test]
 fn split_response_reaches_each_watcher_once() {
     for size_bytes in [0, 300, 1000, 1 << 20] {
-        let (events, also) = ("events".into(), (1..10).collect());
+        let events = "events".into();
+        let also = (1..10).collect();
         let parts = split(WatchResponse { events, also, ..Default::default() }, size_bytes);
         assert!(parts.iter().all(|part| part.events == "events"));
         let mut ids: Vec<_> = parts.iter().map(|part| part.watch_id).collect();
@@ -300,7 +302,8 @@ fn watched_keys_are_bounded_in_bytes() {
 /// a requested revision is reached.
 #[test]
 fn repeated_progress_requests_are_answered() {
-    let (mut fixture, mut responses) = (Fixture::default(), Vec::new());
+    let mut fixture = Fixture::default();
+    let mut responses = Vec::new();
     fixture.step([fixture.create(7, watch_key("k"))]);
     fixture.put("k");
     for is_requested in [true, true, true, false, false] {

@@ -174,7 +174,8 @@ impl Meta {
             return Err(unknown("state version", row));
         }
         if meta.revision > REVISION_MAX {
-            let (value, limit) = (meta.revision.cast_unsigned(), REVISION_MAX.cast_unsigned());
+            let value = meta.revision.cast_unsigned();
+            let limit = REVISION_MAX.cast_unsigned();
             return Err(DecodeError::TooLarge { what: "revision", value, limit });
         }
         if has_leader_clock {

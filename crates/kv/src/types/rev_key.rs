@@ -61,7 +61,9 @@ impl RevKey {
             let missing = SIZE_BYTES - bytes.len();
             return Err(DecodeError::Short { what: "revision of a record", missing });
         };
-        let (main, separator, sub) = (big_endian(&head[..8]), head[8], big_endian(&head[9..]));
+        let main = big_endian(&head[..8]);
+        let separator = head[8];
+        let sub = big_endian(&head[9..]);
         if separator != b'_' {
             return Err(unknown("revision separator", separator));
         }

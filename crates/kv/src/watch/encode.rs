@@ -89,7 +89,8 @@ impl<'a> Events<'a> {
 
     /// The event count and encoded size of the fragment that starts at index `first`.
     fn fragment_at(&self, first: usize, size_bytes_max: usize) -> (usize, usize) {
-        let (mut count, mut size) = (0, 0);
+        let mut count = 0;
+        let mut size = 0;
         for change in &self.changes[first..] {
             if count > 0 && size + change.kv.len() > size_bytes_max {
                 break;
@@ -176,7 +177,9 @@ pub fn decode_events(events: &Bytes) -> Result<Vec<Event>, DecodeError> {
     while !rest.is_empty() {
         take_varint(&mut rest)?;
         let mut event = take_bytes(&mut rest)?;
-        let (mut is_delete, mut kv, mut prev_kv) = (false, KeyValue::default(), None);
+        let mut is_delete = false;
+        let mut kv = KeyValue::default();
+        let mut prev_kv = None;
         while !event.is_empty() {
             match take_varint(&mut event)? >> 3 {
                 FIELD_TYPE => is_delete = take_varint(&mut event)? == TYPE_DELETE,

@@ -58,7 +58,9 @@ mod tests {
 
     /// A response whose only event is one byte: its revision.
     fn event(revision: u8, watch_ids: &[i64]) -> WatchResponse {
-        let (watch_id, also, events) = (watch_ids[0], watch_ids[1..].into(), vec![revision].into());
+        let watch_id = watch_ids[0];
+        let also = watch_ids[1..].into();
+        let events = vec![revision].into();
         WatchResponse { watch_id, also, events, revision: revision.into(), ..Default::default() }
     }
 

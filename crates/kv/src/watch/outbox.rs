@@ -107,7 +107,9 @@ impl WatchOutbox {
     /// Moves responses to `ready`, up to the size of a large response. Returns their total size,
     /// without a large one, which counts once it is sent.
     fn merge_waiting(&mut self, backlog: &mut dyn WatchBacklog) -> usize {
-        let (mut mergeable, mut last, mut size_bytes) = (Vec::new(), None, 0);
+        let mut mergeable = Vec::new();
+        let mut last = None;
+        let mut size_bytes = 0;
         while let Some(response) = backlog.pop() {
             let is_fitting = !self.is_large(&response)
                 && size_bytes + response.size_bytes() < self.large_size_bytes;

@@ -91,7 +91,9 @@ mod tests {
 
     #[test]
     fn union_has_every_range_and_a_bounded_number_of_removed_ones() {
-        let (mut prng, mut previous, mut ids) = (Prng::new(7), PreviousKeys::default(), Vec::new());
+        let mut prng = Prng::new(7);
+        let mut previous = PreviousKeys::default();
+        let mut ids = Vec::new();
         let key = |id: usize| Bytes::from(id.to_string());
         for id in 0..300 {
             previous.insert(id, key(id), Bytes::new());

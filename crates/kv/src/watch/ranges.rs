@@ -77,7 +77,8 @@ impl Ranges {
             return self.rebalance();
         }
         let end = end.map_or(End::Open, End::Before);
-        let (end_max, children) = (end.clone(), Default::default());
+        let end_max = end.clone();
+        let children = Default::default();
         self.0 = Some(Box::new(Node { first, end, id, end_max, height: 1, children }));
     }
 
@@ -175,7 +176,8 @@ mod tests {
                 let (first, _, id) = all.swap_remove(place);
                 ranges.remove(&first, id);
             } else {
-                let (first, end) = (draw(&mut prng), draw(&mut prng));
+                let first = draw(&mut prng);
+                let end = draw(&mut prng);
                 let end = Some(end).filter(|_| prng.below(10) != 0);
                 ranges.insert(first.clone(), end.clone(), id);
                 all.push((first, end, id));

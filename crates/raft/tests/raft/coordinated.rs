@@ -55,7 +55,8 @@ impl Harness {
     fn new(servers: u64, seed: u64) -> Self {
         let coordinator = Self::fresh(servers);
         let prng = Prng::new(seed).fork("coordinator");
-        let (hints, reports) = (Vec::new(), Vec::new());
+        let hints = Vec::new();
+        let reports = Vec::new();
         Self { coordinator, servers, prng, is_cut_off: false, hints, reports }
     }
 
@@ -111,7 +112,8 @@ impl Harness {
         let Some(status) = world.node(id).status().filter(|_| !self.is_cut_off) else { return };
         let link = LinkId(id.0);
         if self.prng.chance(1, 10) {
-            let (member, cluster) = (Some(id.0), Some(1));
+            let member = Some(id.0);
+            let cluster = Some(1);
             let hello = Hello { member, cluster, ..Hello::default() };
             self.step_coordinator(world, CoordInput::Message(link, ToCoordinator::Join(hello)));
         }

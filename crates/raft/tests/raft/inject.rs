@@ -41,7 +41,8 @@ fn body(kind: &str, args: &Args<'_>) -> Result<Body> {
             Body::AppendAnswer { outcome }
         }
         "conflict" => {
-            let (rejected, hint) = (position(args, "rejected")?, position(args, "hint")?);
+            let rejected = position(args, "rejected")?;
+            let hint = position(args, "hint")?;
             let outcome = AppendOutcome::Conflict { rejected, hint, commit, last };
             Body::AppendAnswer { outcome }
         }

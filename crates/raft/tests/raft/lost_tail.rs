@@ -79,7 +79,8 @@ fn leader_is_elected_if_all_servers_are_damaged() {
 /// Servers 1 and 3 commit the entry that makes 3 a voter, and server 1 loses it.
 #[test]
 fn lost_membership_change_is_not_overwritten() {
-    let (id, info) = (MemberId(3), MemberInfo::default());
+    let id = MemberId(3);
+    let info = MemberInfo::default();
     for was_learner in [false, true] {
         let mut world = World::with_spares(2, 1, 1, |_| ());
         world.start_with_leader();

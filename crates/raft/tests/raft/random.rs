@@ -88,7 +88,8 @@ impl RunConfig {
 
     /// Executes the run with a custom `step` function, and returns the resulting world.
     pub(crate) fn play_with(&self, mut step: impl FnMut(&mut World, &mut Prng)) -> World {
-        let (small, lease) = (self.small_window, self.lease);
+        let small = self.small_window;
+        let lease = self.lease;
         let configure = move |config: &mut Config| {
             let settings = LeaseReads { drift_ppm_max: 20_000, margin: Duration::ZERO };
             config.lease = lease.then_some(settings);

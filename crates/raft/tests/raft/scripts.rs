@@ -115,7 +115,8 @@ impl<'a> Args<'a> {
                 continue;
             }
             let (term, count) = run.split_once('x').unwrap_or((run, "1"));
-            let (term, count): (u64, usize) = (term.parse()?, count.parse()?);
+            let term: u64 = term.parse()?;
+            let count: usize = count.parse()?;
             terms.extend(std::iter::repeat_n(term, count));
         }
         Ok(terms)
@@ -361,7 +362,8 @@ impl Script {
     }
 
     fn move_messages(&mut self, how: &str, args: &Args<'_>) -> Result<()> {
-        let (from, to) = (args.number("from")?, args.number("to")?);
+        let from = args.number("from")?;
+        let to = args.number("to")?;
         let skip = args.number("skip")?.unwrap_or(0);
         let end = args.number("count")?.map_or(u64::MAX, |count| skip + count);
         let mut seen = 0;
@@ -440,7 +442,9 @@ impl Script {
             text.push_str(if status.log_incomplete { " log-incomplete" } else { "" });
             writeln!(text, "{}", if status.state_missing { " state-missing" } else { "" })?;
             for peer in status.peers {
-                let (id, matched, next) = (peer.id, peer.matched, peer.next);
+                let id = peer.id;
+                let matched = peer.matched;
+                let next = peer.next;
                 writeln!(text, "   {id}: {:?} matched={matched} next={next}", peer.state)?;
             }
         }

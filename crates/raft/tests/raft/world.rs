@@ -206,7 +206,8 @@ impl World {
     /// applied.
     pub(crate) fn start(&mut self, id: MemberId, extra: u64) -> Result<(), StartError> {
         let members = self.members_at(self.nodes[&id].disk.table.index);
-        let (now, seed) = (self.clock(id), self.seed);
+        let now = self.clock(id);
+        let seed = self.seed;
         let node = self.node(id);
         node.start_count += 1;
         let disk = &node.disk;
@@ -330,7 +331,9 @@ impl World {
         }
         for request in out.snapshots {
             let position = self.nodes[&id].disk.table;
-            let (from, to, term) = (id, request.to, request.term);
+            let from = id;
+            let to = request.to;
+            let term = request.term;
             // A follower that lost its applied state requests a snapshot with every heartbeat until
             // one arrives, so skip duplicates.
             let waits =

@@ -35,7 +35,8 @@ impl<'a> RangeDeletion<'a> {
         let mut queries = Vec::new();
         key_count_max(self.request, &mut |delete| {
             if queries.len() < RANGE_COUNT_MAX {
-                let (key, range_end) = (delete.key.clone(), delete.range_end.clone());
+                let key = delete.key.clone();
+                let range_end = delete.range_end.clone();
                 let range = RangeRequest { key, range_end, count_only: true, ..Default::default() };
                 queries.push(Query::Range(range));
             }
@@ -90,7 +91,8 @@ mod tests {
     const MEMORY_BYTES: u64 = 1 << 20;
 
     fn delete(key: &'static str, range_end: &'static str) -> RequestOp {
-        let (key, range_end) = (key.into(), range_end.into());
+        let key = key.into();
+        let range_end = range_end.into();
         RequestOp::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
     }
 

@@ -33,7 +33,8 @@ fn syncs_per_batch_do_not_grow_with_the_backlog() {
         let disk = formatted_disk(A, founders(), 1);
         let options = kvraft_replica::OpenOptions::new(A, CLUSTER);
         let mut lane = kvraft_replica::open(&disk, options, Now::default()).unwrap().journal;
-        let (before, mut outputs) = (disk.stats().sync_count, Vec::new());
+        let before = disk.stats().sync_count;
+        let mut outputs = Vec::new();
         lane.persist(&mut (1..=backlog).flat_map(inputs).collect(), &mut outputs);
         assert!(matches!(outputs[..], [LaneOutput::Node(NodeIn::Durable(id))] if id.0 == backlog));
         assert_eq!(disk.stats().sync_count - before, 1);

@@ -33,7 +33,8 @@ fn lane(member: MemberId) -> TableLane {
 }
 
 fn lane_on(disk: &SimDisk, member: MemberId) -> TableLane {
-    let (disk, options) = (disk.handle(), Options::default());
+    let disk = disk.handle();
+    let options = Options::default();
     let table = table_on(disk.as_ref(), member);
     TableLane::new(disk, options, SNAPSHOT_CHUNK_BYTES, Versions::OF_BUILD, table)
 }
@@ -65,7 +66,8 @@ fn parts(from: MemberId, index: u64) -> Vec<SnapshotChunk> {
 /// A state with ten records, applied up to `index`.
 fn filled(index: u64) -> Kv {
     let put = |at: u8| {
-        let (key, value) = (Bytes::from(vec![at; 8]), Bytes::from(vec![at; 100_000]));
+        let key = Bytes::from(vec![at; 8]);
+        let value = Bytes::from(vec![at; 100_000]);
         RequestOp::Put(PutRequest { key, value, ..PutRequest::default() })
     };
     let txn = TxnRequest { success: (1..=10).map(put).collect(), ..TxnRequest::default() };
@@ -149,7 +151,8 @@ fn restarted_receiver_reports_an_unknown_snapshot() {
 
 #[test]
 fn repeated_out_of_order_chunk_restarts_the_transfer() {
-    let (parts, mut receiver) = (parts(A, 9), lane(C));
+    let parts = parts(A, 9);
+    let mut receiver = lane(C);
     for seq in [0, 2, 2, 2] {
         assert!(is_taken(&import(&mut receiver, A, &parts[seq]), 0));
     }
@@ -161,7 +164,8 @@ fn repeated_out_of_order_chunk_restarts_the_transfer() {
 /// A dropped import is removed from disk and starts over, even if it had superseded another.
 #[test]
 fn dropped_import_starts_over() {
-    let (old, new) = (parts(A, 9), parts(B, 12));
+    let old = parts(A, 9);
+    let new = parts(B, 12);
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let mut receiver = lane_on(&disk, C);
     assert!(is_taken(&import(&mut receiver, A, &old[0]), 0));
@@ -320,7 +324,8 @@ fn the_last_chunk_is_repeated_only_when_it_is_overdue() {
 /// One duplicate acknowledgement causes one retransmission, not one in every later window.
 #[test]
 fn spurious_retransmission_causes_no_further_ones() {
-    let (mut sender, mut receiver) = (lane(A), lane(C));
+    let mut sender = lane(A);
+    let mut receiver = lane(C);
     let mut under_way = export(&mut sender, A, 9);
     let mut sent: Vec<u64> = under_way.iter().map(|chunk| chunk.seq).collect();
     let mut doubled = false;
@@ -378,7 +383,8 @@ fn moves(emitted: &[LaneOutput]) -> usize {
 /// Removes all records that [`export`] has written.
 fn removal(index: u64) -> Vec<TableIn> {
     let mut kv = filled(index - 2);
-    let (key, range_end) = (Bytes::from_static(&[0]), Bytes::from_static(&[0]));
+    let key = Bytes::from_static(&[0]);
+    let range_end = Bytes::from_static(&[0]);
     let all = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
     apply(&mut kv, Some(Request::DeleteRange(all)));
     let compact = CompactRequest { revision: kv.revision(), physical: false };
@@ -426,8 +432,8 @@ fn throttled_upkeep_removes_the_same_in_more_slices() {
         let commits = emitted.iter().filter(|output| matches!(output, LaneOutput::Machine(_)));
         (commits.count(), lane.space().in_use_bytes)
     };
-    let ((full_count, full_left), (throttled_count, throttled_left)) =
-        (remove(false), remove(true));
+    let (full_count, full_left) = remove(false);
+    let (throttled_count, throttled_left) = remove(true);
     assert_eq!(throttled_left, full_left);
     assert!(full_count + 4 <= throttled_count, "{full_count} and {throttled_count} commits");
 }
@@ -467,7 +473,8 @@ fn free_space_in_the_table_is_reported() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
     let options = Options { reserve_size_bytes: 500_000, ..Options::default() };
     let table = table_on(&disk, A);
-    let (handle, versions) = (disk.handle(), Versions::OF_BUILD);
+    let handle = disk.handle();
+    let versions = Versions::OF_BUILD;
     let mut lane = TableLane::new(handle, options, SNAPSHOT_CHUNK_BYTES, versions, table);
     let reports = |emitted: Vec<LaneOutput>| {
         let reports = emitted.into_iter().filter_map(|output| match output {
@@ -573,7 +580,8 @@ fn import_backs_off_after_running_out_of_space() {
 fn lane_with_segments(member: MemberId, index: u64) -> TableLane {
     let mut kv = Kv::new();
     for at in 1..=20 {
-        let (key, value) = (Bytes::from(vec![at; 8]), Bytes::from(vec![at; 100_000]));
+        let key = Bytes::from(vec![at; 8]);
+        let value = Bytes::from(vec![at; 100_000]);
         apply(&mut kv, Some(Request::Put(PutRequest { key, value, ..PutRequest::default() })));
     }
     (21..index).for_each(|_| apply(&mut kv, None));
@@ -592,7 +600,8 @@ fn transfer(
 ) -> (usize, bool) {
     let start = TableIn::Export { to: C, term: Term(from.0) };
     let mut in_flight = VecDeque::from(chunks(step(sender, start)));
-    let (mut size_bytes, mut is_ready) = (0, false);
+    let mut size_bytes = 0;
+    let mut is_ready = false;
     for _ in 0..count_max {
         let Some(chunk) = in_flight.pop_front() else { break };
         size_bytes += chunk.bytes.len();

@@ -82,7 +82,8 @@ fn table_is_rebuilt_if_a_read_at_runtime_fails_again_at_the_start() {
     for is_permanent in [false, true] {
         let disk = disk_of(founders());
         let mut opened = kvraft_store::open(&disk, &Options::default(), None).unwrap();
-        let (key, value) = (Bytes::from("key"), Bytes::from(vec![0xab; 20_000]));
+        let key = Bytes::from("key");
+        let value = Bytes::from(vec![0xab; 20_000]);
         let row = TableOp::Put { table: TableId::Index, key: key.clone(), value };
         opened.table.write_rows(&[row]).unwrap();
         drop(opened);

@@ -14,7 +14,8 @@ use crate::{
 
 /// Runs the workload on a copy of `disk` that loses power after `at` operations.
 fn run_until(at: u64, disk: &SimDisk, chunks: &[bytes::Bytes]) -> (SimDisk, Model) {
-    let (disk, mut model) = (disk.copy(), Model::new());
+    let disk = disk.copy();
+    let mut model = Model::new();
     disk.lose_power_after(at);
     let result = run(&disk, chunks, &mut model);
     assert!(result.is_ok() || disk.has_lost_power(), "failed without a disk fault: {result:?}");

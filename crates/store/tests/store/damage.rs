@@ -47,7 +47,9 @@ fn log_of(at: &Opened) -> Vec<Entry> {
 #[test]
 fn every_flipped_journal_byte_is_detected() {
     let (disk, log, states) = small_journal();
-    let (mut whole, mut lost, mut incomplete) = (0, 0, 0);
+    let mut whole = 0;
+    let mut lost = 0;
+    let mut incomplete = 0;
     let refused = open_with_flipped_bytes(&disk, 7, |_, at, context| {
         let found = log_of(&at);
         let last = at.recovered.last.index;
@@ -82,16 +84,19 @@ fn damage_to_checkpointed_entries_loses_nothing() {
     opened(&disk).table.commit(&checkpoint(&log[..11])).unwrap();
     // The fourth segment begins after the table's position.
     let covered = disk.segments()[..3].to_vec();
-    let (mut whole, mut incomplete) = (0, 0);
+    let mut whole = 0;
+    let mut incomplete = 0;
     open_with_flipped_bytes(&disk, 7, |disk, mut at, context| {
-        let (last, attested) = (at.recovered.last, at.recovered.attested);
+        let last = at.recovered.last;
+        let attested = at.recovered.attested;
         let tail = at.recovered.tail.clone();
         assert_eq!(at.recovered.applied, applied, "{context}");
         assert!(log[11..].starts_with(&tail), "{context}: the log has unexpected entries");
         let is_whole = attested <= last.index;
         assert_eq!(tail.len() == log[11..].len(), is_whole, "{context}: {last}, {attested}");
         assert!(is_whole || !covered.iter().any(|path| context.starts_with(path)), "{context}");
-        (whole, incomplete) = (whole + u64::from(is_whole), incomplete + u64::from(!is_whole));
+        whole = whole + u64::from(is_whole);
+        incomplete = incomplete + u64::from(!is_whole);
         if (whole + incomplete) % 8 != 0 {
             return;
         }
@@ -243,7 +248,8 @@ fn damaged_vote_between_segments_is_reported() {
         }
         append_synced(&mut at, hard_state(term + 1, 2, term), None, Vec::new());
     }
-    let (last, voted) = (at.journal.last(), at.journal.hard_state());
+    let last = at.journal.last();
+    let voted = at.journal.hard_state();
     let path = path.expect("a segment ends with a vote");
     drop(at);
     let contents = disk.contents(&path);
@@ -324,9 +330,12 @@ fn damage_a_segment(disk: &SimDisk, prng: &mut Prng, byte: usize) {
 /// Damage accumulates over several starts, in old and new segments and in their headers.
 #[test]
 fn repeated_damage_loses_no_vote_and_no_entry_silently() {
-    let (mut reopened, mut incomplete) = (0, 0);
+    let mut reopened = 0;
+    let mut incomplete = 0;
     for seed in 0..400 {
-        let (disk, mut prng, mut written) = (formatted(), Prng::new(seed), Written::default());
+        let disk = formatted();
+        let mut prng = Prng::new(seed);
+        let mut written = Written::default();
         let mut at = opened(&disk);
         for round in 0..6 {
             written.write_some(&mut at, &mut prng);
@@ -338,19 +347,22 @@ fn repeated_damage_loses_no_vote_and_no_entry_silently() {
                 && at.recovered.hard_state != written.state()
             {
                 // The log may be an earlier one, whose committed entries are still right.
-                let (found, commit) = (&at.recovered, at.recovered.hard_state.commit);
+                let found = &at.recovered;
+                let commit = at.recovered.hard_state.commit;
                 let mut committed = found.tail.iter().filter(|entry| entry.index <= commit);
                 assert!(committed.all(|entry| written.committed.contains(entry)), "{context}");
                 assert!(lost.term_max.0 >= written.term, "{context}");
                 if found.released.index != Index::ZERO || !written.log.starts_with(&found.tail) {
                     break;
                 }
-                (written.term, written.log) = (found.hard_state.term.0, found.tail.clone());
+                written.term = found.hard_state.term.0;
+                written.log = found.tail.clone();
                 reopened += 1;
                 continue;
             }
             assert_eq!(at.recovered.hard_state, written.state(), "{context}");
-            let (found, log) = (&at.recovered, &mut written.log);
+            let found = &at.recovered;
+            let log = &mut written.log;
             if found.released.index != Index::ZERO {
                 break;
             }
@@ -411,7 +423,8 @@ fn flipped_table_bytes_never_yield_wrong_rows() {
     drop(at);
     let size = disk.contents("table").len();
     let header = 0..512;
-    let (mut same, mut seen) = (0, 0);
+    let mut same = 0;
+    let mut seen = 0;
     for offset in header.chain((512..size).step_by(509)) {
         let disk = disk.copy();
         disk.flip("table", offset, 1 << (offset % 8));

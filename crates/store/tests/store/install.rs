@@ -67,8 +67,11 @@ fn check(disk: &SimDisk, context: &str) -> bool {
 
 #[test]
 fn install_is_atomic_under_power_loss() {
-    let (before, chunks) = (before_install(), snapshot());
-    let (mut old, mut new, mut forward) = (0, 0, 0);
+    let before = before_install();
+    let chunks = snapshot();
+    let mut old = 0;
+    let mut new = 0;
+    let mut forward = 0;
     for (at, disk, done) in crash_at_each_step(&before, |disk| install(disk, &chunks).is_ok()) {
         for loss in losses(at, 12) {
             let context = format!("operation {at}, {loss:?}");
@@ -88,7 +91,8 @@ fn install_is_atomic_under_power_loss() {
 
 #[test]
 fn completing_an_install_survives_power_loss() {
-    let (before, chunks) = (before_install(), snapshot());
+    let before = before_install();
+    let chunks = snapshot();
     let total = (0..)
         .find(|at| {
             let disk = before.copy();
@@ -147,7 +151,8 @@ fn a_journal_that_lost_its_end_is_refused() {
 #[test]
 fn stale_install_marker_is_ignored() {
     let (disk, _) = checkpointed();
-    let (before, chunks) = (before_install(), snapshot());
+    let before = before_install();
+    let chunks = snapshot();
     let (_, marked, _) = crash_at_each_step(&before, |disk| install(disk, &chunks).is_ok())
         .find(|(_, disk, _)| disk.paths().contains(&"install".into()))
         .expect("an install writes its marker");
@@ -169,7 +174,8 @@ fn log_bounds(at: &Opened) -> (Position, Position, Index) {
 fn damage_below_the_table_does_not_reset_the_journal() {
     let (disk, log) = checkpointed();
     let end = log[19].position();
-    let (mut whole, mut lost) = (0, 0);
+    let mut whole = 0;
+    let mut lost = 0;
     let newest = disk.segments().pop().unwrap();
     let refused = open_with_flipped_bytes(&disk, 31, |_, at, context| {
         assert_eq!((at.recovered.applied, at.recovered.last), (end, end), "{context}");

@@ -236,7 +236,8 @@ fn dump_skips_segments_released_concurrently() {
     let mut at = filled(&disk, 40);
     let listed = disk.segments().len();
     assert!(listed > 3);
-    let (mut released, mut last) = (0, Position::ZERO);
+    let mut released = 0;
+    let mut last = Position::ZERO;
     dump(&disk, &mut |item| match item {
         DumpItem::Entry { entry, .. } => {
             if last == Position::ZERO {

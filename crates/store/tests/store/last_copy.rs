@@ -62,7 +62,8 @@ fn old_table_costs_no_values() {
     for ids in [ALONE, CLUSTER] {
         for (released, is_cleaned) in [(35, false), (15, true)] {
             let directory = Directory::new(ids, released, is_cleaned);
-            let (disk, table) = (&directory.disk, directory.disk.contents("table"));
+            let disk = &directory.disk;
+            let table = directory.disk.contents("table");
             disk.set_contents("table", &directory.old_table);
             for _ in 0..2 {
                 assert_eq!(open(disk, &OPTIONS, None).is_err(), ids == ALONE, "{released}");

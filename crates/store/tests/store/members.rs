@@ -49,7 +49,8 @@ fn some_members(prng: &mut Prng) -> Members {
 
 /// Performs one random operation and syncs it.
 fn step(at: &mut Opened, model: &mut Model, prng: &mut Prng) {
-    let (released, last) = (at.journal.released().index.0, at.journal.last().index.0);
+    let released = at.journal.released().index.0;
+    let last = at.journal.last().index.0;
     match prng.below(8) {
         0 if released < last => {
             model.term += 1;
@@ -61,7 +62,8 @@ fn step(at: &mut Opened, model: &mut Model, prng: &mut Prng) {
         1 => _ = release(&mut at.journal, Index(prng.between(released, last))).unwrap(),
         2 if prng.chance(1, 4) => {
             let snapshot = position(model.term, last + 5);
-            (model.base, model.named) = (some_members(prng), BTreeMap::new());
+            model.base = some_members(prng);
+            model.named = BTreeMap::new();
             let members = Some(model.base.clone());
             at.journal.reset(snapshot, hard_state(model.term, 1, 0), members).unwrap();
         }

@@ -100,7 +100,8 @@ fn conversion_keeps_the_table_and_the_log() {
 #[test]
 fn conversion_is_atomic_under_power_loss() {
     let whole = used();
-    let (mut old_count, mut new_count) = (0, 0);
+    let mut old_count = 0;
+    let mut new_count = 0;
     for (at, disk, done) in crash_at_each_step(&whole, |disk| convert(disk).is_ok()) {
         for loss in losses(at, 2) {
             let context = format!("operation {at}, {loss:?}");

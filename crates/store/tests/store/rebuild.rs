@@ -74,7 +74,8 @@ fn a_damaged_table_is_set_aside() {
     let (whole, log) = used(&[1, 2, 3], 0);
     let expected = rows(&opened(&whole.copy()).table.reader());
     let size = whole.contents("table").len();
-    let (mut same, mut rebuilt) = (0, 0);
+    let mut same = 0;
+    let mut rebuilt = 0;
     for offset in (0..512).step_by(3).chain((512..size).step_by(509)) {
         let disk = whole.copy();
         disk.flip("table", offset, 1 << (offset % 8));
@@ -296,7 +297,8 @@ fn rebuild_on_a_full_disk_survives_power_loss() {
 fn a_snapshot_below_the_log_needs_no_reset() {
     let (source, log) = used(&[1, 2, 3], 0);
     let table = opened(&source).table;
-    let (at, chunks) = (table.applied(), chunks(&table, 2000));
+    let at = table.applied();
+    let chunks = chunks(&table, 2000);
     let (disk, _) = used(&[1, 2, 3], 15);
     corrupt_and_rebuild(&disk);
     let state_missing = disk.after_crash(Loss::All);

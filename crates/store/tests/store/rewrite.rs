@@ -32,7 +32,8 @@ fn change(at: &Opened, upto: u64) -> Checkpoint {
     let first = at.table.applied().index.0 + 1;
     let entries: Vec<Entry> = (first..=upto).map(|index| entry(1, index, 100)).collect();
     let mut checkpoint = checkpoint(&entries);
-    let (table, value) = (TableId::Records, Bytes::from(format!("changed at {upto}")));
+    let table = TableId::Records;
+    let value = Bytes::from(format!("changed at {upto}"));
     checkpoint.ops.push(TableOp::Put { table, key: key(1), value });
     let removed = (upto % 10..upto).step_by(10).filter(|index| *index > 1);
     checkpoint.ops.extend(removed.map(|index| TableOp::Delete { table, key: key(index) }));
@@ -146,7 +147,8 @@ fn space_estimate_is_close_to_actual_use() {
         let mut rewrite = Rewrite::begin(&disk).unwrap();
         while !rewrite.copy_slice(&table, 500_000).unwrap() {}
         let mut table = rewrite.install(&disk, &OPTIONS).unwrap();
-        let (taken, in_use) = (table.space().size_bytes, table.space().in_use_bytes);
+        let taken = table.space().size_bytes;
+        let in_use = table.space().in_use_bytes;
         assert!(taken * 3 < in_use * 4, "rows of {size}: {in_use} of {taken}");
 
         let applied = entry(1, count + 1, 0).position();

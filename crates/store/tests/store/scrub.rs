@@ -80,7 +80,8 @@ fn check_salvage(has_segments: bool) {
         let disk = disk.copy();
         disk.damage("table", *offset, 4);
         let table = salvage(&disk).unwrap().table;
-        let (saved, mut loss_count) = (rows(&table), 0);
+        let saved = rows(&table);
+        let mut loss_count = 0;
         table.for_each_loss(&mut |_| loss_count += 1);
         assert!(saved.iter().all(|row| expected.contains(row)), "{offset}");
         assert!(saved == expected || loss_count > 0, "{offset}");
@@ -94,7 +95,8 @@ fn salvage_names_a_damaged_record() {
     let (disk, mut expected) = filled(true);
     let path = format!("records/{}", disk.list("records").unwrap()[0]);
     disk.damage(&path, 50, 1);
-    let (table, mut losses) = (salvage(&disk).unwrap().table, Vec::new());
+    let table = salvage(&disk).unwrap().table;
+    let mut losses = Vec::new();
     table.for_each_loss(&mut |loss| losses.push(loss));
     let (lost, _) = expected.remove(0);
     assert!(matches!(&losses[..], [Loss::Row { key, .. }] if *key == lost), "{losses:?}");

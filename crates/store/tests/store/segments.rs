@@ -122,7 +122,8 @@ fn write_randomly(table: &mut Table, model: &mut Model, next: &mut u64, prng: &m
             remove(table, doomed.into_iter()).unwrap();
         }
         6 => {
-            let (replaced, deleted) = (prng.below(*next + 1), prng.below(*next + 1));
+            let replaced = prng.below(*next + 1);
+            let deleted = prng.below(*next + 1);
             model.insert(replaced, value(*next, 50));
             let delete = TableOp::Delete { table: TableId::Records, key: key(deleted) };
             commit(table, vec![put(replaced, &model[&replaced]), delete]).unwrap();
@@ -143,7 +144,9 @@ fn random_operations_match_a_model_in_current_and_old_views() {
         let options = Options { record_segment_size_bytes, cache_size_bytes: 40_000, ..OPTIONS };
         let disk = formatted();
         let mut table = Table::open(&disk, &options).unwrap();
-        let (mut model, mut next, mut rewrite) = (Model::new(), 0, None::<Rewrite>);
+        let mut model = Model::new();
+        let mut next = 0;
+        let mut rewrite = None::<Rewrite>;
         let mut old = (table.reader().view().unwrap(), model.clone());
         for step in 0..150 {
             write_randomly(&mut table, &mut model, &mut next, &mut prng);
@@ -233,7 +236,8 @@ fn full_disk_postpones_migration_and_loses_nothing() {
 #[test]
 fn space_returns_one_segment_at_a_time() {
     let (disk, mut table) = filled();
-    let (before, view) = (files(&disk), table.reader().view().unwrap());
+    let before = files(&disk);
+    let view = table.reader().view().unwrap();
     remove(&mut table, 1..=25).unwrap();
     assert_eq!(files(&disk), before[1..], "a dead segment needs no cleaning");
     remove(&mut table, (26..=45).chain([60])).unwrap();
@@ -252,7 +256,8 @@ fn values_just_over_a_page_take_little_extra_space_and_are_written_once() {
     let options = Options { quick_repair_from_bytes: u64::MAX, ..Options::default() };
     let mut table = Table::open(&disk, &options).unwrap();
     table.enable_segments().unwrap();
-    let (before, value) = (disk.stats().written_bytes, value(0, 4200));
+    let before = disk.stats().written_bytes;
+    let value = value(0, 4200);
     for first in [1, 1001, 2001] {
         commit(&mut table, (first..first + 1000).map(|it| put(it, &value)).collect()).unwrap();
     }
@@ -271,7 +276,8 @@ fn large_checkpoint_is_synced_once_per_mebibyte() {
         let disk = formatted();
         let mut table = Table::open(&disk, &Options::default()).unwrap();
         table.enable_segments().unwrap();
-        let (before, value) = (disk.stats().sync_count, value(0, 4096));
+        let before = disk.stats().sync_count;
+        let value = value(0, 4096);
         commit(&mut table, (1..=record_count).map(|it| put(it, &value)).collect()).unwrap();
         disk.stats().sync_count - before
     };
@@ -289,7 +295,8 @@ fn damage_affects_single_records_and_is_repaired_from_copies() {
     disk.remove(&paths[3]).unwrap();
     let mut table = opened(&disk).table;
     let damaged = |table: &Table| {
-        let (mut next, mut found) = (Some(Bytes::new()), Vec::new());
+        let mut next = Some(Bytes::new());
+        let mut found = Vec::new();
         while let Some(first) = next {
             let verified = table.reader().view().unwrap().verify_records(&first, 1200).unwrap();
             found.extend(verified.damaged.into_iter().map(|record| record.key));
@@ -308,7 +315,8 @@ fn damage_affects_single_records_and_is_repaired_from_copies() {
     assert_eq!(table.reader().take_damaged_records().len(), lost.len());
     let without_log = disk.copy();
     without_log.segments().iter().for_each(|path| without_log.remove(path).unwrap());
-    let (salvaged, mut lost_count) = (kvraft_store::salvage(&without_log).unwrap().table, 0);
+    let salvaged = kvraft_store::salvage(&without_log).unwrap().table;
+    let mut lost_count = 0;
     salvaged.for_each_loss(&mut |_| lost_count += 1);
     assert_eq!((rows(&salvaged).len(), lost_count), (71, 29));
 
@@ -331,7 +339,8 @@ fn snapshot_replaces_the_segments_atomically() {
     let (_, mut source) = filled();
     append(&mut source, 101..=110).unwrap();
     remove(&mut source, 1..=70).unwrap();
-    let (chunks, at) = (chunks(&source, 1500), source.applied());
+    let chunks = chunks(&source, 1500);
+    let at = source.applied();
     let disk = filled().0;
     let install = |disk: &SimDisk| -> Result<(), Failed> {
         let mut import = Import::begin(disk, &OPTIONS, at)?;
@@ -354,7 +363,8 @@ fn snapshot_replaces_the_segments_atomically() {
 
 /// Sends up to `count_max` chunks of a snapshot of `source`, and returns their total size.
 fn transfer(source: &Table, import: &mut Import, count_max: usize) -> Result<usize, Failed> {
-    let (mut export, mut size_bytes) = (source.export()?, 0);
+    let mut export = source.export()?;
+    let mut size_bytes = 0;
     for _ in 0..count_max {
         let Some(chunk) = next_chunk(&mut export, 600)? else { break };
         size_bytes += chunk.len();
@@ -373,7 +383,8 @@ fn begin_import(disk: &SimDisk, current: &Table, source: &Table) -> Result<Impor
 
 #[test]
 fn interrupted_transfer_resumes_with_a_newer_compacted_snapshot() {
-    let (old, mut new) = (filled().1, filled().1);
+    let old = filled().1;
+    let mut new = filled().1;
     append(&mut new, 101..=105).unwrap();
     let is_kept = |number: &u64| !(3..=20).contains(number) && !number.is_multiple_of(7);
     remove(&mut new, (1..=105).filter(|number| !is_kept(number))).unwrap();
@@ -487,7 +498,8 @@ fn abandoned_import_removes_its_uncommitted_segment() {
 
 #[test]
 fn resumed_transfer_fails_if_a_held_record_is_missing() {
-    let (mut compacted, whole) = (filled().1, filled().1);
+    let mut compacted = filled().1;
+    let whole = filled().1;
     remove(&mut compacted, 30..=30).unwrap();
     let disk = with_log();
     let current = opened(&disk).table;
@@ -515,7 +527,8 @@ fn damaged_table_is_kept_with_its_segments() {
 
 #[test]
 fn bulk_read_returns_small_large_and_plain_records_and_skips_missing_ones() {
-    let (disk, options) = (with_log(), Options { record_segment_size_bytes: 1 << 20, ..OPTIONS });
+    let disk = with_log();
+    let options = Options { record_segment_size_bytes: 1 << 20, ..OPTIONS };
     let mut table = open(&disk, &options, None).unwrap().table;
     table.enable_segments().unwrap();
     let sizes = [0, 100, 3000, 5000, 5000, 40, 70_000, 2048].into_iter().cycle();

@@ -111,7 +111,8 @@ fn snapshot_includes_every_table() {
 
 #[test]
 fn snapshots_are_deterministic() {
-    let (left, right) = (formatted(), formatted());
+    let left = formatted();
+    let right = formatted();
     assert_eq!(chunks(&filled(&left), 500), chunks(&filled(&right), 500));
 }
 

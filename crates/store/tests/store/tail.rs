@@ -222,7 +222,8 @@ fn sole_voter_does_not_wait_for_a_learner() {
 #[test]
 fn member_bound_covers_the_members_of_a_snapshot() {
     let disk = formatted();
-    let (position, grown) = (entry(1, 9, 0).position(), members(&[1, 4, 5], 5));
+    let position = entry(1, 9, 0).position();
+    let grown = members(&[1, 4, 5], 5);
     opened(&disk).journal.reset(position, hard_state(1, 1, 9), Some(grown)).unwrap();
     disk.flip("journal/0000000000000002.seg", 100, 1);
     let at = opened(&disk);
@@ -233,7 +234,8 @@ fn member_bound_covers_the_members_of_a_snapshot() {
 #[test]
 fn member_bound_forgets_a_truncated_addition() {
     let disk = formatted();
-    let (mut at, added) = (opened(&disk), config(1, 1, &members(&[1, 2, 3, 4], 4)));
+    let mut at = opened(&disk);
+    let added = config(1, 1, &members(&[1, 2, 3, 4], 4));
     append_synced(&mut at, hard_state(1, 1, 0), None, vec![added]);
     append_synced(&mut at, hard_state(2, 2, 0), Some(1), vec![entry(2, 1, 10)]);
     append_synced(&mut at, hard_state(2, 2, 1), None, vec![entry(2, 2, 10)]);

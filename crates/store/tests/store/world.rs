@@ -242,7 +242,8 @@ impl Model {
     }
 
     fn log_of(&self, opened: &Opened) -> Vec<Entry> {
-        let (released, last) = (opened.recovered.released, opened.recovered.last);
+        let released = opened.recovered.released;
+        let last = opened.recovered.last;
         if released.index == last.index {
             return Vec::new();
         }

@@ -175,7 +175,8 @@ impl Backup {
         folder: &SimDisk,
         previous: Option<Self>,
     ) -> Result<Self, BackupError> {
-        let (update, previous) = (cluster.poll(Index::ZERO), previous.map(|it| it.writer));
+        let update = cluster.poll(Index::ZERO);
+        let previous = previous.map(|it| it.writer);
         Ok(Self::of(ArchiveWriter::start(folder, previous, CLUSTER, update, cluster.now_ms)?))
     }
 
@@ -191,7 +192,8 @@ impl Backup {
     /// Receives up to `count` revisions. Returns false if the next one is compacted.
     pub(crate) fn watch(&mut self, cluster: &Cluster, count: i64) -> bool {
         let first = self.sequencer.received().0 + 1;
-        let (from, with_prev) = (Cursor::at(first), Default::default());
+        let from = Cursor::at(first);
+        let with_prev = Default::default();
         let wanted = ChangesRequest { feed: Feed::CatchUp, from, with_prev };
         let found = cluster.kv.changes(&cluster.table, &wanted, &mut WorkBudget::of_bytes(1 << 30));
         let Some(found) = found.expect("no damage") else { return true };
@@ -219,7 +221,8 @@ impl Backup {
 
 /// Restores into a new data directory, and loads that as a server does.
 pub(crate) fn restore_state(folder: &SimDisk, chosen: &Chosen<'_>) -> Result<State, BackupError> {
-    let (disk, base) = (SimDisk::default(), folder.open(&chosen.base())?);
+    let disk = SimDisk::default();
+    let base = folder.open(&chosen.base())?;
     let file = EtcdFile::open(&*base)?.with_changes(chosen)?;
     let new =
         NewCluster { token: "test".into(), member: MemberId(1), members: alone(), directory: 1 };

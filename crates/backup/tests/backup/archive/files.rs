@@ -12,7 +12,8 @@ use super::cluster::{Backup, Cluster, State, enable_auth, put, restore_state};
 
 /// A backup with a base at revision 1, and changes up to revision 40 in several files.
 fn sample() -> (Cluster, SimDisk, Backup) {
-    let (mut cluster, folder) = (Cluster::new(), SimDisk::default());
+    let mut cluster = Cluster::new();
+    let folder = SimDisk::default();
     let mut backup = Backup::open(&mut cluster, &folder).unwrap();
     cluster.save_base(&folder).unwrap();
     for _ in 2..=40 {
@@ -137,7 +138,8 @@ fn missing_changes_files_are_refused() {
 #[test]
 fn changed_byte_is_reported_and_earlier_revisions_stay_restorable() {
     let (_, folder, _) = sample();
-    let (mut prng, logs) = (Prng::new(6), logs(&folder));
+    let mut prng = Prng::new(6);
+    let logs = logs(&folder);
     for name in [&logs[1], &logs[logs.len() - 1]] {
         let file = folder.open(name).unwrap();
         // The rest of the header's sector is padding.
@@ -199,7 +201,8 @@ fn check_finds_damage_that_the_newest_base_hides() {
     let check = || Archive::open(&folder).unwrap().check_changes(&mut |_| true).unwrap();
     assert!(check().problems.is_empty() && check().revisions == [Revision(1)..=Revision(40)]);
     for pair in logs(&folder).windows(2) {
-        let (name, whole) = (&pair[0], folder.contents(&pair[0]));
+        let name = &pair[0];
+        let whole = folder.contents(&pair[0]);
         folder.open(name).unwrap().write_at(600, &[!whole[600]]).unwrap();
         assert!(check().problems[0].starts_with(&format!("{name} is damaged")));
         folder.remove(name).unwrap();
@@ -236,7 +239,8 @@ fn renamed_base_is_refused() {
 /// whose lease still exists.
 #[test]
 fn legacy_folder_is_restored_and_continued() {
-    let (mut cluster, folder) = (Cluster::new(), SimDisk::default());
+    let mut cluster = Cluster::new();
+    let folder = SimDisk::default();
     cluster.save_base(&folder).unwrap();
     let mut body = Writer::new();
     body.u8(0).u32(1).u64(7).i64(1).bool(false).u8(1).i64(1).u64(0);

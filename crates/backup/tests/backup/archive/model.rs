@@ -40,11 +40,14 @@ fn restored_states_match_the_model() {
     let mut coverage = Coverage::new();
     for seed in 0..SEED_COUNT {
         println!("seed {seed}");
-        let (prng, mut cluster, folder) = (Prng::new(seed), Cluster::new(), SimDisk::default());
+        let prng = Prng::new(seed);
+        let mut cluster = Cluster::new();
+        let folder = SimDisk::default();
         if seed.is_multiple_of(2) {
             enable_auth(&mut cluster);
         }
-        let (durable, coverage) = (Revision(0), &mut coverage);
+        let durable = Revision(0);
+        let coverage = &mut coverage;
         let mut run = Run { prng, cluster, folder, backup: None, durable, coverage };
         (0..STEP_COUNT).for_each(|_| run.step());
         run.check_final_state();
@@ -87,7 +90,8 @@ impl Run<'_> {
     }
 
     fn step_backup(&mut self) -> Result<(), BackupError> {
-        let (cluster, folder) = (&mut self.cluster, &self.folder);
+        let cluster = &mut self.cluster;
+        let folder = &self.folder;
         let mut backup = self.backup.take().map_or_else(|| Backup::open(cluster, folder), Ok)?;
         match self.prng.below(100) {
             0..28 => backup.poll(cluster),
@@ -125,7 +129,8 @@ impl Run<'_> {
 
     fn check_final_state(&mut self) {
         self.lose_power();
-        let (cluster, folder) = (&mut self.cluster, &self.folder);
+        let cluster = &mut self.cluster;
+        let folder = &self.folder;
         let mut backup = Backup::open(cluster, folder).expect("the disk works");
         if !backup.watch(cluster, 0) {
             backup = Backup::start(cluster, folder, Some(backup)).expect("the disk works");
@@ -209,7 +214,8 @@ impl Run<'_> {
     }
 
     fn draw_request(&mut self) -> Request {
-        let (prng, kv) = (&mut self.prng, &self.cluster.kv);
+        let prng = &mut self.prng;
+        let kv = &self.cluster.kv;
         let leases: Vec<LeaseId> = kv.leases().map(|(id, _)| id).collect();
         let lease = prng.pick(&leases).copied().unwrap_or(LeaseId::NONE);
         let key = |prng: &mut Prng| Bytes::from(format!("k{}", prng.below(8)));
@@ -251,9 +257,11 @@ impl Run<'_> {
 
 fn draw_auth_request(prng: &mut Prng) -> AuthRequest {
     let mut draw_name = || Bytes::from_static(prng.one_of(&["root", "root", "app"]).as_bytes());
-    let (name, role) = (draw_name(), draw_name());
+    let name = draw_name();
+    let role = draw_name();
     let hash = Bytes::from(prng.next_u64().to_string());
-    let (key, range_end) = (Bytes::from_static(b"k"), prng.one_of(&["", "l"]).into());
+    let key = Bytes::from_static(b"k");
+    let range_end = prng.one_of(&["", "l"]).into();
     match prng.below(19) {
         0..3 => AuthRequest::Enable { token_key: hash },
         3 => AuthRequest::Disable,

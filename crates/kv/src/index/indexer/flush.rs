@@ -46,7 +46,8 @@ impl Indexer {
             }
             flush.batch.sort();
             self.last_run_id += 1;
-            let (count, size_bytes) = (flush.batch.len() as u64, self.options.block_size_bytes);
+            let count = flush.batch.len() as u64;
+            let size_bytes = self.options.block_size_bytes;
             flush.writer = Some(RunWriter::new(self.last_run_id, count, size_bytes));
         }
         let reader = RunReader { records, cache: &self.cache };

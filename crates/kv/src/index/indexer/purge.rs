@@ -66,7 +66,8 @@ impl Indexer {
         step: &mut IndexStep,
     ) -> Result<(), Damage> {
         if self.purge.is_none() {
-            let (from, runs) = (self.manifest.purged, &self.manifest.runs);
+            let from = self.manifest.purged;
+            let runs = &self.manifest.runs;
             self.purge = self.next_purge(context).map(|upto| Purge::new(from, upto, runs.clone()));
         }
         let Some(purge) = &mut self.purge else { return Ok(()) };
@@ -76,7 +77,8 @@ impl Indexer {
             purge.advance(RunReader { records, cache: &self.cache }, count_max, budget)?;
         if purge.batch.len() as u64 >= count_max || (is_done && !purge.batch.is_empty()) {
             self.removed_count += purge.batch.len() as u64;
-            let (loaded, records) = (self.loaded, vec![std::mem::take(&mut purge.batch)]);
+            let loaded = self.loaded;
+            let records = vec![std::mem::take(&mut purge.batch)];
             step.removed =
                 Some(CompactedRecords { loaded, at: Index::ZERO, records, pins: Weak::new() });
             // The next step of the purge waits until these records are removed.
@@ -125,7 +127,8 @@ impl Purge {
                     return Ok(false);
                 }
             }
-            (self.at, self.previous) = (self.at + 1, None);
+            self.at = self.at + 1;
+            self.previous = None;
         }
         Ok(true)
     }

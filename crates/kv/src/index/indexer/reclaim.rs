@@ -49,7 +49,8 @@ impl DeadEntries {
         self.is_incomplete = false;
         if merge.plan.is_trial {
             self.size_bytes += merge.input_bytes.saturating_sub(output_bytes);
-            let (inputs, purged) = (merge.inputs.clone(), merge.purged);
+            let inputs = merge.inputs.clone();
+            let purged = merge.purged;
             self.trial = Some(Trial { inputs, purged, pages_bytes: merge.pages_bytes });
         } else {
             self.cleaned = merge.purged;
@@ -91,7 +92,8 @@ impl Indexer {
         let dead_bytes = self.dead_bytes();
         let is_due = dead_bytes >= share_bytes.min(context.dead_bytes_max)
             || dead_bytes >= (context.room_bytes)(IndexWork::Optional);
-        let (work, needed_bytes) = (IndexWork::Reclaim, self.merged_bytes_max());
+        let work = IndexWork::Reclaim;
+        let needed_bytes = self.merged_bytes_max();
         let is_trial = !is_due || needed_bytes >= (context.room_bytes)(work);
         let is_measured = self.trial().is_some_and(|trial| trial.purged == self.manifest.purged);
         let is_trial_useful = !is_measured && (is_due || self.dead.is_incomplete);
@@ -101,7 +103,8 @@ impl Indexer {
     /// The estimate omits the inner blocks, which with long keys are up to as large as the leaves.
     /// Within that range, the share of dead entries corrects it.
     fn dead_bytes(&self) -> u64 {
-        let (dead_count, estimate) = (self.manifest.dead_count(), self.dead.size_bytes);
+        let dead_count = self.manifest.dead_count();
+        let estimate = self.dead.size_bytes;
         let entry_count = dead_count + self.manifest.totals.change_count;
         let entry_bytes = total_size_bytes(&self.manifest.runs) / entry_count.max(1);
         (entry_bytes * dead_count).clamp(estimate, 2 * estimate)

@@ -53,9 +53,11 @@ fn check(node: &Node<i8>) -> usize {
 
 /// Applies the steps to both a `KeyMap` and a `BTreeMap`, and compares them.
 fn agrees(steps: &[Step]) {
-    let (mut ours, mut theirs) = (KeyMap::default(), BTreeMap::<Box<[u8]>, i8>::new());
+    let mut ours = KeyMap::default();
+    let mut theirs = BTreeMap::<Box<[u8]>, i8>::new();
     for (&(kind, one, other), value) in steps.iter().zip([1, 0, 1, -1].into_iter().cycle()) {
-        let (key, end) = (one.min(other).to_be_bytes(), one.max(other).to_be_bytes());
+        let key = one.min(other).to_be_bytes();
+        let end = one.max(other).to_be_bytes();
         let bounds = (bound(kind, &key), bound(kind / 3, &end));
         if kind % 64 == 7 {
             let keys: Vec<_> = (one.min(other)..one.max(other))

@@ -168,7 +168,9 @@ impl<B: Deref<Target = [u8]>> Block<B> {
     /// Finds the last item that is not after `target`.
     pub(super) fn seek(&self, target: Target<'_>) -> Result<Option<Hit<'_>>, Malformed> {
         let Some(restart) = self.restart_before(target)? else { return Ok(None) };
-        let (mut offset, mut sum, mut hit) = (restart, 0_i64, None);
+        let mut offset = restart;
+        let mut sum = 0_i64;
+        let mut hit = None;
         // The size of the prefix that the previous key shares with the target. Tracking it avoids
         // assembling the keys.
         let mut matched = 0;
@@ -186,9 +188,11 @@ impl<B: Deref<Target = [u8]>> Block<B> {
             }
             let Item { delta, body, end, .. } = item;
             let sum_before = item.sum_before.unwrap_or(sum);
-            let (has_key, size_bytes) = (order.is_eq(), end - offset);
+            let has_key = order.is_eq();
+            let size_bytes = end - offset;
             hit = Some(Hit { has_key, sum_before, delta, body, size_bytes, restart, end });
-            (offset, sum) = (end, sum_before.wrapping_add(delta));
+            offset = end;
+            sum = sum_before.wrapping_add(delta);
         }
         Ok(hit)
     }
@@ -206,7 +210,8 @@ impl<B: Deref<Target = [u8]>> Block<B> {
             if target.precedes(item.suffix.cmp(target.key), item.body)? {
                 offsets = &offsets[..middle];
             } else {
-                (found, offsets) = (Some(offset), &offsets[middle + 1..]);
+                found = Some(offset);
+                offsets = &offsets[middle + 1..];
             }
         }
         Ok(found)
@@ -214,8 +219,9 @@ impl<B: Deref<Target = [u8]>> Block<B> {
 
     fn item(&self, offset: usize) -> Result<Item<'_>, Malformed> {
         let mut rest = self.bytes.get(offset..self.end).ok_or(Malformed)?;
-        let (shared, suffix_size, body_size) =
-            (take(&mut rest)?, take(&mut rest)?, take(&mut rest)?);
+        let shared = take(&mut rest)?;
+        let suffix_size = take(&mut rest)?;
+        let body_size = take(&mut rest)?;
         let delta = take_signed(&mut rest)?;
         let sum_before = if shared == 0 { Some(take_signed(&mut rest)?) } else { None };
         let (suffix, rest) = rest.split_at_checked(suffix_size).ok_or(Malformed)?;

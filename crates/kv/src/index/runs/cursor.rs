@@ -59,7 +59,8 @@ impl RunCursor {
         run: &Run,
         target: Target<'_>,
     ) -> Result<Self, Damage> {
-        let (mut path, mut number) = (Vec::with_capacity(run.height.into()), run.root);
+        let mut path = Vec::with_capacity(run.height.into());
+        let mut number = run.root;
         for level in 1..=run.height {
             let mut block = BlockCursor::new(number, reader.block(run.id, number, true)?);
             let body = block.skip_upto(target).map_err(|_| malformed(run.id, number))?;
@@ -119,7 +120,8 @@ impl RunCursor {
     /// Moves to the next entry. The blocks that this reads are not cached, so that a long scan does
     /// not evict those that lookups need.
     pub(crate) fn advance(&mut self, reader: RunReader<'_>) -> Result<(), Damage> {
-        (self.entry, self.has_skipped) = (None, false);
+        self.entry = None;
+        self.has_skipped = false;
         let run = self.run.id;
         loop {
             let is_leaf = self.path.len() == usize::from(self.run.height);

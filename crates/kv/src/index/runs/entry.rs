@@ -127,7 +127,8 @@ impl ChildRef {
 
     pub(super) fn decode(mut body: &[u8]) -> Result<Self, Malformed> {
         take_revision(&mut body)?;
-        let (number, superseding) = (take(&mut body)?, take(&mut body)?);
+        let number = take(&mut body)?;
+        let superseding = take(&mut body)?;
         let has_lease = take::<u8>(&mut body)? == 1;
         Ok(Self { number, summary: Summary { superseding, has_lease } })
     }

@@ -79,9 +79,11 @@ impl Gap<'_> {
         let number = block.number;
         let damage = |_| malformed(run, number);
         block.skip_upto(Target::at(&self.low, i64::MAX)).map_err(damage)?;
-        let (mut stride, mut has_overshot) = (1_usize, false);
+        let mut stride = 1_usize;
+        let mut has_overshot = false;
         while stride > 0 {
-            let (mut ahead, mut is_inside) = (block.clone(), true);
+            let mut ahead = block.clone();
+            let mut is_inside = true;
             for _ in 0..stride {
                 is_inside &= ahead.advance().map_err(damage)?.is_some();
             }

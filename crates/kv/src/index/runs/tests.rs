@@ -73,7 +73,8 @@ fn run_agrees_with_a_sorted_list() {
         assert!(scan(Wanted::Leased).iter().filter(is_leased).eq(entries.iter().filter(is_leased)));
         assert!(run.height == 1 || scan(Wanted::Superseding(count + 2)).is_empty());
         for _ in 0..100 {
-            let (first, end) = (key(&mut prng), key(&mut prng));
+            let first = key(&mut prng);
+            let end = key(&mut prng);
             let revision = prng.below(count.cast_unsigned() + 3).cast_signed();
             let is_visible =
                 |it: &&(_, RunEntry)| it.0 == first && it.1.change.rev.main <= revision;
@@ -113,7 +114,8 @@ fn mutated_block_is_damage_or_readable() {
     let places: Vec<_> = memory.0.keys().cloned().collect();
     let mut damaged_count = 0;
     for seed in 0..1_000 {
-        let (mut prng, mut memory) = (Prng::new(seed), memory.clone());
+        let mut prng = Prng::new(seed);
+        let mut memory = memory.clone();
         let place = prng.pick(&places).unwrap();
         let row = mutated(&memory.0[place], &mut prng);
         memory.0.insert(place.clone(), row.into());

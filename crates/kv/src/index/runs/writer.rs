@@ -95,7 +95,8 @@ impl RunWriter {
         if level + 1 == self.levels.len() {
             self.levels.push(Level::default());
         }
-        let (key, body) = (&separator.0, body.as_slice());
+        let key = &separator.0;
+        let body = body.as_slice();
         if !self.levels[level + 1].block.has_room(key, body, self.block_size_bytes) {
             self.close(level + 1);
         }
@@ -132,7 +133,8 @@ impl RunWriter {
         if let Some(mut root) = self.levels.pop() {
             let (block, sum) = root.block.finish();
             let number = self.write(block);
-            (self.run.root, self.run.sum) = (number, sum);
+            self.run.root = number;
+            self.run.sum = sum;
             self.run.height = u8::try_from(level + 1).expect("each level halves the block count");
             self.levels.clear();
         }

@@ -100,7 +100,8 @@ impl Auth {
         }
         let password = Password { hash: Bytes::copy_from_slice(&password.hash), ..password };
         let since = self.status.revision.saturating_add(1);
-        let (key, user) = (user_key(name), User { password, since, ..User::default() });
+        let key = user_key(name);
+        let user = User { password, since, ..User::default() };
         self.put_row(key.clone(), None, user.encode(), sink)?;
         self.users.insert(key.slice(1..), user);
         Ok(true)
@@ -151,7 +152,8 @@ impl Auth {
         if self.roles.contains_key(name) {
             return Err(RequestError::RoleExists);
         }
-        let (key, role) = (role_key(name), Role::default());
+        let key = role_key(name);
+        let role = Role::default();
         self.put_row(key.clone(), None, role.encode(), sink)?;
         self.roles.insert(key.slice(1..), role);
         Ok(true)

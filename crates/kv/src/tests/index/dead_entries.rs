@@ -52,7 +52,8 @@ fn range_reads_few_of_the_blocks_with_compacted_keys() {
         for (key, range_end, limit) in
             [("k0001", "l", 1), ("k0001", "k0900", 0), ("\0", "\0", 0), ("k0950", "\0", 0)]
         {
-            let (key, range_end) = (key.into(), range_end.into());
+            let key = key.into();
+            let range_end = range_end.into();
             let range = RangeRequest { key, range_end, limit, revision, ..range_all() };
             let count = pair.blocks_read(range.clone());
             assert!(count < block_count / 4, "{count} of {block_count} blocks for {range:?}");
@@ -64,7 +65,8 @@ fn range_reads_few_of_the_blocks_with_compacted_keys() {
 #[test]
 fn skipping_deleted_keys_misses_no_live_key() {
     for seed in 0..4 {
-        let (mut prng, mut pair) = (kvraft_base::Prng::new(seed), filled(40, 300));
+        let mut prng = kvraft_base::Prng::new(seed);
+        let mut pair = filled(40, 300);
         let first = pair.kv.revision().0;
         for _ in 0..12 {
             let from = prng.below(300);
@@ -108,7 +110,8 @@ fn small_dead_share_is_reclaimed_only_when_its_space_is_needed() {
     pair.compact_all();
     pair.crash();
     pair.settle();
-    let (size_bytes, purged) = (pair.index_size_bytes(), pair.indexer.purged());
+    let size_bytes = pair.index_size_bytes();
+    let purged = pair.indexer.purged();
     assert!(pair.merged_bytes < size_bytes / 2, "{} of {size_bytes}", pair.merged_bytes);
 
     let needed = IndexContext { dead_bytes_max: 0, ..context(pair.checkpointed, false) };
@@ -128,7 +131,8 @@ fn merge_needs_space_only_for_the_live_entries() {
     let live_bytes = pair.index_size_bytes();
     pair.put_long_keys(40);
     pair.request(parse_request("del long lonh"));
-    (pair.room_bytes, pair.merged_bytes) = (live_bytes, 0);
+    pair.room_bytes = live_bytes;
+    pair.merged_bytes = 0;
     pair.compact_all();
     assert!(pair.index_size_bytes() > 10 * live_bytes);
     assert_eq!(pair.merged_bytes, 0);
@@ -215,7 +219,8 @@ fn skipping_deleted_keys_costs_no_more_than_visiting_them() {
             pair.kv.read_within(&pair.memory, &mut reading, &mut budget).unwrap().is_none()
         })
     };
-    let (base, visit) = (cost(0), cost(1) - cost(0));
+    let base = cost(0);
+    let visit = cost(1) - cost(0);
     for count in 2..20 {
         assert!(cost(count) <= base + count * visit, "{count} deleted keys");
     }
@@ -227,12 +232,16 @@ fn skipping_deleted_keys_costs_no_more_than_visiting_them() {
 fn skipping_in_memtables_misses_no_live_key() {
     let name = |number: &u64| format!("k{number:04}");
     for (seed, memtable_count_max) in (0..).zip([40, 150, 290, u64::MAX]) {
-        let (mut prng, mut pair) = (kvraft_base::Prng::new(seed), filled(memtable_count_max, 300));
+        let mut prng = kvraft_base::Prng::new(seed);
+        let mut pair = filled(memtable_count_max, 300);
         pair.kv
             .set_index_options(IndexOptions { count_log_size_bytes_max: 8 << 10, ..pair.options });
-        let (mut live, mut states) = (std::collections::BTreeSet::from_iter(0..300), Vec::new());
+        let mut live = std::collections::BTreeSet::from_iter(0..300);
+        let mut states = Vec::new();
         for _ in 0..25 {
-            let (from, length, again) = (prng.below(300), prng.below(60), prng.below(300));
+            let from = prng.below(300);
+            let length = prng.below(60);
+            let again = prng.below(300);
             pair.request(parse_request(&format!("del {} {}", name(&from), name(&(from + length)))));
             pair.request(put(name(&again), "again"));
             live.retain(|number| !(from..from + length).contains(number));
@@ -242,8 +251,10 @@ fn skipping_in_memtables_misses_no_live_key() {
                 pair.settle();
             }
             for (revision, live) in &states {
-                let (first, end) = (prng.below(150), 150 + prng.below(160));
-                let (key, range_end) = (name(&first).into(), name(&end).into());
+                let first = prng.below(150);
+                let end = 150 + prng.below(160);
+                let key = name(&first).into();
+                let range_end = name(&end).into();
                 let range = RangeRequest { key, range_end, revision: *revision, ..range_all() };
                 let answer = pair.kv.query(&pair.memory, &Query::Range(range)).unwrap();
                 let Ok(Answer::Range(found)) = answer else { panic!("{answer:?}") };

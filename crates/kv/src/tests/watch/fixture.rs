@@ -46,7 +46,8 @@ impl Fixture {
 
     /// Steps the hub once.
     pub(super) fn step(&mut self, inputs: impl IntoIterator<Item = WatchIn>) -> Responses {
-        let (mut out, mut responses) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut responses = Vec::new();
         self.hub.step(self.now, &mut inputs.into_iter().collect(), &mut out);
         for output in out {
             match output {

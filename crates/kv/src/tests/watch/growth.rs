@@ -32,7 +32,8 @@ fn watch(key: String, range_end: String) -> WatchRequest {
 impl Fixture {
     /// Steps until idle, with clients that read at once. Returns the number of events received.
     fn settle(&mut self, inputs: impl IntoIterator<Item = WatchIn>) -> usize {
-        let (mut inputs, mut event_count) = (Vec::from_iter(inputs), 0);
+        let mut inputs = Vec::from_iter(inputs);
+        let mut event_count = 0;
         loop {
             for (stream, response) in self.step(std::mem::take(&mut inputs)) {
                 let events = decode_events(&response.events).unwrap();

@@ -76,9 +76,13 @@ pub(crate) fn read(input: &[u8]) -> bool {
 
 pub(crate) fn run(mut input: &[u8]) -> Outcome {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
-    let (cluster, member) = (ClusterId(1), MemberId(1));
+    let cluster = ClusterId(1);
+    let member = MemberId(1);
     format(&disk, &Identity { cluster, member, members: members(3), directory: 1 }).expect(WORKS);
-    let (log, term, is_damaged, is_forged) = (Vec::new(), Term(1), false, false);
+    let log = Vec::new();
+    let term = Term(1);
+    let is_damaged = false;
+    let is_forged = false;
     let mut world = World { disk, follower: None, log, term, commit: 0, is_damaged, is_forged };
     for _ in 0..STEP_COUNT_MAX {
         let Some(([kind, numbers @ ..], rest)) = input.split_first_chunk::<4>() else { break };
@@ -200,7 +204,8 @@ impl World {
         let size = usize::try_from(file.size().expect(WORKS)).expect("the file is in memory");
         let mut bytes = file.read_vec(0, size).expect(WORKS);
         let begin_of = |sector| usize::from(sector) % size.div_ceil(SECTOR_BYTES).max(1);
-        let (begin, number_at) = (begin_of(sector) * SECTOR_BYTES, usize::from(number));
+        let begin = begin_of(sector) * SECTOR_BYTES;
+        let number_at = usize::from(number);
         match kind {
             FLIP => {
                 let at = begin + 2 * number_at;
@@ -235,7 +240,8 @@ impl World {
         };
         let opened = open(&self.disk, &options, None);
         let opened = opened.inspect_err(|error| assert!(self.is_damaged, "{error}")).ok()?;
-        let (recovered, held) = (&opened.recovered, entries(&opened));
+        let recovered = &opened.recovered;
+        let held = entries(&opened);
         assert!(held.ends_with(&recovered.tail));
         assert_eq!(held.last().map_or(recovered.released, Entry::position), recovered.last);
         assert!(self.is_damaged || recovered.attested <= recovered.last.index);
@@ -269,7 +275,8 @@ impl World {
             assert_eq!(without_notes(first), without_notes(second));
         }
         if let Some(Opened { mut journal, recovered, .. }) = second {
-            let (hard_state, after) = (recovered.hard_state, recovered.applied.index);
+            let hard_state = recovered.hard_state;
+            let after = recovered.applied.index;
             let write = Write { id: WriteId(1), hard_state, truncate_from: None, entries: vec![] };
             journal.append(&write).expect(WORKS);
             journal
@@ -290,7 +297,8 @@ fn place(index: Index) -> usize {
 }
 
 fn entries(follower: &Opened) -> Vec<Entry> {
-    let (released, last) = (follower.journal.released(), follower.journal.last());
+    let released = follower.journal.released();
+    let last = follower.journal.last();
     if released.index == last.index {
         return Vec::new();
     }
@@ -301,7 +309,8 @@ fn entries(follower: &Opened) -> Vec<Entry> {
 fn commit(follower: &mut Opened, applied: Position) {
     let mut value = Writer::new();
     applied.encode(&mut value);
-    let (key, value) = (Bytes::from_static(META_APPLIED), value.finish());
+    let key = Bytes::from_static(META_APPLIED);
+    let value = value.finish();
     let ops = vec![TableOp::Put { table: TableId::Meta, key, value }];
     follower.table.commit(&Checkpoint { applied, ops }).expect(WORKS);
 }

@@ -36,13 +36,16 @@ fn damaged_snapshots_are_refused_or_served() {
 /// A header whose sequence number or index would overflow counts as corrupt.
 #[test]
 fn numbers_of_a_journal_do_not_overflow() {
-    let (segment_index, segment_sequence, batch_sequence) = (57, 65, 16);
+    let segment_index = 57;
+    let segment_sequence = 65;
+    let batch_sequence = 16;
     for place in [segment_index, segment_sequence] {
         let steps = [&[FORGE, 0, 0, place][..], &[0xff; 8]];
         assert_eq!(journals::run(&steps.concat()), Outcome::TailLost);
     }
     for sequence in [0, u64::MAX] {
-        let (written, forged) = ([APPEND, 2, 9, SYNCS], [FORGE, 0, 1, batch_sequence]);
+        let written = [APPEND, 2, 9, SYNCS];
+        let forged = [FORGE, 0, 1, batch_sequence];
         let steps = [&written[..], &forged, &sequence.to_le_bytes(), &[FLIP, 0, 0, 3]];
         assert_eq!(journals::run(&steps.concat()), Outcome::TailLost);
     }

@@ -22,10 +22,12 @@ use super::{
 
 /// A journal after a crash, a damaged one, and a forged one.
 pub(crate) fn journals() -> [Vec<u8>; 3] {
-    let (append, checkpoint) = ([APPEND, 2, 150, SYNCS | COMMITS], [CHECKPOINT, 0, 0, 0]);
+    let append = [APPEND, 2, 150, SYNCS | COMMITS];
+    let checkpoint = [CHECKPOINT, 0, 0, 0];
     let configure = [APPEND, 1, 2, SYNCS | CONFIGURES];
     let written = [append, append, checkpoint, configure, [ELECT, 2, 0, 0], append, append, append];
-    let (snapshot, unsynced) = ([SNAPSHOT, 1, 0, 0], [APPEND, 3, 90, 0]);
+    let snapshot = [SNAPSHOT, 1, 0, 0];
+    let unsynced = [APPEND, 3, 90, 0];
     let crashed = [checkpoint, snapshot, unsynced, unsynced, [CRASH, 3, 0, 0], append];
     let damaged = [[FLIP, 1, 1, 60], append, [COPY, 0, 2, 1], [CUT, 0, 3, 9], [REMOVE, 0, 0, 0]];
     let forged = [[FORGE, 1, 1, 32], [9, 0, 0, 0], [0; 4], [FORGE, 1, 0, 73], [3, 0, 0, 0], [0; 4]];
@@ -64,7 +66,8 @@ fn put(key: &'static str, lease: i64) -> Command {
 }
 
 fn delete(key: &'static str) -> Command {
-    let (key, range_end) = (key.into(), "z".into());
+    let key = key.into();
+    let range_end = "z".into();
     command(Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: true }))
 }
 
@@ -79,7 +82,8 @@ fn in_session(op: u64, command: Command) -> Command {
 }
 
 fn later_commands() -> [Command; 7] {
-    let (name, password) = ("bob".into(), Password::default());
+    let name = "bob".into();
+    let password = Password::default();
     let revoke = command(Request::RevokeLease { lease: LeaseId(7) });
     [
         in_session(1, put("a", 0)),
@@ -98,8 +102,10 @@ const FIRST_INDEX: u64 = POSITION.index.0 - COMMAND_COUNT as u64;
 
 fn commands() -> [Command; COMMAND_COUNT] {
     let auth = |request| command(Request::Auth(request));
-    let (user, role) = (Bytes::from("alice"), Bytes::from("reader"));
-    let (key, range_end) = ("a".into(), "c".into());
+    let user = Bytes::from("alice");
+    let role = Bytes::from("reader");
+    let key = "a".into();
+    let range_end = "c".into();
     let permission = Some(Permission { kind: PermissionKind::Read, key, range_end });
     [
         command(Request::RaiseVersion { version: Versions::OF_BUILD.newest }),
@@ -120,7 +126,8 @@ fn commands() -> [Command; COMMAND_COUNT] {
 /// The `ROW` steps that build a sample state. A later row of a key replaces an earlier one.
 fn rows() -> Vec<Vec<u8>> {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
-    let (cluster, member) = (ClusterId(1), MemberId(1));
+    let cluster = ClusterId(1);
+    let member = MemberId(1);
     let identity = Identity { cluster, member, members: members(), directory: 1 };
     format(&disk, &identity).expect("the disk is new");
     let table = open(&disk, &Options::default(), None).expect("the disk is formatted").table;

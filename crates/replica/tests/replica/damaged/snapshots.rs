@@ -55,7 +55,8 @@ struct Sender {
 
 /// Runs the input and returns whether a state was installed.
 pub(crate) fn read(input: &[u8]) -> bool {
-    let (mut sender, mut reader) = (Sender::default(), Reader::new(Bytes::copy_from_slice(input)));
+    let mut sender = Sender::default();
+    let mut reader = Reader::new(Bytes::copy_from_slice(input));
     while sender.arrivals.len() < ARRIVAL_COUNT_MAX && sender.step(&mut reader).is_ok() {}
     if sender.arrivals.is_empty() {
         return false;
@@ -78,14 +79,18 @@ impl Sender {
     fn step(&mut self, reader: &mut Reader) -> Result<(), DecodeError> {
         match reader.u8("kind")? % (COMMAND + 1) {
             ROW => {
-                let (table, key, value) = (reader.u8("table")?, text(reader)?, text(reader)?);
+                let table = reader.u8("table")?;
+                let key = text(reader)?;
+                let value = text(reader)?;
                 self.rows.u8(table).bytes(&key).bytes(&value);
                 self.row_count += 1;
             }
             CHUNK => self.end_chunk(reader.u8("is last")? % 2 == 1, &text(reader)?),
             SEND => self.send(reader.u8("chunk")?, reader.u8("what is off")?),
             REPLACE => {
-                let (which, at, size) = (reader.u8("chunk")?, reader.u8("at")?, reader.u8("size")?);
+                let which = reader.u8("chunk")?;
+                let at = reader.u8("at")?;
+                let size = reader.u8("size")?;
                 let with = text(reader)?;
                 if let Some(chunk) = self.chunks.get_mut(usize::from(which)) {
                     let begin = chunk.len().min(at.into());
@@ -99,7 +104,8 @@ impl Sender {
     }
 
     fn end_chunk(&mut self, is_last: bool, members: &[u8]) {
-        let (rows, count) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.row_count));
+        let rows = std::mem::take(&mut self.rows);
+        let count = std::mem::take(&mut self.row_count);
         self.total_count += count as u64;
         self.total_sum = checksum_seeded(self.total_sum.into(), rows.as_slice());
         let mut chunk = Writer::new();

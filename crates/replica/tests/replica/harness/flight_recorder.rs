@@ -106,7 +106,8 @@ impl FlightRecorder {
             self.gaps += u64::from(follows != Follows::Start);
         }
         self.written.iter_mut().for_each(|written| written.begin_segment(&image));
-        let (member, number) = (MemberId(self.member), self.files.len() as u64 + 1);
+        let member = MemberId(self.member);
+        let number = self.files.len() as u64 + 1;
         let header = Header { member, number, wall_ms: now.wall_ms, follows, ..header() };
         self.turns = 0;
         self.file = file_of(&header, &[&image_block(&image)]);
@@ -135,7 +136,8 @@ impl FlightRecorder {
     pub(crate) fn end(&mut self, now: Now, replica: &mut Replica, outputs: &[LaneOutput]) {
         if let Some(written) = &mut self.written {
             written.end(&mut replica.machine, outputs);
-            let (at, applied) = (now.instant, replica.machine.kv().applied().index.0);
+            let at = now.instant;
+            let applied = replica.machine.kv().applied().index.0;
             if self.hashed.0 + HASH_INTERVAL <= at && self.hashed.1 != applied {
                 self.hashed = (at, applied);
                 self.hashes += 1;
@@ -237,7 +239,8 @@ fn assert_differs(segment: &Segment) {
 /// Checks that applying entries changes the digest, since a constant digest would match anything.
 fn assert_digest_moves(segment: &Segment) {
     let mut replay = Replay::new(segment.image().expect("a valid image"));
-    let (mut applied, mut digests) = (BTreeSet::new(), BTreeSet::new());
+    let mut applied = BTreeSet::new();
+    let mut digests = BTreeSet::new();
     for step in segment.steps() {
         let step = step.expect("a valid turn");
         let end = step.end.as_ref().map(|end| end.machine);

@@ -160,7 +160,8 @@ impl<S: Servers> Group<S> {
     }
 
     pub(crate) fn propose(&mut self, id: MemberId, request: Request) -> Ticket {
-        let (incarnation, ticket) = (self.incarnation(id), self.last_ticket.next());
+        let incarnation = self.incarnation(id);
+        let ticket = self.last_ticket.next();
         let command = Command::new(Origin { member: id, incarnation, ticket }, 0, request);
         self.request(id, ClientRequest::Propose(command.encode()))
     }
@@ -212,7 +213,8 @@ impl<S: Servers> Host for Member<'_, S> {
     }
 
     fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        let (group, from) = (&mut *self.0, self.1);
+        let group = &mut *self.0;
+        let from = self.1;
         group.send_error.map_or(Ok(()), Err)?;
         let sent = Sent { from, to, kind, frame: Frame::decode(frame.clone()).expect("valid") };
         if (group.pass)(&sent) {

@@ -220,7 +220,8 @@ impl NodeGroup {
 
     /// Runs one turn of a server, without delivering the resulting messages.
     pub(crate) fn input(&mut self, id: MemberId, mut inbox: Vec<NodeIn>) {
-        let (now, mut outputs) = (self.clock(), Vec::new());
+        let now = self.clock();
+        let mut outputs = Vec::new();
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.step(now, &mut inbox, &mut outputs);
         outputs.into_iter().for_each(|output| route(output, &mut Member(self, id)));

@@ -44,7 +44,8 @@ impl Process {
     /// immediately. Returns all other outputs.
     pub(crate) fn step_core(&mut self, now: Now) -> Vec<LaneOutput> {
         let Self { replica, recorder, .. } = self;
-        let (mut outputs, mut of_machine) = (Vec::new(), Vec::new());
+        let mut outputs = Vec::new();
+        let mut of_machine = Vec::new();
         recorder.begin(now, replica);
         replica.step(LaneId::Node, now, &mut outputs);
         recorder.node_done(replica, &outputs);
@@ -170,7 +171,8 @@ impl ReplicaGroup {
     }
 
     pub(crate) fn try_start(&mut self, id: MemberId) -> Result<(), ReplicaError> {
-        let (disk, incarnation) = (self.disks[&id].reboot(), self.now.0);
+        let disk = self.disks[&id].reboot();
+        let incarnation = self.now.0;
         let mut options = small_options(id, incarnation, id.0);
         options.raft.window_bytes_max = 4 << 10;
         options.raft.append_size_bytes_max = 4 << 10;

@@ -97,7 +97,8 @@ fn auto_rejoin_founds_a_cluster_only_with_all_initial_members() {
 
 #[test]
 fn auto_rejoin_founds_no_cluster_if_a_later_member_connects() {
-    let (mut group, later) = (empty_with_auto_rejoin(&[A, B, C]), MemberId(4));
+    let mut group = empty_with_auto_rejoin(&[A, B, C]);
+    let later = MemberId(4);
     connect(&mut group, &[(A, B), (A, C), (B, C)]);
     group.start(later, &founders());
     group.introduce(later, 14, 7, false);
@@ -156,7 +157,8 @@ fn first_start_completes_after_one_volume_is_recreated() {
 /// B and C may have elected a leader without A, and their volumes may be only unmounted.
 #[test]
 fn first_start_stays_blocked_after_a_majority_of_volumes_is_recreated() {
-    let (mut group, all) = (empty_with_auto_rejoin(&[A, B, C]), [(A, B), (A, C), (B, C)]);
+    let mut group = empty_with_auto_rejoin(&[A, B, C]);
+    let all = [(A, B), (A, C), (B, C)];
     connect(&mut group, &all);
     recreate_volume(&mut group, B);
     recreate_volume(&mut group, C);

@@ -334,7 +334,8 @@ fn a_refused_change_waits_for_the_next_leader() {
 fn mismatched_change_responses_are_ignored() {
     let mut group = Group::led_by_a();
     group.pass = Box::new(|sent| sent.to != A);
-    let (change, put) = (group.change(B, vec![learner(D, false)]), group.put(B));
+    let change = group.change(B, vec![learner(D, false)]);
+    let put = group.put(B);
     group.settle();
     let attempts: Vec<Attempt> =
         group.sent.iter().filter_map(|sent| sent.frame.attempt()).collect();

@@ -39,7 +39,8 @@ fn stalled_server_steps_aside_and_returns() {
             group.advance(SECOND * 11);
             assert_eq!(group.nodes[&id].stall(), Some(cause));
             assert!(group.nodes[&id].is_stepping_aside() && !group.follows(C, id), "{cause:?}");
-            let (rejected, served) = (group.put(id), group.put(C));
+            let rejected = group.put(id);
+            let served = group.put(C);
             group.settle();
             assert!(matches!(group.reply(rejected), Some(Outcome::Failed(Failure::Stalled))));
             assert!(group.is_done(served));

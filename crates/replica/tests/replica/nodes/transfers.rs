@@ -121,7 +121,8 @@ fn snapshot_of_a_later_term_ends_all_writes_of_a_deposed_leader() {
 fn partial_snapshot_is_discarded_under_a_new_leader() {
     let mut group = c_needs_a_snapshot();
     let status = group.status(A);
-    let (term, position) = (status.term, status.released);
+    let term = status.term;
+    let position = status.released;
     let chunk = SnapshotChunk { term, position, seq: 0, bytes: Bytes::new() };
     group.input(C, vec![frame_from(A, &Frame::SnapshotChunk(chunk))]);
     assert!(matches!(group.table.last(), Some(TableIn::Import { from: A, .. })));
@@ -143,7 +144,8 @@ fn partial_snapshot_is_discarded_under_a_new_leader() {
 fn a_late_chunk_does_not_replace_a_newer_snapshot() {
     let mut group = c_needs_a_snapshot();
     let status = group.status(A);
-    let (term, older) = (status.term, status.released);
+    let term = status.term;
+    let older = status.released;
     let newer = Position { index: older.index.next(), ..older };
     let receive = |group: &mut Group, position| {
         let chunk = SnapshotChunk { term, position, seq: 0, bytes: Bytes::new() };
@@ -167,7 +169,8 @@ fn a_late_chunk_does_not_replace_a_newer_snapshot() {
 fn journal_is_retained_until_entries_after_a_snapshot_arrive() {
     let mut group = c_needs_a_snapshot_from(1 << 20);
     let status = group.status(A);
-    let (term, position) = (status.term, status.released);
+    let term = status.term;
+    let position = status.released;
     group.input(A, vec![NodeIn::ExportOpened { to: C, position }]);
     group.put_and_settle(A);
     group.pass = Box::new(|sent| sent.from != A || sent.to != C);

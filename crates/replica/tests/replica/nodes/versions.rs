@@ -86,7 +86,9 @@ fn new_cluster(known: impl Fn(MemberId) -> Versions) -> Group {
 #[test]
 fn new_cluster_waits_for_an_added_member_that_has_not_started() {
     let mut group = new_cluster(|_| NEW);
-    let (id, info, promote) = (MemberId(4), MemberInfo::default(), false);
+    let id = MemberId(4);
+    let info = MemberInfo::default();
+    let promote = false;
     group.change(A, vec![Change::AddLearner { id, info, promote }]);
     group.advance(INTERVAL * 3);
     assert!(group.nodes[&A].raft().members().contains(id));
@@ -119,7 +121,9 @@ fn only_silent_members_are_polled_again() {
 #[test]
 fn silent_learner_blocks_the_raise() {
     let mut group = group(|_| NEW);
-    let (id, info, promote) = (MemberId(4), MemberInfo::default(), false);
+    let id = MemberId(4);
+    let info = MemberInfo::default();
+    let promote = false;
     group.change(A, vec![Change::AddLearner { id, info, promote }]);
     group.advance(INTERVAL * 3);
     assert_eq!(raises(&group), [0; 0], "the learner has not responded");
@@ -154,7 +158,8 @@ fn answer_counts_in_its_round_and_on_its_connection() {
         let round = Round { incarnation, number };
         frame_from(from, &Frame::Versions { round, versions: NEW })
     };
-    let (life, round) = (incarnation(A), 1);
+    let life = incarnation(A);
+    let round = 1;
     let lost = [answer(B, life, round), answer(C, life, round), NodeIn::Disconnected(C)];
     for inbox in [
         vec![answer(B, life, round), answer(C, life, round + 1)],

@@ -109,7 +109,8 @@ fn check_liveness(states: [State; 3], world: &World) {
 }
 
 fn explore(auto_rejoin: bool) {
-    let (own, foreign) = (Stopped::new(1), Stopped::new(2));
+    let own = Stopped::new(1);
+    let foreign = Stopped::new(2);
     assert_ne!(own.served.founding, foreign.served.founding);
     for number in 0..STATES.len().pow(3) {
         let states = [0, 1, 2].map(|at| STATES[number / STATES.len().pow(at) % STATES.len()]);

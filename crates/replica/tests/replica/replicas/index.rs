@@ -84,7 +84,8 @@ fn settle(group: &mut Group) {
 fn remove_long_keys(group: &mut Group, count: usize) {
     // A compaction keeps the tombstones of its own revision, so the last deletion has only one.
     for end in [count - 1, count] {
-        let (key, range_end) = ("long".into(), format!("long {end:03}").into());
+        let key = "long".into();
+        let range_end = format!("long {end:03}").into();
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
         assert!(is_accepted(group, Request::DeleteRange(delete)));
     }
@@ -174,7 +175,8 @@ impl ReadAhead for SlowDisk {
 
 #[test]
 fn requests_wait_for_a_prefetch_only_while_the_disk_is_cold() {
-    let (mut group, disk) = (group_with_tiny_runs(), SlowDisk::default());
+    let mut group = group_with_tiny_runs();
+    let disk = SlowDisk::default();
     fill(&mut group, 100);
     group.replica(A).machine.set_read_ahead(Box::new(disk.clone()));
     disk.has_missed.store(true, Relaxed);

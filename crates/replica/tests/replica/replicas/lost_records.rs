@@ -123,7 +123,8 @@ fn sole_member(tune: fn(&mut OpenOptions)) -> (Group, (i64, i64)) {
 
 /// The segments and offsets at which `bytes` are stored.
 fn find(group: &Group, id: MemberId, bytes: &[u8]) -> Vec<(String, u64)> {
-    let (disk, mut found) = (&group.disks[&id], Vec::new());
+    let disk = &group.disks[&id];
+    let mut found = Vec::new();
     for path in disk.paths().into_iter().filter(|path| path.starts_with("records/")) {
         let contents = disk.contents(&path);
         let offsets = (0..).zip(contents.windows(bytes.len())).filter(|(_, it)| *it == bytes);

@@ -317,7 +317,8 @@ fn malformed_compressed_block_with_a_valid_checksum_is_reported() {
 #[test]
 fn turn_with_more_frames_than_the_inbox_holds_is_rejected() {
     let bytes = Bytes::from(vec![0; 3 << 20]);
-    let (term, position) = (Term(1), Position::new(Term(1), Index(9)));
+    let term = Term(1);
+    let position = Position::new(Term(1), Index(9));
     let frame = Frame::SnapshotChunk(SnapshotChunk { term, position, seq: 0, bytes }).encode();
     let mut replica = member_of([ME]);
     for (count, is_read) in [(20, true), (50, false)] {
@@ -434,7 +435,8 @@ fn a_large_deletion_takes_several_turns() {
         recorded.turn(vec![propose(1 + block, None, Request::Txn(txn))]);
     }
     (0..50).for_each(|_| recorded.turn(Vec::new()));
-    let (key, range_end) = ("k".into(), "l".into());
+    let key = "k".into();
+    let range_end = "l".into();
     let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
     let before = recorded.process.replica.machine.kv().applied().index;
     recorded.turn(vec![propose(200, None, Request::DeleteRange(delete))]);

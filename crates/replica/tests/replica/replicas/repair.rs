@@ -44,7 +44,8 @@ fn value(id: MemberId) -> String {
 }
 
 fn put(key: String, value: String) -> Request {
-    let (key, value) = (key.into(), value.into());
+    let key = key.into();
+    let value = value.into();
     Request::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() })
 }
 
@@ -84,7 +85,8 @@ fn until(group: &mut Group, mut is_done: impl FnMut(&mut Group) -> bool) {
 /// Flips a bit in each occurrence of `text` in the files whose path starts with `prefix`.
 #[track_caller]
 fn flip(group: &Group, id: MemberId, prefix: &str, text: &str) {
-    let (disk, mut is_hit) = (&group.disks[&id], false);
+    let disk = &group.disks[&id];
+    let mut is_hit = false;
     for path in disk.paths().iter().filter(|path| path.starts_with(prefix)) {
         for (at, window) in disk.contents(path).windows(text.len()).enumerate() {
             is_hit |= window == text.as_bytes() && disk.damage(path, at as u64 + 1, 1);
@@ -444,7 +446,8 @@ fn deleted_journal_keeps_its_last_entries() {
     let mut group = filled(only_reads);
     group.propose(A, put("recent".into(), "<recent>".into()));
     group.rounds(10);
-    let (last, disk) = (group.status(B).last, group.disks[&B].clone());
+    let last = group.status(B).last;
+    let disk = group.disks[&B].clone();
     let paths = disk.paths().into_iter().filter(|path| path.starts_with("journal/"));
     paths.for_each(|path| disk.remove(&path).unwrap());
     until(&mut group, |it| repaired_count(it, B, StoredPart::Journal) >= 2);
@@ -457,7 +460,8 @@ fn deleted_journal_keeps_its_last_entries() {
 fn restoration_waits_for_disk_space() {
     let mut group = filled(|options| {
         only_reads(options);
-        (options.store.reserve_size_bytes, options.node.reserve_size_bytes) = (0, 0);
+        options.store.reserve_size_bytes = 0;
+        options.node.reserve_size_bytes = 0;
     });
     group.advance(RETRY_INTERVAL * 20);
     let disk = group.disks[&B].clone();

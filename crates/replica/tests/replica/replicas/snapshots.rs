@@ -146,7 +146,8 @@ fn journal_is_released_up_to_the_snapshot() {
     load(&mut group, 1000);
     assert!(begun < group.chunks(C).len(), "the transfer continues");
     // Only whole segments are released, and each holds a few of these entries.
-    let (released, end) = (group.status(A).released.index.0, position.index.0);
+    let released = group.status(A).released.index.0;
+    let end = position.index.0;
     assert!(before < end - 20 && end - 5 < released && released <= end, "{before} {released}");
 }
 
@@ -268,7 +269,8 @@ fn transfer_over(links: (u32, Duration), count: usize, value_size: usize) -> (Gr
     }
     c_falls_behind(&mut group);
     let mut links = SlowLinks::new(&mut group, links.0, links.1);
-    let (mut elapsed, step) = (Duration::ZERO, Duration::from_millis(10));
+    let mut elapsed = Duration::ZERO;
+    let step = Duration::from_millis(10);
     for _ in 0..10_000 {
         if group.status(C).applied == group.status(A).commit {
             return (group, elapsed);

@@ -123,7 +123,8 @@ impl World {
             let address = format!("host-{}-{id}:2380", if is_shared { 0 } else { cluster });
             (id, MemberInfo { peer_addresses: vec![address], ..MemberInfo::default() })
         };
-        let (voters, infos) = (MEMBERS.into(), MEMBERS.map(info).into());
+        let voters = MEMBERS.into();
+        let infos = MEMBERS.map(info).into();
         let draft = MembersDraft { voters, infos, id_max: MemberId(3), ..MembersDraft::default() };
         draft.finish().expect("three voters are a cluster")
     }
@@ -176,7 +177,8 @@ impl World {
     }
 
     fn is_handshake_accepted(&self, from: ServerId, to: ServerId) -> Option<bool> {
-        let (caller, callee) = (self.identity(from)?, self.identity(to)?);
+        let caller = self.identity(from)?;
+        let callee = self.identity(to)?;
         let verdict = match callee.check(&caller, Contact::Inbound) {
             Verdict::Unverified => match self.identity(self.route(to, from.1)) {
                 Some(answer) => callee.confirm(&caller, &answer),
@@ -284,7 +286,8 @@ impl Host for CheckingHost<'_> {
     }
 
     fn send(&mut self, to: MemberId, _: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        let (world, id) = (&mut *self.world, self.id);
+        let world = &mut *self.world;
+        let id = self.id;
         let Some(target) = world.links.get(&(id, to)) else { return Ok(()) };
         // Any frame between the clusters is a violation, including votes and snapshots. The control
         // run skips this check so that it reaches the resulting damage.

@@ -11,7 +11,8 @@ use super::*;
 /// A table whose records fill many pages, applied up to index 31.
 fn sender() -> TableLane {
     let put = |number: u32| {
-        let (key, value) = (number.to_string().into(), vec![7; 200].into());
+        let key = number.to_string().into();
+        let value = vec![7; 200].into();
         RequestOp::Put(PutRequest { key, value, ..PutRequest::default() })
     };
     let txn = TxnRequest { success: (0..100).map(put).collect(), ..TxnRequest::default() };
@@ -33,7 +34,8 @@ fn break_file(disk: &SimDisk, path: &str) {
 /// the sender and the receiver.
 fn assert_discarded(chunk_count: usize, proceed: impl Fn(&mut TableLane, &mut TableLane)) {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
-    let (mut sender, mut receiver) = (sender(), lane_on(&disk, C));
+    let mut sender = sender();
+    let mut receiver = lane_on(&disk, C);
     transfer((A, &mut sender), &mut receiver, 99);
     step(&mut receiver, TableIn::ImportDrop);
     transfer((A, &mut sender), &mut receiver, chunk_count);
@@ -61,12 +63,14 @@ fn read_error_during_a_transfer_discards_the_import() {
 #[test]
 fn read_error_during_a_suspension_discards_the_import() {
     let disk = SimDisk::new("disk", DiskCosts::FREE);
-    let (mut sender, mut receiver) = (sender(), lane_on(&disk, C));
+    let mut sender = sender();
+    let mut receiver = lane_on(&disk, C);
     transfer((A, &mut sender), &mut receiver, 99);
     step(&mut receiver, TableIn::ImportDrop);
     drop(receiver);
     let first = chunks(step(&mut sender, TableIn::Export { to: C, term: Term(1) })).remove(0);
-    let (options, start) = (Options::default(), (first.position, &first.bytes));
+    let options = Options::default();
+    let start = (first.position, &first.bytes);
     let table = Table::open(&disk, &options).unwrap();
     let mut import = Import::begin_or_resume(&disk, &options, &table, start).unwrap();
     let rows = import.rows().unwrap();

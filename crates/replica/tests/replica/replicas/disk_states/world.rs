@@ -83,7 +83,8 @@ fn members(first: u64) -> Members {
         (MemberId(first + at as u64), info)
     };
     let infos = BTreeMap::from([0, 1, 2].map(info));
-    let (voters, id_max) = (infos.keys().copied().collect(), MemberId(first + 2));
+    let voters = infos.keys().copied().collect();
+    let id_max = MemberId(first + 2);
     let draft = MembersDraft { voters, infos, id_max, ..MembersDraft::default() };
     draft.finish().expect("three voters are a cluster")
 }
@@ -160,18 +161,22 @@ impl Machine {
 
     fn describe(&self, at: usize) -> Option<RunningPeer> {
         let Replica { node, identity: stored, .. } = self.replica.as_ref()?;
-        let (members, is_empty) = (node.raft().members(), node.raft().last() == Position::ZERO);
+        let members = node.raft().members();
+        let is_empty = node.raft().last() == Position::ZERO;
         let mut identity = PeerIdentity::new(stored, members, is_empty, node.lineage());
         identity.is_current_leader = node.is_current_leader();
         identity.add_addresses(stored.member, [address(at)]);
-        let (cluster, members) = (stored.cluster, ListedMember::all(members));
+        let cluster = stored.cluster;
+        let members = ListedMember::all(members);
         Some(RunningPeer { address: address(at), cluster, identity, members })
     }
 
     fn observe(&mut self) {
         let Some(Replica { node, identity, .. }) = &self.replica else { return };
-        let (raft, (founding, directories)) = (node.raft(), node.lineage());
-        let (cluster, has_data) = (Some(identity.cluster), raft.last() != Position::ZERO);
+        let raft = node.raft();
+        let (founding, directories) = node.lineage();
+        let cluster = Some(identity.cluster);
+        let has_data = raft.last() != Position::ZERO;
         let status = Status {
             member: identity.member,
             provenance: Provenance {
@@ -197,7 +202,8 @@ impl World {
     pub(super) fn new(seed: u64, auto_rejoin: bool, volumes: [Volume; 3]) -> Self {
         let mut numbers = 0..;
         let machine = |volume| Machine::new(numbers.next().unwrap_or(0), auto_rejoin, volume);
-        let (machines, now) = (volumes.map(machine), Instant(seed * 1_000_000_000));
+        let machines = volumes.map(machine);
+        let now = Instant(seed * 1_000_000_000);
         Self { auto_rejoin, machines, links: BTreeSet::new(), prng: Prng::new(seed), now }
     }
 
@@ -239,7 +245,8 @@ impl World {
     pub(super) fn put(&mut self) {
         let Machine { replica, incarnation, .. } = &mut self.machines[0];
         let replica = replica.as_mut().expect("the first machine runs");
-        let (member, incarnation) = (replica.identity.member, *incarnation);
+        let member = replica.identity.member;
+        let incarnation = *incarnation;
         let put = Request::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
         replica.inboxes.node.push(proposal(Origin { member, incarnation, ticket: Ticket(1) }, put));
     }
@@ -272,7 +279,8 @@ impl World {
         if self.await_replacement(at) {
             return;
         }
-        let (responses, machine) = (self.responses(at), &mut self.machines[at]);
+        let responses = self.responses(at);
+        let machine = &mut self.machines[at];
         machine.observe();
         let Some(startup) = &mut machine.startup else { return };
         let responses =
@@ -313,9 +321,11 @@ impl World {
 
     fn commit(&mut self, at: usize) {
         let conversion = self.machines[at].conversion.take().expect("a copy precedes the commit");
-        let (disk, seed) = (SimDisk::new("disk", DiskCosts::FREE), conversion.seed());
+        let disk = SimDisk::new("disk", DiskCosts::FREE);
+        let seed = conversion.seed();
         let Conversion { cluster, member, members, state, position: applied, .. } = conversion;
-        let (revision, compacted) = (Revision(state.index.cast_signed()), Revision(-1));
+        let revision = Revision(state.index.cast_signed());
+        let compacted = Revision(-1);
         let mut writer = RestoreWriter::begin(&disk).expect("the disk is new");
         for row in (StateHeader { applied, revision, compacted }).rows(seed) {
             writer.add(row).expect("the disk works");
@@ -323,13 +333,16 @@ impl World {
         let identity = Identity { cluster, member, members, directory: self.prng.next_u64() | 1 };
         writer.finish(&identity, applied).expect("the disk works");
         let machine = &mut self.machines[at];
-        (machine.volume, machine.has_new_volume) = (Volume::Kvraft(disk), true);
+        machine.volume = Volume::Kvraft(disk);
+        machine.has_new_volume = true;
         self.start(at);
     }
 
     /// As with etcd's flags, the stored identity overrides the settings.
     fn start(&mut self, at: usize) {
-        let (now, seed, machine) = (self.clock(), self.prng.next_u64(), &mut self.machines[at]);
+        let now = self.clock();
+        let seed = self.prng.next_u64();
+        let machine = &mut self.machines[at];
         let Volume::Kvraft(disk) = &machine.volume else { panic!("the machine has no disk") };
         let Ok(Identity { cluster, member, .. }) = kvraft_store::read_identity(disk) else {
             return machine.on_disk(DiskState::Damaged(machine.provenance()));
@@ -340,7 +353,8 @@ impl World {
         options.store.segment_size_bytes = 16 << 10;
         machine.replica =
             Some(kvraft_replica::open(disk, options, now).expect("the disk is intact"));
-        (machine.incarnation, machine.arbiters) = (incarnation, BTreeMap::new());
+        machine.incarnation = incarnation;
+        machine.arbiters = BTreeMap::new();
         self.links.retain(|link| link.0 != at);
     }
 
@@ -349,13 +363,15 @@ impl World {
             let to = (0..3).find(|to| address(*to) == all.running[index].address).unwrap_or(at);
             let connected: Vec<_> = (0..3).filter_map(|peer| self.member_seen(to, peer)).collect();
             let Some(replica) = &mut self.machines[to].replica else { continue };
-            let (status, version) = (replica.node.status(), replica.machine.kv().cluster_version());
+            let status = replica.node.status();
+            let version = replica.machine.kv().cluster_version();
             let info = &status.membership.members.info(member).cloned().unwrap_or_default();
             let replacement = Replacement { member, info, addresses: &[address(at)] };
             if let Ok((new, changes)) =
                 replacement.plan(&status, version, |id| connected.contains(&id))
             {
-                let (ticket, request) = (Ticket(self.now.0), ClientRequest::ChangeMembers(changes));
+                let ticket = Ticket(self.now.0);
+                let request = ClientRequest::ChangeMembers(changes);
                 replica.inboxes.node.push(NodeIn::Client { ticket, request });
                 self.machines[at].request = Some((to, new));
                 return;
@@ -367,7 +383,8 @@ impl World {
     fn await_replacement(&mut self, at: usize) -> bool {
         let Some((to, new)) = self.machines[at].request.take() else { return false };
         let Some(leader) = &self.machines[to].replica else { return false };
-        let (cluster, membership) = (leader.identity.cluster, leader.node.status().membership);
+        let cluster = leader.identity.cluster;
+        let membership = leader.node.status().membership;
         if membership.is_pending() {
             self.machines[at].request = Some((to, new));
         } else if membership.members.contains(new) {
@@ -451,7 +468,8 @@ impl World {
     }
 
     fn step(&mut self, at: usize) {
-        let (now, mut outputs) = (self.clock(), Vec::new());
+        let now = self.clock();
+        let mut outputs = Vec::new();
         let Some(replica) = &mut self.machines[at].replica else { return };
         for lane in [LaneId::Node, LaneId::Machine, LaneId::Journal, LaneId::Table] {
             replica.step(lane, now, &mut outputs);

@@ -26,7 +26,8 @@ impl Model {
 
     /// Puts or deletes each of `keys`, in one transaction.
     fn write(&mut self, group: &mut Group, prng: &mut Prng, keys: BTreeSet<&str>) {
-        let (mod_revision, mut success) = (Revision(group.kv(A).revision().0 + 1), Vec::new());
+        let mod_revision = Revision(group.kv(A).revision().0 + 1);
+        let mut success = Vec::new();
         for name in keys {
             let before = self.get(name, i64::MAX);
             let key = name.to_owned().into();
@@ -117,7 +118,8 @@ fn damage(group: &Group, prng: &mut Prng, kv: &KeyValue) -> Option<bool> {
 fn run(seed: u64) -> Option<bool> {
     let prng = &mut Prng::new(seed);
     let (mut group, mut model) = generate(prng);
-    let (mut damaged, mut is_identifiable) = (Vec::new(), true);
+    let mut damaged = Vec::new();
+    let mut is_identifiable = true;
     for _ in 0..prng.between(1, 3) {
         let kv = prng.pick(&model.changes).unwrap().clone();
         if let Some(is_one_bit) = damage(&group, prng, &kv) {
@@ -166,7 +168,8 @@ fn every_response_is_right_or_an_error_and_the_advice_removes_the_damage() {
     });
     let outcomes: Vec<_> = outcomes.collect();
     let count = |outcome| outcomes.iter().filter(|it| **it == outcome).count();
-    let (served_count, exited_count) = (count(Some(true)), count(None));
+    let served_count = count(Some(true));
+    let exited_count = count(None);
     println!("served {served_count}, exited {exited_count}");
     assert!(served_count > outcomes.len() / 4 && exited_count > outcomes.len() / 10);
 }

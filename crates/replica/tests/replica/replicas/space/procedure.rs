@@ -48,7 +48,8 @@ fn free_space(group: &mut Group, prng: &mut Prng, first_revision: i64) {
     wait(group, 10_000);
     for id in [A, B, C] {
         let replica = group.replica(id);
-        let (space, index) = (replica.table.space(), replica.table.index_status());
+        let space = replica.table.space();
+        let index = replica.table.index_status();
         assert!(!replica.node.is_disk_low(), "{id}: {space:?}");
         assert!(
             index.size_bytes <= before * 3 / 2 + (300 << 10),
@@ -61,9 +62,10 @@ fn free_space(group: &mut Group, prng: &mut Prng, first_revision: i64) {
 #[test]
 fn puts_resume_on_a_full_disk() {
     for seed in 0..kvraft_fuzzing::seed_count(40) {
-        let (mut prng, mut group) = (Prng::new(seed), start_tuned(index_on_disk));
-        let ((key_size, value_size), free_bytes) =
-            (draw_sizes(&mut prng), prng.between(4, 16) << 20);
+        let mut prng = Prng::new(seed);
+        let mut group = start_tuned(index_on_disk);
+        let (key_size, value_size) = draw_sizes(&mut prng);
+        let free_bytes = prng.between(4, 16) << 20;
         println!("seed {seed}: keys of {key_size}, values of {value_size}, {free_bytes} free");
         [A, B, C].into_iter().for_each(|id| limit(&group, id, free_bytes));
         // The second round starts with the tombstones and the free pages of the first.
@@ -78,7 +80,8 @@ fn puts_resume_on_a_full_disk() {
 #[test]
 fn puts_resume_below_a_quota_that_still_bounds_the_table() {
     for seed in 0..kvraft_fuzzing::seed_count(32) {
-        let (mut prng, mut group) = (Prng::new(seed), start_tuned(with_quota));
+        let mut prng = Prng::new(seed);
+        let mut group = start_tuned(with_quota);
         let (key_size, value_size) = draw_sizes(&mut prng);
         println!("seed {seed}: keys of {key_size}, values of {value_size}");
         for _ in 0..4 {
