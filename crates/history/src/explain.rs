@@ -92,7 +92,9 @@ fn text_of(bytes: &Bytes) -> String {
 
 fn writes_of(call: &Call<StoreOp>) -> impl Iterator<Item = Write<'_>> {
     let is_single = matches!(call.op.operation, Operation::One(_));
-    let (name, called, returned) = (call.op.name, call.called, call.returned);
+    let name = call.op.name;
+    let called = call.called;
+    let returned = call.returned;
     call.op.operation.actions().filter_map(move |action| {
         let (key, value) = match action {
             Action::Put { key, value } => (key, Some(value)),

@@ -349,7 +349,9 @@ impl History {
             match event {
                 HistoryEvent::Invoked { name, operation, .. } => {
                     numbers.entry(*name).or_insert(episodes.len());
-                    let (called, completed, place) = (moment, None, None);
+                    let called = moment;
+                    let completed = None;
+                    let place = None;
                     episodes.push(Episode { name: *name, operation, called, completed, place });
                 }
                 HistoryEvent::Completed { name, outcome, .. } => {
@@ -468,7 +470,8 @@ impl Episode<'_> {
     }
 
     fn op(&self) -> StoreOp {
-        let (operation, seen) = (self.operation.clone(), self.seen().cloned());
+        let operation = self.operation.clone();
+        let seen = self.seen().cloned();
         StoreOp { name: self.name, operation, seen }
     }
 

@@ -233,7 +233,8 @@ mod tests {
             search(&History::from_jsonl(&text).unwrap(), BUDGET)
         };
         let found = |text: &str| Searched::Violation(text.to_owned());
-        let (first, last) = ("operation 1 of client 1", "operation 1 of client 3");
+        let first = "operation 1 of client 1";
+        let last = "operation 1 of client 3";
         assert_eq!(judged(2, 3), Searched::Linearizable);
         let both = format!("{first} and operation 1 of client 2 both wrote revision 2");
         assert_eq!(judged(2, 2), found(&both));

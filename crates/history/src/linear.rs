@@ -186,7 +186,8 @@ impl EventList {
             }
         }
         moments.sort_unstable();
-        let (mut call_at, mut return_at) = (vec![0; calls.len()], vec![None; calls.len()]);
+        let mut call_at = vec![0; calls.len()];
+        let mut return_at = vec![None; calls.len()];
         let mut events = Vec::with_capacity(moments.len() + 1);
         for (_, kind, number) in moments {
             if kind == 0 {
@@ -225,13 +226,15 @@ impl EventList {
     }
 
     fn unlink(&mut self, at: usize) {
-        let (prev, next) = (self.prev[at], self.next[at]);
+        let prev = self.prev[at];
+        let next = self.next[at];
         self.next[prev] = next;
         self.prev[next] = prev;
     }
 
     fn relink(&mut self, at: usize) {
-        let (prev, next) = (self.prev[at], self.next[at]);
+        let prev = self.prev[at];
+        let next = self.next[at];
         self.next[prev] = at;
         self.prev[next] = at;
     }

@@ -109,7 +109,8 @@ pub fn check_witness<M: Model>(
         if let (Some(last), Some(returned)) = (last_called, operation.returned)
             && returned < operations[last].called
         {
-            let (ordered_first, ordered_second) = (last, number);
+            let ordered_first = last;
+            let ordered_second = number;
             return Err(WitnessViolation::OutOfTime { ordered_first, ordered_second });
         }
         if last_called.is_none_or(|last| operations[last].called < operation.called) {

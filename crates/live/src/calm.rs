@@ -27,10 +27,12 @@ pub fn calm_scenario(seed: u64, servers: u64) -> Scenario {
     for client in 1..=CLIENT_COUNT {
         let home = 1 + (client - 1) % servers;
         lines.push(format!("client {client} home {home}"));
-        let (mut now_ms, mut number) = (0, 0);
+        let mut now_ms = 0;
+        let mut number = 0;
         while now_ms < SECONDS * 1_000 {
             let pause = prng.between(PAUSE_MS.0, PAUSE_MS.1);
-            (now_ms, number) = (now_ms + pause, number + 1);
+            now_ms = now_ms + pause;
+            number = number + 1;
             let key =
                 prng.pick(&["apple", "pear", "plum", "cherry"]).expect("the list is not empty");
             let after = format!("client {client} after 0.{pause:03}s");

@@ -79,7 +79,8 @@ mod tests {
         let faults: Vec<String> = serde_json::from_value(status["done"].clone()).unwrap();
         assert_eq!(faults.len(), 3);
 
-        let (faults, until) = (&faults.join("\n"), &status["now"].to_string());
+        let faults = &faults.join("\n");
+        let until = &status["now"].to_string();
         let mut second = Link { faults, until, ..LINK }.open().unwrap();
         assert_eq!(execute(&mut second, &json!({ "do": "look" })), status);
         assert!(second.recorded() == first.recorded());

@@ -44,14 +44,16 @@ fn main() {
     println!("| --- | --- | --- | --- | --- | --- |");
     for Shape { name, choices } in shapes() {
         let mut speeds = Vec::new();
-        let (mut events, mut operations, mut seconds) = (0, 0, 0.0);
+        let mut events = 0;
+        let mut operations = 0;
+        let mut seconds = 0.0;
         for seed in 0..seed_count {
             let began = Instant::now();
             let report = run(seed, choices);
             let took = began.elapsed().as_secs_f64();
             assert_clean(name, &report);
-            (events, operations) =
-                (events + report.event_count, operations + report.operation_count);
+            events = events + report.event_count;
+            operations = operations + report.operation_count;
             seconds += took;
             speeds.push(report.virtual_time.as_secs_f64() / took);
         }

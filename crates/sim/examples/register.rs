@@ -50,7 +50,8 @@ struct Client {
 
 impl Client {
     fn ask(&mut self, step: &mut Step<'_, Register>) {
-        let (round, stamped) = (self.round, self.newest);
+        let round = self.round;
+        let stamped = self.newest;
         let store = Message::Store { round, stamped };
         step.send_to_all(&if self.is_storing { store } else { Message::Ask { round } });
         step.wake_after(Duration::from_millis(200));
@@ -128,7 +129,8 @@ impl System for Register {
         match input {
             Input::Ask(operation) => {
                 client.write = written(&operation);
-                (client.is_storing, client.newest) = (false, Stamped::default());
+                client.is_storing = false;
+                client.newest = Stamped::default();
                 client.ask(step);
             }
             Input::Wake => client.ask(step),
@@ -139,7 +141,8 @@ impl System for Register {
                 client.newest =
                     if client.is_storing { client.newest } else { client.newest.max(stamped) };
                 client.responders.insert(from);
-                let (all, responders) = (step.servers().len(), client.responders.len());
+                let all = step.servers().len();
+                let responders = client.responders.len();
                 if all < 2 * responders || (all == 2 * responders && self.half_is_enough) {
                     client.on_majority(step);
                 }

@@ -86,7 +86,8 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
     fn always(check: impl Observer) -> Option<Box<dyn Observer>> {
         only_if(true, check)
     }
-    let (config, has_line) = (&world.config, |keyword| world.plan.lines(keyword).next().is_some());
+    let config = &world.config;
+    let has_line = |keyword| world.plan.lines(keyword).next().is_some();
     let checks = [
         always(elections::Elections::default()),
         always(commitment::Commitment::default()),

@@ -116,7 +116,8 @@ mod tests {
     fn clock_is_monotonic_and_meets_deadlines() {
         let mut prng = Prng::new(7);
         let mut clock = Clock::new(5_000);
-        let (mut now, mut last) = (Instant::ZERO, Instant::ZERO);
+        let mut now = Instant::ZERO;
+        let mut last = Instant::ZERO;
         for _ in 0..2_000 {
             now = Instant(now.0 + prng.below(1_000_000_000));
             let reading = clock.monotonic(now);

@@ -275,11 +275,13 @@ impl Model {
     /// Deletes the leases whose keys fit into the command's limit on disk space, with those keys.
     /// Returns their number.
     fn end_leases(&mut self, state: &mut State, leases: &[LeaseId], command: &Command) -> usize {
-        let (mut room_bytes, mut count) = (command.deletion_bytes_max.unwrap_or(u64::MAX), 0);
+        let mut room_bytes = command.deletion_bytes_max.unwrap_or(u64::MAX);
+        let mut count = 0;
         for lease in leases {
             let keys = self.keys.of_lease(*lease, state.revision);
             let Some(left) = room_bytes.checked_sub(deletion_cost(keys.iter())) else { continue };
-            (room_bytes, count) = (left, count + 1);
+            room_bytes = left;
+            count = count + 1;
             keys.iter().for_each(|key| self.keys.delete(key, state.revision + 1));
             Arc::make_mut(&mut state.leases).remove(lease);
         }

@@ -30,12 +30,14 @@ pub fn run_bounded(seed: u64, choices: Choices, may_continue: &dyn Fn() -> bool)
 #[must_use]
 pub fn first_difference(seed: u64, choices: Choices) -> Option<String> {
     let choices = Choices { trace_line_count: usize::MAX, ..choices };
-    let (left, right) = (run(seed, choices), run(seed, choices));
+    let left = run(seed, choices);
+    let right = run(seed, choices);
     difference(&left, &right)
 }
 
 fn difference(left: &Report, right: &Report) -> Option<String> {
-    let (left, right) = (&left.last_events, &right.last_events);
+    let left = &left.last_events;
+    let right = &right.last_events;
     let parted = (0..left.len().max(right.len())).find(|at| left.get(*at) != right.get(*at))?;
     let none = "(end of trace)".to_owned();
     let of = |lines: &Vec<String>| lines.get(parted).unwrap_or(&none).clone();

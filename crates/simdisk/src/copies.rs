@@ -96,8 +96,12 @@ impl DiskState {
         let copies = std::mem::take(&mut self.copies);
         let mut copy = self.clone();
         self.copies = copies;
-        (copy.crash_countdown, copy.operation_countdown, copy.capacity_bytes) = (None, None, None);
-        (copy.sync_failure, copy.write_failure, copy.read_failure) = (None, None, None);
+        copy.crash_countdown = None;
+        copy.operation_countdown = None;
+        copy.capacity_bytes = None;
+        copy.sync_failure = None;
+        copy.write_failure = None;
+        copy.read_failure = None;
         copy.mend_sectors();
         copy
     }

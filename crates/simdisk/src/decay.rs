@@ -156,7 +156,8 @@ impl DiskState {
 
 impl File {
     fn plan_misread(&mut self, at: usize, from: usize) -> bool {
-        let (there, elsewhere) = (self.sector(at), self.sector(from));
+        let there = self.sector(at);
+        let elsewhere = self.sector(from);
         let differs = there.is_some() && elsewhere.is_some() && there != elsewhere;
         if differs {
             self.misreads.insert(at, from);

@@ -127,7 +127,8 @@ impl Image {
     /// sync writes them in full.
     fn redirty(&mut self, from: usize, end: usize) {
         if !self.falsely_clean.is_empty() && from < end {
-            let (first, after) = (from / PAGE_SIZE_BYTES, end.div_ceil(PAGE_SIZE_BYTES));
+            let first = from / PAGE_SIZE_BYTES;
+            let after = end.div_ceil(PAGE_SIZE_BYTES);
             self.undo.put(self.falsely_clean.take(first, after));
         }
     }
@@ -309,7 +310,8 @@ impl Image {
 
     /// Records the durable content of the sectors that `from..end` touches, where not yet done.
     fn record_undo(&mut self, from: usize, end: usize) {
-        let (mut sector, after) = (from / SECTOR_SIZE_BYTES, end.div_ceil(SECTOR_SIZE_BYTES));
+        let mut sector = from / SECTOR_SIZE_BYTES;
+        let after = end.div_ceil(SECTOR_SIZE_BYTES);
         let durable_count = self.durable_size.div_ceil(SECTOR_SIZE_BYTES);
         while sector < after {
             let page = sector / PAGE_SECTORS;

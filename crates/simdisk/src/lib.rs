@@ -229,7 +229,8 @@ impl SimDisk {
     pub fn set_crash_point(&self, change_count: u64) {
         assert!(change_count > 0, "the operation count must be at least 1");
         let mut state = lock(&self.state);
-        (state.crash_countdown, state.crash_kind) = (Some(change_count), None);
+        state.crash_countdown = Some(change_count);
+        state.crash_kind = None;
     }
 
     /// Like [`SimDisk::set_crash_point`], but counts only one kind of change. This targets the
@@ -241,7 +242,8 @@ impl SimDisk {
     pub fn set_crash_point_at(&self, point: ChangePoint, change_count: u64) {
         assert!(change_count > 0, "the operation count must be at least 1");
         let mut state = lock(&self.state);
-        (state.crash_countdown, state.crash_kind) = (Some(change_count), Some(point));
+        state.crash_countdown = Some(change_count);
+        state.crash_kind = Some(point);
     }
 
     /// Lets `operation_count` more operations succeed and then cuts the power. Unlike
@@ -253,7 +255,8 @@ impl SimDisk {
     /// Cancels a scheduled power loss that has not happened yet.
     pub fn clear_crash_point(&self) {
         let mut state = lock(&self.state);
-        (state.crash_countdown, state.operation_countdown) = (None, None);
+        state.crash_countdown = None;
+        state.operation_countdown = None;
     }
 
     /// Whether a scheduled power loss has happened and [`SimDisk::crash`] has not been called
@@ -272,7 +275,8 @@ impl SimDisk {
     pub fn arm_sync_failure(&self, sync_count: u64, marks_clean: bool) {
         assert!(sync_count > 0, "the operation count must be at least 1");
         let mut state = lock(&self.state);
-        (state.sync_failure, state.marks_clean) = (Some(sync_count), marks_clean);
+        state.sync_failure = Some(sync_count);
+        state.marks_clean = marks_clean;
     }
 
     /// Lists leftovers that no running server needs: temporary files of interrupted operations,
@@ -309,8 +313,12 @@ impl SimDisk {
     /// other damage; see [`SimDisk::mend_sectors`].
     pub fn mend(&self) {
         let mut state = lock(&self.state);
-        (state.sync_failure, state.write_failure, state.read_failure) = (None, None, None);
-        (state.capacity_bytes, state.slowness, state.stall_ns) = (None, 1, 0);
+        state.sync_failure = None;
+        state.write_failure = None;
+        state.read_failure = None;
+        state.capacity_bytes = None;
+        state.slowness = 1;
+        state.stall_ns = 0;
     }
 
     /// Returns the faults that last longer than one operation.
@@ -350,7 +358,8 @@ impl SimDisk {
     /// [`kvraft_base::DiskErrorKind::Full`].
     pub fn set_capacity(&self, capacity_bytes: Option<u64>) {
         let mut state = lock(&self.state);
-        (state.capacity_bytes, state.is_quota) = (capacity_bytes, false);
+        state.capacity_bytes = capacity_bytes;
+        state.is_quota = false;
     }
 
     /// From now on, extending a file takes no space until the new part is written or allocated, as
@@ -362,7 +371,8 @@ impl SimDisk {
     /// Like [`SimDisk::set_capacity`], but the disk keeps reporting unlimited free space.
     pub fn set_quota(&self, quota_bytes: u64) {
         let mut state = lock(&self.state);
-        (state.capacity_bytes, state.is_quota) = (Some(quota_bytes), true);
+        state.capacity_bytes = Some(quota_bytes);
+        state.is_quota = true;
     }
 
     /// Virtual time spent in operations since the last call.
@@ -415,8 +425,12 @@ impl DiskState {
     fn end_cycle(&mut self) {
         self.cycle += 1;
         self.powered = true;
-        (self.crash_countdown, self.crash_kind, self.operation_countdown) = (None, None, None);
-        (self.sync_failure, self.write_failure, self.read_failure) = (None, None, None);
+        self.crash_countdown = None;
+        self.crash_kind = None;
+        self.operation_countdown = None;
+        self.sync_failure = None;
+        self.write_failure = None;
+        self.read_failure = None;
         self.failure_count = 0;
         self.incidents.iter_mut().for_each(|incident| incident.is_current = false);
         for file in self.files.values_mut() {

@@ -109,7 +109,8 @@ impl Names {
 
     pub(super) fn rename(&mut self, source: &str, target: &str, file: FileId) {
         if source != target {
-            let (source, target) = (source.into(), target.into());
+            let source = source.into();
+            let target = target.into();
             self.change(Change::Move { source, target, file });
         }
     }

@@ -278,7 +278,8 @@ impl DiskState {
         if handle.cycle != self.cycle {
             return admitted;
         }
-        let (powered, marks_clean) = (self.powered, self.marks_clean);
+        let powered = self.powered;
+        let marks_clean = self.marks_clean;
         if admitted.is_ok() && self.file(handle.file).image.has_new_size() {
             self.copy_at_size();
         }

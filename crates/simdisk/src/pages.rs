@@ -75,7 +75,8 @@ impl Pages {
                 Some(page) => piece.copy_from_slice(&page[start..start + count]),
                 None => piece.fill(0),
             }
-            (at, rest) = (at + count, after);
+            at = at + count;
+            rest = after;
         }
         true
     }
@@ -103,7 +104,8 @@ impl Pages {
             let start = at % PAGE_SIZE_BYTES;
             let (piece, after) = rest.split_at(rest.len().min(PAGE_SIZE_BYTES - start));
             write_piece(&mut self.places[at / PAGE_SIZE_BYTES], start, piece);
-            (at, rest) = (at + piece.len(), after);
+            at = at + piece.len();
+            rest = after;
         }
     }
 

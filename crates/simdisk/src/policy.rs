@@ -126,7 +126,9 @@ impl FilePlan {
             ContentLoss::Tail if sector == self.cut => split(prng),
             ContentLoss::Tail | ContentLoss::Cut => SectorOutcome::Lost,
             ContentLoss::Each { kept, lost, torn } => {
-                let (kept, lost, torn) = (u64::from(kept), u64::from(lost), u64::from(torn));
+                let kept = u64::from(kept);
+                let lost = u64::from(lost);
+                let torn = u64::from(torn);
                 let drawn = prng.below((kept + lost + torn).max(1));
                 if drawn < kept {
                     SectorOutcome::Kept
@@ -142,7 +144,8 @@ impl FilePlan {
     /// Draws the file's size after the crash: the durable size, the live size, or a value in
     /// between.
     pub(super) fn size(&mut self, prng: &mut Prng, durable: usize, live: usize) -> usize {
-        let (low, high) = (durable.min(live), durable.max(live));
+        let low = durable.min(live);
+        let high = durable.max(live);
         match self.content {
             ContentLoss::All => durable,
             ContentLoss::None => live,

@@ -500,7 +500,8 @@ impl Plain {
         if self.live == self.synced {
             return self.live == bytes;
         }
-        let (low, high) = (self.live.len(), self.synced.len());
+        let low = self.live.len();
+        let high = self.synced.len();
         let size_fits = low.min(high) <= bytes.len() && bytes.len() <= low.max(high);
         let at = |side: &[u8], offset: usize| side.get(offset).copied().unwrap_or(0);
         size_fits
@@ -556,7 +557,8 @@ proptest! {
         seed: u64,
     ) {
         let run = || {
-            let (disk, mut plain) = (disk(), PlainDisk::default());
+            let disk = disk();
+            let mut plain = PlainDisk::default();
             for (at, step) in steps.iter().enumerate() {
                 plain.take(&disk, step, u8::try_from(at + 1).unwrap());
             }

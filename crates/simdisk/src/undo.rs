@@ -124,7 +124,8 @@ impl UndoRecords {
 
     /// Drops the records of sector `from` and all later ones. The file must read as zeroes there.
     pub(super) fn cut(&mut self, from: usize) {
-        let (page, bit) = (from / PAGE_SECTORS, from % PAGE_SECTORS);
+        let page = from / PAGE_SECTORS;
+        let bit = from % PAGE_SECTORS;
         if let Some(record) = self.record_mut(from) {
             record.sectors &= (1 << bit) - 1;
             (from..(page + 1) * PAGE_SECTORS).for_each(|sector| record.clear_old(sector));

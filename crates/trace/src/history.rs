@@ -51,7 +51,8 @@ impl<'a> History<'a> {
     pub fn new(log: &'a Log) -> Self {
         let mut numbers = BTreeMap::<&str, Host>::new();
         let mut hosts = Vec::new();
-        let (mut by_host, mut lost) = (Vec::<Vec<u32>>::new(), Vec::<Vec<u64>>::new());
+        let mut by_host = Vec::<Vec<u32>>::new();
+        let mut lost = Vec::<Vec<u64>>::new();
         let mut places = Vec::new();
         let mut out_of_order = None;
         for (place, record) in (0_u32..).zip(&log.records) {

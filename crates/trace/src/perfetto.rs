@@ -75,20 +75,23 @@ impl Writer<'_> {
     fn event(&mut self, id: EventId, event: &Event) {
         let args: Map<_, _> =
             event.fields.iter().map(|it| (it.name.to_string(), json_of(&it.value))).collect();
-        let (ts, tid) = (self.time(event.at), event.node.0);
+        let ts = self.time(event.at);
+        let tid = event.node.0;
         self.put(&json!({
             "ph": "X", "pid": 1, "tid": tid, "ts": ts, "dur": 1, "name": event.kind, "args": args
         }));
         if let Some(cause) = event.cause {
             let from = &self.run.events[cause.0 as usize];
-            let (sent, of) = (self.time(from.at), from.node.0);
+            let sent = self.time(from.at);
+            let of = from.node.0;
             let arrow = |ph: &str, tid: u16, ts: &Json| {
                 json!({
                     "ph": ph, "bp": "e", "pid": 1, "tid": tid, "ts": ts, "id": id.0,
                     "cat": "message", "name": "message"
                 })
             };
-            let (start, end) = (arrow("s", of, &sent), arrow("f", tid, &ts));
+            let start = arrow("s", of, &sent);
+            let end = arrow("f", tid, &ts);
             self.put(&start);
             self.put(&end);
         }
@@ -169,7 +172,8 @@ impl Writer<'_> {
     fn violations(&mut self) {
         for violation in &self.run.violations {
             let tid = violation.nodes.first().map_or(0, |node| node.0);
-            let (ts, name) = (self.time(violation.at), format!("VIOLATION: {}", violation.check));
+            let ts = self.time(violation.at);
+            let name = format!("VIOLATION: {}", violation.check);
             let args = json!({"text": violation.text.as_ref()});
             self.put(&json!({
                 "ph": "i", "s": "g", "pid": 1, "tid": tid, "ts": ts, "name": name, "args": args

@@ -416,7 +416,10 @@ impl Violation {
     /// Creates a violation that refers to no event, node or operation.
     #[must_use]
     pub fn new(at: u64, check: impl Into<Arc<str>>, text: impl Into<Arc<str>>) -> Self {
-        let (check, text, nodes, operations) = (check.into(), text.into(), Vec::new(), Vec::new());
+        let check = check.into();
+        let text = text.into();
+        let nodes = Vec::new();
+        let operations = Vec::new();
         Self { at, event: None, nodes, check, text, summary: None, operations }
     }
 }
@@ -425,7 +428,8 @@ impl Event {
     /// Creates an event without fields, cause or changes.
     #[must_use]
     pub fn new(at: u64, node: NodeId, kind: impl Into<Name>) -> Self {
-        let (fields, changes) = (Vec::new(), Vec::new());
+        let fields = Vec::new();
+        let changes = Vec::new();
         Self { at, node, kind: kind.into(), fields, cause: None, fate: None, changes }
     }
 

@@ -112,7 +112,8 @@ fn check_others(record: &Record, lasts: &BTreeMap<&str, u64>, report: &mut impl 
         match lasts.get(of.as_ref()) {
             None => report(Fault::UnknownHost { host: host(), of: of.to_string() }),
             Some(last) if *last < found => {
-                let (of, last) = (of.to_string(), *last);
+                let of = of.to_string();
+                let last = *last;
                 report(Fault::AheadOfEvents { host: host(), of, found, last });
             }
             Some(_) => {}
@@ -146,7 +147,8 @@ fn check_across_hosts(history: &History<'_>, problems: &mut Vec<Problem>) {
             if let Some((of, _)) = lacks.copied().next() {
                 let count = log.records[source as usize].own();
                 let lacks = history.hosts()[usize::from(of)].to_owned();
-                let (host, of) = (host_of(place), host_of(source));
+                let host = host_of(place);
+                let of = host_of(source);
                 report(place, Fault::NotTransitive { host, of, count, lacks });
             }
         }

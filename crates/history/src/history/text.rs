@@ -100,7 +100,8 @@ impl From<HistoryEvent> for Line {
 
 impl From<Line> for HistoryEvent {
     fn from(line: Line) -> Self {
-        let (at, name) = (Instant(line.at), OpName { client: line.client, op: line.op });
+        let at = Instant(line.at);
+        let name = OpName { client: line.client, op: line.op };
         let completed = |outcome| Self::Completed { at, name, outcome };
         let placed = |role, order| Self::Placed { at, name, place: Place { order, role } };
         match line.what {

@@ -100,7 +100,8 @@ pub(super) fn check_stale_reads(history: &History) -> Result<(), String> {
             _ => None,
         });
         if let Some(Shown { key, value, .. }) = shown.flatten().find(is_new) {
-            let (key, value) = (key.escape_ascii(), value.escape_ascii());
+            let key = key.escape_ascii();
+            let value = value.escape_ascii();
             let name = episode.name;
             return Err(format!(
                 "{name}, a stale read, saw {key}={value}, which no client had written"

@@ -37,13 +37,15 @@ impl Model for Counter {
 
 fn add(order: u64, times: [u64; 2], seen: u64) -> Witnessed<CounterOp> {
     let [called, returned] = times;
-    let (op, place) = (CounterOp::Add(Some(seen)), Place { order, role: Role::Executed });
+    let op = CounterOp::Add(Some(seen));
+    let place = Place { order, role: Role::Executed };
     Witnessed { op, called, returned: Some(returned), place }
 }
 
 fn look(order: u64, times: [u64; 2], seen: u64) -> Witnessed<CounterOp> {
     let [called, returned] = times;
-    let (op, place) = (CounterOp::Look(seen), Place { order, role: Role::Looked });
+    let op = CounterOp::Look(seen);
+    let place = Place { order, role: Role::Looked };
     Witnessed { op, called, returned: Some(returned), place }
 }
 

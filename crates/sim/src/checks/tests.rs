@@ -274,7 +274,8 @@ fn ids_are_used_once() {
 }
 
 fn vote(scene: &mut Fixture, voter: u64, candidate: u64, term: u64) {
-    let (from, to) = (MemberId(voter), MemberId(candidate));
+    let from = MemberId(voter);
+    let to = MemberId(candidate);
     let body = Body::VoteAnswer { granted: true };
     let hard_state = HardState { term: Term(term), vote: Some(to), commit: Index::ZERO };
     let kept = Write { hard_state, entries: Vec::new(), ..write(1, term, None) };

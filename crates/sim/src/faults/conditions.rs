@@ -61,7 +61,8 @@ struct SmallDisks {
 impl Actor for SmallDisks {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         let Signal::Tick = signal else { return };
-        let (before, leader) = (std::mem::take(&mut self.lagging), world.leader());
+        let before = std::mem::take(&mut self.lagging);
+        let leader = world.leader();
         let Some(leader) = leader.and_then(|id| world.servers.lanes(id)).map(|it| it.node.status())
         else {
             return;
@@ -148,7 +149,8 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
     }
     if draft.allows(FaultKind::Slow) && prng.chance(1, 12) {
         let server = prng.between(1, draft.config.servers).to_string();
-        (slowness, draft.config.free_disks) = (prng.between(3, 12), false);
+        slowness = prng.between(3, 12);
+        draft.config.free_disks = false;
         draft.lines.push(format!("always slow-disk {} {slowness}", prng.one_of(&["all", &server])));
     }
     draft.raise_election_timeout(election_timeout_min(
@@ -166,7 +168,8 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
             .push(format!("always thin-link {}", (THIN_LINK_BYTES * 1_000).div_ceil(timeout_ms)));
     } else if draft.allows(FaultKind::NearlyFull) && draft.config.servers <= 3 && prng.chance(1, 24)
     {
-        (draft.config.disk_reserve, draft.config.quota) = (DISK_RESERVE_BYTES / 2, 0);
+        draft.config.disk_reserve = DISK_RESERVE_BYTES / 2;
+        draft.config.quota = 0;
         draft.lines.push(match draft.config.servers == 3 && prng.chance(1, 3) {
             true => {
                 format!("always small-disk {} {}", prng.between(10, 14) << 20, prng.between(1, 3))

@@ -102,7 +102,8 @@ impl SimCoordinator {
         world.sometimes.coordinator_faults += 1;
         match fault {
             CoordinatorFault::Crash => {
-                (self.is_up, self.is_paused) = (false, false);
+                self.is_up = false;
+                self.is_paused = false;
                 self.waiting.clear();
                 self.links.clear();
             }
@@ -123,7 +124,8 @@ impl SimCoordinator {
             CoordinatorFault::Late(by) => self.late = by,
             CoordinatorFault::Lie => self.sends_false_hints = true,
             CoordinatorFault::Mend => {
-                (self.sends_false_hints, self.late) = (false, Duration::ZERO);
+                self.sends_false_hints = false;
+                self.late = Duration::ZERO;
                 self.cut.clear();
             }
         }

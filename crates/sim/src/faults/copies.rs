@@ -29,10 +29,8 @@ pub(super) const REGISTRATION: Registration = Registration {
     validate: |line| Words::validate(line, parse),
     draw: |draft, prng| {
         if draft.allows(FaultKind::Replace) && draft.config.servers > 1 && prng.chance(1, 12) {
-            let (server, at) = (
-                prng.between(1, draft.config.servers),
-                prng.duration(Duration::ZERO, draft.config.faults_until),
-            );
+            let server = prng.between(1, draft.config.servers);
+            let at = prng.duration(Duration::ZERO, draft.config.faults_until);
             draft.lines.push(format!(
                 "copy {server} {}{}",
                 seconds(at),
@@ -60,7 +58,8 @@ struct StartedCopy {
 }
 
 fn parse(words: &mut Words<'_>) -> Result<StartedCopy, String> {
-    let (member, at) = (words.server()?, Instant::ZERO + words.duration()?);
+    let member = words.server()?;
+    let at = Instant::ZERO + words.duration()?;
     let is_standalone = words.0.clone().next() == Some("standalone") && words.0.next().is_some();
     Ok(StartedCopy { member, at, is_standalone })
 }
@@ -126,7 +125,8 @@ impl Copies {
 
     /// Lets both processes claim their id at `server`. Returns whether the copy must exit.
     fn is_duplicate(&mut self, world: &mut World, server: MemberId, copy: StartedCopy) -> bool {
-        let (member, now) = (copy.member, world.local_time(server));
+        let member = copy.member;
+        let now = world.local_time(server);
         let original = self.probe_original(world, server, member);
         let new =
             || PeerView { arbiter: Arbiter::new(GRACE), original_seen_at: now, accepted: None };
@@ -138,7 +138,8 @@ impl Copies {
             copy.at <= world.now && !world.network.is_offline(Endpoint::Server(server));
         let second =
             if is_running { Occupant::Process(Some(2 * copy.at.0 + 1)) } else { Occupant::Absent };
-        let (listed, mut is_duplicate) = ([ORIGINAL_ADDRESS.to_owned()], false);
+        let listed = [ORIGINAL_ADDRESS.to_owned()];
+        let mut is_duplicate = false;
         for (occupant, address) in [(original, ORIGINAL_ADDRESS), (second, COPY_ADDRESS)] {
             let Occupant::Process(Some(incarnation)) = occupant else { continue };
             let addresses = view.arbiter.addresses_to_probe(&listed, &[address.to_owned()]);

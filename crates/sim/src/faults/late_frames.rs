@@ -91,7 +91,8 @@ impl LateFrames {
         let old: Vec<_> = kept.iter().filter(|((sent, ..), _)| is_old(*sent)).collect();
         for _ in 0..old.len().min(BURST_COUNT_MAX) {
             let Some(&(&(_, from, _), bytes)) = self.prng.pick(&old) else { return };
-            let (config, bytes) = (&world.config, bytes.clone());
+            let config = &world.config;
+            let bytes = bytes.clone();
             let most = self.prng.one_of(&[config.network.delay_min, config.heartbeat_interval]);
             world.after(self.prng.duration(Duration::ZERO, most), move |world| {
                 if world.stage == Stage::Faults && world.is_settled_link(to, from, Duration::ZERO) {

@@ -381,8 +381,8 @@ fn send(world: &mut World, mut task: Task, server: MemberId, ask: CallRequest) {
     world.record_world("Operator", format_args!("asks server{server}: {}", describe(&ask)));
     task.request = Some(ask.clone());
     let number = task.changes().map(|changes| ChangeReport::send(world, changes));
-    let (client, timeout) =
-        (ENDPOINT_FIRST + task.operator as u64, world.config.election_timeout * 2 + TIMEOUT_EXTRA);
+    let client = ENDPOINT_FIRST + task.operator as u64;
+    let timeout = world.config.election_timeout * 2 + TIMEOUT_EXTRA;
     world.call(
         Call { client, server, user: None, ask, timeout },
         move |it: &mut Operators, world, outcome| {

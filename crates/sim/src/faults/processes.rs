@@ -66,7 +66,8 @@ fn suspend(world: &mut World, id: MemberId) {
     world.sometimes.suspends += 1;
     // A leader whose clocks both stop cannot detect that its read lease has expired.
     let keeps_time = world.counts.add_if(exemptions::FROZEN_CLOCKS, world.config.lease.is_some());
-    let (now, server) = (world.now, world.server(id));
+    let now = world.now;
+    let server = world.server(id);
     server.paused = true;
     server.clock.suspend(now, keeps_time);
 }

@@ -127,7 +127,9 @@ impl Machines {
         let count = if world.config.auto_rejoin { world.config.servers } else { 0 };
         let machine = |server| {
             let startup = new_startup(server, count, DiskState::Stored);
-            let (volume, unmounted, request) = (Volume::Data, None, None);
+            let volume = Volume::Data;
+            let unmounted = None;
+            let request = None;
             (server, Machine { volume, startup, server, unmounted, request })
         };
         let all = (1..=count).map(MemberId).map(machine).collect();
@@ -155,7 +157,8 @@ fn addresses_of(machine: MemberId) -> Vec<String> {
 
 pub(crate) fn new_startup(machine: MemberId, machine_count: u64, disk: DiskState) -> Startup {
     let role = Role::of(usize::try_from(machine_count).unwrap_or(usize::MAX));
-    let (addresses, ids) = (addresses_of(machine), (CLUSTER, machine));
+    let addresses = addresses_of(machine);
+    let ids = (CLUSTER, machine);
     Startup::new(Settings { addresses, ids, role, auto_rejoin: true, ..Settings::default() }, disk)
 }
 
@@ -237,7 +240,8 @@ impl Machines {
     /// Mounts the old volume again. It hides any data that the machine has received since.
     fn remount(&mut self, world: &mut World, machine: MemberId) -> Result<(), &'static str> {
         let Machine { volume, server, unmounted, .. } = &self.all[&machine];
-        let (hidden, id) = (*server, unmounted.ok_or("had no effect: no volume is unmounted")?);
+        let hidden = *server;
+        let id = unmounted.ok_or("had no effect: no volume is unmounted")?;
         if matches!(volume, Volume::Data) {
             if !may_wipe(world, hidden) {
                 return Err(spare(
@@ -250,7 +254,8 @@ impl Machines {
         }
         self.set_volume(world, machine, Volume::Data);
         let it = self.get(machine);
-        (it.server, it.unmounted) = (id, None);
+        it.server = id;
+        it.unmounted = None;
         world.server(id).lifecycle = Lifecycle::InUse;
         world.start(id);
         Ok(())
@@ -285,7 +290,8 @@ impl Machines {
     /// or wiping a volume starts a new process. If the initial member was running on an empty
     /// volume, kills it and restores its original disk.
     pub(crate) fn set_volume(&mut self, world: &mut World, machine: MemberId, volume: Volume) {
-        let (count, it) = (world.config.servers, self.get(machine));
+        let count = world.config.servers;
+        let it = self.get(machine);
         it.request = None;
         match volume {
             Volume::Data => it.startup = new_startup(machine, count, DiskState::Stored),
@@ -298,7 +304,8 @@ impl Machines {
         {
             world.kill(machine);
             let founder = world.server(machine);
-            (founder.disk, founder.lifecycle) = (disk, lifecycle);
+            founder.disk = disk;
+            founder.lifecycle = lifecycle;
             founder.filled_to_bytes = filled_to_bytes;
         }
     }
@@ -350,7 +357,8 @@ impl Machines {
             Volume::Founder(..) => machine,
             Volume::Data => it.server,
         };
-        let (server, mut unused) = (&world.servers[&member], Observed::default());
+        let server = &world.servers[&member];
+        let mut unused = Observed::default();
         let observed = match it.volume {
             Volume::Data => self.observed.entry(member).or_default(),
             _ => &mut unused,
@@ -358,7 +366,8 @@ impl Machines {
         let raft = server.lanes.as_ref().map(|lanes| lanes.node.raft());
         if let Some(lanes) = &server.lanes {
             let (founding, directories) = lanes.node.lineage();
-            let (cluster, directories) = (Some(CLUSTER), directories.clone());
+            let cluster = Some(CLUSTER);
+            let directories = directories.clone();
             let has_data = lanes.node.raft().last().index.0 > 0;
             observed.provenance = Provenance { cluster, founding, directories, has_data };
             observed.has_founding = lanes.machine.kv().founding() != 0;
@@ -386,7 +395,8 @@ impl Machines {
     pub(crate) fn query_peers(&self, world: &World, machine: MemberId) -> Responses {
         let peers = world.servers.running().filter(|(id, _)| self.can_reach(world, machine, *id));
         let running = peers.map(|(id, lanes)| {
-            let (raft, (founding, directories)) = (lanes.node.raft(), lanes.node.lineage());
+            let raft = lanes.node.raft();
+            let (founding, directories) = lanes.node.lineage();
             let mut identity = PeerIdentity {
                 member: id,
                 founding,

@@ -76,7 +76,8 @@ impl Actor for Repair {
 impl Repair {
     fn repair_majority(&mut self, world: &mut World) {
         world.find_repaired();
-        let (members, leader) = (world.members_in_use(), world.leader());
+        let members = world.members_in_use();
+        let leader = world.leader();
         let able = members.iter().filter(|id| !world.may_wait_for_others(**id)).count();
         let mut repaired = if world.config.leave_broken && members.len() / 2 < able {
             self.draw_majority(world, &members)
@@ -144,7 +145,8 @@ impl Repair {
             Fate::OneWay => {
                 world.repairs.is_partial = true;
                 for peer in servers.into_iter().filter(|peer| *peer != id) {
-                    let (here, there) = (Endpoint::Server(id), Endpoint::Server(peer));
+                    let here = Endpoint::Server(id);
+                    let there = Endpoint::Server(peer);
                     if let Some((from, to)) =
                         self.0.one_of(&[Some((here, there)), Some((there, here)), None])
                     {
@@ -218,7 +220,8 @@ fn mend(world: &mut World, id: MemberId) {
     if world.servers[&id].disk.has_lost_power() {
         world.crash(id);
     }
-    let (now, server) = (world.now, world.server(id));
+    let now = world.now;
+    let server = world.server(id);
     if !matches!(server.lifecycle, Lifecycle::InUse | Lifecycle::DataLost) {
         return;
     }
@@ -251,7 +254,8 @@ fn abandon_stranded_founders(world: &mut World) {
         {
             continue;
         }
-        let (members, count) = (world.members_in_use(), founders.clone().count());
+        let members = world.members_in_use();
+        let count = founders.clone().count();
         let can_confirm = |peer: &MemberId| {
             *peer != id && members.contains(peer) && world.repairs.is_repaired(*peer)
         };

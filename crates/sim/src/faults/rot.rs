@@ -147,7 +147,9 @@ fn is_detectable(
     mut prng: Prng,
     zeroed: &mut BTreeSet<u64>,
 ) -> bool {
-    let (copy, path, before) = (disk.copy().reboot(), &place.path, disk.contents(&place.path));
+    let copy = disk.copy().reboot();
+    let path = &place.path;
+    let before = disk.contents(&place.path);
     copy.mend();
     copy.mend_sectors();
     inflict(&copy, place, decay, &mut prng);
@@ -211,7 +213,8 @@ struct Place {
 
 /// Picks the table file, a record segment or a journal segment.
 fn choose(disk: &SimDisk, part: Part, prng: &mut Prng) -> Option<Place> {
-    let (segments, records) = (segments(disk), record_segments(disk));
+    let segments = segments(disk);
+    let records = record_segments(disk);
     let path = match part {
         Part::Table if records.is_empty() || prng.chance(1, 2) => "table".to_owned(),
         Part::Table => prng.pick(&records)?.clone(),
@@ -256,7 +259,8 @@ fn each_pair(
     let count = prng.between(1, SECTOR_COUNT_MAX);
     let mut is_hit = false;
     for sector in 0..count {
-        let (from, to) = (from + sector * SECTOR, to + sector * SECTOR);
+        let from = from + sector * SECTOR;
+        let to = to + sector * SECTOR;
         let fits = from.max(to) / SECTOR * SECTOR + SECTOR <= place.size;
         is_hit |= fits && hit(disk, &place.path, from, to);
     }

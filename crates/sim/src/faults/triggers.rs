@@ -92,7 +92,9 @@ fn parse_trigger(line: &str) -> Result<Trigger, String> {
         let names: Vec<_> = Milestone::ALL.iter().map(|it| it.name()).collect();
         return Err(format!("no such event: {name}; there are {}", names.join(", ")));
     };
-    let (number, mut faults, mut delay) = (words.positive("number")?, Vec::new(), Duration::ZERO);
+    let number = words.positive("number")?;
+    let mut faults = Vec::new();
+    let mut delay = Duration::ZERO;
     loop {
         delay += words.duration()?;
         let text =
@@ -133,9 +135,11 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
             _ => 3,
         };
         let delay_max = prng.one_of(&[Duration::ZERO, timeout / 100, timeout / 10]);
-        let (delay, lasts) =
-            (prng.duration(Duration::ZERO, delay_max), prng.duration(timeout / 50, timeout * 3));
-        let (number, delay, lasts) = (prng.between(1, most), seconds(delay), seconds(lasts));
+        let delay = prng.duration(Duration::ZERO, delay_max);
+        let lasts = prng.duration(timeout / 50, timeout * 3);
+        let number = prng.between(1, most);
+        let delay = seconds(delay);
+        let lasts = seconds(lasts);
         draft.lines.push(format!("on {milestone} {number} {delay} {fault} then {lasts} {repair}"));
     }
 }

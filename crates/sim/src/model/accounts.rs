@@ -60,7 +60,8 @@ impl Accounts {
 
     /// Applies a change. A rejected change has no effect.
     pub(super) fn apply(&mut self, request: &AuthRequest) -> Result<(), RequestError> {
-        let (is_enabled, revision) = (self.is_enabled, self.status().revision + 1);
+        let is_enabled = self.is_enabled;
+        let revision = self.status().revision + 1;
         let spare_root =
             |is_root| require(!(is_enabled && is_root), RequestError::InvalidAuthChange);
         match request {
@@ -68,7 +69,8 @@ impl Accounts {
                 let roles = self.users.get(ROOT).ok_or(RequestError::RootUserMissing)?;
                 require(roles.contains(ROOT), RequestError::RootRoleMissing)?;
                 if !is_enabled {
-                    (self.is_enabled, self.token_key) = (true, token_key.clone());
+                    self.is_enabled = true;
+                    self.token_key = token_key.clone();
                 }
                 return Ok(());
             }
@@ -138,7 +140,8 @@ impl Accounts {
             AuthQuery::Role { name } => {
                 let grants = self.roles.get(name).ok_or(RequestError::RoleNotFound)?.clone();
                 if name == ROOT {
-                    let (kind, range_end) = (PermissionKind::ReadWrite, Bytes::from_static(b"\0"));
+                    let kind = PermissionKind::ReadWrite;
+                    let range_end = Bytes::from_static(b"\0");
                     let all = Permission { kind, key: Bytes::new(), range_end };
                     return Ok(AuthAnswer::Permissions(vec![all]));
                 }

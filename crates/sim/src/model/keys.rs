@@ -101,14 +101,16 @@ impl Keys {
     }
 
     pub(super) fn delete(&mut self, key: &Bytes, revision: i64) {
-        let (key, mod_revision) = (key.clone(), Revision(revision));
+        let key = key.clone();
+        let mod_revision = Revision(revision);
         self.record(KeyValue { key, mod_revision, ..KeyValue::default() }, true);
     }
 
     fn record(&mut self, kv: KeyValue, is_delete: bool) {
         let revision = kv.mod_revision.0;
         let prev_kv = self.get(&kv.key, revision - 1).filter(|_| kv.version != 1).cloned();
-        let (pair, size_bytes) = ((!is_delete).then(|| kv.clone()), kv.encode().len() as u64);
+        let pair = (!is_delete).then(|| kv.clone());
+        let size_bytes = kv.encode().len() as u64;
         let versions = self.versions.entry(kv.key.clone()).or_default();
         versions.push(Version { revision, pair, size_bytes });
         self.events.entry(revision).or_default().push(WatchEvent { is_delete, kv, prev_kv });
@@ -129,7 +131,8 @@ impl Keys {
     /// revision.
     pub(super) fn hash_of_all(&self, revision: i64, compacted: i64) -> u32 {
         self.hash_of(revision, |WatchEvent { kv, is_delete, .. }| {
-            let (main, kept) = (kv.mod_revision.0, self.get(&kv.key, compacted));
+            let main = kv.mod_revision.0;
+            let kept = self.get(&kv.key, compacted);
             main > compacted
                 || kept == Some(kv)
                 || (*is_delete && main == compacted && kept.is_none())

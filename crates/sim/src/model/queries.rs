@@ -25,7 +25,8 @@ impl Model {
         by: &Requester,
         query: &Query,
     ) -> Result<Answer, RequestError> {
-        let (access, revision) = (self.access(state, by), Revision(state.revision));
+        let access = self.access(state, by);
+        let revision = Revision(state.revision);
         access.query(query)?;
         Ok(match query {
             Query::Range(range) | Query::RangePage(range) => {

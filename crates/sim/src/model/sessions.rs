@@ -56,7 +56,8 @@ impl Sessions {
     /// `user` is `None` while authentication is disabled.
     pub(super) fn open(&mut self, client: ClientId, ttl_ms: u64, user: Option<&Bytes>) {
         let ttl_ms = if ttl_ms == 0 { 300_000 } else { ttl_ms.clamp(1_000, 86_400_000) };
-        let (owner, expires_ms) = (user.cloned().unwrap_or_default(), self.now_ms + ttl_ms);
+        let owner = user.cloned().unwrap_or_default();
+        let expires_ms = self.now_ms + ttl_ms;
         let (acked, results) = Default::default();
         self.open.insert(client, Session { owner, ttl_ms, expires_ms, acked, results });
     }

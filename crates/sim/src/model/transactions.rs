@@ -80,7 +80,8 @@ pub(super) fn check_revision(state: &State, wanted: Revision) -> Result<(), Requ
 pub(super) fn range(keys: &Keys, request: &RangeRequest, revision: i64) -> RangeResponse {
     let at = if request.revision.0 > 0 { request.revision.0 } else { revision };
     let mut pairs = keys.range(&request.key, &request.range_end, at);
-    let (revision, count) = (Revision(revision), (pairs.len() as u64).cast_signed());
+    let revision = Revision(revision);
+    let count = (pairs.len() as u64).cast_signed();
     if request.count_only {
         return RangeResponse { revision, count, ..RangeResponse::default() };
     }
@@ -201,7 +202,8 @@ fn check_deletions(
 fn check_quotas(keys: &Keys, state: &State, leaves: &[&Chosen<'_>]) -> Result<(), RequestError> {
     let size_of = |pair: &KeyValue| pair.encode().len() as u64;
     for (prefix, &size_bytes_max) in state.quotas.iter() {
-        let (mut added, mut replaced) = (0, 0);
+        let mut added = 0;
+        let mut replaced = 0;
         for leaf in leaves {
             if let Chosen::Put(put) = leaf
                 && put.key.starts_with(prefix)

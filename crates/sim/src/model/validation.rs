@@ -92,12 +92,15 @@ type Writes<'a> = (BTreeSet<&'a Bytes>, Vec<&'a DeleteRangeRequest>);
 /// Fails if a branch may write a key twice. As in etcd, a nested put is not compared with the
 /// deletions of later nested transactions.
 fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, RequestError> {
-    let (mut puts, mut deletes, mut groups) = (BTreeSet::new(), Vec::new(), Vec::new());
+    let mut puts = BTreeSet::new();
+    let mut deletes = Vec::new();
+    let mut groups = Vec::new();
     for op in ops {
         match op {
             RequestOp::DeleteRange(delete) => deletes.push(delete),
             RequestOp::Txn(inner) => {
-                let (mut either, other) = (writes(&inner.success)?, writes(&inner.failure)?);
+                let mut either = writes(&inner.success)?;
+                let other = writes(&inner.failure)?;
                 either.0.extend(other.0);
                 either.1.extend(other.1);
                 groups.push(either);

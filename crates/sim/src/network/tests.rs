@@ -87,7 +87,9 @@ fn blocked_link_drops_frames_in_one_direction() {
 fn frames_are_lost_duplicated_delayed_and_reordered() {
     let mut network = Network::new(UNRELIABLE);
     let mut prng = Prng::new(5);
-    let (mut total_ns, mut overtaken, mut last) = (0, 0, Instant::ZERO);
+    let mut total_ns = 0;
+    let mut overtaken = 0;
+    let mut last = Instant::ZERO;
     for number in 0..10_000 {
         let now = Instant(number * 1_000_000);
         for at in network.send(now, server(1), server(2), 100, &mut prng) {
@@ -109,7 +111,8 @@ fn frames_are_lost_duplicated_delayed_and_reordered() {
 #[test]
 fn fifo_links_keep_order() {
     let mut network = Network::new(NetworkConfig { fifo: true, ..UNRELIABLE });
-    let (mut prng, mut last) = (Prng::new(5), Instant::ZERO);
+    let mut prng = Prng::new(5);
+    let mut last = Instant::ZERO;
     for number in 0..1_000 {
         let arrivals =
             network.send(Instant(number), Endpoint::Client(1), server(2), 100, &mut prng);
@@ -175,7 +178,8 @@ fn endpoints_round_trip() {
 fn throttled_link_queues_and_then_drops() {
     let config =
         NetworkConfig { kib_ns: 0, delay_extra_mean: Duration::ZERO, ..NetworkConfig::CALM };
-    let (mut network, mut prng) = (Network::new(config), Prng::new(1));
+    let mut network = Network::new(config);
+    let mut prng = Prng::new(1);
     network.throttle(server(1), server(2), 1_000, 250);
     let mut send = |network: &mut Network, at_ms: u64, to: u64| {
         let at = Instant::ZERO + Duration::from_millis(at_ms);
@@ -196,7 +200,8 @@ fn throttled_link_queues_and_then_drops() {
 /// overtake them.
 #[test]
 fn queued_frames_arrive_soon_after_a_repair() {
-    let (mut network, mut prng) = (Network::new(NetworkConfig::CALM), Prng::new(1));
+    let mut network = Network::new(NetworkConfig::CALM);
+    let mut prng = Prng::new(1);
     let link = (server(1), server(2));
     let at = |ms: u64| Instant::ZERO + Duration::from_millis(ms);
     network.throttle(link.0, link.1, 1_000, 1 << 20);
@@ -220,7 +225,8 @@ fn queued_frames_arrive_soon_after_a_repair() {
 
 #[test]
 fn lag_affects_one_direction_until_removed() {
-    let (mut network, mut prng) = (Network::new(NetworkConfig::CALM), Prng::new(1));
+    let mut network = Network::new(NetworkConfig::CALM);
+    let mut prng = Prng::new(1);
     network.lag(server(1), server(2), Duration::from_secs(1));
     let mut mean_ms = |network: &mut Network, from: u64, to: u64| {
         let mut total = Duration::ZERO;

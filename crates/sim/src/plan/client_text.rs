@@ -114,7 +114,8 @@ impl Words<'_> {
         if client.home == MemberId::ZERO {
             return Err("a server number must be at least 1".to_owned());
         }
-        let (mut seen, one_ms) = (Vec::new(), Duration::from_millis(1));
+        let mut seen = Vec::new();
+        let one_ms = Duration::from_millis(1);
         while let Some(word) = self.0.next() {
             if seen.contains(&word) {
                 return Err(format!("{word} is given twice"));

@@ -255,7 +255,8 @@ fn break_link(config: &RunConfig, prng: &mut Prng, kind: FaultKind) -> FaultWith
     let from = draw_server(config, prng);
     let distance = prng.between(1, (config.server_count - 1).max(1));
     let to = MemberId(1 + (from.0 - 1 + distance) % config.server_count);
-    let (from, to) = (Endpoint::Server(from), Endpoint::Server(to));
+    let from = Endpoint::Server(from);
+    let to = Endpoint::Server(to);
     match kind {
         FaultKind::Block => (Fault::Block { from, to }, Some(Fault::Unblock { from, to })),
         FaultKind::Clog => {
@@ -313,7 +314,8 @@ fn break_jump(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
 fn break_drift(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
     let (low, high) =
         prng.one_of(&[(999_500, 1_000_500), (800_000, 1_200_000), (250_000, 4_000_000)]);
-    let (low, high) = (low.max(config.drift_ppm.0), high.min(config.drift_ppm.1));
+    let low = low.max(config.drift_ppm.0);
+    let high = high.min(config.drift_ppm.1);
     let target = draw_target(config, prng);
     let repaired = Fault::Drift { target: repair_target(target), rate_ppm: RATE_PPM };
     (Fault::Drift { target, rate_ppm: prng.between(low, high) }, Some(repaired))
@@ -338,7 +340,8 @@ fn break_read(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
         let target = draw_target(config, prng);
         return (Fault::ReadError { target, read_count: prng.between(1, 10) }, None);
     }
-    let (server, part) = (draw_server(config, prng), draw_part(prng));
+    let server = draw_server(config, prng);
+    let part = draw_part(prng);
     let draw = prng.next_u64();
     // Half of the bad sectors never recover.
     let repair = draw.is_multiple_of(2).then_some(Fault::GoodSectors(Target::Server(server)));
@@ -369,7 +372,8 @@ fn break_volume(config: &RunConfig, prng: &mut Prng) -> FaultWithRepair {
 /// Kills all servers, and starts all but one on empty volumes. They find no peer with data, so they
 /// must not found a second cluster although they are a majority.
 fn outage(at: Instant) -> [(Instant, Fault); 4] {
-    let (next, end) = (Duration::from_nanos(1), at + OUTAGE_TIME);
+    let next = Duration::from_nanos(1);
+    let end = at + OUTAGE_TIME;
     [
         (at, Fault::Kill(Target::All)),
         (at + next, Fault::Unmount(Target::All)),

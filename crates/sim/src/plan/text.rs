@@ -125,7 +125,8 @@ pub(crate) fn read_lines(
     for (at, line) in text.lines().enumerate() {
         let statement = statement_of(line);
         if !statement.is_empty() {
-            let (line_number, line) = (at + 1, line.to_owned());
+            let line_number = at + 1;
+            let line = line.to_owned();
             read(statement).map_err(|reason| PlanError { line_number, line, reason })?;
         }
     }

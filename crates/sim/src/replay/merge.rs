@@ -184,7 +184,8 @@ impl<'a> Merge<'a> {
     }
 
     fn receive(&mut self, server: &Viewed, turn: usize) {
-        let (at, to) = (self.now, server.member);
+        let at = self.now;
+        let to = server.member;
         for (number, (from, frame)) in server.turns[turn].frames.iter().enumerate() {
             let source = self.sources.get(&(to, turn, number));
             let sent = source.and_then(|source| self.sent.get(&(*from, *source)));

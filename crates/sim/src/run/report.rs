@@ -57,7 +57,8 @@ impl Report {
     #[track_caller]
     pub fn assert_clean(&self) {
         let Some(violation) = &self.violation else { return };
-        let (seed, plan) = (self.scenario.seed, &self.scenario.plan);
+        let seed = self.scenario.seed;
+        let plan = &self.scenario.plan;
         panic!("seed {seed}: {violation}\n{}\nplan: {plan}", self.last_events.join("\n"));
     }
 }

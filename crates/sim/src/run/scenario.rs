@@ -80,7 +80,8 @@ impl Scenario {
         let least =
             election_timeout_min(network, *free_disks, conditions_of(&self.plan).slowness_max());
         if *election_timeout < least {
-            let (is, least) = (seconds(*election_timeout), seconds(least));
+            let is = seconds(*election_timeout);
+            let least = seconds(least);
             beyond.push(format!("the election timeout is {is}, but these delays need {least}"));
         }
         let is_thin = |rate: &u64| {

@@ -122,7 +122,8 @@ impl Simulation {
 
     /// Fails if the stage has not reached its goal within its time limit.
     fn is_stage_over(&mut self) -> Result<bool, Violation> {
-        let (world, passed) = (&self.world, self.world.now.since(self.stage_began));
+        let world = &self.world;
+        let passed = self.world.now.since(self.stage_began);
         if world.stage == Stage::Faults {
             return Ok(world.config.faults_until <= passed);
         }
@@ -145,7 +146,8 @@ impl Simulation {
         if passed <= self.limit || passed <= self.time_limit() {
             return Ok(false);
         }
-        let (state, work) = (world.describe(), actor.map(Actor::describe).unwrap_or_default());
+        let state = world.describe();
+        let work = actor.map(Actor::describe).unwrap_or_default();
         let text = rule.map_or_else(|| text.to_owned(), |rule| rule.label(text));
         let detail = format!("{text} within {passed:.1?}: {state} {work}");
         self.world.record_step();

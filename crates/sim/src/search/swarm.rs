@@ -92,7 +92,8 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
     let kinds = draw_kinds(choices.faults, lease.is_some(), &mut root.fork("kinds"));
     // Draw these even if they are chosen, so that `-n` with the drawn number repeats the run.
     let counts = SERVER_COUNTS.map(|(count, weight)| vec![count; weight]).concat();
-    let (servers, clients) = (prng.pick(&counts).copied().unwrap_or(3), prng.between(1, 5));
+    let servers = prng.pick(&counts).copied().unwrap_or(3);
+    let clients = prng.between(1, 5);
     let servers = choices.servers.unwrap_or(servers);
     let mut config = ClusterConfig { servers, lease, ..ClusterConfig::plain() };
     draw_timing(&mut config, choices, kinds, &mut root.fork("timing"));
@@ -107,8 +108,10 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         fills_tables: config.quota > 0,
         has_leased_keys: config.has_leased_keys(),
     };
-    let (clients, ops_max) = (choices.clients.unwrap_or(clients), choices.ops_max.max(1));
-    let (policies, lines) = (Policy::draw(seed), Vec::new());
+    let clients = choices.clients.unwrap_or(clients);
+    let ops_max = choices.ops_max.max(1);
+    let policies = Policy::draw(seed);
+    let lines = Vec::new();
     let mut draft = Draft {
         choices,
         config,
@@ -179,10 +182,12 @@ fn changes_members(kinds: FaultKinds) -> bool {
 }
 
 fn draw_timing(config: &mut ClusterConfig, choices: Choices, kinds: FaultKinds, prng: &mut Prng) {
-    (config.network, config.free_disks) = (NetworkConfig::draw(prng, kinds), prng.chance(1, 4));
+    config.network = NetworkConfig::draw(prng, kinds);
+    config.free_disks = prng.chance(1, 4);
     let timeout = Duration::from_millis(prng.one_of(&[100, 300, 1_000]));
     let timeout = timeout.max(election_timeout_min(&config.network, config.free_disks, 1));
-    (config.election_timeout, config.heartbeat_interval) = (timeout, timeout / 10);
+    config.election_timeout = timeout;
+    config.heartbeat_interval = timeout / 10;
     let (least, most) = FIRST_PHASE_ELECTION_TIMEOUTS;
     let first_phase = prng.duration(timeout * least, timeout * most).max(FIRST_PHASE_MIN);
     config.faults_until = choices.first_phase.unwrap_or(first_phase);
@@ -190,7 +195,8 @@ fn draw_timing(config: &mut ClusterConfig, choices: Choices, kinds: FaultKinds, 
 }
 
 fn draw_storage(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) {
-    let (defaults, has_cold_rot) = (Options::default(), kinds.has(K::ColdRot));
+    let defaults = Options::default();
+    let has_cold_rot = kinds.has(K::ColdRot);
     config.window_size_bytes = prng.one_of(&[1 << 10, 16 << 10, 1 << 20]);
     config.segment_size_bytes = prng.one_of(&[8 << 10, 64 << 10, 1 << 20]);
     // With 1 or 8 KiB, every checkpoint appends records to a segment. With the default size, the
@@ -216,7 +222,8 @@ fn draw_storage(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) 
         if prng.chance(1, 2) || kinds.has(K::NearlyFull) { DISK_RESERVE_BYTES } else { 0 };
     if prng.chance(1, 10) {
         // The quota allows only a few dozen values, so clients reach it in most runs.
-        (config.quota, config.value_size_bytes) = (prng.one_of(&[32 << 10, 64 << 10]), 1_000);
+        config.quota = prng.one_of(&[32 << 10, 64 << 10]);
+        config.value_size_bytes = 1_000;
     }
     // With an index on disk, a server does not read old records at startup, so only the scrubber
     // finds damage to them.
@@ -234,13 +241,17 @@ fn draw_storage(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) 
 fn draw_additions(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) {
     // The black-box search, idle periods and trials on copies of disks take time, so only some runs
     // have them.
-    (config.searched, config.is_steady, config.is_rehearsed) =
-        (prng.chance(1, 2), prng.chance(1, 6), prng.chance(1, 4));
-    (config.operators, config.watchers, config.holders) =
-        (prng.one_of(&[1, 2, 2]), prng.one_of(&[0, 0, 1, 2]), prng.one_of(&[0, 0, 1, 3]));
+    config.searched = prng.chance(1, 2);
+    config.is_steady = prng.chance(1, 6);
+    config.is_rehearsed = prng.chance(1, 4);
+    config.operators = prng.one_of(&[1, 2, 2]);
+    config.watchers = prng.one_of(&[0, 0, 1, 2]);
+    config.holders = prng.one_of(&[0, 0, 1, 3]);
     config.greedy_clients = if prng.chance(1, 4) { prng.between(1, 2) } else { 0 };
-    (config.accounts, config.leave_broken) = (prng.chance(1, 4), true);
-    (config.coordinator, config.auto_rejoin) = (kinds.has(K::Coordinator), kinds.has(K::Wipe));
+    config.accounts = prng.chance(1, 4);
+    config.leave_broken = true;
+    config.coordinator = kinds.has(K::Coordinator);
+    config.auto_rejoin = kinds.has(K::Wipe);
     if prng.chance(1, 4) {
         let choices = prng.one_of(&[[0, 0, 1], [0, 1, 2], [1, 2, 9]]);
         config.leader_priorities = (0..config.servers).map(|_| prng.one_of(&choices)).collect();
@@ -278,10 +289,13 @@ fn stress_storage(draft: &mut Draft, prng: &mut Prng) {
     draft.policies.push(Policy::Compact(Retention::Revisions(prng.one_of(&[1, 10, 50]))));
     let config = &mut draft.config;
     // A follower that misses a few entries needs a snapshot.
-    (config.retain_count, config.window_size_bytes) = (0, 1 << 10);
-    (config.checkpoint_size_bytes, config.segment_size_bytes) = (4 << 10, 8 << 10);
+    config.retain_count = 0;
+    config.window_size_bytes = 1 << 10;
+    config.checkpoint_size_bytes = 4 << 10;
+    config.segment_size_bytes = 8 << 10;
     // A snapshot has a chunk for every few records, and the receiver commits every few chunks.
-    (config.chunk_size_bytes, config.record_segment_size_bytes) = (256, 1 << 10);
+    config.chunk_size_bytes = 256;
+    config.record_segment_size_bytes = 1 << 10;
     config.index_run_changes = prng.one_of(&[0, 8, 16, 32]);
     config.interrupts_snapshots = draft.kinds.has(K::Crash);
     config.index_lag = Duration::from_millis(prng.one_of(&[0, 50]));
@@ -302,7 +316,8 @@ fn draw_lease(prng: &mut Prng) -> (Option<LeaseReads>, (u64, u64)) {
 /// Draws the timed faults. Their pace follows the election timeout, so that the cluster has a leader
 /// between most of them.
 fn draw_faults(seed: u64, draft: &Draft) -> Vec<TimedFault> {
-    let (mut prng, timeout) = (Prng::new(seed).fork("faults"), draft.config.election_timeout);
+    let mut prng = Prng::new(seed).fork("faults");
+    let timeout = draft.config.election_timeout;
     let run = RunConfig {
         server_count: draft.config.servers,
         newcomer_count: if changes_members(draft.kinds) { NEWCOMER_COUNT } else { 0 },

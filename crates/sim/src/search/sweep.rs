@@ -180,7 +180,8 @@ impl<'a> Sweep<'a> {
 
     /// Returns the run's report and counters, its real time, and whether it timed out.
     fn run_once(&self, seed: u64, timeout: Duration) -> ((Report, Counts), Duration, bool) {
-        let (started, has_timed_out) = (self.executor.elapsed(), Cell::new(false));
+        let started = self.executor.elapsed();
+        let has_timed_out = Cell::new(false);
         let elapsed = || self.executor.elapsed().saturating_sub(started);
         let run = run_counted(Scenario::draw(seed, self.options.choices), &|| {
             lock(&self.running).entry(seed).and_modify(|run| run.idle_polls = 0);

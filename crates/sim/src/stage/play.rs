@@ -474,7 +474,8 @@ impl<'s, S: System> Stage<'s, S> {
                 let targets = fault.target().map(|target| self.targets(target)).unwrap_or_default();
                 fault.apply_to_network(&mut self.network, self.now, &self.ids, &targets);
                 for id in targets {
-                    let (now, host) = (self.now, self.host(id));
+                    let now = self.now;
+                    let host = self.host(id);
                     if !fault.apply_to_disk(&host.disk)
                         && fault.apply_to_clock(&mut host.clock, now)
                     {

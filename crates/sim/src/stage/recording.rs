@@ -88,7 +88,8 @@ impl Recording {
     /// Records the answer to the call with this zero-based index.
     pub(super) fn on_completed(&mut self, now: Instant, call: usize, text: String) {
         let operation = &mut self.events.run.operations[call];
-        (operation.to, operation.outcome) = (Some(now.0), Outcome::Ok);
+        operation.to = Some(now.0);
+        operation.outcome = Outcome::Ok;
         operation.answer = text.into();
     }
 

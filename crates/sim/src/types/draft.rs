@@ -78,14 +78,16 @@ impl Draft {
             let count = config.faults_until.as_nanos() / config.election_timeout.as_nanos();
             let growth = growth * u32::try_from(count).unwrap_or(0);
             config.faults_until = self.choices.first_phase.unwrap_or(config.faults_until + growth);
-            (config.election_timeout, config.heartbeat_interval) = (least, least / 10);
+            config.election_timeout = least;
+            config.heartbeat_interval = least / 10;
         }
     }
 
     /// Raises the sizes that would split this much data into thousands of chunks and files.
     pub(crate) fn expect_data(&mut self, size_bytes: usize) {
         self.data_bytes += size_bytes;
-        let (config, part) = (&mut self.config, self.data_bytes / 16);
+        let config = &mut self.config;
+        let part = self.data_bytes / 16;
         for size in [
             &mut config.chunk_size_bytes,
             &mut config.checkpoint_size_bytes,

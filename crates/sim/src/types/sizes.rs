@@ -20,10 +20,12 @@ const SIZES: &[Size] = &[
     ("apply-bytes", &[200, 4 << 10], |it, size| it.raft.apply_bytes_max = size),
     ("txn-ops", &[3, 64, 500], |it, size| it.node.request_limits.txn_ops_max = size),
     ("watch-stream-bytes", &[4 << 10, 1 << 20], |it, size| {
-        (it.watch.stream_size_bytes_max, it.watch.streams_size_bytes_max) = (size, 2 * size);
+        it.watch.stream_size_bytes_max = size;
+        it.watch.streams_size_bytes_max = 2 * size;
     }),
     ("watch-large-bytes", &[2 << 10, 64 << 10], |it, size| {
-        (it.watch.large_size_bytes, it.watch.large_buffers_size_bytes_max) = (size, 2 * size);
+        it.watch.large_size_bytes = size;
+        it.watch.large_buffers_size_bytes_max = 2 * size;
     }),
     ("watch-fragment-bytes", &[60, 300], |it, size| it.watch.fragment_size_bytes = size),
     ("watch-progress-ms", &[100, 1_000], |it, size| {
@@ -89,7 +91,8 @@ impl Sizes {
             .iter()
             .position(|it| it.0 == name)
             .ok_or_else(|| format!("no such size: {name}; there are {}", names()))?;
-        let (least, most) = (SIZES[place].1[0], SIZES[place].1[SIZES[place].1.len() - 1]);
+        let least = SIZES[place].1[0];
+        let most = SIZES[place].1[SIZES[place].1.len() - 1];
         let size = Some(words.number("size")?).filter(|size| (least..=most).contains(size));
         let size = size
             .and_then(|it| usize::try_from(it).ok())

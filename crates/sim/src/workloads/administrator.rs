@@ -70,7 +70,8 @@ fn add_user(name: Bytes) -> AuthRequest {
 
 /// The requests that create a user with its own role.
 fn account(number: u64) -> Vec<AuthRequest> {
-    let (user, role) = (user_of(number), role_of(number));
+    let user = user_of(number);
+    let role = role_of(number);
     let grants =
         RANGES[..2].iter().map(|range| grant(role.clone(), PermissionKind::ReadWrite, *range));
     let names = [add_user(user.clone()), AuthRequest::AddRole { name: role.clone() }];
@@ -108,7 +109,8 @@ impl Administrator {
         if world.stage > Stage::Faults {
             return;
         }
-        let (accounts, root) = (&world.ledger.model.newest().accounts, Bytes::from_static(b"root"));
+        let accounts = &world.ledger.model.newest().accounts;
+        let root = Bytes::from_static(b"root");
         let is_missing = |number: &u64| {
             !accounts.users.contains_key(&user_of(*number))
                 || !accounts.roles.contains_key(&role_of(*number))
@@ -152,7 +154,8 @@ impl Administrator {
     /// Draws a change. Grants are more frequent than revocations.
     fn draw(&mut self, accounts: &Accounts) -> AuthRequest {
         let prng = &mut self.0;
-        let (user, role) = (user_of(prng.below(USER_COUNT)), role_of(prng.below(USER_COUNT)));
+        let user = user_of(prng.below(USER_COUNT));
+        let role = role_of(prng.below(USER_COUNT));
         let (key, range_end) = prng.one_of(&RANGES);
         let kind =
             prng.one_of(&[PermissionKind::ReadWrite, PermissionKind::Read, PermissionKind::Write]);

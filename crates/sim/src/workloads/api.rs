@@ -149,8 +149,9 @@ impl Api {
 
     fn send(world: &mut World, connection: Connection, planned: Planned, page: u64) {
         let Connection { client, server } = connection;
-        let (user, ask, timeout) =
-            (planned.user.clone(), planned.ask.clone(), world.config.election_timeout);
+        let user = planned.user.clone();
+        let ask = planned.ask.clone();
+        let timeout = world.config.election_timeout;
         world.call(
             Call { client, server, user, ask, timeout },
             move |it: &mut Self, world, outcome| {

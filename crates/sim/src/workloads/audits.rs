@@ -66,9 +66,12 @@ impl Actor for Audits {
 
 impl Audits {
     fn queries(&mut self, world: &World) -> Vec<Query> {
-        let (state, all) = (world.ledger.model.newest(), Bytes::from_static(b"\0"));
+        let state = world.ledger.model.newest();
+        let all = Bytes::from_static(b"\0");
         let range = |revision| {
-            let (key, range_end, revision) = (all.clone(), all.clone(), Revision(revision));
+            let key = all.clone();
+            let range_end = all.clone();
+            let revision = Revision(revision);
             Query::Range(RangeRequest { key, range_end, revision, ..RangeRequest::default() })
         };
         let oldest = state.compacted.max(1);

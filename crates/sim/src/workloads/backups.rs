@@ -86,8 +86,8 @@ impl Backups {
             if world.stage > Stage::Faults {
                 return;
             }
-            let (query, linearizable) =
-                (Query::Metadata { after: mirror.index }, it.prng.chance(1, 2));
+            let query = Query::Metadata { after: mirror.index };
+            let linearizable = it.prng.chance(1, 2);
             let call = root_call(world, &mut it.prng, CallRequest::Read { query, linearizable });
             world.call(call, move |_: &mut Self, world, outcome| {
                 if let Some(Outcome::Answered(Ok(Answer::Metadata(update)))) = outcome {
@@ -137,11 +137,13 @@ fn apply(world: &World, mirror: &mut Mirrored, update: &MetadataUpdate) {
         MetadataContent::Changes(changes) => {
             for change in changes {
                 mirror.metadata.apply(&change.edits);
-                (mirror.index, mirror.revision) = (change.index, change.revision);
+                mirror.index = change.index;
+                mirror.revision = change.revision;
                 world.report(mirror);
             }
         }
     }
-    (mirror.index, mirror.revision) = (update.index, update.revision);
+    mirror.index = update.index;
+    mirror.revision = update.revision;
     world.report(mirror);
 }

@@ -83,7 +83,8 @@ impl Cleanup {
             range_end: end.into(),
             is_defragmented,
         });
-        let (prng, last_outcome) = (world.root.fork("cleanup"), String::new());
+        let prng = world.root.fork("cleanup");
+        let last_outcome = String::new();
         Self { prng, range, part: None, has_deleted: false, is_done: false, last_outcome }
     }
 
@@ -127,8 +128,8 @@ impl Cleanup {
             it.last_outcome = brief(&outcome);
             match outcome {
                 Some(Outcome::Done(Ok(response))) => {
-                    (it.part, it.has_deleted) =
-                        (None, matches!(response, Response::DeleteRange(_)));
+                    it.part = None;
+                    it.has_deleted = matches!(response, Response::DeleteRange(_));
                 }
                 Some(Outcome::Done(Err(RequestError::DeletionTooLarge { key, range_end }))) => {
                     it.part = Some((key, range_end))
@@ -143,7 +144,8 @@ impl Cleanup {
         if let Some(range) =
             self.range.as_mut().filter(|it| it.key != ALL_KEYS.0 && may_exceed_quota(world))
         {
-            (range.key, range.range_end) = (ALL_KEYS.0.into(), ALL_KEYS.1.into());
+            range.key = ALL_KEYS.0.into();
+            range.range_end = ALL_KEYS.1.into();
             return world.later(TICK, Self::step);
         }
         self.is_done = true;

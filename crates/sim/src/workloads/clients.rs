@@ -162,7 +162,8 @@ fn schedule(world: &mut World, delay: Duration, id: u64, event: ClientEvent) {
 
 impl Clients {
     fn new(world: &World) -> Self {
-        let (prng, plans) = (world.root.fork("sessions"), world.plan.clients());
+        let prng = world.root.fork("sessions");
+        let plans = world.plan.clients();
         let create = |plan: &ClientPlan| {
             let seed = prng.fork(&format!("client {}", plan.id)).next_u64();
             (
@@ -177,7 +178,8 @@ impl Clients {
                 (key, end.unwrap_or_default())
             }
         });
-        let (all, (sent, latest)) = (plans.iter().map(create).collect(), Default::default());
+        let all = plans.iter().map(create).collect();
+        let (sent, latest) = Default::default();
         Self { all, prng, sent, latest, ranges: ranges.collect() }
     }
 
@@ -363,10 +365,12 @@ impl Clients {
 
     /// Records in the history where an operation took effect, or what anything else has changed.
     fn on_committed(&self, world: &mut World, index: Index) {
-        let (model, history, now) = (&world.ledger.model, &mut world.history, world.now);
+        let model = &world.ledger.model;
+        let history = &mut world.history;
+        let now = world.now;
         let Some(effect) = model.effect(index).filter(|it| !it.is_duplicate) else { return };
-        let (origin, place) =
-            (effect.command.origin, Place { order: index.0, role: Role::Executed });
+        let origin = effect.command.origin;
+        let place = Place { order: index.0, role: Role::Executed };
         if let Some(name) = self.sent.get(&(origin.member, origin.ticket)) {
             let is_compaction = matches!(
                 effect.result,
@@ -389,7 +393,8 @@ impl Clients {
 
     /// The operation that has the same effect for the plan's clients as the entry at `index`.
     fn change_of(&self, model: &Model, index: Index) -> Option<(Operation, Seen)> {
-        let (before, after) = (model.at(Index(index.0 - 1))?, model.at(index)?);
+        let before = model.at(Index(index.0 - 1))?;
+        let after = model.at(index)?;
         let seen = |answers| Seen { revision: after.revision, succeeded: true, answers };
         if before.compacted < after.compacted {
             return Some((

@@ -53,8 +53,8 @@ struct Flood {
 }
 
 fn parse(words: &mut Words<'_>) -> Result<Flood, String> {
-    let (small_count, long_count) =
-        (words.bounded("count", 100_000)?, words.bounded("count", 100_000)?);
+    let small_count = words.bounded("count", 100_000)?;
+    let long_count = words.bounded("count", 100_000)?;
     let key_size_bytes =
         usize::try_from(words.bounded("size of a key", 16_384)?).unwrap_or_default();
     let has_values = words.0.clone().next().is_some();
@@ -86,8 +86,8 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
         draft.lines.push(format!("flood 0 {count} {key_bytes} {value_bytes}"));
     } else if draft.data_bytes == 0 && prng.chance(1, 16) {
         expect_refusals(draft, 1 << 20);
-        (draft.config.quota, draft.config.index_run_changes) =
-            (1 << 20, prng.one_of(&[0, 48, 48, 200, 200]));
+        draft.config.quota = 1 << 20;
+        draft.config.index_run_changes = prng.one_of(&[0, 48, 48, 200, 200]);
         draft.lines.push(format!(
             "flood {} 1000 {}",
             prng.between(600, 1_200),
@@ -149,7 +149,8 @@ impl Flooder {
         world.call(call, move |it: &mut Self, world, outcome| {
             match outcome {
                 Some(Outcome::Done(Ok(_))) => {
-                    (it.written, it.is_done) = (end, end == small_count + long_count)
+                    it.written = end;
+                    it.is_done = end == small_count + long_count;
                 }
                 Some(
                     Outcome::Done(Err(_)) | Outcome::Failed(Failure::NoRoom | Failure::TooLarge),

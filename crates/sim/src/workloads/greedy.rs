@@ -147,14 +147,15 @@ fn send_burst(world: &mut World, id: MemberId, connection: u64, kind: Kind) {
     for _ in 0..if competes { 2 * BURST_SIZE } else { 1 } {
         let query =
             Box::new(as_server(Query::CheckAccess(AuthAction::KeepAlive { lease: LeaseId(1) })));
-        let (ticket, caller) =
-            (world.ticket(id, |_, _| ()), Caller { sender: Some(sender("")), operation: None });
+        let ticket = world.ticket(id, |_, _| ());
+        let caller = Caller { sender: Some(sender("")), operation: None };
         world.submit(id, ticket, ClientRequest::Query { query, linearizable: false }, caller);
     }
 }
 
 fn send_load(world: &mut World, id: MemberId, sender: Sender, kind: Kind) -> Ticket {
-    let (ticket, key) = (world.ticket(id, |_, _| ()), Bytes::from_static(sender.prefix.as_bytes()));
+    let ticket = world.ticket(id, |_, _| ());
+    let key = Bytes::from_static(sender.prefix.as_bytes());
     let request = match kind {
         Kind::Write { size_bytes } => {
             let is_full = sender.prefix == FULL_PREFIX && has_quota(world, FULL_PREFIX);

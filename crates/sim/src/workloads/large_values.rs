@@ -33,8 +33,8 @@ pub(super) const REGISTRATION: Registration = Registration {
 const WRITTEN: &str = "large value written";
 
 fn parse(words: &mut Words<'_>) -> Result<(u32, usize), String> {
-    let (count, size_bytes) =
-        (words.bounded("count", 100)?, words.bounded("size of a value", 1 << 20)?);
+    let count = words.bounded("count", 100)?;
+    let size_bytes = words.bounded("size of a value", 1 << 20)?;
     Ok((u32::try_from(count).unwrap_or_default(), usize::try_from(size_bytes).unwrap_or_default()))
 }
 

@@ -60,7 +60,8 @@ enum Kind {
 impl Actor for LateRenewers {
     fn start(&mut self, world: &mut World) {
         for number in 1..=world.config.holders.cast_signed() {
-            let (lease, ttl_s) = (LeaseId(LOCK_COUNT + number), self.prng.one_of(&TTLS_S));
+            let lease = LeaseId(LOCK_COUNT + number);
+            let ttl_s = self.prng.one_of(&TTLS_S);
             schedule(world, Duration::ZERO, Renewal { lease, ttl_s, round: 0, kind: Kind::Grant });
         }
     }
@@ -100,8 +101,8 @@ impl LateRenewers {
             }
             Kind::Replace => return,
         };
-        let (client, timeout) =
-            (endpoints::LOCKS + 100 + lease.0.unsigned_abs(), world.config.request_time_max());
+        let client = endpoints::LOCKS + 100 + lease.0.unsigned_abs();
+        let timeout = world.config.request_time_max();
         world.call(
             Call { client, server, user: None, ask, timeout },
             move |it: &mut Self, world, outcome| {
@@ -114,7 +115,8 @@ impl LateRenewers {
 
     fn begin_round(&mut self, world: &mut World, Renewal { lease, ttl_s, .. }: Renewal) {
         let round = *self.rounds.entry(lease).and_modify(|round| *round += 1).or_default();
-        let (ttl, network) = (Duration::from_secs(ttl_s.unsigned_abs()), world.config.network);
+        let ttl = Duration::from_secs(ttl_s.unsigned_abs());
+        let network = world.config.network;
         // The leader adds twice the drift bound to a lease's TTL, and the response took some time.
         let expiry = ttl + ttl * world.config.clock_drift_ppm_max() * 2 / 1_000_000;
         let expiry = expiry.saturating_sub(network.delay_min + network.delay_extra_mean);

@@ -27,7 +27,8 @@ pub(super) const REGISTRATION: Registration = Registration {
     forms: &["expect-low-latency"],
     validate: |line| Words::after_keyword(line).end(),
     draw: |draft, _| {
-        let (config, network) = (&draft.config, &draft.config.network);
+        let config = &draft.config;
+        let network = &draft.config.network;
         let is_reliable = network.loss_ppm == 0 && network.corrupt_ppm == 0 && network.fifo;
         let is_measurable = latency_max(config) * 3 <= config.heartbeat_interval;
         if is_reliable && is_measurable && !draft.has_line("always") {
@@ -90,7 +91,8 @@ impl Latency {
     fn send(&mut self, world: &mut World, server: MemberId) {
         let members = world.members_in_use();
         let other = self.prng.pick(&members).filter(|_| !members.contains(&server));
-        let (server, key) = (other.copied().unwrap_or(server), "absent".into());
+        let server = other.copied().unwrap_or(server);
+        let key = "absent".into();
         // A sync may take as long as a heartbeat interval.
         let (what, ask) = if world.config.free_disks && self.left.is_multiple_of(2) {
             let request = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
@@ -99,10 +101,12 @@ impl Latency {
             let query = Query::Range(RangeRequest { key, ..RangeRequest::default() });
             ("read", CallRequest::Read { query, linearizable: true })
         };
-        let (sent_at, timeout) = (world.now, world.config.election_timeout);
+        let sent_at = world.now;
+        let timeout = world.config.election_timeout;
         let call = Call { client: endpoints::ROOT, server, user: None, ask, timeout };
         world.call(call, move |it: &mut Self, world, outcome| {
-            let (latency, most) = (world.now.since(sent_at), latency_max(&world.config));
+            let latency = world.now.since(sent_at);
+            let most = latency_max(&world.config);
             if latency <= most && matches!(outcome, Some(Outcome::Done(_) | Outcome::Answered(_))) {
                 it.left -= 1;
             } else {

@@ -24,8 +24,8 @@ pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
         let count = world.plan.parsed("contenders", parse).pop()?;
         let mut prng = world.root.fork("contenders");
-        let (all, calls) =
-            ((0..count).map(|_| Contender::default()).collect(), Calls::new(&mut prng));
+        let all = (0..count).map(|_| Contender::default()).collect();
+        let calls = Calls::new(&mut prng);
         Some(Box::new(Contenders { all, calls, prng, last_lease: LEASE_BASE }))
     },
     forms: &["contenders N"],

@@ -72,7 +72,8 @@ impl Holders {
             }
             _ => self.prng.duration(ttl / 6, ttl / 3),
         };
-        let (client, timeout) = (endpoints::LOCKS + holder, world.config.request_time_max());
+        let client = endpoints::LOCKS + holder;
+        let timeout = world.config.request_time_max();
         world.call(
             Call { client, server, user: None, ask, timeout },
             move |it: &mut Self, world, outcome| {

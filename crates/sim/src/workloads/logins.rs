@@ -28,7 +28,8 @@ use crate::{
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
         let ttl = world.plan.parsed("logins", parse).pop()?;
-        let (prng, (tokens, caches)) = (world.root.fork("logins"), Default::default());
+        let prng = world.root.fork("logins");
+        let (tokens, caches) = Default::default();
         Some(Box::new(Logins { ttl, prng, tokens, caches }))
     },
     forms: &["logins TIME"],
@@ -149,7 +150,8 @@ impl Logins {
     }
 
     fn log_in(&mut self, world: &mut World, process: Process) {
-        let (user, linearizable) = (user_of(self.prng.next_u64()), !reads_locally(world, process));
+        let user = user_of(self.prng.next_u64());
+        let linearizable = !reads_locally(world, process);
         process.read_login(
             world,
             user.clone(),
@@ -178,8 +180,8 @@ impl Logins {
         (user, since): (Bytes, u64),
         (login, index): (&Login, Index),
     ) {
-        let (wall_ms, ttl) =
-            (now(world, process).wall_ms, self.prng.chance(3, 4).then_some(self.ttl));
+        let wall_ms = now(world, process).wall_ms;
+        let ttl = self.prng.chance(3, 4).then_some(self.ttl);
         let token = match ttl {
             Some(_) => Token::Simple(SimpleToken::issue::<Checksum>(
                 &user,
@@ -207,7 +209,8 @@ impl Logins {
     fn verify(&mut self, world: &mut World, mut request: Presented) {
         let process = request.process;
         let Some(kv) = process.replica(world).map(|it| it.machine.kv()) else { return };
-        let (status, instant) = (kv.auth_status(), now(world, process).instant);
+        let status = kv.auth_status();
+        let instant = now(world, process).instant;
         request.floor = kv.applied().index;
         let (known, user) = match &request.token {
             _ if !status.enabled => return,
@@ -231,7 +234,8 @@ impl Logins {
     }
 
     fn admit(&mut self, world: &mut World, request: Presented, login: &Login) {
-        let (now, cache) = (now(world, request.process), self.cache(world, request.process));
+        let now = now(world, request.process);
+        let cache = self.cache(world, request.process);
         let identity = match &request.token {
             Token::Simple(text) => SimpleToken::decode(text)
                 .and_then(|token| cache.admit::<Checksum>(text.clone(), &token, login, now)),
@@ -242,7 +246,8 @@ impl Logins {
 
     fn on_verified(&mut self, world: &mut World, mut request: Presented, by: Option<Requester>) {
         let Presented { process, number, floor, .. } = request;
-        let (server, now) = (process.id, now(world, process));
+        let server = process.id;
+        let now = now(world, process);
         let user = by.as_ref().map(|it| it.user.clone());
         world.trace_server(server, "token", by.is_some().into(), || {
             format!("{} is {}", plain(&number), plain(&by))
@@ -286,13 +291,16 @@ impl Logins {
         if world.stage > Stage::Faults || from.replica(world).is_none() {
             return;
         }
-        let (sent, cache) = (now(world, from).instant, self.cache(world, from));
-        let (frames, interval) = (cache.usage_frames(sent), cache.broadcast_interval());
+        let sent = now(world, from).instant;
+        let cache = self.cache(world, from);
+        let frames = cache.usage_frames(sent);
+        let interval = cache.broadcast_interval();
         world.later(interval, move |it: &mut Self, world| it.broadcast(world, from));
         for id in world.server_ids().into_iter().filter(|id| *id != from.id) {
             let is_open = world.network.is_open(Endpoint::Server(from.id), Endpoint::Server(id));
             let Some(to) = Process::of(world, id).filter(|_| is_open) else { continue };
-            let (received, cache) = (now(world, to).instant, self.cache(world, to));
+            let received = now(world, to).instant;
+            let cache = self.cache(world, to);
             for frame in frames.iter().filter(|frame| is_usage_frame(frame)) {
                 cache.on_frame(frame.clone(), received).expect("the frame is intact");
             }

@@ -157,9 +157,10 @@ impl Watchers {
 
     /// Reconnects, or changes the watchers and requests a progress notification.
     fn on_wake(&mut self, world: &mut World, number: usize) {
-        let (client, (least, most)) = (&mut self.all[number], CHECK_INTERVAL_RANGE);
-        let (is_changing, patience) =
-            (world.stage == Stage::Faults, most * SILENT_COUNT_MAX / 2 + round_time(world));
+        let client = &mut self.all[number];
+        let (least, most) = CHECK_INTERVAL_RANGE;
+        let is_changing = world.stage == Stage::Faults;
+        let patience = most * SILENT_COUNT_MAX / 2 + round_time(world);
         let is_usable = |it: &&Connection| {
             !it.is_lost
                 && world.now.since(it.last_response_at) < patience
@@ -218,7 +219,8 @@ impl WatchClient {
     }
 
     fn add_watch(&mut self, start_revision: i64) {
-        let ((key, range_end), filter) = (self.prng.one_of(&SPANS), self.prng.below(8));
+        let (key, range_end) = self.prng.one_of(&SPANS);
+        let filter = self.prng.below(8);
         let request = WatchRequest {
             key: key.into(),
             range_end: range_end.into(),
@@ -251,7 +253,8 @@ impl WatchClient {
     /// Requests a watcher with an empty range or a negative start.
     fn create_invalid(&mut self, world: &mut World, stream: u64) {
         let (range_end, start_revision) = self.prng.one_of(&[("j", 0), ("k", 0), ("l", -1)]);
-        let (key, range_end) = ("k".into(), range_end.into());
+        let key = "k".into();
+        let range_end = range_end.into();
         let request = WatchRequest { key, range_end, start_revision, ..WatchRequest::default() };
         self.send(world, WatchIn::Create { stream, request, revision: Revision(0) });
     }
@@ -284,8 +287,10 @@ impl WatchClient {
 
     fn create(&mut self, world: &mut World, at: usize) {
         let Some(connection) = &mut self.connection else { return };
-        let (watch, stream) = (&mut self.watches[at], connection.stream);
-        (watch.id, watch.request.watch_id) = (None, connection.id_next);
+        let watch = &mut self.watches[at];
+        let stream = connection.stream;
+        watch.id = None;
+        watch.request.watch_id = connection.id_next;
         connection.start_revision_max =
             connection.start_revision_max.max(watch.request.start_revision);
         connection.id_next += i64::from(connection.id_next > 0);
@@ -313,7 +318,8 @@ impl WatchClient {
         act: impl FnOnce(&mut Self, &mut World) + Send + 'static,
     ) {
         let stream_of = |client: &Self| client.connection.as_ref().map(|it| it.stream);
-        let (number, stream) = (self.number, stream_of(self));
+        let number = self.number;
+        let stream = stream_of(self);
         world.later(delay, move |it: &mut Watchers, world| {
             if stream_of(&it.all[number]) == stream {
                 act(&mut it.all[number], world);
@@ -323,7 +329,8 @@ impl WatchClient {
 
     /// Sends a message in one direction of the connection. Returns its delay, unless it is lost.
     fn transmit(&mut self, world: &mut World, from: Endpoint, to: Endpoint) -> Option<Duration> {
-        let (delay, connection) = (world.send(from, to), self.connection.as_mut()?);
+        let delay = world.send(from, to);
+        let connection = self.connection.as_mut()?;
         connection.is_lost |= delay.is_none();
         let last = &mut connection.last_arrivals[usize::from(from.is_server())];
         *last = (world.now + delay?).max(*last);
@@ -367,8 +374,11 @@ impl WatchClient {
         if it.queued.is_empty() {
             return it.is_idle = true;
         }
-        let (stream, server, queued) = (it.stream, it.server, std::mem::take(&mut it.queued));
-        let (mut backlog, mut reported_bytes) = (VecDeque::from(queued.clone()), Vec::new());
+        let stream = it.stream;
+        let server = it.server;
+        let queued = std::mem::take(&mut it.queued);
+        let mut backlog = VecDeque::from(queued.clone());
+        let mut reported_bytes = Vec::new();
         let next = || it.outbox.next(&mut backlog, &mut |size| reported_bytes.push(size));
         let sent = std::iter::from_fn(next).collect();
         let flushed = WatchFlushed { queued, sent, reported_bytes };
@@ -389,7 +399,8 @@ impl WatchClient {
 
     fn on_responses(&mut self, world: &mut World, responses: &[WatchResponse]) {
         let Some(connection) = &mut self.connection else { return };
-        (connection.last_response_at, connection.has_unconsumed) = (world.now, true);
+        connection.last_response_at = world.now;
+        connection.has_unconsumed = true;
         if !self.is_slow {
             self.consume(world);
         }

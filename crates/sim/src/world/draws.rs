@@ -100,7 +100,8 @@ mod tests {
     #[test]
     fn extra_draw_changes_only_its_own_purpose_and_period() {
         let [one, two] = [1, 2].map(|id| Endpoint::Server(MemberId(id)));
-        let (there, back) = (Purpose::Frame(one, two), Purpose::Frame(two, one));
+        let there = Purpose::Frame(one, two);
+        let back = Purpose::Frame(two, one);
         let draw_all = |mut draws: Draws| {
             [(0, there), (0, back), (SHORT_PERIOD_NS, there)]
                 .map(|(at, purpose)| draws.stream(Instant(at), purpose).next_u64())

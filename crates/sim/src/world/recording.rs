@@ -300,7 +300,8 @@ impl Recording {
             return;
         };
         let mut changes = vec![Change::Power(Power::Up)];
-        let (shown, entries) = (self.shown.entry(id).or_default(), &self.entries);
+        let shown = self.shown.entry(id).or_default();
+        let entries = &self.entries;
         shown.recover(status, terms, entries, &mut changes);
         shown.follow(status, |id| self.nodes.get(&Endpoint::Server(id)).copied(), &mut changes);
         self.push(Event { changes, ..Event::new(now.0, node, "Start") });
@@ -375,7 +376,8 @@ impl Recording {
             let broken = self.broken(world, violation);
             self.run.violations.push(broken);
         }
-        let (kept, left_out) = (self.run.events.len(), self.left_out);
+        let kept = self.run.events.len();
+        let left_out = self.left_out;
         if left_out > 0 {
             self.run.truncated =
                 Some(format!("the first {kept} events are shown; {left_out} more were dropped"));

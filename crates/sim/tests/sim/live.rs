@@ -35,7 +35,8 @@ fn saved_plan_reproduces_the_live_run() {
     let saved: Scenario = live.scenario().to_string().parse().unwrap();
     let (report, replayed) = record_scenario(saved);
     assert_eq!(report.violation, None);
-    let (seen, replayed) = (live.recorded(), replayed.unwrap());
+    let seen = live.recorded();
+    let replayed = replayed.unwrap();
     assert!(seen.events.len() > 500, "{} events", seen.events.len());
     for (seen, replayed) in seen.events.iter().zip(&replayed.events) {
         // Compare only some fields, because messages that are still in flight in the live run have

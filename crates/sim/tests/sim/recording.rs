@@ -29,7 +29,9 @@ fn recorded_changes_reproduce_the_final_logs() {
         let mut longest = 0;
         let is_server = |node: &usize| recorded.nodes[*node].kind == NodeKind::Server;
         for node in (0..recorded.nodes.len()).filter(is_server) {
-            let (mut log, mut first, mut commit) = (Vec::<u64>::new(), 1, 0);
+            let mut log = Vec::<u64>::new();
+            let mut first = 1;
+            let mut commit = 0;
             for event in recorded.events.iter().filter(|event| usize::from(event.node.0) == node) {
                 for change in &event.changes {
                     match change {

@@ -32,7 +32,8 @@ fn released_syntax_is_accepted() {
 fn same_plan_with_another_seed_gives_another_trace() {
     let scenario: Scenario = "seed 1\nclient 1 home 1\nclient 1 after 1s put k v".parse().unwrap();
     let other = Scenario { seed: 2, ..scenario.clone() };
-    let (first, second) = (run_scenario(scenario, &|| true), run_scenario(other, &|| true));
+    let first = run_scenario(scenario, &|| true);
+    let second = run_scenario(other, &|| true);
     assert_eq!((first.violation, second.violation), (None, None));
     assert_ne!(first.trace_hash, second.trace_hash);
 }

@@ -108,8 +108,10 @@ impl<'h, 'a> Converter<'h, 'a> {
                 states.learn(server_id, nodes[usize::from(history.place(place).0)]);
             }
         }
-        let (events, tokens) = (BTreeMap::new(), BTreeMap::new());
-        let (operations, by_client_name) = (BTreeMap::new(), BTreeMap::new());
+        let events = BTreeMap::new();
+        let tokens = BTreeMap::new();
+        let operations = BTreeMap::new();
+        let by_client_name = BTreeMap::new();
         Self { history, nodes, states, events, tokens, operations, by_client_name }
     }
 
@@ -132,7 +134,8 @@ impl<'h, 'a> Converter<'h, 'a> {
             event.cause = Some(cause);
             let sent = &mut run.events[cause.0 as usize];
             sent.fate = Some(Fate::Delivered);
-            let (from, to) = (sent.node, run.nodes[usize::from(node.0)].name.as_str());
+            let from = sent.node;
+            let to = run.nodes[usize::from(node.0)].name.as_str();
             if !sent.fields.iter().any(|field| field.name == "to") {
                 *sent = sent.clone().with("to", to);
             }
@@ -245,7 +248,8 @@ impl<'h, 'a> Converter<'h, 'a> {
     fn answer(&self, run: &mut Run, id: (NodeId, u64), at: u64, answer: &str) {
         if let Some(number) = self.operations.get(&id) {
             let operation = &mut run.operations[*number];
-            (operation.to, operation.outcome) = (Some(at), Outcome::Ok);
+            operation.to = Some(at);
+            operation.outcome = Outcome::Ok;
             operation.answer = answer.into();
         }
     }

@@ -155,8 +155,10 @@ impl<'a> ActionMapper<'a> {
         (leader_id, to): (u64, u64),
         token: Option<String>,
     ) -> Option<AppendRequest> {
-        let (prev_log_index, prev_log_term) = (number(shown, "prev")?, number(shown, "of")?);
-        let (count, leader_commit) = (number(shown, "entries")?, number(shown, "commit")?);
+        let prev_log_index = number(shown, "prev")?;
+        let prev_log_term = number(shown, "of")?;
+        let count = number(shown, "entries")?;
+        let leader_commit = number(shown, "commit")?;
         let log = self.logs.get(&shown.node);
         let last = prev_log_index.saturating_add(count);
         let entries = log

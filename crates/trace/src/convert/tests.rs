@@ -15,9 +15,13 @@ fn trace() -> Log {
     let mut client = Tracer::new("client1");
     let mut leader = Tracer::new("server1");
     let mut follower = Tracer::new("server2");
-    let (id, key, value) = ("1".to_owned(), "k".to_owned(), "v".to_owned());
+    let id = "1".to_owned();
+    let key = "k".to_owned();
+    let value = "v".to_owned();
     let put = Action::Put { client_id: id, op_id: 1, key, value };
-    let (id, key, value) = ("1".to_owned(), "k".to_owned(), "v".to_owned());
+    let id = "1".to_owned();
+    let key = "k".to_owned();
+    let value = "v".to_owned();
     let committed = Action::PutCommitted { client_id: id, op_id: 1, key, value, revision: None };
     let client_info = ClientInfo { client_id: "1".into(), op_id: 1 };
     let command = Command { kind: 1, key: "k".into(), val: "v".into(), client_info };

@@ -39,7 +39,8 @@ fn errors_report_line_and_column() {
 
 #[test]
 fn both_formats_parse_to_the_same_records() {
-    let (mut coord, mut server) = (Tracer::new("coord"), Tracer::new("server1"));
+    let mut coord = Tracer::new("coord");
+    let mut server = Tracer::new("server1");
     let mut records = vec![coord.create_trace(7)];
     let (token, sent) = coord.generate_token(7);
     records.extend([sent, server.receive_token(&token)]);

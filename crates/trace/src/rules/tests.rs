@@ -86,7 +86,8 @@ impl Scenario {
         let is_lost = |record: &&mut Record| record.identity == who && old.get(&who) < record.own();
         for record in self.records.iter_mut().filter(is_lost) {
             clock.tick(&who);
-            (record.tag, record.body) = (tag.as_str().into(), body.as_str().into());
+            record.tag = tag.as_str().into();
+            record.body = body.as_str().into();
             record.clock = clock.clone();
         }
         self.nodes[node] = Tracer::resume(who, clock);
@@ -145,12 +146,14 @@ fn request(term: u64, leader: u64, prev: (u64, u64), entries: &[Entry]) -> Appen
 }
 
 fn put(op_id: u64, value: &str) -> Action {
-    let (client_id, key) = ("1".to_owned(), "k".to_owned());
+    let client_id = "1".to_owned();
+    let key = "k".to_owned();
     Action::Put { client_id, op_id, key, value: value.into() }
 }
 
 fn committed(op_id: u64, value: &str) -> Action {
-    let (client_id, key) = ("1".to_owned(), "k".to_owned());
+    let client_id = "1".to_owned();
+    let key = "k".to_owned();
     Action::PutCommitted { client_id, op_id, key, value: value.into(), revision: None }
 }
 
@@ -283,7 +286,9 @@ fn a_put_that_is_committed_twice_is_found() {
 #[test]
 fn retry_is_distinguished_from_a_second_commit() {
     let commit = |revision| {
-        let (client_id, key, value) = ("1".to_owned(), "k".to_owned(), "w".to_owned());
+        let client_id = "1".to_owned();
+        let key = "k".to_owned();
+        let value = "w".to_owned();
         Action::PutCommitted { client_id, op_id: 5, key, value, revision: Some(revision) }
     };
     let mut scenario = correct_trace();
@@ -296,7 +301,8 @@ fn retry_is_distinguished_from_a_second_commit() {
 }
 
 fn read(op_id: u64, value: &str) -> Action {
-    let (key, value) = ("k".to_owned(), value.to_owned());
+    let key = "k".to_owned();
+    let value = value.to_owned();
     Action::GetResultRecvd { op_id, key, value, client_id: None }
 }
 
@@ -311,7 +317,9 @@ fn read_of_an_unwritten_value_is_found() {
     scenario.assert_broken(operations::READ_OF_A_PUT, "\"ghost\" for key \"k\"");
     // A server received the put from a client that does not trace.
     let mut scenario = correct_trace();
-    let (client_id, key, value) = (String::new(), "k".to_owned(), "other".to_owned());
+    let client_id = String::new();
+    let key = "k".to_owned();
+    let value = "other".to_owned();
     scenario.at(0, &Action::PutRecvd { client_id, op_id: 0, key, value });
     scenario.pass(0, CLIENT);
     scenario.at(CLIENT, &read(3, "other"));
@@ -323,7 +331,8 @@ fn read_of_an_unwritten_value_is_found() {
 fn restarted_client_may_reuse_operation_ids() {
     let mut scenario = correct_trace();
     let client_id = || "2".to_owned();
-    let (key, value) = ("k".to_owned(), "w".to_owned());
+    let key = "k".to_owned();
+    let value = "w".to_owned();
     scenario.at(CLIENT, &Action::Put { client_id: client_id(), op_id: 1, key, value });
     assert_eq!(scenario.verdict(operations::RESULT_AFTER_COMMIT), Verdict::Held);
     let key = "k".to_owned();

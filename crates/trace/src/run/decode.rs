@@ -73,7 +73,8 @@ type Decoded<T> = Result<T, RunDecodeError>;
 
 impl<'a> Decoder<'a> {
     fn new(header: &Header, mut rest: &'a [u8]) -> Decoded<Self> {
-        let (mut columns, mut counts) = (BTreeMap::new(), BTreeMap::new());
+        let mut columns = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for ColumnSize { name, bytes: size, count } in &header.columns {
             let (bytes, after) = rest.split_at_checked(*size).ok_or_else(|| bad_column(name))?;
             rest = after;
@@ -181,7 +182,8 @@ impl<'a> Decoder<'a> {
     fn fields(&mut self, shape: usize, node: NodeId) -> Decoded<(super::Name, Vec<Field>)> {
         let wrong = || bad_column("event.shape");
         let Shape { kind, fields } = self.shapes.get(shape).ok_or_else(wrong)?;
-        let (kind, named) = (kind.clone(), fields.clone());
+        let kind = kind.clone();
+        let named = fields.clone();
         let mut fields = Vec::with_capacity(named.len());
         for (place, ShapeField { name, text: is_text }) in named.into_iter().enumerate() {
             let column = format!("field.{shape}.{place}");
@@ -222,7 +224,8 @@ impl<'a> Decoder<'a> {
             8 => Change::LogFirst(one("change.first")?),
             9 => Change::LogCut { from: one("change.cut")? },
             10 => {
-                let (index, term) = (one("append.index")?, one("append.term")?);
+                let index = one("append.index")?;
+                let term = one("append.term")?;
                 let text = one("append.text")?;
                 let key = self.plain("append.key")?;
                 let text = self.string(text, "append.text")?;
@@ -230,7 +233,8 @@ impl<'a> Decoder<'a> {
                 Change::LogAppend(LogEntry { index, term, text, key })
             }
             11 => {
-                let (peer, matched) = (one("progress.peer")?, one("progress.matched")?);
+                let peer = one("progress.peer")?;
+                let matched = one("progress.matched")?;
                 let peer = optional(peer.saturating_add(1))?.ok_or_else(wrong)?;
                 Change::Progress { peer, matched, next: one("progress.next")? }
             }
@@ -254,7 +258,8 @@ impl<'a> Decoder<'a> {
     fn operation(&mut self) -> Decoded<Operation> {
         let client = self.node("operation.client")?;
         let number = self.delta("operation.number", client)?;
-        let (text, answer) = (self.plain("operation.text")?, self.plain("operation.answer")?);
+        let text = self.plain("operation.text")?;
+        let answer = self.plain("operation.answer")?;
         let from = self.delta("operation.from", NodeId(0))?;
         let to = self.plain("operation.to")?;
         let outcome = variant(&OUTCOMES, self.byte("operation.outcome")?, "operation.outcome")?;

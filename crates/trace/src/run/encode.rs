@@ -175,7 +175,8 @@ impl Encoder {
             self.column(name).delta(node, number);
         }
         if let Change::LogAppend(entry) = change {
-            let (text, key) = (self.string(&entry.text), self.string(&entry.key));
+            let text = self.string(&entry.text);
+            let key = self.string(&entry.key);
             self.column("append.text").delta(node, text);
             self.column("append.key").plain(key);
         }
@@ -195,7 +196,8 @@ impl Encoder {
 
     fn operation(&mut self, operation: &Operation) {
         let Operation { client, number, from, to, outcome, point, .. } = operation;
-        let (text, answer) = (self.string(&operation.text), self.string(&operation.answer));
+        let text = self.string(&operation.text);
+        let answer = self.string(&operation.answer);
         let after = |at: Option<u64>| at.map_or(0, |at| at.saturating_sub(*from) + 1);
         self.column("operation.client").plain(u64::from(client.0));
         self.column("operation.number").delta(client.0, *number);

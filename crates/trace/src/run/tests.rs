@@ -42,7 +42,8 @@ fn violated_invariants_are_reported() {
 /// A run with every kind of content.
 fn full() -> Run {
     let mut run = small();
-    (run.seed, run.command) = (Some(u64::MAX), "kvraft sim --seed 42".to_owned());
+    run.seed = Some(u64::MAX);
+    run.command = "kvraft sim --seed 42".to_owned();
     run.truncated = Some("the end".to_owned());
     run.origin_ms = Some(1_800_000_000_000);
     let client = run.add_node("client1", NodeKind::Client);

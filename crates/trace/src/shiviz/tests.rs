@@ -52,7 +52,8 @@ fn errors_report_line_and_column() {
 
 /// Two nodes that pass tokens back and forth, `count` times in total.
 fn ping_pong(count: usize) -> Log {
-    let (mut a, mut b) = (Tracer::new("a"), Tracer::new("b"));
+    let mut a = Tracer::new("a");
+    let mut b = Tracer::new("b");
     let mut records = Vec::new();
     for _ in 0..count {
         let (token, sent) = a.generate_token(1);

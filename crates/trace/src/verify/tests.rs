@@ -23,8 +23,11 @@ fn valid_clocks_pass_in_any_collection_order() {
 #[test]
 fn each_kind_of_problem_is_reported_with_its_line() {
     let reports = |lines: &[&str], problem: &str| assert_eq!(problems(lines), [problem]);
-    let (a1, b1, c1) = (r#"a {"a":1}"#, r#"b {"b":1}"#, r#"c {"c":1}"#);
-    let (a2, a1_after_b1) = (r#"a {"a":2}"#, r#"a {"a":1,"b":1}"#);
+    let a1 = r#"a {"a":1}"#;
+    let b1 = r#"b {"b":1}"#;
+    let c1 = r#"c {"c":1}"#;
+    let a2 = r#"a {"a":2}"#;
+    let a1_after_b1 = r#"a {"a":1,"b":1}"#;
     let a4 = r#"a {"a":4}"#;
     reports(
         &[a1, a4],

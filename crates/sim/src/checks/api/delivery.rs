@@ -182,7 +182,8 @@ fn seen_by(id: i64, responses: &[WatchResponse]) -> Vec<WatchResponse> {
 
 /// Merges one watcher's queued responses to match the boundaries in `sent`, where that is allowed.
 fn merge_like(sent: &[WatchResponse], queued: Vec<WatchResponse>) -> Vec<WatchResponse> {
-    let (mut merged, mut may_grow) = (Vec::<WatchResponse>::new(), false);
+    let mut merged = Vec::<WatchResponse>::new();
+    let mut may_grow = false;
     for response in queued {
         let is_fragment = response.fragment || merged.last().is_some_and(|it| it.fragment);
         let is_mergeable = !is_fragment && !response.events.is_empty();

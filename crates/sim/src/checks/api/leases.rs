@@ -121,8 +121,8 @@ impl LeaseTimes {
                 self.latest_grants.insert(lease, index);
             }
             Some(Ok(Response::LeasesTended { .. })) => {
-                let (before, after) =
-                    (model.at(Index(index.0 - 1)).expect("it is committed"), model.newest());
+                let before = model.at(Index(index.0 - 1)).expect("it is committed");
+                let after = model.newest();
                 out.sometimes.leased_keys_ended += before.key_count - after.key_count;
                 for (_, lease) in
                     before.leases.iter().filter(|(id, _)| !after.leases.contains_key(id))
@@ -173,7 +173,8 @@ impl LeaseTimes {
             out.sometimes.locks_kept += u64::from(renewed.is_some());
         }
         life.check_expiry()?;
-        let (lease, now) = (life.lease, self.clock.monotonic(world.now));
+        let lease = life.lease;
+        let now = self.clock.monotonic(world.now);
         let left = life.promised_until.max(now).since(now);
         let logged =
             world.ledger.model.newest().leases.get(&lease).filter(|it| it.granted == granted);
@@ -200,7 +201,8 @@ impl Life {
         let Some(at) = self.expired_at.filter(|at| *at < self.promised_until) else {
             return Ok(());
         };
-        let (lease, early) = (self.lease, self.promised_until.since(at));
+        let lease = self.lease;
+        let early = self.promised_until.since(at);
         Err(format!("lease {lease} expired {} earlier than a response has promised", plain(&early)))
     }
 }

@@ -80,7 +80,8 @@ pub(crate) struct LockQueues {
 
 impl Observer for LockQueues {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
-        let (model, mut problem) = (&world.ledger.model, None);
+        let model = &world.ledger.model;
+        let mut problem = None;
         match (notice, notice.report()) {
             (Notice::Committed(index), _) => self.deleted.extend(deleted_entry(model, *index)),
             (_, Some(report)) if self.is_consistent(model, report, out) => {}

@@ -51,7 +51,8 @@ impl Observer for OnlineBackups {
 
 impl Downloading {
     fn check(&self, world: &World, out: &mut Findings) -> Result<(), String> {
-        let (model, server) = (&world.ledger.model, &world.servers[&self.id]);
+        let model = &world.ledger.model;
+        let server = &world.servers[&self.id];
         // A view that was opened before a repair still reads the damaged data.
         let has_read_damage = || {
             world.had_disk_fault(self.id, self.opened_at)

@@ -64,7 +64,8 @@ impl Observer for Responses {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
             Notice::Request { id, ticket, request, operation } => {
-                let (request, floor) = (request.clone(), world.ledger.end());
+                let request = request.clone();
+                let floor = world.ledger.end();
                 let received =
                     Received { request, operation, floor, entry: None, is_answered: false };
                 self.received.insert((id, ticket), received);
@@ -125,7 +126,8 @@ impl Responses {
             }
             return;
         };
-        let (name, what) = (received.operation, || describe(world, received.operation, request));
+        let name = received.operation;
+        let what = || describe(world, received.operation, request);
         if let Some(first) = received.entry {
             let detail =
                 format!("one attempt of {} is in the log at {first} and at {index}", what());
@@ -231,7 +233,8 @@ fn check_write(
     effect: &Effect,
     found: &WriteResult,
 ) -> Result<(), Mismatch> {
-    let (expected, request) = (&effect.result, &effect.command.request);
+    let expected = &effect.result;
+    let request = &effect.command.request;
     let is_right = match (found, expected) {
         // The model does not predict which part of a deletion would fit.
         (
@@ -256,8 +259,8 @@ fn check_write(
         Request::Auth(_) => Check::RightsHold,
         _ => nearest(errors, Check::Linearizable),
     };
-    let (what, index) =
-        (describe(world, received.operation, request), received.entry.unwrap_or_default());
+    let what = describe(world, received.operation, request);
+    let index = received.entry.unwrap_or_default();
     Err((check, format!("answers {what} at index {index} {}", contrast(found, expected))))
 }
 
@@ -269,7 +272,8 @@ fn check_read(
     (floor, index): (Index, Index),
     found: &Result<Answer, RequestError>,
 ) -> Result<(), Mismatch> {
-    let (model, what) = (&world.ledger.model, || describe(world, name, query));
+    let model = &world.ledger.model;
+    let what = || describe(world, name, query);
     // Deferred pairs are checked as a part of their response.
     if matches!(query, Query::OnBehalfOf { query, .. } if matches!(**query, Query::Pairs(_))) {
         return Ok(());
@@ -305,7 +309,8 @@ fn check_read(
         }
     }
     if let (Ok(Answer::Metadata(found)), Ok(Answer::Metadata(expected))) = (found, &mut expected) {
-        (expected.index, expected.content) = (index, found.content.clone());
+        expected.index = index;
+        expected.content = found.content.clone();
     }
     if *found == expected {
         return Ok(());

@@ -64,8 +64,8 @@ impl Observer for Watches {
             }
             Notice::WatchInput(WatchIn::Sent { stream, size_bytes }) => {
                 let it = self.0.entry(*stream).or_default();
-                (it.unread_bytes, it.read_at) =
-                    (it.unread_bytes.saturating_sub(*size_bytes), world.now);
+                it.unread_bytes = it.unread_bytes.saturating_sub(*size_bytes);
+                it.read_at = world.now;
             }
             Notice::WatchEvicted(id, stream, cause)
                 if world.stage < Stage::Divergence
@@ -178,7 +178,8 @@ impl Stream {
         response: &WatchResponse,
         out: &mut Findings,
     ) -> Result<(), String> {
-        let (id, compacted) = (response.watch_id, response.compact_revision);
+        let id = response.watch_id;
+        let compacted = response.compact_revision;
         let next = self.watchers.remove(&id).map(|watcher| watcher.next);
         let is_justified = match compacted {
             0 => self.cancelling.remove(&id) && response.revision > 0,
@@ -207,8 +208,9 @@ impl Watcher {
                 .then_some(())
                 .ok_or_else(|| "receives a fragment".to_owned());
         }
-        let (found, from, upto) =
-            (std::mem::take(&mut self.fragments), self.next, response.revision);
+        let found = std::mem::take(&mut self.fragments);
+        let from = self.next;
+        let upto = response.revision;
         let mut expected: Vec<_> =
             model.events(from, upto).filter(|it| is_watched(&self.request, it)).cloned().collect();
         for (at, event) in expected.iter_mut().enumerate() {

@@ -24,7 +24,8 @@ impl Observer for KnownPermissions {
         // The ledger does not follow a process that has started on an empty disk.
         let is_in_use = world.servers[&id].lifecycle == Lifecycle::InUse;
         let Some(lanes) = world.servers.lanes(id).filter(|_| is_in_use) else { return };
-        let (ledger, applied) = (&world.ledger, lanes.machine.kv().applied().index);
+        let ledger = &world.ledger;
+        let applied = lanes.machine.kv().applied().index;
         let is_local = matches!(notice, Notice::KnownLocally(_));
         let newest = if is_local {
             out.counts.add(KNOWN_LOCALLY, 1);
@@ -65,7 +66,8 @@ fn addition(world: &World, id: MemberId) -> Index {
 
 /// Whether every password, role and permission of `before` is still valid `after`.
 fn keeps_access(before: &State, after: &State) -> bool {
-    let (before, after) = (&before.accounts, &after.accounts);
+    let before = &before.accounts;
+    let after = &after.accounts;
     if !before.is_enabled() || !after.is_enabled() {
         return !after.is_enabled();
     }

@@ -84,7 +84,8 @@ impl Process {
         } else {
             self.unacknowledged.clear();
         }
-        (self.term, self.durable) = (is_covered.then_some(status.term), status.durable);
+        self.term = is_covered.then_some(status.term);
+        self.durable = status.durable;
         overdue
     }
 }

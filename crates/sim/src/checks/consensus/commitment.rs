@@ -79,7 +79,9 @@ impl Commitment {
     }
 
     fn check_entry(&self, ledger: &Ledger, server: MemberId, entry: &Entry, out: &mut Findings) {
-        let (position, next, commit_max) = (entry.position(), ledger.end().next(), self.commit_max);
+        let position = entry.position();
+        let next = ledger.end().next();
+        let commit_max = self.commit_max;
         if let Some(agreed) = ledger.committed_entry(entry.index) {
             out.sometimes.commits_checked += 1;
             if (agreed.term, agreed.checksum) != (entry.term, entry.checksum) {

@@ -129,6 +129,7 @@ fn leader_view(world: &World, id: MemberId) -> Option<LeaderView> {
         && !is_stalled
         && !lanes.inboxes.has_input(LaneId::Node)
         && world.local_time(id) < lanes.node.deadline();
-    let (status, deadline) = (lanes.node.raft().own_status(), lanes.node.raft().deadline());
+    let status = lanes.node.raft().own_status();
+    let deadline = lanes.node.raft().deadline();
     is_free.then_some(LeaderView { role: status.role, term: status.term, deadline })
 }

@@ -88,14 +88,17 @@ fn is_misplaced(world: &World) -> bool {
 impl Placement {
     fn on_transfer(&mut self, world: &World, id: MemberId, to: MemberId, out: &mut Findings) {
         out.sometimes.priority_transfers += 1;
-        let (own, other) = (world.config.leader_priority(id), world.config.leader_priority(to));
+        let own = world.config.leader_priority(id);
+        let other = world.config.leader_priority(to);
         if other <= own {
             let detail = format!("leader {id} with priority {own} yields to {to} with {other}");
             out.fail(Check::PrioritiesAreStable, detail);
         }
-        let (key, now) = ((id, world.servers[&id].incarnation, to), world.local_time(id));
+        let key = (id, world.servers[&id].incarnation, to);
+        let now = world.local_time(id);
         let last = self.0.get(&key).map(|(wait, at)| (*wait, now.since(*at)));
-        let (mut next, timeout) = (SECOND_WAIT_ELECTION_TIMEOUTS, world.config.election_timeout);
+        let mut next = SECOND_WAIT_ELECTION_TIMEOUTS;
+        let timeout = world.config.election_timeout;
         if let Some((wait, gap)) = last.filter(|(_, gap)| *gap < timeout * RESET_ELECTION_TIMEOUTS)
         {
             out.sometimes.priority_transfers_repeated += 1;

@@ -54,7 +54,8 @@ impl Observer for ReadLeases {
 
 pub(super) fn has_excess_drift(world: &World) -> bool {
     let rates = || world.servers.values().map(|server| server.clock.rate_ppm());
-    let (slowest, fastest) = (rates().fold(RATE_PPM, u64::min), rates().fold(RATE_PPM, u64::max));
+    let slowest = rates().fold(RATE_PPM, u64::min);
+    let fastest = rates().fold(RATE_PPM, u64::max);
     let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
     world.config.lease.is_some_and(|lease| drift > u64::from(lease.drift_ppm_max))
 }

@@ -45,7 +45,8 @@ impl Reserves {
         id: MemberId,
         outputs: &[LaneOutput],
     ) -> Option<String> {
-        let (disk, reserve) = (&world.servers[&id].disk, world.config.disk_reserve);
+        let disk = &world.servers[&id].disk;
+        let reserve = world.config.disk_reserve;
         let has_failed = world.has_cause(id, &[Cause::DiskFailure], world.now);
         for output in outputs.iter().rev() {
             if let LaneOutput::Node(NodeIn::Room(free_bytes)) = *output {

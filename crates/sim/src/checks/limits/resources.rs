@@ -57,7 +57,8 @@ impl Observer for Resources {
             (notice, &self.reclaimed)
         {
             out.counts.add(MEASURED, 1);
-            let (model, compacted) = (&world.ledger.model, world.ledger.model.newest().compacted);
+            let model = &world.ledger.model;
+            let compacted = world.ledger.model.newest().compacted;
             let size_bytes = model.events(0, i64::MAX).map(|it| it.kv.key.len()).max().unwrap_or(0);
             // The compacted revision keeps its own tombstones.
             let key_count = READ_KEY_COUNT_MAX + model.events(compacted, compacted).count();
@@ -102,8 +103,10 @@ fn find_waste(
     reclaimed: &Reclaimed,
     live: &Stats,
 ) -> Option<&'static str> {
-    let (lanes, disk) = (server.lanes.as_ref()?, &server.disk);
-    let (kv, live_bytes) = (lanes.machine.kv(), table_size_bytes_max(live));
+    let lanes = server.lanes.as_ref()?;
+    let disk = &server.disk;
+    let kv = lanes.machine.kv();
+    let live_bytes = table_size_bytes_max(live);
     // A file is left alone while at most half of it, or less than a threshold, is dead.
     let dead_bytes = if reclaimed.is_defragmented { 0 } else { world.config.rewrite_bytes };
     let dead_records_bytes = dead_bytes.min(world.config.record_segment_size_bytes / 4);
@@ -131,7 +134,8 @@ fn find_waste(
 /// An upper bound on the live records, their index and the other rows. Up to a
 /// third of the index may be dead, and the compacted revision keeps its own tombstones.
 fn live_stats(world: &World) -> Stats {
-    let (model, stats) = (&world.ledger.model, world.observer::<States>().stats());
+    let model = &world.ledger.model;
+    let stats = world.observer::<States>().stats();
     let state = model.newest();
     let (live_count, live_bytes) = model.usage(b"", state.revision);
     let retained = model.events(state.compacted, state.revision);

@@ -45,7 +45,8 @@ pub(crate) fn table_size_bytes_max(stats: &Stats) -> u64 {
 /// Whether the current data may exceed the run's quota. The compacted revision's tombstones do not
 /// count.
 pub(crate) fn may_exceed_quota(world: &World) -> bool {
-    let (model, mut stats) = (&world.ledger.model, world.observer::<States>().stats());
+    let model = &world.ledger.model;
+    let mut stats = world.observer::<States>().stats();
     let compacted = model.newest().compacted;
     for tombstone in model.events(compacted, compacted).filter(|it| it.kv.version == 0) {
         stats.change_count = stats.change_count.saturating_sub(1);
@@ -194,7 +195,8 @@ impl SpaceRejections {
             NodeIn::Checkpointed(position) => {
                 let first =
                     self.stored.insert(id, position.index).filter(|it| *it <= position.index);
-                let (mut before, mut size_bytes) = (0, 0);
+                let mut before = 0;
+                let mut size_bytes = 0;
                 for (_, after) in self.sizes.range(first.unwrap_or_default()..=position.index) {
                     size_bytes += after.saturating_sub(before);
                     before = *after;

@@ -266,7 +266,8 @@ impl Pending {
     }
 
     fn fail(&self, world: &World, id: MemberId, what: &str, out: &mut Findings) {
-        let (request, causes) = (brief(&self.request), world.describe_causes(id));
+        let request = brief(&self.request);
+        let causes = world.describe_causes(id);
         let detail = format!("server {id} {what} {request}; {causes}; {}", world.describe());
         out.fail(Rule::FAILURE_HAS_A_CAUSE, detail);
     }

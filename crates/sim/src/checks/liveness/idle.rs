@@ -131,7 +131,8 @@ fn has_spare_voters(world: &World) -> bool {
 /// Checks a healthy server, for which no client waits, for leftover requests and files.
 fn check_leaks(world: &World, id: MemberId, out: &mut Findings) {
     let Some(lanes) = world.servers.lanes(id) else { return };
-    let (waiting, left) = (lanes.node.waiting_count(), world.servers[&id].disk.leftover_files());
+    let waiting = lanes.node.waiting_count();
+    let left = world.servers[&id].disk.leftover_files();
     // A server that has missed heartbeats starts a read of its own, even without clients.
     let expected = usize::from(world.is_confirming_permissions(id));
     let may_receive = |peer: &MemberId| {

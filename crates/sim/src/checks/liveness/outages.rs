@@ -76,8 +76,10 @@ impl Process {
         id: MemberId,
         gate: &PermissionGate,
     ) -> Option<&'static str> {
-        let (now, lanes) = (world.local_time(id), world.servers.lanes(id)?);
-        let (raft, applied) = (lanes.node.raft(), lanes.machine.kv().applied().index);
+        let now = world.local_time(id);
+        let lanes = world.servers.lanes(id)?;
+        let raft = lanes.node.raft();
+        let applied = lanes.machine.kv().applied().index;
         let unchanged = self.stuck.filter(|(index, _)| *index == applied);
         let behind = (applied < raft.hard_state().commit).then_some((applied, now));
         self.stuck = unchanged.or(behind);

@@ -57,8 +57,8 @@ impl Observer for PolicyDecisions {
             }
             Notice::Admitted(id) => {
                 let applied = world.servers.lanes(id).map(|it| it.machine.kv().applied().index);
-                let (applied, needed) =
-                    (applied.unwrap_or_default(), self.0[&id].committed_at_contact);
+                let applied = applied.unwrap_or_default();
+                let needed = self.0[&id].committed_at_contact;
                 if applied < needed {
                     let detail = format!(
                         "server {id} serves at index {applied} before catching up to {needed}"

@@ -34,7 +34,8 @@ pub(crate) fn round_time(world: &World) -> Duration {
 
 /// The time within which the servers must elect a leader, and bring an empty follower up to date.
 pub(crate) fn time_limit(world: &World) -> Duration {
-    let (config, size_bytes) = (&world.config, world.ledger.size_bytes);
+    let config = &world.config;
+    let size_bytes = world.ledger.size_bytes;
     let longest =
         world.servers.running().map(|(_, it)| it.node.raft().last().index.0).max().unwrap_or(0);
     // An Append carries at least one entry, and a snapshot has several chunks in flight.

@@ -86,7 +86,8 @@ fn slowness(world: &World, id: MemberId) -> u32 {
 }
 
 fn are_connected(world: &World, one: MemberId, other: MemberId) -> bool {
-    let (one, other) = (Endpoint::Server(one), Endpoint::Server(other));
+    let one = Endpoint::Server(one);
+    let other = Endpoint::Server(other);
     let is_good =
         |from, to| world.network.is_open(from, to) && !world.network.is_slowed(from, to, world.now);
     is_good(one, other) && is_good(other, one)

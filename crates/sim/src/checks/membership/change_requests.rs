@@ -99,7 +99,8 @@ impl Observer for ChangeRequests {
 
 impl ChangeRequests {
     fn on_sent(&mut self, changes: &[Change]) -> usize {
-        let (changes, outcome) = (changes.to_vec(), ChangeState::Unknown);
+        let changes = changes.to_vec();
+        let outcome = ChangeState::Unknown;
         self.0.push(ChangeRequest { changes, outcome, step_caused: None });
         self.0.len() - 1
     }
@@ -146,7 +147,8 @@ impl ChangeRequests {
         if self.attribute(&step) {
             return Ok(());
         }
-        let (changes, position) = (&self.0[number].changes, step.position);
+        let changes = &self.0[number].changes;
+        let position = step.position;
         let detail = format!("{} was rejected, but is in the log at {position}", plain(&changes));
         Err(Violation::new(Check::ChangeIsAskedFor, detail))
     }
@@ -311,7 +313,8 @@ mod tests {
 
     fn assert_only_one_can_be_rejected(one: &[Change], two: &[Change]) {
         let mut requests = ChangeRequests::default();
-        let (first, second) = (requests.on_sent(one), requests.on_sent(two));
+        let first = requests.on_sent(one);
+        let second = requests.on_sent(two);
         assert_eq!(requests.on_step(&step(6, &three(), one)), Ok(()));
         assert_eq!(requests.on_refused(first), Ok(()));
         assert!(requests.on_refused(second).is_err());
@@ -321,7 +324,8 @@ mod tests {
     /// request for other changes cannot.
     #[test]
     fn order_of_changes_makes_no_difference() {
-        let (one, two) = ([remove(1), remove(2)].concat(), [remove(2), remove(1)].concat());
+        let one = [remove(1), remove(2)].concat();
+        let two = [remove(2), remove(1)].concat();
         let outcome = |done: &[Change]| {
             let mut requests = ChangeRequests::default();
             requests.on_sent(&one);
@@ -357,7 +361,8 @@ mod tests {
         // Of two identical promotion requests, the first is rejected and the second caused the
         // change.
         let mut requests = ChangeRequests::default();
-        let (first, second) = (requests.on_sent(&promote), requests.on_sent(&promote));
+        let first = requests.on_sent(&promote);
+        let second = requests.on_sent(&promote);
         let step = step(7, &before, &promote);
         assert_eq!(requests.on_step(&step), Ok(()));
         assert_eq!(requests.on_refused(first), Ok(()));
@@ -386,7 +391,8 @@ mod tests {
     /// Covers all possible results of pending requests, including joint configurations.
     #[test]
     fn reachable_covers_every_order_of_requests() {
-        let (add, remove) = (add(4), remove(1));
+        let add = add(4);
+        let remove = remove(1);
         let found = reachable(vec![three()], &[&add, &remove]);
         let texts: BTreeSet<String> = found.iter().map(ToString::to_string).collect();
         let expected = ["(1 2 3)", "(1 2 3 4)", "(2 3)", "(2 3 4)"].map(str::to_owned);

@@ -47,8 +47,8 @@ impl Observer for Configurations {
 
 impl Configurations {
     fn check_change(&self, server: MemberId, step: &ConfigStep, out: &mut Findings) {
-        let (ConfigStep { position, before_index, before, next }, commit_max) =
-            (step, self.commit_max);
+        let ConfigStep { position, before_index, before, next } = step;
+        let commit_max = self.commit_max;
         let entry = entry_name(*position);
         if commit_max < *before_index {
             let detail = format!(
@@ -131,7 +131,8 @@ fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)
         return if is_entered { Ok(()) } else { wrong(Check::ConfigurationsOverlap, why) };
     }
     // If the voters differ by one server, the two majorities must overlap (Ongaro 2014, §4.1).
-    let (old, new) = (BTreeSet::from_iter(before.voters()), BTreeSet::from_iter(next.voters()));
+    let old = BTreeSet::from_iter(before.voters());
+    let new = BTreeSet::from_iter(next.voters());
     if old.symmetric_difference(&new).count() > 1 {
         return wrong(
             Check::ConfigurationsOverlap,

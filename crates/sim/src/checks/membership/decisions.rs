@@ -52,10 +52,13 @@ fn try_removed_candidate(world: &World, raft: &Raft) -> Result<(), String> {
     let Some(&from) = world.servers.keys().find(is_removed).filter(|_| is_idle) else {
         return Ok(());
     };
-    let (to, term, released) = (status.id, status.term, status.released);
+    let to = status.id;
+    let term = status.term;
+    let released = status.released;
     let before = Position::new(released.term, Index(released.index.0.saturating_sub(1)));
     for last in [before, released, status.last] {
-        let (mut copy, body) = (raft.clone(), Body::PreVoteRequest { campaign: term.next(), last });
+        let mut copy = raft.clone();
+        let body = Body::PreVoteRequest { campaign: term.next(), last };
         let now = world.servers[&to].now(world.now).instant;
         copy.step(now, Input::Receive(Message { from, to, term, body }));
         let is_notified = copy.status().peers.iter().any(|peer| peer.id == from);
@@ -111,7 +114,8 @@ fn try_request(prng: &mut Prng) -> Result<(), String> {
     let reaches = &|id| cluster.iter().any(|it| it.id == id && it.is_connected);
     let members = &draft.finish().expect("the counts are within their limits");
     let view = MemberView { members, info, reaches, peer_scheme: "http", cluster_version: 1 };
-    let (found, expected) = (view.plan(request.clone()), decide(&cluster, request.clone()));
+    let found = view.plan(request.clone());
+    let expected = decide(&cluster, request.clone());
     (found == expected).then_some(()).ok_or_else(|| {
         format!(
             "{} gives {}, not {}, in {}",

@@ -56,7 +56,8 @@ fn is_raised(world: &World) -> bool {
 /// table is still readable by the older builds that the cluster version allows.
 fn check_server(world: &World, id: MemberId) -> Result<(), String> {
     let Some(lanes) = world.servers.lanes(id) else { return Ok(()) };
-    let (version, known) = (lanes.machine.kv().cluster_version(), world.servers[&id].versions());
+    let version = lanes.machine.kv().cluster_version();
+    let known = world.servers[&id].versions();
     if !known.supports(version) {
         return Err(format!(
             "server {id} supports {}, but runs at cluster version {version}",
@@ -94,7 +95,8 @@ fn check_raise(world: &World, index: Index, out: &mut Findings) -> Result<(), St
 }
 
 fn check_refusal(world: &World, id: MemberId, unsupported: Unsupported) -> Result<(), String> {
-    let (known, agreed) = (world.servers[&id].versions(), world.ledger.model.newest().version);
+    let known = world.servers[&id].versions();
+    let agreed = world.ledger.model.newest().version;
     if unsupported.known == known
         && !known.supports(unsupported.version)
         && unsupported.version <= agreed

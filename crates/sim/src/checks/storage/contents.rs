@@ -14,7 +14,8 @@ use crate::{
 /// Describes how a value differs from the expected one, from shortly before the first difference.
 pub(crate) fn contrast(found: &impl Debug, expected: &impl Debug) -> String {
     const CONTEXT_CHAR_COUNT: usize = 200;
-    let (found, expected) = (plain(&found), plain(&expected));
+    let found = plain(&found);
+    let expected = plain(&expected);
     let same_count = found.chars().zip(expected.chars()).take_while(|(a, b)| a == b).count();
     let skipped = same_count.saturating_sub(CONTEXT_CHAR_COUNT);
     let [found, expected] = [found, expected].map(|text| {

@@ -97,7 +97,9 @@ impl Durability {
 }
 
 fn check_message(world: &World, message: &Message, out: &mut Findings) {
-    let (from, to, name) = (message.from, message.to, message.body.name());
+    let from = message.from;
+    let to = message.to;
+    let name = message.body.name();
     if world.servers[&from].lifecycle == Lifecycle::DataLost {
         let detail = format!("server {from} lost its disk, but sends {name} to {to}");
         out.fail(Check::LostDiskIsSilent, detail);

@@ -68,7 +68,8 @@ fn query_size(query: &Query) -> Option<usize> {
 /// Checks that nesting hides no operations from the fair scheduler.
 fn check_cost(request: &Request) -> Result<(), String> {
     let Request::Txn(txn) = request else { return Ok(()) };
-    let (mut flat, mut nested) = (TxnRequest::default(), vec![txn]);
+    let mut flat = TxnRequest::default();
+    let mut nested = vec![txn];
     while let Some(txn) = nested.pop() {
         for op in txn.success.iter().chain(&txn.failure) {
             flat.success.push(RequestOp::Range(RangeRequest::default()));

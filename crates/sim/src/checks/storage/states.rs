@@ -61,7 +61,8 @@ pub(crate) fn compare_records(world: &World, kv: &Kv, table: &dyn Records) -> Re
 fn compare_hashes(kv: &Kv, table: &dyn Records, replayed: &Kv) -> Result<(), String> {
     let oldest = Query::HashKv { revision: kv.compacted().max(Revision(1)) };
     for query in [oldest, Query::Hash].map(as_server) {
-        let (found, expected) = (kv.query(table, &query), replayed.query(&NoTable, &query));
+        let found = kv.query(table, &query);
+        let expected = replayed.query(&NoTable, &query);
         if found != expected {
             return Err(format!(
                 "{} returns {}, but the log gives {}",
@@ -83,7 +84,8 @@ fn counts_of(kv: &Kv) -> Counted {
 }
 
 fn compare_counts(kv: &Kv, expected: Counted, source: &str) -> Result<(), String> {
-    let (applied, found) = (kv.applied(), counts_of(kv));
+    let applied = kv.applied();
+    let found = counts_of(kv);
     if found == expected {
         return Ok(());
     }
@@ -170,7 +172,8 @@ impl States {
         let Some(lanes) = world.servers.lanes(id).filter(|it| !it.machine.is_loading()) else {
             return Ok(());
         };
-        let (kv, model) = (lanes.machine.kv(), &world.ledger.model);
+        let kv = lanes.machine.kv();
+        let model = &world.ledger.model;
         let wrong =
             |check, detail: String| Err(Violation::new(check, format!("server {id}: {detail}")));
         let applied = kv.applied();
@@ -236,9 +239,11 @@ impl States {
         id: MemberId,
         out: &mut Findings,
     ) -> Result<(), String> {
-        let (server, model) = (&world.servers[&id], &world.ledger.model);
+        let server = &world.servers[&id];
+        let model = &world.ledger.model;
         let Some(lanes) = &server.lanes else { return Ok(()) };
-        let (kv, table) = (lanes.machine.kv(), lanes.machine.reader());
+        let kv = lanes.machine.kv();
+        let table = lanes.machine.reader();
         // This check reads the disk without the server's repair, so mend the bad sectors that the
         // server never read. Damage that it detected must already be repaired, and a scrubber must
         // have detected all of it.

@@ -44,7 +44,8 @@ impl Cluster {
 
     /// Announces a put to the checks, without delivering it to the follower.
     fn announce_put(&mut self) -> Ticket {
-        let (id, put) = (self.follower, PutRequest { key: "k".into(), ..PutRequest::default() });
+        let id = self.follower;
+        let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         let ticket = self.world.ticket(id, |_, _| {});
         let command = self.world.command(id, ticket, Request::Put(put), Requester::server());
         let request = &ClientRequest::Propose(command.encode());
@@ -95,7 +96,8 @@ fn healthy_cluster_excuses_no_failure() {
 
 #[test]
 fn lost_frame_excuses_only_its_link_and_time() {
-    let (mut it, unknown) = (Cluster::new(), || Outcome::Unknown(Failure::LeaderChanged));
+    let mut it = Cluster::new();
+    let unknown = || Outcome::Unknown(Failure::LeaderChanged);
     it.world.on_frame_lost(it.bystander, it.leader);
     assert!(!it.accepts_outcome(unknown()));
     it.world.on_frame_lost(it.follower, it.leader);
@@ -115,7 +117,8 @@ fn dropped_request_is_detected_despite_an_unrelated_fault() {
 
 #[test]
 fn rejection_needs_a_recently_full_disk_that_the_quorum_needs() {
-    let (mut it, rejected) = (Cluster::new(), || Outcome::Failed(Failure::NoRoom));
+    let mut it = Cluster::new();
+    let rejected = || Outcome::Failed(Failure::NoRoom);
     it.world.servers[&it.leader].disk.set_capacity(Some(10 * RESERVE_BYTES));
     assert!(!may_be_low(&it.world, it.leader));
     it.world.record_cause(it.follower, Cause::LowSpace);

@@ -189,7 +189,8 @@ impl CrashTrials {
             return Ok(());
         }
         self.starts_left -= 1;
-        let (copy, found) = (world.servers[&id].disk.copy(), world.ledger.durable(id).clone());
+        let copy = world.servers[&id].disk.copy();
+        let found = world.ledger.durable(id).clone();
         let mut expected = Expected {
             world,
             id,

@@ -21,7 +21,8 @@ pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tr
     let [reference, disk] = [(); 2].map(|()| server.copy_disk());
     [&reference, &disk].into_iter().for_each(SimDisk::mend);
     let table = Table::open(&reference, &Options::default())?;
-    let (rows, applied) = (rows_of(&table.reader()), table.applied().index);
+    let rows = rows_of(&table.reader());
+    let applied = table.applied().index;
     // Detach the disk, because dropping a table would write to it.
     reference.sever();
     let rows = rows?;
@@ -52,10 +53,12 @@ pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tr
 }
 
 fn compare(disk: &SimDisk, expected: &Rows, is_damaged: bool) -> Tried {
-    let (table, mut loss_count) = (salvage(disk)?.table, 0);
+    let table = salvage(disk)?.table;
+    let mut loss_count = 0;
     table.for_each_loss(&mut |_| loss_count += 1);
     let rows = rows_of(&table)?;
-    let (wrong, missing) = (rows.difference(expected).count(), expected.difference(&rows).count());
+    let wrong = rows.difference(expected).count();
+    let missing = expected.difference(&rows).count();
     if wrong == 0 && if loss_count == 0 { missing == 0 } else { is_damaged } {
         return Ok(());
     }

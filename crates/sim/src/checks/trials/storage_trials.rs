@@ -50,7 +50,8 @@ pub(crate) struct StorageTrials;
 impl Observer for StorageTrials {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let Notice::Stage(Stage::Verdict) = notice else { return };
-        let (mut prng, mut ids) = (world.root.fork("storage trials"), world.members_in_use());
+        let mut prng = world.root.fork("storage trials");
+        let mut ids = world.members_in_use();
         ids.retain(|id| is_intact(&world.servers[id]));
         let Some(&id) = prng.pick(&ids) else { return };
         let is_small = world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX;
@@ -75,12 +76,15 @@ fn is_intact(server: &Server) -> bool {
 }
 
 fn run(world: &World, id: MemberId, (name, scenario): Scenario, prng: Prng, out: &mut Findings) {
-    let (server, mut options) = (&world.servers[&id], world.open_options(id, 0));
+    let server = &world.servers[&id];
+    let mut options = world.open_options(id, 0);
     options.integrity.scrub_interval = None;
     options.snapshot_chunk_bytes = SNAPSHOT_CHUNK_BYTES;
     // The copy has unlimited space, so no automatic rewrite is due.
-    (options.store.reserve_size_bytes, options.store.rewrite_from_bytes) = (0, u64::MAX);
-    let (disk, now) = (server.copy_disk(), server.now(world.now));
+    options.store.reserve_size_bytes = 0;
+    options.store.rewrite_from_bytes = u64::MAX;
+    let disk = server.copy_disk();
+    let now = server.now(world.now);
     drop(disk.remove("probe"));
     out.counts.add(TRIED, 1);
     if let Err(error) = scenario(&mut Trial { world, prng, disk, options, now }) {
@@ -129,11 +133,13 @@ impl Trial<'_> {
 
     /// Cuts the power, and checks that the log, the vote and the table are unchanged.
     fn check_restart(&mut self, replica: Replica) -> Tried {
-        let (before, applied) = (replica.node.raft().own_status(), replica.table.checkpointed());
+        let before = replica.node.raft().own_status();
+        let applied = replica.table.checkpointed();
         let disk = cut_power(&self.disk, &mut self.prng);
         drop(replica);
         let opened = kvraft_store::open(&disk, &self.options.store, None)?;
-        let (recovered, expected) = (opened.recovered, (before.last, before.term, before.vote));
+        let recovered = opened.recovered;
+        let expected = (before.last, before.term, before.vote);
         loss(&recovered.notes).map_or(Ok(()), |note| Err(note.to_string()))?;
         let found = (recovered.last, recovered.hard_state.term, recovered.hard_state.vote);
         if found != expected {
@@ -146,7 +152,8 @@ impl Trial<'_> {
 /// Another program deletes files. The server must restore them, and rewrite only a deleted table.
 fn delete_files(trial: &mut Trial<'_>) -> Tried {
     let mut replica = trial.open()?;
-    let (mut paths, one_in) = (trial.disk.paths(), trial.prng.one_of(&[1, 2, 8]));
+    let mut paths = trial.disk.paths();
+    let one_in = trial.prng.one_of(&[1, 2, 8]);
     paths.retain(|_| trial.prng.chance(1, one_in));
     paths.iter().try_for_each(|path| trial.disk.remove(path))?;
     trial.now.instant = trial.now.instant + Duration::from_secs(600);
@@ -171,7 +178,8 @@ fn withdraw_discard(trial: &mut Trial<'_>) -> Tried {
 /// cause a retransmission. The window must be refilled once a quarter of it, or 8 chunks, are free.
 fn send_snapshot(trial: &mut Trial<'_>) -> Tried {
     trial.options.snapshot_chunk_bytes = 64;
-    let (mut replica, to) = (trial.open()?, MemberId(u64::MAX));
+    let mut replica = trial.open()?;
+    let to = MemberId(u64::MAX);
     let position = replica.machine.kv().applied();
     let mut step = |input| {
         let mut outputs = Vec::new();

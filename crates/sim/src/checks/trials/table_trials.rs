@@ -136,13 +136,17 @@ impl TableTrials {
         interruption: Interruption,
         out: &mut Findings,
     ) -> Result<(), String> {
-        let (disk, options) = (world.servers[&id].copy_disk(), migration_options(world, id));
-        let (store, server) = (options.store.clone(), &world.servers[&id]);
-        let (prng, mut now) = (&mut self.prng, server.now(world.now));
+        let disk = world.servers[&id].copy_disk();
+        let options = migration_options(world, id);
+        let store = options.store.clone();
+        let server = &world.servers[&id];
+        let prng = &mut self.prng;
+        let mut now = server.now(world.now);
         let mut replica =
             kvraft_replica::open(&disk, options, now).map_err(|error| error.to_string())?;
         replica.table.set_throttled(true);
-        let (interrupted_step, mut outputs) = (prng.below(STEP_COUNT_MAX - 1), Vec::new());
+        let interrupted_step = prng.below(STEP_COUNT_MAX - 1);
+        let mut outputs = Vec::new();
         let is_fatal = |output: &LaneOutput| matches!(output, LaneOutput::Fatal(_));
         for step in 0..STEP_COUNT_MAX {
             if !replica.table.is_migrating() || outputs.iter().any(is_fatal) {

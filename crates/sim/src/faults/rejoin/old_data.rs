@@ -30,8 +30,8 @@ impl Machines {
         responses: &Responses,
     ) {
         let Machine { server: old, ref startup, .. } = self.all[&machine];
-        let (volume, reports) =
-            (self.observed.get(&old).cloned(), responses.reports(&startup.settings));
+        let volume = self.observed.get(&old).cloned();
+        let reports = responses.reports(&startup.settings);
         world.report(&RejoinReport::Refused { server: old, foreign, volume, reports });
         if !world.ledger.committed_members().1.contains(old) {
             world.sometimes.volumes_unproven += 1;
@@ -58,8 +58,8 @@ impl Machines {
             return;
         };
         let Some(lanes) = server.lanes.as_ref().filter(|_| !server.paused) else { return };
-        let (has_leader, free_bytes) =
-            (lanes.node.raft().knows_leader(), server.disk.peek_free_bytes());
+        let has_leader = lanes.node.raft().knows_leader();
+        let free_bytes = server.disk.peek_free_bytes();
         let conditions = ReclaimConditions {
             may_have_leader: has_leader,
             is_current_leader: lanes.node.is_current_leader(),

@@ -123,7 +123,8 @@ fn draw_clause(draft: &Draft, event: &str, faults: &[Template], prng: &mut Prng)
     let is_allowed = |(kinds, _): &&Template| kinds.iter().all(|kind| draft.allows(*kind));
     let (_, template) = *prng.pick(&faults.iter().filter(is_allowed).collect::<Vec<_>>())?;
     let timeout = draft.config.election_timeout;
-    let (soon, later) = ((timeout / 100, timeout / 10), (timeout * 2, timeout * 3));
+    let soon = (timeout / 100, timeout / 10);
+    let later = (timeout * 2, timeout * 3);
     let delay_max = prng.one_of(&[Duration::ZERO, timeout / 100, timeout / 10, timeout / 2]);
     let delay = seconds(prng.duration(Duration::ZERO, delay_max));
     let words = template.split(' ').map(|word| {

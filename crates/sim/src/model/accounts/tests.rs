@@ -49,7 +49,8 @@ fn range_is_allowed_only_if_fully_covered() {
 /// Read permission does not allow writes, and a user must authenticate again after a change.
 #[test]
 fn permission_kind_and_auth_revision_are_enforced() {
-    let (state, keys) = (&state(&[grant(PermissionKind::Read, "k0", "")]), &Keys::default());
+    let state = &state(&[grant(PermissionKind::Read, "k0", "")]);
+    let keys = &Keys::default();
     let mut by = Requester { user: "u".into(), auth_revision: state.accounts.status().revision };
     let put = Request::Put(PutRequest { key: "k0".into(), ..PutRequest::default() });
     assert!(may_read(state, "u", "k0", ""));

@@ -23,7 +23,8 @@ pub(super) fn draw_usurp(
     let server = draw_server(config, prng);
     let target = Target::Server(server);
     let (slowest, fastest) = config.drift_ppm;
-    let (slowest, fastest) = (slowest.max(USURP_PPM.0), fastest.min(USURP_PPM.1));
+    let slowest = slowest.max(USURP_PPM.0);
+    let fastest = fastest.min(USURP_PPM.1);
     let to = Some(MemberChoice::Member(server));
     let cut_at = from + prng.duration(Duration::ZERO, until.since(from));
     // The isolation lasts longer than the election timeout of most runs, so that another leader is
@@ -60,7 +61,8 @@ fn draw_follower_restarts(
     let mut others = config.servers();
     others.retain(|server| *server != leader);
     let Some(usurper) = prng.pick(&others).copied() else { return Vec::new() };
-    let (one, other) = (Endpoint::Server(leader), Endpoint::Server(usurper));
+    let one = Endpoint::Server(leader);
+    let other = Endpoint::Server(usurper);
     let back_at = cut_at + prng.duration(Duration::from_millis(1), Duration::from_millis(20));
     let mut faults = vec![
         (from, Fault::Block { from: one, to: other }),
@@ -87,7 +89,8 @@ fn draw_late_responses(
     let lasts = cut_at.since(from).saturating_sub(Duration::from_millis(2));
     let others = config.servers().into_iter().filter(|server| *server != leader);
     let held = others.map(|server| {
-        let (from, to) = (Endpoint::Server(server), Endpoint::Server(leader));
+        let from = Endpoint::Server(server);
+        let to = Endpoint::Server(leader);
         Fault::Clog { from, to, lasts }
     });
     let mut faults: Vec<_> = held.map(|fault| (from, fault)).collect();

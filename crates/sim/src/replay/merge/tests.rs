@@ -84,10 +84,13 @@ fn missed_deadline_is_shown_as_a_pause() {
 
 #[test]
 fn lost_frame_is_not_matched_instead_of_a_later_identical_one() {
-    let (mut from, mut to) = (server(3), server(2));
+    let mut from = server(3);
+    let mut to = server(2);
     to.member = MemberId(2);
     for (turn, text) in from.turns.iter_mut().zip(["greeting", "vote", "greeting"]) {
-        let (to, kind, frame) = (to.member, ConnectionKind::Control, text.into());
+        let to = to.member;
+        let kind = ConnectionKind::Control;
+        let frame = text.into();
         turn.hops.push(LaneOutput::Peer { to, kind, frame });
     }
     for (turn, text) in to.turns.iter_mut().zip(["vote", "greeting"]) {

@@ -130,7 +130,8 @@ const CONSTANT_FIELDS: &[&str] = &[
 
 /// The path and value of each field in pretty-printed `Debug` output, including nested ones.
 fn fields(text: &str) -> BTreeMap<String, String> {
-    let (mut open, mut values) = (Vec::<(usize, String)>::new(), BTreeMap::<_, String>::new());
+    let mut open = Vec::<(usize, String)>::new();
+    let mut values = BTreeMap::<_, String>::new();
     for line in text.lines() {
         let depth = line.len() - line.trim_start().len();
         open.retain(|(outer, _)| *outer < depth);

@@ -79,14 +79,16 @@ fn is_founded(world: &World) -> bool {
 fn steps() -> Vec<u64> {
     let progress = |world: &World| -> Vec<_> {
         let servers = world.servers.running().map(|(_, lanes)| {
-            let (raft, (founding, directories)) = (lanes.node.raft(), lanes.node.lineage());
+            let raft = lanes.node.raft();
+            let (founding, directories) = lanes.node.lineage();
             let status = raft.own_status();
             let log = (status.last, status.durable, status.applied);
             (raft.awaits_admission(), directories.len(), status.role, status.term, log, founding)
         });
         servers.collect()
     };
-    let (mut run, mut steps) = (Simulation::of_founding(), vec![0]);
+    let mut run = Simulation::of_founding();
+    let mut steps = vec![0];
     while !is_founded(&run.world) {
         let before = progress(&run.world);
         run.must_step();
@@ -129,7 +131,8 @@ fn own_volumes(world: &World, id: MemberId) -> [DiskState; 2] {
 fn foreign_volumes() -> [DiskState; 3] {
     let directories = MEMBERS.map(|id| (id, first_directory(id) + 1_000));
     [(0, &directories[..]), (7, &directories[..]), (7, &[][..])].map(|(founding, directories)| {
-        let (cluster, directories) = (Some(CLUSTER), directories.iter().copied().collect());
+        let cluster = Some(CLUSTER);
+        let directories = directories.iter().copied().collect();
         DiskState::Damaged(Provenance { cluster, founding, directories, has_data: true })
     })
 }
@@ -152,7 +155,8 @@ fn member_that_is_wiped_at_any_step_returns() {
 
 #[test]
 fn member_whose_volume_is_damaged_at_any_step_returns() {
-    let (mut replaced_count, mut started_over_count) = (0, 0);
+    let mut replaced_count = 0;
+    let mut started_over_count = 0;
     for_each_step(|mut run, id, has_term, case| {
         let volumes = own_volumes(&run.world, id);
         let steps = |world: &mut World| volumes.each_ref().map(|data| next_step(world, id, data));
@@ -178,14 +182,15 @@ fn member_whose_volume_is_damaged_at_any_step_returns() {
 
 #[test]
 fn foreign_volume_is_refused_however_young_the_cluster_is() {
-    let (volumes, mut young_count) = (foreign_volumes(), 0);
+    let volumes = foreign_volumes();
+    let mut young_count = 0;
     for_each_step(|mut run, id, _, case| {
         let steps = |world: &mut World| volumes.each_ref().map(|data| next_step(world, id, data));
         let is_refused = |step: &Outcome| matches!(step, Outcome::Refuse(Refusal::Foreign(_)));
         let has_refused = run.run_until(|world| steps(world).iter().all(is_refused));
         let settings = &new_startup(id, 3, DiskState::Stored).settings;
-        let (steps, reports) =
-            (steps(&mut run.world), query_peers(&mut run.world, id).reports(settings));
+        let steps = steps(&mut run.world);
+        let reports = query_peers(&mut run.world, id).reports(settings);
         assert!(is_quorum_responding(&reports), "{case}");
         // The others may be unable to found the cluster without this member.
         let is_unfounded = reports.iter().all(|report| report.is_new_founder)

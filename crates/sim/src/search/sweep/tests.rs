@@ -36,7 +36,8 @@ fn options() -> SweepOptions<'static> {
 
 #[test]
 fn cancellation_keeps_the_completed_seeds() {
-    let (executor, seeds) = (Sequential::default(), Mutex::new(Vec::new()));
+    let executor = Sequential::default();
+    let seeds = Mutex::new(Vec::new());
     let sweep = Sweep::new(options(), &executor);
     sweep.run(&|result| {
         lock(&seeds).push(result.report.scenario.seed);

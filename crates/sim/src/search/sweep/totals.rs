@@ -68,7 +68,8 @@ impl Distribution {
     /// Returns the value of the median seed.
     #[must_use]
     pub fn median(&self) -> u64 {
-        let (half, mut seen) = (self.seeds.values().sum::<u64>() / 2, 0);
+        let half = self.seeds.values().sum::<u64>() / 2;
+        let mut seen = 0;
         let middle = self.seeds.iter().find(|(_, count)| {
             seen += **count;
             seen > half
@@ -122,7 +123,8 @@ pub struct Totals {
 impl Totals {
     pub(super) fn add(&mut self, result: SeedResult, is_failure: &dyn Fn(Check) -> bool) {
         let SeedResult { report, elapsed, counts, is_repeated, difference } = result;
-        let (seed, servers) = (report.scenario.seed, report.scenario.config.servers);
+        let seed = report.scenario.seed;
+        let servers = report.scenario.config.servers;
         self.seeds += 1;
         self.events += report.event_count;
         self.operations += report.operation_count;

@@ -98,7 +98,8 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         }
     }
     // Leave the end of the fault phase for the requests that outages have delayed.
-    let (start, span) = (draft.config.election_timeout, draft.config.faults_until * 2 / 3);
+    let start = draft.config.election_timeout;
+    let span = draft.config.faults_until * 2 / 3;
     let mut it = Requests {
         prng,
         shape,
@@ -199,10 +200,12 @@ impl Requests<'_> {
     }
 
     fn scan(&mut self) -> String {
-        let (first, count) = (self.prng.below(self.key_count), self.prng.between(8, 30));
+        let first = self.prng.below(self.key_count);
+        let count = self.prng.between(8, 30);
         let near = format!("{}..{}", self.name(first), self.name(first + count));
         let range = if self.prng.chance(1, 2) { near } else { self.range() };
-        let (size_bytes, limit) = (self.prng.one_of(&[200, 2_000]), self.prng.one_of(&[0, count]));
+        let size_bytes = self.prng.one_of(&[200, 2_000]);
+        let limit = self.prng.one_of(&[0, count]);
         let back = format!(" back={}", self.back());
         let options = [&*back, " keys-only", " count-only", " serializable"];
         let options = options.map(|option| self.maybe(8, option)).concat();
@@ -346,7 +349,8 @@ impl Requests<'_> {
     }
 
     fn put(&mut self) -> String {
-        let (mut key, mut value) = (self.key(), self.value());
+        let mut key = self.key();
+        let mut value = self.value();
         if self.shape == Shape::Queue {
             key = self.name(self.key_count);
             self.key_count += 1;
@@ -405,7 +409,8 @@ impl Requests<'_> {
     }
 
     fn compare(&mut self) -> String {
-        let (range, relation) = (self.key_or_range(5), self.prng.one_of(&["=", "!=", "<", ">"]));
+        let range = self.key_or_range(5);
+        let relation = self.prng.one_of(&["=", "!=", "<", ">"]);
         let revision = if self.prng.chance(1, 3) { "none".to_owned() } else { self.back() };
         let (field, operand) = match self.prng.below(5) {
             0 => ("version", self.prng.below(4).to_string()),

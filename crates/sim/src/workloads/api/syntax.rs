@@ -173,7 +173,8 @@ impl<'a> Parser<'a> {
                 Request::SetAlarm { alarm, is_raised: verb == "raise" }
             }
             "quota" => {
-                let (prefix, limit) = (bytes(self.word("prefix")?), self.word("bytes")?);
+                let prefix = bytes(self.word("prefix")?);
+                let limit = self.word("bytes")?;
                 let used = || self.context.model.usage(&prefix, i64::MAX).1;
                 let limit =
                     (limit != "none").then(|| relative(limit, 0, i64::MAX, used)).transpose()?;
@@ -367,7 +368,8 @@ impl<'a> Parser<'a> {
     }
 
     fn fill(&mut self) -> Result<TxnRequest, String> {
-        let (prefix, first) = (self.word("key")?, number(self.word("first")?, 0, NUMBER_MAX)?);
+        let prefix = self.word("key")?;
+        let first = number(self.word("first")?, 0, NUMBER_MAX)?;
         let word = self.word("count")?;
         let ops_max = || self.context.model.newest().txn_ops_max as u64;
         let count = relative(word, 1, FILL_COUNT_MAX, ops_max)?;
@@ -387,10 +389,11 @@ impl<'a> Parser<'a> {
 
     fn compare(&mut self) -> Result<Compare, String> {
         use kvraft_kv::CompareResult as R;
-        let ((key, range_end), field) = (self.span()?, self.word("field")?);
+        let (key, range_end) = self.span()?;
+        let field = self.word("field")?;
         let relations = [("=", R::Equal), ("!=", R::NotEqual), ("<", R::Less), (">", R::Greater)];
-        let (result, operand) =
-            (choice(self.word("relation")?, &relations)?, self.word("operand")?);
+        let result = choice(self.word("relation")?, &relations)?;
+        let operand = self.word("operand")?;
         let pair = self.pair(&key);
         let target = match field {
             "version" => CompareTarget::Version(number(operand, 0, NUMBER_MAX)?),

@@ -384,7 +384,8 @@ fn classify(result: &AttemptResult) -> Verdict {
             match seen_of_refused(refused) {
                 Some(seen) => Verdict::Seen { seen, index },
                 None => {
-                    let (code, text) = (refused.code(), refused.to_string());
+                    let code = refused.code();
+                    let text = refused.to_string();
                     let failure = match code {
                         Code::ResourceExhausted => Failure::of_unapplied(code as u32, &text),
                         _ => Failure::of_answer(code as u32, &text),

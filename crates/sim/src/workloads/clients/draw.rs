@@ -179,7 +179,8 @@ impl OperationDraw {
         match self.prng.below(4) {
             0 => Intent::Compact { back },
             1 => {
-                let (key, end) = (Bytes::from_static(FIRST_KEY), Bytes::from_static(END_KEY));
+                let key = Bytes::from_static(FIRST_KEY);
+                let end = Bytes::from_static(END_KEY);
                 Intent::Past { key, end: Some(end), back }
             }
             _ => Intent::Past { key, end: None, back },
@@ -197,7 +198,8 @@ impl OperationDraw {
 
     /// Draws a multi-key operation.
     fn draw_wide(&mut self) -> Intent {
-        let (key, end) = (Bytes::from_static(FIRST_KEY), Some(Bytes::from_static(END_KEY)));
+        let key = Bytes::from_static(FIRST_KEY);
+        let end = Some(Bytes::from_static(END_KEY));
         match self.prng.below(6) {
             0 => {
                 let low = Bytes::from(format!("k{}", self.prng.below(self.mix.keys)));

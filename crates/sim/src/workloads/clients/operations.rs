@@ -58,14 +58,16 @@ impl Memory {
             Intent::Stale(action) => Operation::Serializable(action.clone()),
             Intent::Swap { key, value } => self.swap(key, value),
             Intent::Past { key, end, back } => {
-                let (key, end) = (key.clone(), end.clone());
+                let key = key.clone();
+                let end = end.clone();
                 Operation::Past { key, end, revision: self.revision_before(*back) }
             }
             Intent::Compact { back } => {
                 Operation::Compact { revision: self.revision_before(*back) }
             }
             Intent::Together(actions) => {
-                let (conditions, otherwise) = (Vec::new(), Vec::new());
+                let conditions = Vec::new();
+                let otherwise = Vec::new();
                 Operation::Txn { conditions, then: actions.clone(), otherwise }
             }
         }

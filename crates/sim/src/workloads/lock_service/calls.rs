@@ -92,7 +92,8 @@ fn clean_up(world: &mut World, process: Process, txn: TxnRequest, report: QueueR
 impl Calls {
     pub(super) fn new(prng: &mut Prng) -> Self {
         let (running, observing, queues) = Default::default();
-        let (scan_count_max, prng) = (prng.one_of(&[1, 2, 100]), prng.fork("calls"));
+        let scan_count_max = prng.one_of(&[1, 2, 100]);
+        let prng = prng.fork("calls");
         Self { running, observing, queues, scan_count_max, last_number: NUMBER_BASE, prng }
     }
 
@@ -122,7 +123,8 @@ impl Calls {
     ) -> u64 {
         self.queues.entry(process).or_insert_with(|| KnownQueues::new(self.scan_count_max));
         self.last_number += 1;
-        let (number, began) = (self.last_number, Revision(world.ledger.model.newest().revision));
+        let number = self.last_number;
+        let began = Revision(world.ledger.model.newest().revision);
         let (written, is_cancelled, stream) = Default::default();
         let running = Running { process, call, purpose, began, written, is_cancelled, stream };
         self.running.insert(number, running);
@@ -146,7 +148,9 @@ impl Calls {
 
     fn step(&mut self, world: &mut World, number: u64) {
         let Some((it, queues)) = self.get(number) else { return };
-        let (process, step, by) = (it.process, it.call.next_step(queues), Requester::server());
+        let process = it.process;
+        let step = it.call.next_step(queues);
+        let by = Requester::server();
         world.trace_server(process.id, "queue", number, || {
             format!("call {number} {}", brief(&step))
         });
@@ -164,7 +168,8 @@ impl Calls {
                 self.running.entry(number).and_modify(|it| it.stream = Some(stream));
             }
             QueueStep::Done(result) => {
-                let ((key, created), began) = (it.call.entry(), it.began);
+                let (key, created) = it.call.entry();
+                let began = it.began;
                 world.report(&match (result, &it.purpose) {
                     (None, _) => QueueReport::Lost(created),
                     (Some(at), Purpose::Acquire) => QueueReport::Won { key, created, began, at },
@@ -199,7 +204,8 @@ impl Calls {
 
     fn finish(&mut self, world: &mut World, number: u64, is_done: bool) {
         let Some((it, queues)) = self.get(number) else { return };
-        let (process, cleanup) = (it.process, it.call.finish(queues));
+        let process = it.process;
+        let cleanup = it.call.finish(queues);
         let is_idle = queues.is_empty();
         close(world, process, it.stream);
         let report = QueueReport::Abandoned(it.written.filter(|_| !is_done));
@@ -215,7 +221,8 @@ impl Calls {
     /// Opens a stream. Its watcher may arrive late, so that keys change after the preceding read.
     fn watch(&mut self, world: &mut World, process: Process, request: WatchRequest) -> u64 {
         self.last_number += 1;
-        let (stream, revision) = (self.last_number, Revision(request.start_revision - 1));
+        let stream = self.last_number;
+        let revision = Revision(request.start_revision - 1);
         let delay = world.config.election_timeout / self.prng.one_of(&[2, 1_000, 1_000]);
         send(world, process, delay, WatchIn::Create { stream, request, revision });
         stream

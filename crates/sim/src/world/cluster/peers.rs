@@ -300,7 +300,8 @@ mod tests {
     /// before its loss was reported.
     #[test]
     fn connection_notices_stay_in_order() {
-        let (one, other) = (MemberId(1), MemberId(2));
+        let one = MemberId(1);
+        let other = MemberId(2);
         let mut links = Links::default();
         assert_eq!(links.on_notice(one, other, false, Instant(5)), None, "the first state is up");
         assert_eq!(links.on_notice(one, other, true, Instant(5)), Some(Instant(5)));

@@ -80,7 +80,8 @@ impl World {
         call: Call,
         on_end: impl FnOnce(&mut A, &mut Self, Option<Outcome>) + Send + 'static,
     ) {
-        let (client, server) = (Endpoint::Client(call.client), Endpoint::Server(call.server));
+        let client = Endpoint::Client(call.client);
+        let server = Endpoint::Server(call.server);
         let deadline = self.now + call.timeout;
         let end = move |world: &mut Self, outcome: Option<Outcome>| {
             let (delay, outcome) = match world.send(server, client) {
@@ -100,7 +101,8 @@ impl World {
         call: Call,
         end: impl FnOnce(&mut Self, Option<Outcome>) + Send + 'static,
     ) {
-        let (id, ask) = (call.server, &call.ask);
+        let id = call.server;
+        let ask = &call.ask;
         let version = self.servers.lanes(id).map(|lanes| lanes.machine.kv().cluster_version());
         // In production, the API layer checks that the cluster version has keep-alives.
         let is_served =

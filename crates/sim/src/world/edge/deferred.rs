@@ -73,7 +73,8 @@ impl World {
     }
 
     fn begin_batch(&mut self, mut sending: Sending) {
-        let (id, mut batch) = (sending.id, None);
+        let id = sending.id;
+        let mut batch = None;
         let batch_count = self.prng(Purpose::Response(id)).one_of(&[1, 2, 4]);
         if self.lanes_of(id, sending.incarnation).is_none() {
             return;
@@ -105,7 +106,8 @@ impl World {
     }
 
     fn query_rest(&mut self, sending: Sending, stored: StoredPairs, rest: PairBatch) {
-        let (id, query) = (sending.id, Box::new(as_server(Query::Pairs(rest.clone()))));
+        let id = sending.id;
+        let query = Box::new(as_server(Query::Pairs(rest.clone())));
         if self.lanes_of(id, sending.incarnation).is_none() {
             return;
         }

@@ -83,7 +83,8 @@ impl World {
     }
 
     pub(in crate::world) fn start_policies(&mut self, id: MemberId) {
-        let (now, is_gated) = (self.local_time(id), self.has_policy(Policy::CatchUp));
+        let now = self.local_time(id);
+        let is_gated = self.has_policy(Policy::CatchUp);
         let gate =
             PermissionGate::new(self.config.election_timeout, self.config.request_time_max());
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
@@ -102,7 +103,8 @@ impl World {
             return;
         }
         for id in self.server_ids() {
-            let (now, is_paused) = (self.local_time(id), self.servers[&id].paused);
+            let now = self.local_time(id);
+            let is_paused = self.servers[&id].paused;
             let Some(lanes) = self.servers.lanes_mut(id).filter(|_| !is_paused) else { continue };
             let status = lanes.node.raft().own_status();
             if status.leader.is_some()
@@ -131,7 +133,8 @@ impl World {
         let Some(gate) = &mut policies.gate else { return };
         let before = gate.obstacle(Need::CurrentState);
         gate.observe(now, &replica.node, &replica.machine);
-        let (gate, floor) = (*gate, policies.asked_at);
+        let gate = *gate;
+        let floor = policies.asked_at;
         // Applying a committed restriction restores permissions that were known before.
         let was_unknown = before.is_some_and(|cause| cause != UnknownCause::UnappliedChange);
         match (gate.obstacle(Need::CurrentState), gate.obstacle(Need::Permissions)) {
@@ -150,7 +153,8 @@ impl World {
     fn confirm_auth_status(&mut self, id: MemberId) {
         let Some(gate) = self.gate_of(id) else { return };
         let Some((round, leader)) = gate.wanted_auth_status().zip(gate.delegate()) else { return };
-        let (incarnation, end) = (self.servers[&id].incarnation, self.ledger.end());
+        let incarnation = self.servers[&id].incarnation;
+        let end = self.ledger.end();
         let Some(Lanes { policies, .. }) = self.servers.lanes_mut(id) else { return };
         if std::mem::replace(&mut policies.is_asking_leader, true) {
             return;
@@ -272,7 +276,8 @@ impl World {
     /// Returns the delay before the table's next batch of background maintenance, after a call of
     /// `step` that lasted `took`.
     pub(in crate::world) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
-        let (now, is_paced) = (self.local_time(id), self.has_policy(Policy::PaceUpkeep));
+        let now = self.local_time(id);
+        let is_paced = self.has_policy(Policy::PaceUpkeep);
         let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id).filter(|_| is_paced)
         else {
             return Duration::ZERO;

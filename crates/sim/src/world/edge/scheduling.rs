@@ -110,7 +110,9 @@ impl World {
         let Some((sender, (it, now))) = sender.zip(self.scheduling_of(id)) else {
             return self.deliver_request(id, ticket, request);
         };
-        let (job, mut is_started, mut is_rejected) = (job_of(&request), true, false);
+        let job = job_of(&request);
+        let mut is_started = true;
+        let mut is_rejected = false;
         if let Some((job, key)) = &job {
             let flow = FlowId::new(&sender.user, sender.connection, key);
             match it.scheduler.submit(now, flow, *job, || (ticket, request.clone())) {
@@ -179,7 +181,8 @@ impl World {
 
     /// Ticks the schedulers of all running servers, and sends their reports.
     fn tick_schedulers(&mut self) {
-        let (ids, sent_at) = (self.server_ids(), self.now);
+        let ids = self.server_ids();
+        let sent_at = self.now;
         for &from in &ids {
             let is_paused = self.servers[&from].paused;
             let Some((it, now)) = self.scheduling_of(from).filter(|_| !is_paused) else { continue };

@@ -207,8 +207,10 @@ impl Ledger {
     }
 
     pub(crate) fn add_server(&mut self, id: MemberId, bootstrap: Members) {
-        let (durable, written) = (ShadowLog::default(), ShadowLog::default());
-        let (bootstrap, is_lost) = (Arc::new(bootstrap), false);
+        let durable = ShadowLog::default();
+        let written = ShadowLog::default();
+        let bootstrap = Arc::new(bootstrap);
+        let is_lost = false;
         let logs = ServerLog { durable, durable_before_damage: None, written, bootstrap, is_lost };
         assert!(self.logs.insert(id, logs).is_none(), "member ids are unique");
     }
@@ -257,7 +259,8 @@ impl Ledger {
         if !status.log_incomplete {
             self.logs_mut(id).durable_before_damage = None;
         }
-        let (before, mut steps) = (self.members_of(id), Vec::new());
+        let before = self.members_of(id);
+        let mut steps = Vec::new();
         for write in writes {
             // The first server to write an entry is its leader, which only appends.
             let mut previous = self.written(id).last();

@@ -62,7 +62,8 @@ impl World {
 
     /// Makes a disk no faster and no larger than the lasting conditions allow.
     pub(crate) fn impose_conditions(&self, id: MemberId) {
-        let (disk, conditions) = (&self.servers[&id].disk, self.conditions());
+        let disk = &self.servers[&id].disk;
+        let conditions = self.conditions();
         disk.set_slowness(disk.trouble().slowness.max(conditions.slowness_of(id)));
         let capacity = disk.peek_free_bytes().map_or(u64::MAX, |free| disk.size_bytes() + free);
         if conditions.capacity_bytes.is_some_and(|most| capacity > most)
@@ -133,7 +134,8 @@ impl World {
     /// Whether a disk's free space is below an upper bound on what puts or a snapshot need: one
     /// and a half reserves, two copies of the data, and the space that is set aside for the keys.
     pub(in crate::world) fn is_short_of_space(&self, id: MemberId) -> bool {
-        let (server, model) = (&self.servers[&id], &self.ledger.model);
+        let server = &self.servers[&id];
+        let model = &self.ledger.model;
         // A server compares its current needs with its last measurement.
         let known = server.usable_bytes().into_iter().chain(self.measured_bytes(id));
         let Some(usable_bytes) = known.min() else { return false };

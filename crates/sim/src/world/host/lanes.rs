@@ -105,7 +105,8 @@ impl World {
     }
 
     pub(in crate::world) fn on_wake(&mut self, id: MemberId, incarnation: u64, lane: LaneId) {
-        let (now, local_now) = (self.now, self.servers[&id].clock.monotonic(self.now));
+        let now = self.now;
+        let local_now = self.servers[&id].clock.monotonic(self.now);
         let is_blocked = self.servers[&id].is_blocked(lane);
         let Some(lanes) = self.lanes_of(id, incarnation) else { return };
         lanes.wake_at[lane as usize].take_if(|at| *at <= now);
@@ -180,7 +181,8 @@ impl World {
         lane: LaneId,
         outputs: &mut Vec<LaneOutput>,
     ) -> Option<Duration> {
-        let (now, writes_to_disk) = (self.now, matches!(lane, LaneId::Journal | LaneId::Table));
+        let now = self.now;
+        let writes_to_disk = matches!(lane, LaneId::Journal | LaneId::Table);
         if writes_to_disk {
             self.publish(&Notice::Stepping(id, lane));
         }
@@ -277,7 +279,9 @@ impl World {
         cost: Duration,
         output: &LaneOutput,
     ) -> Duration {
-        let (mut delay, lag_max, now) = (cost + LANE_DELAY, self.config.index_lag, self.now);
+        let mut delay = cost + LANE_DELAY;
+        let lag_max = self.config.index_lag;
+        let now = self.now;
         let is_for_core = matches!(output, LaneOutput::Node(_) | LaneOutput::Machine(_));
         if lag_max.is_zero() || lane != LaneId::Table || !is_for_core {
             return delay;
@@ -407,7 +411,8 @@ struct StepHost<'a> {
 
 impl Host for StepHost<'_> {
     fn deliver(&mut self, mut input: LaneIn) {
-        let (world, id) = (&mut *self.world, self.id);
+        let world = &mut *self.world;
+        let id = self.id;
         if let LaneIn::Machine(MachineIn::Committed(entries)) = &mut input {
             world.record_commit(id, entries);
             if let Some(tamper) = world.servers[&id].tamper {

@@ -45,7 +45,8 @@ impl World {
     /// The options of the server's next process.
     pub(crate) fn open_options(&self, id: MemberId, seed: u64) -> OpenOptions {
         let server = &self.servers[&id];
-        let (incarnation, versions) = (server.incarnation + 1, server.versions());
+        let incarnation = server.incarnation + 1;
+        let versions = server.versions();
         let mut options = self.config.open_options(id, CLUSTER, incarnation, versions, seed);
         self.processes.sizes.apply(&mut options);
         // A client needs a round trip to acknowledge a response. The third delay is a margin.
@@ -91,7 +92,8 @@ impl World {
         // Restart the clock of a suspended machine.
         server.clock.set_stopped(now, false);
         let started = server.start(options, server.now(now));
-        let (cost, incarnation) = (server.disk.take_cost(), server.incarnation);
+        let cost = server.disk.take_cost();
+        let incarnation = server.incarnation;
         self.processes.running = None;
         self.trace_server(id, "start", incarnation, || {
             started.as_ref().err().map(ToString::to_string).unwrap_or_default()
@@ -193,7 +195,8 @@ impl World {
     ) {
         if loses_power {
             let prng = self.prng(Purpose::PowerLoss(id));
-            let (policy, mut loss) = (CrashPolicy::draw(prng), Prng::new(prng.next_u64()));
+            let policy = CrashPolicy::draw(prng);
+            let mut loss = Prng::new(prng.next_u64());
             self.servers[&id].disk.crash(&mut loss, policy);
         } else {
             self.servers[&id].disk.sever();
@@ -201,7 +204,8 @@ impl World {
         self.end_flight(id);
         self.links.forget(id);
         let server = self.server(id);
-        let (was_up, waiters) = (server.is_up(), server.stop());
+        let was_up = server.is_up();
+        let waiters = server.stop();
         server.disk = server.disk.reboot();
         // Discard the disk latency that the dead process accrued, so that it does not delay the
         // next one.

@@ -204,7 +204,8 @@ impl Server {
     /// Describes the state that decides whether the server can make progress.
     pub(in crate::world) fn describe(&self) -> String {
         let Some(lanes) = &self.lanes else { return "is down".to_owned() };
-        let (status, space) = (lanes.node.status(), lanes.table.space());
+        let status = lanes.node.status();
+        let space = lanes.table.space();
         let Status { role, term, last, commit, .. } = status;
         let mut parts = vec![
             format!("is {} in term {term}", plain(&role)),
@@ -311,7 +312,8 @@ impl Server {
     /// that nothing is written on drop.
     pub(crate) fn stop(&mut self) -> Vec<Waiter> {
         self.lanes = None;
-        (self.paused, self.sleeps) = (false, false);
+        self.paused = false;
+        self.sleeps = false;
         std::mem::take(&mut self.tickets).into_values().collect()
     }
 }
@@ -333,7 +335,8 @@ fn write_next(
     found: &RecoveredState,
     now: Now,
 ) -> Result<Write, String> {
-    let (term, index) = (found.hard_state.term.next(), found.last.index.next());
+    let term = found.hard_state.term.next();
+    let index = found.last.index.next();
     let write = Write {
         id: WriteId(1),
         hard_state: HardState { term, vote: None, ..found.hard_state },
@@ -355,7 +358,8 @@ fn found(replica: &Replica) -> RecoveredState {
     let tail = (applied.index.0 + 1..=status.last.index.0)
         .filter_map(|index| raft.term_at(Index(index)).map(|term| (Index(index), term)))
         .collect();
-    let (last, log_incomplete) = (status.last, status.log_incomplete);
+    let last = status.last;
+    let log_incomplete = status.log_incomplete;
     RecoveredState {
         hard_state: raft.hard_state(),
         applied,

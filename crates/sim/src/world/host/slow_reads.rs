@@ -37,7 +37,8 @@ pub(crate) const SLOW_READS: Registration = Registration {
             draft.lines.push(format!("slow-reads {}", seconds(pause_max.min(PAUSE_MAX))));
             // Only with small chunks does the rewrite of a small table take several steps.
             if draft.config.chunk_size_bytes < 1 << 10 && draft.ops_max > 0 {
-                let (tenth, lines) = (draft.config.faults_until / 10, &mut draft.lines);
+                let tenth = draft.config.faults_until / 10;
+                let lines = &mut draft.lines;
                 lines.extend(
                     [3, 5].map(|it| format!("api {} root defragment", seconds(tenth * it))),
                 );
@@ -102,7 +103,8 @@ impl World {
         let prng = self.draws.stream(self.now, Purpose::Storage(id));
         if *next < self.now && prng.chance(1, 3) {
             let pause = prng.duration(Duration::ZERO, it.pause_max);
-            (*until, *next) = (self.now + pause, self.now + pause + pause / 4);
+            *until = self.now + pause;
+            *next = self.now + pause + pause / 4;
         }
         let until = *until;
         self.record_cause_until(id, Cause::Reading, until);
@@ -127,7 +129,8 @@ impl World {
             return None;
         }
         let prng = self.draws.stream(self.now, Purpose::Storage(id));
-        let (has_missed, started) = (prng.chance(1, MISS_ONE_IN), Started::default());
+        let has_missed = prng.chance(1, MISS_ONE_IN);
+        let started = Started::default();
         let prefetcher = Prefetcher { has_missed, started: Arc::downgrade(&started) };
         self.servers.lanes_mut(id)?.replica.machine.set_read_ahead(Box::new(prefetcher));
         Some(started)

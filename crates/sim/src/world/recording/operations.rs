@@ -64,7 +64,9 @@ fn complete(shown: &mut Shown, at: u64, outcome: &Outcome) {
         Outcome::Failed(why) => (ShownOutcome::Failed, why.clone()),
         Outcome::Unknown(why) => (ShownOutcome::Unknown, why.clone()),
     };
-    (shown.to, shown.outcome, shown.answer) = (Some(at), outcome, answer.into());
+    shown.to = Some(at);
+    shown.outcome = outcome;
+    shown.answer = answer.into();
 }
 
 /// The linearization point: the time at which the operation's entry was first known to be

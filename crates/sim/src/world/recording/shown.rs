@@ -93,7 +93,8 @@ impl Shown {
             let now = (peer.matched, peer.next);
             let is_new = self.peers.insert(peer.id, now) != Some(now);
             if let Some(node) = node(peer.id).filter(|_| is_new) {
-                let (matched, next) = (peer.matched.0, peer.next.0);
+                let matched = peer.matched.0;
+                let next = peer.next.0;
                 changes.push(Change::Progress { peer: node, matched, next });
             }
         }
@@ -146,7 +147,8 @@ impl Shown {
         let none: (Arc<str>, Arc<str>) = Default::default();
         let (text, key) = entries.get(&position).unwrap_or(&none).clone();
         self.log.insert(position.index, position.term);
-        let (index, term) = (position.index.0, position.term.0);
+        let index = position.index.0;
+        let term = position.term.0;
         changes.push(Change::LogAppend(LogEntry { index, term, text, key }));
     }
 }

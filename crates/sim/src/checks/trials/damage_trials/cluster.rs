@@ -176,7 +176,8 @@ impl Cluster {
     }
 
     fn step_lane(&mut self, id: MemberId, lane: LaneId) {
-        let (now, mut outputs) = (self.now, Vec::new());
+        let now = self.now;
+        let mut outputs = Vec::new();
         let Some(replica) = &mut self.machine(id).replica else { return };
         if replica.inboxes.has_input(lane) || replica.deadline(lane) <= now.instant {
             replica.step(lane, now, &mut outputs);
@@ -208,7 +209,8 @@ impl Cluster {
     /// Sends a request, and returns its outcome. Takes an election timeout unless it succeeds.
     fn call(&mut self, id: MemberId, request: impl Fn(Origin) -> ClientRequest) -> Option<Outcome> {
         self.last_ticket = self.last_ticket.next();
-        let (ticket, incarnation) = (self.last_ticket, self.machines[&id].options.incarnation);
+        let ticket = self.last_ticket;
+        let incarnation = self.machines[&id].options.incarnation;
         let request = request(Origin { member: id, incarnation, ticket });
         self.outcome = None;
         self.deliver(id, LaneIn::Node(NodeIn::Client { ticket, request }));

@@ -61,7 +61,8 @@ fn has_distinct_founding_id(conversion: &Conversion) -> bool {
 /// Returns whether the data was adopted.
 pub(super) fn try_adoption(prng: &mut Prng) -> Result<bool, String> {
     let cluster = EtcdCluster::draw(prng);
-    let (count, is_adoptable) = (cluster.data.len(), cluster.is_adoptable());
+    let count = cluster.data.len();
+    let is_adoptable = cluster.is_adoptable();
     let mut trial =
         Trial { cluster, processes: vec![Process::Etcd; count], copies: vec![None; count] };
     let describe = |trial: &Trial, problem| {
@@ -124,7 +125,8 @@ impl Trial {
 
     /// Checks how the first member would start with `force-new-cluster`, while the others run etcd.
     fn force(&self, prng: &mut Prng) -> Result<(), String> {
-        let (own, responses) = (&self.cluster.data[0], self.query(0, &mut || prng.chance(2, 3)));
+        let own = &self.cluster.data[0];
+        let responses = self.query(0, &mut || prng.chance(2, 3));
         let responds = |id: MemberId| {
             responses.etcd.iter().chain(&responses.unidentified).any(|it| *it == address_of(id))
         };
@@ -172,8 +174,8 @@ impl Trial {
 
     fn is_safe(&self, at: usize, outcome: &Outcome, responses: &Responses) -> bool {
         let Self { cluster, copies, .. } = self;
-        let (voter_count, has_started) =
-            (cluster.members.voters().len(), !responses.running.is_empty());
+        let voter_count = cluster.members.voters().len();
+        let has_started = !responses.running.is_empty();
         match (outcome, &copies[at]) {
             (Outcome::Adopt(Adoption::Commit), Some(own)) => {
                 let contents =

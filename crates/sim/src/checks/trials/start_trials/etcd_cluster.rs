@@ -40,7 +40,8 @@ pub(super) fn is_corrupt(state: EtcdState) -> bool {
 
 impl EtcdCluster {
     pub(super) fn draw(prng: &mut Prng) -> Self {
-        let (voter_count, has_learner) = (prng.one_of(&[1, 2, 3, 3, 3, 4]), prng.chance(1, 3));
+        let voter_count = prng.one_of(&[1, 2, 3, 3, 3, 4]);
+        let has_learner = prng.chance(1, 3);
         let mut draft = initial_members(voter_count).draft();
         draft.id_max.0 += 1;
         draft.learners.extend(has_learner.then_some((draft.id_max, false)));

@@ -64,9 +64,11 @@ fn has_run(peer: &RunningPeer) -> bool {
 /// An empty server takes the ids of its own cluster and of no other, and never founds a cluster
 /// beside etcd's data.
 pub(super) fn try_empty(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
-    let (own, mut responses, mut listed) = (scene.own, scene.responses(), scene.founders.draft());
-    let (cluster, salt) =
-        (prng.one_of(&[CLUSTER, CLUSTER, OTHER_CLUSTER]), prng.one_of(&[0, SALT_MASK]));
+    let own = scene.own;
+    let mut responses = scene.responses();
+    let mut listed = scene.founders.draft();
+    let cluster = prng.one_of(&[CLUSTER, CLUSTER, OTHER_CLUSTER]);
+    let salt = prng.one_of(&[0, SALT_MASK]);
     let [has_moved, is_unsalted, was_adopted, is_forced, has_etcd] =
         [4, 2, 8, 8, 4].map(|it| prng.chance(1, it));
     if has_moved {
@@ -110,7 +112,8 @@ pub(super) fn try_empty(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String
 /// A sole initial member that has lost its disk learns its cluster's ids from the members that were
 /// added later, when they connect.
 pub(super) fn try_sole(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
-    let (own, cluster) = (MemberId(1), prng.one_of(&[CLUSTER, CLUSTER, OTHER_CLUSTER]));
+    let own = MemberId(1);
+    let cluster = prng.one_of(&[CLUSTER, CLUSTER, OTHER_CLUSTER]);
     let mut callers = scene.peers.clone();
     callers.retain(|it| it.identity.member != own);
     callers.iter_mut().for_each(|it| it.identity.is_founder = false);
@@ -163,9 +166,11 @@ pub(super) fn try_damaged(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
 
 /// `force-new-cluster` abandons the other members exactly if those that may be alive are no quorum.
 pub(super) fn try_forced(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
-    let (own, is_whole) = (scene.own, prng.chance(3, 4));
+    let own = scene.own;
+    let is_whole = prng.chance(3, 4);
     let members = with_infos(&scene.world.ledger.members_of(own).1);
-    let (mut responses, mut alive) = (Responses::default(), BTreeSet::new());
+    let mut responses = Responses::default();
+    let mut alive = BTreeSet::new();
     for mut peer in scene.peers.clone() {
         let id = peer.identity.member;
         match prng.below(6) {

@@ -30,7 +30,8 @@ fn draw_listing(own: MemberId, peer: &mut RunningPeer, prng: &mut Prng) -> (Memb
     use Stage as S;
     let id = prng.one_of(&[own, MemberId(1 << 20), MemberId(2 << 20)]);
     let stage = prng.one_of(&[S::Added, S::Added, S::Started, S::Unnamed, S::Voter, S::Removed]);
-    let (mut info, is_learner) = (info_of(own), stage <= S::Started);
+    let mut info = info_of(own);
+    let is_learner = stage <= S::Started;
     if matches!(stage, S::Added | S::Unnamed) {
         info.name.clear();
     }
@@ -43,8 +44,8 @@ fn draw_listing(own: MemberId, peer: &mut RunningPeer, prng: &mut Prng) -> (Memb
 /// An empty server never takes the id of a member that may have voted, and chooses a layout that
 /// all members can read.
 pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
-    let (mut responses, [auto_rejoin, member_directory]) =
-        (scene.responses(), [2, 2].map(|it| prng.chance(1, it)));
+    let mut responses = scene.responses();
+    let [auto_rejoin, member_directory] = [2, 2].map(|it| prng.chance(1, it));
     let listing = responses.running.first_mut().map(|peer| draw_listing(scene.own, peer, prng));
     let mut settings = Settings { auto_rejoin, member_directory, ..settings_of(scene.own, 0) };
     let other = responses.running.first().and_then(|peer| peer.members.first());
@@ -81,7 +82,8 @@ pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
 /// A server with data takes a new member only if no response shows that this member has started or
 /// was superseded, and only if the data belongs to the cluster.
 pub(super) fn try_readded(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
-    let (mut reachable, mut listings) = (scene.responses(), Vec::new());
+    let mut reachable = scene.responses();
+    let mut listings = Vec::new();
     for peer in &mut reachable.running {
         match draw_listing(scene.own, peer, prng) {
             _ if prng.chance(1, 8) => peer.cluster = OTHER_CLUSTER,

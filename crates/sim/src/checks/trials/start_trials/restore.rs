@@ -53,8 +53,10 @@ struct Machine {
 
 impl Machine {
     fn crash(&mut self) {
-        (self.started_at_ms, self.pending) = (None, None);
-        (self.report.attempt, self.inbound) = (0, InboundPeers::default());
+        self.started_at_ms = None;
+        self.pending = None;
+        self.report.attempt = 0;
+        self.inbound = InboundPeers::default();
     }
 }
 
@@ -177,7 +179,8 @@ impl Trial {
         let loses_volume = prng.chance(1, if has_files { 25 } else { 200 });
         if loses_volume {
             machine.report.directory = prng.next_u64();
-            (machine.report.copy, machine.data) = (None, None);
+            machine.report.copy = None;
+            machine.data = None;
             machine.held.clear();
         }
         if loses_volume || prng.chance(1, 50) {
@@ -248,8 +251,8 @@ impl Trial {
             return Ok(());
         }
         let inbound = &mut self.machines[at].inbound;
-        let (earlier, listen_time) =
-            (inbound.listen_time, Duration::from_millis(self.now_ms - since_ms));
+        let earlier = inbound.listen_time;
+        let listen_time = Duration::from_millis(self.now_ms - since_ms);
         inbound.listen_time = listen_time;
         inbound.record(&self.restore.members, &[address_of(MemberId(1))]);
         if matches!(self.later, Some(LaterMember::CallsOnce(after)) if earlier < after && after <= listen_time)
@@ -289,7 +292,8 @@ impl Trial {
         match step {
             RestoreStep::Acknowledge(attempt) => self.machines[at].report.attempt = attempt,
             RestoreStep::Read(revision) => {
-                let (attempt, founding) = (self.machines[at].report.attempt, prng.next_u64());
+                let attempt = self.machines[at].report.attempt;
+                let founding = prng.next_u64();
                 self.read_with.insert(founding, self.machines[at].report.settings);
                 let cluster = self.restore.new_cluster_id(prng.next_u64());
                 self.store(at, Some(RestoredCopy { attempt, cluster, founding, revision }));

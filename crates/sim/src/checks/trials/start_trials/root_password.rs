@@ -11,14 +11,17 @@ use crate::wording::plain;
 const START_COUNT: usize = 6;
 
 pub(super) fn try_starts(prng: &mut Prng) -> Result<(), String> {
-    let (mut start, mut file, mut is_required) =
-        (RootConditions::default(), RootFile::Missing, false);
+    let mut start = RootConditions::default();
+    let mut file = RootFile::Missing;
+    let mut is_required = false;
     for _ in 0..START_COUNT {
-        (start.has_password, start.is_joining) = (prng.chance(1, 2), prng.chance(1, 8));
+        start.has_password = prng.chance(1, 2);
+        start.is_joining = prng.chance(1, 8);
         start.has_etcd_data |= !start.is_formatted && prng.chance(1, 8);
         is_required |= start.has_password && !start.is_formatted && !start.has_etcd_data;
         is_required &= !start.is_joining;
-        let (step, may_enable) = (start.decide(file), is_required && !start.has_etcd_data);
+        let step = start.decide(file);
+        let may_enable = is_required && !start.has_etcd_data;
         let is_right = match step {
             RootStep::Skip | RootStep::Delete => !is_required,
             RootStep::Create | RootStep::Store => may_enable && start.has_password,

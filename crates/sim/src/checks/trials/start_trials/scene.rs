@@ -37,7 +37,9 @@ pub(super) fn with_infos(members: &Members) -> Members {
 
 pub(super) fn settings_of(id: MemberId, founder_count: usize) -> Settings {
     let addresses = identifying_addresses(vec![address_of(id), WILDCARD.to_owned()]);
-    let (name, ids, role) = (info_of(id).name, (CLUSTER, id), Role::of(founder_count));
+    let name = info_of(id).name;
+    let ids = (CLUSTER, id);
+    let role = Role::of(founder_count);
     Settings { name, addresses, ids, role, ..Settings::default() }
 }
 
@@ -61,7 +63,8 @@ impl<'a> Scene<'a> {
         let reachable =
             world.servers.running().filter(|(id, _)| is_reachable(*id) && prng.chance(5, 6));
         let peers = reachable.map(|(member, lanes)| {
-            let (raft, directory) = (lanes.node.raft(), first_directory(member));
+            let raft = lanes.node.raft();
+            let directory = first_directory(member);
             let stored =
                 Identity { cluster: CLUSTER, member, members: founders.clone(), directory };
             let current = with_infos(raft.members());
@@ -79,7 +82,8 @@ impl<'a> Scene<'a> {
                 Some(&identity),
                 "an identity survives the handshake"
             );
-            let (address, members) = (address_of(member), ListedMember::all(&current));
+            let address = address_of(member);
+            let members = ListedMember::all(&current);
             RunningPeer { address, cluster: CLUSTER, identity, members }
         });
         Self { world, own, peers: peers.collect(), founders }
