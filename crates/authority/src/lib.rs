@@ -56,7 +56,8 @@ pub struct AuthorityRewriter<S> {
 impl<S> AuthorityRewriter<S> {
     /// `timeout` limits the time for detecting the client's protocol.
     pub fn new(stream: S, timeout: Duration) -> Self {
-        let (scan, idle_timeout) = (Some(Scan::default()), Some(Box::pin(sleep(timeout))));
+        let scan = Some(Scan::default());
+        let idle_timeout = Some(Box::pin(sleep(timeout)));
         Self { stream, scan, buffer: Vec::new(), consumed: 0, is_http2: None, idle_timeout }
     }
 
@@ -292,7 +293,8 @@ fn is_plain_huffman(value: &[u8]) -> bool {
             bits << 1 | byte >> (7 - at % 8) & 1
         })
     };
-    let (mut at, mut colon_count) = (0, 0);
+    let mut at = 0;
+    let mut colon_count = 0;
     while at < bit_count {
         at += match (bits(at, 5), bits(at, 6), bits(at, 7), bits(at, 8)) {
             (..0x0a, ..) => 5,

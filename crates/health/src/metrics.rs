@@ -112,13 +112,15 @@ impl Histogram {
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let rank = Some(self.count() * share).filter(|rank| *rank > 0.0)?;
-        let (mut low, mut below) = (0.0, 0.0);
+        let mut low = 0.0;
+        let mut below = 0.0;
         for (high, count) in self.0.iter().map(|(bits, count)| (f64::from_bits(*bits), *count)) {
             if count >= rank && high.is_finite() {
                 return Some(low + (high - low) * (rank - below) / (count - below));
             }
             if high.is_finite() {
-                (low, below) = (high, count);
+                low = high;
+                below = count;
             }
         }
         Some(low)

@@ -81,7 +81,8 @@ impl<'a> Cluster<'a> {
             return vec!["no server returned the member list".to_owned()];
         }
         let describe = |member: &Observation| {
-            let (name, failure) = (member.name(), Escaped(member.failure.as_ref()?.as_bytes()));
+            let name = member.name();
+            let failure = Escaped(member.failure.as_ref()?.as_bytes());
             let note = if member.is_reachable { "" } else { ", but its peers are connected to it" };
             Some(format!("{name}: {failure}{note}"))
         };

@@ -224,7 +224,8 @@ fn advice_for_a_full_etcd_follows_the_steps_of_its_recovery() {
         );
         let mut server = etcd(1, &metrics);
         let status = server.status.as_mut().unwrap();
-        (status.db_size, status.errors) = (size, vec!["memberID:1  alarm:NOSPACE ".to_owned()]);
+        status.db_size = size;
+        status.errors = vec!["memberID:1  alarm:NOSPACE ".to_owned()];
         assert_eq!(summary(&examine([server])), [format!("quota [s1] {command}")]);
     }
 }
@@ -340,7 +341,8 @@ fn missing_table_counts_as_damage_only_if_it_was_damaged() {
 
 #[test]
 fn lost_quorum_names_the_members_whose_damage_causes_it() {
-    let (log, table) = ("kvraft_log_incomplete 1", "kvraft_state_missing 1");
+    let log = "kvraft_log_incomplete 1";
+    let table = "kvraft_state_missing 1";
     let leaderless = |id, metrics| {
         let mut server = kvraft(id, metrics);
         server.status.as_mut().unwrap().leader = 0;
@@ -349,8 +351,8 @@ fn lost_quorum_names_the_members_whose_damage_causes_it() {
     let three =
         |[a, b, c]: [&'static str; 3]| [leaderless(1, a), leaderless(2, b), leaderless(3, c)];
     let down = || Observation::failed(member(3), "refused", false);
-    let (restart, read_log) =
-        ("ssh host3 sudo systemctl restart kvraft", "ssh host1 journalctl -n 100 -u kvraft");
+    let restart = "ssh host3 sudo systemctl restart kvraft";
+    let read_log = "ssh host1 journalctl -n 100 -u kvraft";
     for (members, names, command) in [
         (three([log, log, ""]), "s1 s2", "kvraft recover --help"),
         (three([log, "", ""]), "", read_log),

@@ -128,7 +128,8 @@ async fn connect(
     response_timeout: Duration,
 ) -> io::Result<Link> {
     let (reader, writer) = split(lines::connect(address, tls).await?);
-    let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
+    let mut reader = Reader::new(reader);
+    let mut writer = Writer::new(writer);
     let identity = outbox.buffer().tracer.identity().to_string();
     writer.write(&Frame::Hello(identity)).await?;
     match run_step("greeting", response_timeout, reader.read()).await? {
@@ -173,7 +174,8 @@ async fn send_all(outbox: &Outbox, link: &mut Link) -> io::Result<()> {
 
 /// Encodes the oldest pending records, and returns them with the number of the last one.
 fn batch(buffer: &Buffer) -> (String, u64) {
-    let (mut lines, mut own) = (String::new(), 0);
+    let mut lines = String::new();
+    let mut own = 0;
     for record in &buffer.waiting {
         let line = record.to_json();
         assert!(line.len() < PAYLOAD_SIZE_BYTES_MAX / 2, "a record must fit into half a frame");

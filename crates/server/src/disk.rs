@@ -210,7 +210,8 @@ impl Disk for RealDisk {
     fn rename(&self, source: &str, target: &str) -> Result<(), DiskError> {
         let full_target = self.full(target);
         let renamed = self.change("rename", source, || {
-            let (from, to) = (self.entry(source)?, self.entry(target)?);
+            let from = self.entry(source)?;
+            let to = self.entry(target)?;
             Ok(renameat(&*from.directory, from.name, &*to.directory, to.name)?)
         });
         renamed.map_err(|error| with_target(error, &full_target))
@@ -450,7 +451,8 @@ pub(crate) const REFUSED: &str = "cannot start on";
 
 /// The error of a server that must not start on `data_dir`.
 pub(crate) fn refusal(data_dir: &Path, reason: &dyn std::fmt::Display) -> DiskError {
-    let (path, detail) = (data_dir.display().to_string(), reason.to_string());
+    let path = data_dir.display().to_string();
+    let detail = reason.to_string();
     DiskError { kind: DiskErrorKind::Failed, operation: REFUSED, path, detail }
 }
 

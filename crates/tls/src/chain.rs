@@ -47,7 +47,9 @@ pub(crate) fn find<'a>(
     }
     let candidates = trusted.iter().map(|ca| (ca, true));
     let candidates = candidates.chain(intermediates.iter().map(|ca| (ca, false)));
-    let (mut budget, mut first_rejection, mut top) = (CANDIDATES_MAX, None, leaf);
+    let mut budget = CANDIDATES_MAX;
+    let mut first_rejection = None;
+    let mut top = leaf;
     let mut partial_chains = VecDeque::from([vec![leaf]]);
     while let Some(chain) = partial_chains.pop_front() {
         top = chain[chain.len() - 1];

@@ -93,7 +93,8 @@ impl Credentials {
     /// Returns a verifier for the server at `host`, or for a client if `host` is `None`.
     pub(crate) fn verifier(&self, host: Option<&str>) -> Arc<Verifier> {
         let cas = self.cas.as_ref().map(Reloading::last_valid);
-        let (allowed_cn, host) = (Arc::clone(&self.allowed_cn), host.map(str::to_owned));
+        let allowed_cn = Arc::clone(&self.allowed_cn);
+        let host = host.map(str::to_owned);
         Arc::new(Verifier::new(cas, self.revocations.current(), allowed_cn, host))
     }
 

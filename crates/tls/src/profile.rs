@@ -67,7 +67,8 @@ fn check_certificate(
     if !is_trusted {
         check_signature_algorithm(certificate).map_err(unsupported)?;
     }
-    let ((begin, end), now) = (certificate.validity(), OffsetDateTime::now_utc());
+    let (begin, end) = certificate.validity();
+    let now = OffsetDateTime::now_utc();
     if now < begin {
         return Err((Reason::Expired, format!("is not valid before {}", format_time(begin))));
     }

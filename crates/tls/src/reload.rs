@@ -54,7 +54,8 @@ impl<T> Reloading<T> {
         // Read the files' metadata before loading them, so that the next check detects a change
         // made during the load.
         let versions = versions(&files);
-        let (value, checked_at) = (Arc::new(load()?), Instant::now());
+        let value = Arc::new(load()?);
+        let checked_at = Instant::now();
         let state = State { value, checked_at, versions, failure: None, is_failure_logged: false };
         Ok(Self { files, load: Box::new(load), consequence, state: Mutex::new(state) })
     }
@@ -95,7 +96,8 @@ impl<T> Reloading<T> {
         match (self.load)() {
             Ok(value) => {
                 tracing::info!(files = ?self.files, "reloaded TLS files");
-                (state.value, state.failure) = (Arc::new(value), None);
+                state.value = Arc::new(value);
+                state.failure = None;
             }
             Err(error) => {
                 // Log only if the same files fail twice. One failure is normal while a certificate
@@ -103,7 +105,8 @@ impl<T> Reloading<T> {
                 if !has_changed && !state.is_failure_logged {
                     tracing::warn!(%error, "cannot reload TLS files; {}", self.consequence);
                 }
-                (state.failure, state.is_failure_logged) = (Some(error.to_string()), !has_changed);
+                state.failure = Some(error.to_string());
+                state.is_failure_logged = !has_changed;
             }
         }
     }

@@ -160,7 +160,8 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Vec<X509Crl>, TlsError> {
     // Detect the format: a DER list always contains a zero byte (in its signature), and PEM text
     // never does.
     let der = if bytes.contains(&0) { bytes.to_vec() } else { decode_pem(path, bytes)? };
-    let (mut lists, mut rest) = (Vec::new(), &der[..]);
+    let mut lists = Vec::new();
+    let mut rest = &der[..];
     while lists.is_empty() || !rest.trim_ascii().is_empty() {
         // OpenSSL parses one list and ignores the rest, so re-encode it to find where the next one
         // starts.

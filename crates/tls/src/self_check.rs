@@ -27,7 +27,8 @@ pub fn own_certificate_problems(
 ) -> Result<Vec<Rejection>, TlsError> {
     let Some(path) = &settings.cert_file else { return Ok(Vec::new()) };
     let presented = read_certificates(path)?;
-    let (leaf, intermediates) = (&presented[0], &presented[1..]);
+    let leaf = &presented[0];
+    let intermediates = &presented[1..];
     let cas = settings.trusted_ca_file.as_deref().map(read_certificates).transpose()?;
     let revocations = RevocationLists::read(settings)?;
     let check_chain = |purpose: &Purpose| match &cas {

@@ -99,7 +99,8 @@ async fn rejection_names_subject_reason_and_fix_on_both_sides() {
     let pki = Pki::new();
     let server = TlsSettings { allowed_cn: vec!["a".to_owned()], ..pki.issue("server", 2) };
     assert_eq!(handshake(&server, &pki.issue("a", 3)).await, Ok(Some("a".to_owned())));
-    let (mut expired, mut for_servers) = (params("a", 3), params("a", 3));
+    let mut expired = params("a", 3);
+    let mut for_servers = params("a", 3);
     expired.not_after = date_time_ymd(2020, 1, 1);
     for_servers.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     for (client, expected) in [
@@ -156,15 +157,16 @@ async fn certificate_without_its_key_is_rejected() {
     let pki = Pki::new();
     let read =
         |it: TlsSettings| files::read_identity(&it.cert_file.unwrap(), &it.key_file.unwrap());
-    let (victim, attacker) =
-        (read(pki.issue("root", 2)).unwrap(), read(pki.issue("a", 3)).unwrap());
+    let victim = read(pki.issue("root", 2)).unwrap();
+    let attacker = read(pki.issue("a", 3)).unwrap();
     let stolen = Arc::new(SingleCertAndKey::from(CertifiedKey::new(victim.cert, attacker.key)));
     for version in [TlsVersion::Tls12, TlsVersion::Tls13] {
         let settings = TlsSettings { max_version: Some(version), ..pki.issue("honest", 4) };
         let honest = Credentials::for_server(&settings, &[]).unwrap();
         let mut client = honest.client_config(honest.verifier(Some("localhost"))).unwrap();
         client.client_auth_cert_resolver = stolen.clone();
-        let (acceptor, (near, far)) = (Acceptor::new(&settings, &[]).unwrap(), duplex(1 << 16));
+        let acceptor = Acceptor::new(&settings, &[]).unwrap();
+        let (near, far) = duplex(1 << 16);
         let client = TlsConnector::from(Arc::new(client));
         let connecting = client.connect(server_name("localhost:1").unwrap(), far);
         let (accepted, _) = tokio::join!(acceptor.accept(near), connecting);
@@ -172,7 +174,8 @@ async fn certificate_without_its_key_is_rejected() {
 
         let mut server = honest.server_config(honest.verifier(None)).unwrap();
         server.cert_resolver = stolen.clone();
-        let (connector, (near, far)) = (Connector::new(&settings, &[]).unwrap(), duplex(1 << 16));
+        let connector = Connector::new(&settings, &[]).unwrap();
+        let (near, far) = duplex(1 << 16);
         let accepting = TlsAcceptor::from(Arc::new(server)).accept(near);
         let (_, connected) = tokio::join!(accepting, connector.connect("localhost:1", far));
         assert_contains(&connected.unwrap_err().to_string(), "BadSignature");

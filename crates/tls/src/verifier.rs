@@ -91,7 +91,8 @@ impl Verifier {
         let presented = std::iter::once(&leaf[..]).chain(intermediates.iter().map(|der| &der[..]));
         let presented: Option<Vec<_>> = presented.map(Certificate::parse).collect();
         let presented = presented.ok_or_else(Rejection::malformed)?;
-        let (leaf, intermediates) = (&presented[0], &presented[1..]);
+        let leaf = &presented[0];
+        let intermediates = &presented[1..];
         let mut chain = Vec::new();
         if let Some(cas) = &self.cas {
             let purpose = if self.host.is_some() { Purpose::Server } else { Purpose::Client };

@@ -64,7 +64,8 @@ impl TlsParameters {
             named.is_empty() || named.contains(suite) || (lacks_13 && suite.tls13().is_some())
         };
         provider.cipher_suites = all.into_iter().filter(is_in).collect();
-        let (min, max) = (settings.min_version, settings.max_version);
+        let min = settings.min_version;
+        let max = settings.max_version;
         let versions = VERSIONS.iter().filter(|(version, _, known)| {
             min.is_none_or(|min| min <= *version)
                 && max.is_none_or(|max| *version <= max)
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn only_named_suites_and_versions_are_enabled() {
-        let (old, new) = ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256");
+        let old = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
+        let new = "TLS_AES_128_GCM_SHA256";
         let short = "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305";
         for (suites, min, max, expected) in [
             (&[][..], "TLS1.2", "TLS1.3", (2, 9)),

@@ -94,7 +94,8 @@ impl SavedState for Draft {
     }
 
     fn page(&self, _: &[u8], _: &[u8]) -> Result<(Vec<KeyValue>, bool)> {
-        let (key, value) = (self.key.0.clone(), self.value.0.clone());
+        let key = self.key.0.clone();
+        let value = self.value.0.clone();
         let lease = self.lease.map_or(0, |lease| lease.0);
         Ok((vec![KeyValue { key, value, lease, ..KeyValue::default() }], false))
     }

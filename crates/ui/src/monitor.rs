@@ -297,7 +297,8 @@ mod tests {
     #[test]
     fn discovery_never_downgrades_tls() {
         let choose = |endpoint: &str, urls: &[&str]| {
-            let (endpoints, client) = (vec![endpoint.to_owned()], Client::builder());
+            let endpoints = vec![endpoint.to_owned()];
+            let client = Client::builder();
             let options = Options {
                 endpoints,
                 client,

@@ -133,7 +133,8 @@ impl Overview {
         let leader_id = newest.map(|status| status.leader);
         let leader = probes.iter().find(|it| it.ids().is_some_and(|(_, id)| Some(id) == leader_id));
 
-        let (mut rows, mut distinct) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut distinct = Vec::new();
         for member in members {
             let probe = probe_of(member, ids, probes);
             distinct.extend(probe);

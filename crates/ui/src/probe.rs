@@ -62,7 +62,8 @@ impl Server {
     }
 
     pub(crate) async fn probe(&self) -> Probe {
-        let (client, only) = (&self.client, EndpointId(0));
+        let client = &self.client;
+        let only = EndpointId(0);
         let address = self.address.clone();
         let status = limited(client.status(only)).await;
         let Ok(StatusResponse { kvraft_version, .. }) = &status else {
@@ -95,7 +96,9 @@ impl Probe {
     /// Discards the responses of a server of another cluster.
     pub(crate) fn reject(&mut self) {
         self.status = Err(Failure { cause: OTHER_CLUSTER.to_owned(), is_rejected: false });
-        (self.discovery, self.top, self.metrics) = (None, None, Err(String::new()));
+        self.discovery = None;
+        self.top = None;
+        self.metrics = Err(String::new());
     }
 
     /// The cluster id and the member id that the server reported.

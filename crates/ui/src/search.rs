@@ -48,7 +48,8 @@ pub(crate) async fn search(client: &Client, request: SearchRequest) -> Result<Ma
     let mut pages = Pages::of_cluster(client, range, "search again");
     let text = text.to_ascii_lowercase();
     let finder = Finder::new(&text);
-    let (began, mut size_bytes) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut size_bytes = 0;
     let mut matches = Matches { is_stale, ..Matches::default() };
     while let Some(record) = pages.next().await? {
         let is_full = matches.keys.len() == usize::from(limit) || size_bytes > KEYS_SIZE_BYTES_MAX;

@@ -105,7 +105,8 @@ impl Sizes {
 impl Measurement {
     fn new(client: Client, prefix: Base64) -> Self {
         let progress = Arc::new(Mutex::new(Progress { step: "starting", ..Progress::default() }));
-        let (options, shared) = (Options::new(prefix.0.clone()), Arc::clone(&progress));
+        let options = Options::new(prefix.0.clone());
+        let shared = Arc::clone(&progress);
         let future = Box::pin(async move {
             let mut report = |step, done, total| {
                 *shared.lock() = Progress { step, done, total, is_finished: false };

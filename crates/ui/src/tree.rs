@@ -68,7 +68,8 @@ pub(crate) async fn list(client: &Client, request: ListRequest, sizes: &Sizes) -
     let mut reader = Reader::new(client);
     let mut scan = Scan::new(request);
     while let Some(key) = scan.cursor.clone() {
-        let (range_end, limit) = (prefix_end(&scan.prefix), BATCH_KEY_COUNT);
+        let range_end = prefix_end(&scan.prefix);
+        let limit = BATCH_KEY_COUNT;
         let range = RangeRequest { key, range_end, limit, keys_only: true, ..Default::default() };
         let response = reader.range(range).await?;
         scan.add(&response.kvs, response.count, began.elapsed() > LIST_TIME_MAX);
@@ -113,7 +114,8 @@ impl Scan {
             None => *total = count,
         }
         let is_late = is_late && !entries.is_empty();
-        (self.cursor, self.remaining_count) = (None, count);
+        self.cursor = None;
+        self.remaining_count = count;
         for record in batch {
             self.remaining_count -= 1;
             let rest = record.key.get(self.prefix.len()..).unwrap_or_default();
@@ -131,7 +133,8 @@ impl Scan {
                 return;
             }
             self.names_size_bytes += key.len();
-            let (is_folder, key) = (slash.is_some(), Base64(Bytes::copy_from_slice(&key)));
+            let is_folder = slash.is_some();
+            let key = Base64(Bytes::copy_from_slice(&key));
             let revision = if is_folder { 0 } else { record.mod_revision };
             entries.push(Entry { key, is_folder, count: 1, revision, size: None });
         }
@@ -179,7 +182,9 @@ mod tests {
 
     /// Lists all pages. Returns each entry's count, and the number of range requests.
     fn list_all(keys: &BTreeSet<Bytes>, prefix: &[u8], is_late: bool) -> (Vec<(Bytes, i64)>, u32) {
-        let (mut all, mut request_count, mut from) = (Vec::new(), 0, None);
+        let mut all = Vec::new();
+        let mut request_count = 0;
+        let mut from = None;
         loop {
             let mut scan = Scan::new(ListRequest { prefix: Base64(prefix.to_vec().into()), from });
             while let Some(cursor) = scan.cursor.clone() {

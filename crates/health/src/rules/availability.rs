@@ -20,7 +20,8 @@ pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
 }
 
 fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
-    let (count, quorum) = (cluster.voters().count(), cluster.quorum());
+    let count = cluster.voters().count();
+    let quorum = cluster.quorum();
     let down: Vec<_> = cluster.voters().filter(|voter| cluster.is_down(voter)).collect();
     let up = count - down.len();
     if let Some(finding) = missing_initial_members(cluster, &down) {
@@ -167,7 +168,8 @@ fn cut_off(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
 
 /// A sole voter gets no finding, because it is not meant to tolerate a failure.
 fn no_fault_tolerance(cluster: &Cluster<'_>) -> Option<Finding> {
-    let (count, quorum) = (cluster.voters().count(), cluster.quorum());
+    let count = cluster.voters().count();
+    let quorum = cluster.quorum();
     let missing: Vec<_> = cluster.voters().filter(|voter| !cluster.is_available(voter)).collect();
     let available = count - missing.len();
     if count < 2 || available > quorum {

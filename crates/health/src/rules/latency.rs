@@ -101,7 +101,8 @@ fn other_fast_voters<'a>(cluster: &Cluster<'a>, member: &Observation) -> Vec<&'a
 /// clients would still wait.
 fn slow_disk(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let seconds = sync(cluster, member).filter(|seconds| *seconds >= SYNC_SECONDS_MAX)?;
-    let (name, time) = (member.name(), format_latency(seconds));
+    let name = member.name();
+    let time = format_latency(seconds);
     let cause = format!("{name} has a slow disk: syncs take {time}, which delays its clients.");
     let inspection = on_machine(member, "iostat -x 1 9");
     let (advice, command) = if other_fast_voters(cluster, member).len() >= cluster.quorum() {
@@ -135,7 +136,9 @@ fn slow_links(cluster: &Cluster<'_>) -> Vec<Finding> {
     };
     let Some(member) = members.iter().find(is_in_all).filter(|_| slow.len() >= 2) else {
         let of_link = |([a, b], seconds): &([&Observation; 2], f64)| {
-            let (from, to, time) = (a.name(), b.name(), format_latency(*seconds));
+            let from = a.name();
+            let to = b.name();
+            let time = format_latency(*seconds);
             finding(&[a, b], format!("A round trip between {from} and {to} takes {time}."))
         };
         return slow.iter().map(of_link).collect();
@@ -158,7 +161,8 @@ fn slow_links(cluster: &Cluster<'_>) -> Vec<Finding> {
 fn lag(cluster: &Cluster<'_>, member: &Observation) -> Option<f64> {
     let highest =
         |all: &[Observation]| all.iter().filter_map(Observation::committed).reduce(f64::max);
-    let (applied, committed) = (member.applied()?, highest(cluster.members)?);
+    let applied = member.applied()?;
+    let committed = highest(cluster.members)?;
     earlier(cluster, member)?;
     let is_behind = applied < highest(cluster.earlier)?.min(committed);
     // A member that waits for a snapshot has a finding of its own.
@@ -167,7 +171,8 @@ fn lag(cluster: &Cluster<'_>, member: &Observation) -> Option<f64> {
 }
 
 fn lagging(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
-    let (name, count) = (member.name(), lag(cluster, member)?);
+    let name = member.name();
+    let count = lag(cluster, member)?;
     let entries = if count > 1.0 { "entries" } else { "entry" };
     let cause = format!("{name} is {count} {entries} and at least {COMPARISON_INTERVAL:?} behind.");
     let advice = "A new or restarted member catches up by itself. If the lag does not shrink, \

@@ -41,7 +41,8 @@ fn quota_use(member: &Observation) -> Option<(f64, f64)> {
 
 /// etcd does not report its free disk space.
 fn disk(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
-    let (free, size) = (member.gauge("kvraft_disk_free_bytes")?, member.gauge(SIZE)?);
+    let free = member.gauge("kvraft_disk_free_bytes")?;
+    let size = member.gauge(SIZE)?;
     let reserve = member.gauge("kvraft_disk_reserve_bytes").unwrap_or(0.0);
     // An exceeded quota sets this gauge too.
     let is_full = member.is_set("kvraft_disk_nearly_full")
@@ -74,7 +75,8 @@ fn quota(cluster: &Cluster<'_>) -> Option<Finding> {
     let uses = cluster.members.iter().filter_map(|member| Some((member, quota_use(member)?)));
     let (member, (used, quota)) =
         uses.max_by(|(_, a), (_, b)| (a.0 / a.1).total_cmp(&(b.0 / b.1)))?;
-    let (is_high, is_etcd) = (used >= quota * USED_SHARE_MAX, member.is_etcd());
+    let is_high = used >= quota * USED_SHARE_MAX;
+    let is_etcd = member.is_etcd();
     let is_rejecting = cluster.members.iter().any(has_alarm);
     if !is_high {
         return None;
@@ -122,7 +124,8 @@ fn prefix_quotas(cluster: &Cluster<'_>, member: &Observation) -> Vec<Finding> {
 fn history(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let revision = member.gauge("etcd_debugging_mvcc_current_revision")?;
     let compacted = member.gauge("etcd_debugging_mvcc_compact_revision")?.max(0.0);
-    let (keys, size) = (member.gauge("etcd_debugging_mvcc_keys_total")?, member.gauge(IN_USE)?);
+    let keys = member.gauge("etcd_debugging_mvcc_keys_total")?;
+    let size = member.gauge(IN_USE)?;
     let kept = revision - compacted;
     let is_growing = !member.is_set("kvraft_auto_compaction_enabled") && kept > compacted;
     let is_large = size >= HISTORY_SIZE_BYTES_MIN && kept >= REVISIONS_PER_KEY_MIN * keys.max(1.0);

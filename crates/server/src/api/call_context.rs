@@ -42,7 +42,9 @@ pub(crate) struct CallContext {
 
 impl CallContext {
     pub(crate) fn new(account: Arc<Account>) -> Self {
-        let (user, key, timeline) = (Bytes::new(), Bytes::new(), Timeline::new(Instant::now()));
+        let user = Bytes::new();
+        let key = Bytes::new();
+        let timeline = Timeline::new(Instant::now());
         Self { account, user, key, timeline, has_passed_barrier: false }
     }
 

@@ -135,11 +135,14 @@ impl Dispatcher {
     where
         B: HttpBody<Data = Bytes, Error = Status> + Send + Unpin + 'static,
     {
-        let (path, headers) = (request.uri().path(), request.headers());
-        let (leader, timeout) = (self.service.check_leader(path, headers), timeout_of(headers));
+        let path = request.uri().path();
+        let headers = request.headers();
+        let leader = self.service.check_leader(path, headers);
+        let timeout = timeout_of(headers);
         let wants_identity = wants_identity(headers);
         let call = Call::begin(&self.state().edge.metrics, path, headers, timeout);
-        let (method, reads_keys) = (quick_method(path), path.starts_with("/etcdserverpb.KV/"));
+        let method = quick_method(path);
+        let reads_keys = path.starts_with("/etcdserverpb.KV/");
         let context = CallContext::new(Arc::clone(&self.account));
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.

@@ -166,7 +166,8 @@ impl Ports {
 /// Runs the monitors of memory and of stalled clients until the server stops.
 async fn monitor_memory(service: services::Service, connections: ConnectionPermits) {
     let limit_bytes = service.0.edge.memory.budget.limit_bytes();
-    let (stopping, memory) = (service.0.stopping.clone(), Arc::clone(&service.0.edge.memory));
+    let stopping = service.0.stopping.clone();
+    let memory = Arc::clone(&service.0.edge.memory);
     let clients = Arc::clone(&service.0.driver.request_memory().clients);
     let measure = move || {
         let services::ServiceState { driver, edge, .. } = &*service.0;

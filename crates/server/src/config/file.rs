@@ -339,7 +339,8 @@ impl ConfigFile {
         };
         let (key, value) =
             key_and_value.split_once('=').ok_or_else(|| failed("expected KEY=VALUE"))?;
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        let value = value.trim();
         let text =
             || toml::Value::String(key_and_value.split_once('=').map_or("", |(_, v)| v).into());
         let value = parse_value(value).unwrap_or_else(text);

@@ -224,11 +224,14 @@ mod tests {
     #[test]
     fn a_directory_keeps_its_ids_when_addresses_change_but_not_under_another_token() {
         let first = found("a", &[("a", "a:1"), ("b", "b:1")]);
-        let (cluster, member, members) = (first.cluster, first.member, first.first_members());
+        let cluster = first.cluster;
+        let member = first.member;
+        let members = first.first_members();
         let salted = Identity { cluster, member, members: members.unwrap(), directory: 1 };
-        let (mut unsalted, mut recovered) = (salted.clone(), salted.clone());
-        (unsalted.cluster.0, unsalted.member) =
-            (derived_id("t", ""), MemberId(derived_id("t", "a")));
+        let mut unsalted = salted.clone();
+        let mut recovered = salted.clone();
+        unsalted.cluster.0 = derived_id("t", "");
+        unsalted.member = MemberId(derived_id("t", "a"));
         recovered.cluster.0 = 77;
         for (identity, settings, is_accepted) in [
             (&salted, "cluster-token = 't'", true),

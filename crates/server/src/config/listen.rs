@@ -135,7 +135,8 @@ impl ServerConfig {
             }
         }
         for info in self.members.iter().map(MemberConfig::info) {
-            let (peers, clients) = (&info.peer_addresses, &info.client_addresses);
+            let peers = &info.peer_addresses;
+            let clients = &info.client_addresses;
             if peers.is_empty() || peers.iter().any(|address| !address.contains(':')) {
                 return Err(ConfigError::Members(
                     "each member needs a peer address in the form host:port",

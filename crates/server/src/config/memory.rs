@@ -98,7 +98,8 @@ impl Limits {
 
     /// Lowers the limits that are not set explicitly to their shares of the budget and the disk.
     pub(super) fn fit(&mut self, budget: MemoryBudget, disk: DiskSize, options: &ServerOptions) {
-        let (mut defaults, mut derived) = (Self::default(), Self::within(budget, disk));
+        let mut defaults = Self::default();
+        let mut derived = Self::within(budget, disk);
         // One client may hold half of `unread-size`, which must cover sending one value while the
         // next is read.
         let largest_values = self.max_request_bytes.saturating_mul(4);

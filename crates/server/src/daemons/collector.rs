@@ -123,7 +123,8 @@ impl Collector {
         let json = Output::create(config.output_file, "")?;
         let shiviz = Output::create(config.shiviz_output_file, &format!("{}\n\n", shiviz::HEADER))?;
         let (to_files, batches) = mpsc::channel(BATCHES_MAX);
-        let (local_address, stop) = (port.address, CancellationToken::new());
+        let local_address = port.address;
+        let stop = CancellationToken::new();
         let writing = tokio::spawn(write_records(json, shiviz, batches));
         let accepting = tokio::spawn(accept(port, to_files, stop.clone()));
         Ok(Self { local_address, stop: stop.drop_guard(), accepting, writing })
@@ -159,7 +160,8 @@ async fn accept(mut port: ServicePort, files: mpsc::Sender<Batch>, stop: Cancell
     let nodes = Arc::new(Mutex::new(Nodes::default()));
     let shared = (Arc::clone(&nodes), files.clone());
     let handle = move |stream, from: Remote, _| async move {
-        let ((nodes, files), mut identity) = (shared, String::new());
+        let (nodes, files) = shared;
+        let mut identity = String::new();
         let ended = receive_records(stream, &nodes, &files, &mut identity).await;
         nodes.lock().disconnect(&identity);
         match ended {
@@ -181,7 +183,8 @@ async fn receive_records(
     identity: &mut String,
 ) -> io::Result<()> {
     let (reader, writer) = split(stream);
-    let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
+    let mut reader = Reader::new(reader);
+    let mut writer = Writer::new(writer);
     *identity = match read_hello(&mut reader).await {
         Ok(Some(identity)) => identity,
         Ok(None) => return Ok(()),

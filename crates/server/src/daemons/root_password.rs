@@ -48,7 +48,8 @@ pub(super) async fn prepare(
     config: &ServerConfig,
     options: &ServerOptions,
 ) -> Result<Option<Bytes>, StartError> {
-    let (config, options) = (config.clone(), options.clone());
+    let config = config.clone();
+    let options = options.clone();
     on_thread(move || update_file(&config, &options)).await
 }
 
@@ -112,7 +113,8 @@ fn is_hash(bytes: &[u8]) -> bool {
 }
 
 fn read_password(config: &ServerConfig, options: &ServerOptions) -> Result<String, StartError> {
-    let (path, variable) = (&options.0.root_password_file, &options.0.root_password_variable);
+    let path = &options.0.root_password_file;
+    let variable = &options.0.root_password_variable;
     let (source, read) = if path.is_empty() {
         // The library's error would quote the value.
         (variable, std::env::var(variable).map_err(|_| "it is not set, or not UTF-8".to_owned()))

@@ -57,7 +57,8 @@ pub(crate) async fn monitor(config: ServerConfig) {
 
 fn certificate_errors(config: &ServerConfig) -> Vec<StartError> {
     let own = config.own_info();
-    let (server, both) = (&[Purpose::Server][..], &[Purpose::Server, Purpose::Client][..]);
+    let server = &[Purpose::Server][..];
+    let both = &[Purpose::Server, Purpose::Client][..];
     // Two findings are harmless: clients may verify this server with another CA than
     // `trusted-ca-file`, and a server's common name need not be in its own allow-list.
     let mut errors = Vec::new();
@@ -96,7 +97,8 @@ fn tls_address(advertised: &str) -> Option<&str> {
 }
 
 fn ineffective_settings(config: &ServerConfig) -> Vec<String> {
-    let (client, peer) = (&config.client_tls, &config.peer_tls);
+    let client = &config.client_tls;
+    let peer = &config.peer_tls;
     let mut warnings = Vec::new();
     if client.trusted_ca_file.is_some() {
         let tcp = config.listen_client_plain.iter().map(ToString::to_string);

@@ -141,7 +141,8 @@ impl Server {
         let ports = Ports::bind(&config)?.with_root_hash(root_hash);
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
-        let (opening, hold) = (config.clone(), options.0.version_hold);
+        let opening = config.clone();
+        let hold = options.0.version_hold;
         let (replica, disk) =
             on_thread(move || open(&opening, hold, budget, disk_size, incarnation)).await?;
         let tracer = config.tracing_server.is_some().then(|| {
@@ -497,7 +498,8 @@ fn start_flight(
     if config.flight_recorder == 0 {
         return None;
     }
-    let (size_bytes, cluster) = (config.flight_recorder, config.cluster);
+    let size_bytes = config.flight_recorder;
+    let cluster = config.cluster;
     let member = config.member;
     let started =
         Flight::start(FlightConfig { directory, size_bytes, cluster, member, incarnation }, budget);

@@ -110,7 +110,8 @@ impl Starter {
             settings.expected = ExpectedCluster::Id(ClusterId(stated));
         }
         if !file.join.is_empty() {
-            (settings.role, starter.has_peer_settings) = (Role::Joiner, true);
+            settings.role = Role::Joiner;
+            starter.has_peer_settings = true;
         }
         starter
     }
@@ -271,7 +272,8 @@ impl Starter {
         if self.startup.query() == Query::Full && adopter.is_none() {
             check_start(config).await?;
         }
-        let (volume, mut log) = (Fingerprint::of(&config.data_dir), WaitLog::default());
+        let volume = Fingerprint::of(&config.data_dir);
+        let mut log = WaitLog::default();
         loop {
             let responses = self.queries.run(self.startup.query(), None).await;
             self.creates_member_directory = self.startup.creates_member_directory(&responses);

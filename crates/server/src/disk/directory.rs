@@ -71,7 +71,8 @@ impl Directory {
         if rustix::process::geteuid().is_root()
             && let Ok(own) = fstat(self)
         {
-            let (user, group) = (Uid::from_raw(own.st_uid), Gid::from_raw(own.st_gid));
+            let user = Uid::from_raw(own.st_uid);
+            let group = Gid::from_raw(own.st_gid);
             // If even root cannot change the owner, leave it.
             _ = chownat(self, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW);
         }

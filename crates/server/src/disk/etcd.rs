@@ -75,7 +75,8 @@ pub(crate) enum Converted {
 impl EtcdDirectory {
     pub(crate) fn open(data_dir: &Path) -> Result<Self, DiskError> {
         let member = data_dir.join(MEMBER);
-        let (snap, path) = (member.join(SNAP), member.join(SNAP).join("db"));
+        let snap = member.join(SNAP);
+        let path = member.join(SNAP).join("db");
         let refuse = |problem: &str| Err(refusal(data_dir, &problem));
         let file = match File::open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -107,7 +108,8 @@ impl EtcdDirectory {
             }
             rename(&adopted, &member.join(STAGING))?;
         }
-        let (database, records_size_bytes) = (RealFile::new(file, path), OnceLock::new());
+        let database = RealFile::new(file, path);
+        let records_size_bytes = OnceLock::new();
         Ok(Self { data_dir: data_dir.to_owned(), member, database, records_size_bytes })
     }
 
@@ -150,7 +152,8 @@ impl EtcdDirectory {
             let summary = summarize_member(&file, &snaps, &segments, progress);
             (summary, digest.join().expect("damage is an error, not a panic"))
         });
-        let (summary, digest) = (summary.map_err(unreadable)?, digest.map_err(unreadable)?);
+        let summary = summary.map_err(unreadable)?;
+        let digest = digest.map_err(unreadable)?;
         self.records_size_bytes.get_or_init(|| digest.size_bytes);
         let members = Some(summary.members).filter(|members| !members.infos.is_empty());
         let members = members.map(|draft| draft.finish()).transpose().map_err(|error| {
@@ -215,7 +218,8 @@ impl EtcdDirectory {
         cancelled: &CancellationToken,
     ) -> Result<Converted, DiskError> {
         let failed = |error: BackupError| {
-            let (path, detail) = (self.database.path().display().to_string(), error.to_string());
+            let path = self.database.path().display().to_string();
+            let detail = error.to_string();
             DiskError { kind: DiskErrorKind::Failed, operation: "convert", path, detail }
         };
         let size = self.records_size_bytes.get().copied().unwrap_or_default();
@@ -234,7 +238,8 @@ impl EtcdDirectory {
         }
         let Conversion { cluster, member, members, position, .. } = conversion.clone();
         let identity = Identity { cluster, member, members, directory: random_u64() | 1 };
-        let (disk, seed) = (RealDisk::open(&self.member.join(STAGING))?, conversion.seed());
+        let disk = RealDisk::open(&self.member.join(STAGING))?;
+        let seed = conversion.seed();
         let write = |disk: &dyn Disk| {
             let progress = &mut track("converting etcd's data", size, cancelled);
             let file = EtcdFile::open(fetched.as_ref().unwrap_or(&self.database))?;
@@ -262,7 +267,8 @@ impl EtcdDirectory {
         self.check_location()?;
         rename(&self.member.join(STAGING), &self.member.join(ADOPTED))?;
         sync_directory(&self.member)?;
-        let (snap, collected) = (self.member.join(SNAP), self.member.join(ADOPTED).join(COLLECTED));
+        let snap = self.member.join(SNAP);
+        let collected = self.member.join(ADOPTED).join(COLLECTED);
         move_durably(&snap, &collected.join(SNAP)).map_err(|it| failure("move", &snap, &it))?;
         RealDisk::open(&self.data_dir).map(drop)
     }
@@ -311,7 +317,8 @@ pub(super) fn complete_adoption(data_dir: &Path, member: &Path) -> Result<(), Di
     }
     // The guard must be durable before the identity.
     for name in [SNAP, WAL] {
-        let (from, to) = (adopted.join(name), member.join(name));
+        let from = adopted.join(name);
+        let to = member.join(name);
         if exists(&from) && !exists(&to) {
             move_durably(&from, &to).map_err(|error| failure("move", &from, &error))?;
         }
@@ -333,7 +340,8 @@ fn move_etcd_files(data_dir: &Path, member: &Path) -> Result<(), DiskError> {
         let path = path.to_owned();
         move |error| failure("move", &path, &error)
     };
-    let (snap, wal) = (member.join(SNAP), member.join(WAL));
+    let snap = member.join(SNAP);
+    let wal = member.join(WAL);
     if exists(&adopted.join(SNAP)) {
         move_durably(&adopted.join(SNAP), &snap).map_err(failed(&snap))?;
     }

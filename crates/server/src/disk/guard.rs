@@ -119,7 +119,9 @@ pub(crate) fn create(member: &Path, form: Form) -> Result<(), DiskError> {
 
 /// Durably creates the guard in this form, from any earlier state.
 pub(crate) fn write(member: &Path, wanted: Form) -> Result<(), DiskError> {
-    let (snap, wal, staging) = (member.join(SNAP), member.join(WAL), member.join(STAGING));
+    let snap = member.join(SNAP);
+    let wal = member.join(WAL);
+    let staging = member.join(STAGING);
     if has_etcd_snap(member) || (wanted == Form::File && has_other_files(&snap)) {
         return Err(failure("replace", &snap, &io::Error::other("it holds other files")));
     }

@@ -66,7 +66,8 @@ mod tests {
     /// keeps the ids of its form.
     #[test]
     fn normalization_forms_give_the_same_ids() {
-        let (short, long) = ("gr\u{fc}n", "gru\u{308}n");
+        let short = "gr\u{fc}n";
+        let long = "gru\u{308}n";
         let directory = tempfile::tempdir().unwrap();
         let resolve = |text: &str| {
             let data_dir = directory.path().display();

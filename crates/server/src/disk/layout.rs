@@ -118,11 +118,14 @@ pub fn holds_etcd_data(data_dir: &Path) -> bool {
 /// Rejects a directory that a script for etcd has copied, replaced or deleted only in part, or in
 /// which a start would use or destroy files that are not its own.
 pub(crate) fn check(data_dir: &Path, member_directory: bool) -> Result<(), DiskError> {
-    let (folder, member) = (state_directory(data_dir)?, data_dir.join(MEMBER));
-    let (is_flat, snap) = (folder == data_dir, member.join(SNAP));
+    let folder = state_directory(data_dir)?;
+    let member = data_dir.join(MEMBER);
+    let is_flat = folder == data_dir;
+    let snap = member.join(SNAP);
     let has_guard = if is_flat { member.is_file() } else { guard::is_present(&member) };
     let is_bare = !has_data(&folder) && !has_old_data(&folder);
-    let (data, member_path) = (data_dir.display(), member.display());
+    let data = data_dir.display();
+    let member_path = member.display();
     let problem = if is_moving(data_dir) || is_committing(&member) {
         return Ok(());
     } else if holds_etcd_data(data_dir) && !member_directory {
@@ -246,7 +249,8 @@ pub(crate) fn move_to_member_directory(disk: RealDisk) -> Result<(), DiskError> 
 /// Completes the move, or else undoes it and returns the cause as the inner error. The caller holds
 /// the lock in `data_dir`, which is removed if the move succeeds.
 pub(super) fn complete_move(data_dir: &Path) -> Result<Result<(), DiskError>, DiskError> {
-    let (moving, member) = (data_dir.join(MOVING), data_dir.join(MEMBER));
+    let moving = data_dir.join(MOVING);
+    let member = data_dir.join(MEMBER);
     let moved = guard::write(&moving, Form::File)
         .and_then(|()| move_files(data_dir, &moving))
         .and_then(|()| remove_guard(data_dir, data_dir))

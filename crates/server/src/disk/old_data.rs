@@ -111,7 +111,8 @@ pub(crate) fn find_replaced(data_dir: &Path) -> Vec<OldData> {
     let entries = state_directory(data_dir).ok().and_then(|folder| folder.read_dir().ok());
     let has_files = |path: &Path| exists(&path.join("identity")) || !member_files(path).is_empty();
     let classify = |entry: fs::DirEntry| {
-        let (name, path) = (entry.file_name().into_string().ok()?, entry.path());
+        let name = entry.file_name().into_string().ok()?;
+        let path = entry.path();
         let number = name.strip_prefix(SUPERSEDED_PREFIX);
         let is_superseded = number.is_some_and(|it| it.parse::<u32>().is_ok());
         let is_old = is_superseded || name == REPLACED_DIRECTORY || name == STAGING_DIRECTORY;
@@ -135,7 +136,8 @@ pub(crate) fn delete_replaced(kept: &Path, _: DeleteProof) -> Result<(), DiskErr
 }
 
 fn move_files(data_dir: &Path) -> io::Result<()> {
-    let (staging, kept) = (data_dir.join(STAGING_DIRECTORY), data_dir.join(REPLACED_DIRECTORY));
+    let staging = data_dir.join(STAGING_DIRECTORY);
+    let kept = data_dir.join(REPLACED_DIRECTORY);
     // Each file moves atomically, so a name that exists twice belongs to two members.
     if member_files(data_dir).iter().any(|name| exists(&staging.join(name))) {
         supersede(&staging)?;
@@ -250,7 +252,8 @@ mod tests {
     #[test]
     fn files_of_every_member_with_data_are_kept() {
         let folder = tempfile::tempdir().unwrap();
-        let (data_dir, kept) = (folder.path(), folder.path().join(REPLACED_DIRECTORY));
+        let data_dir = folder.path();
+        let kept = folder.path().join(REPLACED_DIRECTORY);
         fs::write(data_dir.join("peers.pem"), "key").unwrap();
         for member in [1, 2, 3].map(MemberId) {
             format_with_data(data_dir, member);
@@ -278,7 +281,8 @@ mod tests {
     fn interrupted_move_is_completed_and_keeps_the_earlier_data() {
         for count in 0..=4 {
             let folder = tempfile::tempdir().unwrap();
-            let (data_dir, kept) = (folder.path(), folder.path().join(REPLACED_DIRECTORY));
+            let data_dir = folder.path();
+            let kept = folder.path().join(REPLACED_DIRECTORY);
             format_with_data(data_dir, MemberId(1));
             assert!(is_set_aside(data_dir));
             format_with_data(data_dir, MemberId(2));
@@ -319,7 +323,8 @@ mod tests {
     #[test]
     fn old_data_that_exceeds_the_free_space_is_kept() {
         let folder = tempfile::tempdir().unwrap();
-        let (data_dir, kept) = (folder.path(), folder.path().join(REPLACED_DIRECTORY));
+        let data_dir = folder.path();
+        let kept = folder.path().join(REPLACED_DIRECTORY);
         format_with_data(data_dir, MemberId(1));
         // The file is sparse, so it takes no space.
         let large = fs::File::create(data_dir.join("table.part")).unwrap();

@@ -181,7 +181,8 @@ pub(crate) fn abandon(data_dir: &Path) -> Result<(), DiskError> {
 
 /// The copy must be on the file system of `member`, which may be a volume of its own.
 fn folder_in(data_dir: &Path) -> PathBuf {
-    let (outer, member) = (data_dir.join(RESTORE_DIRECTORY), data_dir.join(MEMBER));
+    let outer = data_dir.join(RESTORE_DIRECTORY);
+    let member = data_dir.join(MEMBER);
     if member.is_dir() && !exists(&outer) { member.join(RESTORE_DIRECTORY) } else { outer }
 }
 

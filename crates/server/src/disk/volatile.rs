@@ -133,7 +133,8 @@ impl Disk for VolatileDisk {
         }
         let node = names.visible.remove(source).expect("looked up above");
         names.visible.insert(target.to_owned(), Arc::clone(&node));
-        let (source, target) = (source.to_owned(), target.to_owned());
+        let source = source.to_owned();
+        let target = target.to_owned();
         names.pending.push(Change::Rename { source, target, node });
         Ok(())
     }

@@ -35,8 +35,9 @@ mod tests {
 
     #[test]
     fn only_a_slow_write_back_pauses_the_next_ones() {
-        let (pause, now, second) =
-            (WriteBackPause::default(), Instant::now(), Duration::from_secs(1));
+        let pause = WriteBackPause::default();
+        let now = Instant::now();
+        let second = Duration::from_secs(1);
         pause.on_finished(now, SLOW_DURATION / 2);
         assert!(!pause.is_active(now));
         pause.on_finished(now, second);

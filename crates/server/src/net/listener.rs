@@ -58,7 +58,8 @@ impl Listener {
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(count) = self.throttle.add() {
-                        let (role, limit) = (self.role, open_files_max());
+                        let role = self.role;
+                        let limit = open_files_max();
                         let hint = "check the open file limit (ulimit -n)";
                         tracing::warn!(role, count, %error, limit, "accept failed; {hint}");
                     }

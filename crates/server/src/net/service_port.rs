@@ -42,7 +42,9 @@ impl ServicePort {
                 self.rejections.log(from, &"too many connections");
                 continue;
             }
-            let (tls, log, handle) = (self.tls.clone(), self.rejections.clone(), handle.clone());
+            let tls = self.tls.clone();
+            let log = self.rejections.clone();
+            let handle = handle.clone();
             self.connections.spawn(async move {
                 let stream = match tls {
                     Some(tls) => tls.accept(socket).await,

@@ -144,7 +144,8 @@ impl Drop for AuditWriter {
 impl AuditLog {
     /// Whether `access` can reveal a key under one of the prefixes in `audit-log-reads`.
     pub(crate) fn is_audited_read(&self, access: &KeyAccess) -> bool {
-        let (key, end) = (&access.key[..], &access.range_end[..]);
+        let key = &access.key[..];
+        let end = &access.range_end[..];
         let overlaps = |prefix: &[u8]| {
             key.starts_with(prefix) || (key < prefix && (end == b"\0" || end > prefix))
         };

@@ -240,7 +240,8 @@ impl Metrics {
         self: &Arc<Self>,
         connection: S,
     ) -> impl AsyncRead + AsyncWrite + use<S> {
-        let (receiving, sending) = (Arc::clone(self), Arc::clone(self));
+        let receiving = Arc::clone(self);
+        let sending = Arc::clone(self);
         let connection = InspectReader::new(connection, move |bytes| {
             receiving.received_size_bytes.inc_by(bytes.len() as u64);
         });

@@ -61,7 +61,8 @@ impl Timeline {
 
     pub(crate) fn enter(&mut self, stage: Stage, now: Instant) {
         self.spent[self.stage as usize] += now - self.stage_began;
-        (self.stage, self.stage_began) = (stage, now);
+        self.stage = stage;
+        self.stage_began = now;
     }
 
     /// Ends a read or write. Replies in other stages, such as those to permission checks, count
@@ -167,7 +168,8 @@ impl SlowRequests {
     fn may_log(&self, client: &str, now: Instant) -> bool {
         let (period_began, clients) = &mut *self.logged.lock();
         if now - *period_began >= PERIOD {
-            (*period_began, *clients) = (now, Vec::new());
+            *period_began = now;
+            *clients = Vec::new();
         }
         let may_log = clients.len() < LINE_COUNT_MAX && clients.iter().all(|it| it != client);
         clients.extend(may_log.then(|| client.to_owned()));

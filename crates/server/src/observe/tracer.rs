@@ -76,7 +76,8 @@ impl Tracer {
     }
 
     fn begin(identity: &str, me: MemberId, own_trace: u64, first: &Action) -> Arc<Self> {
-        let (outbox, state) = (Arc::new(Outbox::new(identity)), Mutex::new(State::default()));
+        let outbox = Arc::new(Outbox::new(identity));
+        let state = Mutex::new(State::default());
         let tracer = Arc::new(Self { me, own_trace, outbox, state, has_failed: false.into() });
         tracer.outbox.with(|buffer| {
             buffer.create_trace(own_trace);
@@ -158,7 +159,8 @@ impl Tracer {
     /// Records a membership change. The first call only sets the baseline.
     pub(crate) fn on_members(&self, membership: &Membership) {
         let members: Vec<u64> = membership.members.ids().into_iter().map(|id| id.0).collect();
-        let (server_id, index) = (self.me.0, membership.index.0);
+        let server_id = self.me.0;
+        let index = membership.index.0;
         let mut state = self.state.lock();
         let first = state.first_members.get_or_insert_with(|| members.clone());
         if *first != members {

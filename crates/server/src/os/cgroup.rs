@@ -56,7 +56,8 @@ fn limit_in_mount(mount: &str, groups: &str, read: impl Fn(&Path) -> String) -> 
     })?;
     let unescape = |path: &str| path.replace("\\040", " ").replace("\\134", "\\");
     let mut paths = place.split(' ').skip(3).map(unescape);
-    let (root, mount_point) = (paths.next()?, paths.next()?);
+    let root = paths.next()?;
+    let mount_point = paths.next()?;
     let folders = group.strip_prefix(root).ok()?.ancestors();
     let folders = folders.map(|folder| Path::new(&mount_point).join(folder));
     let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
@@ -92,7 +93,8 @@ mod tests {
 
     #[test]
     fn version_1_container_sees_its_group_at_the_mount_point() {
-        let (groups, mounts) = ("5:cpu:/\n4:memory:/docker/a\\x2db\n0::/", format!("{V2}\n{V1}"));
+        let groups = "5:cpu:/\n4:memory:/docker/a\\x2db\n0::/";
+        let mounts = format!("{V2}\n{V1}");
         assert_eq!(limit(groups, &mounts, &[("/m/memory.limit_in_bytes", "100\n")]), Some(100));
         let hidden_parent = [
             ("/m/memory.limit_in_bytes", "9223372036854771712\n"),

@@ -245,7 +245,8 @@ mod tests {
     }
 
     fn output() -> (Output, Sender<io::Result<usize>>, Receiver<Vec<u8>>) {
-        let ((allow, allowed), (taken, read)) = (channel(), channel());
+        let (allow, allowed) = channel();
+        let (taken, read) = channel();
         (Output::start("test", Reader { allowed, taken }), allow, read)
     }
 

@@ -110,7 +110,8 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
                     continue;
                 };
                 net.accepted.notify_waiters();
-                let (net, log) = (Arc::clone(&net), Arc::clone(&rejections));
+                let net = Arc::clone(&net);
+                let log = Arc::clone(&rejections);
                 let permit_wanted = Arc::clone(&permit_wanted);
                 connections.spawn(async move {
                     let accepted = tokio::select! {
@@ -402,7 +403,8 @@ async fn serve(net: &Net, accepted: Connection) {
     }
     drop(socket);
     peer.incoming_down(kind, connection);
-    let (id, lane) = (peer.id, kind.name());
+    let id = peer.id;
+    let lane = kind.name();
     if matches!(end, AcceptError::BadFrame { .. } | AcceptError::BadMessage { .. }) {
         peer.counts.lock().bad_frames += 1;
         tracing::warn!(peer = %hex(id), lane, reason = %end, "closed a corrupt peer connection");

@@ -232,7 +232,8 @@ impl Claims {
                 let since = superseded.unwrap_or_else(Instant::now);
                 self.superseded.insert(address.to_owned(), since);
                 if since.elapsed() >= net.config.duplicate_timeout() {
-                    let (peer, incarnation) = (peer.id, *incarnation);
+                    let peer = peer.id;
+                    let incarnation = *incarnation;
                     net.events.on_event(PeerEvent::Superseded { peer, incarnation });
                 }
             }
@@ -275,7 +276,8 @@ async fn handshake(
         identity: net.identity().map(Box::new),
         ..Hello::new(net.config.cluster, net.config.me, peer.id)
     };
-    let (tls, timeouts) = (net.config.tls.as_deref(), Timeouts::with_dial_back(step_timeout));
+    let tls = net.config.tls.as_deref();
+    let timeouts = Timeouts::with_dial_back(step_timeout);
     let (socket, answer) = match callee.socket {
         Some(mut socket) => {
             let answer = greet(&mut socket, &hello, timeouts.response).await?;

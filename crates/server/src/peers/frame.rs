@@ -192,7 +192,8 @@ impl Hello {
         if magic != MAGIC {
             return Err(DecodeError::Unknown { what: "magic", value: u64::from(magic) }.into());
         }
-        let (min, max) = (reader.u32("protocol min")?, reader.u32("protocol max")?);
+        let min = reader.u32("protocol min")?;
+        let max = reader.u32("protocol max")?;
         if max < PROTOCOL_MIN || min > PROTOCOL_MAX {
             // Stop here, because an unsupported version may encode the remaining fields
             // differently.
@@ -399,7 +400,8 @@ fn encode_introduction(writer: &mut Writer, Introduction { index, list }: &Intro
 }
 
 fn decode_introduction(reader: &mut Reader) -> Result<Introduction, DecodeError> {
-    let (index, list) = (Index(reader.u64("index")?), reader.bytes("members")?);
+    let index = Index(reader.u64("index")?);
+    let list = reader.bytes("members")?;
     let malformed = |_| DecodeError::Unknown { what: "members", value: 5 };
     Ok(Introduction { index, list: MemberListResponse::decode(list).map_err(malformed)? })
 }
@@ -435,7 +437,8 @@ pub(super) fn unseal(number: u64, frame: Bytes) -> Result<Bytes, DecodeError> {
     let expected = reader.u32("checksum")?;
     let payload = reader.rest();
     if payload.len() > FRAME_SIZE_BYTES_CEILING {
-        let (value, limit) = (payload.len() as u64, FRAME_SIZE_BYTES_CEILING as u64);
+        let value = payload.len() as u64;
+        let limit = FRAME_SIZE_BYTES_CEILING as u64;
         return Err(DecodeError::TooLarge { what: "frame", value, limit });
     }
     if checksum_seeded(number, &payload) != expected {

@@ -584,7 +584,8 @@ impl PeerNet {
 
     /// The median of the recent round-trip times to each peer, in seconds.
     pub(crate) fn recent_round_trips(&self) -> Vec<(MemberId, f64)> {
-        let (roster, now) = (self.net.roster.read(), std::time::Instant::now());
+        let roster = self.net.roster.read();
+        let now = std::time::Instant::now();
         roster
             .peers
             .iter()

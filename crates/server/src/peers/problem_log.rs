@@ -43,7 +43,8 @@ impl ProblemLog {
         let may_be_starting = matches!(problem, DialError::Connect(_) | DialError::Timeout(_))
             && self.grace_until.is_some_and(|until| Instant::now() < until);
         let entry = (problem.to_string(), !may_be_starting);
-        let (peer, lane) = (hex(peer), kind.name());
+        let peer = hex(peer);
+        let lane = kind.name();
         if self.last.get(address) == Some(&entry) {
             tracing::debug!(%peer, lane, %address, error = %problem, "peer connection failed");
             return;

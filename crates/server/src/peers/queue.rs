@@ -72,7 +72,8 @@ impl Queue {
     pub(super) fn take(&self, size_bytes_max: usize) -> Vec<Bytes> {
         let mut state = self.state.lock();
         let mut taken = Vec::new();
-        let (mut size_bytes, mut waiting_bytes) = (0, 0);
+        let mut size_bytes = 0;
+        let mut waiting_bytes = 0;
         while let Some(frame) = state.frames.front() {
             if !taken.is_empty() && size_bytes + frame.len() > size_bytes_max {
                 break;

@@ -56,7 +56,8 @@ impl RestoreState {
 impl Standby {
     /// Serves until the future is dropped.
     pub(crate) async fn serve(self, ports: Vec<Port>, tls: Option<Arc<PeerTls>>) {
-        let (mut listener, mut connections) = (Listener::new(ports, "peers"), JoinSet::new());
+        let mut listener = Listener::new(ports, "peers");
+        let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 Some(ended) = connections.join_next() => if let Ok(Err(error)) = ended {

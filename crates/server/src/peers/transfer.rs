@@ -79,7 +79,8 @@ impl Transfer {
         size: u64,
         mut progress: impl FnMut(u64) -> bool,
     ) -> Result<(), FetchError> {
-        let (moved, mut offset) = (self.socket.get_ref().moved(), 0);
+        let moved = self.socket.get_ref().moved();
+        let mut offset = 0;
         while offset < size {
             let message = timeout_without_progress(&moved, STALL_TIMEOUT, self.socket.next()).await;
             let Ok(Some(Ok(Message::Binary(frame)))) = message else {

@@ -21,7 +21,8 @@ pub(crate) async fn announce(
     own: MemberInfo,
     bound: SocketAddr,
 ) {
-    let (mut leader_known, mut members) = (status_cache.leader_known(), status_cache.members());
+    let mut leader_known = status_cache.leader_known();
+    let mut members = status_cache.members();
     let mut announcer = Announcer::new(me, is_of_this_machine);
     loop {
         let membership = members.borrow_and_update().in_force().clone();
@@ -107,7 +108,8 @@ mod tests {
             ("b:2380", "public:443", "0.0.0.0:2379", ""),
             ("b:2380", "127.0.0.1:40000", "127.0.0.1:40001", "127.0.0.1:40001"),
         ] {
-            let (known, bound) = (info("b", peer, client), bound.parse().unwrap());
+            let known = info("b", peer, client);
+            let bound = bound.parse().unwrap();
             let own = with_client_address(&info("b", "", ""), Some(&known), bound);
             assert_eq!(own, info("b", "", expected), "{known:?}");
             let configured = info("b", "", "c:1");

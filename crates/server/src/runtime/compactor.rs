@@ -30,7 +30,8 @@ pub(crate) async fn compaction_loop(
         driver.sleep_until(compactor.deadline()).await;
         let status = status_cache.snapshot();
         let is_leader = status.raft.role == RoleName::Leader;
-        let (revision, compacted) = (Revision(status.revision), Revision(status.compacted));
+        let revision = Revision(status.revision);
+        let compacted = Revision(status.compacted);
         if let Some(target) = compactor.step(driver.now(), is_leader, revision, compacted) {
             compact(&driver, origin, target).await;
         }

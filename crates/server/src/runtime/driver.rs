@@ -225,7 +225,8 @@ impl Driver {
         let peer_frames_size_max = edge.peer_buffers.inbox_size;
         let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
         let (alive, watchdog) = watchdog::start(Arc::clone(&edge.status_cache), core_timeout)?;
-        let (metrics, applied) = (Arc::clone(&edge.metrics), replica.machine.kv().applied());
+        let metrics = Arc::clone(&edge.metrics);
+        let applied = replica.machine.kv().applied();
         let mut core = Core {
             turns: TurnObserver::new(Arc::clone(&metrics), applied.index),
             limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),

@@ -104,8 +104,10 @@ impl RequestMemory {
     /// Enlarges the budgets from limits `before` to the higher limits `after`. Without that, the
     /// largest requests would never fit.
     pub(crate) fn grow(&self, before: RequestLimits, after: RequestLimits) {
-        let (before, after) = (before.above_default(), after.above_default());
-        let (size_bytes, ops) = (after.0 - before.0, after.1 - before.1);
+        let before = before.above_default();
+        let after = after.above_default();
+        let size_bytes = after.0 - before.0;
+        let ops = after.1 - before.1;
         self.clients.update(|pools| pools.grow_pending(size_bytes));
         let growth = size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES;
         self.arriving_size_bytes_max.fetch_add(growth, Ordering::Relaxed);

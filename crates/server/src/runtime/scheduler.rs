@@ -115,7 +115,8 @@ impl RequestScheduler {
         job: Job,
         requester: impl FnOnce() -> Requester,
     ) -> Admission<'_> {
-        let (now, mut receiver) = (Instant::ZERO + (since - self.origin), None);
+        let now = Instant::ZERO + (since - self.origin);
+        let mut receiver = None;
         let mut scheduler = self.scheduler.lock();
         if scheduler.is_idle() {
             self.activated.notify_one();

@@ -135,7 +135,8 @@ impl StatusCache {
         }
         // Report a follower without a leader: a blocked core sends no heartbeats, so the other
         // voters, if any, have elected a new leader.
-        (status.raft.role, status.raft.leader) = (RoleName::Follower, None);
+        status.raft.role = RoleName::Follower;
+        status.raft.leader = None;
         status.condition.stall = Some(Stall::Core);
         status.condition.is_stepping_aside = true;
         self.set_condition(status.condition);

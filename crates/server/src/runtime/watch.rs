@@ -85,7 +85,8 @@ impl WatchTask {
         deliver: impl Fn(LaneIn) + Send,
     ) {
         let mut streams = Streams { open: HashMap::new(), counts, deliver };
-        let (mut inputs, mut outputs) = (Vec::new(), Vec::new());
+        let mut inputs = Vec::new();
+        let mut outputs = Vec::new();
         let mut blocks_until = Instant::ZERO;
         loop {
             let sleep = tokio::time::sleep(self.hub.deadline().since(now()));

@@ -27,7 +27,8 @@ async fn start(
 }
 
 async fn put(kv: &mut KvClient<Channel>, number: u32) {
-    let (key, value) = (number.to_be_bytes().to_vec().into(), vec![7; 1000].into());
+    let key = number.to_be_bytes().to_vec().into();
+    let value = vec![7; 1000].into();
     kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
 }
 
@@ -110,7 +111,8 @@ async fn concurrent_snapshots_are_complete() {
     let save = async || {
         let mut maintenance = maintenance.clone();
         let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
-        let (mut sum, mut last) = (Sha256::new(), Vec::new());
+        let mut sum = Sha256::new();
+        let mut last = Vec::new();
         while let Some(part) = parts.message().await.unwrap() {
             sum.update(std::mem::replace(&mut last, part.blob.to_vec()));
         }
@@ -173,7 +175,8 @@ async fn snapshot_needs_no_free_disk_space() {
     let reserve = |config: &mut ServerConfig| config.limits.disk_reserve = 1 << 60;
     let (server, _, mut maintenance, _directory) = start(reserve).await;
     let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
-    let (mut sum, mut last) = (Sha256::new(), Vec::new());
+    let mut sum = Sha256::new();
+    let mut last = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
         sum.update(std::mem::replace(&mut last, part.blob.to_vec()));
     }

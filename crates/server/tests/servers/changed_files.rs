@@ -65,12 +65,15 @@ async fn server_without_its_table_permits_no_administration() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 2);
     let limits = &mut configs[0].limits;
-    (limits.retained_entries, limits.journal_segment_size, limits.checkpoint_size) =
-        (0, 4 << 10, 4 << 10);
-    let (servers, config) = (run_all(&configs).await, &configs[0]);
+    limits.retained_entries = 0;
+    limits.journal_segment_size = 4 << 10;
+    limits.checkpoint_size = 4 << 10;
+    let servers = run_all(&configs).await;
+    let config = &configs[0];
     let segments = fs::read_dir(config.data_dir.join("journal")).unwrap();
     let first = segments.map(|entry| entry.unwrap().path()).min().unwrap();
-    let (mut kv, mut put_count) = (KvClient::new(channel(config)), 0);
+    let mut kv = KvClient::new(channel(config));
+    let mut put_count = 0;
     until(async || {
         put_count += u32::from(kv.put(put_request("k", vec![7; 5_000])).await.is_ok());
         put_count > 10 && !first.exists()

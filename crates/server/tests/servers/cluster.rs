@@ -94,7 +94,8 @@ impl Cluster {
 async fn cluster_survives_its_leader() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
 
     assert_eq!(cluster.put(one, "k", "v1").await.unwrap(), 2, "the first write is revision 2");
     let read = cluster.range(other, "k").await.unwrap();

@@ -40,16 +40,20 @@ async fn start_all(directory: &Path, coord: &CoordConfig) -> Vec<Server> {
 
 /// Starts a new server as `kvraft server --coord` does.
 async fn start(directory: PathBuf, coord_config: &CoordConfig) -> Server {
-    let (coord, client, peer) = (coord_config.listen_servers, free_address(), free_address());
+    let coord = coord_config.listen_servers;
+    let client = free_address();
+    let peer = free_address();
     let mut config = ServerConfig::alone(directory, client, peer);
     config.tracing_server.clone_from(&coord_config.tracing_server);
     config.coord = Some(coord.to_string());
     config.heartbeat_interval = Duration::from_millis(100);
     config.election_timeout = Duration::from_secs(1);
 
-    let (peer, client) = (peer.to_string(), client.to_string());
+    let peer = peer.to_string();
+    let client = client.to_string();
     let joined = join_coordinator(&coord.to_string(), "", &peer, &client).await.unwrap();
-    (config.member, config.cluster) = (joined.member, joined.cluster);
+    config.member = joined.member;
+    config.cluster = joined.cluster;
     config.members = joined.members;
     run(&config).await
 }
@@ -120,7 +124,8 @@ fn assert_leaders_announced_after_election(log: &Log) {
 
 #[apply(bounded_test)]
 async fn client_that_waits_for_all_may_start_before_the_coordinator() {
-    let (directory, config) = (tempfile::tempdir().unwrap(), coord_config(None));
+    let directory = tempfile::tempdir().unwrap();
+    let config = coord_config(None);
     let client = Client::builder().coordinator(config.listen_clients.to_string()).wait_for_all();
     let mut connecting = Box::pin(client.request_timeout(TEST_TIME_MAX).connect());
     let early = tokio::time::timeout(Duration::from_millis(200), &mut connecting).await;

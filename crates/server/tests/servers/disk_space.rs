@@ -67,7 +67,8 @@ async fn full_disk_rejects_only_value_writes() {
     assert_eq!(listed, [(config.member.0, AlarmType::Nospace)]);
     for (kind, count) in [(AlarmType::Nospace, 1), (AlarmType::Corrupt, 0)] {
         for action in [AlarmAction::Get, AlarmAction::Deactivate] {
-            let (member_id, action) = (config.member.0, action.into());
+            let member_id = config.member.0;
+            let action = action.into();
             let request = AlarmRequest { action, member_id, alarm: kind.into() };
             let listed = maintenance.alarm(request).await.unwrap().into_inner().alarms;
             assert_eq!(listed.len(), count, "{request:?}");

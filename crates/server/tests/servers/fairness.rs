@@ -24,9 +24,11 @@ fn flood<F: Future + Send>(
     config: &ServerConfig,
     call: impl Fn(KvClient<Channel>) -> F + Clone + Send + 'static,
 ) -> JoinSet<()> {
-    let (kv, mut tasks) = (KvClient::new(channel(config)), JoinSet::new());
+    let kv = KvClient::new(channel(config));
+    let mut tasks = JoinSet::new();
     for _ in 0..32 {
-        let (kv, call) = (kv.clone(), call.clone());
+        let kv = kv.clone();
+        let call = call.clone();
         tasks.spawn(async move {
             loop {
                 call(kv.clone()).await;
@@ -38,10 +40,11 @@ fn flood<F: Future + Send>(
 
 /// Sends light requests to `light` until `heavy` has queued a request of this prefix and class.
 async fn until_queued(light: &ServerConfig, heavy: &ServerConfig, prefix: &str, class: &str) {
-    let (mut kv, mut activity) =
-        (KvClient::new(channel(light)), ActivityClient::new(channel(heavy)));
+    let mut kv = KvClient::new(channel(light));
+    let mut activity = ActivityClient::new(channel(heavy));
     let series = format!("\nkvraft_prefix_queued_requests{{prefix=\"{prefix}\"}}");
-    let (mut is_listed, mut has_metrics) = (false, false);
+    let mut is_listed = false;
+    let mut has_metrics = false;
     until(async || {
         drop(kv.range(range_request("light")).await);
         let queues = activity.queues(QueuesRequest::default()).await.unwrap().into_inner().queues;
@@ -77,7 +80,8 @@ async fn light_client_on_another_server_makes_a_greedy_writer_queue() {
 async fn batches_of_large_responses_are_queued_under_their_prefix() {
     let (server, config, _directory) =
         start_single(|config| config.slow_request_time = Duration::from_nanos(1)).await;
-    let (mut kv, value) = (KvClient::new(channel(&config)), vec![0; INLINE_SIZE_BYTES_MAX]);
+    let mut kv = KvClient::new(channel(&config));
+    let value = vec![0; INLINE_SIZE_BYTES_MAX];
     soon(async || kv.put(put_request("large/a", value.clone())).await.ok()).await;
     let greedy = flood(&config, |mut kv| async move { kv.range(range_request("large/a")).await });
     // The range request itself is linearizable, so a queued `local_read` must be the batch that

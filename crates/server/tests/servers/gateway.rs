@@ -61,7 +61,9 @@ pub(super) async fn call(server: &Server, path: &str, body: &Value) -> (u16, Val
 async fn members_with_the_highest_ids_are_added_and_removed() {
     let own = u64::MAX - 4097;
     let (server, _, _directory) = start_single(|config| {
-        (config.cluster.0, config.member.0, config.members[0].id.0) = (u64::MAX, own, own);
+        config.cluster.0 = u64::MAX;
+        config.member.0 = own;
+        config.members[0].id.0 = own;
     })
     .await;
     let learner = json!({ "peerURLs": [format!("http://{}", free_address())], "isLearner": true });
@@ -328,7 +330,8 @@ async fn ends_with_headers(address: SocketAddr, method: &str, path: &str) -> boo
 /// no keys.
 #[apply(bounded_test)]
 async fn extra_ports_serve_only_their_routes() {
-    let (clients, metrics) = (free_address(), free_address());
+    let clients = free_address();
+    let metrics = free_address();
     let (server, _directory) = start_with(|config| {
         config.listen_client_also = vec![clients];
         config.listen_metrics_plain = vec![metrics];

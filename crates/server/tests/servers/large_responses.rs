@@ -48,11 +48,13 @@ impl Fixture {
         let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let mut pairs = Vec::new();
         for (number, size) in (0..).zip(VALUE_SIZES) {
-            let (key, value) = (Bytes::from(vec![b'k', number]), Bytes::from(vec![number; size]));
+            let key = Bytes::from(vec![b'k', number]);
+            let value = Bytes::from(vec![number; size]);
             let put =
                 pb::PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
             let revision = kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
-            let (create_revision, mod_revision) = (revision, revision);
+            let create_revision = revision;
+            let mod_revision = revision;
             pairs.push(KeyValue {
                 key,
                 value,
@@ -177,12 +179,14 @@ async fn every_transport_streams_ranges_and_transactions() {
 async fn writes_stream_their_previous_pairs() {
     let mut fixture = Fixture::start().await;
     let pairs = fixture.pairs.clone();
-    let (key, value) = (pairs[2].key.clone(), pairs[2].value.clone());
+    let key = pairs[2].key.clone();
+    let value = pairs[2].value.clone();
     let put = pb::PutRequest { key, value: value.clone(), prev_kv: true, ..Default::default() };
     let done = fixture.kv.put(put.clone()).await.unwrap().into_inner();
     assert!(done.prev_kv.as_ref() == Some(&pairs[2]));
     let before = fixture.kv.range(all()).await.unwrap().into_inner().kvs;
-    let (key, range_end) = (pairs[3].key.clone(), "l".into());
+    let key = pairs[3].key.clone();
+    let range_end = "l".into();
     let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
     let nested = txn(vec![Op::RequestPut(put), Op::RequestDeleteRange(delete)]);
     let writes = txn(vec![Op::RequestRange(all()), Op::RequestTxn(nested)]);
@@ -239,7 +243,9 @@ async fn stalled_json_watchers_do_not_exhaust_the_budget() {
     }
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
     fixture.kv.delete_range(delete).await.unwrap();
-    let (mut watcher, mut text, mut line_count) = (watchers.remove(0), Vec::new(), 0);
+    let mut watcher = watchers.remove(0);
+    let mut text = Vec::new();
+    let mut line_count = 0;
     while line_count < 2 {
         let data = watcher.data().await.unwrap().unwrap();
         watcher.flow_control().release_capacity(data.len()).unwrap();

@@ -85,8 +85,11 @@ async fn partitioned_server_does_not_release_a_held_lock() {
     let directory = tempfile::tempdir().unwrap();
     let partition = Cut::new(false);
     let (servers, configs) = start(&directory, &partition).await;
-    let (cut, other) = (Clients::of(&configs[0]), Clients::of(&configs[1]));
-    let (holder, waiter, third) = (1, 2, 3);
+    let cut = Clients::of(&configs[0]);
+    let other = Clients::of(&configs[1]);
+    let holder = 1;
+    let waiter = 2;
+    let third = 3;
     other.grant(&[holder, waiter, third]).await;
     other.lock(holder).await.unwrap().unwrap();
     let first_call = cut.lock(waiter);
@@ -120,7 +123,8 @@ async fn partitioned_server_does_not_release_a_held_lock() {
 async fn cancelled_waiter_leaves_the_queue() {
     let (server, config, _directory) = start_single(|_| {}).await;
     let clients = Clients::of(&config);
-    let (holder, waiter) = (1, 2);
+    let holder = 1;
+    let waiter = 2;
     clients.grant(&[holder, waiter]).await;
     clients.lock(holder).await.unwrap().unwrap();
     clients.lock(holder).await.unwrap().unwrap();

@@ -59,7 +59,8 @@ fn cluster_configs(directory: &Path, count: u64) -> Vec<ServerConfig> {
     });
     let members: Vec<_> = members.collect();
     let configure = |own: &MemberConfig| {
-        let (client, peer) = (own.client.parse().unwrap(), own.peer.parse().unwrap());
+        let client = own.client.parse().unwrap();
+        let peer = own.peer.parse().unwrap();
         ServerConfig {
             member: own.id,
             cluster: ClusterId(77),

@@ -197,7 +197,8 @@ struct Writer {
 impl Writer {
     fn start(endpoints: Vec<Channel>) -> Self {
         let endpoints = Arc::new(Mutex::new(endpoints));
-        let (count, stop) = (Arc::default(), Arc::default());
+        let count = Arc::default();
+        let stop = Arc::default();
         let writing = write(Arc::clone(&endpoints), Arc::clone(&count), Arc::clone(&stop));
         Self { endpoints, count, stop, task: tokio::spawn(writing) }
     }

@@ -105,7 +105,8 @@ async fn first_response<T: prost::Message + Default + 'static>(
 ) -> Result<Option<T>, Status> {
     let mut client = Grpc::new(channel);
     client.ready().await.unwrap();
-    let (path, codec) = (path.parse().unwrap(), ProstCodec::<_, T>::default());
+    let path = path.parse().unwrap();
+    let codec = ProstCodec::<_, T>::default();
     client.server_streaming(request, path, codec).await?.into_inner().message().await
 }
 
@@ -114,7 +115,8 @@ fn rows() -> impl Iterator<Item = (&'static str, Value, Vec<&'static str>)> {
     let lines = include_str!("../permissions.txt").lines();
     lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(|line| {
         let mut columns = line.split(" | ");
-        let (path, body) = (columns.next().unwrap(), columns.next().unwrap());
+        let path = columns.next().unwrap();
+        let body = columns.next().unwrap();
         (path, encoded(serde_json::from_str(body).unwrap()), columns.collect())
     })
 }
@@ -202,7 +204,8 @@ async fn permissions_of_every_call_match_etcd() {
     for user in ["stranger", "u", "root"] {
         tokens.push(login(server, user).await);
     }
-    let (mut wrong, mut count) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut count = 0;
     for (path, body, columns) in rows() {
         for (column, expected) in columns.into_iter().enumerate().filter(|(_, it)| *it != "-") {
             let found = outcome(&match path.starts_with('/') {
@@ -228,7 +231,8 @@ async fn permissions_of_every_call_match_etcd() {
 async fn token_is_valid_on_every_server_until_password_changes() {
     let (servers, _directory) = start(3).await;
     prepare(&servers[0]).await;
-    let (user, root) = (login(&servers[1], "u").await, login(&servers[2], "root").await);
+    let user = login(&servers[1], "u").await;
+    let root = login(&servers[2], "root").await;
     let mut clients: Vec<_> = servers.iter().map(|it| KvClient::new(connect(it))).collect();
     for client in &mut clients {
         client.range(with_token(range_request("a1"), &user)).await.unwrap();
@@ -288,7 +292,8 @@ async fn token_use_extends_its_life_on_every_server() {
 fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) {
     let key = directory.join("key");
     std::fs::write(&key, "secret").unwrap();
-    let (sign_method, private_key) = ("HS256".to_owned(), Some(key));
+    let sign_method = "HS256".to_owned();
+    let private_key = Some(key);
     config.auth_token =
         AuthToken::Jwt(JwtSettings { sign_method, public_key: None, private_key, time_to_live });
 }
@@ -437,7 +442,8 @@ async fn revoked_permission_cancels_watch() {
     let (servers, _directory) = start(1).await;
     let server = &servers[0];
     prepare(server).await;
-    let (user, root) = (login(server, "u").await, login(server, "root").await);
+    let user = login(server, "u").await;
+    let root = login(server, "root").await;
     let (requests, mut responses) = watch(server, &user).await;
     requests.send(watch_request("a1", 0)).unwrap();
     requests.send(watch_request("c", 0)).unwrap();

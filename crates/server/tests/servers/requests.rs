@@ -140,7 +140,8 @@ async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
 async fn new_streams_that_require_a_leader_are_rejected_without_one() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 2);
-    let (server, other) = (run(&configs[0]).await, run(&configs[1]).await);
+    let server = run(&configs[0]).await;
+    let other = run(&configs[1]).await;
     let mut watches = WatchClient::new(connect(&server));
     let requests = || futures::stream::iter([watch_request("k", 1)]);
     let open = soon(async || {
@@ -194,7 +195,8 @@ async fn leases_are_listed_without_a_leader() {
     // Set a timeout longer than the test's, so that the test fails if the request waits for a
     // leader.
     configs[0].request_timeout = Some(TEST_TIME_MAX * 2);
-    let (server, other) = (run(&configs[0]).await, run(&configs[1]).await);
+    let server = run(&configs[0]).await;
+    let other = run(&configs[1]).await;
     let mut leases = LeaseClient::new(channel(&configs[0]));
     leases.lease_grant(LeaseGrantRequest { ttl: 6000, id: 7 }).await.unwrap();
     other.stop().await;
@@ -335,7 +337,8 @@ async fn a_long_range_outlives_its_token() {
 /// Turns authentication on, and returns a token.
 async fn log_in(url: String) -> String {
     let mut auth = AuthClient::connect(url).await.unwrap();
-    let (name, password) = ("root".to_owned(), "r".to_owned());
+    let name = "root".to_owned();
+    let password = "r".to_owned();
     let user =
         AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
     auth.user_add(user).await.unwrap();

@@ -47,7 +47,8 @@ async fn block_the_core() {
         move |_: &Fatal| tokio::task::block_in_place(|| _ = released.lock().unwrap().recv());
     let others = [run(&configs[0]).await, run(&configs[1]).await];
     let server = Server::start_with(configs[2].clone(), Arc::new(block)).await.unwrap();
-    let (address, connection) = (server.local_addr(), channel(&configs[2]));
+    let address = server.local_addr();
+    let connection = channel(&configs[2]);
     until(async || http_get(address, "/readyz").await.starts_with("HTTP/1.1 200")).await;
 
     let mut leases = LeaseClient::new(connection.clone());
@@ -102,7 +103,8 @@ async fn full_follower_steps_aside_without_an_alarm() {
     let mut configs = cluster_configs(directory.path(), 3);
     configs[2].limits.disk_reserve = 1 << 60;
     let servers = run_all(&configs).await;
-    let (healthy, full) = (servers[0].local_addr(), servers[2].local_addr());
+    let healthy = servers[0].local_addr();
+    let full = servers[2].local_addr();
     let cause = "stalled: the disk is nearly full";
     until(async || http_get(full, "/readyz").await.contains(cause)).await;
     let put = put_request("k", "");

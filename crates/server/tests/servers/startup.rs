@@ -16,8 +16,10 @@ use super::{
 fn files(directory: &Path, auto_rejoin: bool) -> Vec<ConfigFile> {
     let file = |config: &ServerConfig| {
         let mut file = ConfigFile::from(config);
-        (file.member, file.name) = (None, Some(format!("m{}", config.member)));
-        (file.cluster, file.cluster_token) = (None, Some("token".to_owned()));
+        file.member = None;
+        file.name = Some(format!("m{}", config.member));
+        file.cluster = None;
+        file.cluster_token = Some("token".to_owned());
         file.members.iter_mut().for_each(|member| member.id = None);
         ConfigFile { auto_rejoin, ..file }
     };
@@ -41,9 +43,11 @@ async fn assert_has_key(server: &Server) {
 async fn founder_takes_the_ids_of_a_cluster_with_another_salt() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(directory.path(), false);
-    let (founder, mut file) = (Founder::new(&files[2]).unwrap(), files[2].clone());
+    let founder = Founder::new(&files[2]).unwrap();
+    let mut file = files[2].clone();
     IdSalt::of_new_cluster(&file).apply(&mut file);
-    let (mut config, expected) = (file.resolve().unwrap(), unsalted(&files[2]));
+    let mut config = file.resolve().unwrap();
+    let expected = unsalted(&files[2]);
     assert_ne!(config.cluster, expected.cluster);
 
     let early = run(&config).await;

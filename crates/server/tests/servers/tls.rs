@@ -203,7 +203,8 @@ fn check_verifies_own_certificates() {
         (&good, &good, [here, "[::1]:1"], Some("not valid for ::1")),
     ] {
         let mut config = cluster_configs(directory.path(), 2).remove(0);
-        (config.client_tls, config.peer_tls) = (client.clone(), peer.clone());
+        config.client_tls = client.clone();
+        config.peer_tls = peer.clone();
         let own = &mut config.members[0];
         [own.client, own.peer] = addresses.map(str::to_owned);
         let error = check_tls(&config).err().map(|error| error.to_string());
@@ -269,7 +270,8 @@ async fn certificates_are_renewed_while_the_server_runs() {
     let files = old.issue("server", 1, YEAR_FAR);
     let (server, address) = start_alone(&directory, files.clone()).await;
     let url = format!("https://{address}");
-    let (earlier, later) = (old.issue("me", 2, YEAR_FAR), new.issue("me", 2, YEAR_FAR));
+    let earlier = old.issue("me", 2, YEAR_FAR);
+    let later = new.issue("me", 2, YEAR_FAR);
     put(&url, &earlier).await;
 
     fs::write(files.key_file.as_ref().unwrap(), "no key").unwrap();
@@ -299,7 +301,8 @@ async fn a_certificate_is_revoked_while_the_server_runs() {
     let (directory, ours) = authority();
     let files = TlsSettings { crl_file: ours.revoke(7), ..ours.issue("server", 1, YEAR_FAR) };
     let (server, address) = start_alone(&directory, files).await;
-    let (url, client) = (format!("https://{address}"), ours.issue("me", 2, YEAR_FAR));
+    let url = format!("https://{address}");
+    let client = ours.issue("me", 2, YEAR_FAR);
     put(&url, &client).await;
     ours.revoke(2);
     // Until the server has reloaded the revocation list, a put succeeds, or times out on a busy
@@ -340,10 +343,12 @@ fn cluster(
 async fn servers_generate_self_signed_certificates() {
     let directory = tempfile::tempdir().unwrap();
     let generated = TlsSettings { self_signed: true, ..TlsSettings::default() };
-    let (plain, metrics) = (free_address(), free_address());
+    let plain = free_address();
+    let metrics = free_address();
     let mut configs = cluster(&directory, 2, |_| (generated.clone(), generated.clone()));
     configs[0].listen_client_plain = vec![plain];
-    (configs[0].listen_metrics, configs[0].listen_metrics_tls) = (Some(metrics), true);
+    configs[0].listen_metrics = Some(metrics);
+    configs[0].listen_metrics_tls = true;
     let servers = run_all(&configs).await;
     let url = format!("https://{}", servers[0].local_addr());
     let trusting = TlsSettings { skip_verify: true, ..TlsSettings::default() };
@@ -412,7 +417,8 @@ async fn tls_versions_and_ciphers_are_configurable() {
     let server = ours.issue("server", 1, YEAR_FAR);
     let newest = TlsSettings { min_version: Some(TlsVersion::Tls13), ..server };
     let (server, address) = start_alone(&directory, newest).await;
-    let (url, new) = (format!("https://{address}"), ours.issue("client", 2, YEAR_FAR));
+    let url = format!("https://{address}");
+    let new = ours.issue("client", 2, YEAR_FAR);
     put(&url, &new).await;
     let old = TlsSettings { max_version: Some(TlsVersion::Tls12), ..new.clone() };
     let error = refusal(&url, &old).await;

@@ -69,8 +69,10 @@ impl Client {
     /// Puts through one server, by its URL.
     async fn put(&mut self, url: &str, key: &str, value: &str) {
         self.op += 1;
-        let (client_id, op_id) = (self.id.to_string(), self.op);
-        let (key, value) = (key.to_owned(), value.to_owned());
+        let client_id = self.id.to_string();
+        let op_id = self.op;
+        let key = key.to_owned();
+        let value = value.to_owned();
         let action = Action::Put { client_id, op_id, key: key.clone(), value: value.clone() };
         self.record(&action);
         let (token, record) = self.tracer.generate_token(99);

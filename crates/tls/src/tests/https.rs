@@ -47,7 +47,8 @@ async fn self_signed_ca_serves_only_if_trusted_with_its_host_and_key() {
 
 #[tokio::test]
 async fn common_name_counts_without_listed_hosts_and_name_constraints() {
-    let (pki, mut leaf) = (Pki::new(), params("store.test", 2));
+    let pki = Pki::new();
+    let mut leaf = params("store.test", 2);
     leaf.subject_alt_names.clear();
     let plain = identity(&pki.issue_by(&pki.root, &leaf, ""));
     assert_outcome(plain.clone(), &pki, "store.test", "accepted").await;

@@ -43,7 +43,8 @@ fn der(list: &CertificateRevocationList) -> Vec<u8> {
 #[tokio::test]
 async fn every_form_of_list_revokes_clients_and_servers() {
     let pki = Pki::new();
-    let (ours, later) = (list(&pki.root, "root", 7), list(&pki.root, "root", 8));
+    let ours = list(&pki.root, "root", 7);
+    let later = list(&pki.root, "root", 8);
     let printable = DnValue::PrintableString("root".try_into().unwrap());
     let expired = list_until(&Issuer::new(ca_params("root", 1), pki.root.key()), 7, 2021);
     for (case, content, warning) in [
@@ -59,7 +60,8 @@ async fn every_form_of_list_revokes_clients_and_servers() {
         ("unknown signer", der(&list(&root("other"), "other", 7)), Some("no configured CA")),
     ] {
         let strict = TlsSettings { crl_file: pki.write("crl", content), ..pki.issue("strict", 2) };
-        let (good, revoked) = (pki.issue("good", 3), pki.issue("revoked", 7));
+        let good = pki.issue("good", 3);
+        let revoked = pki.issue("revoked", 7);
         assert!(handshake(&strict, &good).await.is_ok(), "{case}");
         assert_contains(&handshake(&strict, &revoked).await.expect_err(case)[0], REVOKED);
         assert_contains(&handshake(&revoked, &strict).await.expect_err(case)[1], REVOKED);
@@ -73,7 +75,8 @@ async fn every_form_of_list_revokes_clients_and_servers() {
 fn partly_unreadable_or_forged_list_is_an_error() {
     let pki = Pki::new();
     let ours = list(&pki.root, "root", 7);
-    let (text, binary) = (pem(&ours), der(&ours));
+    let text = pem(&ours);
+    let binary = der(&ours);
     for (content, expected) in [
         (Vec::new(), "not a complete"),
         (pki.root.pem().into_bytes(), "not a complete"),
@@ -95,7 +98,8 @@ fn partly_unreadable_or_forged_list_is_an_error() {
 async fn list_applies_to_the_certificates_of_its_ca() {
     let pki = Pki::new();
     let middle = Ca::signed_by(ca_params("middle", 7), KeyPair::generate().unwrap(), &pki.root);
-    let (middle, other) = (middle.unwrap(), root("other"));
+    let middle = middle.unwrap();
+    let other = root("other");
     pki.write("ca.crt", pki.root.pem() + &other.pem());
     let below_middle = |serial| pki.issue_by(&middle, &params("a", serial), &middle.pem());
     let clients = [below_middle(7), below_middle(8), pki.issue_by(&other, &params("b", 7), "")];
@@ -143,7 +147,8 @@ async fn list_is_reloaded_although_other_files_are_broken() {
     let server = TlsSettings { crl_file, ..pki.issue("server", 2) };
     let acceptor = Acceptor::new(&server, &[]).unwrap();
     let issue = |serial| TlsSettings { skip_verify: true, ..pki.issue("a", serial) };
-    let (good, revoked) = (issue(3), issue(4));
+    let good = issue(3);
+    let revoked = issue(4);
     fs::write(server.key_file.unwrap(), "broken").unwrap();
     pki.write("ca.crt", "broken");
     pki.write("crl", der(&list(&pki.root, "root", 4)));
@@ -156,7 +161,8 @@ async fn unusable_list_rejects_all_clients_until_repaired() {
     let pki = Pki::new();
     let content = der(&list(&pki.root, "root", 7));
     let server = TlsSettings { crl_file: pki.write("crl", &content), ..pki.issue("server", 2) };
-    let (acceptor, client) = (Acceptor::new(&server, &[]).unwrap(), pki.issue("a", 3));
+    let acceptor = Acceptor::new(&server, &[]).unwrap();
+    let client = pki.issue("a", 3);
     fs::remove_file(server.crl_file.unwrap()).unwrap();
     assert_contains(
         &wait_for_rejection(&acceptor, &client).await,

@@ -105,7 +105,8 @@ impl SimpleTokens {
         login: &Login,
         wall_ms: u64,
     ) -> Option<Requester> {
-        let (key, mut cache) = (self.key(text), self.cache.lock());
+        let key = self.key(text);
+        let mut cache = self.cache.lock();
         cache.admit::<HmacSha256>(key, token, login, Now { instant: self.now(), wall_ms })
     }
 

@@ -72,7 +72,8 @@ impl Dispatcher {
         // is then unverified.
         let is_verified = state.edge.gate.auth_status().is_some_and(|status| status.enabled);
         let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
-        let (revision, time_ms) = (header.unwrap_or_default().revision, crate::os::wall_ms());
+        let revision = header.unwrap_or_default().revision;
+        let time_ms = crate::os::wall_ms();
         state.edge.metrics.activity.changed(changes.into_iter().map(|change| Changed {
             revision,
             time_ms,

@@ -89,7 +89,8 @@ impl Dispatcher {
                 encode(response)
             }
             KvRequest::Txn(txn) => {
-                let (possible, mut changes) = (activity::PossibleChanges::of(&txn), Vec::new());
+                let possible = activity::PossibleChanges::of(&txn);
+                let mut changes = Vec::new();
                 let response = service.txn(wrap(txn, headers)).await?;
                 possible.resolve(response.get_ref(), &mut changes);
                 if !changes.is_empty() {

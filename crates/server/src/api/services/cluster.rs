@@ -38,7 +38,8 @@ impl Cluster for Service {
             self.permit(Action::Any).await?;
             self.wait_for_committed_members().await?;
         }
-        let (header, members) = (self.cluster_header(), self.members());
+        let header = self.cluster_header();
+        let members = self.members();
         Ok(tonic::Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -57,7 +58,8 @@ impl Cluster for Service {
             (addresses, true) => MemberRequest::AddLearner(addresses, promote),
             (addresses, false) => MemberRequest::AddVoter(addresses),
         };
-        let (began, version) = (Instant::now(), || self.published().cluster_version);
+        let began = Instant::now();
+        let version = || self.published().cluster_version;
         while let Some(delay) = first_version_delay(version(), began.elapsed()) {
             tokio::time::sleep(delay).await;
         }
@@ -84,7 +86,8 @@ impl Cluster for Service {
     ) -> GrpcResult<pb::MemberRemoveResponse> {
         let id = MemberId(request.into_inner().id);
         let (_, members) = self.change_members(MemberRequest::Remove(id)).await?;
-        let (header, members) = (self.cluster_header(), self.view(&members).list());
+        let header = self.cluster_header();
+        let members = self.view(&members).list();
         Ok(tonic::Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -95,7 +98,8 @@ impl Cluster for Service {
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let request = MemberRequest::Update(MemberId(id), peer_addresses(&peer_ur_ls)?);
         let (_, members) = self.change_members(request).await?;
-        let (header, members) = (self.cluster_header(), self.view(&members).list());
+        let header = self.cluster_header();
+        let members = self.view(&members).list();
         Ok(tonic::Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -105,7 +109,8 @@ impl Cluster for Service {
     ) -> GrpcResult<pb::MemberPromoteResponse> {
         let id = MemberId(request.into_inner().id);
         let (_, members) = self.change_members(MemberRequest::Promote(id)).await?;
-        let (header, members) = (self.cluster_header(), self.view(&members).list());
+        let header = self.cluster_header();
+        let members = self.view(&members).list();
         Ok(tonic::Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }
@@ -172,9 +177,10 @@ impl Service {
         members: &Members,
         request: MemberRequest,
     ) -> Result<Change, MemberRejection> {
-        let (info, reaches) = (&|id| self.view(members).info(id), &|id| self.0.edge.reaches(id));
-        let (peer_scheme, cluster_version) =
-            (self.0.schemes.peer, self.published().cluster_version);
+        let info = &|id| self.view(members).info(id);
+        let reaches = &|id| self.0.edge.reaches(id);
+        let peer_scheme = self.0.schemes.peer;
+        let cluster_version = self.published().cluster_version;
         MemberView { members, info, reaches, peer_scheme, cluster_version }.plan(request)
     }
 

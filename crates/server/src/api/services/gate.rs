@@ -114,7 +114,8 @@ impl Service {
         let deadline = self.0.driver.now() + self.0.request_timeout;
         let mut changes = self.gate().subscribe();
         loop {
-            let (gate, now) = (*changes.borrow_and_update(), self.0.driver.now());
+            let gate = *changes.borrow_and_update();
+            let now = self.0.driver.now();
             let until = match gate.admit_for(need, now) {
                 Admission::Serve => return Ok(gate.applied_auth_status()),
                 Admission::Wait(until) if now < deadline => until.min(deadline),
@@ -173,7 +174,8 @@ impl Service {
 
     /// Logs whenever this server begins to reject requests. Never returns.
     pub(crate) async fn log_rejections(self) {
-        let (mut changes, mut logged) = (self.gate().subscribe(), None);
+        let mut changes = self.gate().subscribe();
+        let mut logged = None;
         loop {
             let gate = *changes.borrow_and_update();
             let mut until = Instant::NEVER;

@@ -223,7 +223,8 @@ impl Service {
         let sizes = pairs.sizes();
         let size = sizes.encoded.min(PART_SIZE_BYTES + sizes.largest);
         let reservation = self.reserve_batch(size, may_fail).await?;
-        let (mut rows, mut left) = (Vec::new(), PART_SIZE_BYTES);
+        let mut rows = Vec::new();
+        let mut left = PART_SIZE_BYTES;
         while left > 0
             && let Some(batch) = pairs.next_batch(left)
         {

@@ -40,20 +40,23 @@ impl Layout {
         let kvs = range.kvs.iter().cloned().map(convert::key_value).collect();
         layout.push_message(&pb::RangeResponse { header, kvs, ..Default::default() });
         layout.push_pairs(2, range.deferred.take());
-        let (more, count) = (range.more, range.count);
+        let more = range.more;
+        let count = range.count;
         layout.push_message(&pb::RangeResponse { more, count, ..Default::default() });
         layout
     }
 
     pub(super) fn put(put: &mut PutResponse, header: Header) -> Self {
-        let (mut layout, deferred) = (Self::default(), put.deferred.take());
+        let mut layout = Self::default();
+        let deferred = put.deferred.take();
         layout.push_message(&convert::put_response(put.clone(), header));
         layout.push_pairs(2, deferred);
         layout
     }
 
     pub(super) fn delete(delete: &mut DeleteRangeResponse, header: Header) -> Self {
-        let (mut layout, deferred) = (Self::default(), delete.deferred.take());
+        let mut layout = Self::default();
+        let deferred = delete.deferred.take();
         layout.push_message(&convert::delete_response(delete.clone(), header));
         layout.push_pairs(3, deferred);
         layout

@@ -26,7 +26,8 @@ impl Service {
         }
         let until = Instant::now() + self.0.request_timeout;
         loop {
-            let (cache, configured) = (self.status_cache(), self.published().configured_limits);
+            let cache = self.status_cache();
+            let configured = self.published().configured_limits;
             let time_left = until - Instant::now();
             match check_limits(
                 check,

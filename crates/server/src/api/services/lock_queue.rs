@@ -173,7 +173,8 @@ impl Store for Service {
 impl Service {
     /// Creates a watcher that starts directly after the revision of a read on this server.
     pub(super) fn watch_after_read(&self, request: WatchRequest) -> WatchStream {
-        let (watch, revision) = (self.0.driver.watch(), request.start_revision - 1);
+        let watch = self.0.driver.watch();
+        let revision = request.start_revision - 1;
         watch.create(request, revision);
         watch
     }

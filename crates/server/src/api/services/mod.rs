@@ -158,7 +158,8 @@ pub(crate) fn routes(service: &Service) -> Routes {
     let service = Arc::new(service.clone());
     // Give tonic the highest size limit that can be configured. The actual limit is enforced
     // earlier, while the request is being received.
-    let (limit, gzip) = (MESSAGE_SIZE_BYTES_CEILING, CompressionEncoding::Gzip);
+    let limit = MESSAGE_SIZE_BYTES_CEILING;
+    let gzip = CompressionEncoding::Gzip;
     macro_rules! serve {
         ($server:ident) => {
             $server::from_arc(Arc::clone(&service))
@@ -282,7 +283,8 @@ impl Service {
             return Err(errors::failed(Failure::Damaged));
         }
         let proposal = self.0.edge.metrics.proposal();
-        let (member, incarnation) = (self.0.member, self.0.incarnation);
+        let member = self.0.member;
+        let incarnation = self.0.incarnation;
         let origin = Origin { member, incarnation, ticket: Ticket::ZERO };
         let mut command = Command { session, ..Command::new(origin, 0, request).by(by) };
         match self.send(&mut command, size_bytes).await? {
@@ -318,8 +320,8 @@ impl Service {
             }
         }
         let until = Instant::now() + self.0.request_timeout;
-        let (job, key) =
-            (Job::of_write(&command.request, size_bytes), key_of_write(&command.request));
+        let job = Job::of_write(&command.request, size_bytes);
+        let key = key_of_write(&command.request);
         // Stop waiting in the scheduler's queue when a quarter of the timeout is left, because a
         // write that starts just before its timeout would end with an unknown outcome.
         let start_by = until - self.0.request_timeout / 4;

@@ -117,7 +117,8 @@ impl RangeParts {
         let (mut before, mut after) = <(pb::RangeResponse, pb::RangeResponse)>::default();
         if let Some(end) = &end {
             before.header = self.service.header(end.revision);
-            (after.more, after.count) = (end.more, end.count);
+            after.more = end.more;
+            after.count = end.count;
         }
         Ok((reservation.attach(encode(&before, &rows, &after)?), end.is_some()))
     }

@@ -114,7 +114,8 @@ impl Service {
         linearizable: bool,
         time_max: Duration,
     ) -> Result<Result<Answer, RequestError>, Status> {
-        let (job, until) = (Job::of_query(&query, linearizable), Instant::now() + time_max);
+        let job = Job::of_query(&query, linearizable);
+        let until = Instant::now() + time_max;
         let slot = self.schedule(job, key_of_query(&query), Stage::Read, until).await?;
         let outcome = self.query_core(urgency, query, linearizable, until).await?;
         slot.finish(&outcome);
@@ -132,7 +133,8 @@ impl Service {
         let (stored, rest) = self.0.driver.read_stored(batch).await;
         let mut outcome = Outcome::Answered(Ok(Answer::Pairs(Vec::new())));
         if let Some(rest) = rest {
-            let (by, query) = (kvraft_kv::Requester::server(), Box::new(Query::Pairs(rest)));
+            let by = kvraft_kv::Requester::server();
+            let query = Box::new(Query::Pairs(rest));
             let query = Box::new(Query::OnBehalfOf { by, query });
             outcome = self.query_core(Urgency::Ordinary, query, false, until).await?;
         }

@@ -185,7 +185,8 @@ impl Service {
         mut pieces: mpsc::Receiver<Piece>,
         client: &mpsc::Sender<pb::SnapshotResponse>,
     ) -> Result<(), Status> {
-        let (mut waited, mut sent_bytes) = (Duration::ZERO, 0);
+        let mut waited = Duration::ZERO;
+        let mut sent_bytes = 0;
         while let Some((piece, after)) = pieces.recv().await {
             let mut remaining_bytes = after + piece.len() as u64;
             for blob in piece.chunks(PART_SIZE_BYTES) {
@@ -196,7 +197,8 @@ impl Service {
                     waited += began.elapsed();
                     if waited >= RATE_INTERVAL {
                         self.check_rate(sent_bytes, since.elapsed())?;
-                        (waited, sent_bytes) = (Duration::ZERO, 0);
+                        waited = Duration::ZERO;
+                        sent_bytes = 0;
                     }
                     if let Ok(permit) = reserved {
                         break permit.map_err(|_| stopped())?;
@@ -204,7 +206,8 @@ impl Service {
                 };
                 sent_bytes += blob.len();
                 remaining_bytes -= blob.len() as u64;
-                let (blob, version) = (piece.slice_ref(blob), STORAGE_VERSION.to_owned());
+                let blob = piece.slice_ref(blob);
+                let version = STORAGE_VERSION.to_owned();
                 permit.send(pb::SnapshotResponse { header: None, remaining_bytes, blob, version });
             }
         }

@@ -140,7 +140,8 @@ mod tests {
     #[test]
     fn frames_are_the_messages_in_order() {
         let sizes = [10, FRAME_SIZE_BYTES, 0, 3 * FRAME_SIZE_BYTES, FRAME_SIZE_BYTES - 1, 7];
-        let (mut frames, mut sent) = (new_frames(), Vec::new());
+        let mut frames = new_frames();
+        let mut sent = Vec::new();
         let mut responses = sizes.iter().zip(1..).peekable();
         while responses.peek().is_some() {
             while frames.has_room()

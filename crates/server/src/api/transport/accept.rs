@@ -258,7 +258,8 @@ mod tests {
 
     #[test]
     fn memory_shortage_leaves_connections_for_new_clients_and_a_local_operator() {
-        let (permits, mut open) = (ConnectionPermits::of(10_000, String::new()), Vec::new());
+        let permits = ConnectionPermits::of(10_000, String::new());
+        let mut open = Vec::new();
         let mut connect = |pressure, is_local| {
             let admitted = (0..500).filter(|_| permits.admit(pressure, is_local));
             open.extend(admitted.map(|_| permits.free.try_acquire().unwrap()));

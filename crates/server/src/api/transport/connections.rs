@@ -78,7 +78,8 @@ fn respond_unready(request: &Request<Body>, reason: &str) -> Response<Body> {
     if content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
         return tonic::Status::unavailable(format!("not ready: {reason}")).into_http();
     }
-    let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+    let path = request.uri().path();
+    let query = request.uri().query().unwrap_or_default();
     let (status, text) = match path {
         _ if path.starts_with("/livez") => (StatusCode::OK, "ok\n".to_owned()),
         "/health" if query.contains("serializable=true") => {
@@ -105,7 +106,8 @@ async fn spawn_each<F: Future<Output = Result<(), Closing>> + Send + 'static>(
     serve: impl Fn(Connection) -> F,
     stopping: &CancellationToken,
 ) {
-    let (mut connections, mut tasks) = (Box::pin(connections), JoinSet::new());
+    let mut connections = Box::pin(connections);
+    let mut tasks = JoinSet::new();
     let mut log = ClosingLog::default();
     loop {
         tokio::select! {

@@ -81,7 +81,8 @@ impl Nodes {
     pub(super) fn final_placeholders(&mut self) -> Batch {
         let mut batch = Vec::new();
         for (identity, node) in &mut self.nodes {
-            let (last, known) = (node.clock.get(identity), node.known_by_others);
+            let last = node.clock.get(identity);
+            let known = node.known_by_others;
             if node.connection_count == 0 && last != 0 && last < known && known < u64::MAX {
                 node.fill(identity, known + 1, &mut batch);
             }
@@ -106,7 +107,8 @@ impl Nodes {
             if *record.identity != *identity {
                 return Err(invalid_data("record belongs to another node"));
             }
-            let (own, last) = (record.own(), node.clock.get(identity));
+            let own = record.own();
+            let last = node.clock.get(identity);
             if own == 0 || own == u64::MAX {
                 return Err(invalid_data("invalid record number"));
             }
@@ -179,7 +181,8 @@ mod tests {
         let mut nodes = Nodes::default();
         let (first, _) = nodes.register("a").unwrap();
         let (second, _) = nodes.register("b").unwrap();
-        let (mut a, mut b) = (Tracer::new("a"), Tracer::new("b"));
+        let mut a = Tracer::new("a");
+        let mut b = Tracer::new("b");
         nodes.append("a", first, vec![a.create_trace(1)]).unwrap();
         let (token, _) = a.generate_token(1);
         nodes.append("b", second, vec![b.receive_token(&token)]).unwrap();

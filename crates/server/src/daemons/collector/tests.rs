@@ -101,7 +101,8 @@ async fn lost_records_leave_no_gap() {
     let (fixture, collector) = Fixture::start().await;
     let (mut one, _) = Link::open(&collector, "server1").await;
     let (mut two, _) = Link::open(&collector, "server2").await;
-    let (mut first, mut second) = (Tracer::new("server1"), Tracer::new("server2"));
+    let mut first = Tracer::new("server1");
+    let mut second = Tracer::new("server2");
     one.send(&noops(&mut first, 2)).await;
     // server1 creates two records and a trace token, but sends no record to the tracing server.
     // server2 receives the token, so its clock refers to those records.
@@ -164,7 +165,8 @@ async fn newer_process_takes_over_an_identity() {
 async fn replaced_process_stops_tracing() {
     let (_fixture, collector) = Fixture::start().await;
     let outbox = Arc::new(Outbox::new("client1"));
-    let (address, tls) = (collector.local_address().to_string(), TlsSettings::default());
+    let address = collector.local_address().to_string();
+    let tls = TlsSettings::default();
     let sender = Sender::start(Arc::clone(&outbox), address, tls, &Handle::current());
     outbox.gives_tokens().await;
     let (mut new, _) = Link::open(&collector, "client1").await;

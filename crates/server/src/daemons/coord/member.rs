@@ -141,7 +141,8 @@ fn joined(membership: Membership) -> Result<Joined, CoordError> {
         }
         last = entry.id;
         all.push_str(&format!("\n{}={}", entry.id, entry.peer));
-        let (id, name) = (MemberId(entry.id), entry.name);
+        let id = MemberId(entry.id);
+        let name = entry.name;
         list.push(MemberConfig { id, name, peer: entry.peer, client: entry.client });
     }
     if !list.iter().any(|entry| entry.id.0 == member) {
@@ -188,8 +189,10 @@ impl CoordinatorLink {
             cluster: Some(config.cluster.0),
             report_interval_ms: u64::try_from(report_interval.as_millis()).unwrap_or(u64::MAX),
         };
-        let (driver, edge) = (Arc::clone(driver), Arc::clone(edge));
-        let (tls, tracer) = (config.outward_tls(), OptionalTracer(edge.tracer.clone()));
+        let driver = Arc::clone(driver);
+        let edge = Arc::clone(edge);
+        let tls = config.outward_tls();
+        let tracer = OptionalTracer(edge.tracer.clone());
         Some(Self { address, tls, hello, report_interval, driver, edge, tracer })
     }
 

@@ -43,12 +43,15 @@ impl Adopter {
         config: &ServerConfig,
     ) -> Result<Self, StartError> {
         let directory = Arc::new(EtcdDirectory::open(&config.data_dir)?);
-        let (tls, mut tasks) = (start_tls(config)?, JoinSet::new());
+        let tls = start_tls(config)?;
+        let mut tasks = JoinSet::new();
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
-        let (ports, reason) = (Ports::bind(config)?, "adopting etcd's data");
+        let ports = Ports::bind(config)?;
+        let reason = "adopting etcd's data";
         tasks.spawn(ports.serve_unready(tls.clients, config.client_cert_auth, reason));
         tracing::info!(data = %config.data_dir.display(), "found etcd's data; checking it");
-        let (reader, wal_dir) = (Arc::clone(&directory), starter.options.0.etcd_wal_dir.clone());
+        let reader = Arc::clone(&directory);
+        let wal_dir = starter.options.0.etcd_wal_dir.clone();
         let data = run_cancellable(move |cancelled| {
             reader.read(Some(Path::new(&wal_dir)).filter(|_| !wal_dir.is_empty()), cancelled)
         });
@@ -126,7 +129,8 @@ impl Adopter {
         config: &ServerConfig,
     ) -> Result<Step, StartError> {
         self.report(starter, |data| data.staged = None);
-        let (seed, copy_count) = (conversion.seed(), 1 + u64::from(conversion.source.is_some()));
+        let seed = conversion.seed();
+        let copy_count = 1 + u64::from(conversion.source.is_some());
         let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &starter.options);
         let written = self.write_copy(conversion, starter).await;
         let written = written.and_then(|converted| {
@@ -163,14 +167,15 @@ impl Adopter {
         conversion: Conversion,
         starter: &Starter,
     ) -> Result<Converted, FetchError> {
-        let (directory, index) = (Arc::clone(&self.directory), conversion.state.index);
+        let directory = Arc::clone(&self.directory);
+        let index = conversion.state.index;
         directory.discard_copy().map_err(FetchError::Disk)?;
         let mut fetched = None;
         if let Some(source) = &conversion.source {
             tracing::info!(source, index, "fetching etcd's newest database");
             let file = fetched.insert(directory.create_fetched().map_err(FetchError::Disk)?);
-            let (tls, ids) =
-                (starter.queries.tls.as_deref(), (conversion.cluster, conversion.member));
+            let tls = starter.queries.tls.as_deref();
+            let ids = (conversion.cluster, conversion.member);
             let size = directory.database().size().map_err(FetchError::Disk)?;
             // Dropping this future cancels the transfer.
             let never = CancellationToken::new();

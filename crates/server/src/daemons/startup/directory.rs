@@ -26,7 +26,8 @@ pub(super) async fn provenance(config: &ServerConfig) -> Result<Provenance, Disk
 impl Starter {
     /// Passes the state of a directory without etcd's data to the state machine.
     pub(super) async fn read_disk(&mut self, config: &ServerConfig) -> Result<(), StartError> {
-        let (settings, data_dir) = (&self.startup.settings, config.data_dir.clone());
+        let settings = &self.startup.settings;
+        let data_dir = config.data_dir.clone();
         let disk = match (read_identity(&data_dir), &config.join) {
             (Ok(None), Some(join)) => {
                 self.queries.add_members(&join.members, config.member);
@@ -53,11 +54,12 @@ impl Starter {
 
     /// Chooses or changes the layout, and records whether `force-new-cluster` is set.
     pub(super) async fn arrange_directory(&self, config: &ServerConfig) -> Result<(), DiskError> {
-        let (data_dir, hold) = (config.data_dir.clone(), self.options.0.version_hold);
+        let data_dir = config.data_dir.clone();
+        let hold = self.options.0.version_hold;
         let is_created = self.creates_member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
         let settings = &self.startup.settings;
-        let (wants_member_directory, is_forced) =
-            (settings.member_directory, settings.force_new_cluster);
+        let wants_member_directory = settings.member_directory;
+        let is_forced = settings.force_new_cluster;
         on_thread(move || {
             staged_restore::clean_up(&data_dir)?;
             if is_created && matches!(read_identity(&data_dir), Ok(None)) {
@@ -75,13 +77,16 @@ impl Starter {
 fn read_members(data_dir: &Path) -> Result<StoredMembers, DiskError> {
     let found = survey(&RealDisk::open(data_dir)?, &Options::default());
     let found = found.map_err(|error| refusal(data_dir, &error))?;
-    let (cluster, member, is_whole) = (Some(found.cluster), Some(found.member), found.is_whole());
+    let cluster = Some(found.cluster);
+    let member = Some(found.member);
+    let is_whole = found.is_whole();
     Ok(StoredMembers { cluster, members: found.members, member, is_whole })
 }
 
 /// Makes this server the only member of a cluster with a new id, which rejects the old members.
 pub(super) async fn force_new_cluster(config: &mut ServerConfig) -> Result<(), DiskError> {
-    let (data_dir, cluster) = (config.data_dir.clone(), ClusterId(random_u64() >> 1 | 1));
+    let data_dir = config.data_dir.clone();
+    let cluster = ClusterId(random_u64() >> 1 | 1);
     let convert = move || {
         let disk = RealDisk::open(&data_dir)?;
         let converted = kvraft_backup::force_new_cluster(&disk, &Options::default(), cluster);

@@ -35,7 +35,8 @@ impl Founder {
     /// that is not derived from the cluster token.
     #[must_use]
     pub fn new(file: &ConfigFile) -> Option<Self> {
-        let (token, unsalted_cluster) = (file.cluster_token.clone(), unsalted_cluster_id(file));
+        let token = file.cluster_token.clone();
+        let unsalted_cluster = unsalted_cluster_id(file);
         let is_derived = |id| token.is_some() && IdSalt::between(id, unsalted_cluster).is_some();
         let own = file.members.iter().filter(|member| {
             Some(&member.name) == file.name.as_ref()
@@ -103,7 +104,8 @@ impl Founder {
         for listed in &mut config.members {
             listed.id = ids.member_in(cluster, listed.id);
         }
-        (config.cluster, config.member) = (cluster, member);
+        config.cluster = cluster;
+        config.member = member;
         tracing::info!(
             cluster = format_args!("{cluster:x}"),
             member = format_args!("{member:x}"),

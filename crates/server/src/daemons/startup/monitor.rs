@@ -43,8 +43,10 @@ pub(super) enum Stop {
 
 fn status(server: &Server, config: &ServerConfig) -> Status {
     let cache = &server.edge().status_cache;
-    let (raft, (founding, directories)) = (cache.snapshot().raft, cache.lineage());
-    let (cluster, has_data) = (Some(config.cluster), raft.last != Position::ZERO);
+    let raft = cache.snapshot().raft;
+    let (founding, directories) = cache.lineage();
+    let cluster = Some(config.cluster);
+    let has_data = raft.last != Position::ZERO;
     Status {
         member: config.member,
         provenance: Provenance { cluster, founding, directories, has_data },

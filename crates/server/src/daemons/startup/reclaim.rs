@@ -80,7 +80,8 @@ impl Starter {
         if !conditions().allow_deletion() {
             return;
         }
-        let (path, read) = (folder.display().to_string(), folder.clone());
+        let path = folder.display().to_string();
+        let read = folder.clone();
         // An unreadable directory has no ids, so it is kept.
         let old_data = on_thread(move || read_provenance(&read)).await.unwrap_or_default();
         let reports = self.queries.run(Query::Full, None).await.reports(&self.startup.settings);

@@ -52,7 +52,8 @@ impl Starter {
         config: &ServerConfig,
         server: Option<&Server>,
     ) -> Result<Replacement, StartError> {
-        let (settings, tls) = (&self.startup.settings, self.queries.tls.as_deref());
+        let settings = &self.startup.settings;
+        let tls = self.queries.tls.as_deref();
         let timeout = config.request_time_max() + ROUND_TRIP_TIME_MAX;
         let peers = server.and_then(|server| server.edge().peers.get());
         let incarnation = peers.map_or_else(new_incarnation, PeerNet::incarnation);
@@ -79,7 +80,8 @@ impl Starter {
             listener.shutdown().await;
             match response {
                 Ok(Replaced { member, introduction }) => {
-                    let (list, proof) = (introduction.list.members, target.on_committed());
+                    let list = introduction.list.members;
+                    let proof = target.on_committed();
                     return Ok(Replacement::Granted(NewMember {
                         cluster: *cluster,
                         member,
@@ -116,7 +118,8 @@ pub(super) async fn check_readded(
     responses: &Responses,
     config: &ServerConfig,
 ) -> Result<Option<NewMember>, StartError> {
-    let (old, new) = (hex(config.member), hex(readded.member));
+    let old = hex(config.member);
+    let new = hex(readded.member);
     let Some(proof) = readded.prove(&provenance(config).await?) else {
         tracing::warn!(
             old,
@@ -140,7 +143,8 @@ pub(super) async fn check_readded(
 }
 
 fn to_proto(ListedMember { id, info, is_learner }: ListedMember) -> pb::Member {
-    let (peer_ur_ls, client_ur_ls) = (info.peer_addresses, info.client_addresses);
+    let peer_ur_ls = info.peer_addresses;
+    let client_ur_ls = info.client_addresses;
     pb::Member { id: id.0, name: info.name, peer_ur_ls, client_ur_ls, is_learner }
 }
 
@@ -149,7 +153,8 @@ pub(super) fn set_ids(config: &mut ServerConfig, cluster: ClusterId, member: Mem
     let old = config.member;
     config.members.retain(|listed| listed.id == old || listed.id != member);
     config.members.iter_mut().filter(|own| own.id == old).for_each(|own| own.id = member);
-    (config.cluster, config.member) = (cluster, member);
+    config.cluster = cluster;
+    config.member = member;
 }
 
 /// Moves the old member's files out of the way.
@@ -182,6 +187,7 @@ pub(super) fn start_over(config: &mut ServerConfig, member: MemberId, peer: &Run
         },
     };
     config.members = peer.members.iter().map(convert).collect();
-    (config.cluster, config.member) = (peer.cluster, member);
+    config.cluster = peer.cluster;
+    config.member = member;
     tracing::warn!("the cluster was never founded; starting as an initial member");
 }

@@ -158,7 +158,8 @@ impl Restorer {
                 Err(error) => tracing::warn!(%error, "the age of the restored data is unknown"),
             }
         }
-        let (tls, ports) = (start_tls(config)?, Ports::bind(config)?);
+        let tls = start_tls(config)?;
+        let ports = Ports::bind(config)?;
         let peer_ports = Port::bind_peers(config)?;
         let state = watch::Sender::new(RestoreState {
             report: RestoreReport {
@@ -189,7 +190,8 @@ impl Restorer {
         volume: Fingerprint,
         read: BackupReader,
     ) -> Result<Option<RestoredCopy>, StartError> {
-        let (mut log, listening_since) = (WaitLog::default(), Instant::now());
+        let mut log = WaitLog::default();
+        let listening_since = Instant::now();
         loop {
             let responses = starter.queries.run(Query::Full, None).await;
             volume.check(&config.data_dir)?;
@@ -249,7 +251,8 @@ impl Restorer {
                 "restore-start-revision is valid for one restore; raise it before another"
             );
         }
-        let (options, data_dir) = (options.clone(), self.staged.copy_path());
+        let options = options.clone();
+        let data_dir = self.staged.copy_path();
         let notes = run_cancellable(move |cancelled| {
             read(&RestoreJob {
                 version_hold: options.0.version_hold.version(),

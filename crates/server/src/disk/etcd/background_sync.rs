@@ -165,7 +165,8 @@ mod tests {
     fn synced_files_survive_a_power_loss_after_the_return() {
         let names = || (0..PENDING_COUNT_MAX * 2).map(|number| format!("{number:03}"));
         for seed in 0..20 {
-            let (disk, mut prng) = (SimDisk::default(), Prng::new(seed));
+            let disk = SimDisk::default();
+            let mut prng = Prng::new(seed);
             let write = |disk: &dyn Disk| {
                 let files: Vec<_> = names().map(|name| disk.create(&name).unwrap()).collect();
                 // There are more files than the queue holds, so each file's sync has begun before

@@ -17,7 +17,9 @@ pub(crate) fn track(
     cancelled: &CancellationToken,
 ) -> impl FnMut(u64) -> bool + use<> {
     let cancelled = cancelled.clone();
-    let (mut bytes, mut next_check, mut logged_at) = (0, 0, Instant::now());
+    let mut bytes = 0;
+    let mut next_check = 0;
+    let mut logged_at = Instant::now();
     move |more| {
         bytes += more;
         if more > 0 && bytes < next_check {

@@ -27,7 +27,8 @@ fn read(directory: &EtcdDirectory) -> EtcdData {
 }
 
 fn conversion(data: &EtcdData) -> Conversion {
-    let (cluster, member) = (ClusterId(u64::MAX - 2), MemberId(u64::MAX - 9));
+    let cluster = ClusterId(u64::MAX - 2);
+    let member = MemberId(u64::MAX - 9);
     let members = Members::new([member]).unwrap();
     Conversion { cluster, member, members, state: data.state, position: data.reached, source: None }
 }

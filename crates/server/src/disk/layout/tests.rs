@@ -20,7 +20,8 @@ fn directory(entries: &str) -> TempDir {
 }
 
 fn flat() -> TempDir {
-    let (folder, member) = (directory("member peers.pem flight/000000000001.flight"), MemberId(1));
+    let folder = directory("member peers.pem flight/000000000001.flight");
+    let member = MemberId(1);
     let members = Members::new([member]).unwrap();
     let identity = Identity { cluster: ClusterId(1), member, members, directory: 1 };
     kvraft_store::format(&RealDisk::open(folder.path()).unwrap(), &identity).unwrap();
@@ -103,7 +104,8 @@ fn move_that_is_interrupted_at_any_step_is_completed() {
     let files = server_files(flat().path());
     for moved_count in 0..=files.len() + 1 {
         let folder = flat();
-        let (data_dir, moving) = (folder.path(), folder.path().join(MOVING));
+        let data_dir = folder.path();
+        let moving = folder.path().join(MOVING);
         fs::create_dir(&moving).unwrap();
         for name in files.iter().take(moved_count) {
             fs::rename(data_dir.join(name), moving.join(name)).unwrap();

@@ -43,7 +43,8 @@ fn assert_restored(data_dir: &Path, folder: &Path) {
 fn staged_copy_survives_a_restart_and_counts_as_empty_until_the_commit() {
     for (wants_member, has_member) in [(false, false), (true, false), (true, true)] {
         let root = tempfile::tempdir().unwrap();
-        let (data_dir, member) = (root.path(), root.path().join(MEMBER));
+        let data_dir = root.path();
+        let member = root.path().join(MEMBER);
         if has_member {
             fs::create_dir_all(member.join("journal")).unwrap();
         }
@@ -63,7 +64,8 @@ fn staged_copy_survives_a_restart_and_counts_as_empty_until_the_commit() {
 fn interrupted_commit_of_the_flat_layout_is_completed() {
     for moved_count in 0..=3 {
         let root = tempfile::tempdir().unwrap();
-        let (data_dir, adopted) = (root.path(), root.path().join(ADOPTED));
+        let data_dir = root.path();
+        let adopted = root.path().join(ADOPTED);
         fs::rename(stage(data_dir).copy_path(), &adopted).unwrap();
         for name in &["identity", "journal", "table"][..moved_count] {
             fs::rename(adopted.join(name), data_dir.join(name)).unwrap();

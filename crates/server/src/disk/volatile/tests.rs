@@ -156,7 +156,8 @@ fn content_agrees_with_a_model() {
     let mut prng = Prng::new(3);
     let mut disk = open(dir.path());
     let mut file = write_durably(&disk, "a", b"");
-    let (mut seen, mut durable) = (Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut durable = Vec::new();
     for _ in 0..2000 {
         match prng.below(20) {
             0 => {
@@ -199,7 +200,8 @@ fn names_agree_with_a_model() {
     let dir = tempfile::tempdir().unwrap();
     let mut prng = Prng::new(4);
     let mut disk = open(dir.path());
-    let (mut seen, mut durable) = (BTreeMap::new(), BTreeMap::new());
+    let mut seen = BTreeMap::new();
+    let mut durable = BTreeMap::new();
     for step in 0..2000_u32 {
         let name = ["a", "b", "c", "d"][usize::try_from(prng.below(4)).unwrap()].to_owned();
         let other = ["a", "b", "c", "d"][usize::try_from(prng.below(4)).unwrap()].to_owned();

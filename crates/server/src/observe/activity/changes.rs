@@ -78,7 +78,8 @@ mod tests {
     use super::*;
 
     fn change(key: &str, range_end: &str) -> Changed {
-        let (key, range_end) = (key.as_bytes().to_vec().into(), range_end.as_bytes().to_vec());
+        let key = key.as_bytes().to_vec().into();
+        let range_end = range_end.as_bytes().to_vec();
         Changed { key, range_end: range_end.into(), ..Changed::default() }
     }
 

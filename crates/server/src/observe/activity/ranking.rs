@@ -79,7 +79,8 @@ impl Ranking {
 
     /// Returns the busiest names of two periods together.
     pub(super) fn busiest(periods: [&Self; 2], limit: usize) -> Vec<Busy> {
-        let (mut sums, mut total) = (BTreeMap::<&[u8], Busy>::new(), Volume::default());
+        let mut sums = BTreeMap::<&[u8], Busy>::new();
+        let mut total = Volume::default();
         for period in periods {
             total = total.plus(period.total.requests, period.total.size_bytes);
             for (name, count) in &period.counts {

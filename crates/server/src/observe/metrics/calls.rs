@@ -75,7 +75,9 @@ struct Method {
 
 impl Calls {
     pub(super) fn new(registry: &mut Registry, has_times: bool) -> Self {
-        let (mut methods, mut labels, mut by_path) = (Vec::new(), Vec::new(), HashMap::new());
+        let mut methods = Vec::new();
+        let mut labels = Vec::new();
+        let mut by_path = HashMap::new();
         let mut add = |service: &str, name: &str, kind| {
             by_path.insert(format!("/{service}/{name}"), methods.len());
             let times = || Histogram::new(TIME_BOUNDS_MS.map(Duration::from_millis));
@@ -156,7 +158,8 @@ impl Call {
     ) -> Self {
         let calls = &metrics.calls;
         let method = calls.by_path.get(path).copied();
-        let (mut began, mut expires_at) = (None, None);
+        let mut began = None;
+        let mut expires_at = None;
         if let Some(method) = method.map(|method| &calls.methods[method]) {
             method.started.inc();
             calls.versions.count(headers, method.kind == UNARY);
@@ -229,7 +232,8 @@ mod tests {
 
     #[test]
     fn cancellation_at_the_deadline_counts_as_a_timeout() {
-        let (metrics, path) = (metrics(), "/etcdserverpb.KV/Put");
+        let metrics = metrics();
+        let path = "/etcdserverpb.KV/Put";
         for timeout_s in [None, Some(3600), Some(0)] {
             drop(Call::begin(
                 &metrics,

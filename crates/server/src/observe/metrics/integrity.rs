@@ -179,7 +179,8 @@ impl Integrity {
             }
             IntegrityEvent::Repaired { part, count, from } => {
                 self.repaired[*part as usize].inc_by(*count);
-                let (part, peer) = (part.name(), from.map(hex));
+                let part = part.name();
+                let peer = from.map(hex);
                 tracing::info!(part, count, peer, "repaired damaged data");
             }
             IntegrityEvent::Removed(count) => {
@@ -232,7 +233,8 @@ impl Integrity {
 }
 
 fn log_lost(record: &LostRecord) {
-    let (key, revision) = (record.key.escape_ascii(), record.revision.0);
+    let key = record.key.escape_ascii();
+    let revision = record.revision.0;
     match record.obsolete_at.map(|at| at.0) {
         None => tracing::error!(
             %key,
@@ -323,9 +325,12 @@ mod tests {
 
     #[test]
     fn table_that_was_set_aside_is_repaired_once_its_state_is_applied_again() {
-        let (path, detail, released) = (String::new(), String::new(), Position::ZERO);
+        let path = String::new();
+        let detail = String::new();
+        let released = Position::ZERO;
         let notes = [Note::TableSetAside { path, detail, released }];
-        let (waiting, replaying) = (status(9, true, false), status(8, false, false));
+        let waiting = status(9, true, false);
+        let replaying = status(8, false, false);
         let restored = || status(9, false, false);
         assert_eq!(repairs(&notes, [waiting, replaying, restored(), restored()]), [0, 0, 1, 1]);
     }

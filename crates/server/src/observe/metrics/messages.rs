@@ -32,7 +32,8 @@ impl MessageCounter {
             let skipped = self.remaining.min(data.len());
             self.remaining -= skipped;
             let Some((byte, rest)) = data[skipped..].split_first() else { return count };
-            (self.prefix[self.prefix_len], data) = (*byte, rest);
+            self.prefix[self.prefix_len] = *byte;
+            data = rest;
             self.prefix_len += 1;
             if self.prefix_len == GRPC_PREFIX_SIZE {
                 (self.prefix_len, self.remaining) = (0, self.declared_size());

@@ -190,7 +190,8 @@ mod tests {
         for (ms, applied, is_applying, expected) in
             [(500, 1, false, 0), (60, 2, false, 0), (60, 2, true, 0), (60, 3, false, 1)]
         {
-            let (duration, applied) = (Duration::from_millis(ms), Index(applied));
+            let duration = Duration::from_millis(ms);
+            let applied = Index(applied);
             observer.on_applied(ApplyStep { duration, applied, is_applying });
             assert_eq!(metrics.turns.slow_applies.get(), expected);
         }

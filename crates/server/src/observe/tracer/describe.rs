@@ -94,7 +94,8 @@ pub(super) fn received(
                 )?)
             }
             Body::TimeoutNow => {
-                let (from, term) = (message.from.0, message.term.0);
+                let from = message.from.0;
+                let term = message.term.0;
                 Action::TimeoutNowRecvd { server_id: me.0, from, term }
             }
             _ => match vote_request(message) {
@@ -249,7 +250,8 @@ pub(super) fn event(me: MemberId, event: &Event) -> Vec<Action> {
             Action::LogTruncated { server_id, first_index: first.0 }
         }
         Event::SnapshotInstalled { position } => {
-            let (index, term) = (position.index.0, position.term.0);
+            let index = position.index.0;
+            let term = position.term.0;
             Action::SnapshotInstalled { server_id, index, term }
         }
         _ => return Vec::new(),

@@ -126,7 +126,8 @@ fn heartbeat_response_that_advances_the_match_is_traced() {
     let tracer = started_tracer();
     let answer = |index| {
         let matched = Position::new(Term(1), Index(index));
-        let (round, last) = (1, matched.index);
+        let round = 1;
+        let last = matched.index;
         raft_frame(Body::HeartbeatAnswer { round, received: last, last, matched })
     };
     assert_eq!(tracer.on_frame_sent(MemberId(2), answer(0)), answer(0), "no match position");

@@ -109,8 +109,10 @@ fn last(seen: &Observed) -> [u64; 2] {
 /// connections deliver frames again, and no frame is ever damaged or out of order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn traffic_survives_hundreds_of_reconnects() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
-    let (to_a, to_b) = (Proxy::start(a_at).await, Proxy::start(b_at).await);
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let to_a = Proxy::start(a_at).await;
+    let to_b = Proxy::start(b_at).await;
     let (a, a_seen) = start_observed(a, config(A, &[(B, to_b.address)]));
     let (b, b_seen) = start_observed(b, config(B, &[(A, to_a.address)]));
     let stop = Arc::new(AtomicBool::new(false));

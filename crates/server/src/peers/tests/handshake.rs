@@ -62,7 +62,8 @@ pub(super) async fn assert_closed(socket: &mut Socket) {
 
 #[tokio::test]
 async fn invalid_handshakes_are_rejected_with_a_reason() {
-    let ((a, at), (_b, b_at)) = (listener(), listener());
+    let (a, at) = listener();
+    let (_b, b_at) = listener();
     let _a = start(a, config(A, &[(B, b_at)]));
     let cases = [
         (Hello { cluster: ClusterId(0xbad), ..hello() }, "belongs to cluster bad"),
@@ -89,7 +90,8 @@ async fn invalid_handshakes_are_rejected_with_a_reason() {
 /// A joining server gets the member list without knowing the cluster id.
 #[tokio::test]
 async fn member_list_is_served_without_a_cluster_id() {
-    let ((a, at), (_b, b_at)) = (listener(), listener());
+    let (a, at) = listener();
+    let (_b, b_at) = listener();
     let mut config = config(A, &[(B, b_at)]);
     let member = Member { id: 1, name: "a".to_owned(), ..Member::default() };
     let list = MemberListResponse { members: vec![member], ..MemberListResponse::default() };
@@ -103,7 +105,8 @@ async fn member_list_is_served_without_a_cluster_id() {
 /// The handshake needs longer than the initial timeout of a step, as it does between continents.
 #[tokio::test]
 async fn distant_peer_connects() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let proxy = Proxy::start(b_at).await;
     proxy.slow_down(Duration::from_millis(550));
     let mut a = start(a, config(A, &[(B, proxy.address)]));
@@ -139,7 +142,9 @@ impl PeerListener for IdentityChecker {
 
 #[tokio::test]
 async fn older_build_is_accepted_if_its_own_address_is_silent() {
-    let ((a, at), (b, b_at), (_silent, silent_at)) = (listener(), listener(), listener());
+    let (a, at) = listener();
+    let (b, b_at) = listener();
+    let (_silent, silent_at) = listener();
     let mut older = config(B, &[]);
     let header = ResponseHeader { cluster_id: CLUSTER.0, ..ResponseHeader::default() };
     older.peers.introduction.list.header = Some(header);
@@ -173,7 +178,8 @@ async fn garbage_on_the_port_is_harmless() {
 /// A corrupted, repeated, oversized or text frame is not delivered, and closes the connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_frames_close_the_connection() {
-    let ((a, at), (_closed, b_at)) = (listener(), closed_port());
+    let (a, at) = listener();
+    let (_closed, b_at) = closed_port();
     let mut a = start(a, config(A, &[(B, b_at)]));
     let good = seal(1, b"good");
     let mut flipped = seal(2, b"bad").to_vec();

@@ -30,7 +30,8 @@ impl PeerListener for Identified {
     }
 
     fn identity(&self) -> Option<PeerIdentity> {
-        let (members, directories) = ([A, B].into(), [(A, 1), (B, 2)].into());
+        let members = [A, B].into();
+        let directories = [(A, 1), (B, 2)].into();
         Some(PeerIdentity { member: self.0, members, directories, ..PeerIdentity::default() })
     }
 }
@@ -88,7 +89,9 @@ async fn copy_does_not_disturb_the_original_with_any_builds() {
 /// A process that was accepted at another address loses its connections to the listed one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn original_displaces_a_copy_when_it_returns() {
-    let ((a, a_at), (b, b_at), (other, other_at)) = (listener(), listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let (other, other_at) = listener();
     let mut a = start_process((A, 1), a, &[(A, a_at), (B, other_at)], true);
     let mut copy = start_process((B, COPY), other, &[(A, a_at), (B, other_at)], true);
     a.connected(B).await;
@@ -117,7 +120,8 @@ async fn restart_with_a_lower_incarnation_is_accepted() {
 /// With a full inbox, a bulk frame waits, and a control frame is dropped and counted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_inbox_delays_bulk_frames_and_drops_control_frames() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let room = Arc::new(AtomicBool::new(false));
     let (sender, mut taken) = unbounded_channel();
     let has_room = Arc::clone(&room);

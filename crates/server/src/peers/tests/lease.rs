@@ -29,7 +29,8 @@ fn hello_with(lease: Option<LeaseTerms>) -> Hello {
 /// sides.
 #[tokio::test]
 async fn different_lease_settings_are_rejected() {
-    let ((a, at), (_b, b_at)) = (listener(), listener());
+    let (a, at) = listener();
+    let (_b, b_at) = listener();
     let _a = start(a, PeerConfig { lease: Some(TERMS), ..config(A, &[(B, b_at)]) });
     let slower = LeaseTerms { election_timeout: Duration::from_secs(2), ..TERMS };
     let wilder = LeaseTerms { drift_ppm_max: 7, ..TERMS };
@@ -60,7 +61,8 @@ async fn different_lease_settings_are_rejected() {
 /// them.
 #[tokio::test]
 async fn server_without_lease_reads_rejects_a_peer_with_them() {
-    let ((a, at), (_b, b_at)) = (listener(), listener());
+    let (a, at) = listener();
+    let (_b, b_at) = listener();
     let _a = start(a, config(A, &[(B, b_at)]));
     let (_, answer) = greet(at, &hello_with(Some(TERMS))).await;
     let Some(HelloResponse::OtherTerms { reason }) = answer else { panic!("{answer:?}") };

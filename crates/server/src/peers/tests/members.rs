@@ -39,12 +39,15 @@ fn impatient(config: PeerConfig) -> PeerConfig {
 /// A third server joins two busy ones. It can send and receive, and none of their frames is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adding_a_peer_does_not_disturb_other_connections() {
-    let ((a, a_at), (b, b_at), (c, c_at)) = (listener(), listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let (c, c_at) = listener();
     let mut a = start(a, config(A, &[(B, b_at)]));
     let mut b = start(b, config(B, &[(A, a_at)]));
     a.connected(B).await;
     let stop = Arc::new(AtomicBool::new(false));
-    let (net, stopped) = (Arc::clone(&a.net), Arc::clone(&stop));
+    let net = Arc::clone(&a.net);
+    let stopped = Arc::clone(&stop);
     let load = std::thread::spawn(move || {
         let mut number = 0_u64;
         while !stopped.load(Ordering::Relaxed) {
@@ -66,7 +69,8 @@ async fn adding_a_peer_does_not_disturb_other_connections() {
     c.send(B, b"here I am").await;
     stop.store(true, Ordering::Relaxed);
     let sent = load.join().unwrap();
-    let (mut expected, mut greeted) = (0, false);
+    let mut expected = 0;
+    let mut greeted = false;
     while expected < sent || !greeted {
         match b.event().await {
             PeerEvent::Frame { peer: A, payload, .. } => {
@@ -85,7 +89,8 @@ async fn adding_a_peer_does_not_disturb_other_connections() {
 /// permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_is_notified_and_disconnected() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let mut a = start(a, impatient(config(A, &[(A, a_at), (B, b_at)])));
     let mut b = start(b, impatient(config(B, &[(A, a_at), (B, b_at)])));
     a.connected(B).await;
@@ -120,7 +125,8 @@ impl PeerListener for Founder {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_founder_is_notified_immediately() {
     for is_replaced in [false, true] {
-        let ((a, a_at), (b, b_at)) = (listener(), listener());
+        let (a, a_at) = listener();
+        let (b, b_at) = listener();
         let (of_a, of_b) = match is_replaced {
             true => (vec![(A, a_at), (C, b_at)], Vec::new()),
             false => (vec![(A, a_at)], vec![(A, a_at)]),
@@ -155,7 +161,8 @@ async fn claim_removal(listener: &TcpListener) -> Option<ConnectionKind> {
 /// soon afterwards, the server keeps running.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_removal_claim_is_ignored() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let both = [(A, a_at), (B, b_at)];
     let mut b = start(b, PeerConfig { linger: TEST_TIME_MAX, ..impatient(config(B, &both)) });
     a.set_nonblocking(true).unwrap();
@@ -197,7 +204,8 @@ async fn only_committed_removal_is_reported_in_the_dialers_protocol() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uncommitted_removal_keeps_connections_open() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let mut a = start(a, impatient(config(A, &[(B, b_at)])));
     let mut b = start(b, config(B, &[(A, a_at)]));
     a.connected(B).await;
@@ -216,7 +224,9 @@ async fn uncommitted_removal_keeps_connections_open() {
 /// connection, but is dialled as soon as there is none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_known_addresses_are_dialed() {
-    let ((a, a_at), (b, b_at), (elsewhere, new_at)) = (listener(), listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let (elsewhere, new_at) = listener();
     let (_closed, closed_at) = closed_port();
     let mut peers = peers_at(&[(B, closed_at)]);
     peers.addresses.get_mut(&B).unwrap().push(b_at.to_string());
@@ -237,7 +247,9 @@ async fn all_known_addresses_are_dialed() {
 /// A peer's own advertised address works even if the cluster's is wrong.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn advertised_address_is_dialed() {
-    let ((a, a_at), (b, b_at), (_closed, closed_at)) = (listener(), listener(), closed_port());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let (_closed, closed_at) = closed_port();
     let mut a = start(a, config(A, &[(B, closed_at)]));
     let mut b = start(b, config(B, &[(A, a_at), (B, b_at)]));
     a.connected(B).await;
@@ -249,7 +261,8 @@ async fn advertised_address_is_dialed() {
 /// disconnects. It is rejected once its id is known to be removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_member_is_admitted_as_a_guest() {
-    let ((a, a_at), (c, c_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (c, c_at) = listener();
     let mut a = start(a, impatient(config(A, &[(A, a_at)])));
     let mut c = start(c, config(C, &[(A, a_at), (C, c_at)]));
     c.send(A, b"news").await;

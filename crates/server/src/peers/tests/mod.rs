@@ -106,6 +106,7 @@ fn start(listener: TcpListener, config: PeerConfig) -> Server {
 
 /// Two servers that know each other.
 fn pair() -> (Server, Server) {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     (start(a, config(A, &[(B, b_at)])), start(b, config(B, &[(A, a_at)])))
 }

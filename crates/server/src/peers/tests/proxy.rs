@@ -22,7 +22,8 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (connections, pause): (Arc<Mutex<JoinSet<()>>>, _) = Default::default();
-        let (tasks, shared_pause) = (Arc::clone(&connections), Arc::clone(&pause));
+        let tasks = Arc::clone(&connections);
+        let shared_pause = Arc::clone(&pause);
         let mut listening = JoinSet::new();
         listening.spawn(async move {
             loop {
@@ -51,7 +52,8 @@ impl Proxy {
 
 async fn relay(mut source: TcpStream, target: SocketAddr, pause: Arc<Mutex<Duration>>) {
     let Ok(mut target) = TcpStream::connect(target).await else { return };
-    let ((source_in, source_out), (target_in, target_out)) = (source.split(), target.split());
+    let (source_in, source_out) = source.split();
+    let (target_in, target_out) = target.split();
     // Closing either direction closes both.
     tokio::select! {
         _ = forward(source_in, target_out, &pause) => {}

@@ -56,7 +56,8 @@ async fn undeliverable_frames_are_dropped_and_counted() {
 /// restart is detected too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_exit_is_detected_immediately() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let again = b.try_clone().unwrap();
     let patient = PeerConfig { silence_max: TEST_TIME_MAX * 2, ..config(A, &[(B, b_at)]) };
     let mut a = start(a, patient);
@@ -72,7 +73,8 @@ async fn peer_exit_is_detected_immediately() {
 /// leader appear alive, so without another event, failover would wait for the election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnection_is_reported_again_after_late_frames() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let proxy = Proxy::start(b_at).await;
     let mut a = start(a, config(A, &[(B, proxy.address)]));
     let b = start(b, config(B, &[(A, a_at)]));
@@ -88,7 +90,8 @@ async fn disconnection_is_reported_again_after_late_frames() {
 /// A peer that accepts and then goes silent is disconnected after the silence timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresponsive_peer_is_disconnected() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
     let proxy = Proxy::start(b_at).await;
     let mut quick = config(A, &[(B, proxy.address)]);
     quick.ping_interval = Duration::from_millis(20);
@@ -104,8 +107,10 @@ async fn unresponsive_peer_is_disconnected() {
 /// flowing. It is resent if a busy machine has caused a disconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_frame_on_a_slow_link_does_not_time_out() {
-    let ((a, a_at), (b, b_at)) = (listener(), listener());
-    let (to_a, to_b) = (Proxy::start(a_at).await, Proxy::start(b_at).await);
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let to_a = Proxy::start(a_at).await;
+    let to_b = Proxy::start(b_at).await;
     let quick = |config| PeerConfig { silence_max: Duration::from_millis(500), ..config };
     let mut a = start(a, quick(config(A, &[(B, to_b.address)])));
     let mut b = start(b, quick(config(B, &[(A, to_a.address)])));
@@ -130,7 +135,8 @@ async fn large_frame_on_a_slow_link_does_not_time_out() {
 /// its progress without one.
 #[tokio::test]
 async fn bulk_connection_sends_pongs_during_a_frame() {
-    let ((a, at), (_b, b_at)) = (listener(), listener());
+    let (a, at) = listener();
+    let (_b, b_at) = listener();
     let _a =
         start(a, PeerConfig { ping_interval: Duration::from_millis(1), ..config(A, &[(B, b_at)]) });
     let (mut socket, _) = greet(at, &Hello { kind: ConnectionKind::Bulk, ..hello() }).await;
@@ -143,7 +149,9 @@ async fn bulk_connection_sends_pongs_during_a_frame() {
 /// A peer that does not read fills only its own bounded queue, and delays no other peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_peer_does_not_block_another() {
-    let ((a, a_at), (b, b_at), (c, c_at)) = (listener(), listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let (c, c_at) = listener();
     let proxy = Proxy::start(b_at).await;
     // The frozen peer must not time out during the test.
     let patient = |config| PeerConfig { silence_max: TEST_TIME_MAX * 10, ..config };

@@ -89,7 +89,8 @@ pub(super) fn run_journal(
     inputs: &Receiver<JournalMsg>,
     host: &DiskLaneHost,
 ) {
-    let (mut inbox, mut outputs) = (Vec::new(), Vec::new());
+    let mut inbox = Vec::new();
+    let mut outputs = Vec::new();
     let mut running = true;
     while running {
         let Ok(first) = inputs.recv() else {
@@ -118,9 +119,12 @@ pub(super) fn run_journal(
 pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: &DiskLaneHost) {
     let DiskLaneHost { edge, clock, .. } = host;
     let mut inputs = TableQueue::new(inputs);
-    let (mut inbox, mut outputs, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
+    let mut inbox = Vec::new();
+    let mut outputs = Vec::new();
+    let mut waiting = Vec::new();
     let mut quota_warning = QuotaWarning::new(edge.metrics.quota);
-    let (mut pace, mut timer) = (UpkeepPace::default(), UpkeepTimer::default());
+    let mut pace = UpkeepPace::default();
+    let mut timer = UpkeepTimer::default();
     // When the next step of background work (compaction or defragmentation) is due, if any.
     let mut slice_due: Option<StdInstant> = None;
     loop {
@@ -146,7 +150,8 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             Err(RecvTimeoutError::Timeout) => {}
             Ok(TableMsg::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
-        let (began, before) = (StdInstant::now(), lane.checkpointed());
+        let began = StdInstant::now();
+        let before = lane.checkpointed();
         inbox.extend(slice_due.take_if(|due| *due <= began).map(|_| TableIn::GoOn));
         timer.before_step(&inbox, &edge.metrics.operations);
         lane.step(clock.now(), &mut inbox, &mut outputs);
@@ -174,7 +179,8 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
             let is_needed = waiting.iter().any(|(request, _)| request.needs_upkeep())
                 || quota_warning.is_raised()
                 || !status.out_of_space.is_empty();
-            let (took, counts) = (began.elapsed(), status.operation_counts);
+            let took = began.elapsed();
+            let counts = status.operation_counts;
             let rest = pace.next_slice(&mut lane, clock.instant(), took, counts, is_needed);
             slice_due = Some(StdInstant::now() + rest.unwrap_or_default());
         }

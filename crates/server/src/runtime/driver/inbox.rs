@@ -163,7 +163,8 @@ impl CoreInbox {
                 drop(unprocessed);
                 return core.finish();
             }
-            let (now, due) = (self.clock.instant(), state.due());
+            let now = self.clock.instant();
+            let due = state.due();
             if due <= now {
                 state = self.run_turns(state, usize::MAX);
                 continue;

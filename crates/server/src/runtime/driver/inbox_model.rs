@@ -149,7 +149,8 @@ fn spawn(body: impl FnOnce() + Send + 'static) {
 /// another `put_and_step`.
 fn check(is_concurrent: bool, deliver: fn(&Arc<CoreInbox>)) {
     let scenario = move || {
-        let (completed, changed) = (Mutex::new(0), Condvar::new());
+        let completed = Mutex::new(0);
+        let changed = Condvar::new();
         let progress = Arc::new(Progress { completed, changed, is_stepping: false.into() });
         let core = Core {
             concurrent_at: if is_concurrent { NOW } else { Instant::ZERO },
@@ -159,7 +160,8 @@ fn check(is_concurrent: bool, deliver: fn(&Arc<CoreInbox>)) {
             progress: Arc::clone(&progress),
         };
         let inbox = Arc::new(CoreInbox::new(core, Clock));
-        let (of_core, of_caller) = (Arc::clone(&inbox), Arc::clone(&inbox));
+        let of_core = Arc::clone(&inbox);
+        let of_caller = Arc::clone(&inbox);
         spawn(move || of_core.run());
         spawn(move || deliver(&of_caller));
         inbox.put_and_step(CoreIn::Timer);

@@ -18,7 +18,8 @@ pub(super) struct LimitsObserver {
 
 impl LimitsObserver {
     pub(super) fn new(memory: RequestMemory, configured: RequestLimits) -> Self {
-        let (current, highest) = (RequestLimits::DEFAULT, RequestLimits::DEFAULT);
+        let current = RequestLimits::DEFAULT;
+        let highest = RequestLimits::DEFAULT;
         let mut observer = Self { memory, configured, current, highest, alarms: Vec::new() };
         observer.resize_memory();
         observer

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn warning_clears_only_below_the_low_threshold() {
-        let (mut limited, mut unlimited) = (QuotaWarning::new(1000), QuotaWarning::new(0));
+        let mut limited = QuotaWarning::new(1000);
+        let mut unlimited = QuotaWarning::new(0);
         for (in_use_bytes, expected) in
             [(799, false), (800, true), (u64::MAX, true), (700, true), (699, false), (799, false)]
         {

@@ -125,7 +125,8 @@ mod tests {
         let identity =
             Identity { cluster: ClusterId(1), member: MemberId(1), members, directory: 1 };
         format(disk, &identity).unwrap();
-        let (applied, mut position) = (Position::new(Term(1), Index(1)), Writer::new());
+        let applied = Position::new(Term(1), Index(1));
+        let mut position = Writer::new();
         applied.encode(&mut position);
         let put = |table, key, value| TableOp::Put { table, key, value };
         let record = |number| put(TableId::Records, key(number), vec![7; 1_000].into());

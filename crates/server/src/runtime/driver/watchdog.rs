@@ -28,7 +28,8 @@ pub(super) fn start(
 }
 
 fn run(status_cache: &StatusCache, timeout: Duration, core_alive: &Receiver<()>) {
-    let (mut last_count, mut silence) = (status_cache.publish_count(), Duration::ZERO);
+    let mut last_count = status_cache.publish_count();
+    let mut silence = Duration::ZERO;
     while core_alive.recv_timeout(SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let count = status_cache.publish_count();
         // Count samples, not elapsed time, so that a paused process is not mistaken for a stall.

@@ -227,7 +227,9 @@ mod tests {
     use crate::runtime::flight::{Item, Sink, write};
 
     fn open(directory: &Path) -> Ring {
-        let (directory, cluster, member) = (directory.to_owned(), ClusterId(1), MemberId(1));
+        let directory = directory.to_owned();
+        let cluster = ClusterId(1);
+        let member = MemberId(1);
         let config = FlightConfig { directory, size_bytes: 4000, cluster, member, incarnation: 1 };
         Ring::open(config).unwrap()
     }

@@ -26,7 +26,8 @@ fn start() -> Watchers {
             if let LaneIn::Machine(MachineIn::Changes(wanted)) = input
                 && wanted.feed == Feed::CatchUp
             {
-                let (key, kv) = ("k".into(), vec![7; VALUE_SIZE_BYTES].into());
+                let key = "k".into();
+                let kv = vec![7; VALUE_SIZE_BYTES].into();
                 let change = KeyChange {
                     revision: 2,
                     key,
@@ -101,7 +102,8 @@ fn waiting_events_are_merged_within_the_size_limit_and_all_reported_as_sent() {
     let (watchers, _inbox, mut task) = watchers(WatchHub::default());
     let mut stream = watchers.open();
     let Ok(Message::Open(_, sender, _)) = task.inbox.try_recv() else { panic!("not opened") };
-    let (counts, mut queued_bytes) = (Arc::<WatchCounts>::default(), 0);
+    let counts = Arc::<WatchCounts>::default();
+    let mut queued_bytes = 0;
     for size in [[1000; 100].as_slice(), &[VALUE_SIZE_BYTES, 5, 10, 10]].concat() {
         let fragment = size == VALUE_SIZE_BYTES;
         let response =

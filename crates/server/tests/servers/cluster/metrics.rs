@@ -60,7 +60,8 @@ async fn client_operations_are_counted() {
     maintenance.defragment(DefragmentRequest {}).await.unwrap();
     let mut backup = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
     while backup.message().await.unwrap().is_some() {}
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Nospace.into();
     maintenance.alarm(AlarmRequest { action, alarm, member_id: 10 }).await.unwrap();
 
     for (prefix, expected) in [

@@ -45,7 +45,8 @@ impl Link {
 
     /// Starts a proxy for `target`, and returns its address.
     pub(super) async fn proxy(&self, target: SocketAddr) -> String {
-        let (front, link) = (free_address(), self.clone());
+        let front = free_address();
+        let link = self.clone();
         let listener = TcpListener::bind(front).await.unwrap();
         tokio::spawn(async move {
             while let Ok((source, _)) = listener.accept().await {
@@ -57,7 +58,8 @@ impl Link {
 
     async fn forward(self, mut source: TcpStream, target: SocketAddr) -> Option<()> {
         let mut target = TcpStream::connect(target).await.ok()?;
-        let ((from_source, to_source), (from_target, to_target)) = (source.split(), target.split());
+        let (from_source, to_source) = source.split();
+        let (from_target, to_target) = target.split();
         tokio::select! {
             end = self.copy(from_source, to_target) => end,
             end = self.copy(from_target, to_source) => end,

@@ -133,7 +133,8 @@ impl Scene {
 
     /// Like `new`, with modified settings. `set` receives a directory for their files.
     async fn with(releases_log: bool, set: impl Fn(&mut ServerConfig, &Path)) -> Self {
-        let (directory, link) = (tempfile::tempdir().unwrap(), Link::open());
+        let directory = tempfile::tempdir().unwrap();
+        let link = Link::open();
         let mut config = cluster_configs(directory.path(), 1).remove(0);
         config.members[0].peer = link.proxy(config.listen_peer).await;
         config.heartbeat_interval = Duration::from_millis(20);
@@ -141,11 +142,13 @@ impl Scene {
         set(&mut config, directory.path());
         if releases_log {
             let limits = &mut config.limits;
-            (limits.retained_entries, limits.journal_segment_size, limits.checkpoint_size) =
-                (0, 64 << 10, 64 << 10);
+            limits.retained_entries = 0;
+            limits.journal_segment_size = 64 << 10;
+            limits.checkpoint_size = 64 << 10;
         }
         let voter = run(&config).await;
-        (config.listen_client, config.listen_peer) = (free_address(), free_address());
+        config.listen_client = free_address();
+        config.listen_peer = free_address();
         config.data_dir = directory.path().join("learner");
         Self { voter, learner: config, link, _directory: directory }
     }
@@ -156,10 +159,12 @@ impl Scene {
         let request = with_token(MemberAddRequest { peer_ur_ls, is_learner: true }, root);
         let added = ClusterClient::new(connect(&self.voter)).member_add(request).await;
         let added = added.unwrap().into_inner();
-        let (config, id) = (&mut self.learner, MemberId(added.member.unwrap().id));
+        let config = &mut self.learner;
+        let id = MemberId(added.member.unwrap().id);
         let client = config.listen_client.to_string();
         config.members = vec![MemberConfig { id, name: "learner".to_owned(), peer, client }];
-        (config.member, config.join) = (id, Some(JoinInfo::from_list(&added.members).unwrap()));
+        config.member = id;
+        config.join = Some(JoinInfo::from_list(&added.members).unwrap());
     }
 
     /// Starts the learner with short timeouts.
@@ -229,7 +234,8 @@ async fn first_start_with_a_root_password_and_no_quorum() {
     let mut config = cluster_configs(directory.path(), 3).remove(0);
     shorten_timeouts(&mut config);
     config.bcrypt_cost = 4;
-    let (mut options, file) = (ServerOptions::default(), directory.path().join("password"));
+    let mut options = ServerOptions::default();
+    let file = directory.path().join("password");
     fs::write(&file, "root").unwrap();
     options.set("root-password-file", file.to_str().unwrap()).unwrap();
     let server = Server::start_with_options(config, &options, None).await.unwrap();
@@ -246,10 +252,12 @@ async fn first_start_with_a_root_password_and_no_quorum() {
 /// The member has applied the first keys when its peers become unreachable.
 #[apply(bounded_test)]
 async fn first_start_of_an_initial_member_that_is_late() {
-    let (directory, link) = (tempfile::tempdir().unwrap(), Link::open());
+    let directory = tempfile::tempdir().unwrap();
+    let link = Link::open();
     let mut configs = cluster_configs(directory.path(), 3);
     for config in &mut configs {
-        (config.heartbeat_interval, config.bcrypt_cost) = (Duration::from_millis(20), 4);
+        config.heartbeat_interval = Duration::from_millis(20);
+        config.bcrypt_cost = 4;
     }
     let mut late = configs.pop().unwrap();
     shorten_timeouts(&mut late);
@@ -362,7 +370,8 @@ async fn table_rebuilt_from_a_log_that_ends_with_auth_enable() {
     scene.link.allow(0);
     learner.stop().await;
     fs::remove_file(scene.learner.data_dir.join("table")).unwrap();
-    let (learner, stranger) = (scene.start_learner().await, login(&scene.voter, "stranger").await);
+    let learner = scene.start_learner().await;
+    let stranger = login(&scene.voter, "stranger").await;
     assert_every_call(&learner, &stranger, Expect::Unavailable).await;
     scene.finish(learner, &stranger).await;
 }

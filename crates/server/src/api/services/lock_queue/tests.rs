@@ -199,7 +199,8 @@ async fn compete(cluster: Cluster, lease: LeaseId) {
                     entered.complete().await.ok()?.map(|_| entered.call.entry().0)
                 }
             };
-            let (aborts_others, count) = (cluster.below(3) != 0, 1 + cluster.below(2));
+            let aborts_others = cluster.below(3) != 0;
+            let count = 1 + cluster.below(2);
             if let Some(key) = first_of_calls(&cluster, aborts_others, (0..count).map(lock)).await {
                 break key;
             }
@@ -209,7 +210,8 @@ async fn compete(cluster: Cluster, lease: LeaseId) {
         yield_times(cluster.below(100)).await;
         cluster.0.lock().holder = None;
         let unlock = || {
-            let (store, key) = (cluster.clone(), key.clone());
+            let store = cluster.clone();
+            let key = key.clone();
             async move { run(&store, QueueCall::unlock(key)).await.ok() }
         };
         while first_of_calls(&cluster, true, [unlock()]).await.is_none() {}
@@ -247,7 +249,8 @@ async fn waiters_share_the_scans_of_their_queue() {
     const WAITER_COUNT: i64 = 300;
     let cluster = Cluster::new(1);
     cluster.0.lock().is_reliable = true;
-    let (servers, mut waiters) = ([(); 3].map(|()| cluster.peer()), Vec::new());
+    let servers = [(); 3].map(|()| cluster.peer());
+    let mut waiters = Vec::new();
     for (lease, server) in (1..=WAITER_COUNT).map(LeaseId).zip(servers.iter().cycle()) {
         cluster.apply(Request::GrantLease { lease, ttl_s: 60 }).unwrap();
         let mut entered = enter(server, acquire(lease)).await.unwrap();

@@ -23,8 +23,8 @@ fn members_are_listed_with_urls() {
 
 #[test]
 fn rejections_have_etcds_codes_and_texts() {
-    let (failed, not_leader) =
-        (Code::FailedPrecondition, Refusal::NotLeader { leader: Some(MemberId(3)) });
+    let failed = Code::FailedPrecondition;
+    let not_leader = Refusal::NotLeader { leader: Some(MemberId(3)) };
     for (status, code, text) in [
         (rejected(NotFound), Code::NotFound, "member not found"),
         (rejected(NotALearner), failed, "can only promote a learner member"),

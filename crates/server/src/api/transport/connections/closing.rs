@@ -79,7 +79,8 @@ pub(super) struct ClosingLog(HashMap<&'static str, Lines>);
 
 impl ClosingLog {
     pub(super) fn log(&mut self, client: &str, closing: &Closing) {
-        let (mut held_bytes, mut error) = (None, None);
+        let mut held_bytes = None;
+        let mut error = None;
         let message = match closing {
             Closing::PingTimeout => {
                 "closed the connection of an unresponsive client; it made no progress and did not \
@@ -138,7 +139,8 @@ mod tests {
 
     #[test]
     fn each_reason_has_its_own_limit_and_omitted_connections_are_counted() {
-        let (mut log, now) = (ClosingLog::default(), Instant::now());
+        let mut log = ClosingLog::default();
+        let now = Instant::now();
         let counts = Vec::from_iter((0..25).filter_map(|_| log.count("frequent", now)));
         assert_eq!(counts, [1; 10]);
         assert_eq!(log.count("rare", now), Some(1));

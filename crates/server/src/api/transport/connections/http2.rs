@@ -78,7 +78,8 @@ pub(super) async fn serve(
     signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
     let eviction = endpoint.dispatcher.account.eviction();
     signals.push(eviction.map(|held_bytes| Signal::Evicted { held_bytes }).boxed());
-    let (mut calls, mut lease_streams) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut calls = FuturesUnordered::new();
+    let mut lease_streams = FuturesUnordered::new();
     let mut ack_delay = AckDelay::default();
     repoll_fn(|context| {
         while let Poll::Ready(Some(signal)) = signals.poll_next_unpin(context) {

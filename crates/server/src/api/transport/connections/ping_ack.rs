@@ -56,7 +56,8 @@ mod tests {
 
     #[tokio::test]
     async fn delay_ends_and_restarts() {
-        let (mut delay, began) = (AckDelay::default(), tokio::time::Instant::now());
+        let mut delay = AckDelay::default();
+        let began = tokio::time::Instant::now();
         for count in 1..=2 {
             poll_fn(|context| delay.poll(context)).await;
             assert!(began.elapsed() >= DELAY_MAX * count);

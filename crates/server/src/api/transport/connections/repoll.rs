@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn only_late_or_repeated_wake_ups_reach_the_scheduler() {
         for (own_wake_count, expected_polls, expected_wakes) in [(0, 1, 0), (2, 3, 0), (9, 3, 1)] {
-            let (poll_count, inner_waker) = (Cell::new(0), Cell::new(None));
+            let poll_count = Cell::new(0);
+            let inner_waker = Cell::new(None);
             let future = pin!(repoll_fn(|context| {
                 if poll_count.get() < own_wake_count {
                     context.waker().wake_by_ref();

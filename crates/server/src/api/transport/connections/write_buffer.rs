@@ -123,7 +123,8 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         if !self.bytes.is_empty() {
             self.bytes.clear();
             SPARE.set(std::mem::take(&mut self.bytes));
-            (self.written, self.is_flushing) = (0, true);
+            self.written = 0;
+            self.is_flushing = true;
         }
         if self.is_flushing {
             ready!(Pin::new(&mut self.stream).poll_flush(context))?;

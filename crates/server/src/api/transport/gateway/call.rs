@@ -125,7 +125,8 @@ fn chunked(first: Bytes, rest: Option<JsonResponses>) -> Response<Body> {
 }
 
 fn error_line(status: &Status) -> Bytes {
-    let (code, http) = (i32::from(status.code()), http_status(status.code()));
+    let code = i32::from(status.code());
+    let http = http_status(status.code());
     // The extra fields are for clients of etcd's gateway before 3.6.
     let error = serde_json::json!({
         "code": code,

@@ -98,7 +98,8 @@ pub(super) async fn probe(
     checks: &[Check],
     query: &str,
 ) -> Response<Body> {
-    let (mut report, mut has_failed) = (String::new(), false);
+    let mut report = String::new();
+    let mut has_failed = false;
     for check in checks.iter().filter(|check| !has_parameter(query, "exclude", check.name())) {
         let name = check.name();
         let line = match check.run(dispatcher).await {

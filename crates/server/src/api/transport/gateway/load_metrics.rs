@@ -20,7 +20,8 @@ const NAME_COUNT_MAX: usize = 10;
 const QUOTAS_TIME_MAX: Duration = Duration::from_millis(500);
 
 pub(super) async fn collect(dispatcher: &Dispatcher) -> Registry {
-    let (mut r, edge) = (Registry::default(), &dispatcher.state().edge);
+    let mut r = Registry::default();
+    let edge = &dispatcher.state().edge;
     // Anyone can scrape without a login, so hide the key prefixes of queued requests unless
     // authentication is known to be disabled.
     let shows_prefixes = edge.gate.auth_status().is_some_and(|status| !status.enabled);

@@ -151,7 +151,9 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The body of `/version`. Clients parse each dot-separated part of a version as a number.
 fn version() -> String {
-    let (server, cluster, storage) = (ETCD_VERSION, ETCD_CLUSTER_VERSION, STORAGE_VERSION);
+    let server = ETCD_VERSION;
+    let cluster = ETCD_CLUSTER_VERSION;
+    let storage = STORAGE_VERSION;
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
 }
 
@@ -165,7 +167,8 @@ fn respond(status: StatusCode, content: &'static str, body: impl Into<Bytes>) ->
 /// Builds an error response for all etcd client versions: 3.4 reads `error`, and later versions
 /// read `message`.
 fn error_response(status: &Status) -> Response<Body> {
-    let (code, message) = (i32::from(status.code()), status.message());
+    let code = i32::from(status.code());
+    let message = status.message();
     let body = serde_json::json!({ "error": message, "code": code, "message": message });
     respond(http_status(status.code()), JSON, body.to_string())
 }

@@ -62,7 +62,8 @@ impl JsonResponses {
         check_status(&head.headers)?;
         let is_reserved = head.extensions.get::<ReservedBody>().is_some();
         let is_buffered = !is_reserved && !method.is_server_streaming();
-        let (data, conversion) = (Bytes::new(), Conversion::Unreserved);
+        let data = Bytes::new();
+        let conversion = Conversion::Unreserved;
         Ok(Self { body, data, method, account, is_buffered, conversion, partial: None })
     }
 
@@ -124,7 +125,8 @@ impl JsonResponses {
         pool: Pool,
         mut reservation: Reservation,
     ) -> Result<Bytes, Status> {
-        let (budget, size) = (self.account.json_budget(), transcoder.missing_size());
+        let budget = self.account.json_budget();
+        let size = transcoder.missing_size();
         json.reserve_exact(JsonBudget::estimate(size));
         loop {
             (transcoder, json) = self.convert_piece(transcoder, json).await?;
@@ -197,7 +199,8 @@ impl JsonResponses {
         if !self.fill().await? {
             return Ok(None);
         }
-        let (mut prefix, mut filled) = ([0; GRPC_PREFIX_SIZE], 0);
+        let mut prefix = [0; GRPC_PREFIX_SIZE];
+        let mut filled = 0;
         while filled < GRPC_PREFIX_SIZE {
             let piece = self.read(GRPC_PREFIX_SIZE - filled).await?;
             prefix[filled..][..piece.len()].copy_from_slice(&piece);

@@ -112,7 +112,8 @@ impl Transcoder {
         if field_size > message.end - self.position {
             return Err(malformed());
         }
-        let (end, is_large) = (self.position + field_size, value_size > WHOLE_SIZE_BYTES_MAX);
+        let end = self.position + field_size;
+        let is_large = value_size > WHOLE_SIZE_BYTES_MAX;
         let consumed = match field.kind() {
             Kind::Message(kind) if is_large => {
                 message.begin_value(&field, json);
@@ -211,12 +212,13 @@ mod tests {
     use super::{super::paths::find, *};
 
     fn assert_same_json(path: &str, message: &impl Message) {
-        let (kind, encoded) = (find(path).unwrap().descriptor.output(), message.encode_to_vec());
+        let kind = find(path).unwrap().descriptor.output();
+        let encoded = message.encode_to_vec();
         let mut expected = Vec::new();
         write_json(kind.clone(), &encoded, &mut expected).unwrap();
         for piece_size in [7, 1000, 65_536, usize::MAX] {
-            let (mut transcoder, mut json) =
-                (Transcoder::new(kind.clone(), encoded.len()), Vec::new());
+            let mut transcoder = Transcoder::new(kind.clone(), encoded.len());
+            let mut json = Vec::new();
             for piece in encoded.chunks(piece_size) {
                 transcoder.push(piece, &mut json).unwrap();
                 assert!(transcoder.input.len() < WHOLE_SIZE_BYTES_MAX + HEAD_SIZE_BYTES_MAX);

@@ -58,7 +58,8 @@ async fn reconnected_server_serves_keep_alives_watches_and_serializable_reads() 
     let learner = run(&scene.learner).await;
     prepare(&scene.voter).await;
     scene.until_applied(&learner).await;
-    let (root, user) = (login(&scene.voter, "root").await, login(&learner, "u").await);
+    let root = login(&scene.voter, "root").await;
+    let user = login(&learner, "u").await;
     cut_off(&scene, &learner).await;
     let key = encoded(json!({ "key": "@a2", "serializable": true }));
     call_ok(&scene.voter, "kv/put", encoded(json!({ "key": "@a2" })), &root).await;
@@ -136,7 +137,8 @@ async fn check_lease_calls_after_a_restart(mut scene: Scene) {
             assert_eq!(decision(&learner, path, &body, token).await, expected, "{body} {token}");
         }
     }
-    let (lease, user) = (json!({ "ID": 78 }), &tokens[3]);
+    let lease = json!({ "ID": 78 });
+    let user = &tokens[3];
     assert_eq!(decision(&learner, "lease/timetolive", &lease, user).await, "ok");
     assert_eq!(decision(&learner, "lease/timetolive", &lease, "").await, "name");
     let guess = json!({ "name": "u", "password": "guess" });
