@@ -232,7 +232,9 @@ impl Cluster {
             let running = self.running();
             known.retain(|server, _| running.contains(server));
             for status in statuses.iter().filter(|status| running.contains(&status.server)) {
-                let (server, term, is_leader) = (status.server, status.term, status.is_leader());
+                let server = status.server;
+                let term = status.term;
+                let is_leader = status.is_leader();
                 if known.insert(server, (term, is_leader)) != Some((term, is_leader)) {
                     self.timeline.record(TimelineEvent::Role { server, term, is_leader });
                 }
@@ -352,7 +354,8 @@ impl Cluster {
 
     /// Waits until each server knows a leader.
     pub(crate) async fn wait_until_ready(&self) -> Result<()> {
-        let (servers, deadline) = (self.servers(), Instant::now() + START_TIME_MAX);
+        let servers = self.servers();
+        let deadline = Instant::now() + START_TIME_MAX;
         loop {
             sleep(START_POLL_INTERVAL).await;
             let statuses = self.probe.statuses(&servers).await;

@@ -69,7 +69,8 @@ impl FromStr for FaultSelection {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (all, mut names) = (Self::default(), BTreeSet::new());
+        let all = Self::default();
+        let mut names = BTreeSet::new();
         for word in text.split(',') {
             match word {
                 "none" => {}
@@ -213,7 +214,8 @@ impl FromStr for Plan {
     type Err = PlanError;
 
     fn from_str(text: &str) -> Result<Self, PlanError> {
-        let (faults, requests) = (Vec::new(), Vec::new());
+        let faults = Vec::new();
+        let requests = Vec::new();
         let mut plan =
             Self { seed: 0, server_count: 3, duration: Duration::ZERO, faults, requests };
         // Read the headers first, because faults are validated against them.

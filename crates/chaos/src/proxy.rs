@@ -98,7 +98,8 @@ impl RequestProxy {
     pub(crate) async fn finish(&self, ending: LogEnd, waivers: &[Waiver], report: &mut Report) {
         let log = self.injector.finish(ending).await;
         let judgement = findings::judge(&log, waivers);
-        (report.findings, report.coverage) = (judgement.findings, judgement.coverage);
+        report.findings = judgement.findings;
+        report.coverage = judgement.coverage;
         report.notes.extend(self.injector.notes.lock().iter().cloned());
         let waived = judgement.used_waivers.iter();
         report.notes.extend(waived.map(|it| format!("`--allow {it}` suppressed a finding")));

@@ -56,7 +56,9 @@ pub async fn shrink(
     let failure = report.failure().context("a clean run cannot be shrunk")?;
     let output = CommandOutput::Capture;
     let options = Options { output, records_roles: false, out: None, ..options.clone() };
-    let (plan, runtime, started) = (report.plan.clone(), Handle::current(), Instant::now());
+    let plan = report.plan.clone();
+    let runtime = Handle::current();
+    let started = Instant::now();
     let search = tokio::task::spawn_blocking(move || {
         let mut error = None;
         let judge = |candidates: &[Plan]| {

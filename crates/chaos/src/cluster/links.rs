@@ -118,7 +118,8 @@ impl Links {
         peers: &[SocketAddr],
         pids: impl Fn() -> BTreeMap<u64, u32> + Send + Sync + 'static,
     ) -> anyhow::Result<(Self, Vec<SocketAddr>)> {
-        let (mut routes, mut addresses) = (Vec::new(), Vec::new());
+        let mut routes = Vec::new();
+        let mut addresses = Vec::new();
         for (server, &upstream) in (1..).zip(peers) {
             let (listener, address) = listen().await?;
             routes.push(Route { server, listener, upstream });
@@ -289,7 +290,8 @@ impl Shared {
         let mut far = TcpStream::connect(upstream).await?;
         near.set_nodelay(true)?;
         far.set_nodelay(true)?;
-        let ((near_reader, near_writer), (far_reader, far_writer)) = (near.split(), far.split());
+        let (near_reader, near_writer) = near.split();
+        let (far_reader, far_writer) = far.split();
         tokio::try_join!(
             there.forward(near_reader, far_writer),
             back.forward(far_reader, near_writer)

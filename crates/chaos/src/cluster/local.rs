@@ -119,7 +119,8 @@ impl LocalCluster {
         servers: Vec<LocalServer>,
         restarts: mpsc::Sender<RestartRequest>,
     ) -> Result<Self> {
-        let (mut peers, mut clients) = (Vec::new(), Vec::new());
+        let mut peers = Vec::new();
+        let mut clients = Vec::new();
         for server in servers.iter().filter(|server| server.peer != server.listen_peer) {
             peers.push(route(server.number, server.peer, server.listen_peer).await?);
         }

@@ -59,7 +59,8 @@ pub(crate) async fn listen() -> Result<(TcpListener, SocketAddr)> {
 
 /// Listens on a loopback port, or on a free one if `port` is 0.
 pub(crate) async fn listen_on(port: u16) -> Result<(TcpListener, SocketAddr)> {
-    let (address, started) = (SocketAddr::new(ANY_PORT.ip(), port), Instant::now());
+    let address = SocketAddr::new(ANY_PORT.ip(), port);
+    let started = Instant::now();
     let listener = loop {
         match TcpListener::bind(address).await {
             Err(error)

@@ -44,7 +44,9 @@ impl Environment<'_> {
         let list = |scheme| {
             self.endpoints.iter().map(|it| format!("{scheme}{it}")).collect::<Vec<_>>().join(",")
         };
-        let (endpoints, urls, replica) = (list(""), list("http://"), self.replica.to_string());
+        let endpoints = list("");
+        let urls = list("http://");
+        let replica = self.replica.to_string();
         let mut command = Command::new(program);
         command.args(arguments.iter().map(|word| match word.to_str() {
             Some(text) => {
@@ -81,7 +83,8 @@ fn substitute(text: &str, placeholder: &str, value: &str) -> String {
 }
 
 fn read_script(path: &Path) -> Option<String> {
-    let (file, mut text) = (path.is_file().then(|| File::open(path).ok())??, String::new());
+    let file = path.is_file().then(|| File::open(path).ok())??;
+    let mut text = String::new();
     file.take(SCRIPT_SIZE_BYTES_MAX).read_to_string(&mut text).ok()?;
     (text.starts_with("#!") || path.extension().is_some_and(|it| it == "sh")).then_some(text)
 }

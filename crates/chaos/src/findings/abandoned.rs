@@ -15,7 +15,9 @@ const FOLLOWER_EVENT_COUNT_MIN: usize = 4;
 
 /// Returns `None` if the client replaced the watch, or may no longer have needed it.
 pub(super) fn judge(log: &Log, watch: &Watch, ignored: Ignored<'_>) -> Option<Outcome> {
-    let ((ended_at, end), process, range) = (watch.ended?, watch.sender.process, &watch.range);
+    let (ended_at, end) = watch.ended?;
+    let process = watch.sender.process;
+    let range = &watch.range;
     let lock = log.lock_name(&range.start);
     let is_claim = |call: &Call| call.claim.iter().any(|(key, _)| log.lock_name(key) == lock);
     // A client that waits for a lock may give up.
@@ -32,7 +34,8 @@ pub(super) fn judge(log: &Log, watch: &Watch, ignored: Ignored<'_>) -> Option<Ou
         return None;
     }
     let departure = log.departure(watch.sender);
-    let (since, until) = (list.map_or(ended_at, |it| it.sent_at), departure.unwrap_or(log.end));
+    let since = list.map_or(ended_at, |it| it.sent_at);
+    let until = departure.unwrap_or(log.end);
     if log.undisturbed(process, since..until) < RETRY_TIME_MAX {
         let is_polling = list.is_some_and(|it| it.sent_at > ended_at + RETRY_TIME_MAX);
         return Some(if is_polling {

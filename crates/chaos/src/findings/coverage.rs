@@ -146,7 +146,8 @@ impl Coverage {
             None => 4,
         };
         let (reason, flag) = obstacle.map(Obstacle::explain).unzip();
-        let (mistake, is_judged) = (mistake.name(), obstacle.is_none());
+        let mistake = mistake.name();
+        let is_judged = obstacle.is_none();
         Self { mistake, is_provoked, is_judged, reason, flag: flag.flatten(), progress }
     }
 }

@@ -67,7 +67,8 @@ pub(super) fn judge(log: &Log, ignored: Ignored<'_>) -> Cases {
 
 /// Groups the writes by their client and by the keys that they write.
 fn series(log: &Log) -> BTreeMap<impl Ord, Vec<Write<'_>>> {
-    let (mut applied, mut fetched) = (Vec::new(), BTreeSet::new());
+    let mut applied = Vec::new();
+    let mut fetched = BTreeSet::new();
     for call in &log.calls {
         let client = log.processes.instance(call.sender.process);
         let ranges = call.reads.iter().map(|it| &it.range);
@@ -83,7 +84,8 @@ fn series(log: &Log) -> BTreeMap<impl Ord, Vec<Write<'_>>> {
     // A server that deduplicates a retry repeats the first response.
     applied.dedup_by_key(|it| it.2.revision);
     let mut values = BTreeMap::<&Bytes, &Bytes>::new();
-    let (mut changes, mut series) = (log.changes.iter().peekable(), BTreeMap::<_, Vec<_>>::new());
+    let mut changes = log.changes.iter().peekable();
+    let mut series = BTreeMap::<_, Vec<_>>::new();
     let mut numbered_directories = BTreeSet::new();
     for (client, call, reply, was_read) in applied {
         while let Some(change) = changes.next_if(|change| change.revision < reply.revision) {
@@ -179,7 +181,8 @@ impl Series<'_> {
 
     /// Finds the write that repeats the update of the lost one at `at`, unless the client undid it.
     fn repetition(&self, at: usize) -> Option<Repetition> {
-        let (log, lost) = (self.log, &self.writes[at]);
+        let log = self.log;
+        let lost = &self.writes[at];
         let process = lost.call.sender.process;
         // The subshells of a script are separate workers, but a restarted process is the same one.
         let is_same_worker = |other| {
@@ -262,7 +265,8 @@ impl Series<'_> {
     }
 
     fn offence(&self, is_proven: bool, (lost, retry): Repetition) -> Offence {
-        let (lost, retry) = (self.writes[lost].call, self.writes[retry].call);
+        let lost = self.writes[lost].call;
+        let retry = self.writes[retry].call;
         let moved = lost.puts.iter().zip(&retry.puts).find(|(lost, retry)| lost.key != retry.key);
         let (put, _) = moved.unwrap_or((&lost.puts[0], &retry.puts[0]));
         let harm = match moved {
@@ -287,7 +291,8 @@ impl Series<'_> {
 /// Finds a blind retry of `lost` that undid a newer write. That is harmful only if a client saw the
 /// first attempt; otherwise the outcome is that of one slow put.
 fn overwrite(log: &Log, lost: &Call) -> Option<Offence> {
-    let (first, process) = (lost.applied()?, lost.sender.process);
+    let first = lost.applied()?;
+    let process = lost.sender.process;
     let put = lost.puts.first().filter(|put| put.lease == 0 && !lost.is_guarded())?;
     let is_retry = |it: &&Call| it.puts == lost.puts && !it.is_guarded();
     let mut later = log.calls_of(process, first.at).filter(is_retry);

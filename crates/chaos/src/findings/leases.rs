@@ -106,7 +106,8 @@ impl<'a> Loss<'a> {
         }
         let text = format!("lease {:x} expired while the program was renewing it", put.lease);
         let mut evidence = vec![call.evidence(log), Evidence { at: lost_at, text }];
-        let (mut since, mut last) = (known_at, (call, put));
+        let mut since = known_at;
+        let mut last = (call, put);
         while let Some((call, put)) = self.successor(last) {
             // A key that returns on a lease that is never renewed expires again.
             let is_renewed = log.leases.get(&put.lease).is_none_or(|it| it.last_request.is_some());
@@ -114,13 +115,15 @@ impl<'a> Loss<'a> {
                 let is_doomed = !is_renewed && is_present(log, call, put) && self.end().is_none();
                 return Some(if is_doomed { Outcome::Pending } else { Outcome::Passed });
             };
-            (since, last) = (at, (call, put));
+            since = at;
+            last = (call, put);
             let text = format!("lease {:x} expired without any keep-alive", put.lease);
             evidence.truncate(2);
             evidence.extend([call.evidence(log), Evidence { at, text }]);
         }
         let end = self.end().into_iter().chain(release.map(|it| it.sent_at)).min();
-        let (until, key) = (end.unwrap_or(log.end), quoted(&last.1.key));
+        let until = end.unwrap_or(log.end);
+        let key = quoted(&last.1.key);
         if log.undisturbed(self.renewer.process, since..until) < patience(lease) {
             return Some(match (release, end) {
                 (Some(_), _) => Outcome::Passed,

@@ -63,7 +63,8 @@ pub(super) struct Claims<'a> {
 
 impl<'a> Claims<'a> {
     pub(super) fn new(log: &'a Log) -> Self {
-        let (mut locks, mut requests) = (BTreeMap::<_, Lock<'_>>::new(), BTreeMap::new());
+        let mut locks = BTreeMap::<_, Lock<'_>>::new();
+        let mut requests = BTreeMap::new();
         for call in &log.calls {
             let Some((key, lease)) = &call.claim else { continue };
             locks.entry(log.lock_name(key)).or_default().requests.push(call);
@@ -75,13 +76,15 @@ impl<'a> Claims<'a> {
             let Some(Lock { claims, .. }) = locks.get_mut(log.lock_name(key)) else { continue };
             if change.is_delete {
                 if let Some(claim) = live.remove(key).map(|index| &mut claims[index]) {
-                    (claim.tenure.end, claim.deletion) = (*revision, Some(change));
+                    claim.tenure.end = *revision;
+                    claim.deletion = Some(change);
                 }
             } else if !live.contains_key(key)
                 && let Some(calls) = requests.get(&(key, *lease))
             {
                 let count = calls.partition_point(|call| call.revision_seen < *revision);
-                let (request, tenure) = (calls[count.saturating_sub(1)], *revision..i64::MAX);
+                let request = calls[count.saturating_sub(1)];
+                let tenure = *revision..i64::MAX;
                 let mut later = log.calls_of(request.sender.process, request.sent_at).skip(1);
                 let released_at = later.find(|it| it.releases(key, *lease)).map(|it| it.sent_at);
                 live.insert(key, claims.len());
@@ -236,7 +239,8 @@ impl<'a> LostClaim<'a> {
         let Self { log, claim, deletion, .. } = *self;
         let is_late =
             |call: &Call| call.applied().is_some_and(|it| it.revision > deletion.revision);
-        let (mut suspicion, mut checked) = (None, BTreeMap::new());
+        let mut suspicion = None;
+        let mut checked = BTreeMap::new();
         for call in self.writes.iter().filter(|call| is_late(call) && self.is_avoidable(call)) {
             for change in written_keys(log, call, claim.key) {
                 let is_full = checked.len() == CHECK_COUNT_MAX;
@@ -316,7 +320,8 @@ impl<'a> LostClaim<'a> {
 
     fn judge_write(&self, stale: &Call, change: &Change) -> Option<Offence> {
         let Self { log, claim, .. } = *self;
-        let (process, key) = (stale.sender.process, &change.key);
+        let process = stale.sender.process;
+        let key = &change.key;
         let overwritten = self.successor_write(change.revision, |other| other == key);
         let family = pattern(directory(key));
         let is_sibling = |other: &[u8]| pattern(directory(other)) == family;
@@ -340,7 +345,8 @@ impl<'a> LostClaim<'a> {
             None if stale.is_delayed_past_expiry && has_waited => (false, ""),
             None => return None,
         };
-        let (verb, lock) = (if change.is_delete { "deleted" } else { "wrote" }, quoted(self.name));
+        let verb = if change.is_delete { "deleted" } else { "wrote" };
+        let lock = quoted(self.name);
         let summary =
             format!("The program {verb} {} after it had lost the lock {lock}{harm}.", quoted(key));
         let (lease, Change { at, revision, .. }) = (claim.lease, self.deletion);

@@ -439,7 +439,8 @@ impl Log {
         let delays = self.delays.iter().filter(|it| it.process.is_none_or(affects));
         let mut faults: Vec<_> = delays.map(|it| &it.period).chain(&self.outages).collect();
         faults.sort_by_key(|fault| fault.start);
-        let (mut start, mut longest) = (period.start, Duration::ZERO);
+        let mut start = period.start;
+        let mut longest = Duration::ZERO;
         for fault in faults {
             longest = longest.max(fault.start.min(period.end).saturating_sub(start));
             start = start.max(fault.end);

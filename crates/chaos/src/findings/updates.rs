@@ -44,7 +44,8 @@ fn without_timestamps(value: &[u8]) -> Vec<u8> {
 
 /// The words that `new` adds to `old`, if it otherwise changes only numbers, such as a length.
 fn added_words(old: &[u8], new: &[u8]) -> Option<Vec<u8>> {
-    let (mut old, mut added) = (words(old).peekable(), Vec::new());
+    let mut old = words(old).peekable();
+    let mut added = Vec::new();
     for word in words(new) {
         let is_kept = old.next_if(|it| *it == word || (is_number(it) && is_number(word))).is_some();
         added.extend((!is_kept && !is_timestamp(word)).then_some(word));

@@ -59,7 +59,8 @@ pub(super) fn continuations(
     is_after_compaction: bool,
     ignored: Ignored<'_>,
 ) -> Vec<Outcome> {
-    let (mut outcomes, mut failure_count) = (Vec::new(), 0);
+    let mut outcomes = Vec::new();
+    let mut failure_count = 0;
     for index in 0..log.watches.len() {
         let start = Start::new(log, index, ignored);
         let start = start.filter(|it| it.follows_compaction() == is_after_compaction);
@@ -139,7 +140,8 @@ impl<'a> Start<'a> {
     }
 
     fn is_recent(&self, time: Duration) -> bool {
-        let (process, sent_at) = (self.watch.sender.process, self.watch.sent_at);
+        let process = self.watch.sender.process;
+        let sent_at = self.watch.sent_at;
         self.log.undisturbed(process, time..sent_at) <= CONTINUATION_TIME_MAX
     }
 
@@ -160,7 +162,8 @@ impl<'a> Start<'a> {
             }
             for read in call.reads.iter().filter(|read| is_list(&read.range)) {
                 let next_revision = call.revision_of(read).unwrap_or_default().saturating_add(1);
-                let (source, sent_at) = (Source::List(call, read), call.sent_at);
+                let source = Source::List(call, read);
+                let sent_at = call.sent_at;
                 let base = Base { source, sent_at, ended_at: reply.at, next_revision };
                 lists.insert((&read.range, read.extent == Extent::All), base);
             }
@@ -173,7 +176,8 @@ impl<'a> Start<'a> {
         let Self { log, watch, .. } = *self;
         let base = earlier.iter().rev().filter(|it| it.range == watch.range).find_map(|it| {
             let (ended_at, end) = it.ended.filter(|(at, _)| *at <= self.created_at)?;
-            let (source, next_revision) = (Source::Watch(it, end), it.first_revision()?);
+            let source = Source::Watch(it, end);
+            let next_revision = it.first_revision()?;
             let is_own = log.processes.is_same_client(it.sender.process, watch.sender.process);
             is_own.then_some(Base { source, sent_at: it.sent_at, ended_at, next_revision })
         })?;
@@ -252,7 +256,8 @@ impl<'a> Start<'a> {
     /// The client's first call that returned the change, or that has no response and so might have.
     fn first_read(&self, change: &Change, base: &Base<'_>) -> Option<&'a Call> {
         let Self { log, watch, .. } = *self;
-        let (process, key) = (watch.sender.process, &change.key[..]);
+        let process = watch.sender.process;
+        let key = &change.key[..];
         // A client that never reads the whole range needs only the part that it reads.
         let is_whole = |it: &Read| it.range == watch.range && it.extent == Extent::All;
         let is_next_page =
@@ -318,7 +323,8 @@ impl<'a> Start<'a> {
         let changed = Evidence { at: change.at.min(created_at), ..undelivered(change) };
         let mut evidence = vec![before, changed, watch.evidence(log)];
         evidence.extend(read.map(|call| call.evidence(log)));
-        let (process, key) = (watch.sender.process, change.key.clone());
+        let process = watch.sender.process;
+        let key = change.key.clone();
         Outcome::Failed(Offence { is_proven, process, key, summary, evidence })
     }
 
@@ -332,7 +338,8 @@ impl<'a> Start<'a> {
 
 pub(super) fn undelivered(change: &Change) -> Evidence {
     let Change { at, key, revision, is_delete, .. } = change;
-    let (key, kind) = (quoted(key), if *is_delete { "deleted" } else { "written" });
+    let key = quoted(key);
+    let kind = if *is_delete { "deleted" } else { "written" };
     let text = format!("{key} was {kind} at revision {revision}; no watch delivered that");
     Evidence { at: *at, text }
 }

@@ -58,7 +58,8 @@ fn parse_status(text: &str) -> Option<ProcessStatus> {
     let fields: Vec<_> = rest.split_ascii_whitespace().collect();
     // A process whose main thread has ended is a zombie too, but has other threads.
     let has_exited = matches!(*fields.first()?, "Z" | "X") && fields.get(17) == Some(&"1");
-    let (parent, start_time) = (fields.get(1)?.parse().ok()?, fields.get(19)?.parse().ok()?);
+    let parent = fields.get(1)?.parse().ok()?;
+    let start_time = fields.get(19)?.parse().ok()?;
     (!has_exited).then(|| ProcessStatus { name: name.to_owned(), parent, start_time })
 }
 

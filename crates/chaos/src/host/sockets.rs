@@ -30,7 +30,8 @@ static HAS_DIAGNOSTICS: AtomicBool = AtomicBool::new(false);
 
 /// Returns the inode of the socket that is connected to `stream`.
 pub(super) async fn remote_inode(stream: &TcpStream) -> io::Result<u32> {
-    let (local, remote) = (stream.peer_addr()?.port(), stream.local_addr()?.port());
+    let local = stream.peer_addr()?.port();
+    let remote = stream.local_addr()?.port();
     // Reading all of `/proc/net/tcp` is so slow that handshakes can time out on a busy machine. It
     // is only the fallback for kernels without socket diagnostics.
     let inode = match query_inode(local, remote) {

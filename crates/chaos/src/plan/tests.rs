@@ -1,7 +1,8 @@
 use super::*;
 
 fn drawn(seed: u64, faults: &str) -> Plan {
-    let (selection, options) = (faults.parse().unwrap(), RequestOptions::default());
+    let selection = faults.parse().unwrap();
+    let options = RequestOptions::default();
     let command = seed.is_multiple_of(2).then_some(&options);
     Plan::draw(seed, 1 + seed % SERVER_COUNT_MAX, DURATION_DEFAULT, &selection, command)
 }

@@ -92,7 +92,8 @@ pub(super) async fn relay(
     rpc: Rpc,
     request: hyper::Request<Incoming>,
 ) -> Result<hyper::Response<Body>> {
-    let (injector, sender) = (&connection.injector, connection.sender);
+    let injector = &connection.injector;
+    let sender = connection.sender;
     let (mut head, body) = request.into_parts();
     remove_framing(&mut head.headers);
     let (body, _) = read(body).await?;
@@ -101,8 +102,8 @@ pub(super) async fn relay(
     };
     let call = request.summarize(None);
     let (lock, is_retry, index) = injector.record(|recorder, now| {
-        let (lock, is_retry) =
-            (recorder.held_lock(sender.process, &call), recorder.take_retry(&call));
+        let lock = recorder.held_lock(sender.process, &call);
+        let is_retry = recorder.take_retry(&call);
         (lock, is_retry, recorder.add_call(now, sender, call.clone()))
     });
     let mut triggers = request.triggers(&call, lock.is_some());
@@ -167,7 +168,8 @@ impl Admitted {
     /// Sends the request, and injects the faults that affect its response.
     async fn complete(self, connection: &Connection) -> Result<hyper::Response<Body>> {
         let Self { rpc, head, body, request, index, due } = self;
-        let (injector, sender) = (&connection.injector, connection.sender);
+        let injector = &connection.injector;
+        let sender = connection.sender;
         let range = request.as_range().filter(|_| rpc.method == Method::Range);
         let relayed = match read_stale(connection, &rpc, &head, range, &due).await {
             Some(stale) => stale,
@@ -222,8 +224,8 @@ async fn read_stale(
     range: Option<&RangeRequest>,
     due: &Due,
 ) -> Option<BufferedResponse> {
-    let (injector, range) =
-        (&connection.injector, range.filter(|it| it.serializable && it.revision == 0)?);
+    let injector = &connection.injector;
+    let range = range.filter(|it| it.serializable && it.revision == 0)?;
     let (revision, newest) =
         injector.record(|it, _| (it.shown_by(connection.sender.server), it.revision_seen()));
     if revision >= newest {

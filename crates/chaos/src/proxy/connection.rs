@@ -61,7 +61,9 @@ pub(super) async fn accept(injector: Arc<Injector>, route: Route) {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let (shared, server, address) = (Arc::clone(&injector), route.server, route.upstream);
+        let shared = Arc::clone(&injector);
+        let server = route.server;
+        let address = route.upstream;
         injector.tasks.spawn(async move {
             let connection = shared.connection_count.fetch_add(1, Ordering::Relaxed);
             let sender = Sender { process: shared.identify(&stream).await, connection, server };
@@ -102,7 +104,8 @@ async fn relay(
     let incoming = TokioIo::new(stream.into_duplex());
     let (upstream, driver) = dial(injector, outgoing, is_http2).await?;
     let lost = CancellationToken::new();
-    let (shared, upstream_lost) = (Arc::clone(injector), lost.clone());
+    let shared = Arc::clone(injector);
+    let upstream_lost = lost.clone();
     let connection =
         Arc::new(Connection { injector: shared, sender, upstream_lost, address, upstream });
     let service = service_fn(move |request| Arc::clone(&connection).serve(request).boxed());
@@ -158,7 +161,8 @@ impl Connection {
         let outgoing = TcpStream::connect(address).await?;
         let (upstream, driver) = dial(&self.injector, outgoing, is_http2).await?;
         self.injector.tasks.spawn(driver);
-        let (injector, upstream_lost) = (Arc::clone(&self.injector), CancellationToken::new());
+        let injector = Arc::clone(&self.injector);
+        let upstream_lost = CancellationToken::new();
         Ok(Self { injector, sender, upstream_lost, address, upstream })
     }
 

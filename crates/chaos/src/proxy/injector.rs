@@ -292,7 +292,8 @@ impl Injector {
         let outages = self.cluster.timeline().disturbances();
         self.record(|recorder, now| {
             let log = recorder.open_log()?;
-            (log.outages, log.end) = (outages, now);
+            log.outages = outages;
+            log.end = now;
             Some(inspect(log))
         })
     }
@@ -302,7 +303,8 @@ impl Injector {
         let (end, seen) = self.record(|recorder, now| (now, recorder.revision_seen()));
         self.catch_up(seen).await;
         let mut recorder = self.recorder.lock();
-        let (reason, outages) = (recorder.stopped, self.cluster.timeline().disturbances());
+        let reason = recorder.stopped;
+        let outages = self.cluster.timeline().disturbances();
         recorder.stop(end, "the run has ended");
         // Open connections still refer to their processes.
         let processes = recorder.log.processes.clone();
@@ -327,7 +329,8 @@ impl Injector {
             }
             // Use a separate task, so that the fault completes even if the program cancels its
             // request.
-            let (injector, done) = (Arc::clone(self), CancellationToken::new());
+            let injector = Arc::clone(self);
+            let done = CancellationToken::new();
             let guard = done.clone().drop_guard();
             self.tasks.spawn(async move {
                 if let Some(cluster_fault) = fault.cluster_fault()

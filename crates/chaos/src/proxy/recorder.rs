@@ -71,7 +71,8 @@ pub(crate) struct Recorder {
 impl Recorder {
     pub(super) fn stop(&mut self, now: Duration, reason: &'static str) {
         if self.stopped.is_none() {
-            (self.stopped, self.log.end) = (Some(reason), now);
+            self.stopped = Some(reason);
+            self.log.end = now;
         }
     }
 
@@ -120,7 +121,8 @@ impl Recorder {
 
     /// Records a request, and returns its index in the log, to be passed to [`Self::answer`].
     pub(crate) fn add_call(&mut self, now: Duration, sender: Sender, call: Call) -> usize {
-        let (index, revision_seen) = (self.log.calls.len(), self.revision_seen());
+        let index = self.log.calls.len();
+        let revision_seen = self.revision_seen();
         let log = &self.log;
         let is_released = |it: &mut Claim| {
             call.releases(&it.key, it.lease) && acts_under(log, sender.process, it.process)
@@ -171,7 +173,8 @@ impl Recorder {
         if let Some((key, lease)) = call.claim.clone()
             && (reply.has_written || !call.is_guarded())
         {
-            let (process, revision) = (sender.process, reply.revision);
+            let process = sender.process;
+            let revision = reply.revision;
             self.claims.retain(|claim| claim.key != key);
             self.claims.push(Claim { key, lease, process, requested_at: sent_at, revision });
         }
@@ -194,8 +197,8 @@ impl Recorder {
     }
 
     pub(crate) fn add_watch(&mut self, watch: Watch) -> usize {
-        let (index, size) =
-            (self.log.watches.len(), watch.range.start.len() + watch.range.end.len());
+        let index = self.log.watches.len();
+        let size = watch.range.start.len() + watch.range.end.len();
         let awaits_lock = self.is_lock_wait(watch.sender.process, &watch.range);
         if let Some(log) = self.reserve(watch.sent_at, size) {
             log.watches.push(Watch { awaits_lock, ..watch });
@@ -227,7 +230,8 @@ impl Recorder {
         for (event, pair) in events.iter().filter_map(|it| Some((it, it.kv.as_ref()?))) {
             let is_delete = event.r#type() == EventType::Delete;
             let [key, value] = [&pair.key, &pair.value].map(|it| Bytes::copy_from_slice(it));
-            let (revision, lease) = (pair.mod_revision, pair.lease);
+            let revision = pair.mod_revision;
+            let lease = pair.lease;
             self.revision = revision;
             self.claims.retain(|it| !is_delete || it.key != key || it.revision > revision);
             if let Some(log) = self.reserve(now, key.len() + value.len()) {

@@ -220,15 +220,14 @@ impl Relay {
     }
 
     async fn on_keep_alive(&self, id: i64) {
-        let (injector, sender) = (&self.connection.injector, self.connection.sender);
+        let injector = &self.connection.injector;
+        let sender = self.connection.sender;
         let key = injector.record(|recorder, now| {
             recorder.request_renewal(now, sender, id);
             recorder.first_key(id).to_vec()
         });
-        let (due, text) = (
-            injector.count(&[Trigger::KeepAlive], sender, &key),
-            format!("keep-alive for lease {id:x}"),
-        );
+        let due = injector.count(&[Trigger::KeepAlive], sender, &key);
+        let text = format!("keep-alive for lease {id:x}");
         injector.before_request(&due, sender, &text).await;
         if let Some(fault) = injector.take(&due, |it| *it == Effect::LoseResponse) {
             injector.report(&fault, &text);
@@ -243,7 +242,8 @@ impl Relay {
     }
 
     async fn on_create(&self, create: &WatchCreateRequest) {
-        let (injector, sender) = (&self.connection.injector, self.connection.sender);
+        let injector = &self.connection.injector;
+        let sender = self.connection.sender;
         let range = KeyRange::new(&create.key, &create.range_end);
         let watch = Watch {
             sender,
@@ -281,7 +281,8 @@ impl Relay {
     }
 
     async fn on_response(&self, message: &Bytes) {
-        let (injector, codec) = (&self.connection.injector, &self.rpc.responses);
+        let injector = &self.connection.injector;
+        let codec = &self.rpc.responses;
         let server = self.connection.sender.server;
         if self.rpc.method == Method::KeepAlive {
             if let Some(LeaseKeepAliveResponse { header, id, ttl }) = codec.decode(message) {

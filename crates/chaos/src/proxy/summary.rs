@@ -185,8 +185,8 @@ fn add(call: &mut Call, operation: &Operation, result: Option<&OperationResult>,
             call.reads.push(read(range, result));
         }
         Operation::RequestPut(put) if has_run => {
-            let (key, value) =
-                (Bytes::copy_from_slice(&put.key), Bytes::copy_from_slice(&put.value));
+            let key = Bytes::copy_from_slice(&put.key);
+            let value = Bytes::copy_from_slice(&put.value);
             call.puts.push(Put { key, value, lease: put.lease });
             has_written = true;
         }

@@ -139,7 +139,8 @@ impl Codec {
             if message[0] == 0 {
                 return M::decode(message.slice_ref(payload)).ok();
             }
-            let (mut plain, limit) = (Vec::new(), u64::try_from(MESSAGE_SIZE_BYTES_MAX).ok()?);
+            let mut plain = Vec::new();
+            let limit = u64::try_from(MESSAGE_SIZE_BYTES_MAX).ok()?;
             flate2::read::GzDecoder::new(payload).take(limit).read_to_end(&mut plain).ok()?;
             return M::decode(Bytes::from(plain)).ok();
         }
@@ -203,7 +204,8 @@ mod tests {
         let put = PutRequest { key: "k".into(), lease: 7, ..PutRequest::default() };
         for (path, is_grpc) in [("/etcdserverpb.KV/Put", true), ("/v3/kv/put", false)] {
             let codec = Rpc::find(path, is_grpc).unwrap().requests;
-            let (mut buffer, mut decoded) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut decoded = Vec::new();
             for byte in codec.encode(&put).unwrap().repeat(2) {
                 buffer.extend([byte]);
                 decoded.extend(codec.split(&mut buffer).map(|it| codec.decode(&it)));

@@ -26,7 +26,8 @@ impl Report {
     pub fn page(&self, command: &str) -> String {
         let clock = if self.has_virtual_time { Clock::Virtual } else { Clock::Wall };
         let mut run = Run::new(format!("chaos, seed {}", self.plan.seed), clock);
-        (run.command, run.version) = (command.to_owned(), self.server_program.clone());
+        run.command = command.to_owned();
+        run.version = self.server_program.clone();
         let add = |number| (number, run.add_node(format!("server{number}"), NodeKind::Server));
         let servers: BTreeMap<u64, NodeId> = (1..=self.plan.server_count).map(add).collect();
         let indexes = self.add_operations(&mut run);
@@ -127,7 +128,8 @@ impl Report {
                 nodes.sort_unstable();
                 nodes.dedup();
                 open.insert(key, run.bands.len());
-                let (from, to) = (nanos(*at), nanos(self.elapsed));
+                let from = nanos(*at);
+                let to = nanos(self.elapsed);
                 run.bands.push(Band { nodes, kind, from, to, text: text.into() });
             }
         }
@@ -135,7 +137,8 @@ impl Report {
 
     /// Adds the command's requests to `run`, and returns the index of each by its arrival time.
     fn add_requests(&self, run: &mut Run) -> BTreeMap<Duration, usize> {
-        let (mut clients, mut indexes) = (BTreeMap::<&str, (NodeId, u64)>::new(), BTreeMap::new());
+        let mut clients = BTreeMap::<&str, (NodeId, u64)>::new();
+        let mut indexes = BTreeMap::new();
         let is_evidence = |at| self.findings.iter().any(|it| it.request_times.contains(at));
         for request in &self.requests {
             if indexes.len() >= REQUEST_COUNT_MAX && !is_evidence(&request.sent_at) {
@@ -169,7 +172,8 @@ impl Report {
 
     /// Adds the completed client operations to `run`, and returns the index of each in `run`.
     fn add_operations(&self, run: &mut Run) -> BTreeMap<OpName, usize> {
-        let (events, mut episodes) = (self.history.events(), self.history.episodes());
+        let events = self.history.events();
+        let mut episodes = self.history.episodes();
         let time = |index: u64| events.get(usize::try_from(index).ok()?).map(HistoryEvent::at);
         episodes.retain(|episode| episode.completed.is_some());
         let mut clients: BTreeMap<u64, NodeId> =

@@ -70,7 +70,9 @@ pub(crate) async fn run(cluster: &Cluster, has_sessions: bool, report: &mut Repo
         let number = numbers.next().expect("the range is unbounded");
         TestClient::new(number, server.clone(), &prng, Arc::clone(&evidence))
     };
-    let (stop, mut load, mut watchers) = (CancellationToken::new(), JoinSet::new(), JoinSet::new());
+    let stop = CancellationToken::new();
+    let mut load = JoinSet::new();
+    let mut watchers = JoinSet::new();
     for (index, server) in servers.iter().enumerate() {
         load.spawn(client(server).run(stop.clone()));
         let prng = prng.fork(&format!("watcher {index}"));
@@ -90,7 +92,8 @@ pub(crate) async fn run(cluster: &Cluster, has_sessions: bool, report: &mut Repo
     let stall = wait_for_recovery(cluster, last, &evidence).await.err();
     watchers.shutdown().await;
     let checked = tokio::task::spawn_blocking(move || checks::check(&evidence)).await?;
-    (report.test, report.history) = (Some(checked.counts), checked.history);
+    report.test = Some(checked.counts);
+    report.history = checked.history;
     report.violations.extend(checked.violations.into_iter().chain(stall));
     Ok(())
 }

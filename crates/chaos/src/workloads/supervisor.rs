@@ -104,7 +104,8 @@ fn launch(
     replica: usize,
     output: &Tail,
 ) -> Result<Box<dyn CommandProcess>> {
-    let (endpoints, directory) = (&cluster.endpoints(), cluster.scratch_directory());
+    let endpoints = &cluster.endpoints();
+    let directory = cluster.scratch_directory();
     let is_replicated = options.replica_count.is_some();
     let environment = Environment { endpoints, directory, replica, is_replicated };
     cluster.host().start_command(&options.command, environment, options.output, output)

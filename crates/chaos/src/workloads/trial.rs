@@ -40,14 +40,16 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let mut trial = Trial { options, cluster, proxy: None };
     if !routes.is_empty() {
-        let (cluster, faults) = (Arc::clone(cluster), &report.plan.requests);
+        let cluster = Arc::clone(cluster);
+        let faults = &report.plan.requests;
         trial.proxy = Some(RequestProxy::start(routes, cluster, faults, &options.requests).await?);
     }
     let mut replicas = Replicas::start(options, cluster)?;
     let ending = options.cancel.run_until_cancelled(trial.observe(&mut replicas, report)).await;
     let (restart_count, notes) = replicas.restarts();
     let output = replicas.stop().await;
-    let (ending, has_connected) = (ending.ok_or(Interrupted)??, trial.has_connected());
+    let ending = ending.ok_or(Interrupted)??;
+    let has_connected = trial.has_connected();
     report.notes.extend(notes);
     report.command = Some(CommandReport { ending, has_connected, restart_count, output });
     Ok(())
@@ -112,7 +114,8 @@ impl Trial<'_> {
     /// Injects the timed faults, and returns when the command must be stopped. The plan starts at
     /// the first request, because a command such as `go test` first compiles for an unknown time.
     async fn supervise(&self, plan: &Plan) -> Result<Ending> {
-        let (options, started) = (self.options, Instant::now());
+        let options = self.options;
+        let started = Instant::now();
         while !self.has_connected() {
             if started.elapsed() > options.connect_timeout {
                 return Ok(Ending::TimedOut);
@@ -152,8 +155,8 @@ impl Trial<'_> {
         timeout(CHECK_TIME_MAX, recovered).await.ok();
         self.cluster.wait_until_ready().await?;
         // The check's requests bypass the proxies, so they are not taken for the program's.
-        let (endpoints, directory) =
-            (&self.cluster.direct_addresses(), self.cluster.scratch_directory());
+        let endpoints = &self.cluster.direct_addresses();
+        let directory = self.cluster.scratch_directory();
         let words = ["sh", "-c", script].map(Into::into);
         let environment = Environment { endpoints, directory, replica: 0, is_replicated: false };
         let output = Tail::default();
@@ -165,7 +168,8 @@ impl Trial<'_> {
         )?;
         let ending = timeout(CHECK_TIME_MAX, command.wait()).await.unwrap_or(Ok(Ending::TimedOut));
         command.stop().await;
-        let (ending, output) = (ending?, output.text());
+        let ending = ending?;
+        let output = output.text();
         Ok(CheckReport { ending, has_passed: ending == Ending::Exited { code: 0 }, output })
     }
 }

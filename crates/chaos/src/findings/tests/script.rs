@@ -72,7 +72,9 @@ fn put(key: &str, value: &str, lease: i64) -> Operation {
 }
 
 fn guarded(key: &str, target: CompareTarget, result: CompareResult, put: Operation) -> Operation {
-    let (key, target, result) = (bytes(key), target.into(), result.into());
+    let key = bytes(key);
+    let target = target.into();
+    let result = result.into();
     let compare = vec![pb::Compare { key, target, result, ..Default::default() }];
     let success = vec![pb::RequestOp { request: Some(put) }];
     Operation::RequestTxn(pb::TxnRequest { compare, success, failure: Vec::new() })
@@ -87,8 +89,8 @@ fn request(words: &[&str]) -> Request {
         ["claim", key, lease] => guarded(key, Create, Equal, put(key, "", number(lease))),
         ["if-exists", lock, key, value] => guarded(lock, Create, Greater, put(key, value, 0)),
         ["get", key, ref limit @ ..] => {
-            let (KeyRange { start, end }, limit) =
-                (range(key), limit.first().map_or(0, |it| number(it)));
+            let KeyRange { start, end } = range(key);
+            let limit = limit.first().map_or(0, |it| number(it));
             Operation::RequestRange(pb::RangeRequest {
                 key: start,
                 range_end: end,
@@ -220,7 +222,8 @@ impl Script {
     }
 
     fn watch(&mut self, sender: Sender, key: &str, start_revision: i64) {
-        let (sent_at, created) = (self.now, Some((self.now, self.revision)));
+        let sent_at = self.now;
+        let created = Some((self.now, self.revision));
         let watch = Watch {
             sender,
             sent_at,
@@ -240,7 +243,8 @@ impl Script {
     }
 
     fn offer(&mut self, index: usize, event: &Event) {
-        let (watch, pair) = (&self.recorder.log.watches[index], event.kv.as_ref().unwrap());
+        let watch = &self.recorder.log.watches[index];
+        let pair = event.kv.as_ref().unwrap();
         let has_started = watch.first_revision().unwrap() <= pair.mod_revision;
         let is_served = watch.ended.is_none() && self.recorder.log.cut_offs.is_empty();
         if is_served && has_started && watch.range.contains(&pair.key) {
@@ -326,7 +330,8 @@ impl Script {
         let mut call =
             request.summarize(Some(&Response { revision: self.revision, result, granted: None }));
         let reply = call.reply.as_mut().unwrap();
-        (reply.at, reply.is_lost) = (self.now + Duration::from_millis(1), is_lost);
+        reply.at = self.now + Duration::from_millis(1);
+        reply.is_lost = is_lost;
         self.recorder.answer(self.now, index, call);
         self.recorder.show(1, self.revision);
     }

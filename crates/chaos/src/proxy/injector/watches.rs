@@ -211,7 +211,8 @@ impl Injector {
         prefix: &KeyRange,
         range: &KeyRange,
     ) -> Result<Option<(String, i64)>, Error> {
-        let (key, range_end) = (prefix.start.clone().max(range.start.clone()), prefix.end.clone());
+        let key = prefix.start.clone().max(range.start.clone());
+        let range_end = prefix.end.clone();
         let first =
             RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
         let pair = client.range(first).await?.kvs.pop();

@@ -41,7 +41,8 @@ pub(super) struct Checked {
 pub(super) fn check(evidence: &Evidence) -> Checked {
     let mut history = evidence.history.lock().clone();
     let logs: Vec<WatchLog> = evidence.watches.iter().map(|log| log.lock().clone()).collect();
-    let (mut violations, mut counts) = (Vec::new(), TestCounts::default());
+    let mut violations = Vec::new();
+    let mut counts = TestCounts::default();
     let mut latest_revision = 0;
     for (_, outcome) in history.episodes().iter().filter_map(|episode| episode.completed) {
         match outcome {
@@ -142,7 +143,8 @@ fn check_leases(log: &WatchLog, promises: &Promises) -> Option<Violation> {
 /// Returns a copy of the history in which operations are ordered by revision, with a delete
 /// operation added for each key whose lease expired.
 fn place(history: &History, log: &WatchLog) -> Result<History, Violation> {
-    let (mut placed, mut places) = (History::new(), Vec::new());
+    let mut placed = History::new();
+    let mut places = Vec::new();
     let mut revisions: BTreeMap<(&Bytes, &Bytes), i64> = BTreeMap::new();
     for (Change { revision, key, value }, _) in &log.changes {
         let Some(value) = value else {

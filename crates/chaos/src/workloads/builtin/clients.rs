@@ -37,8 +37,8 @@ pub(super) struct TestClient {
 
 impl TestClient {
     pub(super) fn new(number: u64, client: Client, prng: &Prng, evidence: Arc<Evidence>) -> Self {
-        let (name, prng) =
-            (OpName { client: number, op: 1 }, prng.fork(&format!("client {number}")));
+        let name = OpName { client: number, op: 1 };
+        let prng = prng.fork(&format!("client {number}"));
         Self { name, client, prng, evidence, revisions: BTreeMap::new() }
     }
 
@@ -98,7 +98,8 @@ impl TestClient {
     /// Writes the key if it is unchanged since this client last read it, and otherwise reads it.
     async fn swap(&mut self, key: Bytes) -> Result<i64, Error> {
         let revision = self.revisions.get(&key).copied().unwrap_or(0);
-        let (value, operand) = (Bytes::from(self.unique_value()), Operand::Mod(revision));
+        let value = Bytes::from(self.unique_value());
+        let operand = Operand::Mod(revision);
         self.invoke(Operation::Txn {
             conditions: vec![Condition { key: key.clone(), relation: Relation::Equal, operand }],
             then: vec![Action::Put { key: key.clone(), value: value.clone() }],

@@ -38,7 +38,8 @@ pub(super) async fn hold(mut client: TestClient, servers: Vec<Client>, stop: Can
             let until = sent + Duration::from_secs(ttl.unsigned_abs());
             evidence.promises.lock().insert(key.clone(), until);
         };
-        let (sent, mut server) = (evidence.timeline.now(), pick(&mut client));
+        let sent = evidence.timeline.now();
+        let mut server = pick(&mut client);
         let grant = server.lease_grant(LeaseGrantRequest { ttl: TTL_SECONDS, id: 0 });
         let Ok(Ok(granted)) = timeout(REQUEST_TIMEOUT, grant).await else { continue };
         let granted = granted.into_inner();

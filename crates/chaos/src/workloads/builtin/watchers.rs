@@ -57,7 +57,8 @@ impl WatchLog {
     }
 
     fn add(&mut self, response: WatchResponse, now: Duration) -> Result<(), String> {
-        let (progress, next) = (response.header.map_or(0, |it| it.revision), self.next_revision());
+        let progress = response.header.map_or(0, |it| it.revision);
+        let next = self.next_revision();
         if response.compact_revision != 0 {
             return Err("was cancelled as compacted, but no client has compacted".to_owned());
         }
@@ -67,7 +68,8 @@ impl WatchLog {
         }
         for event in response.events {
             let is_put = event.r#type() == EventType::Put;
-            let (kv, next) = (event.kv.unwrap_or_default(), self.next_revision());
+            let kv = event.kv.unwrap_or_default();
+            let next = self.next_revision();
             if kv.mod_revision != next {
                 return Err(format!("received revision {} instead of {next}", kv.mod_revision));
             }
