@@ -18,7 +18,8 @@ pub fn is_local_address(address: &str) -> bool {
 
 /// Writes the advertised addresses into this server's entry of the member list.
 pub(super) fn apply(config: &mut ServerConfig, peer: Option<String>, client: Option<String>) {
-    let (me, listen) = (config.member, config.listen_client);
+    let me = config.member;
+    let listen = config.listen_client;
     // Strip the scheme if it matches this server's TLS setting. It is added back when members are
     // listed.
     let own_scheme = if config.client_tls.is_server_secure() { "https://" } else { "http://" };

@@ -75,7 +75,8 @@ pub fn translate(
     if let Some(path) = given.remove("config-file").filter(|path| !path.value.is_empty()) {
         let ignored: Vec<_> = given.into_values().map(|given| given.label).collect();
         if !ignored.is_empty() {
-            let (file, ignored) = (path.value.as_str(), ignored.join(", "));
+            let file = path.value.as_str();
+            let ignored = ignored.join(", ");
             out.notes.push(format!("only {file} is used, so these are ignored: {ignored}"));
         }
         given = file::read(Path::new(&path.value), &mut out)?;
@@ -235,7 +236,8 @@ impl Translation {
 
     /// Keeps a server from founding a cluster beside etcd's data. Any other server only warns.
     fn check_default_folder(&mut self, Given { value, label }: &Given) {
-        let (data_dir, is_from_variable) = (Path::new(value), label.starts_with("ETCD_"));
+        let data_dir = Path::new(value);
+        let is_from_variable = label.starts_with("ETCD_");
         let Some(found) = default_folder::find(&self.name, data_dir, is_from_variable) else {
             return;
         };

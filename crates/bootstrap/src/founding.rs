@@ -65,7 +65,8 @@ impl Bootstrap {
     /// is replaced if it has lost its data, and until all voters run if it adopts etcd's data.
     pub async fn start(mut self) -> Result<Running, Error> {
         self.join().await?;
-        let (mut starter, mut config) = (self.starter(), self.config);
+        let mut starter = self.starter();
+        let mut config = self.config;
         let server = starter.start(&mut config).await;
         let server = server.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
         Ok(Running { server, config, starter })

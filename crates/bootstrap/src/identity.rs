@@ -198,7 +198,8 @@ mod tests {
     /// The directory belongs to member 4, which has replaced member 1 at the address `a:1`.
     #[test]
     fn replacement_overrides_the_configured_id_only_at_its_own_address() {
-        let (folder, member) = (tempfile::tempdir().unwrap(), MemberId(4));
+        let folder = tempfile::tempdir().unwrap();
+        let member = MemberId(4);
         let info = MemberInfo { peer_addresses: vec!["a:1".into()], ..MemberInfo::default() };
         let draft = MembersDraft {
             voters: [MemberId(2)].into(),

@@ -79,7 +79,8 @@ pub(super) async fn register(
              remove it before the next start"
         );
     }
-    (config.member, config.cluster) = (joined.member, joined.cluster);
+    config.member = joined.member;
+    config.cluster = joined.cluster;
     config.members = joined.members;
     Ok(config.validate()?)
 }
@@ -227,7 +228,8 @@ async fn obtain_membership(
             return Err(crate::Error::JoinTimedOut(error.context(context())));
         };
         let error = format!("{error:#}");
-        let (hint, seconds_left) = (connection_hint(&error), left.as_secs());
+        let hint = connection_hint(&error);
+        let seconds_left = left.as_secs();
         tracing::warn!(%error, hint, seconds_left, "cannot join the cluster yet; retrying");
         cluster.failure_count += 1;
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -294,7 +296,8 @@ async fn check_voters_reachable(members: &[Member], own: &Joiner) -> Result<()> 
         let Some(address) = addresses.first() else { continue };
         // A local address is fine if the voter runs on this machine, so try to connect.
         if TcpStream::connect(address).await.is_err() {
-            let (id, name) = (voter.id, &voter.name);
+            let id = voter.id;
+            let name = &voter.name;
             bail!(
                 "member {id:x} ({name}) advertises the peer address {address}, which other \
                  machines cannot reach: run `kvraft member update {id:x} --peer HOST:PORT` with \
@@ -363,7 +366,8 @@ mod tests {
             params.distinguished_name.push(DnType::CommonName, name);
             CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
         };
-        let (ours, other) = (ca("ours"), ca("other"));
+        let ours = ca("ours");
+        let other = ca("other");
         let server = CertificateParams::new(["a".to_owned()]).unwrap();
         let server = server.signed_by(&KeyPair::generate().unwrap(), &ours).unwrap();
         let own = TlsSettings { cert_file: write("a", server.pem()), ..TlsSettings::default() };

@@ -166,7 +166,8 @@ impl Bootstrap {
         if self.origin == Origin::Cluster {
             file.join.clone_from(&self.file.join);
             file.cluster_token.clone_from(&self.file.cluster_token);
-            (file.learner, file.cluster) = (self.file.learner, None);
+            file.learner = self.file.learner;
+            file.cluster = None;
             let placeholder = file.member.take();
             if let Some(own) = file.members.iter_mut().find(|member| member.id == placeholder) {
                 if own.name.is_empty() {
@@ -245,8 +246,9 @@ pub(crate) fn is_identity_unknown(error: &ConfigError) -> bool {
 /// one: it could be a member that joined earlier, and whose data volume is not mounted.
 fn missing_members(file: &ConfigFile, path: Option<&Path>) -> Error {
     let path = path.map(|path| format!("{}: ", path.display())).unwrap_or_default();
-    let (id, peer, data_dir) =
-        (file.member.unwrap_or(1), file.listen_peer, file.data_dir.display());
+    let id = file.member.unwrap_or(1);
+    let peer = file.listen_peer;
+    let data_dir = file.data_dir.display();
     let member = if file.member.is_none() { "    member = 1\n" } else { "" };
     Error::Settings(anyhow!(
         "{path}`members` is missing, and a new server needs it. For a cluster of one, add:\n\

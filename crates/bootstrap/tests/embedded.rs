@@ -14,7 +14,8 @@ const TEST_TIME_MAX: Duration = Duration::from_secs(300);
 async fn join_and_restart(directory: &Path) {
     let first = ServerConfig::alone(directory.join("a"), free_address(), free_address());
     let founder = Bootstrap::new(ConfigFile::from(&first)).unwrap().start().await.unwrap();
-    let (client, peer) = (free_address(), free_address());
+    let client = free_address();
+    let peer = free_address();
     let mut settings = ConfigFile::parse(&format!(
         "name = 'b'\ndata-dir = {:?}\nlisten-client = '{client}'\nlisten-peer = '{peer}'\n\
          join = ['{}']",
@@ -38,8 +39,9 @@ async fn join_and_restart(directory: &Path) {
     assert_eq!(Bootstrap::new(settings.clone()).unwrap().origin(), &Origin::Data);
     let restarted = start(&settings).await.unwrap();
     assert_eq!(client.get("key").await.unwrap().unwrap().value, "value");
-    let (data_dir, listen_client, listen_peer) =
-        (directory.join("c"), free_address(), free_address());
+    let data_dir = directory.join("c");
+    let listen_client = free_address();
+    let listen_peer = free_address();
     let namesake = ConfigFile { data_dir, listen_client, listen_peer, ..settings.clone() };
     assert!(matches!(start(&namesake).await, Err(Error::JoinRejected(_))));
     let mut spare = ConfigFile { name: Some("c".to_owned()), ..namesake };
@@ -50,7 +52,8 @@ async fn join_and_restart(directory: &Path) {
     assert!(matches!(start(&spare).await, Err(Error::JoinRejected(_))));
     restarted.run_until(async {}).await.unwrap();
 
-    (settings.join, settings.cluster) = (Vec::new(), Some(77));
+    settings.join = Vec::new();
+    settings.cluster = Some(77);
     assert!(matches!(start(&settings).await, Err(Error::IdentityMismatch(_))));
     founder.run_until(async {}).await.unwrap();
 }

@@ -337,7 +337,8 @@ impl Prompt {
                 }
                 _ = ticks.tick() => {
                     if self.is_terminal {
-                        let (client, endpoint) = (&self.client, self.client.preferred());
+                        let client = &self.client;
+                        let endpoint = self.client.preferred();
                         eprintln!("no response yet, trying {endpoint}, {}", session_text(client));
                     }
                 }

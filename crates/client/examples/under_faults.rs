@@ -44,7 +44,8 @@ async fn repeat(mut task: impl AsyncFnMut() -> Result<(), Error>) {
 
 /// Follows the jobs until the watch is compacted. The next call lists them again.
 async fn follow_jobs(client: &Client) -> Result<(), Error> {
-    let (key, range_end) = (JOBS.into(), prefix_end(JOBS.as_bytes()));
+    let key = JOBS.into();
+    let range_end = prefix_end(JOBS.as_bytes());
     let request = RangeRequest { key, range_end, serializable: true, ..RangeRequest::default() };
     let revision = client.range(request).await?.header.unwrap_or_default().revision;
     let mut watch = client.watch(JOBS).prefix().start_revision(revision + 1).open().await?;

@@ -213,8 +213,10 @@ async fn unknown_outcome_is_retried_with_same_number() {
 /// The client fails over after the attempt timeout, and keeps the operation's sequence number.
 #[tokio::test]
 async fn fails_over_from_unresponsive_server() {
-    let (silent, good) = (Fake::with([Reply::Hang]), Fake::default());
-    let (first, second) = (silent.start(), good.start());
+    let silent = Fake::with([Reply::Hang]);
+    let good = Fake::default();
+    let first = silent.start();
+    let second = good.start();
     let builder = builder(&[&first, &second]).retry(short_retry());
     let client = builder.exactly_once().build().unwrap();
     client.put("k", "v").await.unwrap();
@@ -248,7 +250,8 @@ async fn fails_over_from_closed_port() {
 #[tokio::test]
 async fn fails_over_from_stopping_server() {
     // The first request keeps the connection open.
-    let (stopping, next) = (Fake::with([Reply::Hang]), Fake::default());
+    let stopping = Fake::with([Reply::Hang]);
+    let next = Fake::default();
     let (stop, stopped) = oneshot::channel::<()>();
     let first = stopping.start_until(async { drop(stopped.await) });
     let second = next.start();

@@ -81,7 +81,8 @@ pub async fn find(
         false => (ETCD_REVISION_COUNT_MAX, newest_put(client, bounds.clone(), last).await?),
     };
     let after_revision = oldest_revision(client, &key, last).await?.max(last - count);
-    let (mut kept, mut has_more) = (VecDeque::new(), false);
+    let mut kept = VecDeque::new();
+    let mut has_more = false;
     if after_revision < last {
         let revisions = after_revision + 1..=last;
         let mut deleted = pin!(client.past_deletions(key, range_end, revisions, known_put));
@@ -116,7 +117,8 @@ async fn newest_put(
     revision: i64,
 ) -> Result<i64> {
     let keys = RangeRequest { key, range_end, revision, keys_only: true, ..Default::default() };
-    let (mut pages, mut newest) = (Pages::of_cluster(client, keys, "try again"), 1);
+    let mut pages = Pages::of_cluster(client, keys, "try again");
+    let mut newest = 1;
     while let Some(record) = pages.next().await? {
         newest = newest.max(record.mod_revision);
     }

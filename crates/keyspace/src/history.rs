@@ -26,7 +26,8 @@ pub(crate) async fn is_kvraft(client: &Client) -> bool {
 /// Finds the oldest readable revision by bisection. etcd reports its compaction revision only
 /// to the role root, or to a watcher that starts before it.
 pub(crate) async fn oldest_revision(client: &Client, key: &Bytes, newest: i64) -> Result<i64> {
-    let (mut low, mut high) = (1, newest);
+    let mut low = 1;
+    let mut high = newest;
     while low < high {
         let revision = low + (high - low) / 2;
         let key = key.clone();

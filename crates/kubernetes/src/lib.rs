@@ -39,7 +39,8 @@ impl Object {
         let envelope = Message::parse(value.strip_prefix(MAGIC)?)?;
         let type_meta = Message::parse(envelope.bytes(1))?;
         let [version, kind] = [1, 2].map(|number| str::from_utf8(type_meta.bytes(number)).ok());
-        let (version, kind) = (version?, kind.filter(|kind| !kind.is_empty())?);
+        let version = version?;
+        let kind = kind.filter(|kind| !kind.is_empty())?;
         let names = [("apiVersion", version), ("kind", kind)];
         let mut fields: Vec<_> =
             names.map(|(name, text)| (name.to_owned(), Node::Text(text.to_owned()))).into();

@@ -195,7 +195,8 @@ impl Background {
         let open = || Pool::open(&benchmark.servers[..1], timeout);
         let nodes =
             Objects::new(NODE_PREFIX, workload.nodes.get().into(), NODE_LEASE_SIZE_BYTES, seed);
-        let (nodes, one) = (Arc::new(nodes), NonZeroU32::MIN);
+        let nodes = Arc::new(nodes);
+        let one = NonZeroU32::MIN;
         let may_compact = benchmark.may_compact.load(Ordering::Relaxed);
         Ok([
             open().await?.spawn(NODE_CLIENT_COUNT, |number, wire| {
@@ -280,7 +281,8 @@ fn next_page(request: &RangeRequest, page: &RangeResponse) -> Option<RangeReques
 
 /// Fails if the store holds a key outside the workload's prefix, or if that cannot be checked.
 pub(crate) async fn check_no_other_keys(wire: Arc<Wire>) -> Result<(), String> {
-    let (unbounded, prefix) = (Bytes::from_static(b"\0"), Bytes::from(COMMON_PREFIX));
+    let unbounded = Bytes::from_static(b"\0");
+    let prefix = Bytes::from(COMMON_PREFIX);
     let after = (prefix_end(&prefix), unbounded.clone());
     for (key, range_end) in [(unbounded, prefix), after] {
         let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
@@ -324,7 +326,8 @@ mod tests {
 
     #[test]
     fn each_object_belongs_to_exactly_one_client() {
-        let (objects, mut prng) = (Objects::new("/", 10, 16, 1), Prng::new(1));
+        let objects = Objects::new("/", 10, 16, 1);
+        let mut prng = Prng::new(1);
         let mut owned = |client, count| -> BTreeSet<u64> {
             let count = NonZeroU32::new(count).unwrap();
             (0..100).filter_map(|_| objects.draw(&mut prng, client, count)).collect()

@@ -54,7 +54,8 @@ async fn grant(
     ttl: i64,
     remaining: Arc<AtomicI64>,
 ) -> Vec<i64> {
-    let (request, mut ids) = (LeaseGrantRequest { ttl, id: 0 }, Vec::new());
+    let request = LeaseGrantRequest { ttl, id: 0 };
+    let mut ids = Vec::new();
     while let Some(due) = phase.schedule.next().await
         && remaining.fetch_sub(1, Ordering::Relaxed) > 0
     {

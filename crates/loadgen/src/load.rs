@@ -84,7 +84,8 @@ impl Benchmark {
         let Config { clients, key_count, value_size, timeout, .. } = self.config;
         let batch_size = (BATCH_SIZE_BYTES / value_size.max(1)).clamp(1, BATCH_KEY_COUNT_MAX);
         let writers = Pool::open(&self.servers, timeout).await?.spawn(clients, |number, wire| {
-            let (this, progress) = (Arc::clone(self), progress.clone());
+            let this = Arc::clone(self);
+            let progress = progress.clone();
             let batches = (0..key_count.get()).step_by(batch_size);
             async move {
                 for start in batches.skip(number).step_by(clients.get() as usize) {

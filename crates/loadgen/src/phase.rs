@@ -129,7 +129,9 @@ impl Schedule {
     /// tokio's timer is too coarse for this: its resolution of 1 ms is about as long as a whole
     /// request.
     pub(crate) fn start(start: Instant, duration: Duration, rate: Option<NonZeroU32>) -> Arc<Self> {
-        let (due, taken_count, late_count) = (Semaphore::new(0), 0.into(), 0.into());
+        let due = Semaphore::new(0);
+        let taken_count = 0.into();
+        let late_count = 0.into();
         let schedule = Arc::new(Self { start, duration, rate, due, taken_count, late_count });
         if let Some(rate) = rate {
             let schedule = Arc::clone(&schedule);

@@ -136,12 +136,14 @@ impl Report {
             Workload::Lease(_) => "lease",
             Workload::Kubernetes(_) => "kubernetes",
         };
-        let (clients, connections) = (config.clients.get(), phase.tallies.len());
+        let clients = config.clients.get();
+        let connections = phase.tallies.len();
         Self { operation, clients, connections, ..Self::default() }
     }
 
     pub(crate) fn of_requests(config: &Config, phase: &Phase, events: Option<Events>) -> Self {
-        let (total, is_mixed) = (phase.total(), matches!(config.workload, Workload::Mixed(_)));
+        let total = phase.total();
+        let is_mixed = matches!(config.workload, Workload::Mixed(_));
         Self {
             read_latency_us: is_mixed.then(|| Latency::new(&total.reads)),
             write_latency_us: is_mixed.then(|| Latency::new(&total.writes)),

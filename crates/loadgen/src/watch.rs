@@ -70,16 +70,19 @@ impl Watchers {
         prefix: &'static str,
         prev_kv: bool,
     ) -> Result<Self> {
-        let (key, range_end) = (prefix.into(), prefix_end(prefix.as_bytes()));
+        let key = prefix.into();
+        let range_end = prefix_end(prefix.as_bytes());
         let create = WatchCreateRequest { key, range_end, prev_kv, ..Default::default() };
         let streams = streams.min(watchers);
-        let (mut tallies, mut confirmations) = (Vec::new(), Vec::new());
+        let mut tallies = Vec::new();
+        let mut confirmations = Vec::new();
         let pool = Pool::open(&benchmark.servers, benchmark.config.timeout).await?;
         let readers = pool.spawn(streams, |number, wire| {
             let count = (number..watchers.get() as usize).step_by(streams.get() as usize).count();
             let tally =
                 StreamTally { latencies: latencies(), last_at: Instant::now(), error: None };
-            let (tally, benchmark) = (Arc::new(Mutex::new(tally)), Arc::clone(benchmark));
+            let tally = Arc::new(Mutex::new(tally));
+            let benchmark = Arc::clone(benchmark);
             let (confirm, confirmation) = oneshot::channel();
             tallies.push(Arc::clone(&tally));
             confirmations.push(confirmation);
@@ -110,7 +113,9 @@ impl Watchers {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         readers.shutdown().await;
-        let (mut all, mut errors, mut last_at) = (latencies(), Vec::new(), start);
+        let mut all = latencies();
+        let mut errors = Vec::new();
+        let mut last_at = start;
         for mut tally in tallies.iter().map(|tally| tally.lock()) {
             all += &tally.latencies;
             errors.extend(tally.error.take());

@@ -61,7 +61,8 @@ impl WatchDecoder {
                     break;
                 };
                 let [0, size @ ..] = *prefix else { return None };
-                (self.message_size, rest) = (u32::from_be_bytes(size) as usize, after);
+                self.message_size = u32::from_be_bytes(size) as usize;
+                rest = after;
                 continue;
             }
             let within = &rest[..rest.len().min(self.message_size)];
@@ -137,7 +138,8 @@ mod tests {
 
     fn messages() -> Vec<u8> {
         let event = |(mod_revision, size)| {
-            let (key, value) = ("k".into(), vec![7; size].into());
+            let key = "k".into();
+            let value = vec![7; size].into();
             let kv = KeyValue { key, value, mod_revision, version: 3, ..KeyValue::default() };
             Event { kv: Some(kv), ..Event::default() }
         };
@@ -155,7 +157,8 @@ mod tests {
     #[test]
     fn messages_decode_in_chunks_of_any_size() {
         let bytes = messages();
-        let (cancel_reason, revisions) = (Some("why".to_owned()), vec![2, 3, 1 << 40]);
+        let cancel_reason = Some("why".to_owned());
+        let revisions = vec![2, 3, 1 << 40];
         let expected =
             WatchDecoder { created_count: 1, cancel_reason, revisions, ..WatchDecoder::default() };
         for size in 1..=bytes.len() {

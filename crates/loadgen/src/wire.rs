@@ -66,7 +66,8 @@ impl Pool {
         count: NonZeroU32,
         mut client: impl FnMut(usize, Arc<Wire>) -> F,
     ) -> JoinSet<Vec<F::Output>> {
-        let (mut tasks, step) = (JoinSet::new(), self.0.len());
+        let mut tasks = JoinSet::new();
+        let step = self.0.len();
         for (first, (wire, io)) in self.0.into_iter().enumerate() {
             let numbers = (first..count.get() as usize).step_by(step);
             let clients: FuturesUnordered<F> =

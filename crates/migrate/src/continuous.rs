@@ -200,7 +200,8 @@ async fn resume(backup: &Backup) -> Result<ArchiveWriter> {
         }
     };
     history::check(backup, writer.place()).await?;
-    let (name, revision) = (backup.destination.describe(), writer.place().revision);
+    let name = backup.destination.describe();
+    let revision = writer.place().revision;
     if let Some(broken) = writer.repaired() {
         backup.reporter.warn(&format!("{name}: {broken}; fetching the missing changes again"));
     }
@@ -233,19 +234,23 @@ async fn save_changes(
     bases: &mut Bases,
     stop: &CancellationToken,
 ) -> Result<(ArchiveWriter, End)> {
-    let (cluster, mut sequencer) = (writer.place().cluster, writer.sequencer());
+    let cluster = writer.place().cluster;
+    let mut sequencer = writer.sequencer();
     let known = sequencer.metadata().cloned().unwrap_or_default();
     let samples = Poller::new(backup, sequencer.cursor(), known).into_stream();
     let mut samples = std::pin::pin!(samples);
     let mut watch = KeyWatch::open(connect, &backup.client, sequencer.received())?;
     let mut lag = LagReport::new(&writer);
-    let (mut durable, mut file) = (writer.place().clone(), writer.file_name());
+    let mut durable = writer.place().clone();
+    let mut file = writer.file_name();
     let mut idle_writer = Some(writer);
     let mut writing = JoinSet::<Result<(ArchiveWriter, u64)>>::new();
-    let (mut next_write, mut is_write_due) = (Instant::now(), true);
+    let mut next_write = Instant::now();
+    let mut is_write_due = true;
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut shutdown, mut end) = (Shutdown::new(stop), None);
+    let mut shutdown = Shutdown::new(stop);
+    let mut end = None;
     loop {
         let is_polling = shutdown.needs_samples() && matches!(end, None | Some(End::Compacted));
         tokio::select! {
@@ -271,7 +276,8 @@ async fn save_changes(
                 let (writer, size_bytes) = written??;
                 bases.on_changes_written(size_bytes);
                 lag.on_written(&writer);
-                (durable, file) = (writer.place().clone(), writer.file_name());
+                durable = writer.place().clone();
+                file = writer.file_name();
                 idle_writer = Some(writer);
             }
             Some(saved) = bases.join_saving() => bases.on_saved(saved)?,

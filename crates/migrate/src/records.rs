@@ -64,7 +64,8 @@ pub(crate) fn read(
     let mut file = EtcdFile::open(&*source.file).with_context(name)?;
     source.verify_checksum(&file, reporter)?.inspect(|note| reporter.warn(note.trim_end()));
     source.check_wal(&file)?;
-    let (first, last) = (file.compacted.0.max(1), file.revision().with_context(name)?.0);
+    let first = file.compacted.0.max(1);
+    let last = file.revision().with_context(name)?.0;
     let wanted = match (&chosen, request.point) {
         (Some((changes, note)), point) => {
             if matches!(point, Some(RestorePoint::Time(_))) {

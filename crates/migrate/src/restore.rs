@@ -211,18 +211,21 @@ pub fn new_cluster(
 ) -> Result<NewCluster> {
     let [client, peer] = [2379, 2380].map(|port| ([127, 0, 0, 1], port).into());
     let mut file = ConfigFile::from(&ServerConfig::alone(data_dir.to_owned(), client, peer));
-    (file.cluster, file.cluster_token) = (None, Some(token.to_owned()));
+    file.cluster = None;
+    file.cluster_token = Some(token.to_owned());
     if members.is_empty() {
         file.member = id.or(Some(1));
         for member in &mut file.members {
-            (member.id, member.name) = (file.member, name.unwrap_or_default().to_owned());
+            member.id = file.member;
+            member.name = name.unwrap_or_default().to_owned();
         }
     } else {
         ensure!(
             name.is_some() || id.is_some(),
             "select this server in --initial-cluster with --name, or by its id with --member"
         );
-        (file.member, file.name) = (id, name.map(str::to_owned));
+        file.member = id;
+        file.name = name.map(str::to_owned);
         file.members = group_members(members, name.filter(|_| id.is_none()));
     }
     IdSalt::of_new_cluster(&file).apply(&mut file);
@@ -231,6 +234,7 @@ pub fn new_cluster(
     // Give separate restores of one backup different cluster ids: salt the token with the id
     // derived from the members' addresses, or with a random number if no members are given.
     let salt = if members.is_empty() { directory } else { config.cluster.0 };
-    let (token, members) = (format!("{token} {salt}"), config.first_members()?);
+    let token = format!("{token} {salt}");
+    let members = config.first_members()?;
     Ok(NewCluster { token, member: config.member, members, directory })
 }

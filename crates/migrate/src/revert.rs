@@ -74,7 +74,8 @@ impl SavedState for Backup {
     }
 
     fn page(&self, key: &[u8], range_end: &[u8]) -> Result<(Vec<KeyValue>, bool)> {
-        let (mut page, mut size_bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut size_bytes = 0;
         self.rows.scan(&self.select(key, range_end)?, &mut |_, row| {
             page.push(KeyValue::decode(row)?);
             size_bytes += row.len() + size_of::<KeyValue>();

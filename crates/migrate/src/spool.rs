@@ -70,7 +70,8 @@ impl Copies {
     }
 
     fn keep(&mut self, name: &str, offset: u64, bytes: &[u8]) {
-        let (start, end) = (self.size_bytes, self.size_bytes + bytes.len() as u64);
+        let start = self.size_bytes;
+        let end = self.size_bytes + bytes.len() as u64;
         let file = self.file.as_ref().filter(|_| end <= self.size_bytes_max);
         if file.is_none_or(|file| file.write_at(start, bytes).is_err()) {
             self.size_bytes_max = 0;
@@ -88,7 +89,8 @@ impl Copies {
 }
 
 fn read_only<T>(operation: &'static str, name: &str) -> Result<T> {
-    let (path, detail) = (name.to_owned(), "the backup is open only for reading".to_owned());
+    let path = name.to_owned();
+    let detail = "the backup is open only for reading".to_owned();
     Err(DiskError { kind: DiskErrorKind::Denied, operation, path, detail })
 }
 
@@ -98,7 +100,8 @@ impl Disk for Spool {
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn DiskFile>> {
-        let (remote, copies) = (self.remote.open(name)?, Arc::clone(&self.copies));
+        let remote = self.remote.open(name)?;
+        let copies = Arc::clone(&self.copies);
         Ok(Box::new(SpooledFile { name: name.to_owned(), remote, copies }))
     }
 
@@ -188,7 +191,8 @@ mod tests {
             remote.set_contents(name, bytes);
         }
         for seed in 0..500 {
-            let (mut prng, local) = (Prng::new(seed), SimDisk::default());
+            let mut prng = Prng::new(seed);
+            let local = SimDisk::default();
             let size_bytes_max = prng.between(0, 150);
             let spool = Spool::with_file(&remote, local.create("copy").ok(), size_bytes_max);
             local.arm_write_failure(prng.between(1, 60));

@@ -61,7 +61,8 @@ fn unzip(input: &Input<'_>, reporter: &dyn Reporter) -> Result<Box<dyn DiskFile>
     let mut buffer = vec![0; rawzip::RECOMMENDED_BUFFER_SIZE];
     let archive = ZipLocator::new().locate_in_reader(input, &mut buffer, input.size_bytes);
     let archive = archive.map_err(|(_, error)| error).context(FAILED)?;
-    let (mut entries, mut found) = (archive.entries(&mut buffer), None);
+    let mut entries = archive.entries(&mut buffer);
+    let mut found = None;
     while let Some(entry) = entries.next_entry().context(FAILED)? {
         if entry.is_dir() {
             continue;
@@ -101,7 +102,8 @@ fn copy_database(content: &mut dyn Read, reporter: &dyn Reporter) -> Result<Box<
         format_size(free_bytes)
     );
     let mut progress = reporter.step("unpacking", stated_bytes);
-    let (mut offset, mut chunk) = (0, first);
+    let mut offset = 0;
+    let mut chunk = first;
     while !chunk.is_empty() {
         offset += chunk.len() as u64;
         ensure!(progress(chunk.len() as u64), "the operation was cancelled");

@@ -19,7 +19,8 @@ use crate::{
 pub fn measure_backup(path: &Path, options: &Options, reporter: &dyn Reporter) -> Result<Usage> {
     let (key, range_end) = prefix_bounds(&options.prefix);
     let range = KeyRange::new(&key, &range_end);
-    let (mut tally, mut latest) = (Tally::new(options), LatestRows::new()?);
+    let mut tally = Tally::new(options);
+    let mut latest = LatestRows::new()?;
     let request = Request { command: Command::Usage, path, point: None };
     let revisions = records::read(request, &range, reporter, &mut |key, row| {
         let Some(row) = row else { return latest.set(key, None) };

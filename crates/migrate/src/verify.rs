@@ -61,7 +61,9 @@ fn check_archive(
     let spans: Vec<_> =
         coverage.revisions.iter().map(|it| format!("{} to {}", it.start(), it.end())).collect();
     let end = coverage.newest.map(|mark| format!(", ends at {}", format_time(mark.wall_ms)));
-    let (spans, count, end) = (spans.join(" and "), archive.bases().len(), end.unwrap_or_default());
+    let spans = spans.join(" and ");
+    let count = archive.bases().len();
+    let end = end.unwrap_or_default();
     Ok(format!("revisions {spans}, bases: {count}{end}"))
 }
 
@@ -80,7 +82,8 @@ fn check_snapshot(
     let revision = file.revision().with_context(name)?;
     let is_named_so = base.is_none_or(|base| base == revision);
     ensure!(is_named_so, "{}: {}", name(), ArchiveError::WrongBase(revision));
-    let (mut progress, mut record_count) = (reporter.step("reading", file.size_bytes()), 0);
+    let mut progress = reporter.step("reading", file.size_bytes());
+    let mut record_count = 0;
     let read = file.records(&mut |_, row| {
         record_count += 1;
         progress(row.len() as u64).then_some(()).ok_or(BackupError::Cancelled)

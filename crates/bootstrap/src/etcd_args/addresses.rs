@@ -144,7 +144,8 @@ impl Translation {
 fn parse_listen_urls(given: &Given, [cert, auto]: [&str; 2], has_tls: bool) -> Result<Vec<Url>> {
     let all = urls(given)?;
     if let Some(url) = all.iter().find(|url| url.has_tls && !has_tls) {
-        let (label, scheme) = (&given.label, if url.is_unix { "unixs" } else { "https" });
+        let label = &given.label;
+        let scheme = if url.is_unix { "unixs" } else { "https" };
         bail!("{label} has {scheme}:// but there is no certificate: set '{cert}' or '{auto}'");
     }
     Ok(all)

@@ -44,7 +44,8 @@ fn flags_of_a_typical_cluster_are_translated() {
 fn root_password_is_passed_by_reference_even_with_a_configuration_file() {
     let config = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&config, "name: a").unwrap();
-    let (password, file) = (("ETCD_ROOT_PASSWORD", "secret"), ("ETCD_ROOT_PASSWORD_FILE", "/f"));
+    let password = ("ETCD_ROOT_PASSWORD", "secret");
+    let file = ("ETCD_ROOT_PASSWORD_FILE", "/f");
     for line in [String::new(), format!("--config-file {}", config.path().display())] {
         for (variables, expected) in [
             (&[password][..], r#"root-password-variable="ETCD_ROOT_PASSWORD""#),
@@ -161,7 +162,8 @@ fn addresses_keep_their_schemes() {
 /// and drops them.
 #[test]
 fn weak_cipher_suites_are_left_out() {
-    let (good, weak) = ("TLS_AES_128_GCM_SHA256", "TLS_RSA_WITH_AES_128_GCM_SHA256");
+    let good = "TLS_AES_128_GCM_SHA256";
+    let weak = "TLS_RSA_WITH_AES_128_GCM_SHA256";
     for (suites, used, note_count) in [
         (format!("{weak},{good}"), format!("[\"{good}\"]"), 1),
         (weak.to_owned(), format!("[\"{weak}\"]"), 0),

@@ -71,7 +71,8 @@ impl Cluster {
     /// no peers, or if they run a version that does not provide the list.
     async fn list_of_peers(&self, peers: &[String]) -> Result<Option<MemberListResponse>, Failure> {
         let answers = join_all(peers.iter().map(|peer| ask_members(peer, &self.peer_tls))).await;
-        let (mut responses, mut last_error) = (Vec::new(), None);
+        let mut responses = Vec::new();
+        let mut last_error = None;
         for (peer, answer) in peers.iter().zip(answers) {
             match answer {
                 Ok(answer) => responses.push(answer),

@@ -18,7 +18,8 @@ pub(super) fn select(
     let lists_own = |answer: &Introduction| own.split(',').any(|it| lists(answer, it));
     let cluster = |answer: &Introduction| answer.list.header.map(|header| header.cluster_id);
     let best = answers.iter().max_by_key(|answer| (overlap(answer), lists_own(answer)))?;
-    let (best_overlap, best_cluster) = (overlap(best), cluster(best));
+    let best_overlap = overlap(best);
+    let best_cluster = cluster(best);
     // If no member list contains any of `peers`, assume that those addresses are aliases, such as a
     // load balancer, and not that the wrong cluster answered.
     let is_doubtful = best_overlap > 0 && best_overlap * 2 <= peers.len() && !lists_own(best);
@@ -54,7 +55,8 @@ mod tests {
     #[test]
     fn other_cluster_at_a_reused_address_is_ignored() {
         let peers = ["a", "b"].map(str::to_owned);
-        let (older, newer) = (answer(1, 5, "ab"), answer(1, 6, "abc"));
+        let older = answer(1, 5, "ab");
+        let newer = answer(1, 6, "abc");
         let selected = select(vec![newer.clone(), older.clone()], &peers, "c");
         assert_eq!(selected, Some(newer.list));
         for foreign in [answer(2, 99, "axy"), answer(1, 99, "axy")] {

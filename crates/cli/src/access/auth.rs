@@ -53,7 +53,8 @@ pub(crate) async fn run(args: AuthArgs) -> Result<()> {
         AuthCommand::Status(Common { output, connection }) => {
             let status = async |client: &Client| Ok(client.auth().status().await?);
             let status = connection.ask(status).await?;
-            let (enabled, revision) = (status.enabled, status.auth_revision);
+            let enabled = status.enabled;
+            let revision = status.auth_revision;
             let text = format!("Authentication Status: {enabled}\nAuthRevision: {revision}\n");
             let fields = [("enabled", plain(enabled)), ("authRevision", plain(revision))];
             show(text.as_bytes(), status.header, fields, output)

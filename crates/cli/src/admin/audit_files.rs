@@ -154,7 +154,8 @@ impl Search {
             if entry.key_cut_bytes > 0 || entry.range_end_cut_bytes > 0 {
                 self.warn("long keys that the server has cut", 1);
             }
-            let (key, range_end) = (unescape(&entry.key)?, unescape(&entry.range_end)?);
+            let key = unescape(&entry.key)?;
+            let range_end = unescape(&entry.range_end)?;
             if !is_before_end(&key, &self.wanted.key, &self.wanted.range_end)
                 || !is_before_end(&self.wanted.key, &key, &range_end)
             {

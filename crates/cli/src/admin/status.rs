@@ -130,7 +130,8 @@ fn print_status(probes: &[Probe], report: &Report, for_programs: Option<WriteOut
 
 fn print_lines(probes: &[Probe], report: Option<&Report>, write_out: WriteOut) -> Result<()> {
     let answered = probes.iter().filter_map(|one| {
-        let (endpoint, status) = (one.endpoint.clone(), one.status.clone().ok()?);
+        let endpoint = one.endpoint.clone();
+        let status = one.status.clone().ok()?;
         let extra = report.map(|report| json_fields(one, report)).unwrap_or_default();
         Some(MemberStatus { endpoint, status, extra })
     });
@@ -237,7 +238,8 @@ mod tests {
     use crate::common::diagnosis::ProbeError;
 
     fn probe(id: u64, status: Result<StatusResponse, ProbeError>) -> Probe {
-        let (name, urls) = (format!("server-{id}"), vec![format!("http://10.0.0.{id}:2379")]);
+        let name = format!("server-{id}");
+        let urls = vec![format!("http://10.0.0.{id}:2379")];
         let member = Member { id, name, client_ur_ls: urls, ..Member::default() };
         Probe { endpoint: format!("10.0.0.{id}:2379"), status, member: Some(member) }
     }

@@ -208,7 +208,8 @@ fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
 /// addresses may be unreachable from here.
 async fn all_members(connection: &Connection) -> Result<Client> {
     let (probes, discovery) = probe_cluster(&connection.client()?, connection, Duration::MAX).await;
-    let (mut known, mut endpoints) = (BTreeSet::new(), Vec::new());
+    let mut known = BTreeSet::new();
+    let mut endpoints = Vec::new();
     for one in probes.iter().filter(|one| one.status.is_ok()) {
         // Two endpoints may refer to the same server.
         if known.insert(one.id()) {
@@ -237,7 +238,8 @@ where
     F: Future<Output = Result<T, Error>>,
 {
     let responses = join_all(client.endpoints().map(|(endpoint, _)| query(endpoint))).await;
-    let (mut known, mut failures) = (Vec::new(), Vec::new());
+    let mut known = Vec::new();
+    let mut failures = Vec::new();
     for ((_, name), response) in client.endpoints().zip(responses) {
         match response {
             Ok(response) => known.push(response),

@@ -30,7 +30,8 @@ pub(crate) async fn run(UiArgs { write, port, connection }: UiArgs) -> Result<()
     let built = client.clone().build()?;
     let connection_flags = explicit_flags(&built, &connection);
     let endpoints = built.endpoints().map(|(_, name)| name.to_owned()).collect();
-    let (tls, user) = (connection.tls_settings(), connection.user.login()?.map(|(name, _)| name));
+    let tls = connection.tls_settings();
+    let user = connection.user.login()?.map(|(name, _)| name);
     let options =
         Options { endpoints, client, tls, user, connection_flags, is_writable: write, port };
     let ui = Ui::bind(options).await?;

@@ -15,7 +15,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
 /// Replaces the list of commands in the help of `program`.
 pub(super) fn group_commands(program: Command) -> Command {
     let styles = program.get_styles();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let line = |name: &str, about: &str| format!("  {literal}{name:<16}{literal:#}  {about}\n");
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, names) in GROUPS {

@@ -232,7 +232,8 @@ pub(crate) fn describe_rejection(probes: &[Probe]) -> Option<String> {
 
 /// Explains why there is no leader and how to fix it. Printed below the error.
 pub(crate) fn describe(probes: &[Probe]) -> String {
-    let (mut running, mut unreachable) = (Vec::new(), Vec::new());
+    let mut running = Vec::new();
+    let mut unreachable = Vec::new();
     for one in probes {
         // A missing learner does not affect the quorum.
         let counts = one.member.as_ref().is_none_or(|member| !member.is_learner);

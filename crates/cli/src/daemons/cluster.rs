@@ -232,7 +232,8 @@ fn configure(
             client: member.client.to_string(),
         })
         .collect();
-    let (mut file, mut options) = (ConfigFile::from(&config), ServerOptions::default());
+    let mut file = ConfigFile::from(&config);
+    let mut options = ServerOptions::default();
     args.tuning.apply(&mut file, &mut options)?;
     Ok((file.resolve()?, options))
 }

@@ -73,7 +73,8 @@ pub(crate) async fn run(args: CoordArgs) -> Result<ExitCode> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let token = format!("{}-{}", since.as_nanos(), std::process::id());
     let coordinator = CoordServer::start_over(tls, config, token, print_line).await?;
-    let (servers, clients) = (coordinator.servers_address(), coordinator.clients_address());
+    let servers = coordinator.servers_address();
+    let clients = coordinator.clients_address();
     print_line(&format!("coordinator for servers on {servers}, for clients on {clients}"));
     stop.recv().await;
     coordinator.stop().await;

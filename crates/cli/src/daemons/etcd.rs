@@ -31,7 +31,8 @@ pub(crate) struct EtcdArgs {
 pub(crate) async fn run(args: EtcdArgs) -> Result<ExitCode> {
     if args.flags.iter().any(|flag| matches!(flag.as_str(), "--version" | "-version")) {
         // Programs that launch etcd parse the first line.
-        let (etcd, own) = (kvraft_server::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+        let etcd = kvraft_server::ETCD_VERSION;
+        let own = env!("CARGO_PKG_VERSION");
         output::print(format!("etcd Version: {etcd}\nkvraft Version: {own}\n").as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }

@@ -27,7 +27,8 @@ pub(super) fn apply_variables(options: &mut ServerOptions) -> Result<()> {
 
 /// Warns of each source of a root password that a server with these options does not read.
 pub(super) fn warn_of_unused(options: &ServerOptions) {
-    let (file, variable) = (setting(options, FILE_KEY), setting(options, VARIABLE_KEY));
+    let file = setting(options, FILE_KEY);
+    let variable = setting(options, VARIABLE_KEY);
     let warn = |name: &str, reason: &str| {
         log_unfiltered(Severity::Warning, &format!("{name} is ignored, because {reason}"));
     };

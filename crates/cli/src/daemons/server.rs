@@ -177,7 +177,8 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if bootstrap.check_data_dir()? && !args.join.is_empty() {
-        let (directory, member) = (config.data_dir.display(), describe_member(config));
+        let directory = config.data_dir.display();
+        let member = describe_member(config);
         let warning = format!("--join is ignored: {directory} already belongs to {member}");
         log_unfiltered(Severity::Warning, &warning);
     }
@@ -278,7 +279,8 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     file.cluster = args.cluster_id.or(file.cluster);
     file.cluster_token = args.initial_cluster_token.clone().or(file.cluster_token);
     if !args.join.is_empty() {
-        (file.join, file.join_peers) = (args.join.clone(), args.join_peers.clone());
+        file.join = args.join.clone();
+        file.join_peers = args.join_peers.clone();
     } else if !args.join_peers.is_empty() {
         file.join_peers.clone_from(&args.join_peers);
     }
@@ -348,7 +350,8 @@ fn pick_free_ports(args: &mut ServerArgs) -> Result<Vec<TcpListener>> {
         let found = ports.find_map(|port| Some((port, vec![bind(port)?, bind(port + 1)?])));
         let (port, taken) = found.context("no free ports from 2379 up: set --listen-client")?;
         reserved = taken;
-        (args.listen_client, args.listen_peer) = (Some(address(port)), Some(address(port + 1)));
+        args.listen_client = Some(address(port));
+        args.listen_peer = Some(address(port + 1));
     }
     if args.data_dir.is_none() {
         let port = args.listen_client.map_or(2379, |address| address.port());

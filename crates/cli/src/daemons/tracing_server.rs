@@ -56,7 +56,8 @@ pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
         _ = stop.recv() => {}
     }
     let count = collector.stop().await?;
-    let (json, shiviz) = (config.output_file.display(), config.shiviz_output_file.display());
+    let json = config.output_file.display();
+    let shiviz = config.shiviz_output_file.display();
     stdout().line(&format!("wrote {count} records to {json} and {shiviz}"));
     Ok(ExitCode::SUCCESS)
 }

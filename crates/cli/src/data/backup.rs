@@ -92,7 +92,8 @@ async fn run_continuously(args: &BackupArgs) -> Result<()> {
     let policy = continuous::Policy { keep: args.keep, base_every: args.base_every };
     let connect = |endpoints: &[String]| connection.client_of(endpoints);
     let client = connection.client()?;
-    let (mut signals, stop) = (Stop::listen().and_hangup(), CancellationToken::new());
+    let mut signals = Stop::listen().and_hangup();
+    let stop = CancellationToken::new();
     let terminal = Arc::new(StoppingTerminal(stop.clone()));
     let saving = continuous::run_until(client, &connect, file, policy, terminal, metrics, &stop);
     let second_signal = async {

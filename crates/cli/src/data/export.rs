@@ -60,10 +60,13 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         return Ok(());
     }
     let done = export(&disk, &args.file, args.overwrite, &Terminal).map_err(suggest_salvage)?;
-    let (path, size, hash) = (args.file.display(), format_size(done.size_bytes), done.hash);
+    let path = args.file.display();
+    let size = format_size(done.size_bytes);
+    let hash = done.hash;
     println!("{path}: {size}, revision {}, hash {} (HashKV)", hash.revision, hash.hash);
     if done.uncommitted > 0 {
-        let (first, last) = (done.last.index.0 - done.uncommitted + 1, done.last.index);
+        let first = done.last.index.0 - done.uncommitted + 1;
+        let last = done.last.index;
         println!(
             "Log entries {first} to {last} may not have been committed, but are included in \
              the exported file."
@@ -100,7 +103,8 @@ fn suggest_salvage(error: anyhow::Error) -> anyhow::Error {
 }
 
 fn print_salvaged(file: &Path, report: &SalvageReport) {
-    let (path, size) = (file.display(), format_size(report.size_bytes));
+    let path = file.display();
+    let size = format_size(report.size_bytes);
     println!("{path}: {size}, records saved: {}, lost: {}", report.record_count, report.lost.len());
     report.lost.iter().for_each(|lost| println!("{}", describe_loss(lost)));
     report.problems.iter().for_each(|problem| println!("warning: {problem}"));

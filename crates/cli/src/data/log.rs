@@ -80,7 +80,8 @@ impl<W: Write> Printer<W> {
                 let gap = self.batch_last.is_some() && !reset && *prev != self.last;
                 self.end_part(gap, path);
                 if self.batch_last.is_none() || *reset {
-                    (self.last, self.is_beginning) = (*prev, true);
+                    self.last = *prev;
+                    self.is_beginning = true;
                 }
             }
             DumpItem::Batch { path, sequence, truncate_from, prev, .. } => {
@@ -95,7 +96,8 @@ impl<W: Write> Printer<W> {
                 }
             }
             DumpItem::Entry { entry, .. } => {
-                (self.last, self.is_beginning) = (entry.position(), false);
+                self.last = entry.position();
+                self.is_beginning = false;
                 self.line(&describe(entry, self.is_full));
             }
             DumpItem::Unreadable { path, offset, size_bytes, detail } => {
@@ -105,7 +107,8 @@ impl<W: Write> Printer<W> {
             DumpItem::Released { path } => {
                 // The running server removed this segment during the dump because it no longer
                 // needs it, so the missing batches are not damage.
-                (self.unreadable, self.batch_last) = (None, None);
+                self.unreadable = None;
+                self.batch_last = None;
                 self.line(&format!(
                     "(skipped {path}: the running server has released it as no longer needed)"
                 ));

@@ -176,7 +176,8 @@ fn reject_if_quorum(found: &Survey, reachable: &Reachable) -> Result<()> {
     if !found.members.is_quorum(can_vote) {
         return Ok(());
     }
-    let (others, cluster) = (names(found, reachable.iter().copied()), found.cluster.0);
+    let others = names(found, reachable.iter().copied());
+    let cluster = found.cluster.0;
     ensure!(
         !found.has_lost_end,
         "recovery refused: a quorum of cluster {cluster:x} is reachable: {others}. This server \
@@ -274,7 +275,8 @@ fn confirm() -> Result<bool> {
 }
 
 fn next_steps(found: &Survey) -> String {
-    let (cluster, member) = (found.cluster.0, found.member.0);
+    let cluster = found.cluster.0;
+    let member = found.member.0;
     // An id from etcd can exceed TOML's integers.
     let quote = if i64::try_from(cluster).is_ok() { "" } else { "\"" };
     format!(

@@ -159,7 +159,8 @@ pub(crate) fn run(args: RestoreArgs) -> Result<()> {
 
 /// Prints a summary of the restored data, and the next steps.
 fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: &RestoreReport) {
-    let (directory, RestoreReport { restored, hash, notes }) = (data_dir.display(), outcome);
+    let directory = data_dir.display();
+    let RestoreReport { restored, hash, notes } = outcome;
     println!(
         "{directory}: revision {}, records: {}, leases: {}, hash {hash} (HashKV)",
         restored.revision, restored.record_count, restored.lease_count,
@@ -175,7 +176,8 @@ fn print_report(args: &RestoreArgs, data_dir: &Path, new: &NewCluster, outcome: 
         let version = restored.cluster_version;
         println!("The cluster version is {version}. It rises unless the servers hold it, too.");
     }
-    let (member, cluster) = (id_text(new.member.0), id_text(restored.cluster.0));
+    let member = id_text(new.member.0);
+    let cluster = id_text(restored.cluster.0);
     println!(
         "This server is member {member} of the new cluster {cluster}.\n\
          Start it with `kvraft server --data-dir {}` and its listen addresses, or with \

@@ -188,7 +188,8 @@ impl Reporter for Cancellable<'_> {
     }
 
     fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
-        let (mut progress, stop) = (Terminal.step(name, size_bytes), self.0.clone());
+        let mut progress = Terminal.step(name, size_bytes);
+        let stop = self.0.clone();
         Box::new(move |bytes| progress(bytes) && !stop.is_cancelled())
     }
 }

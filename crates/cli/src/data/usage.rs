@@ -122,7 +122,8 @@ async fn measure_cluster(client: &Client, options: &Options) -> Result<Usage> {
 }
 
 fn describe(usage: &Usage, count: usize) -> String {
-    let (tally, revision) = (&usage.tally, usage.revision);
+    let tally = &usage.tally;
+    let revision = usage.revision;
     let history =
         |bytes| usage.oldest_revision.map_or_else(|| "unknown".to_owned(), |_| format_size(bytes));
     let Size { key_count, live_bytes, history_bytes, .. } = tally.total();
@@ -141,7 +142,8 @@ fn describe(usage: &Usage, count: usize) -> String {
         let share = format!("{share:.0} %{}", if uncounted_bytes_max > 0 { " *" } else { "" });
         [name(row), key_count.to_string(), format_size(live_bytes), history(history_bytes), share]
     };
-    let (mut folders, keys) = (tally.largest_folders(count), tally.largest_keys(count));
+    let mut folders = tally.largest_folders(count);
+    let keys = tally.largest_keys(count);
     arrange(&mut folders);
     if !folders.is_empty() {
         text += &table(["prefix", "keys", "live", "history", "share"], folders.iter().map(cells));

@@ -76,7 +76,8 @@ async fn listen(client: &Client, name: Vec<u8>, output: Output) -> Result<()> {
         let mut leaders = pin!(election.observe());
         while let Some(leader) = leaders.try_next().await? {
             let header = ResponseHeader { revision: leader.mod_revision, ..Default::default() };
-            let (header, kvs) = (Some(header), vec![leader]);
+            let header = Some(header);
+            let kvs = vec![leader];
             let found = RangeResponse { header, kvs, count: 1, ..Default::default() };
             print(&Reply::Range(found, Show::Pairs).render(output.write_out)?)?;
         }

@@ -47,7 +47,8 @@ impl Settings {
     pub(crate) fn connection(&self) -> Connection {
         let endpoints = self.endpoints.clone();
         let user = ClientUser::from_file(self.user.clone(), self.password_file.clone());
-        let (coord, dial_timeout) = (self.coord.clone(), self.dial_timeout);
+        let coord = self.coord.clone();
+        let dial_timeout = self.dial_timeout;
         Connection::new(endpoints, coord, dial_timeout, self.command_timeout, user)
     }
 }

@@ -176,7 +176,8 @@ impl BenchArgs {
     }
 
     async fn connect(&self) -> Result<Vec<Server>> {
-        let (endpoints, tls) = (addresses(&self.endpoints), self.tls.settings());
+        let endpoints = addresses(&self.endpoints);
+        let tls = self.tls.settings();
         let login = self.user.login()?.map(|(name, password)| (name, password.0));
         let warn = |name: &str| eprintln!("cannot connect to {name}; skipping it");
         kvraft_loadgen::connect(&endpoints, tls.as_ref(), login, self.connection_count(), warn)

@@ -105,7 +105,8 @@ fn replay_all(args: &ReplayArgs) -> Result<bool> {
     }
     // Do not print panics: the replay catches failed assertions and reports them itself.
     std::panic::set_hook(Box::new(|_| {}));
-    let (mut viewed, mut all_equal) = (Vec::new(), true);
+    let mut viewed = Vec::new();
+    let mut all_equal = true;
     let keeps_turns = args.html.is_some() || args.to.is_some();
     for (member, segments) in servers {
         let size = segments.iter().map(|named| named.segment.records_size_bytes()).sum();

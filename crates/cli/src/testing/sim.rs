@@ -316,7 +316,8 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
         return Ok((scenario, Origin::Example("stale-read")));
     }
     if args.is_calm() {
-        let (seed, servers) = (args.seed.unwrap_or(1), args.servers.unwrap_or(3));
+        let seed = args.seed.unwrap_or(1);
+        let servers = args.servers.unwrap_or(3);
         let command = format!("kvraft sim --seed {seed} -n {servers}");
         return Ok((kvraft_live::calm_scenario(seed, servers), Origin::Drawn(command)));
     }

@@ -191,7 +191,8 @@ fn check(path: &Path) -> Result<ExitCode> {
     let log = read(path)?;
     let name = path.display().to_string();
     let verdicts = rules::judge(&log).with_context(|| name)?;
-    let (mut broken, mut unknown) = (0, 0);
+    let mut broken = 0;
+    let mut unknown = 0;
     for (rule, verdict) in verdicts {
         match verdict {
             Verdict::Held => println!("kept            {}: {}", rule.name, rule.says),

@@ -16,7 +16,9 @@ pub(crate) fn get(port: u16, path: &str) -> io::Result<Vec<u8>> {
 /// Reads the head and the undecoded body of a request or response. Avoids waiting for the end of
 /// the connection, which SeaweedFS can delay by many seconds.
 pub(crate) fn read_message(socket: &TcpStream, has_body: bool) -> io::Result<(String, Vec<u8>)> {
-    let (mut reader, mut head, mut body) = (BufReader::new(socket), String::new(), Vec::new());
+    let mut reader = BufReader::new(socket);
+    let mut head = String::new();
+    let mut body = Vec::new();
     while reader.read_line(&mut head)? > "\r\n".len() {}
     if !head.ends_with("\r\n\r\n") {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -98,7 +98,8 @@ fn restore_without_the_newest_manifests_needs_a_revision() {
     for key in &lost {
         site.store.request("DELETE", key, b"").unwrap();
     }
-    let (missing, advice) = (format!("{} is missing", lost[0]), format!("--revision {early}"));
+    let missing = format!("{} is missing", lost[0]);
+    let advice = format!("--revision {early}");
     for command in ["restore --data-dir new", "backup --verify", "usage --from"] {
         assert_fails(&site.run(&format!("{command} {PREFIX}")), &[&missing, &advice]);
     }
@@ -117,7 +118,8 @@ fn restore_without_the_newest_manifests_needs_a_revision() {
 
 #[test]
 fn commands_with_and_without_a_handler_stop_as_process_1() {
-    let (server, folder) = (nodes::cluster("init", 1).remove(0), nodes::folder("init-logs"));
+    let server = nodes::cluster("init", 1).remove(0);
+    let folder = nodes::folder("init-logs");
     for (line, started, code) in [
         ("backup --continuous saved", "saved from", 0),
         ("watch first --rev 1", "PUT", 143),

@@ -51,7 +51,8 @@ impl Site {
     fn start() -> Self {
         let seed = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap());
         println!("seed {seed}");
-        let (folder, prng) = (nodes::folder("bucket"), Prng::new(seed));
+        let folder = nodes::folder("bucket");
+        let prng = Prng::new(seed);
         let store = Store::start(&folder.join("store"));
         let proxy = Proxy::start(store.port, prng.fork("proxy"));
         let server = nodes::cluster("bucket-cluster", 1).remove(0);
@@ -167,8 +168,8 @@ fn generated_history_restores_despite_kills_and_faults() {
         let newest = site.restore(PREFIX);
         assert!(newest >= durable, "{newest} < {durable}");
         let verified = success(&site.run(&format!("backup --verify {PREFIX}")));
-        let (oldest, end) =
-            (number_after("revisions ", &verified), number_after(" to ", &verified));
+        let oldest = number_after("revisions ", &verified);
+        let end = number_after(" to ", &verified);
         let oldest = oldest.unwrap();
         assert!(end.unwrap() >= durable, "{verified}");
         first = if round == 0 { oldest } else { first };

@@ -40,7 +40,8 @@ fn backup_restores_to_a_new_cluster() {
     assert_fails(&run(&backup), &["--overwrite"]);
     success(&run(&[&backup[..], &["--overwrite"]].concat()));
 
-    let (data, new) = (nodes[0].data.clone(), nodes[3].data.clone());
+    let data = nodes[0].data.clone();
+    let new = nodes[3].data.clone();
     let export = ["export", text(&file), "--data-dir", text(&data), "--overwrite"];
     assert_fails(&run(&export), &["another process"]);
     nodes[..3].iter_mut().for_each(|node| node.kill());
@@ -80,7 +81,8 @@ fn salvage_saves_all_but_the_damaged_record() {
     let mut flags: Vec<_> = settings.iter().map(String::as_str).collect();
     flags.push("--set=scrub-interval=1s");
     found(&mut nodes[..1], &flags);
-    let (data, file) = (nodes[0].data.clone(), nodes[0].data.with_extension("db"));
+    let data = nodes[0].data.clone();
+    let file = nodes[0].data.with_extension("db");
     nodes[0].put("intact", "1");
     nodes[0].put("cold", "<cold value>");
     let find_record = || {
@@ -231,7 +233,8 @@ fn printed_start_revision_gives_the_same_cluster_and_a_later_restore_does_not() 
 #[test]
 fn import_refuses_to_drop_v2_keys() {
     let nodes = nodes("import-v2", 1);
-    let (etcd, data) = (nodes[0].data.with_extension("etcd"), &nodes[0].data);
+    let etcd = nodes[0].data.with_extension("etcd");
+    let data = &nodes[0].data;
     let database = etcd.join("member/snap/db");
     unpack(include_bytes!("../../../../testdata/etcd-3.4/db.gz"), &database);
     let snap = include_bytes!("../../../../testdata/etcd-3.4/store.snap.gz");
@@ -241,7 +244,8 @@ fn import_refuses_to_drop_v2_keys() {
     let keys = r#"v2 API (3: "/gone", "/late", "/service/leader")"#;
     assert_fails(&load("import", &etcd, data, &[]), &[keys, "--skip-v2"]);
     assert_succeeds(&load("import", &etcd, data, &["--skip-v2"]), &[keys, "revision 4"]);
-    let (copy, new) = (etcd.with_extension("db"), etcd.with_extension("new"));
+    let copy = etcd.with_extension("db");
+    let new = etcd.with_extension("new");
     fs::copy(database, &copy).unwrap();
     assert_succeeds(&load("import", &copy, &new, &[]), &["cannot hold keys of the v2 API"]);
 }
@@ -249,7 +253,8 @@ fn import_refuses_to_drop_v2_keys() {
 #[test]
 fn restore_killed_while_reading_its_source_leaves_no_usable_directory() {
     let nodes = nodes("restore-killed", 1);
-    let (source, data) = (nodes[0].data.with_extension("backups"), &nodes[0].data);
+    let source = nodes[0].data.with_extension("backups");
+    let data = &nodes[0].data;
     fs::create_dir(&source).unwrap();
     fs::write(source.join(format!("base-{:020}.db", 1)), "").unwrap();
     // Use a named pipe as the changes file, so that the restore blocks when it opens the file.

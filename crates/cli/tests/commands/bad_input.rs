@@ -353,9 +353,11 @@ fn plans_are_validated() {
 #[test]
 fn oversized_input_is_rejected() {
     let root = folder("oversized");
-    let (sparse, data) = (root.join("sparse"), root.join("data"));
+    let sparse = root.join("sparse");
+    let data = root.join("data");
     fs::File::create(&sparse).unwrap().set_len(5 << 30).unwrap();
-    let (sparse, data) = (sparse.to_str().unwrap(), data.to_str().unwrap());
+    let sparse = sparse.to_str().unwrap();
+    let data = data.to_str().unwrap();
     let client = ["get", "key", "--endpoints", "127.0.0.1:1"];
     for (arguments, limit) in [
         (&["server", "--data-dir", data, "--config", "/dev/zero"][..], "4 MiB"),

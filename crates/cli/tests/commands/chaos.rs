@@ -91,7 +91,8 @@ fn command_receives_the_endpoints() {
 
 #[test]
 fn command_receives_urls_on_a_fixed_port_and_the_flag_of_etcdctl_alone() {
-    let (root, port) = (folder("chaos-port"), kvraft_ports::free_ports(1).unwrap());
+    let root = folder("chaos-port");
+    let port = kvraft_ports::free_ports(1).unwrap();
     let script = r#"etcdctl() { env | grep ^ETCDCTL_; echo "$2"; }; etcdctl --endpoints {urls}
         "$KVRAFT" put k v --command-timeout 5m"#;
     let output = finish(&root, &format!("-n 1 --faults none --port {port}"), Some(script), 0);

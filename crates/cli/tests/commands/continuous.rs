@@ -141,8 +141,9 @@ async fn any_saved_revision_can_be_restored() {
     let server = &mut server[0];
     server.put("first", "1");
     let client = Client::builder().endpoints([&server.client]).build().unwrap();
-    let (folder, mut prng, mut states) =
-        (server.data.with_extension("backups"), Prng::new(11), States::new());
+    let folder = server.data.with_extension("backups");
+    let mut prng = Prng::new(11);
+    let mut states = States::new();
     let grant = async |id| {
         let request = LeaseGrantRequest { id, ttl: 5000 * id };
         client.lease_grant_with(request).await.unwrap();

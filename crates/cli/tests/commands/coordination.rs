@@ -314,7 +314,8 @@ async fn a_watch_survives_its_server() {
             }
         }
     });
-    let (mut wanted, mut revision) = (0, 0);
+    let mut wanted = 0;
+    let mut revision = 0;
     while wanted <= LAST {
         for event in watch.try_next().await.unwrap().unwrap().events {
             let record = event.kv.unwrap();
@@ -340,7 +341,8 @@ async fn a_lock_has_one_holder() {
     let lease = client.lease(Duration::from_secs(60)).await.unwrap();
     let first = lease.lock("l").await.unwrap();
     let waiting = (0..4).map(|_| {
-        let (client, is_held) = (client.clone(), Arc::clone(&is_held));
+        let client = client.clone();
+        let is_held = Arc::clone(&is_held);
         tokio::spawn(async move {
             let lease = client.lease(Duration::from_secs(60)).await.unwrap();
             let lock = lease.lock("l").await.unwrap();
@@ -405,7 +407,8 @@ async fn closing_its_session_fences_a_client() {
     let stores = stores("session", 1);
     let server =
         || Client::builder().endpoints([&stores[0].0.client]).request_timeout(TEST_TIME_MAX);
-    let (old, new) = (server().only_session().build().unwrap(), client(&stores));
+    let old = server().only_session().build().unwrap();
+    let new = client(&stores);
     old.put("key", "old").await.unwrap();
     let (session, _) = old.session().unwrap();
     new.close_session(session).await.unwrap();

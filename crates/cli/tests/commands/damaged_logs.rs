@@ -76,7 +76,8 @@ fn follow_guide(nodes: &mut [Node]) -> (usize, usize) {
         (position.1.parse::<u64>().unwrap(), position.0.parse::<u64>().unwrap(), at)
     };
     let (term, index, chosen) = nodes.iter().enumerate().map(end_of).max().unwrap();
-    let (term, index) = (term.to_string(), index.to_string());
+    let term = term.to_string();
+    let index = index.to_string();
     let list = |node| run_step("awk", node, &[("TERM", &term), ("INDEX", &index)]);
     let lists: String = nodes.iter().map(list).collect();
     let parse = |line: &str| {

@@ -172,7 +172,8 @@ fn slow_and_hanging_disks_are_named_but_load_is_no_finding() {
 #[cfg(target_os = "linux")]
 #[test]
 fn network_faults_and_dead_servers_are_named() {
-    let (root, port) = (folder("findings-network"), kvraft_ports::free_ports(6).unwrap());
+    let root = folder("findings-network");
+    let port = kvraft_ports::free_ports(6).unwrap();
     let mut command = Command::new(KVRAFT);
     command.args(["cluster", "--proxy", "--base-port", &port.to_string()]);
     let mut cluster = spawn(command.arg("--data-dir").arg(root.join("data")), &root.join("log"));

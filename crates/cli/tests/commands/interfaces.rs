@@ -146,7 +146,8 @@ fn cluster(name: &str, count: usize) -> Vec<Node> {
 fn released_json_of_client_commands_keeps_its_keys() {
     let spare = nodes("interfaces-json-spare", 1).remove(0);
     let nodes = cluster("interfaces-json", 1);
-    let (node, root) = (&nodes[0], nodes[0].data.parent().unwrap());
+    let node = &nodes[0];
+    let root = nodes[0].data.parent().unwrap();
     let client = |arguments: &str| {
         let mut command = kvraft(root, arguments);
         command.env("KVRAFT_ENDPOINTS", &node.client);

@@ -32,7 +32,8 @@ fn a_single_server_grows_by_a_voter() {
     let mut nodes = nodes("grow", 2);
     nodes[0].start(&[]);
     nodes[0].put("k", "before");
-    let (first, peer) = (nodes[0].client.clone(), nodes[1].peer.clone());
+    let first = nodes[0].client.clone();
+    let peer = nodes[1].peer.clone();
     let added = block_on(async {
         let client = Client::builder().endpoints([&first]).build().unwrap();
         client.member_add([&peer], NewMember::Voter).await.unwrap()
@@ -140,7 +141,8 @@ fn incomplete_data_directory_is_rejected() {
     for (part, named) in
         [("identity", "identity: no such file"), ("journal", "journal: no such directory")]
     {
-        let (path, aside) = (node.data.join(part), node.data.with_extension(part));
+        let path = node.data.join(part);
+        let aside = node.data.with_extension(part);
         fs::rename(&path, &aside).unwrap();
         node.start(&[]);
         node.wait_for_text(named, || node.log());

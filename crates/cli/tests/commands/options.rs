@@ -90,7 +90,9 @@ fn pings_follow_the_interval_and_the_timeout_and_zero_disables_them() {
         node.start(&["--set", &interval, "--set", &format!("grpc-keepalive-timeout={timeout}")]);
     }
     let open = |at: usize| Connection::open(&nodes[at].client);
-    let (mut silent, mut answering, disabled) = (open(1), open(1), [open(2), open(3)]);
+    let mut silent = open(1);
+    let mut answering = open(1);
+    let disabled = [open(2), open(3)];
 
     assert_drops_silent_client(&nodes[0].client);
     for _ in 0..3 {
@@ -177,8 +179,10 @@ fn options_survive_the_restart_of_auto_rejoin() {
 
 #[test]
 fn local_cluster_passes_options_to_its_servers() {
-    let (folder, port) = (folder("options-cluster"), kvraft_ports::free_ports(2).unwrap());
-    let (data, base_port) = (folder.join("data"), port.to_string());
+    let folder = folder("options-cluster");
+    let port = kvraft_ports::free_ports(2).unwrap();
+    let data = folder.join("data");
+    let base_port = port.to_string();
     let arguments = ["cluster", "-n", "1", "--base-port", &base_port, "--data-dir", text(&data)];
     let mut cluster = start(&[&arguments[..], &FAST_PINGS].concat(), &folder.join("log"));
     let address = format!("127.0.0.1:{port}");
@@ -192,7 +196,8 @@ fn local_cluster_passes_options_to_its_servers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn embedding_program_sets_options() {
     let node = &nodes("options-embedded", 1)[0];
-    let (client, peer) = (node.client.parse().unwrap(), node.peer.parse().unwrap());
+    let client = node.client.parse().unwrap();
+    let peer = node.peer.parse().unwrap();
     let config = ServerConfig::alone(node.data.clone(), client, peer);
     let mut bootstrap = Bootstrap::new(ConfigFile::from(&config)).unwrap();
     bootstrap.options.set("grpc-keepalive-interval", "1s").unwrap();

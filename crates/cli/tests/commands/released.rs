@@ -225,7 +225,8 @@ async fn backup_and_continuous_backup_restore_completely() {
 async fn continuous_backup_restores_an_earlier_revision() {
     for release in &RELEASES {
         let mut nodes = nodes(&format!("released-revision-{}", release.commit), 1);
-        let (node, revision) = (&mut nodes[0], release.earlier.0.to_string());
+        let node = &mut nodes[0];
+        let revision = release.earlier.0.to_string();
         restore(&unpack(release, node).join("continuous"), &["--revision", &revision], node);
         let range = ready_client(node).range(all_keys(0)).await.unwrap();
         assert_eq!((range.header.unwrap().revision, &*digest(&range.kvs)), release.earlier);
@@ -274,7 +275,8 @@ fn reserve(port: u16) -> Result<TcpSocket, String> {
 }
 
 fn start_as_etcd(node: &Node, members: &str) -> Guard {
-    let (client, peer) = (format!("http://{}", node.client), format!("http://{}", node.peer));
+    let client = format!("http://{}", node.client);
+    let peer = format!("http://{}", node.peer);
     let mut command = Command::new(KVRAFT);
     command.args(["etcd", "--name", &node.name, "--data-dir", text(&node.data)]);
     command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);

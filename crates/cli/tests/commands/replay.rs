@@ -173,7 +173,8 @@ fn count(folder: &Path, what: &str) -> usize {
 fn assert_redaction(root: &Path, data: &[&str]) {
     for (name, more, keys_stay) in [("copy", None, true), ("bare", Some("--redact-keys"), false)] {
         let folder = root.join(name);
-        let (copy, page) = (folder.join("flights"), folder.join("run.html"));
+        let copy = folder.join("flights");
+        let page = folder.join("run.html");
         fs::create_dir(&folder).unwrap();
         let mut arguments = vec!["replay", "--redact", text(&copy), "--html", text(&page)];
         arguments.extend(more);

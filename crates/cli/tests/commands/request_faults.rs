@@ -102,7 +102,8 @@ fn grpc_faults_lose_responses_expire_leases_and_compact() {
 fn stale_read_shows_the_last_revision_of_its_server() {
     let chaos = Chaos::start("request-faults-stale", "on serializable-get 1 stale");
     block_on(async {
-        let (first, second) = (chaos.client(0), chaos.client(1));
+        let first = chaos.client(0);
+        let second = chaos.client(1);
         second.put("a", "old").await.unwrap();
         first.put("a", "new").await.unwrap();
         let request = RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
@@ -117,7 +118,8 @@ fn stale_read_shows_the_last_revision_of_its_server() {
 fn stale_period_affects_all_serializable_reads_and_no_others() {
     let chaos = Chaos::start("request-faults-lag", "on serializable-get 1 stale 600s");
     block_on(async {
-        let (first, second) = (chaos.client(0), chaos.client(1));
+        let first = chaos.client(0);
+        let second = chaos.client(1);
         second.put("a", "old").await.unwrap();
         first.put("a", "new").await.unwrap();
         for (serializable, expected) in [(true, "old"), (true, "old"), (false, "new")] {

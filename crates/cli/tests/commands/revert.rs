@@ -182,7 +182,8 @@ async fn concurrent_writes_are_kept_and_affect_no_other_key() {
         client.put(key, "new").await.unwrap();
     }
     let mut options = Options::default();
-    (options.overwrite, options.delete_new) = (true, true);
+    options.overwrite = true;
+    options.delete_new = true;
     let revert = Revert::new(&client, bounds(), Source::History(revision), options).await.unwrap();
     for key in ["k/b", "k/c", "k/e"] {
         client.put(key, "concurrent").await.unwrap();
@@ -195,7 +196,8 @@ async fn concurrent_writes_are_kept_and_affect_no_other_key() {
         Ok(())
     };
     revert.apply(&mut visit).await.unwrap();
-    let (restore, conflict) = (Outcome::Restore, Outcome::Conflict);
+    let restore = Outcome::Restore;
+    let conflict = Outcome::Conflict;
     assert_eq!(outcomes, [restore, conflict, conflict, restore, conflict]);
     let values: Vec<_> = state(&client).await.0.into_values().map(|(value, _)| value).collect();
     assert_eq!(values, ["old", "concurrent", "concurrent", "old", "concurrent"]);

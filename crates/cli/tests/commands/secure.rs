@@ -36,7 +36,8 @@ impl Files {
             fs::write(directory.join(name), content).unwrap();
             text(&directory.join(name)).to_owned()
         };
-        let (ca, cert) = (write("ca.crt", issuer.pem()), write("me.crt", cert.pem()));
+        let ca = write("ca.crt", issuer.pem());
+        let cert = write("me.crt", cert.pem());
         Self { ca, cert, key: write("me.key", key.serialize_pem()) }
     }
 
@@ -63,7 +64,8 @@ fn coordinator_and_tracing_server_use_tls() {
     let mut nodes = nodes("secure-coord", 3);
     let directory = nodes[0].data.parent().unwrap().to_path_buf();
     let files = Files::write(&directory);
-    let (to_servers, to_clients) = (nodes[1].client.clone(), nodes[1].peer.clone());
+    let to_servers = nodes[1].client.clone();
+    let to_clients = nodes[1].peer.clone();
     let tracing = format!("https://{}", nodes[2].client);
 
     let listen = ["tracing-server", "--listen", &nodes[2].client];
@@ -81,7 +83,8 @@ fn coordinator_and_tracing_server_use_tls() {
     let more = ["--coord", &coord, "--tracing-server", &tracing];
     nodes[0].start(&[&files.server_flags()[..], &peers, &more].concat());
 
-    let (server, url) = (&nodes[0], format!("https://{to_clients}"));
+    let server = &nodes[0];
+    let url = format!("https://{to_clients}");
     let put = |coord| [&["put", "k", "v", "--coord", coord][..], &files.client_flags()].concat();
     server.wait(&put(&url), |printed| printed == "OK\n");
     let plain = try_run(server, &put(&to_clients)).unwrap_err();
@@ -103,7 +106,8 @@ fn the_load_generator_logs_in_over_tls() {
     let mut nodes = nodes("secure-bench", 1);
     let files = Files::write(nodes[0].data.parent().unwrap());
     found(&mut nodes, &files.server_flags());
-    let (server, client) = (&nodes[0], files.client_flags());
+    let server = &nodes[0];
+    let client = files.client_flags();
     server.wait(&[&["user", "add", "root:r"][..], &client].concat(), |_| true);
     server.wait(&[&["auth", "enable"][..], &client].concat(), |_| true);
     for operation in ["mixed", "watch", "lease"] {
@@ -133,9 +137,11 @@ fn documented_certificates_secure_a_cluster() {
     success(&Command::new("sh").args(["-ec", &recipe]).current_dir(&directory).output().unwrap());
 
     let path = |name: &str| text(&directory.join(name)).to_owned();
-    let (ca, members) = (path("ca.crt"), first_members(&nodes));
+    let ca = path("ca.crt");
+    let members = first_members(&nodes);
     for (node, name) in nodes.iter_mut().zip(["a", "b", "c"]) {
-        let (cert, key) = (path(&format!("{name}.crt")), path(&format!("{name}.key")));
+        let cert = path(&format!("{name}.crt"));
+        let key = path(&format!("{name}.key"));
         let flags = [
             &["--initial-cluster-token", "prod", "--initial-cluster", &members][..],
             &["--cert-file", &cert, "--key-file", &key, "--trusted-ca-file", &ca],
@@ -150,7 +156,8 @@ fn documented_certificates_secure_a_cluster() {
         assert!(checked.status.success() && checked.stderr.is_empty(), "{checked:?}");
         node.start(&flags);
     }
-    let (cert, key) = (path("root.crt"), path("root.key"));
+    let cert = path("root.crt");
+    let key = path("root.key");
     for node in &nodes {
         let put = ["put", "k", "v", "--cacert", &ca, "--cert", &cert, "--key", &key];
         node.wait(&put, |output| output == "OK\n");

@@ -54,7 +54,8 @@ fn shrunk_run_writes_annotated_files() {
     let folder = plan.with_file_name("shrunk");
     let text = "set servers 3\nset network-loss 950000\n";
     fs::write(&plan, text).unwrap();
-    let (plan, out) = (plan.to_str().unwrap(), folder.to_str().unwrap());
+    let plan = plan.to_str().unwrap();
+    let out = folder.to_str().unwrap();
     let output = run(&["sim", "--plan", plan, "--shrink", "--out", out]);
     assert_eq!(output.status.code(), Some(100));
     assert!(stdout(&output).ends_with(&format!("page:     {out}/run.html\n")), "{output:?}");

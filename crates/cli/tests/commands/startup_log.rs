@@ -30,7 +30,8 @@ fn a_healthy_local_cluster_starts_without_warnings() {
 #[test]
 fn a_peer_that_stays_unreachable_is_reported_after_a_grace_period() {
     let mut nodes = nodes("unreachable-peer", 2);
-    let (members, absent) = (first_members(&nodes), nodes[1].peer.clone());
+    let members = first_members(&nodes);
+    let absent = nodes[1].peer.clone();
     let node = &mut nodes[0];
     let founding = ["--initial-cluster-token", "t", "--initial-cluster", &members];
     node.start(&[&founding[..], &["--heartbeat-interval", "20ms"]].concat());

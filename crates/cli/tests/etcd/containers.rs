@@ -173,7 +173,8 @@ fn the_kubernetes_manifest_makes_a_cluster() {
 fn by_variables() -> Vec<(String, Launch)> {
     let members = "a=http://a:2380,b=http://b:2380,c=http://c:2380";
     let container = |name: &str| {
-        let (client, peer) = (format!("http://{name}:2379"), format!("http://{name}:2380"));
+        let client = format!("http://{name}:2379");
+        let peer = format!("http://{name}:2380");
         let variables = [
             ("ALLOW_NONE_AUTHENTICATION", "yes"),
             ("ETCD_NAME", name),

@@ -35,7 +35,9 @@ impl Hosts {
     /// m2, … in order.
     fn start(&self, data: &str, host: u16, hosts: &[u16], flags: &str) -> Process {
         let number = hosts.iter().position(|listed| *listed == host).unwrap() + 1;
-        let (client, peer, list) = (self.client(host), self.peer(host), self.list(hosts));
+        let client = self.client(host);
+        let peer = self.peer(host);
+        let list = self.list(hosts);
         let line = format!(
             "etcd --name m{number} --data-dir {data} --listen-client-urls http://{client} \
              --listen-peer-urls http://{peer} --initial-cluster {list} --heartbeat-interval 30 \
@@ -120,7 +122,8 @@ fn assert_reused_address_is_harmless(hosts: &Hosts, refusal: &str) {
 fn a_new_cluster_with_the_same_names_gets_other_ids() {
     let hosts = Hosts::new("identity-new");
     assert_reused_address_is_harmless(&hosts, "cluster id mismatch");
-    let ((cluster, member), old) = (hosts.ids("new3"), hosts.ids("old0"));
+    let (cluster, member) = hosts.ids("new3");
+    let old = hosts.ids("old0");
     assert!(cluster != old.0 && member != old.1);
 }
 
@@ -178,7 +181,8 @@ fn a_server_joins_a_member_whose_listed_address_is_outdated() {
 fn a_started_copy_exits_and_a_moved_server_is_accepted() {
     let hosts = Hosts::new("identity-copy");
     let start = |host| hosts.start(&format!("old{host}"), host, &[0, 1], "");
-    let (first, second) = (start(0), start(1));
+    let first = start(0);
+    let second = start(1);
     hosts.put(&second, 1, "before");
     drop(second);
     let mut copying = std::process::Command::new("cp");
@@ -208,7 +212,8 @@ fn every_kind_of_member_list_and_restore_yields_ids_that_depend_on_addresses() {
     kvraft(&["backup", &path("backup.db"), "--endpoints", &hosts.client(0)]).unwrap();
     for (own, names) in [("--member", ["1", "2"]), ("--name", ["a", "b"])] {
         let found = |command: &[&str], at: usize, second_host: u16| {
-            let (first, second) = (hosts.peer(1), hosts.peer(second_host));
+            let first = hosts.peer(1);
+            let second = hosts.peer(second_host);
             let list = format!("{}={first},{}={second}", names[0], names[1]);
             let data = path(&format!("{}{own}-{at}-{second_host}", command[0]));
             let token = ["--initial-cluster-token", "t"];

@@ -14,7 +14,8 @@ fn flat_directory_moves_into_member_and_stays_readable() {
     let folder = folder("layout");
     let native = Program::Kvraft(env!("CARGO_BIN_EXE_kvraft").into());
     let mut member = members(&native, &folder, ["a"], free_ports(2).unwrap()).unwrap().remove(0);
-    let (data, client) = (member.data.clone(), member.client.to_string());
+    let data = member.data.clone();
+    let client = member.client.to_string();
     let run = |line: &str| kvraft(&line.split_whitespace().collect::<Vec<_>>());
     member.start(&[]).unwrap();
     // Leases need the cluster version to have risen, and it rises in one step.
@@ -33,7 +34,8 @@ fn flat_directory_moves_into_member_and_stays_readable() {
     }
 
     // Scripts for etcd often save snapshots into the data directory.
-    let (data, restored) = (data.display(), folder.join("restored"));
+    let data = data.display();
+    let restored = folder.join("restored");
     assert!(run(&format!("export {data}/db --data-dir {data}")).unwrap_err().contains("process"));
     member.kill();
     run(&format!("export {data}/db --data-dir {data}")).unwrap();

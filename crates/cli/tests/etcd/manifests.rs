@@ -72,7 +72,9 @@ fn the_static_pods_of_kubeadm_make_a_cluster() {
         server.wait_for(|| get(&address(1), probe));
     }
     let file = |name: &str| certificates.join(name).to_str().unwrap().to_owned();
-    let (ca, certificate, key) = (file("ca.crt"), file("client.crt"), file("client.key"));
+    let ca = file("ca.crt");
+    let certificate = file("client.crt");
+    let key = file("client.key");
     let execute = |command: &[&str], client: &str| {
         let tls = ["--cacert", &ca, "--cert", &certificate, "--key", &key];
         kvraft(&[command, &["--endpoints", &format!("https://{client}")], &tls].concat())
@@ -87,7 +89,8 @@ fn the_static_pods_of_kubeadm_make_a_cluster() {
     let add = ["member", "add", "other", "--learner", "--peer", &address(7)];
     server.wait_for(|| execute(&add, &address(0)));
     let pod = KUBEADM.replace("10.0.0.1", "10.0.0.2").replace("--name=node", "--name=other");
-    let (old, new) = ("node=https://10.0.0.2:2380", "node=https://10.0.0.1:2380,other=https://");
+    let old = "node=https://10.0.0.2:2380";
+    let new = "node=https://10.0.0.1:2380,other=https://";
     let pod = pod.replace(old, &format!("{new}10.0.0.2:2380 --initial-cluster-state=existing"));
     let other = Launch::new(&pod, &[]).at(&places("other", 2)).start(&folder, "other");
     other.wait_for(|| execute(&["member", "promote", "other"], &address(0)));

@@ -16,7 +16,8 @@ fn start_cluster(
     let entries = |n| peer_urls(n).into_iter().map(move |url| format!("m{n}={url}"));
     let members = (0..count).flat_map(entries).collect::<Vec<_>>().join(",");
     let start = |n| {
-        let (own, flags) = (peer_urls(n).join(","), flags(n));
+        let own = peer_urls(n).join(",");
+        let flags = flags(n);
         let line = format!(
             "etcd --name m{n} --initial-cluster {members} --initial-advertise-peer-urls {own} \
              {flags}"
@@ -44,7 +45,8 @@ fn wait_for_urls(server: &Process, endpoint: &str, name: &str, field: &str, expe
 
 #[test]
 fn ipv6_only_cluster_replicates_and_accepts_a_new_member() {
-    let (folder, port) = (folder("ipv6"), free_ports(6).unwrap());
+    let folder = folder("ipv6");
+    let port = free_ports(6).unwrap();
     let client = |n| format!("http://[::1]:{}", port + 2 * n);
     let peer = |n| format!("http://[::1]:{}", port + 2 * n + 1);
     let listen = |n| format!("--listen-client-urls {} --listen-peer-urls {}", client(n), peer(n));
@@ -64,12 +66,14 @@ fn ipv6_only_cluster_replicates_and_accepts_a_new_member() {
 /// advertised. Replication therefore works only if the second URLs are used.
 #[test]
 fn all_peer_urls_are_served_and_all_urls_are_advertised() {
-    let (folder, port) = (folder("several"), free_ports(10).unwrap());
+    let folder = folder("several");
+    let port = free_ports(10).unwrap();
     let url = |n, offset| format!("http://127.0.0.1:{}", port + 5 * n + offset);
     let clients = |n| vec![url(n, 0), url(n, 1)];
     let peers = |n| vec![url(n, 2), url(n, 3)];
     let servers = start_cluster(&folder, 2, peers, |n| {
-        let (clients, listen) = (clients(n).join(","), [url(n, 4), url(n, 3)].join(","));
+        let clients = clients(n).join(",");
+        let listen = [url(n, 4), url(n, 3)].join(",");
         format!(
             "--listen-client-urls {clients} --advertise-client-urls {clients} \
              --listen-peer-urls {listen}"

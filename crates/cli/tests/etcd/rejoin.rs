@@ -75,7 +75,8 @@ impl Cluster {
             ];
             let files = files.map(|(of, it)| format!("--{of}-file={}", folder.join(it).display()));
             for member in &mut members {
-                (member.has_client_tls, member.has_peer_tls) = (true, true);
+                member.has_client_tls = true;
+                member.has_peer_tls = true;
                 member.flags = [&files[..], &["--bcrypt-cost=4".to_owned()]].concat();
             }
             flags = format!("--cacert {}", folder.join("ca.crt").display());
@@ -172,7 +173,8 @@ fn each_server_is_wiped_in_turn_under_load_with_tls_and_authentication() {
     cluster.client.run_once("user add root:secret");
     cluster.client.run_once("auth enable");
     cluster.client.flags += " --user root:secret";
-    let (client, is_done) = (cluster.client.clone(), AtomicBool::new(false));
+    let client = cluster.client.clone();
+    let is_done = AtomicBool::new(false);
     let acknowledged = Mutex::new(Vec::new());
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -212,7 +214,8 @@ fn each_server_is_wiped_in_turn_under_load_with_tls_and_authentication() {
 #[test]
 fn damaged_directory_and_returning_volume_are_set_aside() {
     let mut cluster = Cluster::start("rejoin-volume", false);
-    let (volume, mut id) = (cluster.folder.join("volume"), cluster.await_voter(0, ""));
+    let volume = cluster.folder.join("volume");
+    let mut id = cluster.await_voter(0, "");
     let unmount = |data_dir| fs::rename(data_dir, &volume).unwrap();
     let remount = |data_dir: PathBuf| {
         wipe(data_dir.clone());
@@ -249,7 +252,8 @@ fn damaged_directory_and_returning_volume_are_set_aside() {
 #[test]
 fn damaged_volume_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start("rejoin-foreign", false);
-    let (data_dir, foreign) = (cluster.folder.join("a"), cluster.folder.join("foreign"));
+    let data_dir = cluster.folder.join("a");
+    let foreign = cluster.folder.join("foreign");
     cluster.members.iter_mut().for_each(Member::kill);
     fs::rename(&data_dir, &foreign).unwrap();
     cluster.restart(0, |_| {});
@@ -291,7 +295,8 @@ fn volume_that_is_damaged_before_the_first_election_does_not_block_it() {
         let has_met = |at: usize| cluster.members[at].data.join("member/peers").exists();
         cluster.wait_for(0, || (has_met(0) && has_met(1)).then_some(()).ok_or_else(String::new));
         cluster.restart(0, change);
-        let (second, third) = (&cluster.members[1].peer, &cluster.members[2].peer);
+        let second = &cluster.members[1].peer;
+        let third = &cluster.members[2].peer;
         cluster.await_log(0, &format!("{second} responded, but not {third}"));
 
         cluster.restart(2, |_| {});
@@ -321,7 +326,8 @@ fn readded_member_deletes_its_old_data_only_once_there_is_a_leader() {
     let mut cluster = Cluster::start("rejoin-readded", false);
     let id = cluster.await_voter(0, "");
     cluster.members[0].kill();
-    let (client, endpoint) = (cluster.client.clone(), cluster.client.endpoints[2].clone());
+    let client = cluster.client.clone();
+    let endpoint = cluster.client.endpoints[2].clone();
     let add = format!("member add a --peer {}", cluster.members[0].peer);
     for command in ["put second 2", &format!("member remove {id}"), &add, "put third 3"] {
         cluster.wait_for(2, || client.run_at(&endpoint, command));

@@ -12,7 +12,8 @@ const CHART: &str = "--restore-from old.db --auto-rejoin --initial-cluster-state
 
 /// Creates a site with the backup `old.db`, in which `color` is `old`, and `root` has no password.
 pub(crate) fn site_with_backup(name: &str, size: u16) -> Site {
-    let (site, original) = (Site::new(name, size), Site::new(&format!("{name}-original"), 1));
+    let site = Site::new(name, size);
+    let original = Site::new(&format!("{name}-original"), 1);
     let server = original.start(0, "", &[]);
     server.wait_for(|| original.run(0, "put color old"));
     server.wait_for(|| original.run(0, "user add root --no-password"));
@@ -86,8 +87,10 @@ fn forgotten_setting_restores_again_only_after_the_loss_of_all_volumes() {
 fn killed_restore_resumes_and_the_same_settings_restart_the_cluster() {
     let site = site_with_backup("restore-killed", 2);
     let spawn = |server: u16| {
-        let (client, peer) = (site.client(server), site.peer(server));
-        let (first, second) = (site.peer(0), site.peer(1));
+        let client = site.client(server);
+        let peer = site.peer(server);
+        let first = site.peer(0);
+        let second = site.peer(1);
         let settings = format!(
             "name = 'm{server}'\ndata-dir = 'm{server}.etcd'\nlisten-client = '{client}'\n\
              listen-peer = '{peer}'\ncluster-token = 't'\nrestore-from = 'old.db'\n\

@@ -111,7 +111,8 @@ fn late_member_without_the_password_sends_no_snapshot_to_an_anonymous_client() {
     let request = "POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
                    Content-Length: 2\r\n\r\n{}";
     stream.write_all(request.as_bytes()).unwrap();
-    let (_others, mut response) = (start_others(), String::new());
+    let _others = start_others();
+    let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     assert!(response.contains("user name is empty"), "{response:.300}");
 }
@@ -156,7 +157,8 @@ fn status_reports_a_password_while_authentication_is_disabled() {
 /// Starts `kvraft server`, not `kvraft etcd`.
 fn start_server(site: &Site, flags: &str, variables: Variables<'_>) -> Process {
     fs::write(site.folder.join("password"), "s3cret\n").unwrap();
-    let (client, peer) = (site.client(0), site.peer(0));
+    let client = site.client(0);
+    let peer = site.peer(0);
     let line = format!(
         "kvraft server --listen-client {client} --listen-peer {peer} --set bcrypt-cost=4 \
          --log-level error {flags}"

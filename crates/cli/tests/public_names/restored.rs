@@ -42,7 +42,8 @@ fn former_methods_return_the_results_of_the_current_ones() {
 
 #[test]
 fn raft_inputs_round_trip() {
-    let (ticket, peer) = (Ticket(1), MemberId(2));
+    let ticket = Ticket(1);
+    let peer = MemberId(2);
     let position = Position { term: Term(3), index: Index(4) };
     for input in [
         Input::Propose { ticket, kind: EntryKind::Command, payload: "x".into() },

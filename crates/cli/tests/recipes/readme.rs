@@ -172,7 +172,8 @@ fn separate_processes_of_the_guide_read_from_the_new_leader() {
 #[test]
 fn partition_recipe_commits_without_the_old_leader() {
     let port = free_ports(10).unwrap();
-    let (addresses, flag) = (endpoints(port, 5), format!("--base-port {port}"));
+    let addresses = endpoints(port, 5);
+    let flag = format!("--base-port {port}");
     let replacements = [(&*endpoints(3379, 5), &*addresses), ("--base-port 3379", &flag)];
     let script = substitute(&recipe(PARTITION), &replacements);
     let root = folder("readme-partition");

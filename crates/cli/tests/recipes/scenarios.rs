@@ -196,7 +196,8 @@ async fn operations_stay_pending_without_quorum() {
     let client = cluster.client().await;
     put_and_get(&client, 0).await;
     let leader = cluster.leader(&client).await;
-    let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let one = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     cluster.servers[one].kill();
     cluster.servers[other].kill();
     let capacity = NonZeroUsize::new(4).unwrap();

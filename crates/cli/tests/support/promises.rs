@@ -14,7 +14,8 @@ pub(crate) fn assert_kept(list: &str, mut observe: impl FnMut(&str, &Facts) -> F
     let path = root.join("testdata/released/api").join(list);
     let text = fs::read_to_string(&path).expect("the list exists");
     let is_recording = std::env::var_os("KVRAFT_RECORD").is_some();
-    let (mut recorded, mut lost) = (String::new(), String::new());
+    let mut recorded = String::new();
+    let mut lost = String::new();
     let mut lines = text.lines().peekable();
     while let Some(probe) = lines.next() {
         recorded += &format!("{probe}\n");

@@ -34,7 +34,8 @@ pub(crate) fn repository_path(path: &str) -> PathBuf {
 /// Returns the code blocks of a document that are in `language`, without their list indentation.
 pub(crate) fn code_blocks(document: &str, language: &str) -> Vec<String> {
     let text = fs::read_to_string(repository_path(document)).unwrap();
-    let (mut lines, mut blocks) = (text.lines(), Vec::new());
+    let mut lines = text.lines();
+    let mut blocks = Vec::new();
     while let Some(line) = lines.next() {
         let Some((indent, tag)) = line.split_once("```") else { continue };
         let body = lines.by_ref().take_while(|line| line.trim() != "```");
@@ -72,7 +73,8 @@ impl Drop for Shell {
 /// Runs `script` in `directory`, asserts that all its commands succeed, and returns its output.
 #[track_caller]
 pub(crate) fn run_script(directory: &Path, script: &str) -> String {
-    let (output, trace) = (directory.join("script.out"), directory.join("script.err"));
+    let output = directory.join("script.out");
+    let trace = directory.join("script.err");
     let mut command = Command::new("sh");
     command.args(["-exc", &format!("{PRELUDE}{script}")]).current_dir(directory);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());

@@ -30,7 +30,8 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<PutResponse, Error> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.put_with(PutRequest { key, value, ..PutRequest::default() }).await
     }
 

@@ -153,7 +153,8 @@ impl Client {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let mut sent_at = Instant::now();
         let granted = self.lease_grant(ttl).await?;
-        let (id, ttl) = (granted.id, duration_of(granted.ttl));
+        let id = granted.id;
+        let ttl = duration_of(granted.ttl);
         if ttl / 3 < sent_at.elapsed() {
             // The grant was slow and may have used up much of the TTL, so renew immediately.
             sent_at = Instant::now();

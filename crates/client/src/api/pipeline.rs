@@ -146,7 +146,8 @@ impl Pipeline {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<OpId, Closed> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.put_with(PutRequest { key, value, ..PutRequest::default() }).await
     }
 

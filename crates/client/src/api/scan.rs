@@ -58,7 +58,8 @@ impl Client {
         key: impl Into<Bytes>,
         range_end: impl Into<Bytes>,
     ) -> impl Stream<Item = Result<KeyValue, Error>> + Send + 'static {
-        let (mut key, range_end) = (key.into(), range_end.into());
+        let mut key = key.into();
+        let range_end = range_end.into();
         if key.is_empty() && !range_end.is_empty() {
             // Servers reject an empty key, so use the smallest valid one.
             key = Bytes::from_static(b"\0");

@@ -286,7 +286,8 @@ impl Builder {
             address: address.clone(),
             tls: self.tls.clone().unwrap_or_default(),
         };
-        let (waits_for_all, timeout) = (self.waits_for_all, self.request_timeout);
+        let waits_for_all = self.waits_for_all;
+        let timeout = self.request_timeout;
         let query =
             coordinator::query(&coordinator, &name, tracer.as_ref(), waits_for_all, timeout);
         // Waiting for all servers has no timeout.

@@ -259,7 +259,8 @@ mod tests {
         client.inner.session().prefer(kvraft_session::EndpointId(1));
         let mut leader = 1;
         for all_joined in [false, true] {
-            let (client_address, endpoints) = ("b:1".to_owned(), Vec::new());
+            let client_address = "b:1".to_owned();
+            let endpoints = Vec::new();
             let info = LeaderInfo { server: 2, client: client_address, endpoints, all_joined };
             client.on_leader_info(&info, None, &mut leader);
         }

@@ -132,7 +132,8 @@ impl Dialer {
             Ok(Ok(Err(error))) => error,
             Ok(Err(cancelled)) => io::Error::other(cancelled),
             Err(_) => {
-                let (time_max, step) = (self.time_max, attempt.progress.lock().step);
+                let time_max = self.time_max;
+                let step = attempt.progress.lock().step;
                 *self.unfinished.lock() = Some(attempt);
                 let text = format!("connect timed out after {time_max:?}, waiting for {step}");
                 io::Error::new(ErrorKind::TimedOut, text)
@@ -152,7 +153,8 @@ impl Dialer {
     fn start(&self, uri: Uri) -> Attempt {
         let progress =
             Arc::new(Mutex::new(Progress { step: "name lookup or TCP", has_failed: false }));
-        let (dialer, shared) = (self.clone(), Arc::clone(&progress));
+        let dialer = self.clone();
+        let shared = Arc::clone(&progress);
         let task = tokio::spawn(async move {
             dialer.open(uri, &shared).await.inspect_err(|_| shared.lock().has_failed = true)
         });

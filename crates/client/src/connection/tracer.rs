@@ -83,7 +83,8 @@ impl Tracer {
 
     /// Records the start of an operation, before its first attempt.
     pub(crate) fn on_begin(&self, context: &mut TraceContext, number: (ClientId, OpId)) {
-        let (client_id, op_id) = (number.0.0.to_string(), number.1.0);
+        let client_id = number.0.0.to_string();
+        let op_id = number.1.0;
         let key = context.key.clone();
         let action = match context.value.clone() {
             Some(value) => Action::Put { client_id, op_id, key, value },
@@ -133,7 +134,8 @@ impl Tracer {
         number: (ClientId, OpId),
         value: Option<&[u8]>,
     ) {
-        let (client_id, op_id) = (Some(number.0.0.to_string()), number.1.0);
+        let client_id = Some(number.0.0.to_string());
+        let op_id = number.1.0;
         let key = context.key.clone();
         let value = value.map(text).unwrap_or_default();
         let action = match &context.value {

@@ -84,7 +84,8 @@ impl Server {
             // etcd disconnects clients that ping more often than every five seconds.
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5));
-        let (name, channels) = (name.to_owned(), Mutex::default());
+        let name = name.to_owned();
+        let channels = Mutex::default();
         let expected_cluster = Arc::new(Mutex::new(expected_cluster.cloned()));
         Ok(Self { name, endpoint, socket, connect_timeout, tls, expected_cluster, channels })
     }

@@ -177,7 +177,8 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         let Some(reserved) = self.reserved.take() else { return };
-        let (lease, holds) = (self.lease.clone(), self.holds());
+        let lease = self.lease.clone();
+        let holds = self.holds();
         // Delete the key on the runtime that renews the lease. If that runtime has shut down,
         // renewals have stopped too, so the key expires with the lease.
         let runtime = lease.runtime().clone();

@@ -138,7 +138,8 @@ impl Leadership {
     /// # Errors
     /// [`Error::LeaseLost`] if this client is no longer the leader; otherwise see [`Error`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
-        let (key, lease) = (self.claim.key.clone(), self.claim.lease.id());
+        let key = self.claim.key.clone();
+        let lease = self.claim.lease.id();
         let put = PutRequest { key, value: value.into(), lease, ..PutRequest::default() };
         let request = TxnRequest {
             compare: vec![self.claim.holds()],

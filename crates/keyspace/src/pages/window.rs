@@ -77,7 +77,9 @@ mod tests {
         };
         let wanted = select(key, range_end);
         let mut window = Window::new(key.into(), range_end.into());
-        let (mut next, mut counted, mut request_count) = (wanted.start, 0, 0);
+        let mut next = wanted.start;
+        let mut counted = 0;
+        let mut request_count = 0;
         loop {
             let (key, end) = window.bounds();
             let found = select(&key, &end);

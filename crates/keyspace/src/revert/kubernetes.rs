@@ -48,7 +48,8 @@ impl Verdict {
     /// Marks the object as skipped. Only the first reason is kept, and it replaces any warning.
     fn skip(&mut self, outcome: Outcome, note: Note) {
         if self.skip.is_none() {
-            (self.skip, self.note) = (Some(outcome), Some(note));
+            self.skip = Some(outcome);
+            self.note = Some(note);
         }
     }
 

@@ -38,7 +38,8 @@ fn folders_sum_live_and_earlier_versions() {
     assert_eq!(all.folder(b"a/b/"), all.folder(b"a/b/c/"));
     assert_eq!(all.folder(b"").map(|size| size.total_bytes()), Some(1612));
 
-    (options.prefix, options.separators) = ("a/".into(), b":".into());
+    options.prefix = "a/".into();
+    options.separators = b":".into();
     assert_eq!(summary(&tally(&options, &versions[..4]).largest_folders(9)), ["a/x: 1 10 0"]);
 }
 
@@ -52,7 +53,8 @@ fn long_keys_are_truncated() {
 
 #[test]
 fn full_tables_report_bounds_that_hold() {
-    let (mut tally, mut exact) = (Tally::new(&Options::new("".into())), BTreeMap::new());
+    let mut tally = Tally::new(&Options::new("".into()));
+    let mut exact = BTreeMap::new();
     for number in 0..150_000 {
         // Small numbers are frequent, so names are evicted and return.
         let folder = format!("{}/", mix(number) % (1 + mix(!number) % 100_000));

@@ -120,7 +120,8 @@ fn revision_of(name: &str, kind: &str) -> Option<Revision> {
 async fn is_complete(store: &Store, name: &str, entry: &SharedEntry) -> Result<bool> {
     let file = entry.lock().body();
     let is_part = |(owner, epoch, number): (&str, _, _)| owner == name && file.has(epoch, number);
-    let (mut listing, mut found_bytes) = (store.list(name), 0_u64);
+    let mut listing = store.list(name);
+    let mut found_bytes = 0_u64;
     while let Some(page) = listing.next_page().await? {
         for (object, size_bytes) in page {
             if parse_object(&object).is_some_and(is_part) {

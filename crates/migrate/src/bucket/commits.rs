@@ -126,7 +126,8 @@ async fn read_numbered(store: &Store) -> Result<Option<Manifest>> {
 }
 
 pub(super) async fn newest_number(store: &Store) -> Result<Option<u64>> {
-    let (mut listing, mut newest) = (store.list(MANIFESTS).with_page_size(LISTED_COUNT), None);
+    let mut listing = store.list(MANIFESTS).with_page_size(LISTED_COUNT);
+    let mut newest = None;
     let mut is_sorted = true;
     while let Some(page) = listing.next_page().await? {
         newest = newest.max(page.iter().filter_map(|(name, _)| parse_manifest_name(name)).max());
@@ -182,7 +183,8 @@ impl Committer {
 
     /// Sets the manifest's number, epoch and nonce, and commits it.
     pub(super) async fn commit(&mut self, store: &Store, manifest: &mut Manifest) -> Result<()> {
-        (manifest.epoch, manifest.nonce) = (self.epoch, random_u64());
+        manifest.epoch = self.epoch;
+        manifest.nonce = random_u64();
         if let Some(version) = &mut self.legacy {
             *version = legacy::commit(store, manifest, version).await?;
             return Ok(());

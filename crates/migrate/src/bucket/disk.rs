@@ -150,7 +150,8 @@ impl Disk for BucketDisk {
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn DiskFile>> {
-        let (entry, cursor) = (self.entry(name)?, Mutex::default());
+        let entry = self.entry(name)?;
+        let cursor = Mutex::default();
         Ok(Box::new(BucketFile { disk: self.clone(), name: name.into(), entry, cursor }))
     }
 
@@ -198,7 +199,8 @@ impl DiskFile for BucketFile {
     /// From a missing object on, the body reads as zeroes. These fail the archive's checksums, and
     /// the changes before them can still be restored.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
-        let (entry, end) = (self.entry.lock(), offset.saturating_add(buffer.len() as u64));
+        let entry = self.entry.lock();
+        let end = offset.saturating_add(buffer.len() as u64);
         if end > entry.size_bytes() {
             return Err(self.disk.store.error("read", &self.name, "the file is too short"));
         }

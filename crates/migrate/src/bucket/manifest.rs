@@ -133,13 +133,16 @@ impl FileEntry {
     }
 
     fn decode(reader: &mut Reader) -> Result<Self> {
-        let (saved_ms, head_size) = (number(reader, "time")?, reader.u32("size of head")? as usize);
+        let saved_ms = number(reader, "time")?;
+        let head_size = reader.u32("size of head")? as usize;
         ensure!(head_size <= HEAD_SIZE_BYTES_MAX, "a file's head is too large");
         let mut head = reader.bytes("head")?.to_vec();
         head.resize(head_size, 0);
-        let (body_size_bytes, mut runs) = (number(reader, "size of body")?, Vec::new());
+        let body_size_bytes = number(reader, "size of body")?;
+        let mut runs = Vec::new();
         for _ in 0..reader.count("runs", 24)? {
-            let (epoch, first) = (number(reader, "epoch")?, number(reader, "first number")?);
+            let epoch = number(reader, "epoch")?;
+            let first = number(reader, "first number")?;
             runs.push(Run { epoch, first, count: number(reader, "count")? });
         }
         Ok(Self { saved_ms, head, body_size_bytes, runs, tail: reader.bytes("tail")?.to_vec() })
@@ -223,7 +226,8 @@ impl Manifest {
             matches!(version, LEGACY_VERSION | VERSION),
             "format {version} needs a newer kvraft"
         );
-        let (cluster, epoch) = (reader.u64("cluster")?, number(&mut reader, "epoch")?);
+        let cluster = reader.u64("cluster")?;
+        let epoch = number(&mut reader, "epoch")?;
         let nonce = reader.u64("nonce")?;
         let status = match reader.u8("status")? {
             0 => Status::Running,
@@ -249,9 +253,11 @@ mod tests {
 
     #[test]
     fn format_is_stable_and_mutations_never_panic() {
-        let (head, runs) = (vec![1, 0], vec![Run { epoch: 2, first: 5, count: 3 }]);
+        let head = vec![1, 0];
+        let runs = vec![Run { epoch: 2, first: 5, count: 3 }];
         let file = FileEntry { saved_ms: 4, head, body_size_bytes: 9, runs, tail: vec![6] };
-        let (files, status) = ([("f".into(), file.clone())].into(), Status::Closed);
+        let files = [("f".into(), file.clone())].into();
+        let status = Status::Closed;
         let legacy =
             Manifest { cluster: 7, epoch: 3, nonce: 8, status, files, ..Manifest::default() };
         let manifest = Manifest { number: 5, retired: vec![("f".into(), file)], ..legacy.clone() };
@@ -261,7 +267,9 @@ mod tests {
         let seal = |body: &[u8]| Bytes::from([body, &checksum(body).to_le_bytes()].concat());
         assert_eq!(legacy.encode(), seal(body));
         assert_eq!(Manifest::decode(&seal(body)).unwrap(), Some(legacy));
-        let (start, fields, list) = (b"kvraftMF\x02\0\0\0", &body[12..], &body[37..]);
+        let start = b"kvraftMF\x02\0\0\0";
+        let fields = &body[12..];
+        let list = &body[37..];
         let current = [&start[..], fields, b"\x05\0\0\0\0\0\0\0", list].concat();
         assert_eq!(manifest.encode(), seal(&current));
         assert_eq!(Manifest::decode(&seal(&current)).unwrap(), Some(manifest));

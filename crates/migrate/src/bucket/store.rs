@@ -114,7 +114,8 @@ impl Store {
     }
 
     pub(super) fn error(&self, operation: &'static str, name: &str, detail: &str) -> DiskError {
-        let (path, detail) = (self.url(name), detail.to_owned());
+        let path = self.url(name);
+        let detail = detail.to_owned();
         DiskError { kind: DiskErrorKind::Failed, operation, path, detail }
     }
 
@@ -128,7 +129,8 @@ impl Store {
         send: impl Fn() -> F,
     ) -> Result<T> {
         let first_timeout = TIMEOUT_MIN + Duration::from_secs(size_bytes / BYTES_PER_S_MIN);
-        let (mut attempt_count, mut timeout_count) = (0, 0);
+        let mut attempt_count = 0;
+        let mut timeout_count = 0;
         loop {
             let timeout = first_timeout * (1 << timeout_count.min(TIMEOUT_COUNT_MAX));
             let (kind, mut detail) = match tokio::time::timeout(timeout, send()).await {
@@ -204,7 +206,8 @@ impl Store {
     }
 
     pub(super) async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes> {
-        let (key, size) = (self.key(name), range.end - range.start);
+        let key = self.key(name);
+        let size = range.end - range.start;
         let get = || self.backend.get_range(&key, range.clone());
         let bytes = self.request("read", name, size, get).await?;
         let is_complete = bytes.len() as u64 == size;

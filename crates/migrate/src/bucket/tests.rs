@@ -91,7 +91,8 @@ impl Process {
     }
 
     fn append(&mut self, size_bytes: usize) -> Result<()> {
-        let (mut sequencer, next) = (self.archive.sequencer(), Revision(self.revision().0 + 1));
+        let mut sequencer = self.archive.sequencer();
+        let next = Revision(self.revision().0 + 1);
         let value = vec![next.0.to_le_bytes()[0]; size_bytes].into();
         let pair = KeyValue { key: "k".into(), value, mod_revision: next, ..KeyValue::default() };
         assert!(sequencer.add_change(&pair, false));
@@ -143,14 +144,18 @@ fn check(disk: &BucketDisk, kept: Revision, durable: Revision) {
 fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
     for seed in 0..kvraft_fuzzing::seed_count::<u64>(160) {
         println!("seed {seed}");
-        let ((objects, store), mut prng) = (bucket(), Prng::new(seed));
+        let (objects, store) = bucket();
+        let mut prng = Prng::new(seed);
         let is_legacy = seed % 4 == 3;
         if is_legacy {
             create_legacy_prefix(&store);
         }
         Process::start(store.clone()).unwrap().add_base().unwrap();
-        let (mut kept, mut durable) = (Revision(1), Revision(1));
-        let (mut links, mut replaced, mut current) = (Vec::new(), None, None::<Process>);
+        let mut kept = Revision(1);
+        let mut durable = Revision(1);
+        let mut links = Vec::new();
+        let mut replaced = None;
+        let mut current = None::<Process>;
         for _ in 0..60 {
             if let Some(process) = current.as_mut().filter(|_| !prng.chance(1, 10)) {
                 match process.step(&mut prng, &mut kept) {
@@ -230,7 +235,8 @@ fn audit_finds_the_loss_of_any_object_once_and_the_object_can_be_put_back() {
         let Some((file, object)) = all.nth(index) else { return assert_eq!(index, 6) };
         let (bytes, _) = block_on(store.get(&object, 0, usize::MAX)).unwrap();
         block_on(store.delete([object.clone(), MANIFEST.into()])).unwrap();
-        let (disk, is_needed) = (process.bucket.disk(), file.contains("2."));
+        let disk = process.bucket.disk();
+        let is_needed = file.contains("2.");
         for (scope, is_found) in [(Scope::Newest, is_needed), (Scope::All, !is_needed)] {
             process.bucket.audit(&store, scope).unwrap();
             assert_eq!(disk.take_losses(), Vec::from_iter(is_found.then(|| file.clone())));
@@ -281,7 +287,8 @@ fn idle_writer_commits_only_when_needed() {
 fn continue_released_bucket(commit: &str, quirk: Option<Quirk>) -> Store {
     let folder = tempfile::tempdir().unwrap();
     let archives = concat!(env!("CARGO_MANIFEST_DIR"), "/../../testdata/released");
-    let (archive, prefix) = (format!("{archives}/{commit}.tar.gz"), format!("{commit}/bucket/"));
+    let archive = format!("{archives}/{commit}.tar.gz");
+    let prefix = format!("{commit}/bucket/");
     let mut tar = std::process::Command::new("tar");
     let output = tar.args(["-xvzf", &archive, &prefix]).current_dir(&folder).output().unwrap();
     assert!(output.status.success());
@@ -316,7 +323,8 @@ fn released_buckets_are_continued_in_their_formats_on_stores_with_quirks() {
 
 #[test]
 fn format_1_has_heartbeats_and_needs_if_match_and_its_manifest() {
-    let ((objects, store), now) = (bucket(), Instant::now());
+    let (objects, store) = bucket();
+    let now = Instant::now();
     create_legacy_prefix(&store);
     let careless = connect(&Faulty::reliable(&objects, Some(Quirk::IgnoresConditions)));
     assert!(Process::start(careless).err().unwrap().to_string().contains("(If-Match)"));
@@ -364,7 +372,8 @@ fn loss_of_the_newest_manifests_blocks_a_takeover_until_one_is_put_back() {
             false => process.bucket.heartbeat(Instant::now()).unwrap(),
         }
         assert_eq!(early_reader.find_lost_manifest().unwrap(), None);
-        let (last, bytes) = (newest(&store).number, newest(&store).encode());
+        let last = newest(&store).number;
+        let bytes = newest(&store).encode();
         block_on(store.delete((0..lost_count).map(|age| manifest_name(last - age)))).unwrap();
         assert_eq!(find_lost(), Some(store.url(&manifest_name(last))));
         let before = keys(&objects);
@@ -391,9 +400,11 @@ fn writer_of_a_deleted_backup_cannot_replace_its_successor() {
 
 #[test]
 fn any_range_is_read_correctly_and_ascending_reads_fetch_each_object_once() {
-    let (link, mut prng) = (Faulty::reliable(&bucket().0, None), Prng::new(1));
+    let link = Faulty::reliable(&bucket().0, None);
+    let mut prng = Prng::new(1);
     let writer = BucketWriter::take_over(&connect(&link), CLUSTER, |_| Ok(())).unwrap();
-    let (file, mut bytes) = (writer.disk().create("f").unwrap(), vec![0; 512 + 30 * 40_000 + 99]);
+    let file = writer.disk().create("f").unwrap();
+    let mut bytes = vec![0; 512 + 30 * 40_000 + 99];
     prng.fill(&mut bytes);
     for chunk in [&bytes[..512]].into_iter().chain(bytes[512..].chunks(40_000)) {
         writer.update(|| Ok(file.write_at(file.size()?, chunk)?)).unwrap();

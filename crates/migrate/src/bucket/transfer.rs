@@ -59,7 +59,8 @@ impl Store {
         overwrite: bool,
         reporter: &dyn Reporter,
     ) -> Result<()> {
-        let (key, size) = (self.key(name), file.size()?);
+        let key = self.key(name);
+        let size = file.size()?;
         ensure!(size <= OBJECT_SIZE_BYTES_MAX, "the snapshot exceeds 5 TiB: save it to a folder");
         let progress = reporter.step("uploading", size);
         if size <= PART_SIZE_BYTES_MIN {
@@ -130,7 +131,8 @@ impl Store {
         reporter: &dyn Reporter,
     ) -> Result<Box<dyn DiskFile>> {
         ensure!(size_bytes <= OBJECT_SIZE_BYTES_MAX, "{} exceeds 5 TiB", self.url(name));
-        let (file, mut progress) = (file::temporary()?, reporter.step("downloading", size_bytes));
+        let file = file::temporary()?;
+        let mut progress = reporter.step("downloading", size_bytes);
         let ranges = split(size_bytes, DOWNLOAD_RANGE_SIZE_BYTES);
         let downloads = stream::iter(ranges).map(|range| self.get_range(name, range));
         let mut downloads = downloads.buffered(in_flight_count(DOWNLOAD_RANGE_SIZE_BYTES));

@@ -52,7 +52,8 @@ impl BucketWriter {
         writer.disk.store = store.clone().retry_until(stop.clone(), Arc::clone(&reporter));
         warn(&*reporter, "checking the objects", writer.audit(&store, Scope::Newest));
         let writer = Arc::new(writer);
-        let (shared, stopped) = (Arc::clone(&writer), stop.clone());
+        let shared = Arc::clone(&writer);
+        let stopped = stop.clone();
         // The next update reports a failed heartbeat.
         thread::Builder::new().spawn(move || {
             while (0..POLL_TICKS).all(|_| tick(&stopped))

@@ -61,7 +61,8 @@ impl Base {
         let server = download(backup, &*file).await?;
         let install = move || {
             let base = Self::read(&*file, started)?;
-            let (name, size) = (base_name(base.revision), format_size(base.size_bytes));
+            let name = base_name(base.revision);
+            let size = format_size(base.size_bytes);
             let path = destination.install(PARTIAL_FILE, &*file, &name, &*reporter)?;
             Ok((base, format!("{path}: {size}, saved from {server}")))
         };
@@ -142,7 +143,8 @@ impl Bases {
         self.newest = None;
         // A base before a loss is of no use, and may be lost too.
         if let Some(name) = newest.filter(|base| *base >= intact_after).map(base_name) {
-            let (file, saved) = (destination.disk().open(&name)?, destination.saved_at(&name)?);
+            let file = destination.disk().open(&name)?;
+            let saved = destination.saved_at(&name)?;
             self.newest = Some(Base::read(&*file, saved).context(name)?);
         }
         self.unbroken_after = archive.unbroken_after(newest.unwrap_or_default())?.max(intact_after);
@@ -228,7 +230,8 @@ impl Bases {
         let error = match saved {
             Ok((base, message)) => {
                 self.backup.reporter.info(&message)?;
-                (self.newest, self.failure_count) = (Some(base), 0);
+                self.newest = Some(base);
+                self.failure_count = 0;
                 self.is_replacement_due = false;
                 return self.remove_expired();
             }
@@ -248,7 +251,8 @@ impl Bases {
         let needed = self.newest.as_ref().map_or(0, |base| base.size_bytes) + RESERVE_SIZE_BYTES;
         let (path, free_bytes) = self.backup.destination.staging_space();
         let has_space = free_bytes.is_none_or(|free| free >= needed);
-        let (path, needed) = (path.display(), format_size(needed));
+        let path = path.display();
+        let needed = format_size(needed);
         let advice = self.backup.destination.space_advice();
         ensure!(
             has_space || !self.is_missing(),
@@ -300,7 +304,8 @@ mod tests {
             .endpoints([server.local_addr().unwrap().to_string()])
             .request_timeout(Duration::from_millis(50));
         let client = client.build().unwrap();
-        let (destination, metrics) = (Destination::Folder(disk.clone()), Metrics::default());
+        let destination = Destination::Folder(disk.clone());
+        let metrics = Metrics::default();
         let backup = Backup { client, destination, metrics, reporter: Arc::new(()) };
         let error = Base::save(backup).await.unwrap_err();
         assert!(is_transient(&error), "{error:#}");

@@ -43,7 +43,8 @@ pub(super) async fn is_continued(client: &Client, place: &Place) -> Result<bool>
 async fn lacks_change(client: &Client, place: &Place) -> Result<bool> {
     let Some(row) = &place.newest else { return Ok(false) };
     let saved = KeyValue::decode(row.bytes.clone()).context("decoding the newest change")?;
-    let (key, revision) = (saved.key.clone(), place.revision.0);
+    let key = saved.key.clone();
+    let revision = place.revision.0;
     let compare = async {
         let found = read(client, &key, revision).await?;
         if !row.is_tombstone {

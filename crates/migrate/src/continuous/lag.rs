@@ -44,7 +44,8 @@ impl LagReport {
         }
         self.last_line = Some((Instant::now(), is_behind));
         let path = backup.destination.describe();
-        let (revision, lag) = (self.durable.revision, lag.as_secs_f32());
+        let revision = self.durable.revision;
+        let lag = lag.as_secs_f32();
         let base = if lacks_base { "; not restorable until the base is saved" } else { "" };
         let status = format!("saved up to revision {revision}, lag {lag:.1} s{base}");
         if !is_behind {

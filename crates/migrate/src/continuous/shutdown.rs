@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn catching_up_needs_a_base_a_fresh_sample_and_its_changes() {
-        let (request, now) = (CancellationToken::new(), Instant::now());
+        let request = CancellationToken::new();
+        let now = Instant::now();
         let mut shutdown = Shutdown::new(&request);
         shutdown.on_sample(false);
         request.cancel();

@@ -43,7 +43,8 @@ impl<'a> KeyWatch<'a> {
     /// Returns the next response, or `None` if the next revision has been compacted. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<WatchResponse>> {
         let response = self.responses.next().await.context("the watch has ended")?;
-        (self.stalled_ticks, self.stalled_ticks_max) = (0, STALL_TICKS_MIN);
+        self.stalled_ticks = 0;
+        self.stalled_ticks_max = STALL_TICKS_MIN;
         match response {
             Err(Error::Compacted { .. }) => Ok(None),
             response => response.map(Some).context("watching all keys"),
@@ -66,14 +67,16 @@ impl<'a> KeyWatch<'a> {
             Ok(client) => self.client = client,
             Err(error) => reporter.warn(&format!("cannot switch to another server: {error:#}")),
         }
-        let (after, seconds) = (sequencer.received(), self.stalled_ticks_max);
+        let after = sequencer.received();
+        let seconds = self.stalled_ticks_max;
         reporter.warn(&format!(
             "the watch has stalled: {stalled} sent nothing after revision {after} for {seconds} s, \
              although the cluster is ahead; reconnecting to {}",
             self.client.preferred()
         ));
         self.responses = responses(&self.client, after);
-        (self.stalled_ticks, self.stalled_ticks_max) = (0, STALL_TICKS_MAX.min(2 * seconds));
+        self.stalled_ticks = 0;
+        self.stalled_ticks_max = STALL_TICKS_MAX.min(2 * seconds);
     }
 }
 

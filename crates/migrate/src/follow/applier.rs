@@ -47,7 +47,8 @@ pub(super) struct Applier {
 
 impl Applier {
     pub(super) fn new(target: Client, leases: Leases, applied: i64) -> Self {
-        let (sent, waiting) = (VecDeque::new(), VecDeque::new());
+        let sent = VecDeque::new();
+        let waiting = VecDeque::new();
         Self {
             target,
             leases,
@@ -116,7 +117,8 @@ impl Applier {
     pub(super) async fn on_response(&mut self, response: Response) -> Result<()> {
         let change = self.sent.front().context("received a response with no change in flight")?;
         let rejected = || {
-            let (revision, size_bytes) = (change.revision, change.size_bytes());
+            let revision = change.revision;
+            let size_bytes = change.size_bytes();
             let advice = match size_bytes > kvraft_base::limits::REQUEST_SIZE_BYTES_MAX {
                 true => format!(" of about {size_bytes} bytes; check its max-request-bytes"),
                 false => String::new(),
@@ -175,7 +177,8 @@ impl Applier {
     }
 
     async fn count(&self, key: &Bytes, range_end: &Bytes) -> Result<usize> {
-        let (key, range_end) = (key.clone(), range_end.clone());
+        let key = key.clone();
+        let range_end = range_end.clone();
         let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
         Ok(usize::try_from(self.target.range(request).await?.count)?)
     }

@@ -53,7 +53,8 @@ pub(super) fn by_revision(events: Vec<Event>) -> VecDeque<Change> {
         let sum = checksum(&event.encode_to_vec());
         let is_deleted = event.r#type() == EventType::Delete;
         let Some(pair) = event.kv else { continue };
-        let (revision, key) = (pair.mod_revision, pair.key);
+        let revision = pair.mod_revision;
+        let key = pair.key;
         let operation = match is_deleted {
             true => Operation::Delete { key, range_end: Bytes::new() },
             false => Operation::Put { key, value: pair.value, lease: pair.lease },
@@ -165,7 +166,8 @@ mod tests {
     use super::*;
 
     fn event(r#type: EventType, key: &str, mod_revision: i64, lease: i64) -> Event {
-        let (key, value) = (key.to_owned().into(), "v".into());
+        let key = key.to_owned().into();
+        let value = "v".into();
         let kv = KeyValue { key, value, mod_revision, lease, ..Default::default() };
         Event { r#type: r#type.into(), kv: Some(kv), prev_kv: None }
     }

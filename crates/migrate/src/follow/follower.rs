@@ -142,7 +142,8 @@ impl<'a> Follower<'a> {
     async fn check_complete(&mut self) -> Result<()> {
         // Limit the wait, because the new cluster may have been stopped.
         timeout(SYNC_TIMEOUT, self.applier.drain()).await.unwrap_or(Ok(()))?;
-        let (applied, newest) = (self.applier.applied(), self.newest);
+        let applied = self.applier.applied();
+        let newest = self.newest;
         ensure!(
             newest <= applied,
             "etcd has stopped, and the new cluster lacks its last deletions, revisions {} to \

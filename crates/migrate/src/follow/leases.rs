@@ -34,7 +34,8 @@ pub(super) async fn keep_alive(target: &Client) -> anyhow::Error {
 
 /// Renews all leases and returns the shortest TTL.
 pub(super) async fn renew_all(target: &Client) -> Result<Option<Duration>, Error> {
-    let (mut due, start) = (BTreeMap::new(), Instant::now());
+    let mut due = BTreeMap::new();
+    let start = Instant::now();
     renew_due(target, &mut due).await?;
     Ok(due.values().min().map(|due| (*due - start) * 3))
 }

@@ -26,7 +26,8 @@ pub(super) async fn merge_deletions(
             done.extend_from_slice(run);
             continue;
         };
-        let (key, range_end) = (first.key(), after(last.key()));
+        let key = first.key();
+        let range_end = after(last.key());
         // A transaction may not put a key within a range that it deletes.
         let has_put = puts.range::<&Bytes, _>(key..&range_end).next().is_some();
         if !has_put && count(key, &range_end).await? == run.len() {
@@ -56,7 +57,8 @@ mod tests {
     use super::*;
 
     fn delete(key: &str, range_end: &str) -> Operation {
-        let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+        let key = key.to_owned().into();
+        let range_end = range_end.to_owned().into();
         Operation::Delete { key, range_end }
     }
 

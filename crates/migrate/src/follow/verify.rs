@@ -23,7 +23,8 @@ const ATTEMPT_COUNT_MAX: u32 = 5;
 pub(super) async fn compare(etcd: &Etcd<'_>, target: &Client) -> Result<i64> {
     let ours = read_header(target).await?;
     ensure!(ours.cluster_id != etcd.cluster, "--from and --endpoints name the same cluster");
-    let (ours, theirs) = (ours.revision, etcd.revision().await?);
+    let ours = ours.revision;
+    let theirs = etcd.revision().await?;
     let compacted = find_compact_revision(&etcd.client, 0, theirs).await?;
     ensure!(
         compacted <= ours || theirs < ours,
@@ -60,7 +61,8 @@ async fn common_hash(
         if compacted < revision || attempt > 0 {
             sync_compaction(etcd, target, revision).await?;
         }
-        let (theirs, ours) = (hash(&etcd.client, revision), hash(target, revision));
+        let theirs = hash(&etcd.client, revision);
+        let ours = hash(target, revision);
         let (theirs, ours) = tokio::try_join!(theirs, ours)?;
         let ours = ours.context("the new cluster has compacted its newest revision")?;
         let theirs = match theirs {
@@ -106,7 +108,8 @@ async fn find_compact_revision(client: &Client, known: i64, newest: i64) -> Resu
     if known > 0 && is_available(client, known).await? {
         return Ok(known);
     }
-    let (mut compacted, mut available) = (known, newest);
+    let mut compacted = known;
+    let mut available = newest;
     while compacted + 1 < available {
         let middle = compacted.midpoint(available);
         match is_available(client, middle).await? {

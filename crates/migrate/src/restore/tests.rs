@@ -36,13 +36,16 @@ fn save(disk: &dyn Disk, count: i64, key_size_bytes: usize, value_size_bytes: us
         content: MetadataContent::Full(Metadata::default()),
     };
     let mut writer = ArchiveWriter::start(disk, None, 7, update(Revision(1)), 0).unwrap();
-    let (mut sequencer, mut hash) = (writer.sequencer(), checksum(b"key"));
+    let mut sequencer = writer.sequencer();
+    let mut hash = checksum(b"key");
     let mut pair =
         KeyValue { value: vec![7; value_size_bytes].into(), version: 1, ..KeyValue::default() };
     for revision in (2..count + 2).map(Revision) {
         let mut key = vec![0; key_size_bytes];
         key[..8].copy_from_slice(&revision.0.to_le_bytes());
-        (pair.key, pair.create_revision, pair.mod_revision) = (key.into(), revision, revision);
+        pair.key = key.into();
+        pair.create_revision = revision;
+        pair.mod_revision = revision;
         assert!(sequencer.add_change(&pair, false));
         hash = checksum_append(hash, &record_key(revision, 0, false));
         hash = checksum_append(hash, &pair.encode());
@@ -83,7 +86,8 @@ fn memory_is_bounded_with_a_large_snapshot() {
     let mut pair = KeyValue { value: vec![7; 10_000].into(), version: 1, ..KeyValue::default() };
     for revision in (2..5000).map(Revision) {
         pair.key = revision.to_string().into();
-        (pair.create_revision, pair.mod_revision) = (revision, revision);
+        pair.create_revision = revision;
+        pair.mod_revision = revision;
         bolt.put(&record_key(revision, 0, false), &pair.encode()).unwrap();
     }
     assert!(bolt.finish().unwrap() > HEAP_SIZE_BYTES_MAX);

@@ -27,7 +27,8 @@ impl Children {
     pub(super) fn start(&mut self, member: &Member, root: &Path, screen: Screen) -> Result<u32> {
         let program = std::env::current_exe().context("cannot locate this executable")?;
         let program = Program::KvraftWithFile(program, member.files.config.clone());
-        let (number, name) = (member.number, format!("server-{}", member.number));
+        let number = member.number;
+        let name = format!("server-{}", member.number);
         let mut server =
             kvraft_launcher::Member::new(program, root, name, member.listen_addresses());
         if screen.is_coloured() {

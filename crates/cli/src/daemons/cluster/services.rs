@@ -46,7 +46,8 @@ impl Services {
         server: &ServerConfig,
         screen: Screen,
     ) -> Result<Self> {
-        let (mut services, mut server) = (Self::default(), server.clone());
+        let mut services = Self::default();
+        let mut server = server.clone();
         if let Some(listen) = args.trace {
             let collector =
                 Collector::start(CollectorConfig { listen, ..Default::default() }).await;
@@ -69,7 +70,8 @@ impl Services {
             let token = server.cluster.0.to_string();
             let coordinator = CoordServer::start(config, token, screen.coordinator_printer()).await;
             let coordinator = coordinator.context("cannot start the coordinator of --coord")?;
-            let (servers, clients) = (coordinator.servers_address(), coordinator.clients_address());
+            let servers = coordinator.servers_address();
+            let clients = coordinator.clients_address();
             screen
                 .print(&format!("coordinator for servers on {servers}, for clients on {clients}"));
             services.coordinator = Some(coordinator);
@@ -95,7 +97,8 @@ impl Services {
         if let Some(collector) = self.collector {
             let count = collector.stop().await?;
             let CollectorConfig { output_file, shiviz_output_file, .. } = Default::default();
-            let (json, shiviz) = (output_file.display(), shiviz_output_file.display());
+            let json = output_file.display();
+            let shiviz = shiviz_output_file.display();
             screen.print(&format!("wrote {count} records to {json} and {shiviz}"));
         }
         Ok(())

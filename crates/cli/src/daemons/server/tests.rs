@@ -25,7 +25,8 @@ impl Fixture {
 
     /// Member 5, added after the cluster was created.
     fn joined() -> Self {
-        let (voters, learners) = ([MemberId(1)].into(), [(MemberId(5), false)].into());
+        let voters = [MemberId(1)].into();
+        let learners = [(MemberId(5), false)].into();
         let draft = MembersDraft { voters, learners, id_max: MemberId(5), ..Default::default() };
         Self::new(MemberId(5), draft.finish().unwrap())
     }
@@ -129,7 +130,8 @@ fn replacement_reuses_the_name_and_settings_of_a_founder() {
     let fixture = Fixture::joined();
     let list = "members = [{ id = 1, name = 'a', peer = 'a:1' }, \
                 { id = 3, name = 'c', peer = 'c:1' }]";
-    let (text, join) = (format!("name = 'c'\n{list}"), "--join 127.0.0.1:1");
+    let text = format!("name = 'c'\n{list}");
+    let join = "--join 127.0.0.1:1";
     for flags in ["", join] {
         let server = fixture.resolve(&text, flags).unwrap();
         assert_restarts(&server);
@@ -208,7 +210,8 @@ fn advertised_scheme_is_kept_if_it_differs_from_the_servers() {
 #[test]
 fn concurrent_servers_pick_different_ports_and_directories() {
     let args = || ServerArgs::parse_from(["server", "--coord", "127.0.0.1:23002"]);
-    let (mut one, mut other) = (args(), args());
+    let mut one = args();
+    let mut other = args();
     let reserved = [&mut one, &mut other].map(|args| pick_free_ports(args).unwrap());
     assert_eq!(reserved[0].len(), 2);
     assert_ne!(one.listen_client, other.listen_client);

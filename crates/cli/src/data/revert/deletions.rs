@@ -13,7 +13,8 @@ use crate::{
 };
 
 pub(super) async fn list(client: &Client, args: &RevertArgs) -> Result<()> {
-    let (bounds, namespace) = (args.span.clone().bounds()?, args.namespace.as_deref());
+    let bounds = args.span.clone().bounds()?;
+    let namespace = args.namespace.as_deref();
     let found = find(client, &bounds, namespace).await?;
     let commands = Commands::new(client, args);
     let undo = |deletion: &Deletion| {

@@ -159,7 +159,8 @@ impl<'a> Listing<'a> {
     /// Prints the summary.
     pub(super) fn finish(&self) -> Result<()> {
         self.bar.finish_and_clear();
-        let (source, cluster) = (self.source_revision, self.cluster_revision);
+        let source = self.source_revision;
+        let cluster = self.cluster_revision;
         if self.is_json {
             let counts = OUTCOMES.map(|(outcome, name, _)| (name, plain(self.count(&[outcome]))));
             return print(&json_line(&Json::Object(vec![

@@ -42,7 +42,9 @@ pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) 
     let seeds = seeds.take_while(|_| !options.cancel.is_cancelled());
     let run = |seed| async move { (seed, run_seed(args, options, seed).await) };
     let mut reports = stream::iter(seeds).map(run).buffer_unordered(args.jobs.into());
-    let (mut summary, mut skipped_count, mut last_error) = (Summary::default(), 0, None);
+    let mut summary = Summary::default();
+    let mut skipped_count = 0;
+    let mut last_error = None;
     let mut is_aborted = false;
     while !is_aborted && let Some((seed, report)) = reports.next().await {
         bar.inc(1);

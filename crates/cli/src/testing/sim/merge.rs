@@ -145,7 +145,8 @@ fn print(total: &ShardSummary) {
         println!("  {:<28} {}", text(&failure["check"]), text(&failure["replay"]));
     }
     for differing in &total.differing {
-        let (seed, first) = (&differing["seed"], text(&differing["first"]));
+        let seed = &differing["seed"];
+        let first = text(&differing["first"]);
         println!("  seed {seed}; first event that differs between its runs:\n{first}");
     }
     println!(

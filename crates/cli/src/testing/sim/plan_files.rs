@@ -68,7 +68,8 @@ pub(super) fn print_notes(notes: &[String], is_complete: bool) {
 
 /// Writes a scenario, with a header that gives its origin and how to run it.
 pub(super) fn write(path: &Path, scenario: &Scenario, origin: &Origin) -> Result<(), String> {
-    let (name, replay) = (path.display(), origin.replay());
+    let name = path.display();
+    let replay = origin.replay();
     let text = format!("# A simulated run: kvraft sim --plan {name}\n# From: {replay}\n{scenario}");
     write_text(path, &text)
 }

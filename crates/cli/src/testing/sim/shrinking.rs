@@ -47,7 +47,8 @@ pub(super) fn search(
 
 fn describe(smallest: &Scenario, original: usize) -> String {
     let Scenario { plan, config, .. } = smallest;
-    let (operations, faults) = (plan.operation_count(), plan.faults().len());
+    let operations = plan.operation_count();
+    let faults = plan.faults().len();
     format!(
         "{operations} operations, {faults} faults and {} other lines (originally {original} in \
          total), {} clients, {} servers",

@@ -66,7 +66,9 @@ pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
         read_status_requests(sender.clone());
     }
     thread::scope(|scope| {
-        let (sweep, threads, bar) = (&sweep, &threads, &bar);
+        let sweep = &sweep;
+        let threads = &threads;
+        let bar = &bar;
         scope.spawn(move || {
             loop {
                 match requests.recv_timeout(POLL_INTERVAL) {
@@ -93,7 +95,8 @@ pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
     bar.finish_and_clear();
 
     let totals = sweep.totals();
-    let (cpu_time, is_interrupted) = (threads.cpu_time(), threads.is_cancelled());
+    let cpu_time = threads.cpu_time();
+    let is_interrupted = threads.is_cancelled();
     let summary = Summary {
         args,
         seeds,

@@ -27,7 +27,8 @@ impl Threads {
     pub(super) fn new(count: Option<u64>, time_limit: Duration) -> Self {
         let cores = || thread::available_parallelism().map_or(1, NonZero::get) as u64;
         let count = count.unwrap_or_else(cores);
-        let (started, cpu_started) = (Instant::now(), ProcessTime::now());
+        let started = Instant::now();
+        let cpu_started = ProcessTime::now();
         Self { count, is_interrupted: Arc::default(), started, cpu_started, time_limit }
     }
 

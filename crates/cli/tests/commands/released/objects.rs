@@ -25,7 +25,8 @@ pub(super) async fn serve_objects(folder: PathBuf) -> String {
 async fn list_objects(State(folder): State<PathBuf>, RawQuery(query): RawQuery) -> String {
     let query = query.unwrap().replace("%2F", "/");
     let parameter = |name| query.split('&').find_map(|pair| pair.strip_prefix(name));
-    let (prefix, start) = (parameter("prefix=").unwrap(), parameter("start-after="));
+    let prefix = parameter("prefix=").unwrap();
+    let start = parameter("start-after=");
     let files = fs::read_dir(folder.join(prefix.strip_prefix("prod/").unwrap()));
     let object = |file: fs::DirEntry| {
         (format!("{prefix}{}", file.file_name().display()), file.metadata().unwrap().len())

@@ -46,7 +46,8 @@ impl Fake {
 impl Cluster for Fake {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         let text = |key| request.metadata().get(key).map(|value| value.to_str().unwrap());
-        let (promote, op) = (text("kvraft-promote"), text("kvraft-op"));
+        let promote = text("kvraft-promote");
+        let op = text("kvraft-op");
         assert_eq!(op, None, "sessions do not cover this");
         let MemberAddRequest { peer_ur_ls, is_learner } = request.get_ref();
         self.record(format!("add {} {is_learner} {promote:?}", peer_ur_ls.join(",")))?;

@@ -96,7 +96,9 @@ mod tests {
             sequencer.take(Some(&keys.iter().copied().map(Bytes::from).collect::<Vec<_>>()))
         };
         let is_ready = |turn: &mut Turn| turn.wait().now_or_never().is_some();
-        let (mut a, mut b, mut both) = (on(&["a"]), on(&["b"]), on(&["a", "b", "b"]));
+        let mut a = on(&["a"]);
+        let mut b = on(&["b"]);
+        let mut both = on(&["a", "b", "b"]);
         assert!(is_ready(&mut a) && is_ready(&mut b) && !is_ready(&mut both));
         let mut range = sequencer.take(None);
         let mut last = sequencer.take(Some(&["c".into()]));

@@ -65,7 +65,8 @@ impl Cluster for Etcd {
 #[tonic::async_trait]
 impl Maintenance for Etcd {
     async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
-        let (header, leader) = (self.header(), self.leader);
+        let header = self.header();
+        let leader = self.leader;
         Ok(Response::new(StatusResponse { header, leader, raft_term: 2, ..Default::default() }))
     }
 }

@@ -110,7 +110,8 @@ impl Fake {
 
     fn expire(&self, refusal: &'static str, first: u64) {
         let mut state = self.0.lock();
-        (state.refusal, state.first) = (refusal, first);
+        state.refusal = refusal;
+        state.first = first;
     }
 
     fn login_count(&self) -> u64 {

@@ -24,7 +24,8 @@ impl ObjectChecker<'_> {
         verdict: &mut Verdict,
     ) -> Result<()> {
         let location = object.facts.location();
-        let (resource, key) = (&location.resource, encryption_key(&object.record.value));
+        let resource = &location.resource;
+        let key = encryption_key(&object.record.value);
         let evidence = self.evidence(location.folder(resource), key).await?;
         let risk = |state: &str, entry: &str| {
             format!(
@@ -66,7 +67,8 @@ impl ObjectChecker<'_> {
         if let Some(known) = self.cache.evidence.get(&entry) {
             return Ok(*known);
         }
-        let (mut pages, mut evidence) = (self.current_folder(&entry.0), Evidence::NoObjects);
+        let mut pages = self.current_folder(&entry.0);
+        let mut evidence = Evidence::NoObjects;
         while let Some(record) = pages.next().await? {
             if encryption_key(&record.value) == key {
                 evidence = Evidence::Used;

@@ -84,7 +84,8 @@ impl ObjectChecker<'_> {
     }
 
     async fn check_service(&mut self, object: &Candidate<'_>, verdict: &mut Verdict) -> Result<()> {
-        let (facts, location) = (&object.facts, object.facts.location());
+        let facts = &object.facts;
+        let location = object.facts.location();
         let mut wanted = facts.addresses();
         if !object.is_deleted {
             let current = self.current(&location.local_key(SERVICES, &location.name)).await?;
@@ -128,7 +129,8 @@ impl ObjectChecker<'_> {
             return Ok(());
         }
         self.addresses = Default::default();
-        let (mut pages, used) = (self.current_folder(&folder), &mut self.addresses.1);
+        let mut pages = self.current_folder(&folder);
+        let used = &mut self.addresses.1;
         while let Some(record) = pages.next().await? {
             used.extend(Facts::read(&record.key, &record.value).iter().flat_map(Facts::addresses));
             ensure!(used.len() <= ADDRESS_COUNT_MAX, "{folder} has too many Services to check");

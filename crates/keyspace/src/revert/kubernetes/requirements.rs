@@ -71,7 +71,8 @@ impl ObjectChecker<'_> {
         object: &Candidate<'_>,
         verdict: &mut Verdict,
     ) -> Result<()> {
-        let (facts, location) = (&object.facts, object.facts.location());
+        let facts = &object.facts;
+        let location = object.facts.location();
         if object.depth >= DEPTH_MAX {
             return Ok(());
         }
@@ -140,7 +141,8 @@ impl ObjectChecker<'_> {
         owners: &[Owner<'_>],
         verdict: &mut Verdict,
     ) -> Result<()> {
-        let (mut obstacle, mut is_kept) = (Verdict::default(), false);
+        let mut obstacle = Verdict::default();
+        let mut is_kept = false;
         for owner in owners {
             let Some(key) = self.owner_key(object, owner).await? else {
                 let text = format!(
@@ -156,7 +158,8 @@ impl ObjectChecker<'_> {
             match self.require(object, &key, &mut obstacle).await? {
                 // A derived object needs no matching UID, because a new owner creates it again.
                 Some(found) if !differ(&found.uid, owner.uid) || object.facts.is_derived() => {
-                    (verdict.stage, is_kept) = (verdict.stage.max(found.stage), true);
+                    verdict.stage = verdict.stage.max(found.stage);
+                    is_kept = true;
                 }
                 Some(_) => {
                     let cause = format!(
@@ -206,8 +209,8 @@ impl ObjectChecker<'_> {
     }
 
     async fn predict(&mut self, key: &str, depth: u8) -> Result<PredictedState> {
-        let (current, is_selected) =
-            (self.current(key).await?, self.revert.selects(key.as_bytes()));
+        let current = self.current(key).await?;
+        let is_selected = self.revert.selects(key.as_bytes());
         if let Some(current) = &current {
             if Facts::read(&current.key, &current.value).is_some_and(|it| it.is_terminating()) {
                 let text = format!(

@@ -121,8 +121,11 @@ fn start(kind: u64, store: Store, judge: &Judge) -> LocalBoxFuture<'_, Result<()
 }
 
 async fn run(seed: u64, refusals: &mut BTreeSet<&str>) {
-    let ((objects, store), mut prng, judge) = (bucket(), Prng::new(seed), Judge::default());
-    let (mut links, mut processes) = (Vec::new(), Vec::new());
+    let (objects, store) = bucket();
+    let mut prng = Prng::new(seed);
+    let judge = Judge::default();
+    let mut links = Vec::new();
+    let mut processes = Vec::new();
     while links.len() < PROCESS_COUNT || !processes.is_empty() {
         if links.len() < PROCESS_COUNT && processes.len() < 5 {
             let link = Faulty::new(&objects, prng.next_u64());

@@ -54,7 +54,8 @@ impl ShardSummary {
         parse_hash(&summary.trace_hash)?;
         // `--max-fail` stops a failing shard early.
         let may_be_partial = summary.interrupted || summary.verdict() != Verdict::Clean;
-        let (actual, expected) = (summary.seeds, shard.seed_count(&seeds));
+        let actual = summary.seeds;
+        let expected = shard.seed_count(&seeds);
         if actual > expected || (actual < expected && !may_be_partial) {
             return Err(format!("shard {shard} reports {actual} seeds instead of {expected}"));
         }
