@@ -97,7 +97,8 @@ fn load_generator(
 pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
     let kvraft = build_kvraft(root, PROFILE)?;
     let port = free_ports(2)?;
-    let (servers, clients) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let servers = format!("127.0.0.1:{port}");
+    let clients = format!("127.0.0.1:{}", port + 1);
     let mut coordinator = Command::new(&kvraft);
     coordinator.args(["coord", "--num-servers", "3", "--listen-servers", &servers]);
     let _coordinator = Guard::quiet(coordinator.args(["--listen-clients", &clients]))?;

@@ -24,7 +24,8 @@ pub(crate) fn chaos(kvraft: &Path, seeds: Range<u64>) -> Result<()> {
 /// Plants each bug in the servers, and requires its check to fail within a few seeds from `from`.
 /// The unpatched servers must pass on the same seeds.
 pub(crate) fn find_bugs(root: &Path, bugs: &[Bug], from: u64) -> Result<()> {
-    let (kvraft, scratch) = (build_debug(root)?, Scratch::new(root)?);
+    let kvraft = build_debug(root)?;
+    let scratch = Scratch::new(root)?;
     let servers = target_folder(root)?.join("kvraft-with-a-bug");
     let mut end = from;
     for bug in bugs {

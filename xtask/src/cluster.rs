@@ -90,7 +90,8 @@ impl Cluster {
     /// Starts a cluster of one server.
     pub(crate) fn start_single(binary: &Path, folder: &Path, arguments: &[&str]) -> Result<Self> {
         let mut cluster = Self::new(binary, folder, 0, arguments)?;
-        (cluster.founder_count, cluster.known) = (1, vec![0]);
+        cluster.founder_count = 1;
+        cluster.known = vec![0];
         cluster.start_all()?;
         Ok(cluster)
     }

@@ -145,7 +145,8 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         steps.push(envtest::under_chaos(&go, &binary).needs(&["kube-apiserver"]));
         steps.push(small_disk::step(&binary).needs(&["unshare"]));
         steps.push(runbooks::chart(&go, &binary).needs(CHART_TOOLS));
-        let (older, seeds) = (options.older.as_deref(), options.seeds.as_deref());
+        let older = options.older.as_deref();
+        let seeds = options.seeds.as_deref();
         steps.push(runbooks::chart_sequences(root, &go, &binary, older, seeds).needs(CHART_TOOLS));
         steps.push(clients::node(root, &servers).needs(&["npm"]));
         steps.push(clients::java(root, &servers).needs(&["javac", "mvn"]));
@@ -325,7 +326,8 @@ fn shrink(cluster: &mut Cluster, load: &Load, at: usize) -> Result<()> {
 
 /// Kills all servers under load. Unsynced writes exist only in process memory and are lost.
 fn power_loss(binary: &Path, cluster: &mut Cluster) -> Result<()> {
-    let (small, large) = (Writer::Etcdctl(100), Writer::Etcdctl(1 << 20));
+    let small = Writer::Etcdctl(100);
+    let large = Writer::Etcdctl(1 << 20);
     let written = Load::run(binary, cluster, &[small, small, small, large, large], |all, load| {
         wait_for("a segment's worth of writes", SEGMENT_TIME_MAX, || {
             let size = load.done().1;

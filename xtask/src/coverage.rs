@@ -48,12 +48,14 @@ pub(crate) fn coverage(root: &Path, options: &CoverageOptions) -> Result<()> {
     let mut unreached = functions::of_crates(&root.join("crates"), &CRATES)?;
     let text = std::fs::read_to_string(root.join(LIST_PATH)).context(LIST_PATH)?;
     let listed = Listed::parse(&text).context(LIST_PATH)?;
-    let (function_count, unknown) = (unreached.len(), listed.matching_none(&unreached));
+    let function_count = unreached.len();
+    let unknown = listed.matching_none(&unreached);
     let target = target_folder(root)?.join("coverage");
     let profile = Profile::new(target.join("profile"))?;
     let hunt = build(root, &target)?;
     let is_unlisted = |function: &Function| !listed.contains(function);
-    let (mut seed_count, mut findings) = (0, Vec::new());
+    let mut seed_count = 0;
+    let mut findings = Vec::new();
     while seed_count == 0 || (seed_count < options.seeds_max && unreached.iter().any(is_unlisted)) {
         let seeds = seed_count..seed_count.saturating_add(options.seeds);
         seed_count = seeds.end;

@@ -64,7 +64,8 @@ impl Load {
         let endpoints: Vec<&str> = servers.iter().map(|at| &*cluster.servers[*at].client).collect();
         let endpoints = endpoints.join(",");
         std::thread::scope(|scope| {
-            let (load, endpoints) = (&load, &endpoints);
+            let load = &load;
+            let endpoints = &endpoints;
             let threads: Vec<_> = (0..)
                 .zip(writers)
                 .map(|(number, writer)| {

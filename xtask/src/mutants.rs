@@ -54,7 +54,8 @@ pub(crate) struct MutantOptions {
 /// Fails if the sample cannot be built, or a seed fails without a mutant.
 pub(crate) fn mutants(root: &Path, options: &MutantOptions) -> Result<()> {
     let folder = target_folder(root)?.join("mutants").join(options.sample.to_string());
-    let (binary, list) = (folder.join("hunt"), folder.join("mutants.txt"));
+    let binary = folder.join("hunt");
+    let list = folder.join("mutants.txt");
     if !options.no_build {
         let count =
             if options.ids.is_empty() { usize::from(options.count) } else { options.ids.len() };
@@ -89,7 +90,8 @@ fn score(binary: &Path, sample: &[(&str, &str)], options: &MutantOptions) -> Res
         let outcome = control.search(id, |seed, seconds| run(id, seed, seconds))?;
         let Outcome { found, seconds, reached_count, changed_count } = &outcome;
         let found = found.as_ref().map(|(seed, check)| format!("{check}, seed {seed}"));
-        let (found, name) = (found.as_deref().unwrap_or("SURVIVED"), name.replace('|', "\\|"));
+        let found = found.as_deref().unwrap_or("SURVIVED");
+        let name = name.replace('|', "\\|");
         println!(
             "| {id} | `{name}` | {found} | {seconds:.1} | {reached_count} | {changed_count} |"
         );

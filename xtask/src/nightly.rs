@@ -55,7 +55,8 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             })
         }),
         Step::new("repeated tests with real servers", || {
-            let (names, suites) = (Vec::new(), Vec::new());
+            let names = Vec::new();
+            let suites = Vec::new();
             repeat(root, &RepeatOptions { names, suites, rounds: ROUND_COUNT })
         }),
         Step::new("backups in SeaweedFS", || test_bucket(root, "seaweedfs", seed)),

@@ -33,7 +33,9 @@ impl Bug {
         let text = fs::read_to_string(patch).with_context(|| name.clone())?;
         let header = || text.lines().take_while(|line| !line.starts_with("diff "));
         let value = |key: &str| header().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
-        let (check, rule, chaos_check) = (value("check: "), value("model: "), value("chaos: "));
+        let check = value("check: ");
+        let rule = value("model: ");
+        let chaos_check = value("chaos: ");
         ensure!(
             check.is_some() || rule.is_some() || chaos_check.is_some(),
             "{name}: the header has no 'check:', 'model:' or 'chaos:' line"
@@ -127,7 +129,8 @@ impl Scratch {
         fs::create_dir_all(&self.folder)?;
         fs::write(files, &listing)?;
         for path in paths {
-            let (from, to) = (self.root.join(path), self.folder.join(path));
+            let from = self.root.join(path);
+            let to = self.folder.join(path);
             // Git tracks no directories, so a listed path that is one must be a symbolic link
             // within the tree. Recreate the link.
             if from.is_dir() {

@@ -36,8 +36,8 @@ fn host_openssl(folder: &Path) -> Result<PathBuf> {
         let value = output(Command::new("pkg-config").args(["--variable", name, "openssl"]));
         value.map(|value| value.trim().to_owned())
     };
-    let (include, machine) =
-        (variable("includedir")?, output(Command::new("cc").arg("-dumpmachine"))?);
+    let include = variable("includedir")?;
+    let machine = output(Command::new("cc").arg("-dumpmachine"))?;
     std::fs::create_dir_all(&headers)?;
     symlink(variable("libdir")?, prefix.join("lib"))?;
     // Debian keeps the headers that depend on the architecture in a directory of their own.

@@ -137,7 +137,8 @@ fn build_image(
 }
 
 fn build_tarball(root: &Path, kvraft: &Path, folder: &Path) -> Result<PathBuf> {
-    let (name, tree) = (tree_name(OS, ARCH), tempfile::tempdir()?);
+    let name = tree_name(OS, ARCH);
+    let tree = tempfile::tempdir()?;
     run(Command::new(root.join("packaging/install")).arg(kvraft).arg(tree.path().join(&name)))?;
     let tarball = folder.join(format!("{name}.tar.gz"));
     let mut tar = Command::new("tar");

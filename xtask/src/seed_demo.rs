@@ -77,7 +77,9 @@ impl Demo {
     fn run_processes(&self) -> Result<()> {
         let first = free_ports(3 + 2 * SERVER_COUNT)?;
         let address = |offset: u16| format!("127.0.0.1:{}", first + offset);
-        let (tracing, for_servers, for_clients) = (address(0), address(1), address(2));
+        let tracing = address(0);
+        let for_servers = address(1);
+        let for_clients = address(2);
         let mut tracing_server =
             self.start(&["tracing-server", "--listen", &tracing], "tracing.txt")?;
         let count = SERVER_COUNT.to_string();
@@ -86,7 +88,8 @@ impl Demo {
         let mut coordinator = self.start(&[&arguments[..], &listen].concat(), "coord.txt")?;
         let mut servers = Vec::new();
         for server in 0..SERVER_COUNT {
-            let (client, peer) = (address(3 + 2 * server), address(4 + 2 * server));
+            let client = address(3 + 2 * server);
+            let peer = address(4 + 2 * server);
             servers.push(self.server(server, &for_servers, &tracing, [&client, &peer])?);
         }
         let addresses = (0..SERVER_COUNT).map(|server| address(3 + 2 * server));
@@ -114,7 +117,8 @@ impl Demo {
         tracing: &str,
         [client, peer]: [&str; 2],
     ) -> Result<Guard> {
-        let (data, traced) = (format!("data-{}", server + 1), format!("tracing-server={tracing}"));
+        let data = format!("data-{}", server + 1);
+        let traced = format!("tracing-server={tracing}");
         let arguments = ["server", "--coord", coordinator, "--set", &traced, "--data-dir", &data];
         let listen = ["--listen-client", client, "--listen-peer", peer];
         let log = format!("server-{}.txt", server + 1);
@@ -161,7 +165,8 @@ impl Demo {
     fn check(&self) -> Result<()> {
         let results = fs::read_to_string(self.folder.join("client.txt"))?;
         for number in 0..KEY_COUNT {
-            let (put, get) = (2 * number + 1, 2 * number + 2);
+            let put = 2 * number + 1;
+            let get = 2 * number + 2;
             for line in [format!("Result: {{{put} OK}}"), format!("Result: {{{get} val{number}}}")]
             {
                 ensure!(results.lines().any(|it| it == line), "{line} is missing: {results}");

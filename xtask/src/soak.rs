@@ -50,7 +50,8 @@ pub(crate) fn soak(root: &Path, options: &SoakOptions) -> Result<()> {
     let mut samples = Vec::new();
     println!("medians of: {}", RESOURCES.map(|it| it.0).join("; "));
     for round in 0..ROUND_COUNT {
-        let (event, first) = (disturb(&mut cluster, round, &folder)?, samples.len());
+        let event = disturb(&mut cluster, round, &folder)?;
+        let first = samples.len();
         let until = Instant::now() + length / ROUND_COUNT;
         while Instant::now() < until {
             ensure!(clients.child.try_wait()?.is_none(), "the clients failed after {event}");
@@ -121,7 +122,8 @@ fn medians(samples: &[Usage]) -> Usage {
 /// Describes the resources that grew from the second third of the run to the last.
 fn growing(samples: &[Usage]) -> Vec<String> {
     let third = samples.len() / 3;
-    let (before, after) = (medians(&samples[third..2 * third]), medians(&samples[2 * third..]));
+    let before = medians(&samples[third..2 * third]);
+    let after = medians(&samples[2 * third..]);
     let mut growing = Vec::new();
     for (((name, noise), before), after) in RESOURCES.into_iter().zip(before).zip(after) {
         if after > before + noise.max(before / 10) {

@@ -60,7 +60,8 @@ fn is_root() -> Result<bool> {
 
 /// Builds the guest's disk and kernel, unless the current script has already built them.
 fn build_guest(root: &Path, folder: &Path) -> Result<()> {
-    let (script, used_script) = (root.join("xtask/vm/build-disk"), folder.join("build-disk"));
+    let script = root.join("xtask/vm/build-disk");
+    let used_script = folder.join("build-disk");
     if fs::read(&used_script).ok() == Some(fs::read(&script)?) {
         return Ok(());
     }

@@ -172,7 +172,8 @@ fn crate_paths_are_found_in_nested_use_trees() {
 /// The path below `src`, and the text, of each Rust file of a crate.
 fn sources(name: &str) -> Vec<(String, String)> {
     let root = PathBuf::from(format!("{}/../crates/{name}/src", env!("CARGO_MANIFEST_DIR")));
-    let (mut pending, mut found) = (vec![root.clone()], Vec::new());
+    let mut pending = vec![root.clone()];
+    let mut found = Vec::new();
     while let Some(path) = pending.pop() {
         if let Ok(entries) = fs::read_dir(&path) {
             pending.extend(entries.map(|entry| entry.expect("it is readable").path()));

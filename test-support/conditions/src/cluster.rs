@@ -101,7 +101,8 @@ impl Cluster {
 
     /// Stops a member with SIGTERM, and waits until it has exited.
     pub(crate) async fn stop(&mut self, index: usize) -> Result<()> {
-        let (member, deadline) = (&mut self.members[index], Instant::now() + WAIT_TIME_MAX);
+        let member = &mut self.members[index];
+        let deadline = Instant::now() + WAIT_TIME_MAX;
         member.process()?.signal("TERM")?;
         while Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;

@@ -26,9 +26,11 @@ pub(crate) struct CpuLimit {
 
 impl CpuLimit {
     pub(crate) fn start(pids: &Pids, member_count: u32, run: Duration, period: Duration) -> Self {
-        let (counts, mut tasks) = (Arc::<Mutex<Counts>>::default(), JoinSet::new());
+        let counts = Arc::<Mutex<Counts>>::default();
+        let mut tasks = JoinSet::new();
         for number in 1..=member_count {
-            let (pids, counts) = (Arc::clone(pids), Arc::clone(&counts));
+            let pids = Arc::clone(pids);
+            let counts = Arc::clone(&counts);
             let send = move |name| {
                 let pids = pids.lock();
                 let pid = *pids.get(&number.into())?;

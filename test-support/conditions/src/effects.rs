@@ -78,7 +78,8 @@ impl Effects {
                 }
             }
             Condition::Cpu { run_ms, period_ms } => {
-                let (count, period) = (self.row.member_count().into(), millis(period_ms));
+                let count = self.row.member_count().into();
+                let period = millis(period_ms);
                 self.cpu_limit =
                     Some(CpuLimit::start(&cluster.pids, count, millis(run_ms), period));
             }

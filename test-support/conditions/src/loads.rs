@@ -41,7 +41,8 @@ async fn run_row(row: Row, options: &Options) -> (String, Option<String>) {
 async fn repeat(row: Row, options: &Options) -> Result<(Run, Result<(), String>)> {
     let trials = Trials::new("load", row.name());
     trials.remove_logs(options)?;
-    let (root, mut runs) = (options.out.join(row.name()), Vec::new());
+    let root = options.out.join(row.name());
+    let mut runs = Vec::new();
     loop {
         let directory = root.join(format!("run-{}", runs.len() + 1));
         let (kvraft, etcd) = trials.run_pair(options, &directory).await?;

@@ -158,13 +158,15 @@ async fn run_tables(options: &Options) -> Result<()> {
     if !outages.is_empty() {
         failures.extend(outages::run_table(&outages, options).await?);
     }
-    let (count, out) = (failures.len(), options.out.display());
+    let count = failures.len();
+    let out = options.out.display();
     ensure!(count == 0, "{count} rows failed; their logs are in {out}\n{}", failures.join("\n"));
     Ok(())
 }
 
 fn select(options: &Options) -> Result<(Vec<Row>, Vec<Outage>)> {
-    let (mut rows, mut outages) = (ROWS.to_vec(), OUTAGES.to_vec());
+    let mut rows = ROWS.to_vec();
+    let mut outages = OUTAGES.to_vec();
     if options.starts {
         // A disk fills only during the load, which these runs omit.
         rows.retain(|row| row.filler().is_none());

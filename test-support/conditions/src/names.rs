@@ -35,7 +35,8 @@ pub(crate) struct NameServers {
 
 impl NameServers {
     pub(crate) async fn start() -> Result<Self> {
-        let (state, mut tasks) = (Arc::default(), JoinSet::new());
+        let state = Arc::default();
+        let mut tasks = JoinSet::new();
         for address in ADDRESSES {
             let socket = UdpSocket::bind((address, 53)).await;
             let socket = socket.with_context(|| format!("cannot listen on {address}:53"))?;
@@ -64,7 +65,8 @@ impl NameServers {
 }
 
 async fn serve(socket: Arc<UdpSocket>, is_first: bool, state: Arc<Mutex<State>>) {
-    let (mut query, mut responses) = ([0; 1500], JoinSet::new());
+    let mut query = [0; 1500];
+    let mut responses = JoinSet::new();
     while let Ok((size, client)) = socket.recv_from(&mut query).await {
         let fault = state.lock().fault.filter(|fault| is_first || *fault != NameFault::Silent);
         state.lock().affected_query_count += u64::from(fault.is_some());

@@ -28,7 +28,9 @@ pub(crate) async fn run_table(outages: &[Outage], options: &Options) -> Result<V
     let mut trials: Vec<_> = outages.iter().map(|it| Trials::new("outage", it.name())).collect();
     trials.iter_mut().for_each(|it| it.arguments.push(prober.as_os_str().to_owned()));
     let results = run_rounds(&trials, round_count, options).await?;
-    let (mut rows, mut failures, mut notes) = (Vec::new(), Vec::new(), String::new());
+    let mut rows = Vec::new();
+    let mut failures = Vec::new();
+    let mut notes = String::new();
     for ((outage, trials), pairs) in outages.iter().zip(&trials).zip(results) {
         let rounds = match pairs {
             Ok(pairs) => Rounds::new(pairs),

@@ -23,11 +23,13 @@ pub(crate) fn attempt_interval(elapsed: Duration) -> Duration {
 /// Waits for a successful read from `address`, until [`WAIT_TIME_MAX`] after `start`. Returns
 /// the connection.
 pub(crate) async fn await_read(address: &str, start: Instant) -> Result<Channel> {
-    let (deadline, mut last_error) = (start + WAIT_TIME_MAX, anyhow!("no response"));
+    let deadline = start + WAIT_TIME_MAX;
+    let mut last_error = anyhow!("no response");
     let endpoint = Endpoint::new(format!("http://{address}"))?;
     let channel = tokio::time::timeout_at(deadline, connect(&endpoint, start)).await;
     let channel = channel.map_err(|_| anyhow!("cannot connect to {address}"))?;
-    let (mut reads, mut next_attempt) = (FuturesUnordered::new(), Instant::now());
+    let mut reads = FuturesUnordered::new();
+    let mut next_attempt = Instant::now();
     while Instant::now() < deadline {
         tokio::select! {
             () = sleep_until(next_attempt) => {

@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn two_outliers_in_eleven_rounds_do_not_hide_a_delay() {
-        let (mut kvraft, mut etcd) = ([1500; 11], [400; 11]);
+        let mut kvraft = [1500; 11];
+        let mut etcd = [400; 11];
         kvraft[..2].fill(0);
         etcd[..2].fill(9000);
         assert!(compare(&kvraft, &etcd, 100).is_behind());
@@ -113,7 +114,8 @@ mod tests {
     fn equal_systems_fail_in_less_than_six_of_a_thousand_orders() {
         for count in 5..=11 {
             let orders = (0..1u32 << (2 * count)).filter(|order| order.count_ones() == count);
-            let (mut total, mut behind) = (0, 0);
+            let mut total = 0;
+            let mut behind = 0;
             for order in orders {
                 let (kvraft, etcd): (Vec<_>, Vec<_>) =
                     (0..2 * u64::from(count)).partition(|rank| order >> rank & 1 == 1);

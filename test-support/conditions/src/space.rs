@@ -180,7 +180,8 @@ fn fill_with_files(cluster: &Cluster, scope: Scope) -> Result<()> {
 /// Writes keys until a put is rejected for lack of space, or a member exits.
 async fn fill_with_keys(cluster: &mut Cluster, shape: Shape) -> Result<()> {
     call(cluster.kv(0).put(PutRequest { key: LAST_KEY.into(), ..PutRequest::default() })).await?;
-    let (mut prng, deadline) = (Prng::new(0), Instant::now() + STEP_TIME_MAX);
+    let mut prng = Prng::new(0);
+    let deadline = Instant::now() + STEP_TIME_MAX;
     let mut size_bytes = 0;
     while Instant::now() < deadline {
         size_bytes += (BATCH_KEY_COUNT * (shape.key_size_bytes + shape.value_size_bytes)) as u64;
@@ -217,9 +218,11 @@ fn random_put(prng: &mut Prng, shape: Shape) -> RequestOp {
 
 /// Deletes the keys under `count` prefixes in one request. Only etcd may need smaller ranges.
 async fn delete_and_compact(cluster: &mut Cluster, system: System, count: u32) -> Result<()> {
-    let (mut start, mut span) = (0, count);
+    let mut start = 0;
+    let mut span = count;
     while start < count {
-        let (key, range_end) = (prefix(start), prefix(start + span));
+        let key = prefix(start);
+        let range_end = prefix(start + span);
         let request = DeleteRangeRequest { key, range_end, prev_kv: false };
         let delete = async |cluster: &Cluster| match call_within(
             STEP_TIME_MAX,

@@ -34,7 +34,8 @@ pub(crate) async fn run_table(rows: &[Row], options: &Options) -> Result<Vec<Str
          In bold cells, kvraft is later by more than the noise.\n\n\
          | condition | forms, s | catches up, s |\n|---|--:|--:|\n"
     );
-    let (mut failures, mut behind) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut behind = Vec::new();
     for (row, pairs) in trials.iter().zip(results) {
         let runs: Vec<_> = match pairs {
             Ok(pairs) => pairs.into_iter().map(|(kvraft, etcd)| Run { kvraft, etcd }).collect(),

@@ -200,8 +200,11 @@ impl Row {
 
     /// Returns a load that needs at most half of a link, so that failures are not due to overload.
     pub(crate) fn load(self) -> Load {
-        let (mut value_size_bytes, mut rate_bytes, mut duration_ms) = (10 * KB, 2_000_000, 8000);
-        let (mut interval_ms, mut is_via_leader) = (50, false);
+        let mut value_size_bytes = 10 * KB;
+        let mut rate_bytes = 2_000_000;
+        let mut duration_ms = 8000;
+        let mut interval_ms = 50;
+        let mut is_via_leader = false;
         for condition in self.0 {
             match *condition {
                 Values(size) => value_size_bytes = size,

@@ -21,8 +21,10 @@ pub(crate) async fn trial(
 ) -> Result<Figures> {
     let mut cluster = Cluster::new(program, directory, row.member_count()).await?;
     let mut effects = Effects::impose(row, &mut cluster).await?;
-    let (workload, mut figures) = (Workload::new(row.load()), Figures::default());
-    let (all, mut duration) = (cluster.indexes(), row.load().duration);
+    let workload = Workload::new(row.load());
+    let mut figures = Figures::default();
+    let all = cluster.indexes();
+    let mut duration = row.load().duration;
 
     figures.form_time = form(row, &mut cluster, &mut effects).await?;
     let first_term = cluster.term().await;
@@ -58,7 +60,8 @@ pub(crate) async fn trial(
 pub(crate) async fn start_trial(row: Row, program: &Path, directory: &Path) -> Result<Figures> {
     let mut cluster = Cluster::new(program, directory, row.member_count()).await?;
     let mut effects = Effects::impose(row, &mut cluster).await?;
-    let (workload, mut figures) = (Workload::new(row.load()), Figures::default());
+    let workload = Workload::new(row.load());
+    let mut figures = Figures::default();
     figures.form_time = form(row, &mut cluster, &mut effects).await?;
     if row.member_count() > 1 && figures.form_time.is_some() {
         figures.catch_up_time = catch_up(&mut cluster, &effects, &workload).await?;

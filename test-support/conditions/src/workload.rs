@@ -105,7 +105,8 @@ impl Workload {
     /// Returns the acknowledged keys that a member lacks, or has with a wrong value.
     pub(crate) async fn find_lost(&self, mut member: KvClient<Channel>) -> Result<Vec<Bytes>> {
         let limit = i64::try_from(PAGE_SIZE_BYTES / self.load.value_size_bytes)?;
-        let (mut key, mut found) = (Bytes::from(PREFIX), BTreeMap::new());
+        let mut key = Bytes::from(PREFIX);
+        let mut found = BTreeMap::new();
         loop {
             let range_end = PREFIX_END.into();
             let request = RangeRequest { key, range_end, limit, ..RangeRequest::default() };

@@ -164,7 +164,8 @@ fn mutate(bytes: &mut Vec<u8>, case: &Case, prng: &mut Prng) -> String {
 /// and headers and the last writes are small, so a uniform choice would seldom hit anything else.
 fn draw_offset(bytes: &[u8], kind: Kind, prng: &mut Prng) -> usize {
     let used: Vec<usize> = (0..bytes.len()).filter(|offset| bytes[*offset] != 0).collect();
-    let (first, last) = (&used[..used.len().min(40)], &used[used.len().saturating_sub(200)..]);
+    let first = &used[..used.len().min(40)];
+    let last = &used[used.len().saturating_sub(200)..];
     let last_batch = batch_offsets(bytes).pop().unwrap_or(0);
     let choices = match prng.below(6) {
         0 => first,

@@ -11,7 +11,8 @@ use crate::{cluster::Cluster, files::Files, history::Record};
 
 /// Salvages a copy of `files` in `scratch`. A salvage that fails saves nothing.
 pub(crate) fn salvage(cluster: &Cluster, files: &Files, scratch: &Path) -> Result<Vec<Record>> {
-    let (copy, saved) = (scratch.join("copy"), scratch.join("copy.db"));
+    let copy = scratch.join("copy");
+    let saved = scratch.join("copy.db");
     files.write(&copy)?;
     let [copy_text, saved_text] = [&copy, &saved].map(|path| path.to_string_lossy());
     let command = ["export", &saved_text, "--data-dir", &copy_text, "--salvage", "--overwrite"];
@@ -44,7 +45,8 @@ fn decode(row_key: &[u8], mut message: &[u8]) -> Result<Record> {
     const KEY_TAG: u64 = 1 << 3 | 2;
     const VALUE_TAG: u64 = 5 << 3 | 2;
     let revision = u64::from_be_bytes(*row_key.first_chunk().context("a revision is too short")?);
-    let (mut key, mut value) = (&[][..], &[][..]);
+    let mut key = &[][..];
+    let mut value = &[][..];
     while !message.is_empty() {
         let tag = take_varint(&mut message)?;
         // This is the size of the key or the value. All other fields are integers.

@@ -49,7 +49,8 @@ pub(crate) fn run(options: &Options, seeds: &[u64], jobs: NonZeroUsize) -> Resul
     let templates = build_templates(options, seeds)?;
     println!("templates: {}, after {:.0?}", templates.len(), start.elapsed());
 
-    let (pending, totals) = (Mutex::new(seeds.iter().copied()), Mutex::new(Totals::default()));
+    let pending = Mutex::new(seeds.iter().copied());
+    let totals = Mutex::new(Totals::default());
     let pacer = Pacer::default();
     let next_seed = || pending.lock().next();
     let work = || {

@@ -62,7 +62,8 @@ pub(crate) struct Trial {
 impl Trial {
     /// Copies the template, and damages it.
     pub(crate) fn prepare(options: &Options, seed: u64, first_port: u16) -> Result<Self> {
-        let (case, folder) = (options.case(seed), options.case_folder(seed));
+        let case = options.case(seed);
+        let folder = options.case_folder(seed);
         eprintln!("{case}; then {:?}", case.steps);
         let work = folder.join("work");
         if !options.no_namespaces {

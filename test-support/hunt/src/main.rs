@@ -211,7 +211,8 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
         is_failure: &|check| goal.is_met_by(check),
         failure_count_max: 1,
     };
-    let (threads, run_count) = (arguments.threads(arguments.seconds), AtomicU64::new(0));
+    let threads = arguments.threads(arguments.seconds);
+    let run_count = AtomicU64::new(0);
     let sweep = Sweep::new(options, &threads);
     sweep.run(&|_| {
         let count = run_count.fetch_add(1, Ordering::Relaxed) + 1;
@@ -219,7 +220,8 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
             eprintln!("  {count} runs");
         }
     });
-    let (totals, seconds) = (sweep.totals(), threads.elapsed().as_secs_f64());
+    let totals = sweep.totals();
+    let seconds = threads.elapsed().as_secs_f64();
     let (is_found, detail) = goal.evaluate(&totals);
     if arguments.progress && is_found {
         eprintln!("  {} in run {}", detail.lines().next().unwrap_or(""), totals.seeds);

@@ -135,7 +135,8 @@ fn watch(
 
 fn format_progress(checker: &impl Checker<Group>, start: Instant) -> String {
     let elapsed = start.elapsed();
-    let (states, unique) = (checker.state_count(), checker.unique_state_count());
+    let states = checker.state_count();
+    let unique = checker.unique_state_count();
     let rate = states as u128 * 1000 / elapsed.as_millis().max(1);
     let [nodes, messages, _] = checker.model().counts();
     format!(

@@ -32,7 +32,8 @@ macro_rules! bounded_test {
 /// After [`TEST_TIME_MAX`], with the caller's location.
 #[track_caller]
 pub fn soon<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
-    let (caller, start) = (Location::caller(), Instant::now());
+    let caller = Location::caller();
+    let start = Instant::now();
     async move {
         loop {
             if let Some(value) = attempt().await {

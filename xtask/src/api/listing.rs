@@ -55,7 +55,8 @@ pub(super) fn list(
     while let Some(at) = pending.pop() {
         let Some(item) = workspace.item(at).filter(|_| described.insert(at)) else { continue };
         let render = renderer(at);
-        let (name, is_exported) = (render.name(at), exported.contains(&at));
+        let name = render.name(at);
+        let is_exported = exported.contains(&at);
         Describer { render: &render, name, is_exported, listing: &mut listing }.item(item)?;
         pending.extend(render.mentioned.take());
     }

@@ -174,7 +174,8 @@ fn rounded(figure: f64) -> String {
 /// Prints the limits that the machine sets for both systems.
 fn print_limits(setup: &Setup) -> Result<()> {
     let mut file: File = tempfile::tempfile_in(&setup.data_dir)?;
-    let (chunk, start) = (vec![7; 1 << 20], Instant::now());
+    let chunk = vec![7; 1 << 20];
+    let start = Instant::now();
     (0..BANDWIDTH_SAMPLE_MIB).try_for_each(|_| file.write_all(&chunk))?;
     file.sync_all()?;
     let mib_per_second = f64::from(BANDWIDTH_SAMPLE_MIB) / start.elapsed().as_secs_f64();

@@ -114,7 +114,8 @@ impl Bench<'_> {
             load.arg(format!("--duration={}s", self.options.seconds)).args(arguments.split(' '));
             Report::parse(&output(&mut load)?)?.number(pointer)
         };
-        let (rate, put) = ("/operations_per_second", "--load=put");
+        let rate = "/operations_per_second";
+        let put = "--load=put";
         let empty = run(&start(&self.setup)?, put, rate)?;
         let pages = run(servers, "--load=page", rate)?;
         let puts = run(servers, put, rate)?;

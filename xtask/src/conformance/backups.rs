@@ -31,7 +31,8 @@ pub(crate) fn round_trip<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
         let data = folder.join("s1");
         tools.kvraft(&["export", &text(&exported), "--data-dir", &text(&data)])?;
         for (number, file) in [saved, backup, exported].iter().enumerate() {
-            let (data, again) = (folder.join(format!("etcd{number}")), format!("again{number}"));
+            let data = folder.join(format!("etcd{number}"));
+            let again = format!("again{number}");
             tools.to_etcd_and_back(file, &data, &folder.join(again), &hash)?;
         }
         Ok(())
@@ -55,7 +56,8 @@ impl Tools {
         let mut restore = Command::new(&self.etcdutl);
         output(restore.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(etcd))?;
         let port = free_ports(2)?;
-        let (client, peer) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+        let client = format!("127.0.0.1:{port}");
+        let peer = format!("127.0.0.1:{}", port + 1);
         let mut server = Command::new(&self.etcd);
         server.arg("--data-dir").arg(etcd);
         for side in ["--listen-client-urls", "--advertise-client-urls"] {

@@ -62,7 +62,8 @@ pub(super) fn select_tests<'a, 'b>(
     excluded: impl Iterator<Item = &'b str>,
 ) -> Result<Vec<Test<'a>>> {
     let mut excluded: Vec<_> = excluded.collect();
-    let (mut chosen, mut whole_count) = (Vec::new(), 0);
+    let mut chosen = Vec::new();
+    let mut whole_count = 0;
     for suite in suites {
         let printed = output(suite.command(&["-test.list=."]).current_dir(&suite.folder))?;
         let is_test = |line: &&str| line.starts_with("Test") || line.starts_with("Example");
@@ -122,7 +123,8 @@ impl Runner<'_> {
     /// Runs all tests concurrently, then retries each failure alone, because the tests' timeouts
     /// can be too short on a busy machine. Returns the number that failed twice.
     fn run_all(&self, tests: &[Test<'_>]) -> Result<usize> {
-        let (queue, failed) = (Mutex::new(tests.iter()), Mutex::new(Vec::new()));
+        let queue = Mutex::new(tests.iter());
+        let failed = Mutex::new(Vec::new());
         let next = || queue.lock().ok()?.next();
         let work = || {
             while let Some(test) = next() {
@@ -142,7 +144,8 @@ impl Runner<'_> {
                 failed_count += 1;
             }
         }
-        let (passed, second) = (tests.len() - failed_count, again.len() - failed_count);
+        let passed = tests.len() - failed_count;
+        let second = again.len() - failed_count;
         println!("{passed} passed, {second} of them at the second attempt; {failed_count} failed");
         Ok(failed_count)
     }

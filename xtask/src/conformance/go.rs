@@ -53,7 +53,8 @@ impl Go {
 
     /// Returns the module in a subdirectory. Its binaries get a subdirectory of the same name.
     pub(crate) fn nested(&self, path: &str) -> Self {
-        let (module, programs) = (self.module.join(path), self.programs.join(path));
+        let module = self.module.join(path);
+        let programs = self.programs.join(path);
         Self { module, programs, requirements: None }
     }
 
@@ -68,7 +69,8 @@ impl Go {
         fs::copy(self.module.join("go.sum"), self.programs.join("go.sum"))?;
         let replacement = format!("-replace={module}={}", copy.display());
         output(self.command("mod").args(["edit", &replacement]).arg(&requirements))?;
-        let (module, programs) = (self.module.clone(), self.programs.clone());
+        let module = self.module.clone();
+        let programs = self.programs.clone();
         Ok(Self { module, programs, requirements: Some(requirements) })
     }
 
@@ -271,7 +273,9 @@ impl Score {
             println!("{failure}");
         }
         let name = log.file_stem().unwrap_or_default().to_string_lossy();
-        let (passed, failed, skipped) = (self.passed, self.failed.len(), self.skipped);
+        let passed = self.passed;
+        let failed = self.failed.len();
+        let skipped = self.skipped;
         println!("{name}: {passed} passed, {failed} failed, {skipped} skipped in {seconds:.1} s");
     }
 }

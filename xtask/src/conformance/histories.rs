@@ -35,7 +35,8 @@ pub(super) fn step<'a>(
 ) -> Step<'a> {
     Step::new("etcd-histories: a swap after a generated past", move || {
         let target = target_folder(root)?;
-        let (releases, kept) = (target.join("conformance/releases"), target.join("tmp"));
+        let releases = target.join("conformance/releases");
+        let kept = target.join("tmp");
         fs::create_dir_all(&kept)?;
         provide_releases(go, &releases, seeds.is_some() || !is_quick)?;
         let seeds = match seeds {

@@ -69,8 +69,8 @@ impl Etcdctl<'_> {
         self.cluster.known.push(NEW);
         let first = self.cluster.leader()?;
         for (from, to) in [(first, NEW), (NEW, first)] {
-            let (from, next) =
-                (self.cluster.member(from, false)?.id, self.cluster.member(to, false)?.id);
+            let from = self.cluster.member(from, false)?.id;
+            let next = self.cluster.member(to, false)?.id;
             let moved = format!("Leadership transferred from {from} to {next}");
             self.expect_containing(&["move-leader", &next], &moved)?;
             ensure!(self.cluster.leader()? == to, "leadership moved to the wrong server");

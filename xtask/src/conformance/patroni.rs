@@ -189,7 +189,8 @@ fn store(cluster: &Cluster, folder: &Path) -> Result<Value> {
         store["cacert"] = json!(authority);
     }
     if cluster.requires_password {
-        (store["username"], store["password"]) = (USER.0.into(), USER.1.into());
+        store["username"] = USER.0.into();
+        store["password"] = USER.1.into();
     }
     Ok(store)
 }
@@ -203,7 +204,8 @@ fn configuration(
     store: &Value,
     timeouts: Timeouts,
 ) -> String {
-    let (postgres, patroni) = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 1));
+    let postgres = format!("127.0.0.1:{port}");
+    let patroni = format!("127.0.0.1:{}", port + 1);
     json!({
         "scope": "conformance",
         "name": name,

@@ -25,7 +25,8 @@ impl Entry<'_> {
 
 impl<'a> Listed<'a> {
     pub(super) fn parse(text: &'a str) -> Result<Self> {
-        let (mut entries, mut has_reason) = (Vec::new(), false);
+        let mut entries = Vec::new();
+        let mut has_reason = false;
         for (number, line) in (1..).zip(text.lines()) {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 [] => has_reason = false,

@@ -36,7 +36,8 @@ impl Profile {
 
     /// The lines that `program` has executed, with their paths below `crates`.
     pub(super) fn executed_lines(&self, program: &Path) -> Result<BTreeSet<(String, usize)>> {
-        let (raw, merged) = (self.folder.join("raw"), self.folder.join("merged.profdata"));
+        let raw = self.folder.join("raw");
+        let merged = self.folder.join("merged.profdata");
         output(Command::new(&self.profdata).args(["merge", "-o"]).arg(&merged).arg(raw))?;
         let mut export = Command::new(&self.cov);
         export.args(["export", "-format=lcov", "-skip-functions", "-instr-profile"]);
@@ -47,7 +48,8 @@ impl Profile {
 }
 
 fn parse_lcov(text: &str) -> BTreeSet<(String, usize)> {
-    let (mut file, mut lines) = ("", BTreeSet::new());
+    let mut file = "";
+    let mut lines = BTreeSet::new();
     for line in text.lines() {
         if let Some(path) = line.strip_prefix("SF:") {
             file = path.rsplit("crates/").next().unwrap_or(path);

@@ -37,7 +37,8 @@ const JOIN_TIME_MAX: Duration = Duration::from_secs(300);
 /// When a request fails, or a server's anonymous memory reaches the limit.
 pub(super) fn check_loads(root: &Path, binary: &Path, chosen: &[String]) -> Result<()> {
     let client = Go::find(root)?.tool("bench", "./bench")?;
-    let (limit, mut exceeded) = (format!("memory-limit={LIMIT_MIB}MiB"), Vec::new());
+    let limit = format!("memory-limit={LIMIT_MIB}MiB");
+    let mut exceeded = Vec::new();
     println!("| load | operations | peak, MiB | restart and join, MiB |\n|---|--:|--:|--:|");
     let is_chosen = |name| chosen.is_empty() || chosen.iter().any(|it| it == name);
     for (name, duration) in LOADS.into_iter().filter(|it| is_chosen(it.0)) {

@@ -15,7 +15,8 @@ pub(super) fn peak_mib<T: Send>(
     work: impl FnOnce() -> Result<T> + Send,
 ) -> Result<(T, u64)> {
     std::thread::scope(|scope| {
-        let (worker, mut peak_kib) = (scope.spawn(work), 0);
+        let worker = scope.spawn(work);
+        let mut peak_kib = 0;
         while !worker.is_finished() {
             let pids = pids.lock().expect("the work does not panic").clone();
             let sizes = pids.into_iter().flat_map(|pid| status_number(pid, "RssAnon:"));

@@ -103,7 +103,8 @@ fn mutate(text: &str, detail: &Value) -> Option<String> {
         let line: usize = text.split_inclusive('\n').take(index("line")?).map(str::len).sum();
         Some(line + text[line..].char_indices().nth(index("column")?)?.0)
     };
-    let (before, after) = (&text[..offset("start")?], &text[offset("end")?..]);
+    let before = &text[..offset("start")?];
+    let after = &text[offset("end")?..];
     Some([before, detail["replacement"].as_str()?, after].concat())
 }
 

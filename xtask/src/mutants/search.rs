@@ -69,7 +69,8 @@ impl Control {
         seconds_max: f64,
         run: impl Fn(u64, f64) -> Result<Run>,
     ) -> Result<Self> {
-        let (mut runs, mut remaining) = (Vec::new(), seconds_max);
+        let mut runs = Vec::new();
+        let mut remaining = seconds_max;
         loop {
             let run = run(seed, remaining)?;
             // A process that aborts at once has no measurable CPU time.
@@ -126,12 +127,14 @@ pub(super) fn run_seed(binary: &Path, id: &str, seed: u64, seconds_max: f64) -> 
     let log = tempfile::NamedTempFile::new()?;
     let mut guard = Guard::logged(&mut command, log.reopen()?)?;
     let failed = |why: &str, seconds| Run { seconds, failure: Some(why.into()), ..Run::default() };
-    let (mut seconds, mut active_at) = (0.0, Instant::now());
+    let mut seconds = 0.0;
+    let mut active_at = Instant::now();
     let status = loop {
         std::thread::sleep(POLL_INTERVAL);
         let used = cpu_seconds(guard.pid())?;
         if used > seconds {
-            (seconds, active_at) = (used, Instant::now());
+            seconds = used;
+            active_at = Instant::now();
         }
         if let Some(status) = guard.child.try_wait()? {
             break status;

@@ -11,7 +11,8 @@ use anyhow::{Result, ensure};
 use super::files_below;
 
 pub(super) fn check(site: &Path) -> Result<()> {
-    let (site, mut broken) = (site.canonicalize()?, Vec::new());
+    let site = site.canonicalize()?;
+    let mut broken = Vec::new();
     let is_page = |file: &&std::path::PathBuf| file.extension().is_some_and(|it| it == "html");
     for page in files_below(&site)?.iter().filter(is_page) {
         let text = fs::read_to_string(page)?;

@@ -15,7 +15,8 @@ use crate::run::{output, run};
 const CONTENTS: &str = "docs/contents.md";
 
 pub(super) fn build(root: &Path, out: &Path) -> Result<()> {
-    let (root, book) = (root.canonicalize()?, tempfile::tempdir()?);
+    let root = root.canonicalize()?;
+    let book = tempfile::tempdir()?;
     let text_folder = book.path().join("src");
     let mut summary = summary(&fs::read_to_string(root.join(CONTENTS))?)?;
     let git = ["-c", "safe.directory=*", "ls-files", "*.md", "docs/images"];

@@ -16,7 +16,8 @@ pub(super) fn page_name(path: &Path) -> String {
 
 /// Publishes a file, or a folder with all its files. `path` is relative to `root`.
 pub(super) fn publish(root: &Path, path: &Path, out: &Path) -> Result<()> {
-    let (file, name) = (root.join(path), page_name(path));
+    let file = root.join(path);
+    let name = page_name(path);
     let page = out.join(format!("{name}.html"));
     if !file.is_dir() {
         let bytes = fs::read(&file).with_context(|| format!("reading {}", file.display()))?;

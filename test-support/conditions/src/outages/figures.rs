@@ -57,7 +57,8 @@ pub(crate) struct Figures {
 impl Figures {
     /// Fails if records are missing, or if they show that the outage had no effect.
     pub(super) fn new(records: &[Record], timeline: &Timeline) -> Result<Self> {
-        let (mut figures, mut attempts) = (Self::default(), Vec::new());
+        let mut figures = Self::default();
+        let mut attempts = Vec::new();
         for record in records {
             match record {
                 Record::Attempt(attempt) => attempts.push(attempt),

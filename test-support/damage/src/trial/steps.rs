@@ -73,7 +73,8 @@ impl Trial {
 
     /// The file or folder whose intact copy is still the right one, if any.
     fn path_to_put_back(&self, victim: &Victim, files: &Files) -> Option<String> {
-        let (path, journal) = (&victim.damage.path, self.case.setup.path("journal"));
+        let path = &victim.damage.path;
+        let journal = self.case.setup.path("journal");
         let has_changed = |path: &str| files.at(path) != victim.damaged.at(path);
         if self.case.kind.is_in_journal() && has_changed(&journal) {
             // A member with peers cuts its log at the damage, so one file no longer fits the rest.

@@ -28,7 +28,8 @@ const TIMEOUTS: Timeouts = Timeouts { lease_seconds: 85, retry_seconds: 40 };
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, kvraft: &'a Path) -> Step<'a> {
     Step::new("Patroni: the primary stays when kvraft replaces etcd", move || {
         let patroni = install(root)?;
-        let (store, databases) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let store = tempfile::tempdir()?;
+        let databases = tempfile::tempdir()?;
         let program = store.path().join("etcd");
         symlink(go.etcd()?, &program)?;
         let mut cluster = Cluster::start(&program, store.path(), 0, &[])?;
@@ -58,7 +59,8 @@ fn restart_store(cluster: &mut Cluster, port: u16) -> Result<()> {
     let term = |cluster: &Cluster| -> Result<_> {
         Ok(cluster.ask(&["get", "missing"])?["header"]["raft_term"].clone())
     };
-    let (before, etcds_term) = (identify(cluster)?, term(cluster)?);
+    let before = identify(cluster)?;
+    let etcds_term = term(cluster)?;
     cluster.pids().into_iter().try_for_each(|pid| signal(pid, "TERM"))?;
     for server in &mut cluster.servers {
         server.take_process()?.wait_for_end(WAIT_TIME_MAX)?;
