@@ -52,6 +52,7 @@ impl Examiner {
     /// `began`, and have just completed.
     pub fn examine(&mut self, began: Instant, members: Vec<Observation>) -> Report {
         let is_old = |(at, _): &(Instant, _)| *at + COMPARISON_INTERVAL <= began;
+        // Compare with the newest observations that are old enough.
         while self.history.get(1).is_some_and(is_old) {
             self.history.pop_front();
         }

@@ -80,6 +80,7 @@ impl Series {
         let mut rest = self.labels.as_str();
         loop {
             let (label, quoted) = rest.trim_start_matches(',').split_once("=\"")?;
+            // The value ends at the first quote that is not escaped.
             let mut is_escaped = false;
             let end = quoted.bytes().position(|byte| {
                 let is_end = byte == b'"' && !is_escaped;
@@ -112,6 +113,7 @@ impl Histogram {
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let rank = Some(self.count() * share).filter(|rank| *rank > 0.0)?;
+        // The lower bound of the current bucket, and the number of observations up to it.
         let mut low = 0.0;
         let mut below = 0.0;
         for (high, count) in self.0.iter().map(|(bits, count)| (f64::from_bits(*bits), *count)) {
@@ -123,6 +125,7 @@ impl Histogram {
                 below = count;
             }
         }
+        // The quantile is in the unbounded bucket, so return the highest finite bound.
         Some(low)
     }
 }

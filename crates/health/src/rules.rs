@@ -76,6 +76,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Describes the members that are not down, but whose status or metrics are missing.
     fn unchecked(&self) -> Vec<String> {
         if self.members.is_empty() {
             return vec!["no server returned the member list".to_owned()];
@@ -94,8 +95,9 @@ impl<'a> Cluster<'a> {
     fn is_down(&self, member: &Observation) -> bool {
         let id = member.id();
         let mut peers = self.members.iter().filter_map(|peer| peer.metrics.as_ref());
-        !member.is_reachable
-            && !peers.any(|it| it.find("etcd_network_active_peers", "Remote", &id) == Some(1.0))
+        let has_connected_peer =
+            peers.any(|it| it.find("etcd_network_active_peers", "Remote", &id) == Some(1.0));
+        !member.is_reachable && !has_connected_peer
     }
 
     /// Whether the member takes part in replication, as far as is known.

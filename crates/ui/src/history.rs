@@ -96,9 +96,10 @@ pub(crate) async fn read(client: &Client, request: KeyRequest) -> Result<KeyHist
         history.revision = latest.mod_revision;
     }
     history.is_stale = reader.is_stale;
+    // The page already has the latest version, so only its lease's TTL can have changed.
     if request.before.is_none() && history.revision == request.known {
         if let Some(LeaseId(id)) = request.known_lease {
-            history.lease = Some(lease(client, id).await);
+            history.lease = Some(read_lease(client, id).await);
         }
         return Ok(history);
     }
@@ -119,20 +120,21 @@ pub(crate) async fn read(client: &Client, request: KeyRequest) -> Result<KeyHist
         };
         let Some(record) = record else { break };
         if record.mod_revision == history.revision && record.lease != 0 {
-            history.lease = Some(lease(client, record.lease).await);
+            history.lease = Some(read_lease(client, record.lease).await);
         }
         if record.mod_revision <= request.known {
             break;
         }
+        // Version 1 created the key, and ends its history.
         revision = if record.version > 1 { record.mod_revision - 1 } else { 0 };
-        let version = version(&record, request.is_revealed);
+        let version = to_version(&record, request.is_revealed);
         size_bytes += version.size_bytes + version.yaml.as_ref().map_or(0, String::len);
         history.versions.push(version);
     }
     Ok(history)
 }
 
-fn version(record: &KeyValue, is_revealed: bool) -> Version {
+fn to_version(record: &KeyValue, is_revealed: bool) -> Version {
     let size_bytes = record.value.len();
     let is_hidden = !is_revealed && is_secret(&record.key, &record.value);
     let to_yaml = |mut object: Object| {
@@ -170,7 +172,7 @@ pub(crate) async fn value(client: &Client, request: ValueRequest) -> Result<Base
     Ok(Base64(record.context("the key has changed in the meantime; try again")?.value))
 }
 
-async fn lease(client: &Client, id: i64) -> Lease {
+async fn read_lease(client: &Client, id: i64) -> Lease {
     let response = timeout(EXTRAS_TIME_MAX, client.lease_time_to_live(id, false)).await;
     let ttl = response.ok().and_then(Result::ok).map(|lease| (lease.ttl, lease.granted_ttl));
     Lease { id: LeaseId(id), ttl }

@@ -81,6 +81,7 @@ impl Monitor {
         self.client.lock().clone()
     }
 
+    /// Samples all servers, unless the last sample is recent enough.
     pub(crate) async fn overview(&self) -> Overview {
         let mut state = self.state.lock().await;
         if let Some((at, overview)) = &state.last
@@ -96,6 +97,8 @@ impl Monitor {
         }
         state.confirm(&self.options, &mut probes).await;
         state.learn(&probes);
+
+        // The member list may name new addresses, which belong to this sample too.
         let added = state.discover(&self.options);
         probes.retain(|probe| state.servers.iter().any(|server| server.address == probe.address));
         let mut added = join_all(added.iter().map(Server::probe)).await;
@@ -125,11 +128,13 @@ impl Monitor {
         kvraft_control::inject(local.base_port, fault).await
     }
 
+    /// Replaces the client for keys if the trusted addresses have changed.
     fn update_client(&self, state: &State) {
         let is_trusted = |address: &&String| state.is_trusted(&self.options, address);
         let trusted = || state.servers.iter().map(|server| &server.address).filter(is_trusted);
         let mut client = self.client.lock();
-        if !client.endpoints().map(|(_, name)| name).eq(trusted())
+        let is_current = client.endpoints().map(|(_, name)| name).eq(trusted());
+        if !is_current
             && let Ok(new) = state.builder(&self.options, trusted()).endpoints(trusted()).build()
         {
             *client = new;
@@ -212,6 +217,7 @@ impl State {
         }
     }
 
+    /// Whether the probed address leads to this cluster, or `None` if that is unknown.
     async fn verdict(&self, probe: &Probe) -> Option<bool> {
         probe.status.as_ref().ok()?;
         if let Some(known) = self.verdicts.get(&probe.address) {
@@ -228,6 +234,7 @@ impl State {
             self.ids.insert(probe.address.clone(), member);
             self.commits.extend(probe.status.iter().map(|status| (member, status.raft_index)));
         }
+        // The server that has applied the most entries has the newest member list.
         let lists = probes.iter().filter_map(|probe| {
             let applied = probe.status.as_ref().ok()?.raft_applied_index;
             Some((applied, probe.discovery.as_ref()?.members()))

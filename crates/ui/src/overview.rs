@@ -134,16 +134,17 @@ impl Overview {
         let leader = probes.iter().find(|it| it.ids().is_some_and(|(_, id)| Some(id) == leader_id));
 
         let mut rows = Vec::new();
-        let mut distinct = Vec::new();
+        let mut member_probes = Vec::new();
         for member in members {
             let probe = probe_of(member, ids, probes);
-            distinct.extend(probe);
+            member_probes.extend(probe);
             let mut row = MemberRow::new(Some(member), probe);
             row.lag = leader.and_then(|leader| lag(leader, member.id, commits.get(&member.id)));
             row.latency = report.latencies.get(&member.id).copied().unwrap_or_default();
             rows.push(row);
         }
         rows.sort_by(|left, right| left.name.cmp(&right.name));
+        // An endpoint that leads to no member gets a row of its own.
         let strays =
             probes.iter().filter(|it| !members.iter().any(|member| leads_to(it, member, ids)));
         rows.extend(strays.map(|probe| MemberRow::new(None, Some(probe))));
@@ -154,22 +155,19 @@ impl Overview {
         });
         let mut metrics = probes.iter().filter(|it| it.status.is_ok()).map(|it| &it.metrics);
         let has_metrics = metrics.clone().any(Result::is_ok);
+        let metrics_error =
+            if has_metrics { None } else { metrics.find_map(|it| it.as_ref().err().cloned()) };
+        let highest_term = statuses().map(|it| it.raft_term).max().unwrap_or(0);
+        let revisions = statuses().filter_map(|it| Some(it.header.as_ref()?.revision));
         Self {
             members: rows,
             leader,
-            term: newest
-                .or_else(|| statuses().max_by_key(|it| it.raft_term))
-                .map_or(0, |it| it.raft_term),
-            revision: statuses()
-                .filter_map(|it| Some(it.header.as_ref()?.revision))
-                .max()
-                .unwrap_or(0),
+            term: newest.map_or(highest_term, |it| it.raft_term),
+            revision: revisions.max().unwrap_or(0),
             findings: report.findings,
             unchecked: report.unchecked,
-            top: Top::new(&distinct),
-            metrics_error: metrics
-                .find_map(|it| it.as_ref().err().cloned())
-                .filter(|_| !has_metrics),
+            top: Top::new(&member_probes),
+            metrics_error,
             ..Self::default()
         }
     }
@@ -229,6 +227,7 @@ fn lag(leader: &Probe, id: u64, commit: Option<&u64>) -> Option<f64> {
     counted.into_iter().chain(difference).reduce(f64::min)
 }
 
+/// Whether the probed address is the member's: by the id that it has reported, or else by its URL.
 fn leads_to(probe: &Probe, member: &Member, ids: &BTreeMap<String, u64>) -> bool {
     match ids.get(&probe.address) {
         Some(id) => *id == member.id,
@@ -253,7 +252,8 @@ impl Top {
     fn new(probes: &[&Probe]) -> Option<Self> {
         let results: Vec<_> = probes.iter().filter_map(|probe| probe.top.as_ref()).collect();
         let responses: Vec<&TopResponse> = results.iter().copied().flatten().collect();
-        let error = results.first()?.as_ref().err().filter(|_| responses.is_empty());
+        let first = results.first()?;
+        let error = if responses.is_empty() { first.as_ref().err() } else { None };
         Some(Self {
             prefixes: busiest(&responses, |response| &response.folders),
             clients: busiest(&responses, |response| &response.clients),

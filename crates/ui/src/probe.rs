@@ -65,7 +65,7 @@ impl Server {
         let client = &self.client;
         let only = EndpointId(0);
         let address = self.address.clone();
-        let status = limited(client.status(only)).await;
+        let status = with_timeout(client.status(only)).await;
         let Ok(StatusResponse { kvraft_version, .. }) = &status else {
             return Probe {
                 address,
@@ -76,13 +76,15 @@ impl Server {
             };
         };
         let top = async {
-            if kvraft_version.is_empty() {
+            let is_etcd = kvraft_version.is_empty();
+            if is_etcd {
                 return None;
             }
-            Some(limited(client.top(only, TOP_ROW_COUNT)).await)
+            Some(with_timeout(client.top(only, TOP_ROW_COUNT)).await)
         };
         let metrics = self.scraper.scrape(REQUEST_TIME_MAX);
-        let (discovery, metrics, top) = tokio::join!(limited(client.discover(only)), metrics, top);
+        let (discovery, metrics, top) =
+            tokio::join!(with_timeout(client.discover(only)), metrics, top);
         Probe { address, status, discovery: discovery.ok(), metrics, top }
     }
 
@@ -118,7 +120,8 @@ pub(crate) fn observation(member: &Member, probe: Option<&Probe>) -> Observation
     }
 }
 
-async fn limited<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T, Failure> {
+/// Awaits a request for at most [`REQUEST_TIME_MAX`], and rewords its error for the page.
+async fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T, Failure> {
     let (cause, is_rejected) = match timeout(REQUEST_TIME_MAX, request).await {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(Error::Refused { message, .. })) if message == USER_NAME_EMPTY => {

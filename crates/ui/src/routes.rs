@@ -81,7 +81,10 @@ async fn route(app: &App, request: Request) -> Response {
     {
         return ([(header::CONTENT_TYPE, *kind)], *text).into_response();
     }
-    let Some(name) = path.strip_prefix("api/").filter(|_| parts.method == Method::POST) else {
+    if parts.method != Method::POST {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    let Some(name) = path.strip_prefix("api/") else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let Ok(body) = to_bytes(body, BODY_SIZE_BYTES_MAX).await else {

@@ -53,7 +53,9 @@ pub(crate) async fn search(client: &Client, request: SearchRequest) -> Result<Ma
     let mut matches = Matches { is_stale, ..Matches::default() };
     while let Some(record) = pages.next().await? {
         let is_full = matches.keys.len() == usize::from(limit) || size_bytes > KEYS_SIZE_BYTES_MAX;
-        if is_full || (matches.searched_count > 0 && began.elapsed() > TIME_MAX) {
+        // Search at least one key, so that every request makes progress.
+        let is_late = matches.searched_count > 0 && began.elapsed() > TIME_MAX;
+        if is_full || is_late {
             matches.next = Some(Base64(record.key));
             break;
         }

@@ -82,6 +82,7 @@ impl Sizes {
         }
         let measurement = running.as_mut().filter(|it| it.prefix == request.prefix);
         let measurement = measurement.context("the measurement was interrupted; try again")?;
+        // Drop the measurement at the deadline, unless a later request has moved it.
         let deadline = Instant::now() + IDLE_TIME_MAX;
         measurement.deadline = deadline;
         let shared = Arc::clone(&self.running);

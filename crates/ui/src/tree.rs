@@ -109,6 +109,7 @@ impl Scan {
     /// `count` is the number of keys in that whole range, including those that were not returned.
     fn add(&mut self, batch: &[KeyValue], count: i64, is_late: bool) {
         let Listing { entries, next, count: total, .. } = &mut self.listing;
+        // The keys between the previous batch and this one belong to the folder that was skipped.
         match entries.last_mut() {
             Some(skipped) => skipped.count += self.remaining_count - count,
             None => *total = count,
@@ -120,8 +121,8 @@ impl Scan {
             self.remaining_count -= 1;
             let rest = record.key.get(self.prefix.len()..).unwrap_or_default();
             let slash = rest.iter().position(|byte| *byte == b'/');
-            let key =
-                record.key.slice(..slash.map_or(record.key.len(), |at| self.prefix.len() + at + 1));
+            let name_size = slash.map_or(record.key.len(), |at| self.prefix.len() + at + 1);
+            let key = record.key.slice(..name_size);
             if let Some(folder) = entries.last_mut().filter(|last| last.key.0 == key) {
                 folder.count += 1;
                 continue;
@@ -138,11 +139,15 @@ impl Scan {
             let revision = if is_folder { 0 } else { record.mod_revision };
             entries.push(Entry { key, is_folder, count: 1, revision, size: None });
         }
-        let last = entries.last().filter(|_| self.remaining_count > 0 && !batch.is_empty());
-        self.cursor = last.map(|Entry { key: Base64(key), is_folder, .. }| match is_folder {
-            true => prefix_end(key),
-            false => [key, &b"\0"[..]].concat().into(),
-        });
+        if self.remaining_count <= 0 || batch.is_empty() {
+            return;
+        }
+        // Continue after the last entry, which skips the rest of a folder.
+        self.cursor =
+            entries.last().map(|Entry { key: Base64(key), is_folder, .. }| match is_folder {
+                true => prefix_end(key),
+                false => [key, &b"\0"[..]].concat().into(),
+            });
     }
 }
 

@@ -16,6 +16,7 @@ pub(super) fn findings(cluster: &Cluster<'_>, others: &[Finding]) -> Vec<Finding
             None if id == 0 => String::new(),
             None => format!(" of the removed member {id:x}"),
         };
+        // The rules about damage and space report all other cases.
         let (kind, effect) = match alarm {
             "CORRUPT" if member.is_none() && id != 0 => (Kind::Damage, "stops all writes"),
             "NOSPACE" if member.is_none() || !is_full => (Kind::Quota, "rejects all puts"),

@@ -19,6 +19,7 @@ pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
     findings
 }
 
+/// Reports the most specific reason why the cluster has no working leader.
 fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
     let count = cluster.voters().count();
     let quorum = cluster.quorum();
@@ -43,8 +44,10 @@ fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
     if let Some(finding) = lost_tables(cluster).or_else(|| damaged_logs(cluster)) {
         return Some(finding);
     }
-    let witness =
-        cluster.members.iter().find(|it| it.status.is_some() && cluster.leader.is_none())?;
+    if cluster.leader.is_some() {
+        return None;
+    }
+    let witness = cluster.members.iter().find(|it| it.status.is_some())?;
     let mut cause = format!("The cluster has no leader, with {up} of {count} voters up.");
     if let Some(command) = cluster.command_to_start_all(&down) {
         cause += &format!(" Down: {}.", names(&down));
@@ -63,7 +66,8 @@ fn no_quorum(cluster: &Cluster<'_>) -> Option<Finding> {
 /// look the same. Neither has data that a recovery could continue from.
 fn missing_initial_members(cluster: &Cluster<'_>, down: &[&Observation]) -> Option<Finding> {
     let statuses = cluster.members.iter().filter_map(|it| it.status.as_ref());
-    if statuses.map(|status| status.raft_term).max()? > 0 || cluster.leader.is_some() {
+    let has_seen_election = statuses.map(|status| status.raft_term).max()? > 0;
+    if has_seen_election || cluster.leader.is_some() {
         return None;
     }
     let command = cluster.command_to_start_all(down)?;
@@ -92,7 +96,7 @@ fn lost_tables(cluster: &Cluster<'_>) -> Option<Finding> {
     let advice = "No server can send a snapshot. Stop all servers, and keep their data \
                   directories. Then restore a backup, or follow \"Salvage\" in \
                   docs/guides/backups.md.";
-    blocked_by_damage(cluster, &up, cause, (advice, "kvraft export --help"))
+    blocked_by_damage(cluster, &up, cause, advice, "kvraft export --help")
 }
 
 fn damaged_logs(cluster: &Cluster<'_>) -> Option<Finding> {
@@ -110,19 +114,23 @@ fn damaged_logs(cluster: &Cluster<'_>) -> Option<Finding> {
     );
     let advice = "If no leader is elected within a minute, follow \"Damaged logs block the \
                   election\" in docs/guides/operations.md. Do not empty any data directory.";
-    blocked_by_damage(cluster, &damaged, cause, (advice, "kvraft recover --help"))
+    blocked_by_damage(cluster, &damaged, cause, advice, "kvraft recover --help")
 }
 
-/// Suggests the remedy only while all members run, because one that is down may have the data.
+/// Suggests `command` only while all members run, because one that is down may have the data.
 fn blocked_by_damage(
     cluster: &Cluster<'_>,
     damaged: &[&Observation],
     mut cause: String,
-    remedy: (&str, &str),
+    advice: &str,
+    command: &str,
 ) -> Option<Finding> {
+    if damaged.is_empty() {
+        return None;
+    }
     let down: Vec<_> = cluster.members.iter().filter(|it| cluster.is_down(it)).collect();
     let (advice, command) = match cluster.command_to_start_all(&down) {
-        None => (remedy.0, remedy.1.to_owned()),
+        None => (advice, command.to_owned()),
         Some(command) => {
             cause += &format!(" Down: {}.", names(&down));
             let advice = "Start the servers that are down, which may have the lost data. If they \
@@ -130,12 +138,14 @@ fn blocked_by_damage(
             (advice, command)
         }
     };
-    let finding = Finding::new(Kind::NoQuorum, damaged, cause, advice, command);
-    (!damaged.is_empty()).then(|| finding.critical())
+    Some(Finding::new(Kind::NoQuorum, damaged, cause, advice, command).critical())
 }
 
 fn down(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
-    let failure = member.failure.as_ref().filter(|_| cluster.is_down(member))?;
+    if !cluster.is_down(member) {
+        return None;
+    }
+    let failure = member.failure.as_ref()?;
     let cause = format!("{} is down: {}.", member.name(), Escaped(failure.as_bytes()));
     let advice = format!(
         "Start its server. If it is permanently lost, run `{}`, and add a new one.{}",
@@ -155,7 +165,11 @@ fn stalled(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
 }
 
 fn cut_off(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
-    let leader = cluster.leader.filter(|_| member.lacks_leader() && member.stall().is_none())?;
+    let leader = cluster.leader?;
+    // A stalled member has a finding of its own.
+    if !member.lacks_leader() || member.stall().is_some() {
+        return None;
+    }
     let cause = format!(
         "{} responds, but has no contact with the leader, {}.",
         member.name(),

@@ -13,10 +13,8 @@ pub(super) fn finding(member: &Observation) -> Option<Finding> {
         let setting = series.label("setting")?;
         let end =
             metrics.find("kvraft_certificate_expiry_timestamp_seconds", "setting", setting)?;
-        Some((
-            OffsetDateTime::UNIX_EPOCH.checked_add(time::Duration::checked_seconds_f64(end)?)?,
-            setting,
-        ))
+        let since_epoch = time::Duration::checked_seconds_f64(end)?;
+        Some((OffsetDateTime::UNIX_EPOCH.checked_add(since_epoch)?, setting))
     });
     // The handshake covers etcd, and a server that could not load its new file.
     let presented = metrics.presented_expiry.filter(|expiry| expiry.is_near);

@@ -21,14 +21,17 @@ pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
     let Some(lifetime) = lifetimes.reduce(f64::min) else { return Vec::new() };
     let clocks: Vec<_> = cluster.members.iter().filter_map(|it| Some((it, offset(it)?))).collect();
     let mut offsets: Vec<_> = clocks.iter().map(|(_, (_, high))| *high).collect();
+    // An even number has no middle element, so add this machine's clock.
     if offsets.len().is_multiple_of(2) {
         offsets.push(0.0);
     }
     offsets.sort_by(f64::total_cmp);
-    let error = |offset: f64| (offset - offsets[offsets.len() / 2]).abs();
+    let median = offsets[offsets.len() / 2];
+    let error = |offset: f64| (offset - median).abs();
     let finding = |&(member, (low, high)): &(&Observation, (f64, f64))| {
         // Of two clocks that differ, the one that is further from the median is at fault.
         let better = clocks.iter().filter(|(_, other)| error(other.1) <= error(high));
+        // Use the smallest difference within the bounds, so that a slow scrape causes no finding.
         let gaps = better.flat_map(|(other, (other_low, other_high))| {
             [(low - other_high, "ahead of", other), (other_low - high, "behind", other)]
         });

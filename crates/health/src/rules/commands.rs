@@ -50,13 +50,13 @@ impl Cluster<'_> {
     /// The name of a server's systemd unit. One that is down is assumed to run like all others.
     /// If they differ, returns a placeholder, because the wrong unit could start an empty cluster.
     fn unit(&self, member: &Observation) -> &'static str {
-        let of = |member: &Observation| match member.gauge("kvraft_started_as_etcd") {
+        let unit_of = |member: &Observation| match member.gauge("kvraft_started_as_etcd") {
             Some(value) => Some(if value > 0.0 { "etcd" } else { "kvraft" }),
             None => member.is_etcd().then_some("etcd"),
         };
-        let mut units = self.members.iter().filter_map(of);
+        let mut units = self.members.iter().filter_map(unit_of);
         let common = units.next().filter(|first| units.all(|unit| unit == *first));
-        of(member).or(common).unwrap_or("UNIT")
+        unit_of(member).or(common).unwrap_or("UNIT")
     }
 
     /// The command that brings back a server that is down.
@@ -92,6 +92,7 @@ impl Cluster<'_> {
             |server: &ServerStatus| self.members.iter().any(|it| it.member.id == server.number);
         for member in down {
             let Some((local, state)) = self.local_server(member) else { continue };
+            // `restart all` would also start the server of a removed member.
             let has_removed_server = !local.status.servers.iter().all(is_member);
             return Some(match state {
                 ServerState::Down if !has_removed_server => {

@@ -22,19 +22,18 @@ pub(super) fn findings(cluster: &Cluster<'_>) -> Vec<Finding> {
 }
 
 fn diverged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
-    cluster.has_alarm(member.member.id, "CORRUPT").then(|| {
-        let name = member.name();
-        let cause =
-            format!("{name} has diverged from the others. The CORRUPT alarm stops all writes.");
-        let advice = format!(
-            "Remove it, run `{}`, and add it again with an empty directory.{}",
-            cluster.command("etcdctl alarm disarm"),
-            removal_warning(cluster, member)
-        );
-        let command =
-            cluster.command(&format!("kvraft member remove {}", cluster.argument(member)));
-        Finding::new(Kind::Damage, &[member], cause, advice, command).critical()
-    })
+    if !cluster.has_alarm(member.member.id, "CORRUPT") {
+        return None;
+    }
+    let name = member.name();
+    let cause = format!("{name} has diverged from the others. The CORRUPT alarm stops all writes.");
+    let advice = format!(
+        "Remove it, run `{}`, and add it again with an empty directory.{}",
+        cluster.command("etcdctl alarm disarm"),
+        removal_warning(cluster, member)
+    );
+    let command = cluster.command(&format!("kvraft member remove {}", cluster.argument(member)));
+    Some(Finding::new(Kind::Damage, &[member], cause, advice, command).critical())
 }
 
 fn damaged(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {

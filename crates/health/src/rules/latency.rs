@@ -51,6 +51,9 @@ pub(super) fn sync(cluster: &Cluster<'_>, member: &Observation) -> Option<f64> {
 /// The median round-trip time between two members: the lower of their two measurements. `None` if
 /// one is unavailable, because the measurements are then stale.
 pub(super) fn round_trip(cluster: &Cluster<'_>, a: &Observation, b: &Observation) -> Option<f64> {
+    if !cluster.is_available(a) || !cluster.is_available(b) {
+        return None;
+    }
     let measure = |from: &Observation, to: &Observation| {
         let id = to.id();
         match from.metrics.as_ref()?.find("kvraft_recent_round_trip_seconds", "To", &id) {
@@ -61,14 +64,14 @@ pub(super) fn round_trip(cluster: &Cluster<'_>, a: &Observation, b: &Observation
             }),
         }
     };
-    let lowest = measure(a, b).into_iter().chain(measure(b, a)).reduce(f64::min);
-    lowest.filter(|_| cluster.is_available(a) && cluster.is_available(b))
+    measure(a, b).into_iter().chain(measure(b, a)).reduce(f64::min)
 }
 
 fn earlier<'a>(cluster: &Cluster<'a>, member: &Observation) -> Option<&'a Observation> {
     cluster.earlier.iter().find(|earlier| earlier.member.id == member.member.id)
 }
 
+/// The median since the earlier observation or, with too few samples, since the server started.
 fn median(
     cluster: &Cluster<'_>,
     member: &Observation,
@@ -134,7 +137,8 @@ fn slow_links(cluster: &Cluster<'_>) -> Vec<Finding> {
         let command = format!("ping -c 9 {}", host(members[members.len() - 1]));
         Finding::new(Kind::SlowLink, members, cause, advice, command)
     };
-    let Some(member) = members.iter().find(is_in_all).filter(|_| slow.len() >= 2) else {
+    let common_member = if slow.len() >= 2 { members.iter().find(is_in_all) } else { None };
+    let Some(member) = common_member else {
         let of_link = |([a, b], seconds): &([&Observation; 2], f64)| {
             let from = a.name();
             let to = b.name();
@@ -145,15 +149,16 @@ fn slow_links(cluster: &Cluster<'_>) -> Vec<Finding> {
     };
     let time = format_latency(slow.iter().map(|(_, seconds)| *seconds).fold(0.0, f64::max));
     let cause = format!("{} has slow links: its round trips take up to {time}.", member.name());
-    vec![match other_fast_voters(cluster, member).first().filter(|_| cluster.is_leader(member)) {
-        Some(successor) => {
-            let advice = "It is the leader, so all clients are affected. Transfer leadership, then check \
-                 its network.";
-            let words = format!("kvraft move-leader {}", cluster.argument(successor));
-            Finding::new(Kind::SlowLink, &[member], cause, advice, cluster.command(&words))
-        }
-        None => finding(&[member], cause),
-    }]
+    if cluster.is_leader(member)
+        && let Some(successor) = other_fast_voters(cluster, member).first()
+    {
+        let advice = "It is the leader, so all clients are affected. Transfer leadership, then \
+                      check its network.";
+        let words = format!("kvraft move-leader {}", cluster.argument(successor));
+        let command = cluster.command(&words);
+        return vec![Finding::new(Kind::SlowLink, &[member], cause, advice, command)];
+    }
+    vec![finding(&[member], cause)]
 }
 
 /// The number of entries that the member has yet to apply, if it lacks some that were committed
@@ -163,6 +168,7 @@ fn lag(cluster: &Cluster<'_>, member: &Observation) -> Option<f64> {
         |all: &[Observation]| all.iter().filter_map(Observation::committed).reduce(f64::max);
     let applied = member.applied()?;
     let committed = highest(cluster.members)?;
+    // A member that was added since then has had no time to catch up.
     earlier(cluster, member)?;
     let is_behind = applied < highest(cluster.earlier)?.min(committed);
     // A member that waits for a snapshot has a finding of its own.

@@ -36,7 +36,8 @@ fn quota_use(member: &Observation) -> Option<(f64, f64)> {
         true => (status.db_size, member.gauge("etcd_server_quota_backend_bytes")),
         false => (status.db_size_in_use, None),
     };
-    Some((used as f64, quota.unwrap_or(status.db_size_quota as f64))).filter(|it| it.1 > 0.0)
+    let quota = quota.unwrap_or(status.db_size_quota as f64);
+    (quota > 0.0).then_some((used as f64, quota))
 }
 
 /// etcd does not report its free disk space.
@@ -44,10 +45,10 @@ fn disk(cluster: &Cluster<'_>, member: &Observation) -> Option<Finding> {
     let free = member.gauge("kvraft_disk_free_bytes")?;
     let size = member.gauge(SIZE)?;
     let reserve = member.gauge("kvraft_disk_reserve_bytes").unwrap_or(0.0);
+    let is_near_quota =
+        quota_use(member).is_some_and(|(used, quota)| used >= quota * USED_SHARE_MAX);
     // An exceeded quota sets this gauge too.
-    let is_full = member.is_set("kvraft_disk_nearly_full")
-        && (free < reserve
-            || quota_use(member).is_none_or(|(used, quota)| used < quota * USED_SHARE_MAX));
+    let is_full = member.is_set("kvraft_disk_nearly_full") && (free < reserve || !is_near_quota);
     // A disk that reports no size has 0 bytes free.
     let is_low =
         free > 0.0 && (free < reserve * RESERVE_FACTOR || size > (size + free) * USED_SHARE_MAX);

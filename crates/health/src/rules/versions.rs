@@ -8,6 +8,7 @@ use crate::Observation;
 /// The member's setting `hold-cluster-version`.
 pub(super) fn hold(member: &Observation) -> Option<u32> {
     let held = member.gauge("kvraft_cluster_version_hold")?;
+    // Unlike a cast, parsing rejects fractions and values that are out of range.
     held.to_string().parse().ok().filter(|held| *held > 0)
 }
 
