@@ -165,12 +165,12 @@ impl Dispatcher {
         if let Ok(Reply::Http(mut response)) = reply {
             // A large response keeps reading keys while it is sent, so its body needs the call's
             // context for scheduling those reads.
-            if let Some(context) = context.filter(|_| reads_keys) {
+            if reads_keys && let Some(context) = context {
                 response = context.scope_body(response);
             }
-            return Ok(Reply::Http(call.answered(response)));
+            return Ok(Reply::Http(call.observe_response(response)));
         }
-        call.ended(code);
+        call.finish(code);
         reply
     }
 
@@ -233,6 +233,7 @@ impl Dispatcher {
             Box::pin(self.call_tonic(head, body, permit)).await
         });
         let Some(audited) = audited else { return caller.run(calling).await };
+        // The result of an HTTP response may be known only once its body is polled.
         match audit::scope(Some(audited.clone()), caller.run(calling)).await {
             Ok(Reply::Http(response)) => Ok(Reply::Http(audited.observe(response))),
             reply => {
@@ -267,6 +268,7 @@ impl Dispatcher {
         Ok(Payload::Encoded(body))
     }
 
+    /// Passes a call to tonic's router. The response's body keeps the caller and the permit.
     async fn call_tonic(
         &self,
         head: Parts,

@@ -136,11 +136,13 @@ pub(crate) async fn receive(
     kind: BodyKind,
     permit: &mut RequestPermit,
 ) -> Result<Bytes, Status> {
+    // A `KV` message stays in `first`, uncopied, until a second part moves it to `joined`.
     let mut first = Bytes::new();
     let mut joined = BytesMut::new();
     let mut declared_bytes = if let BodyKind::Json(length) = kind { length } else { None };
     while !body.is_end_stream() {
         let incoming = &permit.account.incoming;
+        // A client can count as stalled only while its request holds reserved memory.
         let frame = match permit.is_large() {
             true => incoming.wait_for(body.frame()).await,
             false => body.frame().await,
@@ -194,10 +196,12 @@ pub(crate) fn decompress(
     }
     let mut plain = vec![0; GRPC_PREFIX_SIZE];
     let size_bytes_max = memory.message_size_bytes_max() as u64;
+    // One byte beyond the limit is enough to detect an oversized message.
     let mut decoder = GzDecoder::new(compressed).take(size_bytes_max + 1);
     let Ok(size) = decoder.read_to_end(&mut plain) else { return Ok(message) };
     let size = u32::try_from(size).ok().filter(|size| u64::from(*size) <= size_bytes_max);
-    plain[1..GRPC_PREFIX_SIZE].copy_from_slice(&size.ok_or_else(message_too_large)?.to_be_bytes());
+    let size = size.ok_or_else(message_too_large)?;
+    plain[1..GRPC_PREFIX_SIZE].copy_from_slice(&size.to_be_bytes());
     Ok(plain.into())
 }
 
@@ -224,6 +228,7 @@ struct ChargedStream {
     charged_bytes: usize,
 }
 
+/// Wraps a request stream, so that `permit` grows to its largest incomplete message.
 pub(crate) fn charge_stream(body: Body, memory: RequestMemory, permit: RequestPermit) -> Body {
     let messages = MessageCounter::default();
     let stream = Box::new(ChargedStream { body, memory, permit, messages, charged_bytes: 0 });

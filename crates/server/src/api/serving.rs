@@ -27,7 +27,7 @@ use crate::{
         services,
         transport::{
             Endpoint,
-            accept::{self, ClientGate, ConnectionPermits},
+            accept::{self, ClientTls, ConnectionPermits},
             connections, gateway,
         },
     },
@@ -78,9 +78,9 @@ impl Ports {
         client_cert_auth: bool,
         reason: &'static str,
     ) {
-        let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, client_cert_auth)));
+        let tls = tls.map(|tls| Arc::new(ClientTls::new(tls, client_cert_auth)));
         let accept = |ports: Vec<(Port, TlsMode)>, permits: ConnectionPermits| {
-            let accept = |(port, mode)| accept::clients(port, mode, gate.clone(), &permits).boxed();
+            let accept = |(port, mode)| accept::clients(port, mode, tls.clone(), &permits).boxed();
             ports.into_iter().map(accept).collect::<Vec<_>>()
         };
         let clients = accept(self.clients, ConnectionPermits::new());
@@ -102,9 +102,9 @@ impl Ports {
         let (reporter, health) = tonic_health::server::health_reporter();
         tokio::spawn(Arc::clone(&self.tokens).broadcast_usage(Arc::clone(edge), stopping.clone()));
         let reporting = Arc::clone(edge);
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(async move {
+        spawn_until(stopping, async move {
             reporting.scheduler.report_to(&reporting.peers).await;
-        }));
+        });
         edge.gate.update(|gate| gate.set_awaits_root(self.root_hash.is_some()));
         let service = services::Service(Arc::new(services::ServiceState {
             driver: Arc::clone(driver),
@@ -127,30 +127,28 @@ impl Ports {
         if service.0.root_hash.is_some() || options.has_root_password() {
             edge.has_root_password.store(true, Ordering::Relaxed);
             let setup = service.clone().set_up_root(PendingRoot::of(&config.data_dir));
-            tokio::spawn(stopping.clone().run_until_cancelled_owned(setup));
+            spawn_until(stopping, setup);
         }
         tokio::spawn(report_health(reporter, edge.gate.subscribe(), stopping.clone()));
-        let confirming = service.clone().confirm_permissions();
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(confirming));
-        let checking = service.clone().serve_delegated_checks();
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(checking));
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(service.clone().log_rejections()));
+        spawn_until(stopping, service.clone().confirm_permissions());
+        spawn_until(stopping, service.clone().serve_delegated_checks());
+        spawn_until(stopping, service.clone().log_rejections());
         let health = health.accept_compressed(CompressionEncoding::Gzip);
         let routes = services::routes(&service).add_service(health);
         let permits = ConnectionPermits::new().with_memory(Arc::clone(&edge.memory));
         tokio::spawn(monitor_memory(service.clone(), permits.clone()));
         let dispatcher = Dispatcher::new(routes, service);
-        let gate = tls.map(|tls| Arc::new(ClientGate::new(tls, config.client_cert_auth)));
+        let tls = tls.map(|tls| Arc::new(ClientTls::new(tls, config.client_cert_auth)));
         let probe_permits = ConnectionPermits::of_probes();
         for (port, mode) in self.metrics {
-            let connections = accept::clients(port, mode, gate.clone(), &probe_permits);
+            let connections = accept::clients(port, mode, tls.clone(), &probe_permits);
             tokio::spawn(connections::serve_probes(
                 connections,
                 dispatcher.clone(),
                 stopping.clone(),
             ));
         }
-        let accept = |(port, mode)| accept::clients(port, mode, gate.clone(), &permits).boxed();
+        let accept = |(port, mode)| accept::clients(port, mode, tls.clone(), &permits).boxed();
         let clients = stream::select_all(self.clients.into_iter().map(accept));
         let gateway = Arc::new(gateway::Settings {
             is_enabled: config.enable_grpc_gateway,
@@ -161,6 +159,11 @@ impl Ports {
         let endpoint = Endpoint { dispatcher, gateway, keep_alive };
         tokio::spawn(connections::serve(clients, endpoint, stopping.clone()))
     }
+}
+
+/// Runs `work` in a task that ends at shutdown.
+fn spawn_until(stopping: &CancellationToken, work: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(stopping.clone().run_until_cancelled_owned(work));
 }
 
 /// Runs the monitors of memory and of stalled clients until the server stops.
@@ -180,6 +183,7 @@ async fn monitor_memory(service: services::Service, connections: ConnectionPermi
             ("peers", driver.peer_frames_size_bytes()),
         ]
     };
+    // The thread ends when this function drops `_running`.
     let (_running, stopped) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().name("kvraft-memory".to_owned());
     if let Err(error) = thread.spawn(move || memory.run(&stopped, measure)) {

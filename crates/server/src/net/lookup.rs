@@ -67,6 +67,7 @@ fn resolve(address: &str) -> Resolved {
 struct Lookups(Mutex<BTreeMap<String, watch::Receiver<Resolved>>>);
 
 impl Lookups {
+    /// Waits for the lookup of `address`, but only briefly if its last addresses are known.
     async fn share(
         &self,
         address: &str,
@@ -83,6 +84,7 @@ impl Lookups {
         lookup.borrow().clone().map_err(io::Error::other)
     }
 
+    /// Returns the channel of a running lookup, which holds the previous result until it ends.
     fn join_or_start(
         &self,
         address: &str,
@@ -95,6 +97,7 @@ impl Lookups {
             Some(lookup) => lookup.borrow().clone(),
             None => Err(LookupError::new("name lookup was cancelled", true)),
         };
+        // Evict failed lookups first, and successful ones only if that is not enough.
         if lookups.len() >= NAME_COUNT_MAX {
             lookups.retain(|_, lookup| is_running(lookup) || lookup.borrow().is_ok());
         }

@@ -37,6 +37,7 @@ impl ServicePort {
     ) {
         for number in 1.. {
             let (socket, from) = self.listener.accept().await;
+            // Remove the finished tasks, so that only open connections count.
             while self.connections.try_join_next().is_some() {}
             if self.connections.len() >= connections_max {
                 self.rejections.log(from, &"too many connections");

@@ -48,11 +48,11 @@ pub(crate) enum Access {
 /// Activity statistics for this server's own clients.
 pub(crate) struct Activity {
     request_count: AtomicU64,
-    counted: Mutex<Counted>,
+    periods: Mutex<Periods>,
     changes: Mutex<Changes>,
 }
 
-struct Counted {
+struct Periods {
     /// The start of the current period.
     began: Instant,
     now: Load,
@@ -67,11 +67,11 @@ struct Load {
 
 impl Activity {
     pub(crate) fn new() -> Self {
-        let counted =
-            Counted { began: Instant::now(), now: Load::default(), last: Load::default() };
+        let periods =
+            Periods { began: Instant::now(), now: Load::default(), last: Load::default() };
         Self {
             request_count: AtomicU64::new(0),
-            counted: Mutex::new(counted),
+            periods: Mutex::new(periods),
             changes: Mutex::new(Changes::new(CHANGES_SIZE_BYTES_MAX)),
         }
     }
@@ -94,23 +94,23 @@ impl Activity {
             return;
         }
         let (access, key) = describe();
-        let mut counted = self.counted.lock();
-        counted.rotate();
-        counted.now.folders.add(folder(key), access, size_bytes, weight);
-        counted.now.clients.add(client.as_bytes(), access, size_bytes, weight);
+        let mut periods = self.periods.lock();
+        periods.rotate();
+        periods.now.folders.add(folder(key), access, size_bytes, weight);
+        periods.now.clients.add(client.as_bytes(), access, size_bytes, weight);
     }
 
     /// Records changes, evicting the oldest.
-    pub(crate) fn changed(&self, changes: impl IntoIterator<Item = Changed>) {
+    pub(crate) fn record_changes(&self, changes: impl IntoIterator<Item = Changed>) {
         let mut known = self.changes.lock();
         changes.into_iter().for_each(|change| known.add(change));
     }
 
     /// Returns the busiest folders and clients.
     pub(crate) fn top(&self, limit: usize) -> TopResponse {
-        let mut counted = self.counted.lock();
-        counted.rotate();
-        let Counted { began, now, last } = &*counted;
+        let mut periods = self.periods.lock();
+        periods.rotate();
+        let Periods { began, now, last } = &*periods;
         TopResponse {
             period_ms: u64::try_from((PERIOD + began.elapsed()).as_millis()).unwrap_or(u64::MAX),
             folders: Ranking::busiest([&last.folders, &now.folders], limit),
@@ -124,7 +124,8 @@ impl Activity {
     }
 }
 
-impl Counted {
+impl Periods {
+    /// Begins a new period if the current one has ended.
     fn rotate(&mut self) {
         let elapsed = self.began.elapsed();
         if elapsed >= 2 * PERIOD {
@@ -189,9 +190,9 @@ mod tests {
         }
         let expected = [Busy { name: "large/".into(), reads: 0, writes: 1, size_bytes: 1_000_000 }];
         assert_eq!(activity.top(1).folders, expected);
-        activity.counted.lock().began -= PERIOD;
+        activity.periods.lock().began -= PERIOD;
         assert_eq!(activity.top(1).folders, expected);
-        activity.counted.lock().began -= PERIOD;
+        activity.periods.lock().began -= PERIOD;
         assert_eq!(activity.top(1).folders, []);
     }
 

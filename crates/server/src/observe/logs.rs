@@ -61,6 +61,7 @@ impl LogStyle {
                 line.strip_suffix('}').unwrap_or(line)
             );
         }
+        // etcd has no level `trace`.
         let level = level.to_string().to_lowercase().replace("trace", "debug");
         let first = format!(r#""level":{level},"ts":{ts},"caller":{caller},"msg":{msg}"#);
         let others = fields.iter().map(|(key, value)| format!("{}:{value}", json!(key)));

@@ -236,7 +236,7 @@ impl Metrics {
     }
 
     /// Counts the bytes on a client's connection.
-    pub(crate) fn counted<S: AsyncRead + AsyncWrite>(
+    pub(crate) fn count_traffic<S: AsyncRead + AsyncWrite>(
         self: &Arc<Self>,
         connection: S,
     ) -> impl AsyncRead + AsyncWrite + use<S> {

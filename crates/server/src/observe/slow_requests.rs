@@ -79,7 +79,7 @@ impl Timeline {
 }
 
 /// A finished request.
-pub(crate) struct Finished<'a> {
+pub(crate) struct FinishedRequest<'a> {
     pub(crate) method: &'a str,
     pub(crate) client: &'a str,
     pub(crate) user: &'a [u8],
@@ -122,7 +122,7 @@ impl SlowRequests {
     }
 
     /// Counts a slow request, and logs it unless the log is at its limit.
-    pub(crate) fn record(&self, request: &Finished<'_>, timeline: Timeline, now: Instant) {
+    pub(crate) fn record(&self, request: &FinishedRequest<'_>, timeline: Timeline, now: Instant) {
         self.count.inc();
         if !self.may_log(request.client, now) {
             return;
@@ -165,6 +165,7 @@ impl SlowRequests {
         spent
     }
 
+    /// Claims one of this period's lines for `client`. Returns false if it gets none.
     fn may_log(&self, client: &str, now: Instant) -> bool {
         let (period_began, clients) = &mut *self.logged.lock();
         if now - *period_began >= PERIOD {
@@ -172,7 +173,9 @@ impl SlowRequests {
             *clients = Vec::new();
         }
         let may_log = clients.len() < LINE_COUNT_MAX && clients.iter().all(|it| it != client);
-        clients.extend(may_log.then(|| client.to_owned()));
+        if may_log {
+            clients.push(client.to_owned());
+        }
         may_log
     }
 }

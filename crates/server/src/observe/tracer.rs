@@ -48,7 +48,7 @@ struct State {
     /// inbox was full, so that the frame is recorded only once.
     last_tokens: BTreeMap<MemberId, Bytes>,
     /// The member ids in the last traced membership change, or at startup if there was none.
-    first_members: Option<Vec<u64>>,
+    last_members: Option<Vec<u64>>,
     /// The highest match index in the traced responses that this server sent to each peer.
     sent_matches: describe::Matched,
     /// The highest match index in the traced responses that this server received from each peer.
@@ -57,6 +57,9 @@ struct State {
 
 /// The first byte of a frame that carries a trace token. No other frame kind uses this value.
 const KIND_TRACED: u8 = 0xf5;
+
+/// The kind and the token's length, which precede the token.
+const HEAD_SIZE_BYTES: usize = 3;
 
 impl Tracer {
     /// Creates a server's tracer. `own_trace` is the trace id for this run's actions that belong to
@@ -135,7 +138,8 @@ impl Tracer {
         // Peer input is untrusted too, so an invalid token is ignored.
         let Ok(read) = Token::decode(&token) else { return };
         let mut state = self.state.lock();
-        if state.last_tokens.insert(from, token.clone()) == Some(token) {
+        let is_redelivered = state.last_tokens.insert(from, token.clone()) == Some(token);
+        if is_redelivered {
             return;
         }
         self.outbox.with(|buffer| {
@@ -162,9 +166,9 @@ impl Tracer {
         let server_id = self.me.0;
         let index = membership.index.0;
         let mut state = self.state.lock();
-        let first = state.first_members.get_or_insert_with(|| members.clone());
-        if *first != members {
-            first.clone_from(&members);
+        let last = state.last_members.get_or_insert_with(|| members.clone());
+        if *last != members {
+            last.clone_from(&members);
             let action = Action::MembersChanged { server_id, index, members };
             self.guarded(|| self.outbox.record(self.own_trace, &action));
         }
@@ -198,8 +202,10 @@ impl Tracer {
             buffer.record(trace, action);
             // Return a trace token only if the client sent one, in which case `trace` is the
             // client's trace.
-            let token = (trace != self.own_trace).then(|| buffer.token(trace))??;
-            Some(token.to_base64())
+            if trace == self.own_trace {
+                return None;
+            }
+            Some(buffer.token(trace)?.to_base64())
         })
     }
 }
@@ -207,7 +213,7 @@ impl Tracer {
 /// Prepends a trace token to a frame, unless the result would be too large.
 fn wrap(token: &[u8], frame: Bytes) -> Bytes {
     match u16::try_from(token.len()) {
-        Ok(size) if 3 + token.len() + frame.len() <= limits::FRAME_SIZE_BYTES_MAX => {
+        Ok(size) if HEAD_SIZE_BYTES + token.len() + frame.len() <= limits::FRAME_SIZE_BYTES_MAX => {
             [&[KIND_TRACED][..], &size.to_le_bytes(), token, &frame].concat().into()
         }
         _ => frame,
@@ -218,8 +224,10 @@ fn wrap(token: &[u8], frame: Bytes) -> Bytes {
 /// sender may trace.
 pub(crate) fn unwrap(frame: Bytes) -> (Option<Bytes>, Bytes) {
     let Some(rest) = frame.strip_prefix(&[KIND_TRACED]) else { return (None, frame) };
-    match rest.first_chunk().map(|size| 3 + usize::from(u16::from_le_bytes(*size))) {
-        Some(end) if end <= frame.len() => (Some(frame.slice(3..end)), frame.slice(end..)),
+    match rest.first_chunk().map(|size| HEAD_SIZE_BYTES + usize::from(u16::from_le_bytes(*size))) {
+        Some(end) if end <= frame.len() => {
+            (Some(frame.slice(HEAD_SIZE_BYTES..end)), frame.slice(end..))
+        }
         // The token is truncated. Return an empty frame, which the decoder rejects.
         _ => (None, Bytes::new()),
     }

@@ -81,7 +81,7 @@ impl ClientIdentity {
         &self.address
     }
 
-    pub(crate) fn set(&self, name: String) {
+    pub(crate) fn set_common_name(&self, name: String) {
         // A connection has one handshake, so the name is set only once.
         drop(self.certificate.set(name.into()));
     }

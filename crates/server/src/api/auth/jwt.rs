@@ -50,17 +50,18 @@ impl Jwt {
         let algorithm = settings.sign_method.parse::<Algorithm>();
         let algorithm = algorithm.map_err(|error| error.to_string())?;
         let private = settings.private_key.as_deref();
-        let private = private.map(|path| read(path, |pem| keys::private(algorithm, pem)));
-        let (signing_key, own) = private.transpose()?.unzip();
+        let private = private.map(|path| read_key_file(path, |pem| keys::private(algorithm, pem)));
+        let (signing_key, derived_key) = private.transpose()?.unzip();
         // Ignore a configured public key if the algorithm uses a shared secret.
-        let public = settings.public_key.as_deref().filter(|_| !keys::is_secret(algorithm));
-        let public = public.map(|path| read(path, |pem| keys::public(algorithm, pem)));
-        let verifying_key = public
-            .transpose()?
-            .or(own)
-            .ok_or("neither `priv-key` nor a usable `pub-key` is set")?;
+        let verifying_key = match settings.public_key.as_deref() {
+            Some(path) if !keys::is_secret(algorithm) => {
+                read_key_file(path, |pem| keys::public(algorithm, pem))?
+            }
+            _ => derived_key.ok_or("neither `priv-key` nor a usable `pub-key` is set")?,
+        };
         let jwt = Self::from_keys(algorithm, signing_key, verifying_key, settings.time_to_live);
-        jwt.check_pair(settings).map(|()| jwt)
+        jwt.check_pair(settings)?;
+        Ok(jwt)
     }
 
     pub(super) fn from_keys(
@@ -108,6 +109,7 @@ impl Jwt {
         token.inspect_err(|error| tracing::warn!("cannot sign a token: {error}")).ok()
     }
 
+    /// Verifies a token's signature and times, and returns the identity in its claims.
     pub(crate) fn read(&self, token: &[u8]) -> Option<Requester> {
         let token = std::str::from_utf8(token).ok()?;
         let claims = decode::<Claims>(token, &self.verifying_key, &self.validation).ok()?.claims;
@@ -123,7 +125,7 @@ impl Jwt {
     }
 }
 
-fn read<T>(path: &Path, key: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, String> {
+fn read_key_file<T>(path: &Path, key: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, String> {
     let bytes = kvraft_input::Limit::CREDENTIALS.read_file(path).map_err(|error| error.to_string());
     bytes.and_then(|bytes| key(&bytes)).map_err(|why| format!("{}: {why}", path.display()))
 }
@@ -170,7 +172,7 @@ mod tests {
             assert_eq!(Jwt::user(token.as_bytes()), Some("alice".into()));
             for (other_index, other) in tokens.iter().enumerate() {
                 let alice = Requester { user: "alice".into(), auth_revision: 7 };
-                let expected = Some(alice).filter(|_| index == other_index);
+                let expected = (index == other_index).then_some(alice);
                 assert_eq!(other.read(token.as_bytes()), expected);
             }
             assert_eq!(jwt.read(&token.as_bytes()[1..]), None);

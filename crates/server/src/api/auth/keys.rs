@@ -85,8 +85,11 @@ const P384: &[u8] = &[6, 5, 0x2b, 0x81, 4, 0, 0x22];
 /// Wraps a SEC1 key, as written by `openssl ecparam -genkey`, in PKCS#8. Signing accepts only
 /// PKCS#8.
 fn in_pkcs8(curve: &[u8], sec1: &[u8]) -> Vec<u8> {
-    let kind = der(0x30, &[EC_KEY, curve].concat());
-    der(0x30, &[&[2, 1, 0], &*kind, &der(4, sec1)].concat())
+    const SEQUENCE: u8 = 0x30;
+    const OCTET_STRING: u8 = 4;
+    const VERSION_0: &[u8] = &[2, 1, 0];
+    let algorithm = der(SEQUENCE, &[EC_KEY, curve].concat());
+    der(SEQUENCE, &[VERSION_0, &algorithm, &der(OCTET_STRING, sec1)].concat())
 }
 
 /// Encodes a DER value with its tag and length. Valid values here are at most 255 bytes; a longer

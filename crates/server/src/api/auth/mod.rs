@@ -142,6 +142,7 @@ impl Passwords {
         .await
     }
 
+    /// Queues `work` for a blocking thread. Fails at once if the queue is full.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

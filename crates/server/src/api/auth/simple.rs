@@ -138,7 +138,9 @@ impl SimpleTokens {
             for (index, frame) in frames.iter().enumerate() {
                 // Send only the first frame on the control connection, since more would delay
                 // heartbeats. Fall back to it while the bulk connection is down.
-                if index == 0 || peers.send(peer, ConnectionKind::Bulk, frame.clone()).is_err() {
+                let is_sent =
+                    index > 0 && peers.send(peer, ConnectionKind::Bulk, frame.clone()).is_ok();
+                if !is_sent {
                     // A disconnected peer receives the tokens when it connects.
                     let _ = peers.send(peer, ConnectionKind::Control, frame.clone());
                 }

@@ -74,7 +74,7 @@ impl Dispatcher {
         let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
         let revision = header.unwrap_or_default().revision;
         let time_ms = crate::os::wall_ms();
-        state.edge.metrics.activity.changed(changes.into_iter().map(|change| Changed {
+        state.edge.metrics.activity.record_changes(changes.into_iter().map(|change| Changed {
             revision,
             time_ms,
             client: Arc::clone(self.client.address()),
@@ -102,6 +102,7 @@ fn main_txn_key(txn: &pb::TxnRequest) -> Option<(Access, &[u8])> {
         Op::RequestRange(range) => Some((Access::Read, range.key.as_ref())),
         Op::RequestTxn(nested) => main_txn_key(nested),
     });
+    // `false` sorts first, so this selects the first write, or else the first read.
     keys.min_by_key(|(access, _)| *access == Access::Read)
 }
 

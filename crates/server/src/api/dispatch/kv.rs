@@ -106,6 +106,7 @@ fn wrap<T>(message: T, headers: HeaderMap) -> Request<T> {
     Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
 }
 
+/// Encodes a response, or streams the [`LargeResponse`] that its handler has attached.
 fn encode(response: tonic::Response<impl Message>) -> Result<Reply, Status> {
     let (metadata, message, mut extensions) = response.into_parts();
     let head = grpc_response(metadata.into_headers(), ());

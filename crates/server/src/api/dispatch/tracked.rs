@@ -8,7 +8,7 @@ use tonic::Code;
 
 use crate::{
     api::call_context::{CallContext, ContextCell},
-    observe::slow_requests::{Finished, SlowRequests},
+    observe::slow_requests::{FinishedRequest, SlowRequests},
 };
 
 /// A call that is being served.
@@ -36,8 +36,13 @@ impl<F> Tracked<'_, F> {
             && self.slow_requests.is_slow(&context.timeline, now)
         {
             let CallContext { account, user, key, timeline, .. } = &context;
-            let request =
-                Finished { method, client: &account.address, user, prefix: prefix_of(key), code };
+            let request = FinishedRequest {
+                method,
+                client: &account.address,
+                user,
+                prefix: prefix_of(key),
+                code,
+            };
             self.slow_requests.record(&request, timeline.clone(), now);
         }
         Some(context)

@@ -40,7 +40,8 @@ impl Service {
                 vec![alarm]
             }
             (AlarmAction::Deactivate, Some(alarm)) => {
-                Vec::from_iter(self.disarm(alarm).await?.then_some(alarm))
+                let was_active = self.disarm(alarm).await?;
+                if was_active { vec![alarm] } else { Vec::new() }
             }
             (AlarmAction::Activate | AlarmAction::Deactivate, None) => Vec::new(),
         };
@@ -57,17 +58,18 @@ impl Service {
                 () = self.recovery_overdue() => {}
             }
         }
-        let alarms = self.published().alarms().into_iter();
+        let alarms = self.published_status().alarms().into_iter();
         alarms.filter(|alarm| kind.is_none_or(|kind| alarm.kind == kind)).collect()
     }
 
     /// Disarms the alarm, and returns whether it had been active.
     async fn disarm(&self, alarm: Alarm) -> Result<bool, Status> {
         self.barrier().await?;
-        let status = self.published();
+        let status = self.published_status();
         if status.raised_alarms.contains(&alarm) {
             return self.set_alarm(alarm, false).await;
         }
+        // Any other alarm reflects a lack of space, and clears itself.
         Ok(status.alarms().contains(&alarm))
     }
 

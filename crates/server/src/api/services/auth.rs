@@ -98,6 +98,7 @@ impl Auth for Service {
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let read_login = || self.login_or_delegate(name.clone().into());
         let mut login = read_login().await.map_err(errors::login_unavailable)?;
+        // Authentication is enabled, but no key signs tokens yet. Enabling it again stores one.
         if expected_password(&login) == Err(LoginError::KeyMissing) {
             let enable = AuthRequest::Enable { token_key: random_token_key()? };
             Self::as_server(self.change_auth(enable)).await?;
@@ -136,14 +137,14 @@ impl Auth for Service {
         request: GrpcRequest<pb::AuthUserAddRequest>,
     ) -> GrpcResult<pb::AuthUserAddResponse> {
         let pb::AuthUserAddRequest { name, password, options, .. } = request.into_inner();
-        let none = options.is_some_and(|options| options.no_password);
-        let hash = if none { Bytes::new() } else { self.hash(password.clone()).await? };
+        let has_no_password = options.is_some_and(|options| options.no_password);
+        let hash = if has_no_password { Bytes::new() } else { self.hash(password.clone()).await? };
         // `hash` has checked the caller's permission.
-        if !none && self.repeats_root_setup(&name, &password).await {
+        if !has_no_password && self.repeats_root_setup(&name, &password).await {
             let header = self.current_header();
             return Ok(tonic::Response::new(pb::AuthUserAddResponse { header }));
         }
-        let password = Password { hash, none };
+        let password = Password { hash, none: has_no_password };
         let request = AuthRequest::AddUser { name: name.into(), password };
         let header = self.change_auth(request).await?;
         Ok(tonic::Response::new(pb::AuthUserAddResponse { header }))

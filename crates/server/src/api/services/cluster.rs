@@ -59,7 +59,9 @@ impl Cluster for Service {
             (addresses, false) => MemberRequest::AddVoter(addresses),
         };
         let began = Instant::now();
-        let version = || self.published().cluster_version;
+        let version = || self.published_status().cluster_version;
+        // Let a new cluster raise its version first, which a member that has not started would
+        // prevent.
         while let Some(delay) = first_version_delay(version(), began.elapsed()) {
             tokio::time::sleep(delay).await;
         }
@@ -164,8 +166,10 @@ impl Service {
                     Err(refusal) => MemberRejection::Leader(refusal),
                 },
             };
-            let is_transient = rejection.is_transient(membership.committed);
-            let delay = retry_delay(deadline - Instant::now()).filter(|_| is_transient);
+            if !rejection.is_transient(membership.committed) {
+                return Err(membership::rejected(rejection));
+            }
+            let delay = retry_delay(deadline - Instant::now());
             let delay = delay.ok_or_else(|| membership::rejected(rejection))?;
             // A timeout just starts the next attempt.
             let _ = tokio::time::timeout(delay, known.changed()).await;
@@ -180,7 +184,7 @@ impl Service {
         let info = &|id| self.view(members).info(id);
         let reaches = &|id| self.0.edge.reaches(id);
         let peer_scheme = self.0.schemes.peer;
-        let cluster_version = self.published().cluster_version;
+        let cluster_version = self.published_status().cluster_version;
         MemberView { members, info, reaches, peer_scheme, cluster_version }.plan(request)
     }
 
@@ -193,7 +197,7 @@ impl Service {
         self.check_member()?;
         // Catch up before checking the permission, because a follower that lags may have older
         // users and roles than the leader.
-        if self.published().raft.leader != Some(self.0.member) {
+        if self.published_status().raft.leader != Some(self.0.member) {
             self.barrier().await?;
         }
         self.permit(Action::Admin).await?;

@@ -73,6 +73,7 @@ impl Service {
         timeout(self.0.request_timeout / 2, delegated).await.unwrap_or(decision)
     }
 
+    /// Has the leader check the permission, and verifies the caller's token against its response.
     async fn permit_by_leader(&self, lease: Option<LeaseId>) -> Result<(), Status> {
         self.next_delegate().await;
         let caller = Caller::current();
@@ -81,7 +82,8 @@ impl Service {
         let AccessResponse { login, verdict } = self.ask_leader(&request).await;
         if login.status.enabled {
             let verified = claimed.filter(|by| self.is_authentic(&caller, by, &login));
-            self.audit_user(&caller, &verified.ok_or_else(errors::invalid_token)?);
+            let verified = verified.ok_or_else(errors::invalid_token)?;
+            self.audit_user(&caller, &verified);
         }
         verdict.map_err(errors::refused)
     }
@@ -124,8 +126,12 @@ impl Service {
     /// the gate accepts, so the caller must bound the wait.
     pub(super) async fn ask_leader(&self, request: &AccessRequest) -> AccessResponse {
         self.next_delegate().await;
-        let check = self.0.edge.delegation.begin().filter(|_| request.fits_frame());
-        let Some((check, mut receiver)) = check else { return pending().await };
+        if !request.fits_frame() {
+            return pending().await;
+        }
+        let Some((check, mut receiver)) = self.0.edge.delegation.begin() else {
+            return pending().await;
+        };
         let response = loop {
             let leader = tokio::select! {
                 response = &mut receiver => break response,
@@ -166,6 +172,7 @@ impl Service {
         requests.for_each_concurrent(RUNNING_COUNT_MAX, serve).await;
     }
 
+    /// Performs a follower's access check. With `None`, the follower gets no response.
     async fn check_for(&self, peer: MemberId, request: &AccessRequest) -> Option<AccessResponse> {
         // Any client can attempt logins, so those must not compete with keep-alives.
         let urgency = if request.lease.is_some() { Urgency::Urgent } else { Urgency::Ordinary };
@@ -177,7 +184,9 @@ impl Service {
         let access = read(request.access_query(), false).await.ok()?;
         // Members receive all credentials through the log, but a removed server must not.
         let is_member = self.status_cache().members().borrow().in_force().members.contains(peer);
-        let is_allowed = is_member && self.gate().get().accepts(login.status);
-        AccessResponse::new(login, access).filter(|_| is_allowed)
+        if !is_member || !self.gate().get().accepts(login.status) {
+            return None;
+        }
+        AccessResponse::new(login, access)
     }
 }

@@ -24,6 +24,7 @@ impl Service {
         Ok(deletion.bytes_max(&counts))
     }
 
+    /// Appends the number of keys in each range to `counts`, which thus survive a timeout.
     async fn count_keys(
         &self,
         deletion: &RangeDeletion<'_>,

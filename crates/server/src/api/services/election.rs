@@ -106,7 +106,7 @@ impl Observer {
                 return Ok(self.service.leader_response(revision, leader));
             }
             let Some(watch) = &mut self.leader else {
-                self.find().await?;
+                self.find_leader().await?;
                 continue;
             };
             let stopped = |_| errors::stopped(Certainty::Unknown);
@@ -119,7 +119,7 @@ impl Observer {
     }
 
     /// Reads the current leader, or waits for a candidate if there is none.
-    async fn find(&mut self) -> Result<(), Status> {
+    async fn find_leader(&mut self) -> Result<(), Status> {
         let range = self.state.begin_read(self.service.known_auth_status().await?);
         match self.state.on_read(self.service.read(range, true).await?) {
             LeaderWatch::Leader(it) => self.leader = Some(self.service.watch_after_read(it)),

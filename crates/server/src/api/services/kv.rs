@@ -24,8 +24,9 @@ use crate::{
 impl Kv for Service {
     async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
         let (metadata, _, range) = request.into_parts();
-        let traced = self.0.edge.tracer.as_deref().filter(|_| range.range_end.is_empty());
-        let traced = traced.map(|tracer| {
+        let is_single_key = range.range_end.is_empty();
+        let tracer = if is_single_key { self.0.edge.tracer.as_deref() } else { None };
+        let traced = tracer.map(|tracer| {
             // A read needs no session. A client that sends one does so only for tracing.
             let session = session_of(&metadata).ok().flatten();
             let traced = TracedGet::new(session, &range.key);
@@ -102,6 +103,7 @@ impl Kv for Service {
         let txn = request.into_inner();
         let size_bytes = txn.encoded_len();
         let txn = convert::txn_request(txn).map_err(errors::refused)?;
+        // A transaction without writes is served as a read, and never enters the log.
         let (response, delivery) = if txn.is_readonly() {
             self.check_limits(size_bytes, |ops_max| txn.check_within(ops_max)).await?;
             let linearizable = !txn.is_serializable();
@@ -133,8 +135,9 @@ impl Kv for Service {
         let compact = Request::Compact(CompactRequest { revision, physical });
         let response = self.propose(compact, 0, session).await?;
         let Response::Compact(response) = response else { return Err(mismatch(&response)) };
+        // A physical compaction also waits until this server's table has removed the revisions.
         if physical {
-            let commit = self.published().raft.commit;
+            let commit = self.published_status().raft.commit;
             self.table_request(TableRequest::Compacted(commit)).await?;
         }
         let header = self.header(response.revision);

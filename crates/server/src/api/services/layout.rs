@@ -74,6 +74,7 @@ impl Layout {
                 ResponseOp::DeleteRange(it) => (3, Self::delete(it, header(it.revision))),
                 ResponseOp::Txn(it) => (4, Self::txn(it, header(it.revision))),
             };
+            // Wrap the result in a `ResponseOp`, which is an element of `responses`.
             let mut operation = Self::default();
             operation.push_nested(field, inner);
             layout.push_nested(3, operation);

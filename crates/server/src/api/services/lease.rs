@@ -68,6 +68,7 @@ impl Lease for Service {
     ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let time = self.lease_request(LeaseRequest { lease: LeaseId(id), renew: false }).await?;
+        // As in etcd, a TTL of -1 means that the lease does not exist.
         let mut response = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         if let Some(LeaseTime { ttl_s, left_ms }) = time {
             response.ttl = i64::try_from(left_ms / 1000).unwrap_or(i64::MAX);
@@ -116,6 +117,7 @@ impl Service {
                     return Ok((lease, ttl_s, revision));
                 }
                 Ok(_) => return Err(errors::unexpected_reply()),
+                // The random id is in use, so draw another.
                 Err(status)
                     if id == LeaseId::NONE
                         && status.message() == RequestError::LeaseExists.to_string() => {}
@@ -127,11 +129,11 @@ impl Service {
     /// Waits until the cluster version reaches `version`. New or upgrading clusters lag briefly.
     pub(super) async fn wait_for_version(&self, version: u32) -> Result<(), Status> {
         let until = Instant::now() + self.0.request_timeout;
-        if self.published().cluster_version < version {
+        if self.published_status().cluster_version < version {
             // Catch up with the leader first, because the local cluster version may be stale.
             self.barrier().await?;
         }
-        while self.published().cluster_version < version {
+        while self.published_status().cluster_version < version {
             if !self.0.edge.version_hold.allows(version) {
                 return Err(errors::version_is_held(version));
             }

@@ -24,10 +24,12 @@ impl Service {
         if check(self.status_cache().request_limits()).is_ok() {
             return Ok(());
         }
+        // The cluster may be about to adopt this server's configured limits, so a rejection can
+        // wait.
         let until = Instant::now() + self.0.request_timeout;
         loop {
             let cache = self.status_cache();
-            let configured = self.published().configured_limits;
+            let configured = self.published_status().configured_limits;
             let time_left = until - Instant::now();
             match check_limits(
                 check,

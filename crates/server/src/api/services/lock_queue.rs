@@ -104,7 +104,10 @@ impl<S: Store> RunningCall<S> {
                 let found = store.read(range, linearizable).await?;
                 call.on_read(&found, &mut store.known_queues().lock())
             }
-            QueueStep::Wait(request) => store.wait_for_event(request).await.map(Ok)?,
+            QueueStep::Wait(request) => {
+                store.wait_for_event(request).await?;
+                Ok(())
+            }
             QueueStep::Done(result) => return Ok(ControlFlow::Break(result)),
         };
         handled.map(ControlFlow::Continue).map_err(|_| errors::unexpected_reply())
@@ -114,6 +117,8 @@ impl<S: Store> RunningCall<S> {
 impl<S: Store> Drop for RunningCall<S> {
     fn drop(&mut self) {
         let Some(cleanup) = self.call.finish(&mut self.store.known_queues().lock()) else { return };
+        // Remove the call's key in the background, because it would block the queue until its lease
+        // ends.
         let store = self.store.clone();
         let leaving = async move {
             while let Err(status) = store.commit(cleanup.clone()).await
@@ -128,9 +133,11 @@ impl<S: Store> Drop for RunningCall<S> {
 impl Store for Service {
     async fn commit(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
         let done = self.propose(Request::Txn(txn), 0, None).await;
-        expect_reply!(Response::Txn(mut done) = done.map_err(|status| without_rejection_code(&status))?);
+        let done = done.map_err(|status| without_rejection_code(&status))?;
+        expect_reply!(Response::Txn(mut done) = done);
         audit_change(&done);
-        self.load_txn(&mut done).await.map(|()| done)
+        self.load_txn(&mut done).await?;
+        Ok(done)
     }
 
     fn known_queues(&self) -> &Mutex<KnownQueues> {
@@ -151,7 +158,8 @@ impl Store for Service {
         let answer = self.query(Query::Range(range), linearizable).await;
         let answer = answer.map_err(|status| without_rejection_code(&status))?;
         expect_reply!(Answer::Range(mut range) = answer);
-        self.load_range(&mut range).await.map(|()| range)
+        self.load_range(&mut range).await?;
+        Ok(range)
     }
 
     async fn wait_for_event(&self, request: WatchRequest) -> Result<(), Status> {

@@ -39,7 +39,7 @@ impl Maintenance for Service {
                 self.permit(Action::Any).await?;
             }
         }
-        let snapshot = self.published();
+        let snapshot = self.published_status();
         let raft = &snapshot.raft;
         let space = self.status_cache().space();
         let bytes = |size| i64::try_from(size).unwrap_or(i64::MAX);
@@ -121,7 +121,7 @@ impl Maintenance for Service {
         // With target 0, the leader chooses its successor. This is an extension: etcd rejects
         // target 0.
         let to = Some(MemberId(request.into_inner().target_id)).filter(|to| *to != MemberId::ZERO);
-        let raft = self.published().raft;
+        let raft = self.published_status().raft;
         if raft.leader != Some(self.0.member) {
             return Err(membership::not_leader());
         }

@@ -66,8 +66,10 @@ pub(super) fn peer_addresses(urls: &[String]) -> Result<Vec<String>, Status> {
         urls.iter().map(|url| peer_address(url)).collect::<Option<_>>().ok_or_else(bad)?;
     addresses.sort();
     addresses.dedup();
-    let count = addresses.len();
-    (1..=limits::MEMBER_ADDRESSES_MAX).contains(&count).then_some(addresses).ok_or_else(bad)
+    if !(1..=limits::MEMBER_ADDRESSES_MAX).contains(&addresses.len()) {
+        return Err(bad());
+    }
+    Ok(addresses)
 }
 
 fn peer_address(url: &str) -> Option<String> {
@@ -77,11 +79,12 @@ fn peer_address(url: &str) -> Option<String> {
     let (scheme, address) = url.trim().split_once("://")?;
     let (host, port) = address.rsplit_once(':')?;
     let has_host = !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']);
-    let is_plain = !host.contains(':') || (host.starts_with('[') && host.ends_with(']'));
+    // An IPv6 address needs brackets.
+    let is_unambiguous = !host.contains(':') || (host.starts_with('[') && host.ends_with(']'));
     let fits = address.len() <= limits::MEMBER_TEXT_SIZE_BYTES_MAX;
-    let port = port.parse::<u16>().ok().filter(|port| *port != 0);
+    let has_port = port.parse::<u16>().is_ok_and(|port| port != 0);
     let is_http = ["http", "https"].contains(&scheme);
-    (is_http && has_host && is_plain && fits && port.is_some()).then(|| address.to_owned())
+    (is_http && has_host && is_unambiguous && fits && has_port).then(|| address.to_owned())
 }
 
 fn urls(scheme: &str, addresses: &[String]) -> Vec<String> {

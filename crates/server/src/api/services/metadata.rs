@@ -31,7 +31,10 @@ pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     let text = find_header(headers, &GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     // The protocol allows at most 8 digits.
-    let count: u32 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
+    if digits.len() > 8 {
+        return None;
+    }
+    let count: u32 = digits.parse().ok()?;
     let unit = match unit {
         "H" => Duration::from_secs(3600),
         "M" => Duration::from_secs(60),

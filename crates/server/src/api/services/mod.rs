@@ -158,13 +158,11 @@ pub(crate) fn routes(service: &Service) -> Routes {
     let service = Arc::new(service.clone());
     // Give tonic the highest size limit that can be configured. The actual limit is enforced
     // earlier, while the request is being received.
-    let limit = MESSAGE_SIZE_BYTES_CEILING;
-    let gzip = CompressionEncoding::Gzip;
     macro_rules! serve {
         ($server:ident) => {
             $server::from_arc(Arc::clone(&service))
-                .max_decoding_message_size(limit)
-                .accept_compressed(gzip)
+                .max_decoding_message_size(MESSAGE_SIZE_BYTES_CEILING)
+                .accept_compressed(CompressionEncoding::Gzip)
         };
     }
     let leases = serve!(LeaseServer).max_decoding_message_size(LEASE_MESSAGE_SIZE_BYTES_MAX);
@@ -195,7 +193,7 @@ fn unknown_service(path: &str) -> Status {
 
 impl Service {
     /// The core's last published status.
-    fn published(&self) -> ServerStatus {
+    fn published_status(&self) -> ServerStatus {
         self.status_cache().snapshot()
     }
 
@@ -221,6 +219,7 @@ impl Service {
         }
     }
 
+    /// Builds a response header, and records its revision for the audit log.
     #[expect(
         clippy::unnecessary_wraps,
         reason = "the `header` field of every response is an `Option`"
@@ -236,7 +235,7 @@ impl Service {
     }
 
     fn current_header(&self) -> Option<pb::ResponseHeader> {
-        self.header(Revision(self.published().revision))
+        self.header(Revision(self.published_status().revision))
     }
 
     /// Rejects all requests on a removed server.
@@ -257,6 +256,7 @@ impl Service {
     ) -> Result<Response, Status> {
         self.check_limits(size_bytes, |ops_max| request.check(ops_max)).await?;
         let by = self.identity(Urgency::Ordinary).await?;
+        // An anonymous request is never retried with a newer identity, so it needs no copy.
         if by.user.is_empty() {
             let done = self.propose_once(by, request, size_bytes, session).await?;
             return done.map_err(errors::refused);
@@ -266,6 +266,7 @@ impl Service {
         self.retry_as(by, Urgency::Ordinary, ask).await
     }
 
+    /// Proposes a request as `by`. The inner error is the state machine's rejection.
     async fn propose_once(
         &self,
         by: Requester,
@@ -287,7 +288,7 @@ impl Service {
         let incarnation = self.0.incarnation;
         let origin = Origin { member, incarnation, ticket: Ticket::ZERO };
         let mut command = Command { session, ..Command::new(origin, 0, request).by(by) };
-        match self.send(&mut command, size_bytes).await? {
+        match self.submit_command(&mut command, size_bytes).await? {
             Outcome::Done(result) => {
                 proposal.done();
                 Ok(result)
@@ -307,12 +308,18 @@ impl Service {
 
     /// Submits a command, and retries while the cluster is busy, because etcd's clients do not
     /// retry a rejected write.
-    async fn send(&self, command: &mut Command, size_bytes: usize) -> Result<Outcome, Status> {
+    async fn submit_command(
+        &self,
+        command: &mut Command,
+        size_bytes: usize,
+    ) -> Result<Outcome, Status> {
         let governor = self.0.edge.memory.governor();
         if let Some(deletion) = governor.deletion_to_limit(&command.request) {
             let bytes_max = Box::pin(self.deletion_bytes_max(deletion, &command.user)).await?;
             command.deletion_bytes_max = Some(bytes_max);
         }
+        // Under memory pressure, the write waits here, and is charged to the request queue
+        // meanwhile.
         if governor.admit_write(&command.request, Duration::ZERO) != WriteAdmission::Propose {
             let held = self.0.driver.request_memory().hold(size_bytes);
             if held.is_none() || !Box::pin(self.0.edge.memory.admit_write(&command.request)).await {
@@ -381,6 +388,8 @@ impl Service {
         self.retry_as(by, urgency, ask).await
     }
 
+    /// Runs a query with a timeout that suits its size. The inner error is the state machine's
+    /// rejection.
     async fn query_once(
         &self,
         query: Box<Query>,

@@ -61,6 +61,7 @@ impl Service {
         self.identity_under(status, urgency).await
     }
 
+    /// Authenticates the current caller for the given auth status.
     async fn identity_under(
         &self,
         status: AuthStatus,
@@ -77,7 +78,7 @@ impl Service {
                 Requester { user: certificate_user(name), auth_revision: status.revision }
             }
             Caller::Token(token) => {
-                let found = self.read_token(token, status, urgency).await?;
+                let found = self.verify_token(token, status, urgency).await?;
                 found.ok_or_else(errors::invalid_token)?
             }
         };
@@ -111,7 +112,8 @@ impl Service {
         Ok(Requester { user, auth_revision: status.revision })
     }
 
-    async fn read_token(
+    /// Returns the identity of a token, or `None` if the token is invalid.
+    async fn verify_token(
         &self,
         text: &Bytes,
         status: AuthStatus,

@@ -104,6 +104,7 @@ impl RangeParts {
         }
         let (answer, mut reservation) = self.service.read_reserved(by, query, linearizable).await?;
         expect_reply!(Answer::Range(mut found) = answer);
+        // The pairs are either in the answer, or deferred and still to be read.
         let mut rows: Vec<_> = found.kvs.iter().map(KeyValue::encode).collect();
         if let Some(mut pairs) = found.deferred.take() {
             (rows, reservation) = self.service.load_rows(&mut pairs, is_first).await?;
@@ -114,7 +115,9 @@ impl RangeParts {
         }
         let end =
             self.stream.on_part(&found, &rows).map_err(|it| Status::internal(it.to_string()))?;
-        let (mut before, mut after) = <(pb::RangeResponse, pb::RangeResponse)>::default();
+        let mut before = pb::RangeResponse::default();
+        let mut after = pb::RangeResponse::default();
+        // Only the last part has the header, `more` and `count`.
         if let Some(end) = &end {
             before.header = self.service.header(end.revision);
             after.more = end.more;

@@ -58,6 +58,7 @@ impl Service {
         query: Query,
         mut linearizable: bool,
     ) -> Result<(Answer, Reservation), Status> {
+        // The memory that the first attempt has waited for. The second attempt always returns.
         let mut estimate = None;
         loop {
             let answer =

@@ -30,6 +30,7 @@ impl Service {
                 time::sleep(RETRY_INTERVAL).await;
             }
             self.gate().update(|gate| gate.set_awaits_root(false));
+            // Keep the file with the hash until a checkpoint contains the user.
             while self.checkpoint().await.is_err() {
                 time::sleep(RETRY_INTERVAL).await;
             }
@@ -58,7 +59,7 @@ impl Service {
     /// Stores the current state, so that no restart begins with authentication disabled.
     async fn checkpoint(&self) -> Result<(), Status> {
         self.barrier().await?;
-        self.table_request(TableRequest::Checkpointed(self.published().raft.applied)).await
+        self.table_request(TableRequest::Checkpointed(self.published_status().raft.applied)).await
     }
 
     async fn enable_with_root(&self, hash: &Bytes) -> Result<(), Status> {

@@ -83,7 +83,7 @@ impl Service {
             Some(Admission::Started(in_flight)) => Some(in_flight),
             // Boxed, so that the futures of requests that do not wait stay small.
             Some(Admission::Queued(queued)) => {
-                let in_flight = Box::pin(self.wait_in(queued, until)).await?;
+                let in_flight = Box::pin(self.wait_in_queue(queued, until)).await?;
                 CallContext::enter(stage);
                 Some(in_flight)
             }
@@ -95,7 +95,7 @@ impl Service {
         Ok(Slot(in_flight))
     }
 
-    async fn wait_in<'a>(
+    async fn wait_in_queue<'a>(
         &self,
         queued: Queued<'a>,
         until: Instant,
@@ -164,8 +164,8 @@ impl Service {
         until: Instant,
     ) -> Result<Outcome, Status> {
         let size_bytes = query.size_bytes();
-        let linearizable =
-            linearizable && CallContext::with(|call| call.has_passed_barrier) != Some(true);
+        let has_passed_barrier = || CallContext::with(|call| call.has_passed_barrier) == Some(true);
+        let linearizable = linearizable && !has_passed_barrier();
         let request = |_| ClientRequest::Query { query, linearizable };
         let pending = self.0.driver.request_by((urgency, until), size_bytes, request).await;
         outcome_by(until, pending, Certainty::Failed).await

@@ -108,6 +108,7 @@ impl Service {
         let download = async move { service.download(&client, by).await };
         let download = tokio::spawn(Caller::current().run(download));
         let parts = stream::poll_fn(move |context| parts.poll_recv(context)).map(Ok);
+        // After the parts, the stream yields the download's error, if any.
         let failure = stream::once(async { download.await.map_err(|_| stopped())? });
         Ok(Box::pin(parts.chain(failure.try_filter_map(async |()| Ok(None)))))
     }
@@ -115,14 +116,15 @@ impl Service {
     /// Checks the caller's permission against a state that is at least as new as `view`.
     async fn permit_view(&self, view: &TableView, by: Requester) -> Result<(), Status> {
         let header = StateHeader::read(view).map_err(|it| errors::backup_failed(&it.into()))?;
-        while self.published().raft.applied < header.applied.index {
+        while self.published_status().raft.applied < header.applied.index {
             tokio::time::sleep(APPLIED_POLL_INTERVAL).await;
         }
         let by = self.revalidate(by).await?;
         self.query_as(Some(by), Box::new(Query::CheckAccess(Action::Admin)), false).await.map(drop)
     }
 
-    /// `by` is the caller's identity at the start of the call.
+    /// Opens a view of the table, and runs the three stages. `by` is the caller's identity at the
+    /// start of the call.
     async fn download(
         &self,
         client: &mpsc::Sender<pb::SnapshotResponse>,
@@ -130,7 +132,7 @@ impl Service {
     ) -> Result<(), Status> {
         let begin = async {
             let slot = self.0.snapshot_slots.acquire().await;
-            let raft = self.published().raft;
+            let raft = self.published_status().raft;
             self.table_request(TableRequest::Checkpointed(raft.applied)).await?;
             let view = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
             let view = view.map_err(|damage| errors::backup_failed(&damage.into()))?;
@@ -152,6 +154,7 @@ impl Service {
             generate(&view, &members, &to_hasher, &mut |_| !to_client.is_closed())?;
             Ok(to_client)
         });
+        // The checksum follows only if both threads have succeeded.
         let finish = async {
             let generated = generator.await.map_err(|_| stopped())?;
             let sum = hasher.await.map_err(|_| stopped())?;
@@ -191,6 +194,7 @@ impl Service {
             let mut remaining_bytes = after + piece.len() as u64;
             for blob in piece.chunks(PART_SIZE_BYTES) {
                 let since = Instant::now();
+                // Only the time spent waiting for the client counts towards its rate.
                 let permit = loop {
                     let began = Instant::now();
                     let reserved = timeout(RATE_INTERVAL - waited, client.reserve()).await;
@@ -214,6 +218,7 @@ impl Service {
         Ok(())
     }
 
+    /// Fails if the download must be aborted. `sent_bytes` covers the last [`RATE_INTERVAL`].
     fn check_rate(&self, sent_bytes: usize, stalled_for: Duration) -> Result<(), Status> {
         let cause = if stalled_for >= STALL_TIME_MAX {
             "it was not read for two minutes"
@@ -221,7 +226,7 @@ impl Service {
             return Ok(());
         } else if self.0.snapshot_slots.waiting_count.load(Ordering::Relaxed) > 0 {
             "it was read at less than 1 MiB/s while another client waited for a snapshot"
-        } else if self.published().condition.is_disk_low {
+        } else if self.published_status().condition.is_disk_low {
             "it was read at less than 1 MiB/s while the disk was nearly full"
         } else {
             return Ok(());

@@ -74,6 +74,7 @@ impl HttpService<http::Request<Body>> for WatchServer {
     }
 }
 
+/// Opens a watch stream. Polling the body of the response also handles the requests.
 fn watch(service: Service, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
     service.check_member()?;
     let (head, body) = request.into_parts();
@@ -138,10 +139,10 @@ impl FrameSource {
     async fn next(&mut self) -> Result<Bytes, Status> {
         let Self { client, account, end_conditions, frames } = self;
         loop {
-            if let Some(frame) = frames.take().map_err(ended)? {
+            if let Some(frame) = frames.take().map_err(end_status)? {
                 return Ok(frame);
             }
-            if let Some(piece) = frames.take_deferred().map_err(ended)? {
+            if let Some(piece) = frames.take_deferred().map_err(end_status)? {
                 let call = CallContext::new(Arc::clone(account));
                 // Boxed, so that the futures of idle streams stay small.
                 return Box::pin(call.scope(encode_deferred(&client.service, piece))).await;
@@ -151,6 +152,7 @@ impl FrameSource {
                 status = &mut *end_conditions => return Err(status),
             };
             frames.add(message)?;
+            // Batch the responses that are ready into the same frame.
             while frames.has_room()
                 && let Some(message) = client.next_ready()
             {
@@ -202,8 +204,8 @@ impl Client {
             {
                 return Ok(message);
             }
-            let is_read = self.watch.waiting_count() < UNREAD_COUNT_MAX;
-            let requests = self.requests.as_mut().filter(|_| is_read);
+            let accepts_requests = self.watch.waiting_count() < UNREAD_COUNT_MAX;
+            let requests = if accepts_requests { self.requests.as_mut() } else { None };
             let request = async {
                 match requests {
                     Some(requests) => requests.message().await,
@@ -212,7 +214,7 @@ impl Client {
             };
             tokio::select! {
                 response = self.watch.next() => {
-                    let response = response.map_err(ended)?;
+                    let response = response.map_err(end_status)?;
                     if let Some(message) = self.checked_message(response).await? {
                         return Ok(message);
                     }
@@ -248,11 +250,11 @@ impl Client {
                     // which must not be stale.
                     self.service.barrier().await?;
                 }
-                self.watch.create(request, self.service.published().revision);
+                self.watch.create(request, self.service.published_status().revision);
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.watch.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.watch.ask_progress(self.service.published().revision);
+                self.watch.ask_progress(self.service.published_status().revision);
             }
             None => {}
         }
@@ -277,7 +279,7 @@ impl Client {
     }
 }
 
-fn ended(end: StreamEnd) -> Status {
+fn end_status(end: StreamEnd) -> Status {
     match end {
         StreamEnd::ServerStopped => errors::stopped(errors::Certainty::Failed),
         StreamEnd::Evicted(EvictionCause::Stalled) => Status::unavailable(

@@ -55,6 +55,7 @@ impl WatchFrames {
         self.ready.is_empty() && self.written.len() < FRAME_SIZE_BYTES
     }
 
+    /// Encodes one message for each watcher of the response.
     pub(super) fn add(&mut self, (mut message, response): WatchMessage) -> Result<(), Status> {
         let kvraft_kv::WatchResponse { also, events, deferred, .. } = response;
         if let Some(deferred) = deferred {
@@ -91,6 +92,7 @@ impl WatchFrames {
         Ok(())
     }
 
+    /// Encodes the start of a message whose events follow through [`Self::take_deferred`].
     fn add_deferred(
         &mut self,
         message: &WatchResponse,

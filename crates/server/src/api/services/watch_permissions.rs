@@ -26,7 +26,7 @@ type Span = (Bytes, Bytes);
 type RequestedWatcher = Result<Span, String>;
 
 /// An invalid start revision. A denied request gets it, so that creating its watcher fails.
-const NEVER: i64 = -1;
+const INVALID_REVISION: i64 = -1;
 
 #[derive(Default)]
 pub(super) struct WatchPermissions {
@@ -62,6 +62,7 @@ impl WatchPermissions {
             finish_audit(None);
             return Ok(());
         }
+        // An empty key stands for the smallest valid key.
         let key =
             if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let span = (key, request.range_end.clone());
@@ -79,7 +80,7 @@ impl WatchPermissions {
             Err(status) => Err(cancel_reason(&status).ok_or(status)?),
         };
         if requested.is_err() {
-            request.start_revision = NEVER;
+            request.start_revision = INVALID_REVISION;
         }
         self.creating.push_back(requested);
         Ok(())
@@ -163,6 +164,7 @@ impl WatchPermissions {
             };
         }
         response.also.retain(|id| !self.denied.contains(id));
+        // Another recipient takes the place of a denied watcher, if one remains.
         if self.denied.contains(&id) {
             response.watch_id = response.also.pop()?;
         }

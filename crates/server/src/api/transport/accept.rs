@@ -135,20 +135,22 @@ impl ConnectionPermits {
 pub(crate) fn clients(
     port: Port,
     mode: TlsMode,
-    gate: Option<Arc<ClientGate>>,
+    tls: Option<Arc<ClientTls>>,
     permits: &ConnectionPermits,
 ) -> impl futures::Stream<Item = Connection> + use<> {
-    let gate = gate.filter(|_| mode != TlsMode::Off);
+    let tls = if mode == TlsMode::Off { None } else { tls };
     let state =
-        (Listener::new(vec![port], "clients"), LogThrottle::default(), permits.clone(), gate);
+        (Listener::new(vec![port], "clients"), LogThrottle::default(), permits.clone(), tls);
     futures::stream::unfold(state, move |mut state| async move {
-        let (listener, throttle, permits, gate) = &mut state;
+        let (listener, throttle, permits, tls) = &mut state;
         loop {
             let (stream, address) = listener.accept().await;
             let permit = match permits.acquire(address.is_local()) {
                 Ok(permit) => permit,
                 Err(message) => {
-                    throttle.add().inspect(|count| tracing::warn!(count, "{message}"));
+                    if let Some(count) = throttle.add() {
+                        tracing::warn!(count, "{message}");
+                    }
                     continue;
                 }
             };
@@ -158,11 +160,11 @@ pub(crate) fn clients(
                 Socket::Left(stream) => {
                     // An error means that the connection is closed; the first read reports it.
                     drop(set_options(&stream, WRITE_TIMEOUT));
-                    handshake(gate.clone(), mode, meter.wrap(stream), address, client.clone())
+                    handshake(tls.clone(), mode, meter.wrap(stream), address, client.clone())
                 }
                 Socket::Right(stream) => {
                     let stream = with_write_timeout(stream, WRITE_TIMEOUT);
-                    handshake(gate.clone(), mode, meter.wrap(stream), address, client.clone())
+                    handshake(tls.clone(), mode, meter.wrap(stream), address, client.clone())
                 }
             };
             let stream = AuthorityRewriter::new(stream, FIRST_BYTE_TIMEOUT);
@@ -172,39 +174,43 @@ pub(crate) fn clients(
 }
 
 /// Accepts client connections with TLS.
-pub(crate) struct ClientGate {
-    tls: Acceptor,
+pub(crate) struct ClientTls {
+    acceptor: Acceptor,
     /// Whether the common name in a client's certificate authenticates the user of that name.
     names_user: bool,
     rejections: RejectionLog,
 }
 
-impl ClientGate {
-    pub(crate) fn new(tls: Acceptor, names_user: bool) -> Self {
-        Self { tls, names_user, rejections: RejectionLog::new("client") }
+impl ClientTls {
+    pub(crate) fn new(acceptor: Acceptor, names_user: bool) -> Self {
+        Self { acceptor, names_user, rejections: RejectionLog::new("client") }
     }
 }
 
 /// Defers the TLS handshake to the first read, so that it runs in the connection's own task.
 fn handshake(
-    gate: Option<Arc<ClientGate>>,
+    tls: Option<Arc<ClientTls>>,
     mode: TlsMode,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     address: Remote,
     client: ClientIdentity,
 ) -> Stream {
-    let Some(gate) = gate else { return Stream::open(stream) };
+    let Some(tls) = tls else { return Stream::open(stream) };
     Stream::opening(async move {
         // A one-byte buffer allows peeking at the first byte. Larger reads bypass it.
         let mut stream = BufReader::with_capacity(1, stream);
         if mode == TlsMode::Optional && stream.fill_buf().await? != [TLS_HANDSHAKE] {
             return Ok(Stream::open(stream));
         }
-        let accepted = gate.tls.accept_named(stream).await;
+        let accepted = tls.acceptor.accept_named(stream).await;
         let (stream, name) =
-            accepted.inspect_err(|error| gate.rejections.log_handshake_error(address, error))?;
+            accepted.inspect_err(|error| tls.rejections.log_handshake_error(address, error))?;
         client.set_secure();
-        name.filter(|_| gate.names_user).into_iter().for_each(|name| client.set(name));
+        if tls.names_user
+            && let Some(name) = name
+        {
+            client.set_common_name(name);
+        }
         Ok(stream)
     })
 }
@@ -261,8 +267,11 @@ mod tests {
         let permits = ConnectionPermits::of(10_000, String::new());
         let mut open = Vec::new();
         let mut connect = |pressure, is_local| {
-            let admitted = (0..500).filter(|_| permits.admit(pressure, is_local));
-            open.extend(admitted.map(|_| permits.free.try_acquire().unwrap()));
+            for _ in 0..500 {
+                if permits.admit(pressure, is_local) {
+                    open.push(permits.free.try_acquire().unwrap());
+                }
+            }
             open.len()
         };
         assert_eq!(connect(MemoryPressure::High, false), 500);

@@ -101,6 +101,7 @@ fn respond_unready(request: &Request<Body>, reason: &str) -> Response<Body> {
     response
 }
 
+/// Serves each connection in a task of its own until shutdown, and then waits for these tasks.
 async fn spawn_each<F: Future<Output = Result<(), Closing>> + Send + 'static>(
     connections: impl Stream<Item = Connection>,
     serve: impl Fn(Connection) -> F,
@@ -148,7 +149,7 @@ async fn serve_client(
     let Some(is_http2) = detect_http2(&mut connection, &stopping).await? else { return Ok(()) };
     let Connection { stream, client, meter, permit: _permit } = connection;
     endpoint.dispatcher = endpoint.dispatcher.for_client(client);
-    let stream = endpoint.dispatcher.state().edge.metrics.counted(stream.into_duplex());
+    let stream = endpoint.dispatcher.state().edge.metrics.count_traffic(stream.into_duplex());
     let account = Arc::clone(&endpoint.dispatcher.account);
     let stream = InspectWriter::new(stream, |sent| account.outgoing.on_transferred(sent.len()));
     if is_http2 {

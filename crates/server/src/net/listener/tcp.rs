@@ -30,6 +30,7 @@ pub(crate) fn check_address(mut address: SocketAddr) -> io::Result<()> {
     bind_socket(address).map(drop)
 }
 
+/// Binds a wildcard address to both IP versions if possible, and any other address as it is.
 fn bind_with(
     address: SocketAddr,
     bind: impl Fn(SocketAddr) -> io::Result<TcpListener>,

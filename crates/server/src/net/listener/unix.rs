@@ -73,6 +73,7 @@ pub(super) fn check_path(path: &Path) -> io::Result<Option<Metadata>> {
     }
 }
 
+/// Fails if a process still listens on the socket at `path`.
 fn check_stale(path: &Path) -> io::Result<()> {
     match new_socket()?.connect(&SockAddr::unix(path)?) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),

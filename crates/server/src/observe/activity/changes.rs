@@ -33,12 +33,13 @@ impl Changes {
     pub(super) fn add(&mut self, change: Changed) {
         self.size_bytes += size_bytes(&change);
         self.known.push_back(change);
-        while self.size_bytes_max < self.size_bytes {
+        while self.size_bytes > self.size_bytes_max {
             let Some(oldest) = self.known.pop_front() else { return };
             self.size_bytes -= size_bytes(&oldest);
         }
     }
 
+    /// Returns the changes that overlap the wanted range, newest first.
     pub(super) fn find(&self, wanted: &ChangesRequest, limit: usize) -> Vec<Change> {
         let is_wanted = |change: &&Changed| {
             begins_before(&change.key, &wanted.key, &wanted.range_end)

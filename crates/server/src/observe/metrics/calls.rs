@@ -164,8 +164,11 @@ impl Call {
             method.started.inc();
             calls.versions.count(headers, method.kind == UNARY);
             began = method.times.is_some().then(Instant::now);
-            let timeout = timeout.filter(|_| method.kind == UNARY);
-            expires_at = timeout.and_then(|it| Instant::now().checked_add(it / 10 * 9));
+            if method.kind == UNARY
+                && let Some(timeout) = timeout
+            {
+                expires_at = Instant::now().checked_add(timeout / 10 * 9);
+            }
         }
         Self { metrics: Arc::clone(metrics), method, began, expires_at }
     }
@@ -176,6 +179,7 @@ impl Call {
         matches!(kind, Some(UNARY | SERVER_STREAM))
     }
 
+    /// Counts the call's status and latency. Only the first call of this method has an effect.
     fn end(&mut self, code: Code) {
         if let Some(method) = self.method.take() {
             let method = &self.metrics.calls.methods[method];
@@ -186,12 +190,12 @@ impl Call {
         }
     }
 
-    pub(crate) fn ended(mut self, code: Code) {
+    pub(crate) fn finish(mut self, code: Code) {
         self.end(code);
     }
 
     /// Records the call's status now or, for a stream, when it ends.
-    pub(crate) fn answered(mut self, response: Response<Body>) -> Response<Body> {
+    pub(crate) fn observe_response(mut self, response: Response<Body>) -> Response<Body> {
         let Some(method) = self.method else { return response };
         if let Some(code) = code_of(response.headers()) {
             self.end(code);

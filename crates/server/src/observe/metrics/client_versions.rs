@@ -41,9 +41,13 @@ impl ClientVersions {
         let is_version = (1..=VERSION_SIZE_BYTES_MAX).contains(&name.len())
             && name.bytes().all(is_plain)
             && name != UNKNOWN;
+        if !is_version {
+            return None;
+        }
+        // The iterator is lazy, so it claims an empty slot only if no earlier one matches.
         let claim = || (name.to_owned(), Counts::default());
         let mut known = self.known.iter().map(|slot| slot.get_or_init(claim));
-        is_version.then(|| known.find(|(known, _)| known == name))?.map(|(_, counts)| counts)
+        known.find(|(known, _)| known == name).map(|(_, counts)| counts)
     }
 
     pub(super) fn collect(&self, scrape: &mut Registry) {

@@ -31,7 +31,9 @@ impl Histogram {
     }
 
     pub(crate) fn observe(&self, took: Duration) {
-        self.buckets[self.buckets.partition_point(|(bound, _)| *bound < took)].1.inc();
+        let index = self.buckets.partition_point(|(bound, _)| *bound < took);
+        let (_, count) = &self.buckets[index];
+        count.inc();
         self.sum_ns.inc_by(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
     }
 }

@@ -209,7 +209,8 @@ impl Integrity {
             gauge.set(count);
         }
         let count = status.lost_record_count;
-        if self.lost_records.set(count) == 0 && count > 0 {
+        let previous_count = self.lost_records.set(count);
+        if previous_count == 0 && count > 0 {
             tracing::error!(
                 count,
                 "no peer has supplied an intact copy of damaged records; requests that need them \
@@ -220,6 +221,7 @@ impl Integrity {
         }
     }
 
+    /// Replaces the list of lost records, and logs those that are new.
     fn on_lost(&self, lost: &LostRecords) {
         let before = std::mem::replace(&mut *self.lost.write(), lost.clone());
         let first = lost.as_slice().iter().map(|record| record.revision.0).min();

@@ -29,6 +29,7 @@ impl MessageCounter {
     pub(crate) fn count(&mut self, mut data: &[u8]) -> u64 {
         let mut count = 0;
         loop {
+            // Skip the rest of the current message, and then collect one byte of the next prefix.
             let skipped = self.remaining.min(data.len());
             self.remaining -= skipped;
             let Some((byte, rest)) = data[skipped..].split_first() else { return count };
@@ -36,7 +37,8 @@ impl MessageCounter {
             data = rest;
             self.prefix_len += 1;
             if self.prefix_len == GRPC_PREFIX_SIZE {
-                (self.prefix_len, self.remaining) = (0, self.declared_size());
+                self.prefix_len = 0;
+                self.remaining = self.declared_size();
                 count += 1;
             }
         }

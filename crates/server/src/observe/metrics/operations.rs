@@ -135,6 +135,7 @@ impl Drop for ReadTimer<'_> {
         if is_slow {
             self.operations.slow_reads.inc();
         }
+        // A cancelled read counts as failed only if it was slow.
         if self.has_failed.unwrap_or(is_slow) {
             self.operations.failed_reads.inc();
         }

@@ -36,7 +36,9 @@ impl Transfers {
     }
 
     fn fail(&mut self) {
-        self.failures += u64::from(self.began.take().is_some());
+        if self.began.take().is_some() {
+            self.failures += 1;
+        }
     }
 }
 
@@ -102,6 +104,7 @@ impl PeerMetrics {
                 self.0.lock().peer(*to).sent_index = Some(position.index);
             }
             LaneOutput::Table(TableIn::ExportClose { to }) => {
+                // The transfer has succeeded if the peer's log now reaches the snapshot.
                 let matched = status().peers.iter().find(|it| it.id == *to).map(|it| it.matched);
                 let mut state = self.0.lock();
                 let peer = state.peer(*to);
@@ -133,7 +136,9 @@ impl PeerMetrics {
         let mut ids = raft.membership.members.ids();
         ids.remove(&raft.id);
         state.peers.retain(|id, _| ids.contains(id));
-        ids.iter().for_each(|id| _ = state.peer(*id));
+        for id in ids {
+            state.peers.entry(id).or_default();
+        }
 
         let help = "1 while this member installs a snapshot from the leader";
         scrape.flag("etcd_server_snapshot_apply_in_progress_total", help, state.is_installing);

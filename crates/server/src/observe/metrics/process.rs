@@ -53,6 +53,7 @@ fn processor_time() -> Option<f64> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // Skip to the last `)`, because the process name before it may contain any character.
     let (_, fields) = stat.rsplit_once(')')?;
+    // These are the fields `utime` and `stime`.
     let ticks = fields.split_ascii_whitespace().skip(11).take(2).map(str::parse::<f64>);
     Some(ticks.sum::<Result<f64, _>>().ok()? / TICKS_PER_SECOND)
 }

@@ -82,8 +82,10 @@ pub(crate) struct TurnObserver {
     apply_time: Duration,
     /// Leases that ended during the current batch of inputs.
     ended_leases: u64,
-    /// The time at which the previous batch of inputs began, and the number of followers after it.
-    last_turn: (Instant, usize),
+    /// The time at which the latest turn began.
+    turn_began: Instant,
+    /// The number of followers after the previous turn.
+    follower_count: usize,
     unsampled_turn_count: u32,
 }
 
@@ -95,7 +97,8 @@ impl TurnObserver {
             revoked_leases: 0,
             apply_time: Duration::ZERO,
             ended_leases: 0,
-            last_turn: (Instant::ZERO, 0),
+            turn_began: Instant::ZERO,
+            follower_count: 0,
             unsampled_turn_count: 0,
         }
     }
@@ -103,7 +106,7 @@ impl TurnObserver {
     /// Returns the number of turns that the CPU time of the next one represents, or 0 if that turn
     /// is not measured.
     pub(crate) fn next_cpu_weight(&mut self, now: Instant) -> u32 {
-        if now.since(self.last_turn.0) >= CPU_SAMPLE_GAP {
+        if now.since(self.turn_began) >= CPU_SAMPLE_GAP {
             return 1;
         }
         self.unsampled_turn_count = (self.unsampled_turn_count + 1) % CPU_SAMPLE_PERIOD;
@@ -113,11 +116,10 @@ impl TurnObserver {
     pub(crate) fn on_begin(&mut self, now: Instant, inputs: &[NodeIn]) {
         // A leader is stepped at least once per heartbeat interval, so a gap of more than two
         // intervals means that a heartbeat is late.
-        let (last, followers) = self.last_turn;
-        if now.since(last) > self.metrics.heartbeat_interval * 2 {
-            self.metrics.turns.late_heartbeats.inc_by(followers as u64);
+        if now.since(self.turn_began) > self.metrics.heartbeat_interval * 2 {
+            self.metrics.turns.late_heartbeats.inc_by(self.follower_count as u64);
         }
-        self.last_turn.0 = now;
+        self.turn_began = now;
         inputs.iter().for_each(|input| self.metrics.peers.on_input(input));
     }
 
@@ -139,13 +141,15 @@ impl TurnObserver {
                         self.metrics.slow_requests.on_committed(last.index, now);
                     }
                 }
-                other => self.metrics.peers.on_output(other, self.last_turn.0, &status),
+                other => self.metrics.peers.on_output(other, self.turn_began, &status),
             }
         }
     }
 
+    /// Counts slow applies. The steps of an entry that is applied in slices add up.
     pub(crate) fn on_applied(&mut self, step: ApplyStep) {
-        let has_applied = std::mem::replace(&mut self.applied, step.applied) < step.applied;
+        let has_applied = step.applied > self.applied;
+        self.applied = step.applied;
         if has_applied || step.is_applying {
             self.apply_time += step.duration;
         }
@@ -161,9 +165,10 @@ impl TurnObserver {
     /// Updates the lease metrics after a batch of inputs. `followers` is `None` unless this member
     /// is the leader. `revoked_leases` is a running total.
     pub(crate) fn on_end(&mut self, followers: Option<usize>, revoked_leases: u64) {
-        self.last_turn.1 = followers.unwrap_or(0);
+        self.follower_count = followers.unwrap_or(0);
         let ended = std::mem::take(&mut self.ended_leases);
-        let revoked = revoked_leases - std::mem::replace(&mut self.revoked_leases, revoked_leases);
+        let revoked = revoked_leases - self.revoked_leases;
+        self.revoked_leases = revoked_leases;
         if ended > 0 {
             self.metrics.turns.ended_leases.inc_by(ended);
             if followers.is_some() {

@@ -24,6 +24,7 @@ use kvraft_trace::{
 pub(super) struct Matched(BTreeMap<MemberId, (Term, Index)>);
 
 impl Matched {
+    /// Records a peer's term and match index, and returns whether they have advanced.
     fn advance(&mut self, peer: MemberId, term: Term, matched: Position) -> bool {
         let known = self.0.entry(peer).or_default();
         let has_advanced = matched.index > Index::ZERO && (term, matched.index) > *known;
@@ -106,6 +107,7 @@ pub(super) fn received(
     })
 }
 
+/// Describes each Raft message of a frame, or returns `forward` for a forwarded request.
 fn frame_actions(
     frame: &Bytes,
     forward: Action,
@@ -188,10 +190,16 @@ fn vote_response(message: &Message) -> Option<VoteResponse> {
     Some(VoteResponse { term: term.0, voter_id: message.from.0, granted, pre_vote })
 }
 
+// The values of `Command::kind`.
+const KIND_PUT: u64 = 1;
+const KIND_DELETE: u64 = 3;
+const KIND_OTHER: u64 = 4;
+const KIND_MEMBERS: u64 = 5;
+
 fn entry(entry: &LogEntry) -> Entry {
     let command = match entry.kind {
         EntryKind::Noop => Command::default(),
-        EntryKind::Config => Command { kind: 5, ..Command::default() },
+        EntryKind::Config => Command { kind: KIND_MEMBERS, ..Command::default() },
         EntryKind::Command => command(&entry.payload),
     };
     Entry { term: entry.term.0, command, index: entry.index.0 }
@@ -199,11 +207,11 @@ fn entry(entry: &LogEntry) -> Entry {
 
 fn command(payload: &Bytes) -> Command {
     let Ok(decoded) = KvCommand::decode(payload.clone()) else {
-        return Command { kind: 4, ..Command::default() };
+        return Command { kind: KIND_OTHER, ..Command::default() };
     };
     let (kind, key, val) = match &decoded.request {
-        Request::Put(put) => (1, text(&put.key), text(&put.value)),
-        Request::DeleteRange(delete) => (3, text(&delete.key), String::new()),
+        Request::Put(put) => (KIND_PUT, text(&put.key), text(&put.value)),
+        Request::DeleteRange(delete) => (KIND_DELETE, text(&delete.key), String::new()),
         Request::Txn(_)
         | Request::Compact(_)
         | Request::OpenSession { .. }
@@ -216,7 +224,7 @@ fn command(payload: &Bytes) -> Command {
         | Request::SetAlarm { .. }
         | Request::SetQuota { .. }
         | Request::RaiseVersion { .. } => {
-            (4, String::new(), text(kvraft_kv::describe(payload).as_bytes()))
+            (KIND_OTHER, String::new(), text(kvraft_kv::describe(payload).as_bytes()))
         }
     };
     let client_info = decoded.session.map(client_info).unwrap_or_default();

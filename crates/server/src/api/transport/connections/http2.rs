@@ -90,6 +90,7 @@ pub(super) async fn serve(
                 }
             }
         }
+        // A new call may complete at once, so repeat until no further request is accepted.
         let mut has_more = true;
         while std::mem::take(&mut has_more) {
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(context) {}
@@ -109,6 +110,7 @@ pub(super) async fn serve(
                 has_more = true;
             }
         }
+        // A ping's acknowledgement waits briefly, to share a write with a pending response.
         let is_delayed =
             !calls.is_empty() && flusher.holds(is_ping_ack) && ack_delay.poll(context).is_pending();
         // If the socket is full, this task is woken when it becomes writable.

@@ -34,6 +34,7 @@ impl Wake for Relay {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
+        // During a poll, `repoll_fn` sees the new state itself.
         if self.state.swap(WOKEN, Ordering::AcqRel) == IDLE {
             self.task.wake();
         }

@@ -108,7 +108,9 @@ pub(super) async fn send(
     let reserved = head.extensions.remove::<ReservedBody>();
     let account = if reserved.is_some() { None } else { account };
     let is_end = is_head || body.is_end_stream();
-    if let Some(size) = body.size_hint().exact().filter(|_| !body.is_end_stream()) {
+    if !body.is_end_stream()
+        && let Some(size) = body.size_hint().exact()
+    {
         head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| HeaderValue::from(size));
     }
     let is_grpc = head.headers.get(header::CONTENT_TYPE).is_some_and(|it| it == "application/grpc");
@@ -174,6 +176,7 @@ async fn charge(account: Option<&Arc<Account>>, data: Bytes) -> Option<Bytes> {
     Some(reservation.attach(data))
 }
 
+/// Sends `data` in pieces, and resets the stream if one waits longer than [`STALL_TIME_MAX`].
 async fn send_or_reset(
     stream: &mut SendStream<Bytes>,
     mut data: Bytes,

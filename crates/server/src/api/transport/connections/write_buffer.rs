@@ -133,6 +133,7 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         Poll::Ready(Ok(()))
     }
 
+    /// Copies as much of `parts` as fits, and returns its size. Drains a full buffer first.
     fn poll_append(
         &mut self,
         context: &mut Context<'_>,

@@ -30,6 +30,7 @@ use crate::{
     runtime::client_memory::Conversion,
 };
 
+/// Serves one JSON request through the dispatcher.
 pub(super) async fn call(
     dispatcher: &Dispatcher,
     Method { path, descriptor: method }: &Method,

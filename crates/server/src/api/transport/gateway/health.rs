@@ -127,7 +127,7 @@ pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Bod
     let mut alarms = snapshot.alarms().into_iter().map(|alarm| alarm.kind.name());
     let reason = if let Some(name) = alarms.find(|name| !has_parameter(query, "exclude", name)) {
         format!("ALARM {name}")
-    } else if let Some(cause) = snapshot.condition.stall.filter(|_| !serializable) {
+    } else if !serializable && let Some(cause) = snapshot.condition.stall {
         format!("STALLED: {cause}")
     } else if !serializable && snapshot.raft.leader.is_none() {
         "RAFT NO LEADER".to_owned()

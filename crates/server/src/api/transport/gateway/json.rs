@@ -29,6 +29,7 @@ pub(super) fn parse(text: &[u8], kind: &MessageDescriptor) -> Result<Vec<Dynamic
     let mut json = Deserializer::from_slice(text);
     let has_escapes = text.contains(&b'\\');
     let mut messages = Vec::new();
+    // `end` fails while anything but whitespace remains.
     while json.end().is_err() {
         if messages.len() == MESSAGE_COUNT_MAX {
             let text = format!("kvraft: more than {MESSAGE_COUNT_MAX} messages in one body");

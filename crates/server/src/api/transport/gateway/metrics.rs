@@ -120,6 +120,7 @@ fn collect_health(r: &mut Registry, status: &ServerStatus) {
     r.flag("kvraft_disk_nearly_full", help, is_full);
     let help = "1 if this server makes no progress. The log and /readyz name the cause";
     r.flag("kvraft_stalled", help, status.condition.stall.is_some());
+    // This member's series exist even while it has no alarm.
     let mut alarms = BTreeMap::from(AlarmKind::ALL.map(|kind| (Alarm { member: me, kind }, 0)));
     alarms.extend(status.alarms().into_iter().map(|alarm| (alarm, 1)));
     let alarms = alarms.into_iter().map(|(Alarm { member, kind }, value)| {

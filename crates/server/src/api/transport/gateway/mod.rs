@@ -52,7 +52,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    fn allow(&self, host: &str) -> bool {
+    fn allows_host(&self, host: &str) -> bool {
         self.hosts.is_empty() || self.hosts.iter().any(|known| known == "*" || known == host)
     }
 }
@@ -69,7 +69,7 @@ pub(super) async fn serve(
     request: Request<Body>,
 ) -> Response<Body> {
     let host = host(&request);
-    if !dispatcher.client.is_secure() && !settings.allow(host) {
+    if !dispatcher.client.is_secure() && !settings.allows_host(host) {
         let text = format!("kvraft: {host:?} is not in host-whitelist: add it, or use TLS\n");
         return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text);
     }
@@ -104,7 +104,10 @@ pub(super) async fn serve(
 /// certain paths.
 fn without_second_slash(request: &Request<Body>) -> Option<HeaderValue> {
     let target = request.uri().path_and_query().map(PathAndQuery::as_str)?;
-    let path = target.starts_with("//").then(|| target.trim_start_matches('/'))?;
+    if !target.starts_with("//") {
+        return None;
+    }
+    let path = target.trim_start_matches('/');
     HeaderValue::try_from(format!("/{path}")).ok()
 }
 
@@ -231,8 +234,11 @@ mod tests {
         ] {
             let request = Request::builder().uri(uri).header(header::HOST, header);
             let request = request.body(Body::empty()).unwrap();
-            assert_eq!(local.allow(host(&request)), is_allowed, "{uri} {header}");
-            assert!(settings(&[]).allow(host(&request)) && settings(&["*"]).allow(host(&request)));
+            assert_eq!(local.allows_host(host(&request)), is_allowed, "{uri} {header}");
+            assert!(
+                settings(&[]).allows_host(host(&request))
+                    && settings(&["*"]).allows_host(host(&request))
+            );
         }
     }
 }

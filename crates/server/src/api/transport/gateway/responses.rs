@@ -133,6 +133,8 @@ impl JsonResponses {
             if transcoder.missing_size() == 0 {
                 break;
             }
+            // Revise the estimate from the JSON so far. Grow the buffer, or split a message that is
+            // over the budget.
             let converted_size = size - transcoder.missing_size();
             match budget.whole_bytes(size, converted_size, json.len(), json.capacity()) {
                 Some(size_bytes) if size_bytes > json.capacity() => {
@@ -227,7 +229,10 @@ impl JsonResponses {
             match frame.into_data() {
                 Ok(data) => self.data = data,
                 Err(frame) => {
-                    return frame.trailers_ref().map_or(Ok(()), check_status).map(|()| false);
+                    if let Some(trailers) = frame.trailers_ref() {
+                        check_status(trailers)?;
+                    }
+                    return Ok(false);
                 }
             }
         }
@@ -236,5 +241,8 @@ impl JsonResponses {
 }
 
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {
-    Status::from_header_map(headers).filter(|status| status.code() != Code::Ok).map_or(Ok(()), Err)
+    match Status::from_header_map(headers) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        _ => Ok(()),
+    }
 }

@@ -77,10 +77,9 @@ impl Transcoder {
 
     /// Takes the next bytes of the message, and appends as much JSON as they complete.
     pub(super) fn push(&mut self, piece: &[u8], json: &mut Vec<u8>) -> Result<(), Status> {
-        if piece.len() == self.size_bytes
-            && piece.len() <= WHOLE_SIZE_BYTES_MAX
-            && let Some(message) = self.open.pop()
-        {
+        let is_whole_and_small =
+            piece.len() == self.size_bytes && piece.len() <= WHOLE_SIZE_BYTES_MAX;
+        if is_whole_and_small && let Some(message) = self.open.pop() {
             self.position = piece.len();
             return write_json(message.kind, piece, json);
         }
@@ -100,9 +99,8 @@ impl Transcoder {
             message.close(json);
             return Ok(true);
         }
-        if self.open.is_empty()
-            || (self.input.len() < HEAD_SIZE_BYTES_MAX && self.missing_size() > 0)
-        {
+        let may_lack_head = self.input.len() < HEAD_SIZE_BYTES_MAX && self.missing_size() > 0;
+        if self.open.is_empty() || may_lack_head {
             return Ok(false);
         }
         let (number, head_size, value_size) = field_head(&self.input).ok_or_else(malformed)?;
@@ -114,6 +112,7 @@ impl Transcoder {
         }
         let end = self.position + field_size;
         let is_large = value_size > WHOLE_SIZE_BYTES_MAX;
+        // A large field is only opened here, and later steps convert its content.
         let consumed = match field.kind() {
             Kind::Message(kind) if is_large => {
                 message.begin_value(&field, json);
