@@ -3,8 +3,9 @@
 use kvraft_base::{Disk, Position, TableId, TableOp};
 
 use super::{
-    Table, begin_temp, close_temp, publish_temp,
+    Table,
     records::{SegmentStream, files},
+    temp::{begin_temp, close_temp, publish_temp},
 };
 use crate::{
     directory::binding::Binding,

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use kvraft_base::{Disk, DiskError, DiskFile, Position};
 
 use super::{
-    Store, TABLE_PATH, TEMP_OPTIONS, Table,
+    Store, TABLE_PATH, Table,
     blocks::Blocks,
     records::files::{self, Files},
     resume::PARTIAL_PATH,
     set_aside::SetAside,
+    temp::TEMP_OPTIONS,
 };
 use crate::{
     directory::{binding::Binding, held::Hold, replacement::Replacement},

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use kvraft_base::{Damage, Disk, DiskError, Records, TableId, TableOp};
 
 use super::{
-    Store, TEMP_OPTIONS, Table,
+    Store, Table,
     records::{SegmentList, record_checksum, successor},
+    temp::TEMP_OPTIONS,
 };
 use crate::{
     error::{ImportError, TableError, found},

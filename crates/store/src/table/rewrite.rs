@@ -20,12 +20,11 @@ use kvraft_base::{Damage, Disk, TableId};
 use redb::{ReadableDatabase, ReadableTableMetadata};
 
 use super::{
-    Store, TABLE_TEMP_PATH, Table, TableView, apply, begin_temp,
+    Store, TABLE_TEMP_PATH, Table, TableView, apply,
     changes::{RowChange, RowTable},
-    close_temp, publish_temp,
     records::successor,
-    remove_temp,
     space::RowSpace,
+    temp::{begin_temp, close_temp, publish_temp, remove_temp},
 };
 use crate::{error::TableError, options::Options};
 

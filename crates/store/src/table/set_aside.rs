@@ -12,8 +12,10 @@ use std::{cell::OnceCell, collections::BTreeMap};
 use kvraft_base::{Damage, Disk, DiskError, DiskFile};
 
 use super::{
-    TABLE_PATH, TABLE_TEMP_PATH, begin_temp, close_temp, publish_temp, records::files, remove_temp,
+    TABLE_PATH, TABLE_TEMP_PATH,
+    records::files,
     resume::remove_partial,
+    temp::{begin_temp, close_temp, publish_temp, remove_temp},
 };
 use crate::{
     directory::{replacement::Replacement, table_files::clear_damage_markers},

@@ -22,8 +22,9 @@ use kvraft_base::{
 };
 
 use super::{
-    TABLE_TEMP_PATH, Table, TableBuilder, TableView, publish,
+    TABLE_TEMP_PATH, Table, TableBuilder, TableView,
     resume::{Held, PARTIAL_PATH, Row, open_partial},
+    temp::publish,
 };
 use crate::{
     directory::install::write_marker,
