@@ -466,7 +466,10 @@ impl Episode<'_> {
 
     /// The index of the successful completion, if any.
     fn returned(&self) -> Option<u64> {
-        self.completed.filter(|_| self.seen().is_some()).map(|(moment, _)| moment)
+        match self.completed {
+            Some((moment, _)) if self.seen().is_some() => Some(moment),
+            _ => None,
+        }
     }
 
     fn op(&self) -> StoreOp {

@@ -213,7 +213,7 @@ impl Network {
             };
             leaves = left;
         }
-        if let Some(rate_bytes) = self.connection_rate_bytes.filter(|_| between_servers) {
+        if between_servers && let Some(rate_bytes) = self.connection_rate_bytes {
             let idle = Throttle { rate_bytes, queue_bytes: u64::MAX, free_at: Instant::ZERO };
             let queue = self.connection_queues.entry((from, to, connection)).or_insert(idle);
             leaves = queue.admit(leaves, size_bytes).unwrap_or(leaves);

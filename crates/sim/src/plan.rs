@@ -450,8 +450,10 @@ impl Plan {
     #[must_use]
     pub fn draw_faults(config: &RunConfig, prng: &Prng) -> Vec<TimedFault> {
         let mut faults = Vec::new();
-        for kind in config.kinds.iter().filter(|_| config.server_count > 0) {
-            draw::draw_kind(config, &mut prng.fork(kind.name()), kind, &mut faults);
+        if config.server_count > 0 {
+            for kind in config.kinds.iter() {
+                draw::draw_kind(config, &mut prng.fork(kind.name()), kind, &mut faults);
+            }
         }
         if !config.leave_broken {
             let repairs = [

@@ -324,7 +324,8 @@ impl World {
 
     /// Describes the servers, for the report of a run that makes no progress.
     pub(crate) fn describe(&self) -> String {
-        let (end, (_, members)) = (self.ledger.end(), self.ledger.committed_members());
+        let end = self.ledger.end();
+        let (_, members) = self.ledger.committed_members();
         let version = self.ledger.model.newest().version;
         let mut text =
             format!("{end} committed entries, members {members}, cluster version {version};");

@@ -78,7 +78,9 @@ impl Image {
     }
 
     pub(super) fn set_len(&mut self, size: usize) {
-        if let Some(versions) = self.versions.as_mut().filter(|_| size != self.live.size()) {
+        if let Some(versions) = &mut self.versions
+            && size != self.live.size()
+        {
             versions.sizes.extend([self.live.size(), size]);
         }
         if size < self.size() {

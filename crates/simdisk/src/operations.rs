@@ -262,9 +262,9 @@ impl DiskState {
         if size > present {
             drop(holes.split_off(&(present / PAGE_SIZE_BYTES)));
         }
-        holes.extend(
-            (present.div_ceil(PAGE_SIZE_BYTES)..size / PAGE_SIZE_BYTES).filter(|_| leaves_holes),
-        );
+        if leaves_holes {
+            holes.extend(present.div_ceil(PAGE_SIZE_BYTES)..size / PAGE_SIZE_BYTES);
+        }
         self.image_mut(handle.file).set_len(size);
         drop(self.file(handle.file).take_misreads(size, usize::MAX));
         if size < present {
@@ -355,8 +355,10 @@ impl Disk for SimDisk {
         self.act("measure", "", |state| {
             state.admit(self.cycle, 0)?;
             let used = state.size_bytes();
-            let reported = state.capacity_bytes.filter(|_| !state.is_quota);
-            Ok(reported.map_or(u64::MAX, |capacity| capacity.saturating_sub(used)))
+            match state.capacity_bytes {
+                Some(capacity) if !state.is_quota => Ok(capacity.saturating_sub(used)),
+                _ => Ok(u64::MAX),
+            }
         })
     }
 }

@@ -30,14 +30,18 @@ impl Versions {
     /// Reverts the file's size, and each sector, to a random earlier unsynced value, each with
     /// probability 1/2.
     pub(super) fn revert_some(&self, file: &mut Pages, prng: &mut Prng) {
-        if let Some(size) = prng.pick(&self.sizes).filter(|_| prng.chance(1, 2)) {
+        if let Some(size) = prng.pick(&self.sizes)
+            && prng.chance(1, 2)
+        {
             file.resize(*size);
         }
         for (page, versions) in &self.pages {
             for start in (0..PAGE_SIZE_BYTES).step_by(SECTOR_SIZE_BYTES) {
                 let offset = page * PAGE_SIZE_BYTES + start;
                 let size = file.size().saturating_sub(offset).min(SECTOR_SIZE_BYTES);
-                if let Some(version) = prng.pick(versions).filter(|_| size > 0 && prng.chance(1, 2))
+                if let Some(version) = prng.pick(versions)
+                    && size > 0
+                    && prng.chance(1, 2)
                 {
                     file.write_at(offset, &content(version.as_ref())[start..start + size]);
                 }

@@ -78,8 +78,8 @@ pub(super) fn check_stale_reads(history: &History) -> Result<(), String> {
     let episodes = history.episodes();
     let mut written: BTreeMap<(&Bytes, &Bytes), u64> = BTreeMap::new();
     let is_failed = |it: &Episode<'_>| matches!(it.completed, Some((_, Outcome::Failed(_))));
-    for episode in episodes.iter().filter(|episode| !is_failed(episode)) {
-        for action in episode.operation.actions().filter(|_| episode.operation.may_write()) {
+    for episode in episodes.iter().filter(|it| it.operation.may_write() && !is_failed(it)) {
+        for action in episode.operation.actions() {
             if let Action::Put { key, value } = action {
                 written.entry((key, value)).or_insert(episode.called);
             }

@@ -215,7 +215,9 @@ fn records(server: &Server) -> Vec<(i64, Bytes)> {
     with_table(server, |view| {
         let scanned = view.scan(TableId::Records, &[], None, &mut |key, value| {
             let name = DamagedRecordName::guess(key, value);
-            if let Some(revision) = name.revision.filter(|_| !name.is_tombstone) {
+            if !name.is_tombstone
+                && let Some(revision) = name.revision
+            {
                 records.insert(revision.0, Bytes::copy_from_slice(value));
             }
             ControlFlow::Continue(())

@@ -145,9 +145,12 @@ impl SimCoordinator {
     /// Sends one server, or all, a hint that the leader is dead, whether or not that is true.
     fn send_false_hints(&mut self, world: &mut World) {
         let all: Vec<_> = self.links.values().map(|(link, _)| *link).collect();
-        let only = self.prng.pick(&all).copied().filter(|_| self.prng.chance(1, 2));
+        let targets = match self.prng.pick(&all) {
+            Some(&link) if self.prng.chance(1, 2) => vec![link],
+            _ => all,
+        };
         let leader = self.prng.between(1, world.config.servers);
-        for link in all.into_iter().filter(|link| only.is_none_or(|it| it == *link)) {
+        for link in targets {
             world.sometimes.lies += 1;
             self.send_to_server(world, link, ToServer::LeaderLost { leader });
         }
@@ -166,7 +169,10 @@ impl SimCoordinator {
                 inputs.push(Input::Closed(link));
             }
             let is_silent = server.paused || !self.is_up || !self.is_reachable(world, id);
-            let Some(report) = report_of(server).filter(|_| !is_silent) else { continue };
+            if is_silent {
+                continue;
+            }
+            let Some(report) = report_of(server) else { continue };
             let (link, _) = *self.links.entry(id).or_insert_with(|| {
                 let link = LinkId(self.link_next);
                 self.link_next += 1;
@@ -255,8 +261,11 @@ impl SimCoordinator {
 
     fn send_log_state(&mut self, world: &mut World, id: MemberId) {
         let server = &world.servers[&id];
-        let link = self.links.get(&id).filter(|_| !server.paused && self.is_reachable(world, id));
-        if let Some((&(link, _), report)) = link.zip(report_of(server)) {
+        if let Some(&(link, _)) = self.links.get(&id)
+            && !server.paused
+            && self.is_reachable(world, id)
+            && let Some(report) = report_of(server)
+        {
             self.send_to_coordinator(
                 world,
                 vec![Input::Message(link, ToCoordinator::LogState(report))],

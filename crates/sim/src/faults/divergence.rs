@@ -42,7 +42,9 @@ fn provoke(world: &mut World, id: MemberId) {
         world.servers.lanes(id).map(|it| (it.machine.kv().applied(), it.machine.kv().state_hash()))
     };
     let is_equal = |other: &MemberId| *other != id && hash(*other) == hash(id);
-    if let Some(leader) = world.leader().filter(|_| world.members_in_use().iter().any(is_equal)) {
+    if let Some(leader) = world.leader()
+        && world.members_in_use().iter().any(is_equal)
+    {
         let ticket = world.ticket(leader, |_, _| ());
         world.propose(leader, ticket, Request::Put(put(KEY, "right")));
     }

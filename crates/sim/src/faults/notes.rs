@@ -60,8 +60,8 @@ impl Notes {
         };
         for id in targets {
             let replaced = self.armed.insert((id, kind), item);
-            if let Some(earlier) =
-                replaced.filter(|_| world.servers[&id].disk.pending_failures()[kind])
+            if let Some(earlier) = replaced
+                && world.servers[&id].disk.pending_failures()[kind]
             {
                 world.notes.add(
                     earlier,

@@ -177,8 +177,10 @@ impl Operators {
             return self.end_task(world, &task);
         }
         // Prefer the leader, which rejects fewer requests.
-        let leader = world.leader().filter(|_| self.prng.chance(2, 3));
-        let server = leader.or_else(|| self.prng.pick(&world.servers_in_use()).copied());
+        let server = match world.leader() {
+            Some(leader) if self.prng.chance(2, 3) => Some(leader),
+            _ => self.prng.pick(&world.servers_in_use()).copied(),
+        };
         let Some((server, known)) =
             server.and_then(|id| Some((id, world.servers[&id].members.clone()?)))
         else {
@@ -214,7 +216,10 @@ impl Operators {
             Some(Outcome::Changed(Err(Refusal::Change(
                 ChangeError::AlreadyMember(_) | ChangeError::IdReused { .. },
             )))) => {
-                task.request.take_if(|_| !task.maybe_done || task.try_count >= TRY_COUNT_MAX / 2);
+                let retries_unchanged = task.maybe_done && task.try_count < TRY_COUNT_MAX / 2;
+                if !retries_unchanged {
+                    task.request = None;
+                }
             }
             Some(Outcome::Changed(Ok(_) | Err(Refusal::Change(_))) | Outcome::Transferred(_)) => {
                 if let Some(refusal) = task.refusal {
@@ -366,7 +371,10 @@ impl Task {
     /// Whether an earlier attempt had an unknown outcome, and `known` shows that the requested
     /// changes are already in effect.
     fn is_fulfilled(&self, known: &Members) -> bool {
-        let Some(changes) = self.changes().filter(|_| self.maybe_done) else { return false };
+        if !self.maybe_done {
+            return false;
+        }
+        let Some(changes) = self.changes() else { return false };
         changes.iter().all(|change| match change {
             Change::AddVoter { id, .. } | Change::AddLearner { id, .. } => known.contains(*id),
             Change::Remove { id } => !known.contains(*id),

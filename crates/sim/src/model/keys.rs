@@ -108,7 +108,7 @@ impl Keys {
 
     fn record(&mut self, kv: KeyValue, is_delete: bool) {
         let revision = kv.mod_revision.0;
-        let prev_kv = self.get(&kv.key, revision - 1).filter(|_| kv.version != 1).cloned();
+        let prev_kv = if kv.version == 1 { None } else { self.get(&kv.key, revision - 1).cloned() };
         let pair = (!is_delete).then(|| kv.clone());
         let size_bytes = kv.encode().len() as u64;
         let versions = self.versions.entry(kv.key.clone()).or_default();

@@ -226,7 +226,7 @@ fn execute(keys: &mut Keys, chosen: &Chosen<'_>, next: i64) -> ResponseOp {
     match chosen {
         Chosen::Range(request) => ResponseOp::Range(range(keys, request, keys.revision())),
         Chosen::Put(put) => {
-            let prev_kv = keys.get(&put.key, next).filter(|_| put.prev_kv).cloned();
+            let prev_kv = if put.prev_kv { keys.get(&put.key, next).cloned() } else { None };
             keys.put(put, next);
             ResponseOp::Put(PutResponse { revision: Revision(next), prev_kv, deferred: None })
         }

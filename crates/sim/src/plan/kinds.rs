@@ -215,8 +215,12 @@ impl FaultKinds {
     /// affect the others.
     #[must_use]
     pub fn draw(self, prng: &mut Prng, num: u64, den: u64) -> Self {
-        let drawn: Self =
-            FaultKind::ALL.iter().copied().filter(|_| prng.chance(num, den)).collect();
+        let mut drawn = Self::NONE;
+        for &kind in FaultKind::ALL {
+            if prng.chance(num, den) {
+                drawn = drawn.with(kind);
+            }
+        }
         Self(self.0 & drawn.0)
     }
 }
@@ -313,10 +317,12 @@ impl FaultChoice {
         for word in text.split(',').filter(|word| !word.is_empty()) {
             if let Some(name) = word.strip_prefix('-') {
                 let kind = name.parse()?;
-                (self.on, self.off) = (self.on.without(kind), self.off.with(kind));
+                self.on = self.on.without(kind);
+                self.off = self.off.with(kind);
             } else {
                 let kind = word.strip_prefix('+').unwrap_or(word).parse()?;
-                (self.on, self.off) = (self.on.with(kind), self.off.without(kind));
+                self.on = self.on.with(kind);
+                self.off = self.off.without(kind);
             }
         }
         Ok(self)

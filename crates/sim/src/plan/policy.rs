@@ -34,7 +34,13 @@ impl Policy {
         let time = Retention::Time(Duration::from_millis(prng.one_of(&[200, 1_000])));
         let revisions = Retention::Revisions(prng.one_of(&[1, 10]));
         let compact = Self::Compact(prng.one_of(&[time, revisions]));
-        Self::SWITCHES.into_iter().chain([compact]).filter(|_| prng.chance(1, 4)).collect()
+        let mut drawn = Vec::new();
+        for policy in Self::SWITCHES.into_iter().chain([compact]) {
+            if prng.chance(1, 4) {
+                drawn.push(policy);
+            }
+        }
+        drawn
     }
 
     pub(crate) fn name(self) -> &'static str {

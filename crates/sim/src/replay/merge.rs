@@ -174,7 +174,9 @@ impl<'a> Merge<'a> {
             let events = self.recording.on_frame_sent(at, (server.member, to), &frame, is_lost);
             self.sent.insert(name, events);
         }
-        if let Some(kind) = seen.ended.filter(|_| has_ended(self.servers, server, turn)) {
+        if let Some(kind) = seen.ended
+            && has_ended(self.servers, server, turn)
+        {
             self.recording.on_down(at, server.member, kind);
             self.recording.process_changed(at, server.member, false);
         }

@@ -102,7 +102,8 @@ impl Simulation {
             self.world.record_step();
             let next = STAGES.into_iter().find(|stage| *stage > self.world.stage);
             self.world.enter(next.unwrap_or(Stage::Done));
-            (self.stage_began, self.limit) = (self.world.now, self.time_limit());
+            self.stage_began = self.world.now;
+            self.limit = self.time_limit();
             return Ok(());
         }
         self.world.step();

@@ -159,7 +159,11 @@ fn draw_kinds(choice: FaultChoice, has_lease: bool, prng: &mut Prng) -> FaultKin
     for _ in 0..prng.one_of(&[1, 2, 2, 3, 3, 4]) {
         let Some(theme) = prng.pick(&themes) else { break };
         kinds = prng.pick(theme).into_iter().fold(kinds, admit);
-        kinds = theme.iter().filter(|_| prng.chance(1, 3)).fold(kinds, admit);
+        for kind in *theme {
+            if prng.chance(1, 3) {
+                kinds = admit(kinds, kind);
+            }
+        }
     }
     if prng.chance(5, 6) {
         kinds = choice.admit(kinds, prng.one_of(&POWER_LOSSES));

@@ -248,9 +248,8 @@ impl<O> Script<O> {
 /// Parses a line of the form `client NUMBER after TIME OPERATION`.
 fn read_line<O: FromStr<Err: fmt::Display>>(statement: &str) -> Result<Line<O>, String> {
     let wrong = || "write client NUMBER after TIME OPERATION".to_owned();
-    let mut words = statement.splitn(5, ' ');
-    let mut next = || words.next().ok_or_else(wrong);
-    let (_, client, after_word, time, rest) = (next()?, next()?, next()?, next()?, next()?);
+    let words: Vec<&str> = statement.splitn(5, ' ').collect();
+    let [_, client, after_word, time, rest] = words[..] else { return Err(wrong()) };
     let client = client.parse().map_err(|_| format!("not a client: {client}"))?;
     if after_word != "after" || client > CLIENT_MAX {
         return Err(wrong());

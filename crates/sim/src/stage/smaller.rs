@@ -66,14 +66,15 @@ impl<O: Clone + PartialEq> Shrink for Script<O> {
 
     /// Removes the items `first..end`. Operations are numbered first, then the faults.
     fn without(&self, first: usize, end: usize) -> Self {
-        let mut number = 0;
-        let mut is_kept = || {
-            number += 1;
-            !(first..end).contains(&(number - 1))
-        };
-        let lines = self.lines.iter().filter(|_| is_kept()).cloned().collect();
-        let faults = self.faults.iter().filter(|_| is_kept()).cloned().collect();
-        Self { lines, faults, ..self.clone() }
+        let line_count = self.lines.len();
+        let is_kept = |number: usize| !(first..end).contains(&number);
+        let lines = self.lines.iter().zip(0..).filter(|(_, number)| is_kept(*number));
+        let faults = self.faults.iter().zip(line_count..).filter(|(_, number)| is_kept(*number));
+        Self {
+            lines: lines.map(|(line, _)| line.clone()).collect(),
+            faults: faults.map(|(fault, _)| fault.clone()).collect(),
+            ..self.clone()
+        }
     }
 
     fn simpler(&self) -> Vec<(String, Self)> {

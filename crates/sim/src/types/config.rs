@@ -209,7 +209,7 @@ impl ClusterConfig {
         let interval = Some(self.scrub_interval).filter(|interval| !interval.is_zero());
         IntegrityOptions {
             scrub_interval: interval,
-            comparison_interval: interval.filter(|_| self.compares_hashes),
+            comparison_interval: if self.compares_hashes { interval } else { None },
             retry_interval: self.election_timeout / 2,
             // Process little data per step, so that scrubbing and hashing interleave with other
             // work.

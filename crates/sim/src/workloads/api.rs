@@ -108,7 +108,9 @@ impl Api {
     }
 
     fn send_due(&mut self, world: &mut World) {
-        while let Some((at, line)) = self.lines.front().filter(|_| !self.idle.is_empty()) {
+        while !self.idle.is_empty()
+            && let Some((at, line)) = self.lines.front()
+        {
             if let Some(delay) =
                 at.checked_sub(world.now.since(Instant::ZERO)).filter(|it| !it.is_zero())
             {
@@ -130,7 +132,8 @@ impl Api {
             self.lines.pop_front();
             if let (Sequel::Repeat, Some(next)) = (&planned.sequel, &mut self.next_op) {
                 // This may acknowledge a delayed operation, which must then be rejected.
-                (next.acked, next.op) = (OpId(next.op.0.saturating_sub(2)), OpId(next.op.0 + 1));
+                next.acked = OpId(next.op.0.saturating_sub(2));
+                next.op = OpId(next.op.0 + 1);
             }
             let connection = self.take_connection(request);
             Self::send(world, connection, planned, 1);

@@ -85,7 +85,10 @@ impl Audits {
 
 /// Sends the queries one at a time, from the last.
 fn read(world: &mut World, server: MemberId, mut queries: Vec<Query>) {
-    let Some(query) = queries.pop().filter(|_| world.stage == Stage::Faults) else { return };
+    if world.stage != Stage::Faults {
+        return;
+    }
+    let Some(query) = queries.pop() else { return };
     let ask = CallRequest::Read { query, linearizable: false };
     let timeout = world.config.election_timeout;
     let call = Call { client: endpoints::ROOT, server, user: None, ask, timeout };

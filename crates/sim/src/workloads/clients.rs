@@ -380,9 +380,9 @@ impl Clients {
             if is_compaction || effect.writes_keys() {
                 history.place(now, *name, place);
             }
-        } else if let Some((operation, seen)) = self
-            .change_of(model, index)
-            .filter(|_| world.stage < Stage::Verdict && !self.all.is_empty())
+        } else if world.stage < Stage::Verdict
+            && !self.all.is_empty()
+            && let Some((operation, seen)) = self.change_of(model, index)
         {
             let name = OpName { client: OTHERS, op: index.0 };
             history.invoke(now, name, operation);

@@ -99,7 +99,8 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
 /// Gives the other clients few operations, because each refused write takes its whole timeout.
 fn expect_refusals(draft: &mut Draft, size_bytes: usize) {
     draft.expect_data(size_bytes);
-    (draft.mix.fills_tables, draft.ops_max) = (true, draft.ops_max.min(20));
+    draft.mix.fills_tables = true;
+    draft.ops_max = draft.ops_max.min(20);
 }
 
 struct Flooder {

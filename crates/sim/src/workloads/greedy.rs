@@ -104,9 +104,10 @@ impl Greedy {
         world.later(TICK_INTERVAL, Self::send_light_request);
         let is_pending = self.light.is_some_and(|(id, ticket)| world.is_pending(id, ticket));
         let last = self.light.map(|(id, _)| id).filter(|id| world.servers[id].is_up());
-        let Some(id) = last.or_else(|| self.draw_server(world)).filter(|_| !is_pending) else {
+        let Some(id) = last.or_else(|| self.draw_server(world)) else { return };
+        if is_pending {
             return;
-        };
+        }
         let sender = Sender {
             connection: LIGHT_CONNECTION,
             prefix: PREFIXES[0],

@@ -82,11 +82,11 @@ impl LateRenewers {
             return;
         }
         // Prefer the leader, because forwarding makes the arrival time less predictable.
-        let leader = world.leader().filter(|_| self.prng.chance(1, 2));
-        let Some(server) = leader.or_else(|| self.prng.pick(&world.servers_in_use()).copied())
-        else {
-            return;
+        let server = match world.leader() {
+            Some(leader) if self.prng.chance(1, 2) => Some(leader),
+            _ => self.prng.pick(&world.servers_in_use()).copied(),
         };
+        let Some(server) = server else { return };
         let grant = CallRequest::Write(Request::GrantLease { lease, ttl_s });
         let ask = match kind {
             Kind::Grant => {

@@ -90,8 +90,10 @@ impl Latency {
     /// Sends a request to `server`, or to a random member if that is not one.
     fn send(&mut self, world: &mut World, server: MemberId) {
         let members = world.members_in_use();
-        let other = self.prng.pick(&members).filter(|_| !members.contains(&server));
-        let server = other.copied().unwrap_or(server);
+        let server = match self.prng.pick(&members) {
+            Some(&other) if !members.contains(&server) => other,
+            _ => server,
+        };
         let key = "absent".into();
         // A sync may take as long as a heartbeat interval.
         let (what, ask) = if world.config.free_disks && self.left.is_multiple_of(2) {

@@ -159,7 +159,10 @@ impl Contenders {
             State::Holding(..) => return,
             State::Releasing(..) => State::Waiting,
         };
-        let others = it.calls.drain(..).filter(|_| self.prng.chance(2, 3));
-        others.for_each(|number| self.calls.cancel(world, number));
+        for other in it.calls.drain(..) {
+            if self.prng.chance(2, 3) {
+                self.calls.cancel(world, other);
+            }
+        }
     }
 }

@@ -47,11 +47,10 @@ impl Actor for Holders {
 
 impl Holders {
     fn on_wake(&mut self, world: &mut World, holder: u64) {
-        let Some(&server) =
-            self.prng.pick(&world.servers_in_use()).filter(|_| world.stage < Stage::Recovery)
-        else {
+        let Some(&server) = self.prng.pick(&world.servers_in_use()) else { return };
+        if world.stage >= Stage::Recovery {
             return;
-        };
+        }
         let sent = world.now;
         let held = self.held.get(&holder).filter(|(.., until)| sent < *until);
         let (lease, ttl, ask) = if let Some(&(lease, ttl, _)) = held {

@@ -132,8 +132,9 @@ impl Logins {
         let Some(process) = Process::draw(world, &mut self.prng) else { return };
         let age = self.prng.below(TOKEN_COUNT_MAX).min(self.prng.below(TOKEN_COUNT_MAX));
         let newest_first = (0..self.tokens.len()).rev().zip(0..=age);
-        let Some((number, _)) = newest_first.last().filter(|_| self.prng.chance(7, 8)) else {
-            return self.log_in(world, process);
+        let number = match newest_first.last() {
+            Some((number, _)) if self.prng.chance(7, 8) => number,
+            _ => return self.log_in(world, process),
         };
         let (token, number) = match self.tokens[number].clone() {
             Token::Simple(text) if self.prng.chance(1, 16) => {
@@ -222,8 +223,9 @@ impl Logins {
                 ((!is_outdated(it, status)).then(|| it.clone()), Some(it.user.clone()))
             }
         };
-        let Some(user) = user.filter(|_| known.is_none()) else {
-            return self.on_verified(world, request, known);
+        let user = match user {
+            Some(user) if known.is_none() => user,
+            _ => return self.on_verified(world, request, known),
         };
         let linearizable = !reads_locally(world, process);
         process.read_login(world, user, linearizable, move |it: &mut Self, world, found| {
@@ -253,9 +255,10 @@ impl Logins {
             format!("{} is {}", plain(&number), plain(&by))
         });
         world.report(&TokenReport::Verified { server, number, floor, now, user });
-        let Some((by, number)) = by.zip(number).filter(|_| world.stage == Stage::Faults) else {
+        if world.stage != Stage::Faults {
             return;
-        };
+        }
+        let Some((by, number)) = by.zip(number) else { return };
         let is_sent = match &mut request.attempts {
             Some(attempts) => attempts.retry_as(by.clone()),
             // On an up-to-date server, most requests end here to save time.
@@ -297,8 +300,10 @@ impl Logins {
         let interval = cache.broadcast_interval();
         world.later(interval, move |it: &mut Self, world| it.broadcast(world, from));
         for id in world.server_ids().into_iter().filter(|id| *id != from.id) {
-            let is_open = world.network.is_open(Endpoint::Server(from.id), Endpoint::Server(id));
-            let Some(to) = Process::of(world, id).filter(|_| is_open) else { continue };
+            if !world.network.is_open(Endpoint::Server(from.id), Endpoint::Server(id)) {
+                continue;
+            }
+            let Some(to) = Process::of(world, id) else { continue };
             let received = now(world, to).instant;
             let cache = self.cache(world, to);
             for frame in frames.iter().filter(|frame| is_usage_frame(frame)) {

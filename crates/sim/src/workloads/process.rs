@@ -27,7 +27,8 @@ impl Process {
     /// Draws a server, and returns its process if that serves clients now.
     pub(super) fn draw(world: &mut World, prng: &mut Prng) -> Option<Self> {
         let id = *prng.pick(&world.servers_in_use())?;
-        Self::of(world, id).filter(|_| world.admit(id) == Admission::Serve)
+        let process = Self::of(world, id)?;
+        (world.admit(id) == Admission::Serve).then_some(process)
     }
 
     /// The process's lanes, unless it has ended.

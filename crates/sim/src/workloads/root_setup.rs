@@ -74,9 +74,11 @@ fn propose(world: &mut World, process: Process, mut requests: Vec<AuthRequest>) 
     };
     let write = (Request::Auth(request), Requester::default());
     process.propose(world, write, move |_: &mut RootSetup, world, reply| {
-        match reply.map(|it| it.outcome).filter(|_| world.stage == Stage::Faults) {
-            Some(Outcome::Done(Ok(_))) => propose(world, process, requests),
-            _ => retry(world, process),
+        let is_done = reply.is_some_and(|it| matches!(it.outcome, Outcome::Done(Ok(_))));
+        if is_done && world.stage == Stage::Faults {
+            propose(world, process, requests);
+        } else {
+            retry(world, process);
         }
     });
 }

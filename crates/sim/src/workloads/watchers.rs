@@ -167,8 +167,9 @@ impl Watchers {
                 && is_served(world, it.server)
         };
         let stream = client.connection.as_ref().filter(is_usable).map(|it| it.stream);
-        match stream.filter(|_| !(is_changing && client.prng.chance(1, 20))) {
-            Some(stream) => {
+        let drops_stream = stream.is_some() && is_changing && client.prng.chance(1, 20);
+        match stream {
+            Some(stream) if !drops_stream => {
                 client.consume(world);
                 if is_changing && client.prng.chance(1, 4) {
                     client.replace_watch(world, stream);
@@ -180,7 +181,7 @@ impl Watchers {
                     client.send(world, WatchIn::Progress { stream, revision: Revision(0) });
                 }
             }
-            None => {
+            _ => {
                 self.stream_count += 1;
                 client.connect(world, self.stream_count);
             }
@@ -233,9 +234,12 @@ impl WatchClient {
             no_delete: filter == 1,
         };
         // Watchers with equal requests share their responses.
-        let twin = self.watches.last().filter(|_| self.prng.chance(1, 3));
-        let request =
-            twin.map_or(request, |it| WatchRequest { start_revision, ..it.request.clone() });
+        let request = match self.watches.last() {
+            Some(twin) if self.prng.chance(1, 3) => {
+                WatchRequest { start_revision, ..twin.request.clone() }
+            }
+            _ => request,
+        };
         self.watches.push(Watch { request, id: None });
     }
 

@@ -90,8 +90,11 @@ impl Observer for LeaseTimes {
     }
 
     fn time_needed(&self, world: &World) -> Duration {
+        if world.stage < Stage::Recovery {
+            return Duration::ZERO;
+        }
         let ttls = world.ledger.model.newest().leases.values().map(|it| it.ttl_s.unsigned_abs());
-        Duration::from_secs(2 * ttls.max().filter(|_| world.stage >= Stage::Recovery).unwrap_or(0))
+        Duration::from_secs(2 * ttls.max().unwrap_or(0))
     }
 }
 

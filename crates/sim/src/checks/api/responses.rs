@@ -138,7 +138,8 @@ impl Responses {
                 what()
             );
             out.blame(Check::FailedIsHonest, detail, name);
-        } else if let Some(name) = name.filter(|_| effect.writes_keys())
+        } else if let Some(name) = name
+            && effect.writes_keys()
             && let Some(first) = self.executed.insert(name, index)
         {
             out.blame(

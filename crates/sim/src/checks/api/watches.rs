@@ -217,7 +217,9 @@ impl Watcher {
             // The previous value of a compacted revision may be gone.
             let is_gone = event.kv.mod_revision.0 <= model.newest().compacted
                 && found.get(at).is_some_and(|it| it.prev_kv.is_none());
-            event.prev_kv.take_if(|_| is_gone || !self.request.prev_kv);
+            if is_gone || !self.request.prev_kv {
+                event.prev_kv = None;
+            }
         }
         self.next = from.max(upto + 1);
         if found == expected {

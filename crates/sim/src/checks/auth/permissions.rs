@@ -22,8 +22,10 @@ impl Observer for KnownPermissions {
             return;
         };
         // The ledger does not follow a process that has started on an empty disk.
-        let is_in_use = world.servers[&id].lifecycle == Lifecycle::InUse;
-        let Some(lanes) = world.servers.lanes(id).filter(|_| is_in_use) else { return };
+        if world.servers[&id].lifecycle != Lifecycle::InUse {
+            return;
+        }
+        let Some(lanes) = world.servers.lanes(id) else { return };
         let ledger = &world.ledger;
         let applied = lanes.machine.kv().applied().index;
         let is_local = matches!(notice, Notice::KnownLocally(_));

@@ -90,8 +90,10 @@ impl Observer for Resources {
     }
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
-        let (reclaimed, live) =
-            self.reclaimed.as_ref().filter(|_| world.stage == Stage::Cleanup)?;
+        if world.stage != Stage::Cleanup {
+            return None;
+        }
+        let (reclaimed, live) = self.reclaimed.as_ref()?;
         let waste = |id: &MemberId| find_waste(world, &world.servers[id], reclaimed, live);
         world.members_in_use().iter().find_map(waste).map(|text| (Check::NothingLeaks, text))
     }

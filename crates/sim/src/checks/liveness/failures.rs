@@ -258,10 +258,10 @@ impl Pending {
             let faults = [Down, Blocked, Reading, Leaderless, Damage, Link(leader)];
             !world.ledger.members_of(leader).1.is_quorum(|it| !world.has_cause(it, &faults, since))
         };
-        let leader = world.raft_views(id)[1].leader.filter(|_| self.needs_leader());
+        let leader = world.raft_views(id)[1].leader;
         is_slow(id)
             || self.has_lost_leader(world, id, earlier)
-            || leader.is_some_and(|leader| is_slow(leader) || lacks_quorum(leader))
+            || (self.needs_leader() && leader.is_some_and(|it| is_slow(it) || lacks_quorum(it)))
             || (world.has_cause(id, &[Damage], since) && world.servers[&id].has_read_bad_record())
     }
 

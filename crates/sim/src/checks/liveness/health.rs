@@ -29,7 +29,9 @@ impl Observer for Health {
             }
             Notice::Tick if world.stage < Stage::Divergence => {
                 for (id, lanes) in world.servers.running() {
-                    if let Some(stall) = lanes.node.stall().filter(|_| !may_stall(world, id)) {
+                    if let Some(stall) = lanes.node.stall()
+                        && !may_stall(world, id)
+                    {
                         fail(Check::Progress, id, &format!("reports that {stall}"));
                     }
                     if lanes.node.is_disk_scarce() && !may_be_low(world, id) {

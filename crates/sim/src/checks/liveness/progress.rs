@@ -113,7 +113,10 @@ fn quorum_lacks(world: &World, committed: Index) -> Option<&'static str> {
 /// Whether a follower whose disk or `MachineLane` hangs with entries pending still accepts
 /// requests, instead of sending its clients to other servers.
 fn is_stuck(server: &Server) -> bool {
-    let Some(lanes) = server.lanes.as_ref().filter(|_| !server.paused) else { return false };
+    if server.paused {
+        return false;
+    }
+    let Some(lanes) = &server.lanes else { return false };
     let status = lanes.node.raft().own_status();
     let is_stalled = (server.disk_hangs && status.durable < status.last.index)
         || (server.hung_lane == Some(LaneId::Machine) && status.applied < status.commit);

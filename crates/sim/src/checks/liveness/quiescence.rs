@@ -53,7 +53,8 @@ fn rest_time(world: &World) -> Duration {
 }
 
 fn has_periodic_work(world: &World) -> bool {
-    let (config, (_, members)) = (&world.config, world.ledger.committed_members());
+    let config = &world.config;
+    let (_, members) = world.ledger.committed_members();
     let is_settled = |id| {
         let server = world.servers.get(&id);
         server.is_some_and(|it| it.build == Build::New && !it.disk.trouble().is_bounded)

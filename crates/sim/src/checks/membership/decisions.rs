@@ -48,8 +48,11 @@ fn try_removed_candidate(world: &World, raft: &Raft) -> Result<(), String> {
     let is_idle = status.role == RoleName::Leader
         && !status.log_incomplete
         && status.peers.iter().all(|peer| peer.role.is_some());
+    if !is_idle {
+        return Ok(());
+    }
     let is_removed = |id: &&MemberId| **id != status.id && raft.members().has_removed(**id);
-    let Some(&from) = world.servers.keys().find(is_removed).filter(|_| is_idle) else {
+    let Some(&from) = world.servers.keys().find(is_removed) else {
         return Ok(());
     };
     let to = status.id;

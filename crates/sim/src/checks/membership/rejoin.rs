@@ -90,7 +90,8 @@ fn objection(world: &World, report: &RejoinReport) -> Option<String> {
                 .then(|| format!("server {server} refuses its own volume: {foreign}"))
         }
         RejoinReport::Deleting { server, responding_count } => {
-            let ([_, view], elections) = (world.raft_views(*server), world.observer::<Elections>());
+            let [_, view] = world.raft_views(*server);
+            let elections = world.observer::<Elections>();
             let has_leader = view.leader.is_some_and(|id| elections.has_won(id, view.term));
             let reason = match world.servers[server].disk.peek_free_bytes() {
                 None => "its disk has ample space",

@@ -127,7 +127,10 @@ impl Observer for Integrity {
         if world.stage == Stage::Drain && world.members_in_use().iter().any(reports_damage) {
             return Some((Check::DamageIsRepaired, "a server still reports damage"));
         }
-        let (id, deadline) = self.diverging.filter(|_| !is_alarmed(world))?;
+        let (id, deadline) = self.diverging?;
+        if is_alarmed(world) {
+            return None;
+        }
         // A snapshot may have replaced the diverged state.
         let is_due = world.now < deadline || world.observer::<States>().check(world, id).is_err();
         is_due.then_some((

@@ -252,9 +252,10 @@ impl States {
             out.counts.add(exemptions::UNREAD_DAMAGE, 1);
             server.disk.mend_sectors();
         }
-        let Some(state) = model.at(kv.applied().index).filter(|_| !kv.is_applying()) else {
+        if kv.is_applying() {
             return Ok(());
-        };
+        }
+        let Some(state) = model.at(kv.applied().index) else { return Ok(()) };
         contents::compare(kv, table, model, state)?;
         if kv.is_index_on_disk() && !kv.is_expanding() && kv.applied() == self.replayed.applied() {
             compare_hashes(kv, table, &self.replayed)?;

@@ -242,7 +242,7 @@ impl Trial {
             cut_power(&machine.disk, &mut self.prng);
         }
         self.cluster.stop_all();
-        outdated.filter(|_| !self.acknowledged.is_empty())
+        if self.acknowledged.is_empty() { None } else { outdated }
     }
 
     /// Starts the damaged servers. A server that refuses must leave its files as they are.

@@ -87,7 +87,10 @@ impl Observer for TableTrials {
         let server = &world.servers[&id];
         let is_tried =
             can_try(world, server) && !outputs.iter().any(|it| matches!(it, LaneOutput::Fatal(_)));
-        let Some(lanes) = world.servers.lanes(id).filter(|_| is_tried) else { return };
+        if !is_tried {
+            return;
+        }
+        let Some(lanes) = world.servers.lanes(id) else { return };
         let applied = lanes.table.checkpointed();
         let is_indexed = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Indexed(_)));
         let is_moved = |it: &LaneOutput| matches!(it, LaneOutput::Machine(MachineIn::Moved(_)));
@@ -165,7 +168,9 @@ impl TableTrials {
         out.sometimes.migrations_interrupted += u64::from(is_interrupted);
         let disk = cut_power(&disk, prng);
         drop(replica);
-        if let Some(fatal) = outputs.into_iter().find(is_fatal).filter(|_| !is_interrupted) {
+        if let Some(fatal) = outputs.into_iter().find(is_fatal)
+            && !is_interrupted
+        {
             return Err(format!("the server exited before any fault: {}", plain(&fatal)));
         }
         disk.mend();
@@ -200,8 +205,10 @@ pub(crate) fn check_table(
     let check = || {
         let view = table.reader().view().map_err(|damage| damage.to_string())?;
         let kv = Kv::load(&view, Versions::OF_BUILD).map_err(|error| error.to_string())?;
-        let state = world.ledger.model.at(applied).filter(|_| kv.applied().index == applied);
-        let state = state.ok_or_else(|| format!("the state is at {}", kv.applied()))?;
+        let state = match world.ledger.model.at(applied) {
+            Some(state) if kv.applied().index == applied => state,
+            _ => return Err(format!("the state is at {}", kv.applied())),
+        };
         world.observer::<States>().compare(&kv)?;
         contents::compare(&kv, &view, &world.ledger.model, state)?;
         compare_records(world, &kv, &view)?;

@@ -54,10 +54,12 @@ impl Machines {
     /// Lets a machine's server delete its old data if it decides so.
     pub(super) fn reclaim_space(&mut self, world: &mut World, machine: MemberId) {
         let id = self.all[&machine].server;
-        let (server, Some(kept)) = (&world.servers[&id], self.old_data.get_mut(&id)) else {
+        let server = &world.servers[&id];
+        if server.paused {
             return;
-        };
-        let Some(lanes) = server.lanes.as_ref().filter(|_| !server.paused) else { return };
+        }
+        let Some(kept) = self.old_data.get_mut(&id) else { return };
+        let Some(lanes) = &server.lanes else { return };
         let has_leader = lanes.node.raft().knows_leader();
         let free_bytes = server.disk.peek_free_bytes();
         let conditions = ReclaimConditions {

@@ -112,7 +112,8 @@ impl Scenario {
             });
         }
         clients.retain(|client| !client.operations.is_empty());
-        let faults = self.plan.faults().iter().filter(|_| is_kept()).cloned().collect();
+        let mut faults = self.plan.faults().to_vec();
+        faults.retain(|_| is_kept());
         let mut smaller = self.with_plan(clients, faults);
         smaller.plan.extras.retain(|_| is_kept());
         smaller

@@ -35,7 +35,10 @@ pub(super) fn earlier(words: &[&str]) -> Vec<String> {
 /// Rounds all times down to two or three significant digits.
 pub(super) fn rounder(words: &[&str]) -> Vec<String> {
     let round = |word: &str, digit_count| {
-        let nanos = parse_time(word).ok().filter(|_| word.ends_with('s'))?;
+        if !word.ends_with('s') {
+            return None;
+        }
+        let nanos = parse_time(word).ok()?;
         let grain = 10_u64.pow((nanos.checked_ilog10()? + 1).saturating_sub(digit_count));
         Some(seconds(Duration::from_nanos(nanos - nanos % grain)))
     };

@@ -71,10 +71,11 @@ pub fn minimize(
     let Some(smallest) = repeated.filter(|it| scenario.expects(&it.violation)) else {
         return Some(Minimized { scenario, is_minimal: false, tried_count: 1 });
     };
+    let location = executor.panic_location();
     let mut search = Search {
         best: smallest.clone(),
         smallest,
-        location: executor.panic_location().filter(|_| violation.check == Check::NoPanic),
+        location: if violation.check == Check::NoPanic { location } else { None },
         passed: BTreeSet::new(),
         tried_count: 1,
         executor,
@@ -274,9 +275,10 @@ pub(super) fn first_failing<C: Sync, T: Send>(
         // first failure.
         while lock(&results).iter().all(|(_, failing)| failing.is_none()) {
             let index = next.fetch_add(1, Ordering::Relaxed);
-            let Some(candidate) = candidates.get(index).filter(|_| !executor.is_cancelled()) else {
+            let Some(candidate) = candidates.get(index) else { break };
+            if executor.is_cancelled() {
                 break;
-            };
+            }
             let failing = reproduce(candidate);
             lock(&results).push((index, failing));
         }

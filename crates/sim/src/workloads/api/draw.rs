@@ -152,7 +152,10 @@ impl Requests<'_> {
         self.number += 1;
         let user = self.prng.one_of(&["u0", "u0", "u1", "u1", "root"]);
         let mostly_root = if self.prng.chance(1, 4) { user } else { "root" };
-        if let Some(undo) = self.undo.take_if(|_| self.prng.chance(1, 6)) {
+        if self.undo.is_some()
+            && self.prng.chance(1, 6)
+            && let Some(undo) = self.undo.take()
+        {
             return ("root", undo);
         }
         match self.prng.pick(&self.kinds).expect("every run has puts") {
@@ -361,8 +364,8 @@ impl Requests<'_> {
                 0..=3 => options += &format!(" lease={}", self.lease()),
                 4 => options += " ignore-lease",
                 5 => {
-                    (value, options) =
-                        ("-".to_owned(), format!("{options} ignore-value lease={}", self.lease()))
+                    value = "-".to_owned();
+                    options += &format!(" ignore-value lease={}", self.lease());
                 }
                 _ => {}
             }

@@ -276,10 +276,10 @@ impl Client {
     }
 
     fn begin(&mut self, now: Instant, history: &mut History) -> Option<()> {
-        let is_opening = self.session_ttl_ms.filter(|_| self.session.client().is_none());
-        let request = match is_opening.filter(|_| !self.operations.is_empty()) {
-            Some(ttl_ms) => WorkloadRequest::OpenSession { ttl_ms },
-            None => WorkloadRequest::Do(self.memory.resolve(&self.operations.pop_front()?.intent)),
+        let needs_session = self.session.client().is_none() && !self.operations.is_empty();
+        let request = match self.session_ttl_ms {
+            Some(ttl_ms) if needs_session => WorkloadRequest::OpenSession { ttl_ms },
+            _ => WorkloadRequest::Do(self.memory.resolve(&self.operations.pop_front()?.intent)),
         };
         self.op_count += 1;
         let name = OpName { client: self.id, op: self.op_count };

@@ -208,7 +208,7 @@ impl Calls {
         let cleanup = it.call.finish(queues);
         let is_idle = queues.is_empty();
         close(world, process, it.stream);
-        let report = QueueReport::Abandoned(it.written.filter(|_| !is_done));
+        let report = QueueReport::Abandoned(if is_done { None } else { it.written });
         match cleanup {
             Some(txn) => clean_up(world, process, txn, report),
             None => world.report(&report),

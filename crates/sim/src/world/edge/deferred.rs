@@ -67,7 +67,8 @@ impl World {
 
     fn await_client(&mut self, mut sending: Sending) {
         let prng = self.prng(Purpose::Response(sending.id));
-        let pause = sending.pause.take_if(|_| prng.chance(1, 2));
+        let pauses_now = sending.pause.is_some() && prng.chance(1, 2);
+        let pause = if pauses_now { sending.pause.take() } else { None };
         self.offer_batch(sending.id, sending.reply.ticket);
         self.after(pause.unwrap_or_default(), |world| world.begin_batch(sending));
     }

@@ -25,8 +25,11 @@ impl World {
         let respond = move |world: &mut Self, response: Option<AccessResponse>| {
             let Some(response) = response else { return on_end(world, None) };
             world.carry((leader, id), &AccessFrame::Response(0, response), move |world, frame| {
-                match frame.filter(|_| world.servers[&id].incarnation == incarnation) {
-                    Some(AccessFrame::Response(_, response)) => on_end(world, Some(response)),
+                let is_same_process = world.servers[&id].incarnation == incarnation;
+                match frame {
+                    Some(AccessFrame::Response(_, response)) if is_same_process => {
+                        on_end(world, Some(response));
+                    }
                     _ => on_end(world, None),
                 }
             });

@@ -104,8 +104,10 @@ impl World {
         }
         for id in self.server_ids() {
             let now = self.local_time(id);
-            let is_paused = self.servers[&id].paused;
-            let Some(lanes) = self.servers.lanes_mut(id).filter(|_| !is_paused) else { continue };
+            if self.servers[&id].paused {
+                continue;
+            }
+            let Some(lanes) = self.servers.lanes_mut(id) else { continue };
             let status = lanes.node.raft().own_status();
             if status.leader.is_some()
                 && let Some((change, _)) = self.announcement(id).filter(|(_, at)| *at <= now)
@@ -230,8 +232,11 @@ impl World {
     }
 
     fn announcement(&self, id: MemberId) -> Option<(Change, Instant)> {
+        if !self.has_policy(Policy::Announce) {
+            return None;
+        }
         let server = &self.servers[&id];
-        let lanes = server.lanes.as_ref().filter(|_| self.has_policy(Policy::Announce))?;
+        let lanes = server.lanes.as_ref()?;
         let membership = lanes.node.raft().own_status().membership;
         lanes.policies.announcer.next(&membership, &own_info(id, server.incarnation))
     }
@@ -262,8 +267,11 @@ impl World {
     /// Decides whether to serve a client's request now.
     pub(crate) fn admit(&mut self, id: MemberId) -> Admission {
         let server = &self.servers[&id];
+        if server.paused {
+            return Admission::Serve;
+        }
         let gate = server.lanes.as_ref().and_then(|lanes| lanes.policies.gate);
-        let Some(gate) = gate.filter(|_| !server.paused) else { return Admission::Serve };
+        let Some(gate) = gate else { return Admission::Serve };
         let admission = gate.admit(self.local_time(id));
         if admission != Admission::Serve {
             self.record_decision(id, Policy::CatchUp, || plain(&admission));
@@ -277,9 +285,10 @@ impl World {
     /// `step` that lasted `took`.
     pub(in crate::world) fn pace_upkeep(&mut self, id: MemberId, took: Duration) -> Duration {
         let now = self.local_time(id);
-        let is_paced = self.has_policy(Policy::PaceUpkeep);
-        let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id).filter(|_| is_paced)
-        else {
+        if !self.has_policy(Policy::PaceUpkeep) {
+            return Duration::ZERO;
+        }
+        let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else {
             return Duration::ZERO;
         };
         let counts = replica.machine.operation_counts();

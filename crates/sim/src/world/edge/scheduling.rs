@@ -122,7 +122,10 @@ impl World {
                     self.sometimes.queued_fairly += 1;
                     is_started = false;
                 }
-                Submitted::Rejected => (is_started, is_rejected) = (false, true),
+                Submitted::Rejected => {
+                    is_started = false;
+                    is_rejected = true;
+                }
             }
         }
         let job = job.map(|(job, _)| job);
@@ -185,7 +188,10 @@ impl World {
         let sent_at = self.now;
         for &from in &ids {
             let is_paused = self.servers[&from].paused;
-            let Some((it, now)) = self.scheduling_of(from).filter(|_| !is_paused) else { continue };
+            let Some((it, now)) = self.scheduling_of(from) else { continue };
+            if is_paused {
+                continue;
+            }
             let load = it.scheduler.tick(now);
             self.start_queued(from);
             let Some(load) = load else { continue };

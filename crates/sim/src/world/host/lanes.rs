@@ -41,7 +41,7 @@ impl World {
         incarnation: u64,
     ) -> Option<&mut Lanes> {
         let server = self.server(id);
-        server.lanes.as_mut().filter(|_| server.incarnation == incarnation)
+        if server.incarnation == incarnation { server.lanes.as_mut() } else { None }
     }
 
     /// Delivers input to the server's current process after `delay`.
@@ -251,7 +251,8 @@ impl World {
 
     /// Records that a server passes entries to its state machine.
     pub(crate) fn record_commit(&mut self, id: MemberId, entries: &[Entry]) {
-        let (end, (_, members)) = (self.ledger.end(), self.ledger.committed_members());
+        let end = self.ledger.end();
+        let (_, members) = self.ledger.committed_members();
         for entry in entries {
             self.publish(&Notice::Committing(id, entry));
             let compacted = self.ledger.model.newest().compacted;

@@ -285,7 +285,10 @@ impl Server {
         was_damaged: bool,
     ) -> Result<(RecoveredState, Option<Write>), String> {
         let mut opened = Self::open(disk, options, now).map_err(|error| error.to_string());
-        let lost = opened.as_ref().ok().filter(|_| !was_damaged).and_then(|it| lost_record(&it.0));
+        let lost = match &opened {
+            Ok((replica, _)) if !was_damaged => lost_record(replica),
+            Ok(_) | Err(_) => None,
+        };
         let written = match &mut opened {
             Ok((replica, found)) if writes && !found.log_incomplete => {
                 Some(write_next(&mut replica.journal, found, now))

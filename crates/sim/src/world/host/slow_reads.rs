@@ -96,9 +96,10 @@ impl ReadAhead for Prefetcher {
 impl World {
     /// The time at which a state machine with unfinished work continues, unless it has input.
     pub(in crate::world) fn next_slice_at(&mut self, id: MemberId) -> Instant {
-        let Some(it) = self.slow_reads.as_mut().filter(|_| self.stage == Stage::Faults) else {
+        if self.stage != Stage::Faults {
             return self.now;
-        };
+        }
+        let Some(it) = &mut self.slow_reads else { return self.now };
         let (until, next) = it.machines.entry(id).or_default();
         let prng = self.draws.stream(self.now, Purpose::Storage(id));
         if *next < self.now && prng.chance(1, 3) {
@@ -113,9 +114,10 @@ impl World {
 
     /// The pause before a step of upkeep, so that merges and rewrites overlap checkpoints.
     pub(in crate::world) fn upkeep_pause(&mut self, id: MemberId) -> Duration {
-        let Some(it) = self.slow_reads.as_mut().filter(|_| self.stage == Stage::Faults) else {
+        if self.stage != Stage::Faults {
             return Duration::ZERO;
-        };
+        }
+        let Some(it) = &self.slow_reads else { return Duration::ZERO };
         let is_rewriting = self.servers[&id].disk.peek_size("table.new").is_some();
         let prng = self.draws.stream(self.now, Purpose::Storage(id));
         let may_wait = (prng.chance(1, 4) || is_rewriting)

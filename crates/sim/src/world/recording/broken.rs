@@ -40,7 +40,7 @@ impl Recording {
             broken.operations = involved.iter().map(|(index, _)| *index).collect();
             return broken;
         }
-        broken.event = self.last_event().filter(|_| violation.check != Check::RunEnds);
+        broken.event = if violation.check == Check::RunEnds { None } else { self.last_event() };
         broken.nodes.extend(broken.event.map(|id| self.run.events[id.0 as usize].node));
         broken
     }

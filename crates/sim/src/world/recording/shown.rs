@@ -92,7 +92,7 @@ impl Shown {
         for peer in &status.peers {
             let now = (peer.matched, peer.next);
             let is_new = self.peers.insert(peer.id, now) != Some(now);
-            if let Some(node) = node(peer.id).filter(|_| is_new) {
+            if is_new && let Some(node) = node(peer.id) {
                 let matched = peer.matched.0;
                 let next = peer.next.0;
                 changes.push(Change::Progress { peer: node, matched, next });

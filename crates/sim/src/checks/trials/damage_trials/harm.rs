@@ -169,7 +169,9 @@ pub(super) fn put_back(
     if !has_moved_on {
         let mut bytes = intact[path].clone();
         // The server may have appended records since, which the intact copy lacks.
-        if let Some(current) = now.get(path).filter(|_| path.ends_with(".rec")) {
+        if path.ends_with(".rec")
+            && let Some(current) = now.get(path)
+        {
             bytes.extend(current.iter().skip(bytes.len()));
         }
         write(disk, path, &bytes);

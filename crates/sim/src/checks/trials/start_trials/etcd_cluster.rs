@@ -97,7 +97,10 @@ impl EtcdCluster {
             F::Alarm => data.has_corrupt_alarm = true,
             F::NoWal => data.ids = None,
             F::NoMembers => data.members = None,
-            F::Corrupt => (data.state.hash, data.state.checksum) = (u64::MAX, u64::MAX),
+            F::Corrupt => {
+                data.state.hash = u64::MAX;
+                data.state.checksum = u64::MAX;
+            }
             F::OtherCluster => data.ids = Some((OTHER_CLUSTER, MemberId(at as u64 + 1))),
             F::OtherMembers => data.members = Some(with_infos(&initial_members(5))),
             F::NotRestored => data.is_restored = false,

@@ -49,8 +49,13 @@ pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
     let listing = responses.running.first_mut().map(|peer| draw_listing(scene.own, peer, prng));
     let mut settings = Settings { auto_rejoin, member_directory, ..settings_of(scene.own, 0) };
     let other = responses.running.first().and_then(|peer| peer.members.first());
-    let namesake =
-        other.filter(|_| prng.chance(1, 3)).inspect(|it| settings.name.clone_from(&it.info.name));
+    let mut is_name_taken = false;
+    if let Some(other) = other
+        && prng.chance(1, 3)
+    {
+        settings.name.clone_from(&other.info.name);
+        is_name_taken = true;
+    }
     let mut startup = Startup::new(settings, DiskState::Empty);
     let outcome = decide(&mut startup, &responses);
     let has_started =
@@ -59,8 +64,8 @@ pub(super) fn try_joining(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
     let is_right = match &outcome {
         Outcome::Join(Joining::AsLearner(id)) => listing == Some((*id, Stage::Added)),
         Outcome::Join(Joining::InsteadOf(id)) => listing == Some((*id, Stage::Unnamed)),
-        Outcome::Join(Joining::Add) => is_unlisted && namesake.is_none(),
-        Outcome::Refuse(Refusal::NameTaken { .. }) => is_unlisted && namesake.is_some(),
+        Outcome::Join(Joining::Add) => is_unlisted && !is_name_taken,
+        Outcome::Refuse(Refusal::NameTaken { .. }) => is_unlisted && is_name_taken,
         Outcome::Refuse(Refusal::Started(id)) => !auto_rejoin && has_started(*id),
         Outcome::Replace(targets) => auto_rejoin && targets.iter().all(|it| has_started(it.member)),
         Outcome::Wait(_) => listing.is_none(),
@@ -110,13 +115,14 @@ pub(super) fn try_readded(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Stri
     };
     let newest =
         listings.iter().max().filter(|(id, stage)| *id != scene.own && *stage == Stage::Added);
-    match found {
-        found if found == newest.filter(|_| is_own).map(|(id, _)| *id) => Ok(()),
-        found => Err(format!(
-            "a server with {} joins as {}, and its peers list {}",
-            plain(&data),
-            plain(&found),
-            plain(&listings)
-        )),
+    let expected = if is_own { newest.map(|(id, _)| *id) } else { None };
+    if found == expected {
+        return Ok(());
     }
+    Err(format!(
+        "a server with {} joins as {}, and its peers list {}",
+        plain(&data),
+        plain(&found),
+        plain(&listings)
+    ))
 }
