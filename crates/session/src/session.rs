@@ -237,8 +237,10 @@ impl Session {
     }
 
     fn begin_with(&mut self, now: Instant, kind: Kind, is_numbered: bool) -> Operation {
-        let numbering = self.numbering.as_mut().filter(|_| is_numbered);
-        let number = numbering.map(|numbering| (numbering.client, numbering.issue()));
+        let number = match &mut self.numbering {
+            Some(numbering) if is_numbered => Some((numbering.client, numbering.issue())),
+            _ => None,
+        };
         let deadline = now + self.operation_timeout;
         Operation {
             kind,

@@ -109,7 +109,10 @@ impl Harness {
 
     /// Queues a server's status report, unless it is down or the coordinator is partitioned.
     fn report(&mut self, world: &mut World, id: MemberId) {
-        let Some(status) = world.node(id).status().filter(|_| !self.is_cut_off) else { return };
+        if self.is_cut_off {
+            return;
+        }
+        let Some(status) = world.node(id).status() else { return };
         let link = LinkId(id.0);
         if self.prng.chance(1, 10) {
             let member = Some(id.0);

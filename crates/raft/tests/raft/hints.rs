@@ -56,7 +56,9 @@ fn failover_time(seed: u64, hinted: Option<MemberId>) -> Duration {
     while others.iter().all(|id| world.leader() != Some(*id)) {
         world.run_for(1);
         assert!(world.now.since(began) < Duration::from_secs(30), "no new leader was elected");
-        if let Some(hinted) = hinted.filter(|_| next_hint <= world.now) {
+        if let Some(hinted) = hinted
+            && next_hint <= world.now
+        {
             next_hint = world.now + Duration::from_millis(50);
             world.turn(hinted, vec![Input::LeaderSuspected]);
         }

@@ -155,8 +155,8 @@ pub(crate) fn step(world: &mut World, params: &RunConfig, prng: &mut Prng) {
         }
         71..76 if params.spares > 0 => change_members(world, leader, prng),
         76..79 if params.spares > 0 => {
-            let to = prng.pick(&ids).copied().filter(|_| prng.chance(3, 4));
-            world.transfer(leader, to);
+            let to = *prng.pick(&ids).expect("the cluster has servers");
+            world.transfer(leader, prng.chance(3, 4).then_some(to));
         }
         // Send a false hint that the leader has failed, as a coordinator might.
         79..84 => world.turn(id, vec![Input::LeaderSuspected]),

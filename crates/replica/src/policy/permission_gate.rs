@@ -286,7 +286,7 @@ impl PermissionGate {
         // A server that receives no entries would not learn of later restrictions.
         let is_replicating = !self.observed.is_receiving_snapshot && !self.observed.is_disk_full;
         let is_wanted = self.has_caught_up && is_replicating && self.leader_auth.is_none();
-        self.wanted_read().filter(|_| is_wanted && self.delegate().is_some())
+        if is_wanted && self.delegate().is_some() { self.wanted_read() } else { None }
     }
 
     /// Records the leader's response to a request for the auth status that began in `round`.
@@ -310,7 +310,7 @@ impl PermissionGate {
         let is_held_up = self.lag.is_lagging()
             || self.observed.is_receiving_snapshot
             || self.observed.is_missing_entries;
-        self.leader_id.filter(|_| self.is_following() && is_held_up)
+        if self.is_following() && is_held_up { self.leader_id } else { None }
     }
 
     /// Whether a delegated check with this auth status may admit a client.

@@ -111,9 +111,9 @@ fn with_a_gap(founders: &[u64], members: Option<&[u64]>, commit: u64) -> SimDisk
     format(&disk, &Identity { members: of(founders), ..identity() }).unwrap();
     let mut at = opened(&disk);
     for index in 1..=20 {
-        let entry = match members.filter(|_| index == 19) {
-            Some(ids) => configuration(1, index, &of(ids)),
-            None => entry(1, index, 300),
+        let entry = match members {
+            Some(ids) if index == 19 => configuration(1, index, &of(ids)),
+            _ => entry(1, index, 300),
         };
         at.journal.append(&write(hard_state(1, 1, commit), None, vec![entry])).unwrap();
     }

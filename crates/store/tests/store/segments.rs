@@ -117,7 +117,12 @@ fn write_randomly(table: &mut Table, model: &mut Model, next: &mut u64, prng: &m
         }
         4 | 5 => {
             let first = prng.below(*next + 1);
-            let doomed: Vec<u64> = (first..first + 40).filter(|_| prng.chance(3, 4)).collect();
+            let mut doomed = Vec::new();
+            for number in first..first + 40 {
+                if prng.chance(3, 4) {
+                    doomed.push(number);
+                }
+            }
             model.retain(|number, _| !doomed.contains(number));
             remove(table, doomed.into_iter()).unwrap();
         }

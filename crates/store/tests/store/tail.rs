@@ -69,7 +69,8 @@ fn unreadable_sector_in_a_torn_batch_is_damage() {
 fn torn_write_is_not_damage() {
     let disk = fill(formatted(), 2);
     for unwritten in 1..16 {
-        let (disk, mut bytes) = (disk.copy(), disk.contents(PATH));
+        let mut bytes = disk.contents(PATH);
+        let disk = disk.copy();
         let sectors = bytes.chunks_mut(512).skip(2).take(4).enumerate();
         sectors.filter(|(at, _)| unwritten >> at & 1 == 1).for_each(|(_, it)| it.fill(0));
         disk.set_contents(PATH, &bytes);

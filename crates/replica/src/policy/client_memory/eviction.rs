@@ -48,13 +48,13 @@ fn needed_bytes<T>(
     idle_count: Option<&u32>,
 ) -> Option<usize> {
     let held_bytes = pool.held_bytes(client);
-    match idle_count.filter(|_| held_bytes > 0) {
-        // With less than a quarter, all active clients would take turns on a few grants.
-        None => Some(size_bytes.max(pool.size_bytes() / 4)),
+    match idle_count {
         // A further grant must leave as much free as the client then holds.
-        Some(SELF_STALL_TICK_COUNT..) => {
+        Some(SELF_STALL_TICK_COUNT..) if held_bytes > 0 => {
             Some(held_bytes.saturating_add(size_bytes.saturating_mul(2)))
         }
-        Some(_) => None,
+        Some(_) if held_bytes > 0 => None,
+        // With less than a quarter, all active clients would take turns on a few grants.
+        _ => Some(size_bytes.max(pool.size_bytes() / 4)),
     }
 }

@@ -147,8 +147,8 @@ fn random_demands_stay_within_the_pool_and_are_all_served() {
             } else if let Some(grant) = grants.pop() {
                 memory.release(grant);
             }
-            if let Some(place) = places.pop_if(|_| prng.chance(1, 10)) {
-                memory.cancel(place);
+            if !places.is_empty() && prng.chance(1, 10) {
+                memory.cancel(places.pop().unwrap());
             }
             while let Some((_, grant)) = memory.grant_next() {
                 grants.insert(0, grant);

@@ -62,8 +62,10 @@ impl PermissionGate {
 
     /// The time at which the server begins to lag, unless it applies more entries.
     pub(super) fn lag_due(&self) -> Instant {
-        let awaited = self.lag.awaited.filter(|_| !self.lag.is_lagging);
-        awaited.map_or(Instant::NEVER, |(_, due)| due)
+        match self.lag.awaited {
+            Some((_, due)) if !self.lag.is_lagging => due,
+            _ => Instant::NEVER,
+        }
     }
 
     pub(super) fn update_outage(&mut self) {

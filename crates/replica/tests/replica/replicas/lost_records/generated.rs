@@ -61,7 +61,9 @@ impl Model {
                 let mut expected = self.get(key, revision).cloned();
                 match read(group, RangeRequest { keys_only, ..range(key, revision) }) {
                     Ok(response) => {
-                        expected.iter_mut().filter(|_| keys_only).for_each(|kv| kv.value.clear());
+                        if keys_only && let Some(kv) = &mut expected {
+                            kv.value.clear();
+                        }
                         assert_eq!(response.kvs, Vec::from_iter(expected), "{key} at {revision}");
                     }
                     Err(_) => assert!(expected.is_some_and(|kv| damaged.contains(&kv)), "{key}"),
