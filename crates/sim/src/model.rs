@@ -101,8 +101,12 @@ impl Default for Model {
             quotas: Arc::default(),
             alarms: Arc::default(),
         };
-        let (keys, sessions, effects) = Default::default();
-        Self { keys, sessions, states: vec![initial], effects }
+        Self {
+            keys: Keys::default(),
+            sessions: Sessions::default(),
+            states: vec![initial],
+            effects: BTreeMap::new(),
+        }
     }
 }
 

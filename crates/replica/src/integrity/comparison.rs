@@ -277,8 +277,13 @@ impl Comparison {
         // Pick a future index, so that the request reaches the members before they apply it. The
         // margin is the number of entries applied since the sample.
         let index = Index(applied.0 + applied.0.saturating_sub(sample.0));
-        let (hashes, blamed) = Default::default();
-        let next = Round { began: now, index, hashes, has_majority: false, blamed };
+        let next = Round {
+            began: now,
+            index,
+            hashes: BTreeMap::new(),
+            has_majority: false,
+            blamed: BTreeSet::new(),
+        };
         if let Some(last) = schedule.round.replace(next) {
             last.finish(kind, out);
         }

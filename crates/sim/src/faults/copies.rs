@@ -22,8 +22,9 @@ use crate::{
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
         let copies = world.plan.parsed("copy", parse);
-        let (started_at, views) = Default::default();
-        (!copies.is_empty()).then(|| Box::new(Copies { copies, started_at, views }) as _)
+        (!copies.is_empty()).then(|| {
+            Box::new(Copies { copies, started_at: BTreeMap::new(), views: BTreeMap::new() }) as _
+        })
     },
     forms: &["copy SERVER TIME [standalone]"],
     validate: |line| Words::validate(line, parse),

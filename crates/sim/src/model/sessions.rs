@@ -58,8 +58,10 @@ impl Sessions {
         let ttl_ms = if ttl_ms == 0 { 300_000 } else { ttl_ms.clamp(1_000, 86_400_000) };
         let owner = user.cloned().unwrap_or_default();
         let expires_ms = self.now_ms + ttl_ms;
-        let (acked, results) = Default::default();
-        self.open.insert(client, Session { owner, ttl_ms, expires_ms, acked, results });
+        self.open.insert(
+            client,
+            Session { owner, ttl_ms, expires_ms, acked: OpId::default(), results: BTreeMap::new() },
+        );
     }
 
     /// A session that was opened before authentication was enabled belongs to no user.

@@ -170,8 +170,13 @@ pub(crate) struct PlanReader {
 
 impl PlanReader {
     pub(crate) fn new(validate: Validate) -> Self {
-        let (clients, faults, policies, extras) = Default::default();
-        Self { validate, extras, clients, faults, policies }
+        Self {
+            validate,
+            extras: Vec::new(),
+            clients: BTreeMap::new(),
+            faults: Vec::new(),
+            policies: Vec::new(),
+        }
     }
 
     /// Parses one line, from which comments have been stripped.

@@ -179,8 +179,7 @@ impl Clients {
             }
         });
         let all = plans.iter().map(create).collect();
-        let (sent, latest) = Default::default();
-        Self { all, prng, sent, latest, ranges: ranges.collect() }
+        Self { all, prng, sent: BTreeMap::new(), latest: BTreeMap::new(), ranges: ranges.collect() }
     }
 
     /// The servers to which clients are pinned.

@@ -107,7 +107,8 @@ impl Contenders {
         let pause_max = world.config.election_timeout * 3 / prng.one_of(&[1, 1, 100]);
         let pause = prng.duration(Duration::ZERO, pause_max);
         world.later(pause, move |it: &mut Self, world| it.on_wake(world, client));
-        let (Some(process), it) = (Process::draw(world, prng), &mut all[client]) else { return };
+        let Some(process) = Process::draw(world, prng) else { return };
+        let it = &mut all[client];
         calls.observe(world, process);
         if !world.ledger.model.newest().leases.contains_key(&it.lease) {
             last_lease.0 += 1;

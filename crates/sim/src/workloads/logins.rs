@@ -29,8 +29,7 @@ pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
         let ttl = world.plan.parsed("logins", parse).pop()?;
         let prng = world.root.fork("logins");
-        let (tokens, caches) = Default::default();
-        Some(Box::new(Logins { ttl, prng, tokens, caches }))
+        Some(Box::new(Logins { ttl, prng, tokens: Vec::new(), caches: BTreeMap::new() }))
     },
     forms: &["logins TIME"],
     validate: |line| Words::validate(line, parse),

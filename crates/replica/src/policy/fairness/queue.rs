@@ -116,8 +116,13 @@ pub(super) struct Client<T> {
 
 impl<T> Default for Client<T> {
     fn default() -> Self {
-        let (load, flows, orders) = Default::default();
-        Self { load, heaviest_flow: 0, queued_size_bytes: 0, flows, orders }
+        Self {
+            load: Load::default(),
+            heaviest_flow: 0,
+            queued_size_bytes: 0,
+            flows: BTreeMap::new(),
+            orders: Default::default(),
+        }
     }
 }
 

@@ -54,8 +54,13 @@ pub(crate) struct LeaseTimes {
 
 impl Default for LeaseTimes {
     fn default() -> Self {
-        let (asked, lives, latest_grants) = Default::default();
-        Self { clock: Clock::new(0), asked, lives, latest_grants, repaired_at: None }
+        Self {
+            clock: Clock::new(0),
+            asked: BTreeMap::new(),
+            lives: BTreeMap::new(),
+            latest_grants: BTreeMap::new(),
+            repaired_at: None,
+        }
     }
 }
 

@@ -91,10 +91,16 @@ fn clean_up(world: &mut World, process: Process, txn: TxnRequest, report: QueueR
 
 impl Calls {
     pub(super) fn new(prng: &mut Prng) -> Self {
-        let (running, observing, queues) = Default::default();
         let scan_count_max = prng.one_of(&[1, 2, 100]);
         let prng = prng.fork("calls");
-        Self { running, observing, queues, scan_count_max, last_number: NUMBER_BASE, prng }
+        Self {
+            running: BTreeMap::new(),
+            observing: None,
+            queues: BTreeMap::new(),
+            scan_count_max,
+            last_number: NUMBER_BASE,
+            prng,
+        }
     }
 
     pub(super) fn is_running(&self, number: u64) -> bool {
@@ -125,8 +131,15 @@ impl Calls {
         self.last_number += 1;
         let number = self.last_number;
         let began = Revision(world.ledger.model.newest().revision);
-        let (written, is_cancelled, stream) = Default::default();
-        let running = Running { process, call, purpose, began, written, is_cancelled, stream };
+        let running = Running {
+            process,
+            call,
+            purpose,
+            began,
+            written: None,
+            is_cancelled: false,
+            stream: None,
+        };
         self.running.insert(number, running);
         self.step(world, number);
         number

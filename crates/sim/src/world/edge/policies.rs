@@ -244,10 +244,8 @@ impl World {
     fn step_compactor(&mut self, id: MemberId, is_leader: bool) {
         let now = self.local_time(id);
         let Some(Lanes { replica, policies, .. }) = self.servers.lanes_mut(id) else { return };
-        let (Some((retention, compactor)), kv) = (&mut policies.compactor, replica.machine.kv())
-        else {
-            return;
-        };
+        let Some((retention, compactor)) = &mut policies.compactor else { return };
+        let kv = replica.machine.kv();
         let retention = *retention;
         let Some(revision) = compactor.step(now, is_leader, kv.revision(), kv.compacted()) else {
             return;

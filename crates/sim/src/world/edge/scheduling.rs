@@ -91,9 +91,10 @@ impl World {
     /// The scheduler of a running server and its local time, if the run has schedulers.
     fn scheduling_of(&mut self, id: MemberId) -> Option<(&mut Scheduling, Instant)> {
         let now = (self.config.greedy_clients > 0).then(|| self.local_time(id))?;
-        let scheduling = self.servers.lanes_mut(id)?.scheduling.get_or_insert_with(|| {
-            let (queued, in_flight) = Default::default();
-            Scheduling { scheduler: Scheduler::new(SCHEDULER_OPTIONS), queued, in_flight }
+        let scheduling = self.servers.lanes_mut(id)?.scheduling.get_or_insert_with(|| Scheduling {
+            scheduler: Scheduler::new(SCHEDULER_OPTIONS),
+            queued: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
         });
         Some((scheduling, now))
     }

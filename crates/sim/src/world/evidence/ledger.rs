@@ -77,9 +77,16 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(in crate::world) fn new(members: Members) -> Self {
-        let (agreed, model, logs, configurations, uncommitted) = Default::default();
         let committed_members = (Index::ZERO, Arc::new(members));
-        Self { agreed, size_bytes: 0, model, committed_members, logs, configurations, uncommitted }
+        Self {
+            agreed: Vec::new(),
+            size_bytes: 0,
+            model: Model::default(),
+            committed_members,
+            logs: BTreeMap::new(),
+            configurations: BTreeMap::new(),
+            uncommitted: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn agreed(&self) -> &[Entry] {

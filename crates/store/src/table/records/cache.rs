@@ -117,8 +117,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Shared {
     pub(in crate::table) fn new(cache_size_bytes_max: usize) -> Self {
-        let (files, cache, damaged) = Default::default();
-        Self { files, cache, cache_size_bytes_max, damaged }
+        Self {
+            files: Mutex::default(),
+            cache: Mutex::default(),
+            cache_size_bytes_max,
+            damaged: Mutex::default(),
+        }
     }
 
     /// Locks the set of open files. The writer adds files before a commit and drops files after it,

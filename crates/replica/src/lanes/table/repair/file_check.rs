@@ -21,8 +21,12 @@ pub(super) struct FileCheck {
 
 impl FileCheck {
     pub(super) fn new(interval: Duration, due_at: Instant) -> Self {
-        let (segments, table) = Default::default();
-        Self { interval, due_at, segments, table }
+        Self {
+            interval,
+            due_at,
+            segments: DetachedFiles::default(),
+            table: DetachedFiles::default(),
+        }
     }
 
     pub(super) fn run(
