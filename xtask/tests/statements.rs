@@ -64,7 +64,7 @@ impl Visit<'_> for Checker {
         if let Some(init) = &local.init
             && init.diverge.is_none()
             && is_list_pattern(&local.pat)
-            && is_list_literal(&init.expr)
+            && (is_list_literal(&init.expr) || is_default_call(&init.expr))
         {
             self.report(local.let_token.span, JOINED_BINDINGS);
         }
@@ -109,6 +109,12 @@ fn is_list_literal(expression: &Expr) -> bool {
     }
 }
 
+fn is_default_call(expression: &Expr) -> bool {
+    let Expr::Call(call) = expression else { return false };
+    let Expr::Path(function) = &*call.func else { return false };
+    function.path.segments.last().is_some_and(|segment| segment.ident == "default")
+}
+
 fn ignores_value(pattern: &Pat) -> bool {
     match pattern {
         Pat::Wild(_) | Pat::Rest(_) => true,
@@ -145,6 +151,7 @@ fn joined_steps_and_hidden_conditions_are_rejected() {
         ("let (a, mut b) = (x, y);", JOINED_BINDINGS),
         ("let (a, b): (u8, u8) = (1, 2);", JOINED_BINDINGS),
         ("let (a, b) = &(x, y);", JOINED_BINDINGS),
+        ("let (a, b) = Default::default();", JOINED_BINDINGS),
         ("let [a, b] = [x, y];", JOINED_BINDINGS),
         ("let run = || { let (a, b) = (x, y); };", JOINED_BINDINGS),
         ("select! { () = timer => { let (a, b) = (x, y); } }", JOINED_BINDINGS),
