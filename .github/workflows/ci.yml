@@ -33,8 +33,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version-file: conformance/go.mod
-          cache-dependency-path: conformance/**/go.sum
+          go-version-file: tests/conformance/go.mod
+          cache-dependency-path: tests/conformance/**/go.sum
       - uses: actions/setup-node@v5
         with:
           node-version: 22

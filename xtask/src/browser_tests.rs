@@ -1,4 +1,4 @@
-//! Records the inputs of the Playwright tests in `browser-tests/`, then lints and runs them.
+//! Records the inputs of the Playwright tests in `tests/browser/`, then lints and runs them.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -23,7 +23,7 @@ pub(crate) fn browser_tests(root: &Path, binary: &Path, arguments: &[&str]) -> R
     record_simulation(binary, &inputs)?;
     record_servers(binary, &inputs)?;
     let mut tests = playwright(root, binary)?;
-    run(&mut npm(&root.join("browser-tests"), "run --silent lint"))?;
+    run(&mut npm(&root.join("tests/browser"), "run --silent lint"))?;
     run(tests.args(arguments).env("KVRAFT_BASE_PORT", free_ports(6)?.to_string()))
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn screenshots(root: &Path, binary: Option<PathBuf>) -> Result<()> {
 
 /// Installs the tests' packages, and returns the command that runs them against `binary`.
 pub(crate) fn playwright(root: &Path, binary: &Path) -> Result<Command> {
-    let tests = root.join("browser-tests");
+    let tests = root.join("tests/browser");
     run(&mut npm(&tests, "ci --no-audit --no-fund --loglevel=error"))?;
     let mut command = npm(&tests, "run --silent test --");
     command.env("KVRAFT", binary.canonicalize()?);

@@ -1,6 +1,6 @@
 //! Requires the simulator to find each planted bug with the check that its patch names.
 //!
-//! One build of `test-support/hunt`, a thin wrapper around the simulator, contains all bugs behind
+//! One build of `tests/support/hunt`, a thin wrapper around the simulator, contains all bugs behind
 //! [runtime switches](crate::planted::switches). Starting seeds are drawn at run time, because
 //! finding a bug from a hand-picked seed proves little. As a control, the same binary must pass on
 //! the same seeds with no bug enabled. Bugs in `server` are left to the module `chaos`.

@@ -1,4 +1,4 @@
-//! Builds and runs `test-support/conditions`, which compares kvraft with etcd on slow disks, full
+//! Builds and runs `tests/support/conditions`, which compares kvraft with etcd on slow disks, full
 //! disks and bad networks, and in outages.
 
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ pub(crate) struct ConditionsOptions {
     /// Use this etcd binary instead of building it
     #[arg(long, value_name = "FILE")]
     etcd: Option<PathBuf>,
-    /// Use this build of `conformance/outages` instead of building it
+    /// Use this build of `tests/conformance/outages` instead of building it
     #[arg(long, value_name = "FILE")]
     prober: Option<PathBuf>,
     /// Measure only how soon clusters form and followers catch up, in several rounds

@@ -1,4 +1,4 @@
-//! Builds and runs `test-support/damage`, which damages the data directories of real servers.
+//! Builds and runs `tests/support/damage`, which damages the data directories of real servers.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

@@ -159,7 +159,7 @@ enum Job {
     CheckMemory(memory::MemoryOptions),
     /// Run checked clients and faults for 30 minutes, and fail if a resource keeps growing
     Soak(soak::SoakOptions),
-    /// Compare throughput, latency and resource use with etcd, for the loads in conformance/bench
+    /// Compare throughput, latency and resource use with etcd, for tests/conformance/bench
     Bench(BenchOptions),
     /// Compare disk use, paging, compaction, memory and startup time of one server with etcd
     BenchStorage(StorageOptions),

@@ -28,7 +28,7 @@ enum Certainty {
 /// A service's name, its mistake, its number of replicas, and the expected certainty.
 type Sample = (&'static str, &'static str, u8, Certainty);
 
-/// The services of `conformance/mistakes`.
+/// The services of `tests/conformance/mistakes`.
 const GO_SAMPLES: [Sample; 13] = [
     ("watch-gap", "watch-gap", 1, Proven),
     ("leaderless-watch", "watch-gap", 2, Proven),
@@ -45,7 +45,7 @@ const GO_SAMPLES: [Sample; 13] = [
     ("abandoned-campaign", "abandoned-campaign", 2, Suspected),
 ];
 
-/// The services of `conformance/mistakes/python`.
+/// The services of `tests/conformance/mistakes/python`.
 const PYTHON_SAMPLES: [Sample; 4] = [
     ("lost-update", "lost-update", 2, Proven),
     ("stale-read", "stale-read", 1, Suspected),
@@ -115,7 +115,7 @@ impl Checker<'_> {
 
     fn python(&self, sample: Sample) -> Result<()> {
         let python = install_python(self.root, "python", "python3")?.join("python");
-        let script = self.root.join("conformance/mistakes/python/main.py");
+        let script = self.root.join("tests/conformance/mistakes/python/main.py");
         self.sample(sample, &[python.into(), "-B".into(), script.into()])
     }
 
@@ -136,7 +136,7 @@ impl Checker<'_> {
     }
 
     fn etcd3_py(&self) -> Result<()> {
-        let sources = self.root.join("conformance/mistakes/etcd3-py");
+        let sources = self.root.join("tests/conformance/mistakes/etcd3-py");
         let install = |version: &str| {
             let environment = self.folder.join(format!("etcd3-py-{version}"));
             run(Command::new("python3").args(["-m", "venv"]).arg(&environment))?;
@@ -154,7 +154,7 @@ impl Checker<'_> {
     }
 
     fn jetcd(&self) -> Result<()> {
-        let sources = self.root.join("conformance/mistakes/jetcd");
+        let sources = self.root.join("tests/conformance/mistakes/jetcd");
         let compile = |version: &str| {
             let folder = self.folder.join(format!("jetcd-{version}"));
             let mut maven = Command::new("mvn");

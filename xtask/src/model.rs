@@ -1,5 +1,5 @@
-//! Runs `test-support/raft-model`, which explores every event order in small clusters, within bounds.
-//! Also searches for planted bugs, to show that the checker can find violations.
+//! Runs `tests/support/raft-model`, which explores every event order in small clusters, within
+//! bounds. Also searches for planted bugs, to show that the checker can find violations.
 
 use std::path::Path;
 use std::process::Command;

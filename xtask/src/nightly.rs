@@ -98,8 +98,8 @@ fn simulate_whole_servers(root: &Path, first: u64) -> Result<()> {
     sweep.args(["test", "--workspace", "--test", "simulated", "under_random_faults"]);
     run(sweep.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + WHOLE_SEED_COUNT)))?;
     // The example starts from the workspace's versions of all libraries.
-    std::fs::copy(root.join("Cargo.lock"), root.join("conformance/rust/Cargo.lock"))?;
-    run(cargo(root).args(["test", "--manifest-path", "conformance/rust/Cargo.toml"]))
+    std::fs::copy(root.join("Cargo.lock"), root.join("tests/conformance/rust/Cargo.lock"))?;
+    run(cargo(root).args(["test", "--manifest-path", "tests/conformance/rust/Cargo.toml"]))
 }
 
 fn test_bucket(root: &Path, store: &str, seed: u64) -> Result<()> {

@@ -261,7 +261,7 @@ fn tests_of_one_crate_reuse_the_libraries_built_for_the_workspace() {
         let rebuilt: Vec<_> = alone.difference(&workspace).collect();
         assert!(
             rebuilt.is_empty(),
-            "{name} needs a dev-dependency on one of test-support/features-*, which must enable \
+            "{name} needs a dev-dependency on one of tests/support/features-*, which must enable \
              the workspace's other features of {rebuilt:?}"
         );
     }

@@ -1,10 +1,10 @@
 //! The field numbers and names of Kubernetes' built-in kinds.
 //!
-//! `conformance/schema` generates `schema.txt`. It has a line `API_VERSION/KIND MESSAGE` for each
-//! kind, and a line `MESSAGE NUMBER:NAME:TYPE …` for each message.
-//! - A name that ends with `?` is omitted if its value is zero. A field without a name is inlined.
-//! - A type is `str`, `bytes`, `int`, `bool`, a message, or a type with its own JSON form, such as
-//!   `Time`. `*TYPE` is a list, and `=TYPE` a map with string keys.
+//! `tests/conformance/schema` generates `schema.txt`. It has a line `API_VERSION/KIND MESSAGE` for
+//! each kind, and a line `MESSAGE NUMBER:NAME:TYPE …` for each message. - A name that ends with `?`
+//! is omitted if its value is zero. A field without a name is inlined. - A type is `str`, `bytes`,
+//! `int`, `bool`, a message, or a type with its own JSON form, such as   `Time`. `*TYPE` is a list,
+//! and `=TYPE` a map with string keys.
 
 use std::{collections::HashMap, sync::LazyLock};
 

@@ -1,5 +1,5 @@
-//! Entry points for the targets in `fuzz/`. They exist only in fuzzing builds, since the parsers
-//! are private.
+//! Entry points for the targets in `tests/fuzz/`. They exist only in fuzzing builds, since the
+//! parsers are private.
 
 /// Parses an auth token, or a peer frame that reports token usage. The first byte selects which.
 pub fn read_token(input: &[u8]) {

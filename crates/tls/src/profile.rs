@@ -1,7 +1,7 @@
 //! Certificate checks from Go's `crypto/x509` that OpenSSL either lacks or reports with an
 //! unhelpful message. etcd applies these rules, and kvraft must not accept what etcd rejects.
 //!
-//! `conformance/certificates` compares the result with Go.
+//! `tests/conformance/certificates` compares the result with Go.
 
 use openssl::{
     nid::Nid,

@@ -1,4 +1,5 @@
-//! Handshakes over in-memory streams. `conformance/certificates` compares many more chains with Go.
+//! Handshakes over in-memory streams. `tests/conformance/certificates` compares many more chains
+//! with Go.
 
 mod https;
 mod revocation;

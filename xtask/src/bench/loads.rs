@@ -1,4 +1,4 @@
-//! Runs the loads of `conformance/bench` against kvraft and etcd, and prints one table.
+//! Runs the loads of `tests/conformance/bench` against kvraft and etcd, and prints one table.
 //!
 //! Each load gets a new cluster of each system. The systems take turns, and medians are reported.
 
@@ -49,7 +49,7 @@ pub(crate) struct BenchOptions {
     setup: SetupOptions,
 }
 
-/// A row of the table in `conformance/bench/loads.go`.
+/// A row of the table in `tests/conformance/bench/loads.go`.
 struct Load {
     name: String,
     description: String,

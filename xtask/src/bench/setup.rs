@@ -33,7 +33,7 @@ pub(super) struct SetupOptions {
 
 pub(super) struct Setup {
     pub(super) kvraft: PathBuf,
-    /// By default, the etcd release pinned in `conformance/go.mod`.
+    /// By default, the etcd release pinned in `tests/conformance/go.mod`.
     pub(super) etcd: PathBuf,
     /// Whether clients connect with TLS. Peers never do.
     pub(super) has_tls: bool,

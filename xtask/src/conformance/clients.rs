@@ -29,7 +29,7 @@ pub(crate) const BOTH: &[Access] = &[Access::Open, Access::PasswordAndTls];
 /// Tests the Python clients. With `quick`, uses only servers without authentication.
 pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) -> Step<'a> {
     Step::new("Python's clients: etcd3gw, etcd3, aetcd", move || {
-        let tests = root.join("conformance/python");
+        let tests = root.join("tests/conformance/python");
         let programs = install_python(root, "python", "python3")?;
         let program = |name| {
             let mut command = Command::new(programs.join(name));
@@ -64,7 +64,7 @@ pub(crate) fn node<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
         // test files.
         let tests = target_folder(root)?.join("conformance/node");
         fs::create_dir_all(&tests)?;
-        for file in fs::read_dir(root.join("conformance/node"))? {
+        for file in fs::read_dir(root.join("tests/conformance/node"))? {
             let file = file?;
             fs::copy(file.path(), tests.join(file.file_name()))?;
         }
@@ -79,7 +79,7 @@ pub(crate) fn java<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
         let libraries = target_folder(root)?.join("conformance/maven");
         on_each(servers, BOTH, |cluster| {
             let mut command = Command::new("mvn");
-            command.current_dir(root.join("conformance/java"));
+            command.current_dir(root.join("tests/conformance/java"));
             command.args(["--batch-mode", "--no-transfer-progress", "test"]);
             let libraries = format!("-Dmaven.repo.local={}", libraries.display());
             run_suite(command.arg(libraries), cluster)
@@ -87,8 +87,8 @@ pub(crate) fn java<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     })
 }
 
-/// Installs `conformance/NAME/requirements.txt` into a virtual environment and returns its `bin`
-/// directory.
+/// Installs `tests/conformance/NAME/requirements.txt` into a virtual environment and returns its
+/// `bin` directory.
 pub(crate) fn install_python(root: &Path, name: &str, python: &str) -> Result<PathBuf> {
     let environment = target_folder(root)?.join("conformance").join(name);
     run(Command::new(python).args(["-m", "venv"]).arg(&environment))
@@ -96,7 +96,7 @@ pub(crate) fn install_python(root: &Path, name: &str, python: &str) -> Result<Pa
     let programs = environment.join("bin");
     let mut install = Command::new(programs.join("pip"));
     install.args(["install", "--quiet", "--disable-pip-version-check", "--requirement"]);
-    run(install.arg(root.join("conformance").join(name).join("requirements.txt")))?;
+    run(install.arg(root.join("tests/conformance").join(name).join("requirements.txt")))?;
     Ok(programs)
 }
 

@@ -1,8 +1,8 @@
 //! Runs the integration tests of etcd's Go client against server processes instead of in-process
 //! servers.
 //!
-//! `conformance/etcd` replaces the files that start servers; the rest of the test code is
-//! unchanged. Exclusions are listed in `conformance/etcd-client-tests.txt`.
+//! `tests/conformance/etcd` replaces the files that start servers; the rest of the test code is
+//! unchanged. Exclusions are listed in `tests/conformance/etcd-client-tests.txt`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ const REPLACED: [&str; 5] =
 
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("etcd-client-tests: the integration tests of etcd's Go client", move || {
-        let list = fs::read_to_string(root.join("conformance/etcd-client-tests.txt"))?;
+        let list = fs::read_to_string(root.join("tests/conformance/etcd-client-tests.txt"))?;
         let etcd = go.with_etcd_module("tests", &PACKAGES, |copy| {
             let framework = copy.join(FRAMEWORK);
             let replaced = REPLACED.map(|name| framework.join(name));
@@ -41,7 +41,7 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
             for file in excluded.chain(replaced) {
                 fs::remove_file(&file).with_context(|| file.display().to_string())?;
             }
-            for file in fs::read_dir(root.join("conformance/etcd"))? {
+            for file in fs::read_dir(root.join("tests/conformance/etcd"))? {
                 let file = file?;
                 fs::copy(file.path(), framework.join(file.file_name()))?;
             }

@@ -30,7 +30,10 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
         let unshare = unshare_args()?;
         let etcd = go.with_etcd_module("tests", &[PACKAGE], |copy| {
             let folder = copy.join(PACKAGE);
-            fs::copy(root.join("conformance/robustness/changes.go"), folder.join("changes.go"))?;
+            fs::copy(
+                root.join("tests/conformance/robustness/changes.go"),
+                folder.join("changes.go"),
+            )?;
             CHANGES.iter().try_for_each(|(file, old, new)| replace(&folder.join(file), old, new))
         })?;
         let tests = etcd.tests(PACKAGE)?;

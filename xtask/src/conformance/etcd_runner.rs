@@ -183,8 +183,8 @@ mod tests {
     #[test]
     fn every_exclusion_has_a_reason() {
         for list in [
-            include_str!("../../../conformance/etcd-tests.txt"),
-            include_str!("../../../conformance/etcd-client-tests.txt"),
+            include_str!("../../../tests/conformance/etcd-tests.txt"),
+            include_str!("../../../tests/conformance/etcd-client-tests.txt"),
         ] {
             assert!(names(list).all(|name| name.starts_with("Test") || name.ends_with("_test.go")));
             for group in list.split("\n\n").skip(1) {

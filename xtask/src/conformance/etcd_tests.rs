@@ -1,7 +1,7 @@
 //! Runs etcd's end-to-end tests with kvraft in place of etcd.
 //!
 //! The tests start servers with etcd's binary name and flags, and query them with `etcdctl` and
-//! `curl`. Exclusions are listed in `conformance/etcd-tests.txt`.
+//! `curl`. Exclusions are listed in `tests/conformance/etcd-tests.txt`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,7 +16,7 @@ use crate::run::Step;
 
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("etcd-tests: etcd's own end-to-end tests", move || {
-        let excluded = fs::read_to_string(root.join("conformance/etcd-tests.txt"))?;
+        let excluded = fs::read_to_string(root.join("tests/conformance/etcd-tests.txt"))?;
         let packages = ["./common", "./e2e"];
         let etcd = go.with_etcd_module("tests", &packages, |_| Ok(()))?;
         let suites = packages.map(|package| etcd.tests_with(package, &["-tags=e2e"]));

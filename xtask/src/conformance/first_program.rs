@@ -64,7 +64,7 @@ fn prepare_python(root: &Path, folder: &Path, source: &str) -> Result<Command> {
     let programs = install_python(root, "python", "python3")?;
     let program = |name| {
         let mut command = Command::new(programs.join(name));
-        command.current_dir(root.join("conformance/python"));
+        command.current_dir(root.join("tests/conformance/python"));
         command
     };
     run(program("ruff").args(["check", "--quiet", "--config", "pyproject.toml"]).arg(&file))?;

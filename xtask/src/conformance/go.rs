@@ -20,7 +20,7 @@ const IS_UNDER_LOAD: &str = "under load";
 /// The number of output lines kept to explain a failure.
 const REASON_LINE_COUNT: usize = 12;
 
-/// The Go module in `conformance`, and the directory for its binaries and logs.
+/// The Go module in `tests/conformance`, and the directory for its binaries and logs.
 pub(crate) struct Go {
     module: PathBuf,
     programs: PathBuf,
@@ -48,7 +48,7 @@ impl Go {
         need(&["go"])?;
         let programs = target_folder(root)?.join("conformance");
         fs::create_dir_all(&programs)?;
-        Ok(Self { module: root.join("conformance"), programs, requirements: None })
+        Ok(Self { module: root.join("tests/conformance"), programs, requirements: None })
     }
 
     /// Returns the module in a subdirectory. Its binaries get a subdirectory of the same name.

@@ -15,7 +15,7 @@ use crate::run::{Step, output, target_folder};
 /// The Go test that runs the histories.
 pub(super) const TEST: &str = "TestHistories";
 
-/// The releases that have a module in `conformance/releases`.
+/// The releases that have a module in `tests/conformance/releases`.
 const PINNED_RELEASES: [&str; 3] = ["3.5.16", "3.5", "3.6"];
 
 /// Seeds that need only etcd 3.7 and the first pinned release, because releases build slowly.

@@ -23,7 +23,7 @@ const RELEASES: [&str; 6] = [
     "237fd985a497384c53b8603fb24498f8f2843e11",
 ];
 
-/// The commit of `conformance/runbooks/testdata/released-chart.tgz`.
+/// The commit of `tests/conformance/runbooks/testdata/released-chart.tgz`.
 const CHART_RELEASE: &str = "526a22958357121f77f67bdfbeb46328e2774bb9";
 
 /// The server that joins during the hold.

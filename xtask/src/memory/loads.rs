@@ -14,7 +14,7 @@ use crate::run::{json_output, target_folder, wait_for};
 
 const LIMIT_MIB: u64 = 128;
 
-/// Loads of `conformance/bench`, and their `-duration`.
+/// Loads of `tests/conformance/bench`, and their `-duration`.
 pub(super) const LOADS: [(&str, &str); 7] = [
     ("sustained-put", "4s"),
     ("txn", "15s"),

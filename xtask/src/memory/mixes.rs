@@ -1,4 +1,5 @@
-//! Runs the mixes of `conformance/mixes` on etcd and then on kvraft, each time on a new cluster.
+//! Runs the mixes of `tests/conformance/mixes` on etcd and then on kvraft, each time on a new
+//! cluster.
 
 use std::fs::{self, File};
 use std::ops::Range;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 type Counts = BTreeMap<String, u64>;
 
-/// The client's output, as defined in `conformance/mixes/report.go`.
+/// The client's output, as defined in `tests/conformance/mixes/report.go`.
 #[derive(Default, Deserialize, Serialize)]
 pub(super) struct Report {
     failures: BTreeMap<String, Counts>,

@@ -1,4 +1,5 @@
-//! Tests with synthetic files. `conformance/runbooks` has the tests with real releases of etcd.
+//! Tests with synthetic files. `tests/conformance/runbooks` has the tests with real releases of
+//! etcd.
 
 use kvraft_base::{Prng, checksum, checksum_append};
 use kvraft_simdisk::SimDisk;

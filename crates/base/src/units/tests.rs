@@ -3,7 +3,8 @@
 use super::*;
 use crate::Prng;
 
-/// The texts that `conformance/units` gave to `judge`, each with its value unless it was rejected.
+/// The texts that `tests/conformance/units` gave to `judge`, each with its value unless it was
+/// rejected.
 fn verdicts(judge: &str) -> Vec<(&'static str, Option<u64>)> {
     let lines = include_str!("../../../../testdata/units.txt").lines();
     let cases = lines.filter_map(|line| line.strip_prefix(judge)?.rsplit_once(' '));

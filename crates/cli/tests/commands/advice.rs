@@ -2,7 +2,7 @@
 //! ends with a serving cluster.
 //!
 //! Other procedures are followed in `findings`, `recover`, `damaged_logs`, `lost_records` and
-//! `revert`, in the suite `etcd`, by `cargo xtask damage`, and in `conformance/runbooks`.
+//! `revert`, in the suite `etcd`, by `cargo xtask damage`, and in `tests/conformance/runbooks`.
 
 mod clients;
 mod first_start;

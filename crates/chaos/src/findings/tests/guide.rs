@@ -11,7 +11,7 @@ fn unindented(code: &str) -> String {
 #[test]
 fn each_mistake_has_a_section_with_code_from_the_tested_programs() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let folders = ["conformance/mistakes", "conformance/mistakes/python"];
+    let folders = ["tests/conformance/mistakes", "tests/conformance/mistakes/python"];
     let files = folders.iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
     let sources: String = files.flat_map(|file| fs::read_to_string(file.unwrap().path())).collect();
     let sources = unindented(&sources);

@@ -1,5 +1,5 @@
-//! Tests the rules for Kubernetes with invented objects. `conformance/runbooks/revert_test.go` runs
-//! real controllers.
+//! Tests the rules for Kubernetes with invented objects.
+//! `tests/conformance/runbooks/revert_test.go` runs real controllers.
 
 use kvraft_client::Client;
 use serde_json::{Value, json};

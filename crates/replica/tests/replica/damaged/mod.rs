@@ -1,7 +1,7 @@
 //! Tests of journals and snapshots that are corrupt despite valid checksums.
 //!
-//! The fuzz targets `journals` and `snapshots` in `fuzz/` use these modules, with these samples as
-//! their seed corpus.
+//! The fuzz targets `journals` and `snapshots` in `tests/fuzz/` use these modules, with these
+//! samples as their seed corpus.
 
 mod journals;
 mod samples;

@@ -1,5 +1,5 @@
 //! Parses arbitrary bytes as a token or as a peer's token usage frame. Used by tests and by the
-//! `tokens` target in `fuzz/`.
+//! `tokens` target in `tests/fuzz/`.
 //!
 //! Some inputs are signed here, because a fuzzer would otherwise never pass the signature check.
 
@@ -88,11 +88,11 @@ mod tests {
     use super::{read, read_jwt, signed_jwt};
 
     const SAMPLES: [&[u8]; 5] = [
-        include_bytes!("../../../../../fuzz/corpus/tokens/simple"),
-        include_bytes!("../../../../../fuzz/corpus/tokens/simple-to-sign"),
-        include_bytes!("../../../../../fuzz/corpus/tokens/jwt"),
-        include_bytes!("../../../../../fuzz/corpus/tokens/jwt-to-sign"),
-        include_bytes!("../../../../../fuzz/corpus/tokens/in-use"),
+        include_bytes!("../../../../../tests/fuzz/corpus/tokens/simple"),
+        include_bytes!("../../../../../tests/fuzz/corpus/tokens/simple-to-sign"),
+        include_bytes!("../../../../../tests/fuzz/corpus/tokens/jwt"),
+        include_bytes!("../../../../../tests/fuzz/corpus/tokens/jwt-to-sign"),
+        include_bytes!("../../../../../tests/fuzz/corpus/tokens/in-use"),
     ];
 
     #[test]

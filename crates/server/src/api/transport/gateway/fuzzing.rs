@@ -1,4 +1,5 @@
-//! Parses arbitrary bytes as a request body. Used by tests and by the `gateway` target in `fuzz/`.
+//! Parses arbitrary bytes as a request body. Used by tests and by the `gateway` target in
+//! `tests/fuzz/`.
 
 use prost::Message as _;
 use prost_reflect::MessageDescriptor;
@@ -35,9 +36,9 @@ mod tests {
 
     /// The first sample has the fields of most request types. Each type ignores the other fields.
     const SAMPLES: [&[u8]; 3] = [
-        include_bytes!("../../../../../../fuzz/corpus/gateway/fields"),
-        include_bytes!("../../../../../../fuzz/corpus/gateway/txn"),
-        include_bytes!("../../../../../../fuzz/corpus/gateway/watch"),
+        include_bytes!("../../../../../../tests/fuzz/corpus/gateway/fields"),
+        include_bytes!("../../../../../../tests/fuzz/corpus/gateway/txn"),
+        include_bytes!("../../../../../../tests/fuzz/corpus/gateway/watch"),
     ];
 
     #[test]
