@@ -67,7 +67,7 @@ pub(crate) fn api(root: &Path, options: &ApiOptions) -> Result<()> {
     let breaks = compare::breaks(&released, &current);
     if !is_first && !breaks.is_empty() {
         bail!(
-            "these changes violate \"Compatibility\" in CONTRIBUTING.md:\n\n{}",
+            "these changes violate the rules in docs/internals/compatibility.md:\n\n{}",
             breaks.join("\n\n")
         );
     }

@@ -68,6 +68,7 @@ pub(crate) fn planted(root: &Path, names: &[String]) -> Result<Vec<Bug>> {
     for entry in fs::read_dir(root.join("bugs")).context("reading bugs")? {
         paths.push(entry?.path());
     }
+    paths.retain(|path| !path.ends_with("README.md"));
     paths.sort();
     let mut bugs = paths.iter().map(|path| Bug::read(path)).collect::<Result<Vec<_>>>()?;
     for name in names {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// A requirement that a case can violate. CONTRIBUTING.md describes each.
+/// A requirement that a case can violate. This crate's README describes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Violation {
     WrongValue,
