@@ -131,11 +131,13 @@ pub(crate) struct Found {
 }
 
 impl Found {
+    /// The newest change up to `revision` in one memtable's history of a key.
     /// `is_newest` is false if a newer memtable has changes of the key.
     fn in_history(history: &History, revision: i64, is_newest: bool) -> Option<Self> {
         let change = *history.upto(revision)?;
         let is_newest = is_newest && history.last().rev == change.rev;
-        Some(Self { change, generation: history.generation().filter(|_| is_newest), lease: None })
+        let generation = if is_newest { history.generation() } else { None };
+        Some(Self { change, generation, lease: None })
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -193,7 +195,9 @@ struct DiskIndex {
     /// The most recent memtable that has already been written to the runs. It is kept only to speed
     /// up lookups of hot keys.
     flushed: Option<Memtable>,
+    /// The last revision before those of the active memtable.
     frozen_upto: i64,
+    /// The newest compaction revision that has been sent to the indexer.
     purge_requested: i64,
     cache: BlockCache,
 }
@@ -208,6 +212,7 @@ impl Index {
         budget: &mut WorkBudget,
         make: impl FnOnce(Option<Generation>) -> (IndexedChange, Generation),
     ) -> Result<(), Damage> {
+        // A key that is new to the active memtable may be live in an older one, or in a run.
         let mut older = None;
         if self.disk.is_some() && !self.active.contains(key) {
             older = self.find(records, key, i64::MAX, budget)?.and_then(|found| found.generation);
@@ -315,12 +320,14 @@ impl Index {
         revision: i64,
         budget: &mut WorkBudget,
     ) -> Result<Count, Damage> {
-        let since = match self.count_log.sum_after(revision, keys, budget) {
-            Count::Exact(since) => since,
+        // Count the keys that are live now, and undo the creations and deletions after `revision`.
+        let later_delta = match self.count_log.sum_after(revision, keys, budget) {
+            Count::Exact(later_delta) => later_delta,
             other => return Ok(other),
         };
         budget.spend_lookup();
-        let mut count = self.memtables().map(|memtable| memtable.sum(keys)).sum::<i64>() - since;
+        let mut count =
+            self.memtables().map(|memtable| memtable.sum(keys)).sum::<i64>() - later_delta;
         if let Some((reader, runs)) = self.runs(records) {
             runs.iter().for_each(|_| budget.spend_lookup());
             count = count.saturating_add(reader.sum(runs, keys)?);

@@ -101,7 +101,7 @@ impl TxnRequest {
     /// which bounds the depth.
     fn check_ops(&self, ops_max: usize) -> Result<(), RequestError> {
         let count = self.compare.len().max(self.success.len()).max(self.failure.len());
-        if ops_max < count {
+        if count > ops_max {
             return Err(RequestError::TooManyOps);
         }
         if self.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -138,7 +138,7 @@ impl<'a> WrittenKeys<'a> {
         }
         for op in ops {
             if let RequestOp::Txn(txn) = op {
-                written.add_inner(Self::of(&txn.success)?, Self::of(&txn.failure)?)?;
+                written.add_nested(Self::of(&txn.success)?, Self::of(&txn.failure)?)?;
             }
         }
         for op in ops {
@@ -150,7 +150,7 @@ impl<'a> WrittenKeys<'a> {
     }
 
     /// Adds a nested transaction. Only one of its branches runs, so both may write the same keys.
-    fn add_inner(&mut self, success: Self, failure: Self) -> Result<(), RequestError> {
+    fn add_nested(&mut self, success: Self, failure: Self) -> Result<(), RequestError> {
         for key in &success.puts {
             self.add_put(key)?;
         }

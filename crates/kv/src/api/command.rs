@@ -100,16 +100,25 @@ impl Command {
     /// A command without session, user and auth.
     #[must_use]
     pub fn new(origin: Origin, time_ms: u64, request: Request) -> Self {
-        let session = None;
-        let user = Bytes::new();
-        let deletion_bytes_max = None;
-        Self { origin, time_ms, session, user, auth_revision: 0, request, deletion_bytes_max }
+        Self {
+            origin,
+            time_ms,
+            session: None,
+            user: Bytes::new(),
+            auth_revision: 0,
+            request,
+            deletion_bytes_max: None,
+        }
     }
 
     /// The oldest cluster version in which the command is valid.
     pub(crate) fn version_min(&self) -> u32 {
-        let of_limit = self.deletion_bytes_max.map_or(0, |_| VERSION_DELETION_LIMITS);
-        self.request.version_min().max(of_limit)
+        let version = self.request.version_min();
+        if self.deletion_bytes_max.is_some() {
+            version.max(VERSION_DELETION_LIMITS)
+        } else {
+            version
+        }
     }
 
     /// Whether the command may delete keys, and writes no value.
@@ -173,6 +182,8 @@ impl Command {
         let user = reader.bytes("user")?;
         let auth_revision = reader.u64("auth revision")?;
         let request = Request::decode_body(header.kind, &mut reader)?;
+
+        // The optional limit has no flag: it is present if exactly its tag and value remain.
         let mut deletion_bytes_max = None;
         if reader.remaining() == 1 + size_of::<u64>() {
             check_version(&mut reader, "deletion limit tag", TAG_DELETION_LIMIT)?;
@@ -210,7 +221,9 @@ fn estimated_size(txn: &TxnRequest) -> usize {
 /// may not send. Only the fixed part is read.
 pub fn set_time(payload: &Bytes, time_ms: u64) -> Result<Bytes, DecodeError> {
     let header = Header::decode(&mut Reader::new(payload.clone()))?;
-    if matches!(header.kind, KIND_RAISE_VERSION | KIND_SET_LIMITS | KIND_TEND_LEASES) {
+    let is_leader_only =
+        matches!(header.kind, KIND_RAISE_VERSION | KIND_SET_LIMITS | KIND_TEND_LEASES);
+    if is_leader_only {
         return Err(unknown("client command kind", header.kind));
     }
     // Avoid a copy: the leader's own commands usually have this time already.

@@ -141,12 +141,15 @@ impl DeferredPairs {
         }
         let count = self.batch_length(size_bytes_max);
         let pairs = self.pairs.drain(..count).collect();
+
+        // Name the records of the next batch too, so that the caller can prefetch them.
         let following = self.pairs.iter().take(self.batch_length(size_bytes_max));
         let following = following.filter_map(PairRef::whole_record).map(|it| it.rev).collect();
         let has_predecessor = std::mem::replace(&mut self.has_begun, true);
         Some(PairBatch { pairs, compacted: self.compacted, following, has_predecessor })
     }
 
+    /// The number of leading pairs that fit into one batch, but at least 1.
     fn batch_length(&self, size_bytes_max: usize) -> usize {
         let mut size_bytes = 0_usize;
         let fitting = self.pairs.iter().take(BATCH_COUNT_MAX).take_while(|pair| {

@@ -130,6 +130,8 @@ fn describe_value(value: &[u8]) -> String {
     if value.len() <= VALUE_SIZE_BYTES_MAX {
         return Escaped(value).to_string();
     }
+
+    // A UTF-8 character has at most three continuation bytes.
     let is_continuation = |at: &usize| value[*at] & 0xc0 == 0x80;
     let mut ends = (VALUE_SIZE_BYTES_MAX - 3..=VALUE_SIZE_BYTES_MAX).rev();
     let end = ends.find(|at| !is_continuation(at)).unwrap_or(VALUE_SIZE_BYTES_MAX);

@@ -33,8 +33,10 @@ pub struct LostRecord {
 impl LostRecord {
     /// Whether a read at `revision` may return this record. 0 is the current revision.
     fn is_visible_at(&self, revision: Revision) -> bool {
+        if self.is_tombstone {
+            return false;
+        }
         match self.obsolete_at {
-            _ if self.is_tombstone => false,
             None => revision.0 <= 0 || self.revision <= revision,
             Some(obsolete_at) => self.revision <= revision && revision < obsolete_at,
         }
@@ -72,6 +74,7 @@ impl LostRecords {
         value_reads(request).into_iter().map(|read| (read.key, read.range_end)).collect()
     }
 
+    /// Whether a read of this key range at `revision` may return a lost record.
     fn has_visible(&self, key: &[u8], range_end: &[u8], revision: Revision) -> bool {
         let span = Span::new(key, range_end);
         let interval = span.interval(&[]);

@@ -124,6 +124,7 @@ fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     };
 }
 
+/// The entries that turn `from` into `to`, with `None` for a removed key.
 fn diff<K: Ord + Clone, V: PartialEq + Clone>(
     from: &BTreeMap<K, V>,
     to: &BTreeMap<K, V>,

@@ -128,7 +128,7 @@ impl Query {
             Self::Auth(query) => query.encode(writer.u8(8)),
             Self::CheckAccess(action) => action.encode(writer.u8(9)),
             Self::OnBehalfOf { by, query } => {
-                query.encode(writer.u8(QUERY_AS).bytes(&by.user).u64(by.auth_revision));
+                query.encode(writer.u8(QUERY_ON_BEHALF_OF).bytes(&by.user).u64(by.auth_revision));
             }
         }
     }
@@ -139,16 +139,16 @@ impl Query {
     /// Any [`DecodeError`].
     pub fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let kind = reader.u8("query kind")?;
-        if kind == QUERY_AS {
+        if kind == QUERY_ON_BEHALF_OF {
             let by = Requester { user: reader.bytes("user")?, auth_revision: reader.u64("since")? };
             let kind = reader.u8("query kind")?;
-            return Ok(Self::OnBehalfOf { by, query: Box::new(Self::decode_as(kind, reader)?) });
+            return Ok(Self::OnBehalfOf { by, query: Box::new(Self::decode_body(kind, reader)?) });
         }
-        Self::decode_as(kind, reader)
+        Self::decode_body(kind, reader)
     }
 
     /// Decodes a query without its requester.
-    fn decode_as(kind: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
+    fn decode_body(kind: u8, reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match kind {
             1 => Self::Range(RangeRequest::decode(reader)?),
             2 => Self::Txn(TxnRequest::decode(reader, 1)?),
@@ -229,8 +229,8 @@ impl RangeRequest {
             .bytes(&self.range_end)
             .i64(self.limit)
             .i64(self.revision.0)
-            .u8(number(&SortOrder::ALL, &self.sort_order))
-            .u8(number(&SortTarget::ALL, &self.sort_target))
+            .u8(variant_number(&SortOrder::ALL, &self.sort_order))
+            .u8(variant_number(&SortTarget::ALL, &self.sort_target))
             .bool(self.serializable)
             .bool(self.keys_only)
             .bool(self.count_only)
@@ -246,8 +246,8 @@ impl RangeRequest {
             range_end: reader.bytes("range range_end")?,
             limit: reader.i64("range limit")?,
             revision: Revision(reader.i64("range revision")?),
-            sort_order: choice(&SortOrder::ALL, "sort order", reader)?,
-            sort_target: choice(&SortTarget::ALL, "sort target", reader)?,
+            sort_order: decode_variant(&SortOrder::ALL, "sort order", reader)?,
+            sort_target: decode_variant(&SortTarget::ALL, "sort target", reader)?,
             serializable: reader.bool("serializable")?,
             keys_only: reader.bool("keys_only")?,
             count_only: reader.bool("count_only")?,
@@ -261,7 +261,7 @@ impl RangeRequest {
 
 impl Compare {
     fn encode(&self, writer: &mut Writer) {
-        writer.u8(number(&CompareResult::ALL, &self.result));
+        writer.u8(variant_number(&CompareResult::ALL, &self.result));
         match &self.target {
             CompareTarget::Version(version) => writer.u8(0).i64(*version),
             CompareTarget::Create(revision) => writer.u8(1).i64(revision.0),
@@ -273,7 +273,7 @@ impl Compare {
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let result = choice(&CompareResult::ALL, "compare result", reader)?;
+        let result = decode_variant(&CompareResult::ALL, "compare result", reader)?;
         let target = match reader.u8("compare target")? {
             0 => CompareTarget::Version(reader.i64("compare version")?),
             1 => CompareTarget::Create(Revision(reader.i64("compare create revision")?)),
@@ -341,12 +341,16 @@ impl RequestOp {
     }
 }
 
-fn number<T: PartialEq>(all: &[T], one: &T) -> u8 {
+fn variant_number<T: PartialEq>(all: &[T], one: &T) -> u8 {
     let place = all.iter().position(|other| other == one).expect("ALL lists every variant");
     u8::try_from(place).expect("the lists are short")
 }
 
-fn choice<T: Copy>(all: &[T], what: &'static str, reader: &mut Reader) -> Result<T, DecodeError> {
+fn decode_variant<T: Copy>(
+    all: &[T],
+    what: &'static str,
+    reader: &mut Reader,
+) -> Result<T, DecodeError> {
     let number = reader.u8(what)?;
     all.get(usize::from(number)).copied().ok_or_else(|| unknown(what, number))
 }
@@ -390,5 +394,5 @@ pub(crate) const KIND_SET_LIMITS: u8 = 13;
 const KIND_SET_ALARM: u8 = 14;
 const KIND_SET_QUOTA: u8 = 15;
 
-const QUERY_AS: u8 = 10;
+const QUERY_ON_BEHALF_OF: u8 = 10;
 const QUERY_PAIRS: u8 = 20;

@@ -187,7 +187,7 @@ impl Response {
     }
 
     /// Returns a copy of a lease response with the revision at which the leases were deleted.
-    pub(crate) fn at(&self, revision: Revision) -> Self {
+    pub(crate) fn with_revision(&self, revision: Revision) -> Self {
         match self {
             Self::LeaseRevoked { lease, .. } => Self::LeaseRevoked { revision, lease: *lease },
             Self::LeasesTended { leases, .. } => {

@@ -81,27 +81,34 @@ impl Response {
             1 => Self::Put(PutResponse::decode(reader)?),
             2 => Self::DeleteRange(DeleteRangeResponse::decode(reader)?),
             3 => Self::Txn(TxnResponse::decode(reader, 1)?),
-            4 => Self::Compact(CompactResponse { revision: revision(reader)? }),
+            4 => Self::Compact(CompactResponse { revision: decode_revision(reader)? }),
             5 => Self::SessionOpened {
-                revision: revision(reader)?,
+                revision: decode_revision(reader)?,
                 client: ClientId(reader.u64("client")?),
             },
-            6 => Self::SessionClosed { revision: revision(reader)? },
+            6 => Self::SessionClosed { revision: decode_revision(reader)? },
             7 => Self::VersionRaised {
-                revision: revision(reader)?,
+                revision: decode_revision(reader)?,
                 version: reader.u32("cluster version")?,
             },
             8 => Self::LeaseGranted {
-                revision: revision(reader)?,
+                revision: decode_revision(reader)?,
                 lease: decode_lease(reader)?,
                 ttl_s: reader.i64("lease ttl")?,
             },
-            9 => Self::LeaseRevoked { revision: revision(reader)?, lease: decode_lease(reader)? },
-            10 => {
-                Self::LeasesTended { revision: revision(reader)?, leases: decode_leases(reader)? }
-            }
-            11 => Self::Auth { revision: revision(reader)? },
-            12 => Self::Set { revision: revision(reader)?, has_changed: reader.bool("changed")? },
+            9 => Self::LeaseRevoked {
+                revision: decode_revision(reader)?,
+                lease: decode_lease(reader)?,
+            },
+            10 => Self::LeasesTended {
+                revision: decode_revision(reader)?,
+                leases: decode_leases(reader)?,
+            },
+            11 => Self::Auth { revision: decode_revision(reader)? },
+            12 => Self::Set {
+                revision: decode_revision(reader)?,
+                has_changed: reader.bool("changed")?,
+            },
             other => return Err(unknown("response kind", other)),
         })
     }
@@ -116,7 +123,7 @@ impl RangeResponse {
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
-            revision: revision(reader)?,
+            revision: decode_revision(reader)?,
             kvs: decode_kvs(reader)?,
             deferred: None,
             more: reader.bool("more")?,
@@ -134,7 +141,7 @@ impl PutResponse {
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let revision = revision(reader)?;
+        let revision = decode_revision(reader)?;
         let has_prev = reader.bool("prev_kv flag")?;
         let prev_kv = has_prev.then(|| decode_kv(reader)).transpose()?;
         Ok(Self { revision, prev_kv, deferred: None })
@@ -149,7 +156,7 @@ impl DeleteRangeResponse {
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
-            revision: revision(reader)?,
+            revision: decode_revision(reader)?,
             deleted: reader.i64("deleted")?,
             prev_kvs: decode_kvs(reader)?,
             deferred: None,
@@ -172,7 +179,7 @@ impl TxnResponse {
 
     fn decode(reader: &mut Reader, depth: usize) -> Result<Self, DecodeError> {
         check_depth(depth)?;
-        let revision = revision(reader)?;
+        let revision = decode_revision(reader)?;
         let succeeded = reader.bool("succeeded")?;
         let count = reader.count("response count", 1)?;
         let responses =
@@ -207,7 +214,7 @@ fn decode_kv(reader: &mut Reader) -> Result<KeyValue, DecodeError> {
     KeyValue::decode(reader.bytes("pair")?)
 }
 
-fn revision(reader: &mut Reader) -> Result<Revision, DecodeError> {
+fn decode_revision(reader: &mut Reader) -> Result<Revision, DecodeError> {
     reader.i64("revision").map(Revision)
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct EntryBatch {
     puts: Vec<(Generation, LeaseId)>,
     count: usize,
     /// The size of the prefix that all keys share.
-    shared: usize,
+    prefix_size: usize,
     /// For each entry, the 16 bytes of its key after the shared prefix, and its index. Most
     /// comparisons need nothing else, which saves their cache misses.
     order: Vec<([u64; 2], usize)>,
@@ -45,9 +45,10 @@ impl EntryBatch {
     /// Adds a result of [`RunEntry::of_record`].
     pub(crate) fn push(&mut self, key: &[u8], entry: RunEntry) {
         if self.entries.is_empty() {
-            self.shared = key.len();
-        } else if !key.starts_with(&self.keys[..self.shared]) {
-            self.shared = self.keys.iter().zip(key).take_while(|(one, other)| one == other).count();
+            self.prefix_size = key.len();
+        } else if !key.starts_with(&self.keys[..self.prefix_size]) {
+            self.prefix_size =
+                self.keys.iter().zip(key).take_while(|(one, other)| one == other).count();
         }
         let slot = Slot {
             key_start: self.keys.len(),
@@ -73,8 +74,9 @@ impl EntryBatch {
 
     /// Orders the entries by key, and each key's entries by revision.
     pub(crate) fn sort(&mut self) {
-        let Self { keys, entries, count, shared, order, .. } = self;
-        let rest = |at: usize| &entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH].key(keys)[*shared..];
+        let Self { keys, entries, count, prefix_size, order, .. } = self;
+        let rest =
+            |at: usize| &entries[at / CHUNK_LENGTH][at % CHUNK_LENGTH].key(keys)[*prefix_size..];
         order.clear();
         order.extend((0..*count).map(|at| (leading_words(rest(at)), at)));
         order.sort_unstable_by(|one, other| {

@@ -21,6 +21,7 @@ const OMISSION_COUNT_MAX: usize = if cfg!(test) { 2 } else { 16 };
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct CountLog {
+    /// The oldest revision at which keys can be counted.
     covers_from: i64,
     chunks: VecDeque<Chunk>,
     /// In revision order.
@@ -125,7 +126,9 @@ impl CountLog {
         }
         let mut sum = 0;
         for chunk in self.chunks.iter().rev().take_while(|it| it.last_revision() > revision) {
-            if !chunk.is_full() || chunk.entries[0].main <= revision {
+            // Prefix sums cover a whole chunk, and are built only once it has stopped growing.
+            let needs_scan = !chunk.is_full() || chunk.entries[0].main <= revision;
+            if needs_scan {
                 budget.spend_lookup();
                 sum += chunk.scan(revision, keys);
                 continue;
@@ -133,6 +136,7 @@ impl CountLog {
             let is_sorted = chunk.sorted.get().is_some();
             sum += chunk.sum_before(keys.end) - chunk.sum_before(Some(&keys.first));
             budget.spend_keys(if is_sorted { 1 } else { chunk.entries.len() });
+            // Stop only after sorting a chunk, so that each attempt makes progress.
             if !is_sorted && budget.is_spent() {
                 return Count::Unfinished;
             }
@@ -155,6 +159,7 @@ impl Chunk {
         &self.keys[self.entries[at].key_start..end]
     }
 
+    /// The sum of the deltas of `keys` after `revision`, computed entry by entry.
     fn scan(&self, revision: i64, keys: &Interval<'_>) -> i64 {
         let first = self.entries.partition_point(|entry| entry.main <= revision);
         let inside = (first..self.entries.len()).filter(|at| keys.contains(self.key(*at)));
@@ -173,6 +178,8 @@ impl Chunk {
         let mut sorted: Vec<_> =
             (0_u16..).zip(&self.entries).map(|(at, it)| (at, it.delta.into())).collect();
         sorted.sort_unstable_by_key(|(at, _)| self.key((*at).into()));
+
+        // Turn the deltas into prefix sums.
         let mut sum: i16 = 0;
         for (_, delta) in &mut sorted {
             sum += *delta;

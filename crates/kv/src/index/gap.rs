@@ -36,6 +36,7 @@ impl Index {
         let mut counter = GapCounter { index: self, records, keys, revision, runs: None };
         let mut end: Option<&[u8]> = None;
         for memtable in self.memtables() {
+            // Probe a short distance ahead first, because a short gap is not worth a search.
             let mut rest = memtable.keys.iter_from(Bound::Included(end.unwrap_or(&keys.first)));
             let Some((mut last, _)) = rest.nth(self.gap_length_min()) else { continue };
             if !counter.is_empty_before(last, budget)? {
@@ -45,7 +46,9 @@ impl Index {
             memtable.keys.bisect(|key| {
                 if key > last && outcome.is_ok() {
                     outcome = counter.is_empty_before(key, budget);
-                    last = if matches!(outcome, Ok(true)) { key } else { last };
+                    if matches!(outcome, Ok(true)) {
+                        last = key;
+                    }
                 }
                 key <= last
             });
@@ -68,16 +71,17 @@ struct GapCounter<'a> {
 }
 
 impl GapCounter<'_> {
+    /// Whether the interval has no live key before `end`. False if that cannot be counted.
     fn is_empty_before(&mut self, end: &[u8], budget: &mut WorkBudget) -> Result<bool, Damage> {
         if !self.keys.contains(end) {
             return Ok(false);
         }
         let gap = Interval { first: (*self.keys.first).into(), end: Some(end) };
-        let Count::Exact(since) = self.index.count_log.sum_after(self.revision, &gap, budget)
+        let Count::Exact(later_delta) = self.index.count_log.sum_after(self.revision, &gap, budget)
         else {
             return Ok(false);
         };
-        let mut count = self.index.memtables().map(|it| it.sum(&gap)).sum::<i64>() - since;
+        let mut count = self.index.memtables().map(|it| it.sum(&gap)).sum::<i64>() - later_delta;
         let Some((reader, runs)) = self.index.runs(self.records) else { return Ok(count == 0) };
         if self.runs.is_none() {
             let seek = |run| RunCursor::after(reader, run, Target::before(&gap.first));

@@ -190,12 +190,16 @@ impl Index {
             self.disk.get_or_insert_with(|| DiskIndex::new(Manifest::default(), &self.options));
         let mut replaced = Vec::new();
         let mut indexed = disk.manifest.indexed;
+
+        // Retire the memtables that the runs now cover. The newest one stays as a cache.
         while let Some((last, memtable)) = disk.frozen.pop_front_if(|it| it.0 <= manifest.indexed) {
             replaced.extend(disk.flushed.replace(memtable));
             indexed = last;
         }
         assert_eq!(indexed, manifest.indexed, "the runs end where a memtable begins");
         let options = self.options.scaled_to(&manifest);
+
+        // An oversized memtable takes too much memory to stay as a cache.
         replaced.extend(disk.flushed.take_if(|it| it.is_full(&options, 2)));
         disk.cache.resize(options.cache_size_bytes);
         disk.cache.retain(&manifest.runs);
@@ -213,6 +217,7 @@ impl Index {
         let options = self.manifest().map_or(self.options, |it| self.options.scaled_to(it));
         let is_full = self.active.is_full(&options, 1);
         let Some(disk) = &mut self.disk else {
+            // The index is still in memory: request its move to the disk, once.
             let is_large = is_full || self.active.totals.change_count >= IN_MEMORY_COUNT_MAX;
             if is_large && meta.cluster_version >= VERSION_STORAGE && !self.is_disk_requested {
                 self.is_disk_requested = true;
@@ -223,8 +228,8 @@ impl Index {
         };
         // A purge searches only the runs for compacted records. So if the runs will not cover the
         // compaction revision, flush the active memtable even though it is not full.
-        let is_needed = disk.frozen_upto < compacted.max(1);
-        if (is_full || is_needed) && disk.frozen_upto < revision {
+        let is_needed_by_purge = disk.frozen_upto < compacted.max(1);
+        if (is_full || is_needed_by_purge) && disk.frozen_upto < revision {
             disk.frozen.push_back((revision, std::mem::take(&mut self.active)));
             disk.frozen_upto = revision;
             self.requests.push(RequestKind::Flush { at, revision });

@@ -95,6 +95,8 @@ impl History {
             totals.remove(change);
             removed.push(change.rev);
         };
+
+        // The older changes up to `revision` are dropped, except one that is visible at it.
         let reaches_last = self.last.rev.main <= revision;
         let older = self.older();
         let upto = older.partition_point(|change| change.rev.main <= revision);
@@ -160,7 +162,7 @@ mod tests {
                 let is_left = after.compact(revision, &mut totals, &mut removed);
                 for later in revision..9 {
                     let at = |it: &History| it.upto(later).copied().filter(|it| !it.rev.tombstone);
-                    let found = at(&after).filter(|_| is_left);
+                    let found = if is_left { at(&after) } else { None };
                     assert_eq!(found, at(&before), "{deleted:b}, {revision}, {later}");
                 }
                 let left = if is_left { after.count() } else { 0 };

@@ -103,6 +103,8 @@ impl Claims {
     /// Checks that `next`, the next record of `key`, confirms the claim on that key, if any.
     pub(super) fn confirm(&mut self, key: &[u8], next: &RunEntry) -> Result<(), Damage> {
         let Some((claim, was_live)) = self.unconfirmed.remove(key) else { return Ok(()) };
+
+        // A put must continue the claimed version, and a tombstone needs a key to delete.
         let needs_claim = match next.generation {
             Some(generation) => claim.entry.generation.map(next_version) == Some(generation),
             None => !was_live,

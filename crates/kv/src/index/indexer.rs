@@ -54,6 +54,7 @@ type Substitutes = BTreeMap<RevKey, (Bytes, RunEntry)>;
 /// Maintains the index in one table. It is idle until the state machine sends a request.
 #[derive(Debug, Default)]
 pub struct Indexer {
+    /// The table's applied position when it was opened. It identifies the table in messages.
     loaded: Position,
     options: IndexOptions,
     stage: Stage,
@@ -78,6 +79,7 @@ pub struct Indexer {
     boundary: i64,
     last_run_id: u64,
     dead: DeadEntries,
+    /// Whether the previous step was part of a flush.
     was_last_flush: bool,
     removed_count: u64,
     cache: BlockCache,
@@ -274,13 +276,13 @@ impl Indexer {
     /// Whether work arrives faster than it is done.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.backlog() > 1 || self.compactions.len() > 1
+        self.backlog_factor() > 1 || self.compactions.len() > 1
     }
 
     /// The factor by which a step's work budget grows while the indexer is behind. Longer steps
     /// delay checkpoints and thus slow down writes, which bounds the number of frozen memtables and
     /// runs.
-    fn backlog(&self) -> usize {
+    fn backlog_factor(&self) -> usize {
         let excess = self.manifest.runs.len().saturating_sub(RUN_COUNT_HIGH);
         (self.flushes.len().max(1).saturating_pow(2) + excess).min(BACKLOG_FACTOR_MAX)
     }
@@ -289,6 +291,7 @@ impl Indexer {
     #[must_use]
     pub fn status(&self) -> IndexStatus {
         let Manifest { ref runs, indexed, created, .. } = self.manifest;
+        let is_building = self.boundary < created;
         let first_flush = self.flushes.front().map(|(_, revision)| *revision);
         let needed_bytes =
             if let Stage::Requested { size_bytes } = self.stage { Some(size_bytes) } else { None };
@@ -296,7 +299,7 @@ impl Indexer {
             run_count: runs.len(),
             size_bytes: total_size_bytes(runs),
             indexed,
-            building_upto: first_flush.filter(|_| self.boundary < created),
+            building_upto: if is_building { first_flush } else { None },
             needed_bytes,
             removed_count: self.removed_count,
         }
@@ -308,6 +311,7 @@ impl Indexer {
         self.next_task(context).is_some()
     }
 
+    /// Chooses the most urgent task that can run now.
     fn next_task(&self, context: IndexContext<'_>) -> Option<Task> {
         let is_flush_due = || {
             // If the disk has no spare space, flush only when a compaction is pending: its purge
@@ -318,8 +322,8 @@ impl Indexer {
         match self.stage {
             Stage::Idle => return None,
             Stage::Requested { size_bytes } => {
-                return (size_bytes <= (context.room_bytes)(IndexWork::Optional))
-                    .then_some(Task::Permit);
+                let has_room = size_bytes <= (context.room_bytes)(IndexWork::Optional);
+                return has_room.then_some(Task::Permit);
             }
             Stage::Permitted => {
                 return (!context.is_removing && is_flush_due()).then_some(Task::Create);
@@ -328,14 +332,14 @@ impl Indexer {
             Stage::Running => {}
         }
         let can_merge = || !self.merges.is_empty() || self.next_merge(context).is_some();
+        let can_purge = || self.purge.is_some() || self.next_purge(context).is_some();
+        // With too many runs, merges alternate with flushes, which would otherwise starve them.
         let is_crowded = self.manifest.runs.len() > RUN_COUNT_HIGH;
         if is_crowded && self.was_last_flush && can_merge() {
             Some(Task::Merge)
         } else if is_flush_due() {
             Some(Task::Flush)
-        } else if !context.is_removing
-            && (self.purge.is_some() || self.next_purge(context).is_some())
-        {
+        } else if !context.is_removing && can_purge() {
             Some(Task::Purge)
         } else if self.deletable().is_some() {
             Some(Task::Delete)
@@ -357,7 +361,7 @@ impl Indexer {
     ) -> Result<IndexStep, StateError> {
         let mut step = IndexStep::default();
         let Some(task) = self.next_task(context) else { return Ok(step) };
-        let budget = &mut WorkBudget::of_bytes(size_bytes.saturating_mul(self.backlog()));
+        let budget = &mut WorkBudget::of_bytes(size_bytes.saturating_mul(self.backlog_factor()));
         self.was_last_flush = matches!(task, Task::Flush);
         step.is_merge = matches!(task, Task::Merge | Task::Delete);
         match task {
@@ -395,6 +399,7 @@ impl Indexer {
         }
     }
 
+    /// Builds the next update, and protects its runs from deletion until a later one is adopted.
     fn publish(&mut self) -> IndexUpdate {
         self.cache.resize(self.options.scaled_to(&self.manifest).cache_size_bytes / 4);
         self.cache.retain(&self.manifest.runs);
@@ -443,7 +448,7 @@ impl Indexer {
     ) -> Result<(), Damage> {
         // A step deletes as much as a step writes. Otherwise space would return slower than it goes.
         let mut left =
-            size_bytes.max(self.options.commit_size_bytes).saturating_mul(self.backlog());
+            size_bytes.max(self.options.commit_size_bytes).saturating_mul(self.backlog_factor());
         while left > 0
             && let Some(at) = self.deletable()
         {
@@ -455,6 +460,7 @@ impl Indexer {
                 left = left.saturating_sub(row.len().max(1));
                 if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
+            // A scan that ends within the allowance has reached the run's last row.
             if left > 0 {
                 self.obsolete.remove(at);
             }

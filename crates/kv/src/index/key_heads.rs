@@ -53,6 +53,7 @@ impl KeyHeads {
         self.heads.remove(at);
     }
 
+    /// Cuts the prefix to `size` bytes, and moves the rest of it to the front of each head.
     fn shorten_prefix(&mut self, size: usize) {
         let (kept, dropped) = self.prefix.split_at(size);
         for old in &mut self.heads {

@@ -119,11 +119,13 @@ impl<V> KeyMap<V> {
         while let Some(&first) = keys.peek() {
             self.edit(first, |block, end| {
                 let mut at = block.count_before(first);
+                // Many appended keys will probably fill the block, so allocate it only once.
                 if at == block.entries.len() && keys.len() > BLOCK_COUNT_MAX {
                     block.entries.reserve_exact(BLOCK_COUNT_MAX - at);
                 }
                 let mut total = 0;
                 let mut upper = None;
+                // Stay in this block until it splits, or a key belongs to the next one.
                 while upper.is_none()
                     && let Some(key) = keys.next_if(|key| end.is_none_or(|end| *key < end))
                 {
@@ -140,6 +142,7 @@ impl<V> KeyMap<V> {
     /// Calls `edit` with the block for `key`, and with the lower bound of the next block.
     fn edit(&mut self, key: &[u8], edit: impl FnOnce(&mut Block<V>, Option<&[u8]>) -> Edited<V>) {
         if let (_, Some(upper)) = self.root.edit(key, None, self.child_count_max, edit) {
+            // The root has split, so the tree grows by one level.
             let lower = std::mem::replace(&mut self.root, Node::Block(Box::default()));
             self.root = Node::branch(vec![Child::new(Box::default(), lower), upper]);
         }
@@ -234,6 +237,8 @@ impl<V> Node<V> {
         let (added, upper) = upto[at].node.edit(key, end, child_count_max, edit);
         children[at].weight += added;
         let Some(mut upper) = upper else { return (added, None) };
+
+        // The child has split: its upper part joins the next child, or becomes a new one.
         children[at].weight -= upper.weight;
         if children.get_mut(at + 1).is_some_and(|next| next.absorb(&mut upper)) {
             heads.remove(at);
@@ -245,6 +250,8 @@ impl<V> Node<V> {
         if children.len() <= child_count_max {
             return (added, None);
         }
+
+        // This branch has too many children now, and splits in turn.
         let upper = children.split_off(children.len() / 2);
         children.shrink_to_fit();
         *heads = heads_of(children);

@@ -43,13 +43,12 @@ pub(crate) struct KeySizes {
 
 impl Default for KeySizes {
     fn default() -> Self {
-        let (newest_deletion, largest_deletion) = Default::default();
         Self {
             next: Some(Vec::new()),
             size_bytes: 0,
             reclaim_bytes: 0,
-            newest_deletion,
-            largest_deletion,
+            newest_deletion: Deletion::default(),
+            largest_deletion: Deletion::default(),
         }
     }
 }
@@ -117,7 +116,9 @@ impl Index {
         let mut walk = self.walk(records, (Span::new(b"\0", b"\0"), from), i64::MAX, budget)?;
         while let Some((key, found)) = walk.next_key()? {
             budget.spend_entry(key.len());
-            sizes.add(key, found.is_some().into());
+            if found.is_some() {
+                sizes.add(key, 1);
+            }
             if budget.is_spent() {
                 sizes.next = Some(successor(key));
                 break;

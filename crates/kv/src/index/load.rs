@@ -49,7 +49,7 @@ struct Loader<'a> {
     batch: EntryBatch,
     memtable: Memtable,
     /// The last record read.
-    after: (i64, u32),
+    last_read: (i64, u32),
     /// The newest revision that may have created or deleted a key. The `CountLog` starts here.
     counted_from: i64,
     attached: BTreeMap<Bytes, LeaseId>,
@@ -76,7 +76,7 @@ impl LoadedIndex {
             claims: Claims::new(meta.compacted),
             batch: EntryBatch::default(),
             memtable: Memtable::default(),
-            after: (0, 0),
+            last_read: (0, 0),
             counted_from: indexed.unwrap_or(0),
             attached: BTreeMap::new(),
             removed: Vec::new(),
@@ -104,6 +104,7 @@ impl LoadedIndex {
 }
 
 impl Loader<'_> {
+    /// Adds the next row of the table of records.
     fn add(&mut self, row_key: &[u8], row: Result<&[u8], DamagedRow>) -> Result<(), Damage> {
         let invalid =
             |error| undecodable(format!("table Records, row {}", row_key.escape_ascii()), &error);
@@ -136,6 +137,7 @@ impl Loader<'_> {
         Ok(newest.and_then(|entry| entry.generation))
     }
 
+    /// Queues an entry for the memtable, and records the newest lease of its key.
     fn push(&mut self, key: &[u8], entry: RunEntry) -> Result<(), Damage> {
         if entry.lease != LeaseId::NONE {
             self.attached.insert(Bytes::copy_from_slice(key), entry.lease);
@@ -151,15 +153,16 @@ impl Loader<'_> {
         Ok(())
     }
 
+    /// Decodes a row key, which must follow the previous one and not exceed the store's revision.
     fn decode_revision(&mut self, row_key: &[u8]) -> Result<RevKey, DecodeError> {
         let rev = RevKey::decode(row_key)?;
-        if (rev.main, rev.sub) <= self.after {
+        if (rev.main, rev.sub) <= self.last_read {
             return Err(unknown("revision of a record, out of order", rev.main.cast_unsigned()));
         }
         if self.meta.revision < rev.main {
             return Err(unknown("revision of a record", rev.main.cast_unsigned()));
         }
-        self.after = (rev.main, rev.sub);
+        self.last_read = (rev.main, rev.sub);
         Ok(rev)
     }
 
@@ -168,6 +171,7 @@ impl Loader<'_> {
         batch.sort();
         for (key, entry) in (0..).map_while(|at| batch.get(at)) {
             let was_live = manifest.map_or(Ok(false), |it| it.was_live(*reader, key, &entry))?;
+            // The entry has its own generation, so only the presence of an older one matters.
             let older = was_live.then(Generation::default);
             let recorded = memtable.record(key, older, |_| (entry.change, entry.generation));
             let main = entry.change.rev.main;
@@ -190,12 +194,14 @@ impl Loader<'_> {
         lease_count: usize,
         is_granted: impl Fn(LeaseId) -> bool,
     ) -> Result<(), Damage> {
-        let Some(Manifest { runs, .. }) = self.manifest.filter(|_| lease_count > 0) else {
+        if lease_count == 0 {
             return Ok(());
-        };
+        }
+        let Some(Manifest { runs, .. }) = self.manifest else { return Ok(()) };
         for (at, run) in runs.iter().enumerate() {
             let mut cursor = RunCursor::first(self.reader, run, Wanted::Leased)?;
             while let Some((key, entry)) = cursor.current() {
+                // The entry counts only if neither the memtable nor a run has a newer one.
                 if is_granted(entry.lease)
                     && !self.memtable.contains(key)
                     && self.reader.find(&runs[at..], Target::at(key, i64::MAX))? == Some(*entry)

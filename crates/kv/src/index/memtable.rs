@@ -52,7 +52,9 @@ impl Memtable {
         let mut recorded = None;
         self.keys.update(key, |history| {
             let (new, added) = append(history, older, make);
-            (new, recorded.insert(added).delta)
+            let delta = added.delta;
+            recorded = Some(added);
+            (new, delta)
         });
         let recorded = recorded.expect("`update` calls its closure");
         self.totals.add(&recorded.change, recorded.delta);
@@ -67,6 +69,7 @@ impl Memtable {
         mut tombstone: impl FnMut(&[u8]) -> IndexedChange,
     ) {
         self.keys.update_ascending(keys, |key, history| {
+            // Any generation marks the key as live, and a tombstone needs no more than that.
             let older = Some(Generation::default());
             let (new, recorded) = append(history, older, |_| (tombstone(key), None));
             self.totals.add(&recorded.change, recorded.delta);
@@ -130,7 +133,9 @@ impl Memtable {
         let Self { keys, totals, keys_size_bytes } = self;
         keys.retain((first, end), |key, history| {
             let stays = history.compact(revision, totals, removed);
-            *keys_size_bytes = keys_size_bytes.saturating_sub(if stays { 0 } else { key.len() });
+            if !stays {
+                *keys_size_bytes = keys_size_bytes.saturating_sub(key.len());
+            }
             stays
         });
     }

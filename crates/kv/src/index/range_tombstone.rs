@@ -93,6 +93,8 @@ impl Index {
         let revision = tombstone.revision;
         let rest = (tombstone.keys.span(), &tombstone.from[..]);
         let slice = self.keys_to_delete(records, rest, revision - 1, budget)?;
+
+        // The response has already reported the index's count, so the walk must agree with it.
         let count = slice.iter().len() as u64;
         let is_short = slice.next.is_none() && count < tombstone.remaining_count;
         if is_short || count > tombstone.remaining_count {

@@ -121,6 +121,7 @@ impl RunReader<'_> {
         })
     }
 
+    /// Checks a key's hash against the run's Bloom filter. A run without one may contain any key.
     fn may_contain(self, run: &Run, hash: u64) -> Result<bool, Damage> {
         let Some((row, offset)) = filter::locate(hash, run.filter_line_count) else {
             return Ok(true);
@@ -143,18 +144,18 @@ impl RunReader<'_> {
         found.map_err(|_| malformed(run, number))
     }
 
-    fn block(self, run: u64, number: u32, is_cached: bool) -> Result<Block, Damage> {
-        Block::new(self.row(run, number, is_cached)?).map_err(|_| malformed(run, number))
+    fn block(self, run: u64, number: u32, should_cache: bool) -> Result<Block, Damage> {
+        Block::new(self.row(run, number, should_cache)?).map_err(|_| malformed(run, number))
     }
 
-    /// Reads a row, and adds it to the cache if `is_cached`.
-    fn row(self, run: u64, number: u32, is_cached: bool) -> Result<Bytes, Damage> {
+    /// Reads a row, and adds it to the cache if `should_cache`.
+    fn row(self, run: u64, number: u32, should_cache: bool) -> Result<Bytes, Damage> {
         if let Some(row) = self.cache.get(run, number) {
             return Ok(row);
         }
         let row = self.records.read(TableId::Index, &row_key(run, number))?;
         let row = row.ok_or_else(|| lost(block_name(run, number), "missing"))?;
-        if is_cached {
+        if should_cache {
             self.cache.insert(run, number, &row);
         }
         Ok(row)

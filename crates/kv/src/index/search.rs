@@ -30,6 +30,9 @@ impl Index {
         });
         let source_count = self.memtables().count() + runs.clone().count();
         let share = budget.take_share(source_count);
+
+        // Each source runs until its share is spent, and the next slice starts at the lowest key
+        // that any of them has left. All of them pass `first`, which guarantees progress.
         let mut unvisited = Vec::new();
         for memtable in self.memtables() {
             let mut left = share;

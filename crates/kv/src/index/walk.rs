@@ -103,6 +103,8 @@ impl Merged<'_> {
             reader.skip_deleted(runs, *end, *revision)?;
             *deleted_bytes = 0;
         }
+
+        // The next key is the least one at which any memtable or run stands.
         let in_memory = memtables.iter_mut().filter_map(|keys| Some(keys.peek()?.0));
         let on_disk = runs.iter().filter_map(|run| Some(run.current()?.0));
         let least = on_disk.min().into_iter().chain(in_memory.min()).min();
@@ -113,6 +115,8 @@ impl Merged<'_> {
         key.extend_from_slice(least);
         let mut found = None;
         let mut is_newest = true;
+
+        // Advance every source past that key. The newest source with a visible change wins.
         for keys in memtables {
             if let Some((_, history)) = keys.next_if(|(next, _)| *next == key.as_slice()) {
                 found = found.or_else(|| Found::in_history(history, *revision, is_newest));

@@ -134,6 +134,7 @@ impl Kv {
         let result = match self.advance_work(records, entry.index, &mut applying, budget) {
             Ok(Some(result)) => result,
             unfinished => {
+                // Keep the progress after damage too, so that the slice can be repeated.
                 self.applying = Some(applying);
                 return Ok(unfinished.map(|_| Progress::Unfinished)?);
             }
@@ -160,6 +161,7 @@ impl Kv {
         };
         Ok(match &mut applying.work {
             Work::Finished(result) => {
+                // The placeholder is never read, because the entry ends here.
                 Some(std::mem::replace(result, Err(RequestError::Undecodable)))
             }
             Work::Put(put) => {
@@ -180,12 +182,12 @@ impl Kv {
             Work::Txn(execution) => {
                 ReadError::split(execution.advance(self, records, allowance, budget))?
                     .transpose()
-                    .map(answer)
+                    .map(into_outcome)
             }
             Work::Compact(compacting) => compacting.advance(self, at, budget).map(Ok),
             Work::Revoke(revoking, response) => {
                 let done = revoking.advance(self, records, at, budget)?;
-                done.map(|revision| Ok(response.at(revision)))
+                done.map(|revision| Ok(response.with_revision(revision)))
             }
             Work::Quota(change) => change.advance(self, records, at, budget)?,
         })
@@ -227,6 +229,8 @@ impl Kv {
         let before = self.summary.meta.revision;
         assert!(self.meta.revision - before <= 1, "an entry creates at most one revision");
         self.meta.applied = entry.position();
+
+        // The entry that raises the version starts the running digest from the retained records.
         let added = self.index.take_added_digest();
         if self.summary.meta.cluster_version >= VERSION_STORAGE {
             self.meta.changes_digest = self.meta.changes_digest.wrapping_add(added);
@@ -242,6 +246,7 @@ impl Kv {
         Progress::Done(applied)
     }
 
+    /// Decodes a command, advances the clock, and checks its session and permissions.
     fn begin_command(
         &mut self,
         records: &dyn Records,
@@ -259,6 +264,8 @@ impl Kv {
             let work = Work::Finished(Err(RequestError::Undecodable));
             return Ok(EntryInProgress { position, origin, session: None, duplicate: false, work });
         };
+
+        // Stop before any change if this build does not support the new version.
         if let Request::RaiseVersion { version } = command.request
             && self.meta.cluster_version < version
         {
@@ -267,7 +274,7 @@ impl Kv {
         self.meta.advance_clock(entry.term, command.time_ms);
         self.sessions.expire(entry.index, self.meta.clock_ms, &mut self.overlay);
         let origin = command.origin;
-        let known = |result, duplicate| {
+        let finished = |result, duplicate| {
             let work = Work::Finished(result);
             Ok(EntryInProgress { position, origin, session: None, duplicate, work })
         };
@@ -276,9 +283,9 @@ impl Kv {
         if let Some(op) = command.session {
             let clock_ms = self.meta.clock_ms;
             match self.sessions.admit(entry.index, op, owner, clock_ms, &mut self.overlay) {
-                Err(rejected) => return known(Err(rejected), false),
+                Err(rejected) => return finished(Err(rejected), false),
                 Ok(OpState::Done(kept)) => {
-                    return known(self.sessions.result(&self.overlay, records, op, kept)?, true);
+                    return finished(self.sessions.result(&self.overlay, records, op, kept)?, true);
                 }
                 Ok(OpState::New) => {}
             }
@@ -288,7 +295,7 @@ impl Kv {
         {
             // Do not store the result, so that the client can retry the operation after
             // authenticating again.
-            return known(Err(rejected), false);
+            return finished(Err(rejected), false);
         }
         let session = command.session;
         let work = self.execute(entry, command);
@@ -326,7 +333,9 @@ impl Kv {
                 granted.map(|ttl_s| Response::LeaseGranted { revision, lease, ttl_s })
             }
             Request::RevokeLease { lease } => return self.revoke(lease, limit),
-            Request::TendLeases { left, ended } => return self.tend(at, &left, ended, limit),
+            Request::TendLeases { left, ended } => {
+                return self.tend_leases(at, &left, ended, limit);
+            }
             Request::OpenSession { ttl_ms } => self
                 .sessions
                 .open(at, ttl_ms, owner, clock_ms, &mut self.overlay)
@@ -364,7 +373,9 @@ impl Kv {
         if !self.leases.contains(lease) {
             return Work::Finished(Err(RequestError::LeaseNotFound));
         }
-        if let Some(Err(rejected)) = limit.map(|mut limit| limit.add_lease(&self.leases, lease)) {
+        if let Some(mut limit) = limit
+            && let Err(rejected) = limit.add_lease(&self.leases, lease)
+        {
             return Work::Finished(Err(rejected));
         }
         let response = Response::LeaseRevoked { revision: self.revision(), lease };
@@ -373,7 +384,7 @@ impl Kv {
 
     /// Records the remaining time of leases and revokes expired ones. An expired lease whose keys
     /// exceed the limit stays. The response lists it, so that the leader proposes its expiry again.
-    fn tend(
+    fn tend_leases(
         &mut self,
         at: Index,
         left: &[(LeaseId, u64)],
@@ -403,7 +414,7 @@ impl Kv {
     }
 }
 
-fn answer(result: Result<ResponseOp, RequestError>) -> Outcome {
+fn into_outcome(result: Result<ResponseOp, RequestError>) -> Outcome {
     result.map(|response| match response {
         ResponseOp::DeleteRange(response) => Response::DeleteRange(response),
         ResponseOp::Txn(response) => Response::Txn(response),
@@ -427,7 +438,9 @@ impl Compaction {
         let after = self.after.take();
         let mut removed = Vec::new();
         self.after = kv.index.active.compact(self.revision, after, budget, &mut removed);
-        self.removed.extend((!removed.is_empty()).then_some(removed));
+        if !removed.is_empty() {
+            self.removed.push(removed);
+        }
         if self.after.is_some() {
             return None;
         }

@@ -45,8 +45,9 @@ impl Kv {
             return Ok(None);
         }
         let queued = self.overlay.queued_from(from.revision, from.sub);
-        if from.revision < self.meta.compacted && (queued.is_none() || wanted.feed == Feed::CatchUp)
-        {
+        // Up-to-date watchers still receive compacted changes that have not left the overlay.
+        let may_read_compacted = wanted.feed == Feed::Live && queued.is_some();
+        if from.revision < self.meta.compacted && !may_read_compacted {
             let found = Err(ChangesError::Compacted(Revision(self.meta.compacted)));
             return Ok(Some(ChangesResponse { wanted: wanted.clone(), found }));
         }
@@ -84,6 +85,7 @@ impl Kv {
         }))
     }
 
+    /// Passes the records from `from` on to `add`, from both the table and the overlay.
     fn scan_from(
         &self,
         records: &dyn Records,
@@ -105,6 +107,7 @@ impl Kv {
         outcome
     }
 
+    /// Converts a record into a change for watchers.
     fn change(
         &self,
         records: &dyn Records,
@@ -135,6 +138,8 @@ impl Kv {
                 pin: view.pins.pin(),
             });
         }
+
+        // A tombstone stores only the key, but its event also has the revision.
         let kv = if rev.tombstone {
             let mut writer = Writer::new();
             encode_deleted(&key, rev.main, &mut writer);

@@ -65,6 +65,8 @@ impl DeletionLimit {
                 return Ok(false);
             }
         }
+
+        // If a later range exceeds the limit, suggest the first range that has keys and fits.
         if !std::mem::take(&mut self.last_key).is_empty() {
             let key = delete.key.clone();
             let range_end = delete.range_end.clone();
@@ -74,6 +76,7 @@ impl DeletionLimit {
         Ok(true)
     }
 
+    /// Counts a key. The suggested part ends before the first key that exceeds `part_bytes_max`.
     fn add_key(&mut self, delete: &DeleteRangeRequest, key: &[u8]) -> Result<(), RequestError> {
         self.used_bytes += disk_cost::deletion(key);
         if self.rejection.is_none() && self.used_bytes > self.part_bytes_max() {
@@ -86,7 +89,12 @@ impl DeletionLimit {
             });
         }
         key.clone_into(&mut self.last_key);
-        self.rejection.take_if(|_| self.used_bytes > self.bytes_max).map_or(Ok(()), Err)
+        if self.used_bytes > self.bytes_max
+            && let Some(rejection) = self.rejection.take()
+        {
+            return Err(rejection);
+        }
+        Ok(())
     }
 
     /// Counts the keys of a lease, unless they exceed the limit.

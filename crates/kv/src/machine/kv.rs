@@ -145,7 +145,9 @@ impl Kv {
     /// An empty store for a server that supports these cluster versions.
     #[must_use]
     pub fn with_versions(versions: Versions) -> Self {
-        let (index, sessions, leases) = Default::default();
+        let index = Index::default();
+        let sessions = Sessions::default();
+        let leases = Leases::default();
         Self {
             versions,
             summary: Summary::of(Meta::FRESH, &index, &sessions, &leases),
@@ -214,7 +216,6 @@ impl Kv {
     pub(crate) fn view_at<'a>(&'a self, records: &'a dyn Records, revision: i64) -> View<'a> {
         let Self { index, overlay, leases, meta, pins, .. } = self;
         let Meta { compacted, cluster_version, .. } = *meta;
-        let is_applying = false;
         View {
             index,
             overlay,
@@ -225,7 +226,7 @@ impl Kv {
             revision,
             compacted,
             cluster_version,
-            is_applying,
+            is_applying: false,
         }
     }
 

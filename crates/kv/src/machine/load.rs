@@ -95,6 +95,8 @@ impl Kv {
 fn check_empty(records: &dyn Records) -> Result<(), Damage> {
     for table in TableId::ALL {
         let what = format!("table {table:?}");
+
+        // Any error stops the scan at the first row, and is replaced below.
         scan(records, table, &mut |_, _| Err(DecodeError::Trailing { count: 1 }))
             .map_err(|_| lost(what, "the table has rows but no applied position"))?;
     }

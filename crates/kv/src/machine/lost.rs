@@ -68,6 +68,7 @@ impl LostTracker {
 impl Kv {
     /// Sets the lost records, by their keys in the table.
     pub fn set_lost_records(&mut self, row_keys: &[Bytes]) {
+        // Keep the keys that were already found, and search only if one is missing.
         let mut known = std::mem::take(&mut self.lost.changes);
         let revs = row_keys.iter().filter_map(|row_key| RevKey::decode(row_key).ok());
         let changes: BTreeMap<_, _> = revs.map(|rev| (rev, known.remove(&rev).flatten())).collect();
@@ -108,6 +109,7 @@ impl Kv {
         (self.meta.applied.index, self.overlay.size_bytes(), self.is_index_on_disk())
     }
 
+    /// Continues searching the index for the keys of the lost records, from the key `first` on.
     fn search_lost(
         &mut self,
         records: &dyn Records,
@@ -120,10 +122,12 @@ impl Kv {
         *search_from =
             self.index.search(records, first, revisions, budget, &mut |key, change| {
                 if let Some(slot @ None) = changes.get_mut(&change.rev) {
-                    let key = Bytes::copy_from_slice(key);
-                    let change = *change;
-                    *slot =
-                        Some(LostChange { key, change, obsolete_at: None, is_substituted: false });
+                    *slot = Some(LostChange {
+                        key: Bytes::copy_from_slice(key),
+                        change: *change,
+                        obsolete_at: None,
+                        is_substituted: false,
+                    });
                 }
             })?;
         Ok(())
@@ -154,6 +158,7 @@ impl Kv {
         Ok(true)
     }
 
+    /// Records whether a lost change has become obsolete, and sends a substitute for its flush.
     fn check_change(
         &mut self,
         records: &dyn Records,
@@ -205,7 +210,8 @@ impl Kv {
             return Ok(newest.and_then(|it| entry(it.generation, self.leases.of_key(key))));
         }
         let durable = Meta::load(records, self.versions)?.unwrap_or(Meta::FRESH);
-        if find(durable.compacted)?.is_none_or(|kept| kept.change.rev <= rev) {
+        let is_hidden = find(durable.compacted)?.is_some_and(|kept| kept.change.rev > rev);
+        if !is_hidden {
             return Ok(None);
         }
         // The flush needs the generation only to see whether the change created the key.

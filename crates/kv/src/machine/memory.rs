@@ -27,6 +27,8 @@ pub fn deletion_bytes_within(memory_bytes: u64, key_count: u64) -> u64 {
         // This limit fits keys of any size, and so does the part that a rejection suggests.
         return disk_cost::deletions(count_max, count_max * SHORT_KEY_BYTES);
     }
+
+    // Solve `deletion_memory(key_count, keys_size_bytes) = memory_bytes` for the size of the keys.
     let keys_size_bytes = (memory_bytes - deletion_memory(key_count, 0)) / deletion_memory(0, 1);
     disk_cost::deletions(key_count, keys_size_bytes)
 }

@@ -16,7 +16,8 @@ impl Kv {
     pub(crate) fn metadata_update(&self, after: Index) -> MetadataUpdate {
         let index = self.meta.applied.index;
         let is_known = after > Index::ZERO && self.loaded.index <= after && after <= index;
-        let content = match is_known.then(|| self.metadata_log.after(after)).flatten() {
+        let changes = if is_known { self.metadata_log.after(after) } else { None };
+        let content = match changes {
             Some(changes) => MetadataContent::Changes(changes),
             None => {
                 let leases = self.leases().map(|(id, time)| (id, time.ttl_s)).collect();

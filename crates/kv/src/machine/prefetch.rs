@@ -123,14 +123,20 @@ impl Prefetch {
         key_count: usize,
         needs_records: bool,
     ) {
-        let in_memory = range_end.is_empty().then(|| kv.index.find_in_memory(key, i64::MAX));
-        let key = key.clone();
-        let range_end = range_end.clone();
-        self.reads.extend(match in_memory.flatten() {
-            Some(found) => {
-                (needs_records && found.is_live()).then(|| Read::Record(found.change.rev.encode()))
+        // A single key that a memtable has needs no index blocks.
+        if range_end.is_empty()
+            && let Some(found) = kv.index.find_in_memory(key, i64::MAX)
+        {
+            if needs_records && found.is_live() {
+                self.reads.push(Read::Record(found.change.rev.encode()));
             }
-            None => Some(Read::Span { key, range_end, key_count, needs_records }),
+            return;
+        }
+        self.reads.push(Read::Span {
+            key: key.clone(),
+            range_end: range_end.clone(),
+            key_count,
+            needs_records,
         });
     }
 
@@ -156,6 +162,7 @@ impl Prefetch {
                 Walk::Single(Some((key, found.filter(Found::is_live))))
             }
             (None, Some(keys)) => {
+                // The sum is discarded: computing it loads the blocks that the count will read.
                 reader.sum(&self.runs, &keys)?;
                 let runs = (reader, &self.runs[..]);
                 Walk::merged(std::iter::empty(), runs, &keys, i64::MAX, self.block_size_bytes)?

@@ -61,11 +61,11 @@ struct Progress {
     done: Vec<RangeResponse>,
     done_size_bytes: usize,
     allowance: InlineAllowance,
-    current: Current,
+    stage: Stage,
 }
 
 #[derive(Clone, Debug)]
-enum Current {
+enum Stage {
     /// The comparisons of a transaction, before its branch is known.
     Compare(CompareCursor),
     Range(RangeCursor),
@@ -73,7 +73,7 @@ enum Current {
     Pairs(Vec<Bytes>),
     Hash(HashCursor),
     /// All ranges are done.
-    Nothing,
+    Done,
 }
 
 impl ReadCursor {
@@ -121,18 +121,18 @@ impl ReadCursor {
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let Some(progress) = &self.progress else { return 0 };
-        let current = match &progress.current {
-            Current::Range(range) => range.size_bytes(),
-            Current::Pairs(rows) => rows.iter().map(Bytes::len).sum(),
-            Current::Compare(_) | Current::Hash(_) | Current::Nothing => 0,
+        let stage_size_bytes = match &progress.stage {
+            Stage::Range(range) => range.size_bytes(),
+            Stage::Pairs(rows) => rows.iter().map(Bytes::len).sum(),
+            Stage::Compare(_) | Stage::Hash(_) | Stage::Done => 0,
         };
-        current + progress.done_size_bytes
+        stage_size_bytes + progress.done_size_bytes
     }
 
     /// The query's range, or the range at `index` in the branch that a transaction took.
     fn range(&self, succeeded: Option<bool>, index: usize) -> Option<&RangeRequest> {
         match &*self.query {
-            Query::Range(range) | Query::RangePage(range) => Some(range).filter(|_| index == 0),
+            Query::Range(range) | Query::RangePage(range) => (index == 0).then_some(range),
             Query::Txn(txn) => txn.ranges(succeeded?).nth(index),
             _ => None,
         }
@@ -256,7 +256,7 @@ impl Kv {
     ) -> Result<(), Damage> {
         if let Query::Pairs(batch) = &*reading.query {
             let read_count = match &reading.progress {
-                Some(Progress { current: Current::Pairs(rows), .. }) => rows.len(),
+                Some(Progress { stage: Stage::Pairs(rows), .. }) => rows.len(),
                 _ => 0,
             };
             pair_loader::upcoming_records(&batch.pairs[read_count..], budget, keys);
@@ -270,12 +270,13 @@ impl Kv {
             _ => self.meta.revision,
         });
         let range = match &reading.progress {
-            Some(Progress { current: Current::Range(range), .. }) => range,
+            Some(Progress { stage: Stage::Range(range), .. }) => range,
             _ => &not_started,
         };
         range.upcoming_records(&self.view_at(records, range.at), request, budget, keys)
     }
 
+    /// Runs one slice of a query. A transaction compares first, and then reads its ranges in order.
     fn advance(
         &self,
         records: &dyn Records,
@@ -297,8 +298,8 @@ impl Kv {
         };
         let view = self.view_at(records, progress.revision);
         loop {
-            match &mut progress.current {
-                Current::Compare(comparing) => {
+            match &mut progress.stage {
+                Stage::Compare(comparing) => {
                     let Query::Txn(txn) = &*reading.query else {
                         unreachable!("only transactions compare");
                     };
@@ -306,11 +307,11 @@ impl Kv {
                         txn.ranges(succeeded)
                             .try_for_each(|it| view.check_revision(it.revision))?;
                         progress.succeeded = Some(succeeded);
-                        progress.current = current(&view, txn.ranges(succeeded).next())?;
+                        progress.stage = begin_range(&view, txn.ranges(succeeded).next())?;
                         continue;
                     }
                 }
-                Current::Range(range) => {
+                Stage::Range(range) => {
                     let request = reading.range(progress.succeeded, progress.done.len());
                     let request = request.expect("the branch contains the current range");
                     if range.advance(&view, request, &mut progress.allowance, budget)? {
@@ -321,11 +322,11 @@ impl Kv {
                         progress.done_size_bytes += range.size_bytes();
                         progress.done.push(range.finish(&view));
                         let next = reading.range(progress.succeeded, progress.done.len());
-                        progress.current = current(&view, next)?;
+                        progress.stage = begin_range(&view, next)?;
                         continue;
                     }
                 }
-                Current::Pairs(rows) => {
+                Stage::Pairs(rows) => {
                     let Query::Pairs(batch) = &*reading.query else {
                         unreachable!("only `Query::Pairs` reads deferred pairs");
                     };
@@ -333,13 +334,14 @@ impl Kv {
                         return Ok(Some(Answer::Pairs(std::mem::take(rows))));
                     }
                 }
-                Current::Hash(hash) => {
+                Stage::Hash(hash) => {
                     if hash.advance(&view, budget)? {
                         return Ok(Some(hash.finish(&view)));
                     }
                 }
-                Current::Nothing => return Ok(Some(progress.finish())),
+                Stage::Done => return Ok(Some(progress.finish())),
             }
+            // The budget is spent, so save the progress for the next slice.
             reading.progress = Some(progress);
             if reading.size_bytes() > ANSWER_SIZE_BYTES_MAX {
                 return Err(RequestError::AnswerTooLarge.into());
@@ -389,27 +391,25 @@ impl Kv {
     /// Validates a query against the current state and sets up its first range.
     fn begin(&self, records: &dyn Records, query: &Query) -> Result<Progress, ReadError> {
         let view = self.view_at(records, self.meta.revision);
-        let (succeeded, current) = match query {
+        let stage = match query {
             Query::Range(range) => {
                 range.check()?;
-                (None, current(&view, Some(range))?)
+                begin_range(&view, Some(range))?
             }
             Query::RangePage(range) => {
                 range.check()?;
-                (None, Current::Range(RangeCursor::begin_part(&view, range)?))
+                Stage::Range(RangeCursor::begin_part(&view, range)?)
             }
             Query::Txn(txn) => {
                 txn.check_within(self.limits.txn_ops_max)?;
                 if !txn.is_readonly() {
                     return Err(RequestError::NotReadonly.into());
                 }
-                (None, Current::Compare(CompareCursor::default()))
+                Stage::Compare(CompareCursor::default())
             }
-            Query::HashKv { revision } => {
-                (None, Current::Hash(HashCursor::of_revision(&view, *revision)?))
-            }
-            Query::Pairs(batch) => (None, Current::Pairs(Vec::with_capacity(batch.pairs.len()))),
-            Query::Hash => (None, Current::Hash(HashCursor::of_all_records())),
+            Query::HashKv { revision } => Stage::Hash(HashCursor::of_revision(&view, *revision)?),
+            Query::Pairs(batch) => Stage::Pairs(Vec::with_capacity(batch.pairs.len())),
+            Query::Hash => Stage::Hash(HashCursor::of_all_records()),
             Query::Lease { .. }
             | Query::Leases
             | Query::Quotas
@@ -420,30 +420,33 @@ impl Kv {
             }
             Query::OnBehalfOf { .. } => unreachable!("`ReadCursor::new` unwraps `OnBehalfOf`"),
         };
-        let revision = self.meta.revision;
-        let compacted = self.meta.compacted;
-        let done = Vec::new();
-        let done_size_bytes = 0;
-        let allowance = InlineAllowance(self.read_options.inline_size_bytes_max);
-        Ok(Progress { revision, compacted, succeeded, done, done_size_bytes, allowance, current })
+        Ok(Progress {
+            revision: self.meta.revision,
+            compacted: self.meta.compacted,
+            succeeded: None,
+            done: Vec::new(),
+            done_size_bytes: 0,
+            allowance: InlineAllowance(self.read_options.inline_size_bytes_max),
+            stage,
+        })
     }
 }
 
-fn current(view: &View<'_>, request: Option<&RangeRequest>) -> Result<Current, RequestError> {
+fn begin_range(view: &View<'_>, request: Option<&RangeRequest>) -> Result<Stage, RequestError> {
     Ok(match request {
-        Some(request) => Current::Range(RangeCursor::begin(view, request)?),
-        None => Current::Nothing,
+        Some(request) => Stage::Range(RangeCursor::begin(view, request)?),
+        None => Stage::Done,
     })
 }
 
 impl Progress {
     /// Whether the query can continue after a compaction at revision `compacted`.
     fn outlives(&self, compacted: i64) -> bool {
-        match &self.current {
-            Current::Range(range) => compacted <= range.at,
-            Current::Compare(_) => compacted <= self.revision,
-            Current::Hash(_) => compacted == self.compacted,
-            Current::Pairs(_) | Current::Nothing => true,
+        match &self.stage {
+            Stage::Range(range) => compacted <= range.at,
+            Stage::Compare(_) => compacted <= self.revision,
+            Stage::Hash(_) => compacted == self.compacted,
+            Stage::Pairs(_) | Stage::Done => true,
         }
     }
 

@@ -9,14 +9,14 @@ use crate::{machine::kv::Kv, types::work_budget::WorkBudget};
 pub(crate) struct Revocation {
     leases: Vec<LeaseId>,
     /// The index of the current lease.
-    place: usize,
+    lease_index: usize,
     /// Whether a key was deleted.
     has_changed: bool,
 }
 
 impl Revocation {
     pub(crate) fn new(leases: Vec<LeaseId>) -> Self {
-        Self { leases, place: 0, has_changed: false }
+        Self { leases, lease_index: 0, has_changed: false }
     }
 
     /// Continues until all leases are deleted. Returns `None` if the budget runs out first.
@@ -27,18 +27,20 @@ impl Revocation {
         at: Index,
         budget: &mut WorkBudget,
     ) -> Result<Option<Revision>, Damage> {
-        while let Some(&lease) = self.leases.get(self.place) {
+        while let Some(&lease) = self.leases.get(self.lease_index) {
             if !self.delete_keys(kv, records, lease, budget)? {
                 return Ok(None);
             }
             kv.leases.remove(at, lease, &mut kv.overlay);
-            self.place += 1;
+            self.lease_index += 1;
             budget.spend_changes(1);
-            if budget.is_spent() && self.place < self.leases.len() {
+            if budget.is_spent() && self.lease_index < self.leases.len() {
                 return Ok(None);
             }
         }
-        kv.meta.revision += i64::from(self.has_changed);
+        if self.has_changed {
+            kv.meta.revision += 1;
+        }
         Ok(Some(kv.revision()))
     }
 

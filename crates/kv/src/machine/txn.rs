@@ -51,7 +51,7 @@ pub(crate) struct TxnExecution {
     /// flattened.
     steps: Vec<Step>,
     /// The index of the current step.
-    place: usize,
+    step_index: usize,
     /// The number of changes so far.
     count: u32,
     /// The limit on the deletes, until they have been checked against it.
@@ -102,6 +102,7 @@ impl BranchPicker {
                 };
                 let branch = if succeeded { &mut txn.success } else { &mut txn.failure };
                 let branch = std::mem::take(branch);
+                // Push in reverse, so that the operations are popped in order, before their end.
                 self.todo.push(Step::End { succeeded, count: branch.len() });
                 self.todo.extend(branch.into_iter().rev().map(Step::Do));
                 self.comparing = None;
@@ -149,6 +150,7 @@ impl StepChecker {
                 Ok(true)
             }
             Step::Do(RequestOp::DeleteRange(delete)) => {
+                // With `prev_kv`, a delete returns as much as a range over the same keys.
                 let DeleteRangeRequest { key, range_end, prev_kv } = delete.clone();
                 let count_only = !prev_kv;
                 let deleted = RangeRequest { key, range_end, count_only, ..Default::default() };
@@ -250,7 +252,7 @@ impl TxnExecution {
     /// Creates an unstarted delete or transaction.
     pub(crate) fn new(op: RequestOp, limit: Option<DeletionLimit>) -> Self {
         let stage = Stage::PickBranches(BranchPicker { todo: vec![Step::Do(op)], comparing: None });
-        Self { stage, steps: Vec::new(), place: 0, count: 0, limit: limit.map(Box::new) }
+        Self { stage, steps: Vec::new(), step_index: 0, count: 0, limit: limit.map(Box::new) }
     }
 
     /// Continues until done, or returns `None` when the budget is spent. A rejected request changes
@@ -268,42 +270,50 @@ impl TxnExecution {
             if !picker.advance(&writer.view(), &mut self.steps, budget)? {
                 return Ok(None);
             }
-            let left = ANSWER_SIZE_BYTES_MAX;
-            let read = PairsRead::default();
-            self.stage = Stage::Check(StepChecker { left, from: Vec::new(), read });
+            self.stage = Stage::Check(StepChecker {
+                left: ANSWER_SIZE_BYTES_MAX,
+                from: Vec::new(),
+                read: PairsRead::default(),
+            });
         }
+
+        // Check all deletes against the limit, and then rewind for the other checks.
         if let Some(limit) = &mut self.limit {
-            while let Some(step) = self.steps.get(self.place) {
+            while let Some(step) = self.steps.get(self.step_index) {
                 if let Step::Do(RequestOp::DeleteRange(delete)) = step
                     && !limit.add_range(&writer.view(), delete, budget)?
                 {
                     return Ok(None);
                 }
-                self.place += 1;
+                self.step_index += 1;
             }
-            self.place = 0;
+            self.step_index = 0;
             self.limit = None;
         }
         if let Stage::Check(checker) = &mut self.stage {
-            while let Some(step) = self.steps.get(self.place) {
+            while let Some(step) = self.steps.get(self.step_index) {
                 if !checker.check(&writer.view(), step, budget)? {
                     return Ok(None);
                 }
-                self.place += 1;
+                self.step_index += 1;
             }
             writer.kv.check_quotas(records, self.steps.iter().filter_map(Step::put), budget)?;
-            self.place = 0;
+            self.step_index = 0;
             self.stage = Stage::Execute(Box::new(StepProgress { allowance, ..Default::default() }));
         }
         let Stage::Execute(progress) = &mut self.stage else {
             unreachable!("the earlier stages are complete");
         };
-        while let Some(step) = self.steps.get(self.place) {
-            let stepped = writer.step(step, progress, budget);
+        while let Some(step) = self.steps.get(self.step_index) {
+            let outcome = writer.step(step, progress, budget);
+            // Save the count even after an error, because the slice can be repeated.
             self.count = writer.count;
-            let is_done = stepped?;
-            self.place += usize::from(is_done);
-            if !is_done || (budget.is_spent() && self.place < self.steps.len()) {
+            let is_done = outcome?;
+            if !is_done {
+                return Ok(None);
+            }
+            self.step_index += 1;
+            if budget.is_spent() && self.step_index < self.steps.len() {
                 return Ok(None);
             }
         }
@@ -421,9 +431,11 @@ impl<'a> RevisionWriter<'a> {
             Step::Do(RequestOp::Txn(_)) => unreachable!("nested transactions are flattened"),
             Step::End { succeeded, count } => {
                 let responses = answers.split_off(answers.len() - count);
-                let revision = Revision(0);
-                let succeeded = *succeeded;
-                ResponseOp::Txn(TxnResponse { revision, succeeded, responses })
+                ResponseOp::Txn(TxnResponse {
+                    revision: Revision(0),
+                    succeeded: *succeeded,
+                    responses,
+                })
             }
         };
         *range = None;
@@ -438,23 +450,28 @@ impl<'a> RevisionWriter<'a> {
         budget: &mut WorkBudget,
     ) -> Result<PutResponse, Damage> {
         budget.spend_put(put.key.len() + put.value.len());
-        let keeps_part = put.ignore_value || put.ignore_lease;
+        let keeps_value_or_lease = put.ignore_value || put.ignore_lease;
         let has_quota = self.kv.quotas.covers(&put.key);
         let mut newest = None;
-        if put.prev_kv || keeps_part || has_quota {
+        if put.prev_kv || keeps_value_or_lease || has_quota {
             newest = self.view().find(&put.key, self.revision(), budget)?.map(|found| found.change);
         }
         // Nothing changes until all reads have succeeded, so that a failed put can be repeated.
         let mut previous = PairLoader::default();
         let mut allowance_left = *allowance;
-        if let Some(change) = newest.filter(|_| put.prev_kv) {
+        if put.prev_kv
+            && let Some(change) = newest
+        {
             let pairs = [PairRef::record(&change)].into();
             previous = PairLoader::new(&self.view(), pairs, &mut allowance_left);
             previous.advance(&self.view(), budget)?;
         }
-        let before = newest.filter(|_| keeps_part).map(|change| self.view().record(&change));
-        let before = before.transpose()?;
-        before.iter().for_each(|kv| budget.spend_record(pair_size(kv)));
+        let mut before = None;
+        if keeps_value_or_lease && let Some(change) = newest {
+            let kv = self.view().record(&change)?;
+            budget.spend_record(pair_size(&kv));
+            before = Some(kv);
+        }
         let kept = || before.as_ref().expect("validation found the key");
         let value = if put.ignore_value { kept().value.clone() } else { put.value.clone() };
         let lease = if put.ignore_lease { kept().lease } else { put.lease };

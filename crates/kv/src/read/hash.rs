@@ -138,13 +138,14 @@ impl HashCursor {
             if rule.last(view) < rev.main {
                 return Ok(Some(true));
             }
-            if *left_bytes == 0 && after.is_some_and(|last| last.main < rev.main) {
+            let starts_revision = after.is_some_and(|last| last.main < rev.main);
+            if *left_bytes == 0 && starts_revision {
                 return Ok(Some(true));
             }
-            if view.compacted < rev.main
+            let is_included = rev.main > view.compacted
                 || (survives_compaction(view, rev, fields.key, budget)?
-                    && rule.counts_survivor(view, rev, fields.key, budget)?)
-            {
+                    && rule.counts_survivor(view, rev, fields.key, budget)?);
+            if is_included {
                 *sum = checksum_append(checksum_append(*sum, row_key), row);
                 // Only included records count, because members remove the others at different times.
                 *left_bytes = left_bytes.saturating_sub(row.len() as u64);
@@ -218,9 +219,13 @@ impl Rule {
         budget: &mut WorkBudget,
     ) -> Result<bool, Damage> {
         let Self::Revision { revision, keeps_any } = self else { return Ok(true) };
-        if rev.tombstone || keeps_any != Some(true) {
-            return Ok(!rev.tombstone);
+        if rev.tombstone {
+            return Ok(false);
         }
+        if keeps_any != Some(true) {
+            return Ok(true);
+        }
+        // A compaction at `revision` would keep the record only if its key has not changed since.
         let newest =
             view.index.find_after(view.records, key, (view.compacted, revision), budget)?;
         Ok(newest.is_none_or(|found| found.change.rev.main <= view.compacted))

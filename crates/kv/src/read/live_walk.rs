@@ -46,19 +46,24 @@ impl<'a> LiveWalk<'a> {
             Some((_, None)) if self.deleted_count < self.view.index.gap_length_min() => {
                 self.deleted_count += 1;
             }
-            Some((key, None)) => (self.deleted_count, self.gap_start) = (0, Some(key.to_vec())),
+            Some((key, None)) => {
+                self.deleted_count = 0;
+                self.gap_start = Some(key.to_vec());
+            }
             _ => self.deleted_count = 0,
         }
         Ok(visit)
     }
 
+    /// Restarts the walk at the end of the deleted keys from `start` on, if they are many.
     fn skip(&mut self, start: &[u8], budget: &mut WorkBudget) -> Result<(), Damage> {
         let Self { view, span, revision, .. } = *self;
         // A replay must split an entry into the same steps, but its memtable has another shape.
         // Entries are recorded only while the index is in memory.
         let is_replayed = view.is_applying && view.index.manifest().is_none();
         let search = &mut WorkBudget::of_bytes(SEARCH_WORK_BYTES);
-        if let Some(keys) = span.interval(start).filter(|_| !is_replayed)
+        if !is_replayed
+            && let Some(keys) = span.interval(start)
             && let Some(end) = view.index.find_gap_end(view.records, &keys, revision, search)?
         {
             self.walk = view.walk(span, end, revision, search)?;

@@ -51,9 +51,9 @@ impl CompareCursor {
                 budget.spend_key();
                 if let Some(found) = found {
                     self.found = true;
-                    let kv = match view.head(key, &found).filter(|_| !compare.compares_value()) {
-                        Some(head) => head,
-                        None => read(view, &found.change, budget)?,
+                    let kv = match view.head(key, &found) {
+                        Some(head) if !compare.compares_value() => head,
+                        _ => read_record(view, &found.change, budget)?,
                     };
                     if !compare.holds(&kv) {
                         return Ok(Some(false));
@@ -149,7 +149,9 @@ impl RangeCursor {
         let mut walk = LiveWalk::new(view, (span, &self.from), self.at, budget)?;
         while let Some((key, found)) = walk.next_key(budget)? {
             budget.spend_key();
-            if let Some(found) = found.filter(|_| self.pairs.len() < self.read_max) {
+            if let Some(found) = found
+                && self.pairs.len() < self.read_max
+            {
                 // If reading the record fails, save this key in `from`, so that the next call
                 // retries it.
                 let picked = self.pick(view, request, (key, &found), budget);
@@ -167,6 +169,7 @@ impl RangeCursor {
             } else {
                 self.count += i64::from(found.is_some());
             }
+            // A page of a stream needs no total count, so it ends as soon as it is full.
             if self.is_part && self.read_max <= self.pairs.len() {
                 return Ok(true);
             }
@@ -214,9 +217,13 @@ impl RangeCursor {
         budget: &mut WorkBudget,
     ) -> Result<Option<(Option<Rank>, PairRef)>, Damage> {
         let change = &found.change;
-        if request.sort_target == SortTarget::Key && !request.is_filtered() && !request.keys_only {
+        let needs_fields =
+            request.sort_target != SortTarget::Key || request.is_filtered() || request.keys_only;
+        if !needs_fields {
             return Ok(Some((None, PairRef::record(change))));
         }
+
+        // A head is a pair without its value. Heads are kept in memory only up to a limit.
         let stores_head = self.pairs.memory_size() < view.options.heads_size_bytes_max;
         let needs_record =
             request.sort_target == SortTarget::Value || (request.keys_only && !stores_head);
@@ -225,7 +232,7 @@ impl RangeCursor {
                 budget.spend_put(key.len());
                 head
             }
-            _ => read(view, change, budget)?,
+            _ => read_record(view, change, budget)?,
         };
         if !request.admits(&kv) {
             return Ok(None);
@@ -257,7 +264,9 @@ impl RangeCursor {
         }
         let is_predictable = match request.sort_target {
             SortTarget::Value => !request.is_filtered(),
-            SortTarget::Key => request.is_natural() && !request.keys_only && self.from.is_empty(),
+            SortTarget::Key => {
+                request.can_stop_at_limit() && !request.keys_only && self.from.is_empty()
+            }
             SortTarget::Version | SortTarget::Create | SortTarget::Mod => false,
         };
         if !is_predictable {
@@ -295,9 +304,11 @@ impl RangeCursor {
 impl RangeRequest {
     /// The maximum number of pairs to read.
     pub(crate) fn read_max(&self) -> usize {
+        if self.count_only {
+            return 0;
+        }
         match limit_of(self) {
-            _ if self.count_only => 0,
-            Some(_) if self.is_natural() => self.kept_max(),
+            Some(_) if self.can_stop_at_limit() => self.kept_max(),
             _ => usize::MAX,
         }
     }
@@ -309,7 +320,7 @@ impl RangeRequest {
     }
 }
 
-fn read(
+fn read_record(
     view: &View<'_>,
     change: &IndexedChange,
     budget: &mut WorkBudget,

@@ -71,16 +71,23 @@ impl RangeStream {
         rows: &[Bytes],
     ) -> Result<Option<RangeResponse>, DecodeError> {
         let (revision, count) = *self.totals.get_or_insert((found.revision, found.count));
+
+        // Read all later parts at the revision of the first.
         if self.range.revision.0 <= 0 {
             self.range.revision = revision;
         }
         self.sent_count += rows.len() as i64;
-        let Some(last) = rows.last().filter(|_| found.more && self.sent_count < self.limit) else {
+        let is_last_part = rows.is_empty() || !found.more || self.sent_count >= self.limit;
+        if is_last_part {
             // A page that ends at its size limit has `more` even if no key follows.
             let more = count > self.sent_count && !self.range.count_only;
             return Ok(Some(RangeResponse { revision, count, more, ..RangeResponse::default() }));
-        };
+        }
+
+        let last = rows.last().expect("an empty part is the last");
         self.range.key = successor(&KeyValue::decode(last.clone())?.key).into();
+
+        // Size the next part on the assumption that its pairs are as large as these.
         let size_bytes: usize = rows.iter().map(|row| FIELD_HEAD_SIZE_BYTES + row.len()).sum();
         let fitting = rows.len() * self.part_size_bytes / size_bytes;
         self.range.limit = (fitting as i64).clamp(1, COUNT_MAX).min(self.limit - self.sent_count);

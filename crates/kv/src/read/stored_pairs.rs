@@ -50,6 +50,8 @@ impl PairBatch {
         for ((at, change), row) in changes.into_iter().zip(table.read_unverified(&keys)) {
             rows[at] = row.filter(|row| change.matches(row));
         }
+
+        // Leave only the unread pairs in the batch.
         let mut found = rows.iter();
         self.pairs.retain(|_| found.next().is_some_and(Option::is_none));
         (StoredPairs { rows }, (!self.pairs.is_empty()).then_some(self))

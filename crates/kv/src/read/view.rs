@@ -96,7 +96,10 @@ impl<'a> View<'a> {
         // run. So an entry still walks the keys before `VERSION_STORAGE`, as older builds did, and
         // at a past revision, because that count needs the `CountLog`, which is not recorded.
         let is_replayable = self.cluster_version >= VERSION_STORAGE && revision == self.revision;
-        match span.interval(from).filter(|_| is_replayable || !self.is_applying) {
+        if self.is_applying && !is_replayable {
+            return Ok(Count::Unavailable);
+        }
+        match span.interval(from) {
             Some(keys) => self.index.count(self.records, &keys, revision, budget),
             None => Ok(Count::Unavailable),
         }
@@ -161,7 +164,7 @@ fn record_name(change: &IndexedChange) -> String {
 impl RangeRequest {
     /// Whether the limit applies to the unfiltered pairs in key order, so that the scan can stop
     /// collecting at the limit.
-    pub(crate) fn is_natural(&self) -> bool {
+    pub(crate) fn can_stop_at_limit(&self) -> bool {
         let ascends_by_key =
             self.sort_target == SortTarget::Key && self.sort_order == SortOrder::Ascend;
         (ascends_by_key || self.sort_order == SortOrder::None) && !self.is_filtered()

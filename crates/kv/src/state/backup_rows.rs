@@ -105,10 +105,8 @@ impl<'a> Record<'a> {
     /// [`DecodeError`] if the row is invalid.
     pub fn decode(row_key: &[u8], row: &'a [u8]) -> Result<Self, DecodeError> {
         let rev = RevKey::decode(row_key)?;
-        let fields = Fields::of_record(rev, row)?;
+        let Fields { key, lease, .. } = Fields::of_record(rev, row)?;
         let RevKey { main, sub, tombstone } = rev;
-        let key = fields.key;
-        let lease = fields.lease;
         Ok(Self { revision: Revision(main), sub, is_tombstone: tombstone, key, lease })
     }
 }

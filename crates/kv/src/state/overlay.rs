@@ -169,6 +169,7 @@ impl Overlay {
             for op in &batch.changes.ops {
                 let (TableOp::Put { table, key, .. } | TableOp::Delete { table, key }) = op;
                 let rows = self.view.get_mut(table).expect("a queued row is in the view");
+                // A row that a later batch has changed again must stay in the view.
                 if rows.get(key).is_some_and(|slot| slot.index <= applied.index) {
                     rows.remove(key);
                 }
@@ -195,6 +196,7 @@ impl Overlay {
         records: &dyn Records,
         rev: RevKey,
     ) -> Result<Option<Bytes>, Damage> {
+        // A revision after all batches belongs to the entry that is being applied.
         let rows = self.batches.get(self.batch_index(rev.main));
         let rows = rows.map_or(&self.open, |batch| &batch.changes);
         match rows.records.get(rev) {
@@ -243,6 +245,8 @@ impl Overlay {
         sub: u32,
     ) -> Option<impl Iterator<Item = (RevKey, Bytes)>> {
         let first = self.batches.front()?;
+
+        // A batch with records has created its revision, so the table ends one revision earlier.
         let checkpointed = first.meta.revision - i64::from(first.changes.records.count() > 0);
         (checkpointed < main).then(|| self.records_from(main, sub))
     }

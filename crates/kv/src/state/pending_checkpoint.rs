@@ -93,9 +93,7 @@ impl PendingCheckpoint {
         let mut keys = BytesMut::with_capacity(KEYS_SIZE_BYTES);
         self.changes().flat_map(|changed| changed.records.iter_from(0)).map(move |(rev, value)| {
             rev.encode_to(&mut keys);
-            let table = TableId::Records;
-            let key = keys.split().freeze();
-            TableOp::Put { table, key, value }
+            TableOp::Put { table: TableId::Records, key: keys.split().freeze(), value }
         })
     }
 

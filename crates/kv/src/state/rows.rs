@@ -53,7 +53,7 @@ impl Rows {
     /// Adds the record of a put.
     pub(crate) fn put(&mut self, main: i64, row: Bytes) -> IndexedChange {
         self.close();
-        let change = self.change(main, false, &row);
+        let change = self.next_change(main, false, &row);
         self.size_bytes += row.len() + PIECE_OVERHEAD_BYTES;
         if self.pieces.is_empty() {
             // Most entries write one record, but the first `push` to a `Vec` would allocate room
@@ -69,7 +69,7 @@ impl Rows {
         let mut tail = std::mem::take(&mut self.tail);
         let begin = tail.writer.len();
         encode_tombstone(key, &mut tail.writer);
-        let change = self.change(main, true, &tail.writer.as_slice()[begin..]);
+        let change = self.next_change(main, true, &tail.writer.as_slice()[begin..]);
         let end = tail.writer.len();
         tail.ends.push(u32::try_from(end).expect("a run of tombstones is below 4 GiB"));
         self.tail = tail;
@@ -80,7 +80,8 @@ impl Rows {
         change
     }
 
-    fn change(&mut self, main: i64, tombstone: bool, row: &[u8]) -> IndexedChange {
+    /// Assigns the next sub-revision to a record.
+    fn next_change(&mut self, main: i64, tombstone: bool, row: &[u8]) -> IndexedChange {
         self.main = main;
         let rev = RevKey { main, sub: self.count, tombstone };
         self.count += 1;
@@ -130,14 +131,14 @@ impl Rows {
 impl Piece {
     fn iter(&self, main: i64) -> impl Iterator<Item = (RevKey, Bytes)> {
         let tombstone = !self.ends.is_empty();
-        let only = (!tombstone).then(|| self.bytes.clone());
+        let put = (!tombstone).then(|| self.bytes.clone());
         let mut begin = 0;
         let tombstones = self.ends.iter().map(move |end| {
             let end = usize::try_from(*end).expect("u32 fits in usize");
             self.bytes.slice(std::mem::replace(&mut begin, end)..end)
         });
         (self.first..)
-            .zip(only.into_iter().chain(tombstones))
+            .zip(put.into_iter().chain(tombstones))
             .map(move |(sub, row)| (RevKey { main, sub, tombstone }, row))
     }
 }

@@ -199,8 +199,8 @@ impl Sessions {
         clock_ms: u64,
         overlay: &mut Overlay,
     ) -> Result<(), RequestError> {
-        let known = self.sessions.get(&client).is_some_and(|s| s.is_open(user, clock_ms));
-        if !known {
+        let is_open = self.sessions.get(&client).is_some_and(|s| s.is_open(user, clock_ms));
+        if !is_open {
             return Err(RequestError::SessionUnknown);
         }
         self.remove(index, client, overlay);
@@ -222,8 +222,8 @@ impl Sessions {
 
     fn remove(&mut self, index: Index, client: ClientId, overlay: &mut Overlay) {
         let session = self.sessions.remove(&client).expect("only sessions that exist are removed");
-        let listed = self.expiries.remove(&(session.expires_ms, client));
-        assert!(listed, "every session is in the expiry queue");
+        let was_queued = self.expiries.remove(&(session.expires_ms, client));
+        assert!(was_queued, "every session is in the expiry queue");
         self.totals.remove_session(client, &session);
         for (op, kept) in &session.results {
             self.totals.remove_result(client, *op, *kept);
@@ -246,6 +246,9 @@ impl Sessions {
         let totals = &mut self.totals;
         let session = self.sessions.get_mut(&client).filter(|s| s.is_open(user, clock_ms));
         let session = session.ok_or(RequestError::SessionUnknown)?;
+
+        // The digest covers the expiry and `acked`, so the session leaves the totals while they
+        // change.
         totals.remove_session(client, session);
         self.expiries.remove(&(session.expires_ms, client));
         session.expires_ms = clock_ms.saturating_add(session.ttl_ms);

@@ -71,7 +71,9 @@ fn deferred_pairs_are_sorted_filtered_and_limited() {
                 _ => b.key.cmp(&a.key),
             });
             expected.truncate(4);
-            expected.iter_mut().filter(|_| keys_only).for_each(|kv| kv.value.clear());
+            if keys_only {
+                expected.iter_mut().for_each(|kv| kv.value.clear());
+            }
             let found = machine.range(request);
             assert!(found.kvs.is_empty() && found.more && found.count == 6);
             let kvs = read_all(&machine, &mut found.deferred.unwrap()).unwrap();

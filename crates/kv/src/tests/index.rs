@@ -158,9 +158,12 @@ impl Pair {
             return key.map(|key| self.memory.0.remove(&(TableId::Records, key))).is_some();
         }
         let step = self.indexer.step(&self.memory, context, size_bytes).unwrap();
-        for op in step.ops.iter().filter(|_| step.is_merge) {
-            self.merged_bytes +=
-                if let TableOp::Put { value, .. } = op { value.len() as u64 } else { 0 };
+        for op in &step.ops {
+            if step.is_merge
+                && let TableOp::Put { value, .. } = op
+            {
+                self.merged_bytes += value.len() as u64;
+            }
         }
         self.memory.commit(Checkpoint { applied: Position::ZERO, ops: step.ops });
         self.updates.extend(step.update);

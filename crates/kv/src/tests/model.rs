@@ -76,7 +76,7 @@ impl Work {
         let sub = self.rows.len() as i64;
         self.rows.push((self.main, sub, false, put.key.clone(), kv.encode()));
         self.pairs.insert(put.key.clone(), kv);
-        let prev_kv = before.filter(|_| put.prev_kv);
+        let prev_kv = if put.prev_kv { before } else { None };
         PutResponse { revision: Revision(self.main), prev_kv, deferred: None }
     }
 
@@ -96,7 +96,7 @@ impl Work {
         DeleteRangeResponse {
             revision: Revision(self.revision()),
             deleted: gone.len() as i64,
-            prev_kvs: gone.into_values().filter(|_| delete.prev_kv).collect(),
+            prev_kvs: if delete.prev_kv { gone.into_values().collect() } else { Vec::new() },
             deferred: None,
         }
     }

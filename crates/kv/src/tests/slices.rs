@@ -275,7 +275,7 @@ fn upcoming_records_predict_the_next_slice() {
         }
         let mut reading = ReadCursor::new(query.clone());
         let mut is_done = false;
-        let mut is_forecast = range.is_natural();
+        let mut is_forecast = range.can_stop_at_limit();
         while !is_done {
             let mut upcoming = Vec::new();
             let memory = &machine.memory;

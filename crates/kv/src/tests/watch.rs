@@ -35,7 +35,7 @@ fn events_of(full: &mut Machine) -> Vec<Event> {
         };
         let mut before = full.range(range);
         // A read at revision 0 would return the newest pair instead of the previous one.
-        let prev_kv = before.kvs.pop().filter(|_| rev.main > 1);
+        let prev_kv = if rev.main > 1 { before.kvs.pop() } else { None };
         Event { is_delete: rev.tombstone, kv, prev_kv }
     };
     rows.map(|((_, key), row)| event((key, row))).collect()

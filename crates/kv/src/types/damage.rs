@@ -19,10 +19,10 @@ pub(crate) type RowDecoder<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), DecodeErr
 pub(crate) fn scan(
     records: &dyn Records,
     table: TableId,
-    take: &mut RowDecoder<'_>,
+    decode: &mut RowDecoder<'_>,
 ) -> Result<(), Damage> {
     let mut outcome = Ok(());
-    records.scan(table, &[], None, &mut |key, value| match take(key, value) {
+    records.scan(table, &[], None, &mut |key, value| match decode(key, value) {
         Ok(()) => ControlFlow::Continue(()),
         Err(error) => {
             outcome =

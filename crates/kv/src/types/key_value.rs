@@ -78,6 +78,8 @@ impl KeyValue {
 /// The bytes that a value of this size adds to a record.
 pub(crate) fn value_field_size(size_bytes: usize) -> usize {
     let Some(top_bit) = size_bytes.checked_ilog2() else { return 0 };
+
+    // The field is a one-byte tag, the length as a varint of 7 bits per byte, and the value.
     let length_size = top_bit as usize / 7 + 1;
     1 + length_size + size_bytes
 }
@@ -114,13 +116,13 @@ impl<'a> Fields<'a> {
 
     /// Decodes only the fields of a put that precede its value.
     pub(crate) fn decode_head(mut bytes: &'a [u8]) -> Option<Self> {
-        let is_next = |bytes: &mut &[u8], field: u64, wire: u64| {
+        let expect_tag = |bytes: &mut &[u8], field: u64, wire: u64| {
             (take_varint(bytes).ok()? == field << 3 | wire).then_some(())
         };
-        is_next(&mut bytes, FIELD_KEY, WIRE_BYTES)?;
+        expect_tag(&mut bytes, FIELD_KEY, WIRE_BYTES)?;
         let key = take_bytes(&mut bytes).ok()?;
         let mut number = |field| {
-            is_next(&mut bytes, field, WIRE_VARINT)?;
+            expect_tag(&mut bytes, field, WIRE_VARINT)?;
             take_number(&mut bytes).ok()
         };
         Some(Self {
@@ -154,6 +156,7 @@ impl<'a> Fields<'a> {
     }
 }
 
+/// Returns `part`, a slice of `bytes`, without copying it.
 fn share(bytes: &Bytes, part: &[u8]) -> Bytes {
     if part.is_empty() { Bytes::new() } else { bytes.slice_ref(part) }
 }
@@ -192,6 +195,7 @@ pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], DecodeErr
     }
 }
 
+/// Skips an unknown field. A known field number is an error here: it has the wrong wire type.
 fn skip(bytes: &mut &[u8], number: u64, wire: u64) -> Result<(), DecodeError> {
     if number <= FIELD_LEASE {
         return Err(DecodeError::Unknown { what: "record field", value: number << 3 | wire });
@@ -199,8 +203,8 @@ fn skip(bytes: &mut &[u8], number: u64, wire: u64) -> Result<(), DecodeError> {
     let size = match wire {
         WIRE_VARINT => return take_varint(bytes).map(drop),
         WIRE_BYTES => return take_bytes(bytes).map(drop),
-        1 => 8,
-        5 => 4,
+        WIRE_FIXED_64 => 8,
+        WIRE_FIXED_32 => 4,
         other => return Err(DecodeError::Unknown { what: "wire type", value: other }),
     };
     let Some(rest) = bytes.get(size..) else {
@@ -217,7 +221,9 @@ const FIELD_VERSION: u64 = 4;
 const FIELD_VALUE: u64 = 5;
 const FIELD_LEASE: u64 = 6;
 const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED_64: u64 = 1;
 const WIRE_BYTES: u64 = 2;
+const WIRE_FIXED_32: u64 = 5;
 /// The bytes reserved in an encoded record, in addition to its key and value, for protobuf tags,
 /// lengths and numeric fields.
 const OVERHEAD_BYTES: usize = 64;

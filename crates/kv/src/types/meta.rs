@@ -95,6 +95,7 @@ impl Meta {
             self.leader_clock = LeaderClock { term, time_ms };
         }
         if self.cluster_version < VERSION_FOUNDING && version >= VERSION_FOUNDING {
+            // Set the lowest bit, because 0 means that there is no founding id.
             self.founding = mix(mix(term.0) ^ time_ms) | 1;
         }
         self.cluster_version = self.cluster_version.max(version);

@@ -63,12 +63,15 @@ impl<K: Borrow<[u8]> + Ord + Clone> SpanSet<K> {
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.keys.contains(key)
-            || self
-                .intervals
-                .range::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
-                .next_back()
-                .is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end.borrow()))
+            || self.is_in_interval(key)
             || self.shared.iter().any(|set| set.contains(key))
+    }
+
+    fn is_in_interval(&self, key: &[u8]) -> bool {
+        // The intervals are disjoint, so only the last one that starts by `key` can contain it.
+        let upto = (Bound::Unbounded, Bound::Included(key));
+        let nearest = self.intervals.range::<[u8], _>(upto).next_back();
+        nearest.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < end.borrow()))
     }
 }
 
@@ -80,6 +83,7 @@ pub(crate) fn merge_range<K: Borrow<[u8]> + Ord + Clone>(
     mut first: K,
     mut end: Option<K>,
 ) {
+    // Absorb ranges from right to left, starting with the last one that begins by `end`.
     loop {
         let upto = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Included(end.borrow()));
         let near = ranges.range::<[u8], _>((Bound::Unbounded, upto)).next_back();

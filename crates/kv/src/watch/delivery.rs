@@ -49,7 +49,9 @@ impl WatchHub {
                 let Some(from) = from else { continue };
                 let Some(first) = events.first_from(from) else { continue };
                 let is_shared = !watcher.fragment && events.is_whole_from(from);
-                if let Some((_, place)) = shared.filter(|(last, _)| is_shared && *last == id)
+                if is_shared
+                    && let Some((last_stream, place)) = shared
+                    && last_stream == id
                     && let Some(WatchOut::Respond { response, .. }) = out.get_mut(place)
                 {
                     watcher.is_idle = false;
@@ -58,6 +60,7 @@ impl WatchHub {
                     *waiting_size_bytes += WATCH_ID_SIZE_BYTES;
                     continue;
                 }
+                // A response needs room in its stream's queue, and a large one also a buffer.
                 let large_bytes = events.large_memory_bytes(from, options);
                 let is_large = large_bytes.is_some();
                 if has_room && buffer.is_none() {

@@ -36,7 +36,7 @@ impl<'a> Events<'a> {
 
     /// The revision of the first change at or after `revision`.
     pub(super) fn first_from(&self, revision: i64) -> Option<i64> {
-        self.from(revision).first().map(|change| change.revision)
+        self.changes_from(revision).first().map(|change| change.revision)
     }
 
     /// Whether all changes are at or after `revision`.
@@ -44,14 +44,14 @@ impl<'a> Events<'a> {
         self.changes.first().is_some_and(|change| revision <= change.revision)
     }
 
-    fn from(&self, revision: i64) -> &[&'a KeyChange] {
+    fn changes_from(&self, revision: i64) -> &[&'a KeyChange] {
         let begin = self.changes.partition_point(|change| change.revision < revision);
         &self.changes[begin..]
     }
 
     /// The encoded size of the events from `revision` on.
     pub(super) fn size_from(&self, revision: i64) -> usize {
-        let skipped = &self.changes[..self.changes.len() - self.from(revision).len()];
+        let skipped = &self.changes[..self.changes.len() - self.changes_from(revision).len()];
         self.size_bytes - encoded_size(skipped, self.with_prev)
     }
 
@@ -67,14 +67,15 @@ impl<'a> Events<'a> {
         options: &WatchOptions,
     ) -> Vec<Bytes> {
         let mut rest = self.size_from(revision);
-        let mut first = self.changes.len() - self.from(revision).len();
+        let mut first = self.changes.len() - self.changes_from(revision).len();
         let mut pieces = Vec::new();
         while first < self.changes.len() {
             let (count, size) = match is_fragmented {
                 true => self.fragment_at(first, options.fragment_size_bytes),
                 false => (self.changes.len() - first, rest),
             };
-            pieces.push(if size == self.size_bytes || size >= options.large_size_bytes {
+            let shares_buffer = size == self.size_bytes || size >= options.large_size_bytes;
+            pieces.push(if shares_buffer {
                 let whole = self.whole.get_or_insert_with(|| encode(&self.changes, self.with_prev));
                 let start = whole.len() - rest;
                 whole.slice(start..start + size)
@@ -175,6 +176,7 @@ pub fn decode_events(events: &Bytes) -> Result<Vec<Event>, DecodeError> {
     let mut rest = events.as_ref();
     let mut decoded = Vec::new();
     while !rest.is_empty() {
+        // Skip the tag, which is always that of `FIELD_EVENTS`.
         take_varint(&mut rest)?;
         let mut event = take_bytes(&mut rest)?;
         let mut is_delete = false;

@@ -51,7 +51,7 @@ pub(super) struct Interests {
     groups: BTreeMap<usize, Group>,
     id_next: usize,
     /// The groups that watch a single key.
-    of_key: BTreeMap<Bytes, Vec<usize>>,
+    by_key: BTreeMap<Bytes, Vec<usize>>,
     ranges: Ranges,
     with_prev: PreviousKeys,
 }
@@ -88,7 +88,7 @@ impl Interests {
             self.with_prev.insert(id, key.clone(), range_end.clone());
         }
         match range_end.as_ref() {
-            [] => self.of_key.entry(key.clone()).or_default().push(id),
+            [] => self.by_key.entry(key.clone()).or_default().push(id),
             [0] => self.ranges.insert(key.clone(), None, id),
             _ => self.ranges.insert(key.clone(), Some(range_end.clone()), id),
         }
@@ -112,10 +112,10 @@ impl Interests {
             self.ranges.remove(&interest.key, id);
             return;
         }
-        let of_key = self.of_key.get_mut(&interest.key).expect("the key is indexed");
-        of_key.retain(|other| *other != id);
-        if of_key.is_empty() {
-            self.of_key.remove(&interest.key);
+        let group_ids = self.by_key.get_mut(&interest.key).expect("the key is indexed");
+        group_ids.retain(|other| *other != id);
+        if group_ids.is_empty() {
+            self.by_key.remove(&interest.key);
         }
     }
 
@@ -138,7 +138,7 @@ impl Interests {
         if self.with_prev.is_empty() {
             return None;
         }
-        let is_without = |change: &&KeyChange| {
+        let lacks_prev = |change: &&KeyChange| {
             let mut is_wanted = false;
             if !read.contains(&change.key) {
                 self.visit(&change.key, change.is_delete, &mut |_, interest| {
@@ -147,7 +147,7 @@ impl Interests {
             }
             is_wanted
         };
-        changes.iter().find(is_without).map(|change| change.revision)
+        changes.iter().find(lacks_prev).map(|change| change.revision)
     }
 
     /// Whether any watcher matches a change.
@@ -177,8 +177,8 @@ impl Interests {
                 visit(id, interest);
             }
         };
-        self.of_key.get(key).into_iter().flatten().copied().for_each(&mut visit);
-        self.ranges.of_key(key, &mut visit);
+        self.by_key.get(key).into_iter().flatten().copied().for_each(&mut visit);
+        self.ranges.visit_containing(key, &mut visit);
     }
 
     /// The matching changes for each group.

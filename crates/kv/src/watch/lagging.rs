@@ -57,7 +57,9 @@ impl LaggingWatchers {
         let cohort = self.cohorts.entry(id).or_insert(Cohort { next, members: BTreeSet::new() });
         cohort.members.insert(watcher);
         self.by_watcher.insert(watcher, id);
-        self.skipping.extend(skips_page.then_some(watcher));
+        if skips_page {
+            self.skipping.insert(watcher);
+        }
     }
 
     /// Removes a watcher, and returns the revision that it needs next.
@@ -117,6 +119,8 @@ impl LaggingWatchers {
         if self.is_mid_revision {
             return;
         }
+
+        // Take the skipping watchers out during the merge, so that they keep their revisions.
         let skipping = std::mem::take(&mut self.skipping).into_iter();
         let skipped: Vec<_> = skipping.filter_map(|it| Some((it, self.remove(it)?))).collect();
         self.merge(begin, end);

@@ -35,6 +35,7 @@ pub(super) fn merge_responses(responses: Vec<WatchResponse>) -> Vec<WatchRespons
             && earlier.watch_ids().eq(response.watch_ids())
             && response.also.iter().all(|id| newest.get(id) == Some(&at))
         {
+            // `earlier` has the same watchers, and is the newest response of each of them.
             earlier.revision = response.revision;
             parts.push(events);
             continue;

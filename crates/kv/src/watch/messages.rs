@@ -150,10 +150,14 @@ impl WatchResponse {
         let left_count = self.also.len().checked_sub(count.max(1))?;
         let mut also = self.also.split_off(left_count);
         let watch_id = also.pop()?;
-        let revision = self.revision;
-        let events = self.events.clone();
-        let deferred = self.deferred.clone();
-        Some(Self { watch_id, revision, events, also, deferred, ..Self::default() })
+        Some(Self {
+            watch_id,
+            revision: self.revision,
+            events: self.events.clone(),
+            also,
+            deferred: self.deferred.clone(),
+            ..Self::default()
+        })
     }
 }
 

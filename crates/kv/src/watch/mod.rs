@@ -262,15 +262,15 @@ impl WatchHub {
     fn rejection_reason(&self, stream: u64, request: &WatchRequest) -> Option<&'static str> {
         let WatchRequest { key, range_end, watch_id, .. } = request;
         let is_empty = !matches!(range_end.as_ref(), [] | [0]) && range_end <= key;
+        let is_full = self.watcher_count >= WATCHER_COUNT_MAX
+            || self.keys_size_bytes + key.len() + range_end.len() > KEYS_SIZE_BYTES_MAX;
         if request.start_revision < 0 {
             Some("etcdserver: mvcc: required revision has been compacted")
         } else if is_empty {
             Some("mvcc: watcher range is empty")
         } else if *watch_id != 0 && self.streams[&stream].watchers.contains_key(watch_id) {
             Some("mvcc: duplicate watch ID provided on the WatchStream")
-        } else if self.watcher_count >= WATCHER_COUNT_MAX
-            || self.keys_size_bytes + key.len() + range_end.len() > KEYS_SIZE_BYTES_MAX
-        {
+        } else if is_full {
             Some("kvraft: too many watchers on this server")
         } else {
             None
@@ -322,6 +322,7 @@ impl WatchHub {
         self.keys_size_bytes -= watcher.interest.keys_size_bytes();
     }
 
+    /// Changes a watcher's state, and moves it to the index for that state.
     fn set_state(&mut self, id: WatcherId, state: State) {
         let watcher = self.remove(id).expect("the watcher exists");
         self.insert(id, Watcher { state, ..watcher });
@@ -367,6 +368,7 @@ impl WatchHub {
         }
     }
 
+    /// Delivers the revisions that a page completes, and moves watchers between the two feeds.
     fn on_changes(&mut self, now: Instant, changes: ChangesResponse, out: &mut Vec<WatchOut>) {
         let ChangesResponse { wanted, found } = changes;
         let options = self.options;
@@ -392,6 +394,8 @@ impl WatchHub {
             page.next = wanted.from.max(Cursor::at(revision));
             has_more = true;
         }
+
+        // A large revision is delivered alone, so the later ones are read again.
         if let Some(end) = source.page_end().filter(|end| Cursor::at(*end) < page.next) {
             page.changes.retain(|change| change.revision < end);
             page.next = Cursor::at(end);
@@ -412,6 +416,7 @@ impl WatchHub {
             Feed::CatchUp => {
                 postponed.into_iter().for_each(|(id, next)| self.behind.insert(id, next, true));
                 self.behind.on_read(begin, end);
+                // The watchers that have reached the live feed join it.
                 if self.live.first_unread() <= end {
                     for id in self.behind.needing(end..=end) {
                         self.set_state(id, State::Live { from: end });
@@ -467,6 +472,8 @@ impl WatchHub {
         if is_due && self.live.requested != Some(self.live.next) {
             self.request_page(Feed::Live, out);
         }
+
+        // History is read one page at a time, and only for streams that can accept events.
         if self.catch_up.requested.is_some() {
             return;
         }

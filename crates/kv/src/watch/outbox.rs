@@ -81,11 +81,13 @@ impl WatchOutbox {
         Some(part)
     }
 
+    /// Takes the next merged response. Small ones are reported as sent in batches.
     fn dequeue(
         &mut self,
         backlog: &mut dyn WatchBacklog,
         report: &mut dyn FnMut(usize),
     ) -> Option<WatchResponse> {
+        // The caller asks for more, so it has finished sending the previous large response.
         if std::mem::take(&mut self.is_sending_large) {
             report(std::mem::take(&mut self.unreported_bytes));
         }

@@ -47,6 +47,8 @@ impl PreviousKeys {
         let Some((key, range_end)) = self.ranges.remove(&id) else { return };
         self.removed_count += 1;
         self.removed_size_bytes += key.len() + range_end.len();
+
+        // Layers cannot drop a range. Once too much of them is stale, let `union` rebuild them.
         if self.removed_count > self.ranges.len() || self.removed_size_bytes > KEYS_SIZE_BYTES_MAX {
             *self = Self { ranges: std::mem::take(&mut self.ranges), ..Self::default() };
         }
@@ -65,6 +67,7 @@ impl PreviousKeys {
         Arc::clone(&self.union)
     }
 
+    /// Builds a layer from the new ranges, and from the last layers that are not much larger.
     fn add_layer(&mut self) {
         let mut first_id = self.unlayered_id;
         let mut range_count = self.ranges.range(first_id..).count();

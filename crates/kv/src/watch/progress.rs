@@ -22,11 +22,13 @@ impl WatchHub {
         self.progress_streams.extend(due.map(|due| (due, id)));
     }
 
+    /// Responds to the progress requests whose revision has been delivered.
     pub(super) fn notify_progress(&mut self, out: &mut Vec<WatchOut>) {
         let revision = self.notified_revision();
         while let Some(&(_, id)) = self.progress_streams.first().filter(|(due, _)| *due <= revision)
         {
             let stream = self.streams.get_mut(&id).expect("the stream is open");
+            // One response serves all requests up to `revision`. A later request stays pending.
             let newest = stream.progress_wanted.map(|(_, newest)| newest);
             let left = newest.filter(|newest| revision < *newest);
             stream.progress_wanted = left.map(|newest| (newest, newest));
@@ -38,6 +40,7 @@ impl WatchHub {
         }
     }
 
+    /// Notifies the watchers that have had no events for a whole progress interval.
     pub(super) fn notify_idle(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
         let revision = self.notified_revision();
         while let Some(&(due, id)) = self.progress_due.first().filter(|(due, _)| *due <= now) {

@@ -78,8 +78,14 @@ impl Ranges {
         }
         let end = end.map_or(End::Open, End::Before);
         let end_max = end.clone();
-        let children = Default::default();
-        self.0 = Some(Box::new(Node { first, end, id, end_max, height: 1, children }));
+        self.0 = Some(Box::new(Node {
+            first,
+            end,
+            id,
+            end_max,
+            height: 1,
+            children: Default::default(),
+        }));
     }
 
     pub(super) fn remove(&mut self, first: &Bytes, id: usize) {
@@ -96,15 +102,15 @@ impl Ranges {
     }
 
     /// Visits the ranges that contain a key.
-    pub(super) fn of_key(&self, key: &[u8], visit: &mut dyn FnMut(usize)) {
+    pub(super) fn visit_containing(&self, key: &[u8], visit: &mut dyn FnMut(usize)) {
         visits::record();
         let Some(node) = self.0.as_ref().filter(|node| node.end_max.is_after(key)) else { return };
-        node.children[LEFT].of_key(key, visit);
+        node.children[LEFT].visit_containing(key, visit);
         if node.first.as_ref() <= key {
             if node.end.is_after(key) {
                 visit(node.id);
             }
-            node.children[RIGHT].of_key(key, visit);
+            node.children[RIGHT].visit_containing(key, visit);
         }
     }
 
@@ -126,9 +132,12 @@ impl Ranges {
     fn rebalance(&mut self) {
         let Some(node) = &mut self.0 else { return };
         let difference = node.children[LEFT].height().abs_diff(node.children[RIGHT].height());
-        let Some(side) = node.taller_side().filter(|_| difference > 1) else {
+        if difference <= 1 {
             return node.update();
-        };
+        }
+        let side = node.taller_side().expect("the heights differ");
+
+        // A child that leans the other way needs a double rotation.
         let child = &mut node.children[side];
         if child.0.as_ref().and_then(|child| child.taller_side()) == Some(1 - side) {
             child.rotate(1 - side);
@@ -178,13 +187,13 @@ mod tests {
             } else {
                 let first = draw(&mut prng);
                 let end = draw(&mut prng);
-                let end = Some(end).filter(|_| prng.below(10) != 0);
+                let end = if prng.below(10) == 0 { None } else { Some(end) };
                 ranges.insert(first.clone(), end.clone(), id);
                 all.push((first, end, id));
             }
             let key = draw(&mut prng);
             let mut found = Vec::new();
-            ranges.of_key(&key, &mut |id| found.push(id));
+            ranges.visit_containing(&key, &mut |id| found.push(id));
             found.sort_unstable();
             let holds = |(first, end, _): &&(Bytes, Option<Bytes>, usize)| {
                 *first <= key && end.as_ref().is_none_or(|end| key < *end)

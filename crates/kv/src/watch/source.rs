@@ -83,6 +83,8 @@ impl Source {
         let ChangePage { mut changes, next } = page;
         let count = changes.partition_point(|change| change.revision < next.revision);
         let rest = changes.split_off(count);
+
+        // A page that passes the buffered revision completes it.
         let mut whole = Revisions::default();
         if self.next.revision < next.revision {
             whole = std::mem::take(&mut self.part);

@@ -27,9 +27,11 @@ impl WatchHub {
         self.stall_check_due = now + STALL_TIME;
         for id in self.behind.streams().collect::<Vec<_>>() {
             let stream = self.streams.get_mut(&id).expect("a watcher has a stream");
-            if stream.has_room(self.waiting_size_bytes, &self.options)
-                || now.since(*stream.full_since.get_or_insert(now)) < STALL_TIME
-            {
+            if stream.has_room(self.waiting_size_bytes, &self.options) {
+                continue;
+            }
+            let full_since = *stream.full_since.get_or_insert(now);
+            if now.since(full_since) < STALL_TIME {
                 continue;
             }
             for watcher in self.behind.of_stream(id) {

@@ -43,7 +43,9 @@ impl Stream {
 
     pub(super) fn insert(&mut self, watch_id: i64, watcher: Watcher) {
         *self.synced_counts.entry(watcher.synced_from()).or_default() += 1;
-        self.progress_notify_ids.extend(watcher.progress_notify.then_some(watch_id));
+        if watcher.progress_notify {
+            self.progress_notify_ids.insert(watch_id);
+        }
         self.watchers.insert(watch_id, watcher);
     }
 
@@ -82,9 +84,9 @@ impl Stream {
     /// the total queued for all streams.
     pub(super) fn has_room(&self, all_size_bytes: usize, options: &WatchOptions) -> bool {
         let factor = QUEUE_LIMIT_FACTOR_MAX.min(1 + self.watchers.len() / WATCHERS_PER_QUEUE_LIMIT);
-        let is_small = self.waiting_size_bytes / factor < options.stream_size_bytes_max;
-        let are_small = all_size_bytes < options.streams_size_bytes_max;
-        self.waiting_size_bytes == 0 || (is_small && are_small)
+        let stream_has_room = self.waiting_size_bytes / factor < options.stream_size_bytes_max;
+        let server_has_room = all_size_bytes < options.streams_size_bytes_max;
+        self.waiting_size_bytes == 0 || (stream_has_room && server_has_room)
     }
 
     /// Accounts for a queued response and returns its size.

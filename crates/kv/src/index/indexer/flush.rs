@@ -31,6 +31,7 @@ pub(super) struct Flush {
 }
 
 impl Indexer {
+    /// Continues the oldest requested flush, which first reads all records of its next run.
     pub(super) fn step_flush(
         &mut self,
         records: &dyn Records,
@@ -62,6 +63,8 @@ impl Indexer {
         self.manifest.indexed = flush.upto;
         self.flush = None;
         self.substitutes.retain(|rev, _| rev.main > self.manifest.indexed);
+
+        // A large flush takes several runs, so its request stays queued until the last one.
         if self.manifest.indexed == boundary {
             self.boundary = boundary;
             self.flushes.pop_front();
@@ -73,8 +76,14 @@ impl Indexer {
 
 impl Flush {
     fn new(upto: i64) -> Self {
-        let (batch, totals) = Default::default();
-        Self { upto, batch, last: None, writer: None, written_count: 0, totals }
+        Self {
+            upto,
+            batch: EntryBatch::default(),
+            last: None,
+            writer: None,
+            written_count: 0,
+            totals: Totals::default(),
+        }
     }
 
     /// Continues reading the records after revision `indexed`. Returns true after the last one.
@@ -88,8 +97,8 @@ impl Flush {
     ) -> Result<bool, Damage> {
         let (main, sub) =
             self.last.map_or((indexed + 1, 0), |it| (it.main, it.sub.saturating_add(1)));
-        let [first, end] = [(main, sub), (self.upto + 1, 0)]
-            .map(|(main, sub)| RevKey { main, sub, tombstone: false }.encode());
+        let first = RevKey { main, sub, tombstone: false }.encode();
+        let end = RevKey { main: self.upto + 1, sub: 0, tombstone: false }.encode();
         let mut outcome = Ok(true);
         records.scan_past_damage(&first, Some(&end), &mut |row_key, row| {
             let (key, entry) = match decode(row_key, row, substitutes) {
@@ -100,7 +109,11 @@ impl Flush {
                 }
             };
             let rev = entry.change.rev;
-            if let Some(last) = self.last.filter(|it| it.main < rev.main && self.is_full(options)) {
+            // A full batch ends the run early, but only between two revisions.
+            if let Some(last) = self.last
+                && last.main < rev.main
+                && self.is_full(options)
+            {
                 self.upto = last.main;
                 return ControlFlow::Break(());
             }
@@ -128,6 +141,7 @@ impl Flush {
     ) -> Result<bool, Damage> {
         let writer = self.writer.as_mut().expect("the records are read");
         while let Some((key, mut entry)) = self.batch.get(self.written_count) {
+            // The delta depends on the key's previous change, which is in this batch or in a run.
             let previous = self.written_count.checked_sub(1).and_then(|at| self.batch.get(at));
             let was_live = match previous.filter(|(previous, _)| *previous == key) {
                 Some((_, previous)) => previous.is_live(),

@@ -64,6 +64,7 @@ impl Indexer {
         self.next_reclaim(context).or_else(|| self.next_tier(context))
     }
 
+    /// Plans a merge of the newest runs, from the oldest one that is small compared with them.
     fn next_tier(&self, context: IndexContext<'_>) -> Option<MergePlan> {
         let runs = &self.manifest.runs;
         let is_busy = |run: &Run| self.merges.iter().any(|merge| merge.inputs.contains(&run.id));
@@ -75,12 +76,15 @@ impl Indexer {
         (first_free..runs.len()).find_map(|first| {
             let newer: u128 = runs[first + 1..].iter().map(weight).sum();
             let work = IndexWork::Optional;
-            let is_due = 5 * weight(&runs[first]) <= 2 * newer
-                && self.needed_bytes(&runs[first..]) < (context.room_bytes)(work);
+            // A factor of 2.5 is reached by three newer runs of about the same size, not by two.
+            let is_outgrown = 5 * weight(&runs[first]) <= 2 * newer;
+            let is_due =
+                is_outgrown && self.needed_bytes(&runs[first..]) < (context.room_bytes)(work);
             is_due.then_some(MergePlan { first, work, is_trial: false })
         })
     }
 
+    /// Starts a merge if one is due, and continues the newest merge.
     pub(super) fn step_merge(
         &mut self,
         records: &dyn Records,
@@ -97,15 +101,20 @@ impl Indexer {
         let size_bytes = rows.iter().map(pages_bytes).sum::<u64>();
         merge.pages_bytes += size_bytes;
         if !merge.plan.is_trial {
-            if size_bytes >= (context.room_bytes)(merge.plan.work) {
-                // Otherwise the merge would be planned again with unchanged free space.
+            let is_out_of_space = size_bytes >= (context.room_bytes)(merge.plan.work);
+            if is_out_of_space {
+                // Record the size reached, or the merge would be planned again with the same space.
                 self.abandoned = merge.inputs.last().map(|id| (*id, merge.pages_bytes));
                 self.obsolete.extend(self.merges.pop().map(|merge| merge.writer.id()));
                 return Ok(());
             }
             step.ops = rows;
         }
-        let Some(merge) = self.merges.pop_if(|_| is_done) else { return Ok(()) };
+        if !is_done {
+            return Ok(());
+        }
+
+        let merge = self.merges.pop().expect("the merge was advanced above");
         let output = merge.writer.run();
         self.dead.on_merged(&merge, total_size_bytes(output.as_slice()));
         if merge.plan.is_trial {
@@ -162,7 +171,9 @@ impl Merge {
             // Among equal keys, `min_by_key` returns the first, which is in the oldest run.
             let Some((at, (key, &entry))) = heads.min_by_key(|(_, (key, _))| *key) else { break };
             let is_purged = entry.change.rev.main <= self.purged;
-            if let Some(survivor) = self.survivor.take_if(|_| !is_purged || self.key != key) {
+            // A key's entries up to `purged` collapse into one, which is written after the last.
+            let replaces_survivor = is_purged && self.key == key;
+            if !replaces_survivor && let Some(survivor) = self.survivor.take() {
                 self.dropped_bytes +=
                     write_survivor(&mut self.writer, &self.key, &survivor, self.purged);
             }

@@ -58,6 +58,7 @@ impl Indexer {
         self.compactions.iter().take_while(is_due).last().map(|it| it.revision)
     }
 
+    /// Starts or continues a purge. It enters the manifest once all its records are removed.
     pub(super) fn step_purge(
         &mut self,
         records: &dyn Records,
@@ -75,17 +76,22 @@ impl Indexer {
             self.options.scaled_to(&self.manifest).memtable_count_max.saturating_mul(BATCH_FACTOR);
         let is_done =
             purge.advance(RunReader { records, cache: &self.cache }, count_max, budget)?;
-        if purge.batch.len() as u64 >= count_max || (is_done && !purge.batch.is_empty()) {
+        let is_batch_full = purge.batch.len() as u64 >= count_max;
+        let is_last_batch = is_done && !purge.batch.is_empty();
+        if is_batch_full || is_last_batch {
             self.removed_count += purge.batch.len() as u64;
-            let loaded = self.loaded;
-            let records = vec![std::mem::take(&mut purge.batch)];
-            step.removed =
-                Some(CompactedRecords { loaded, at: Index::ZERO, records, pins: Weak::new() });
+            step.removed = Some(CompactedRecords {
+                loaded: self.loaded,
+                at: Index::ZERO,
+                records: vec![std::mem::take(&mut purge.batch)],
+                pins: Weak::new(),
+            });
             // The next step of the purge waits until these records are removed.
             return Ok(());
         }
-        if let Some(Purge { upto, dead, dead_bytes, .. }) = self.purge.take_if(|_| is_done) {
-            (self.manifest.purged, self.manifest.totals) = (upto, self.manifest.totals.minus(dead));
+        if is_done && let Some(Purge { upto, dead, dead_bytes, .. }) = self.purge.take() {
+            self.manifest.purged = upto;
+            self.manifest.totals = self.manifest.totals.minus(dead);
             self.dead.size_bytes += dead_bytes;
             self.compactions.retain(|it| it.revision > upto);
             self.commit_manifest(step);
@@ -96,8 +102,18 @@ impl Indexer {
 
 impl Purge {
     fn new(from: i64, upto: i64, runs: Vec<Run>) -> Self {
-        let (cursor, previous, previous_key, batch, dead) = Default::default();
-        Self { from, upto, runs, at: 0, cursor, previous, previous_key, batch, dead, dead_bytes: 0 }
+        Self {
+            from,
+            upto,
+            runs,
+            at: 0,
+            cursor: None,
+            previous: None,
+            previous_key: Vec::new(),
+            batch: Vec::new(),
+            dead: Totals::default(),
+            dead_bytes: 0,
+        }
     }
 
     pub(super) fn reads(&self, id: u64) -> bool {
@@ -127,7 +143,7 @@ impl Purge {
                     return Ok(false);
                 }
             }
-            self.at = self.at + 1;
+            self.at += 1;
             self.previous = None;
         }
         Ok(true)
@@ -148,9 +164,11 @@ impl Purge {
             return Ok(());
         }
         if rev.main > self.from && entry.has_predecessor() {
-            let mut previous = self.previous.filter(|_| !has_skipped && self.previous_key == key);
+            let follows_same_key = !has_skipped && self.previous_key == key;
+            let mut previous = if follows_same_key { self.previous } else { None };
             if previous.is_none() {
                 budget.spend_lookup();
+                // The predecessor is in an older run, or in a skipped block of this one.
                 let runs = &self.runs[..self.at + usize::from(has_skipped)];
                 previous = reader.find(runs, Target::preceding(key, rev))?;
             }

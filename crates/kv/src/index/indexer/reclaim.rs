@@ -95,11 +95,14 @@ impl Indexer {
         let work = IndexWork::Reclaim;
         let needed_bytes = self.merged_bytes_max();
         let is_trial = !is_due || needed_bytes >= (context.room_bytes)(work);
+
+        // Run at most one trial per purge, and only if its result can lead to a merge.
         let is_measured = self.trial().is_some_and(|trial| trial.purged == self.manifest.purged);
         let is_trial_useful = !is_measured && (is_due || self.dead.is_incomplete);
         (!is_trial || is_trial_useful).then_some(MergePlan { first: 0, work, is_trial })
     }
 
+    /// The approximate size of the dead entries.
     /// The estimate omits the inner blocks, which with long keys are up to as large as the leaves.
     /// Within that range, the share of dead entries corrects it.
     fn dead_bytes(&self) -> u64 {

@@ -176,6 +176,8 @@ impl<B: Deref<Target = [u8]>> Block<B> {
         let mut matched = 0;
         while offset < self.end {
             let item = self.item(offset)?;
+            // An item that shares more than `matched` repeats the byte that made the previous key
+            // lower than the target.
             let mut order = Ordering::Less;
             if item.shared <= matched {
                 let rest = &target.key[item.shared..];
@@ -263,6 +265,8 @@ impl BlockCursor {
     /// Skips the items that are not after `target`, and returns the body of the last one.
     pub(super) fn skip_upto(&mut self, target: Target<'_>) -> Result<Option<&[u8]>, Malformed> {
         let Some(hit) = self.block.seek(target)? else { return Ok(None) };
+
+        // Keys are prefix-compressed, so rebuild the current one from the restart point.
         self.offset = hit.restart;
         while self.offset < hit.end {
             let item = self.block.item(self.offset)?;
@@ -291,6 +295,7 @@ pub(super) fn take<T: TryFrom<u64>>(bytes: &mut &[u8]) -> Result<T, Malformed> {
     T::try_from(value).map_err(|_| Malformed)
 }
 
+/// Appends a zigzag-encoded varint, which is short for small negative numbers too.
 pub(super) fn put_signed(writer: &mut Writer, value: i64) {
     put_varint(writer, ((value << 1) ^ (value >> 63)).cast_unsigned());
 }

@@ -61,6 +61,8 @@ impl BlockCache {
         let mut sets = self.lock();
         let set = set_of(&mut sets, (run, number))?;
         let way = set.iter().position(|it| it.as_ref().is_some_and(|it| it.0 == (run, number)))?;
+
+        // Mark the row as the most recently used.
         set[..=way].rotate_right(1);
         set[0].as_ref().map(|(_, row)| access(row))
     }
@@ -89,6 +91,8 @@ impl BlockCache {
             return;
         }
         let mut sets = self.lock();
+
+        // Grow and rehash rather than evict, while the size limit allows it.
         let is_full = set_of(&mut sets, (run, number)).is_none_or(|it| it[WAY_COUNT - 1].is_some());
         if is_full && sets.len() < self.set_count_max {
             let count = (sets.len() * GROWTH_FACTOR).clamp(1, self.set_count_max);
@@ -99,6 +103,7 @@ impl BlockCache {
     }
 }
 
+/// Inserts a row at the front of its set, which evicts the last row of a full set.
 fn put(sets: &mut [Set], id: (u64, u32), row: Bytes) {
     if let Some(set) = set_of(sets, id) {
         set.rotate_right(1);
@@ -106,6 +111,7 @@ fn put(sets: &mut [Set], id: (u64, u32), row: Bytes) {
     }
 }
 
+/// The set that a row hashes to, or `None` if there are no sets.
 fn set_of(sets: &mut [Set], (run, number): (u64, u32)) -> Option<&mut Set> {
     let place = mix(run << 32 ^ u64::from(number)).checked_rem(sets.len() as u64)?;
     sets.get_mut(usize::try_from(place).ok()?)

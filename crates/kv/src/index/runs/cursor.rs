@@ -163,6 +163,8 @@ impl RunCursor {
             }
             self.advance(reader)?;
         }
+
+        // The key has a long history: search for its end, and for the wanted entry.
         let run = self.run;
         *self = Self::after(reader, &run, Target::at(key, i64::MAX))?;
         Ok(reader.descend(&run, Target::at(key, revision))?.1)

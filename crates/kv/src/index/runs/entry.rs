@@ -47,6 +47,7 @@ impl RunEntry {
 
     /// Whether the key was live before this change.
     pub(crate) fn has_predecessor(&self) -> bool {
+        // `delta = is_live - was_live`.
         self.delta < i8::from(self.is_live())
     }
 

@@ -78,7 +78,9 @@ impl Manifest {
     ) -> Result<bool, Damage> {
         let main = next.change.rev.main;
         if main > self.created {
-            return Ok(next.generation != Some(Generation { create_revision: main, version: 1 }));
+            let creates_key =
+                next.generation == Some(Generation { create_revision: main, version: 1 });
+            return Ok(!creates_key);
         }
         // Search the runs, because `next` alone is not reliable: history up to `created` may have
         // gaps if it was compacted or restored from a salvaged backup.
@@ -116,10 +118,11 @@ impl Manifest {
         check_version(&mut row, "manifest version", VERSION)?;
         let mut revision = |what, range: std::ops::RangeInclusive<i64>| {
             let value = row.i64(what)?;
-            range
-                .contains(&value)
-                .then_some(value)
-                .ok_or_else(|| unknown(what, value.cast_unsigned()))
+            if range.contains(&value) {
+                Ok(value)
+            } else {
+                Err(unknown(what, value.cast_unsigned()))
+            }
         };
         let indexed = revision("indexed revision", 0..=meta.revision)?;
         let purged = revision("purged revision", -1..=meta.compacted.max(-1))?;

@@ -60,6 +60,8 @@ impl Gap<'_> {
         if self.reader.sum_before(&self.runs, self.high.as_deref())? == self.base {
             return Ok(self.high);
         }
+
+        // Descend each run's tree along `low`. Each level has finer separators to raise it to.
         for run in self.runs.clone() {
             let mut number = run.root;
             for _ in 1..run.height {

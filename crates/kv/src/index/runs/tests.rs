@@ -86,7 +86,7 @@ fn run_agrees_with_a_sorted_list() {
             let next = entries.iter().find(|it| it.0 > first);
             let current = cursor.current().map(|(key, entry)| (key.to_vec(), unstored(*entry)));
             assert_eq!(current.as_ref(), next);
-            let (first, end) = (first.clone().min(end.clone()), first.max(end));
+            let (first, end) = if first <= end { (first, end) } else { (end, first) };
             let inside = entries.iter().filter(|it| first <= it.0 && it.0 < end);
             let sum: i64 = inside.map(|it| i64::from(it.1.delta)).sum();
             let keys = Interval { first: Cow::Borrowed(&first), end: Some(&end) };

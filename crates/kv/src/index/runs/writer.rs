@@ -74,6 +74,7 @@ impl RunWriter {
         if !self.levels[0].block.has_room(key, self.body.as_slice(), self.block_size_bytes) {
             self.close(0);
             let leaf = &mut self.levels[0];
+            // Different keys are separated by the shortest distinct prefix, equal ones by revision.
             leaf.separator = if is_new_key {
                 let size = (common_prefix(leaf.block.last_key(), key) + 1).min(key.len());
                 (key[..size].to_vec(), (0, 0))
@@ -125,6 +126,8 @@ impl RunWriter {
         if self.run.entry_count == 0 {
             return true;
         }
+
+        // Close all levels below the root. Closing one can add a level.
         let mut level = 0;
         while level + 1 < self.levels.len() {
             self.close(level);

@@ -39,6 +39,8 @@ impl Auth {
     ) -> Result<(), RequestError> {
         let sink = &mut RowSink { index, overlay };
         let before = encode_state(self.status, &self.token_key);
+
+        // The first change writes the state row, so that row exists if any row does.
         let has_state_row = self.size_bytes != 0;
         let has_changed = match request {
             AuthRequest::Enable { token_key } => self.enable(&token_key)?,
@@ -103,6 +105,8 @@ impl Auth {
         let key = user_key(name);
         let user = User { password, since, ..User::default() };
         self.put_row(key.clone(), None, user.encode(), sink)?;
+
+        // Take the name from the row key, because `name` would keep its log entry in memory.
         self.users.insert(key.slice(1..), user);
         Ok(true)
     }
@@ -141,7 +145,7 @@ impl Auth {
     fn revoke_role(&mut self, name: &Bytes, role: &Bytes, sink: &mut RowSink<'_>) -> ChangeResult {
         self.check_root(name == ROOT && role == ROOT)?;
         self.edit_user(name, sink, |user| {
-            user.roles.remove(role).then_some(true).ok_or(RequestError::RoleNotGranted)
+            if user.roles.remove(role) { Ok(true) } else { Err(RequestError::RoleNotGranted) }
         })
     }
 
@@ -155,6 +159,8 @@ impl Auth {
         let key = role_key(name);
         let role = Role::default();
         self.put_row(key.clone(), None, role.encode(), sink)?;
+
+        // Take the name from the row key, because `name` would keep its log entry in memory.
         self.roles.insert(key.slice(1..), role);
         Ok(true)
     }
@@ -266,13 +272,11 @@ impl Auth {
     ) -> Result<(), RequestError> {
         let before = before.map_or(0, |before| key.len() + before.len());
         let size_bytes = key.len() + row.len();
-        let all = self.size_bytes - before + size_bytes;
+        let total_bytes = self.size_bytes - before + size_bytes;
         // A change that shrinks a row is never rejected.
         let is_growing = before < size_bytes;
-        match is_growing && (size_bytes > ROW_SIZE_BYTES_MAX || all > AUTH_SIZE_BYTES_MAX) {
-            true => Err(RequestError::AuthFull),
-            false => Ok(()),
-        }
+        let is_too_large = size_bytes > ROW_SIZE_BYTES_MAX || total_bytes > AUTH_SIZE_BYTES_MAX;
+        if is_growing && is_too_large { Err(RequestError::AuthFull) } else { Ok(()) }
     }
 }
 
@@ -297,6 +301,7 @@ impl Role {
         self.allow(kind, &key, &range_end);
     }
 
+    /// Adds a range to the merged ranges, without recording it as a permission.
     pub(super) fn allow(&mut self, kind: PermissionKind, key: &Bytes, range_end: &Bytes) {
         if kind != PermissionKind::Write {
             self.readable.insert(key, range_end);

@@ -10,7 +10,7 @@ use kvraft_base::LeaseId;
 
 use super::{
     Auth, Role, User,
-    ranges::{End, cover},
+    ranges::{End, is_covered},
 };
 use crate::{
     api::{
@@ -138,7 +138,8 @@ impl AccessCheck<'_> {
     }
 
     fn auth_query(&self, query: &AuthQuery) -> Result<(), RequestError> {
-        let own = |is_own: &dyn Fn(&User) -> bool| match self.admin() {
+        // Besides root, a user may read its own account and its own roles.
+        let admin_or_own = |is_own: &dyn Fn(&User) -> bool| match self.admin() {
             Err(RequestError::PermissionDenied)
                 if self.auth.users.get(&self.by.user).is_some_and(is_own) =>
             {
@@ -149,8 +150,8 @@ impl AccessCheck<'_> {
         match query {
             AuthQuery::Status => Ok(()),
             AuthQuery::Users | AuthQuery::Roles => self.admin(),
-            AuthQuery::User { name } => own(&|_| *name == self.by.user),
-            AuthQuery::Role { name } => own(&|user| user.roles.contains(name)),
+            AuthQuery::User { name } => admin_or_own(&|_| *name == self.by.user),
+            AuthQuery::Role { name } => admin_or_own(&|user| user.roles.contains(name)),
             AuthQuery::Login { .. } if *self.by == Requester::server() => Ok(()),
             AuthQuery::Login { .. } => Err(RequestError::PermissionDenied),
         }
@@ -219,13 +220,12 @@ impl AccessCheck<'_> {
         self.auth.users.get(user).ok_or(RequestError::PermissionDenied)
     }
 
+    /// Requires access to every key of a range.
     fn span(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), RequestError> {
         let user = self.up_to_date_user()?;
-        let reach = |key: &[u8]| self.reach(user, access, key);
-        match user.is_root() || cover(reach, &Span::new(key, range_end)) {
-            true => Ok(()),
-            false => Err(RequestError::PermissionDenied),
-        }
+        let permitted_end = |key: &[u8]| self.permitted_end(user, access, key);
+        let is_permitted = user.is_root() || is_covered(permitted_end, &Span::new(key, range_end));
+        if is_permitted { Ok(()) } else { Err(RequestError::PermissionDenied) }
     }
 
     /// Checks all keys attached to a lease. An unknown lease has no keys.
@@ -246,7 +246,7 @@ impl AccessCheck<'_> {
             if user.is_root() {
                 return Ok(());
             }
-            match self.reach(user, access, key) {
+            match self.permitted_end(user, access, key) {
                 None => return Err(RequestError::PermissionDenied),
                 Some(End::Open) => return Ok(()),
                 Some(End::Before(end)) => from = end,
@@ -256,7 +256,7 @@ impl AccessCheck<'_> {
     }
 
     /// The furthest end of a permitted range that contains `key`, over all of the user's roles.
-    fn reach<'u>(&'u self, user: &'u User, access: Access, key: &[u8]) -> Option<End<'u>> {
+    fn permitted_end<'u>(&'u self, user: &'u User, access: Access, key: &[u8]) -> Option<End<'u>> {
         let end_in = |role: &'u Role| match access {
             Access::Read => role.readable.end_of(key),
             Access::Write => role.writable.end_of(key),

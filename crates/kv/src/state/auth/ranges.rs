@@ -55,18 +55,23 @@ impl Ranges {
     }
 }
 
-/// Whether the permitted ranges cover all keys of `span`. `reach` returns the end of the permitted
-/// range that contains a key. An empty span counts as its first key, as in etcd.
-pub(super) fn cover<'a>(reach: impl Fn(&[u8]) -> Option<End<'a>>, span: &Span<'_>) -> bool {
+/// Whether the permitted ranges cover all keys of `span`. `permitted_end` returns the end of the
+/// permitted range that contains a key. An empty span counts as its first key, as in etcd.
+pub(super) fn is_covered<'a>(
+    permitted_end: impl Fn(&[u8]) -> Option<End<'a>>,
+    span: &Span<'_>,
+) -> bool {
     let first = span.first();
     let wanted = match span.bounds() {
         Some((_, Bound::Excluded(end))) => End::Before(end),
         Some((_, Bound::Unbounded)) => End::Open,
-        Some((_, Bound::Included(_))) | None => return reach(first).is_some(),
+        Some((_, Bound::Included(_))) | None => return permitted_end(first).is_some(),
     };
+
+    // Ranges of different roles may adjoin, so follow them until a gap or the span's end.
     let mut at = first;
     loop {
-        match reach(at) {
+        match permitted_end(at) {
             None => return false,
             Some(reached) if wanted <= reached => return true,
             Some(End::Before(end)) => at = end,

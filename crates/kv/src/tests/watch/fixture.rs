@@ -64,7 +64,8 @@ impl Fixture {
 
     /// Reads one page for each pending request that has changes.
     pub(super) fn read(&mut self, page_size_bytes: usize) -> Vec<WatchIn> {
-        let (Machine { kv, memory, .. }, mut pages) = (&self.machine, Vec::new());
+        let Machine { kv, memory, .. } = &self.machine;
+        let mut pages = Vec::new();
         self.requests.retain(|request| {
             let mut budget = WorkBudget::of_bytes(page_size_bytes);
             let Some(page) = kv.changes(memory, request, &mut budget).unwrap() else { return true };

@@ -125,9 +125,9 @@ impl Run {
                 (is_range || request.key == kv.key) && request.start_revision <= kv.mod_revision.0
             });
             let expected = expected.take(if *is_canceled { received.len() } else { usize::MAX });
-            let expected = expected
-                .cloned()
-                .map(|event| Event { prev_kv: event.prev_kv.filter(|_| request.prev_kv), ..event });
+            let expected = expected.cloned().map(|event| {
+                if request.prev_kv { event } else { Event { prev_kv: None, ..event } }
+            });
             assert_eq!(*received, Vec::from_iter(expected), "{request:?}");
         }
     }
