@@ -90,8 +90,8 @@ impl Client {
         keys: bool,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         let rpc = |channel, request| async move {
-            let client = LeaseClient::new(channel).max_decoding_message_size(usize::MAX);
-            { client }.lease_time_to_live(request).await
+            let mut client = LeaseClient::new(channel).max_decoding_message_size(usize::MAX);
+            client.lease_time_to_live(request).await
         };
         self.call(Kind::Repeatable, LeaseTimeToLiveRequest { id, keys }, rpc).await
     }
@@ -102,8 +102,8 @@ impl Client {
     /// See [`Error`].
     pub async fn lease_list(&self) -> Result<LeaseLeasesResponse, Error> {
         let rpc = |channel, request| async move {
-            let client = LeaseClient::new(channel).max_decoding_message_size(usize::MAX);
-            { client }.lease_leases(request).await
+            let mut client = LeaseClient::new(channel).max_decoding_message_size(usize::MAX);
+            client.lease_leases(request).await
         };
         self.call(Kind::Repeatable, LeaseLeasesRequest {}, rpc).await
     }
@@ -155,7 +155,7 @@ impl Client {
         let granted = self.lease_grant(ttl).await?;
         let id = granted.id;
         let ttl = duration_of(granted.ttl);
-        if ttl / 3 < sent_at.elapsed() {
+        if sent_at.elapsed() > ttl / 3 {
             // The grant was slow and may have used up much of the TTL, so renew immediately.
             sent_at = Instant::now();
             self.lease_keep_alive(id).await?;
@@ -230,6 +230,7 @@ impl Lease {
         let mut lives_until = self.lives_until.clone();
         while !self.is_lost() {
             let until = *lives_until.borrow_and_update();
+            // Wake at the deadline, or earlier if it moves.
             drop(timeout_at(until, lives_until.changed()).await);
         }
     }
@@ -270,7 +271,8 @@ async fn renewal_loop(client: Client, id: i64, ttl: Duration, until: Arc<watch::
             let renewed = renew(&client, id, ttl, deadline).await;
             if !extend_deadline(&until, renewed) {
                 if renewed.is_some() {
-                    // If the revoke fails, the lease expires.
+                    // The renewal arrived after the lease counted as lost, so release its keys. If
+                    // the revoke fails, the lease expires.
                     drop(client.lease_revoke(id).await);
                 }
                 return;
@@ -290,8 +292,14 @@ fn extend_deadline(until: &watch::Sender<Instant>, renewed: Option<Instant>) -> 
     let mut is_alive = false;
     until.send_modify(|until| {
         let now = Instant::now();
-        is_alive = renewed.is_some() && now < *until;
-        *until = renewed.filter(|_| is_alive).unwrap_or(now);
+        if let Some(renewed) = renewed
+            && now < *until
+        {
+            is_alive = true;
+            *until = renewed;
+        } else {
+            *until = now;
+        }
     });
     is_alive
 }

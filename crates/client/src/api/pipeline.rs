@@ -224,15 +224,18 @@ impl Pipeline {
     where
         F: Future<Output = Result<Outcome, Error>> + Send + 'static,
     {
+        // Reserving the result's slot in the channel is what limits the operations in flight.
         let permit = self.results.clone().reserve_owned().await.map_err(|_| Closed)?;
         let mut running = self.running.lock();
+
+        // Free the finished tasks, which the set would otherwise keep.
         while running.tasks.try_join_next().is_some() {}
         running.last = running.last.next();
         let op = running.last;
         // Call `begin` before spawning the task, so that the session assigns sequence numbers in
         // the same order as the pipeline assigns operation ids.
         let execution = begin(self.client.clone());
-        let mut turn = running.sequencer.take(keys.as_deref());
+        let mut turn = running.sequencer.enqueue(keys.as_deref());
         running.tasks.spawn(async move {
             turn.wait().await;
             let result = execution.await;

@@ -105,7 +105,10 @@ impl Cursor {
     /// Returns the next page, and a cursor for the remaining pages if there are any.
     async fn read(mut self) -> Result<(Vec<KeyValue>, Option<Self>), Error> {
         let page = self.read_page().await?;
-        let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok((page.kvs, None)) };
+        let last = match page.kvs.last() {
+            Some(last) if page.more => last,
+            _ => return Ok((page.kvs, None)),
+        };
         // The smallest key after the last one.
         self.request.key = [last.key.as_ref(), b"\0"].concat().into();
         if self.request.revision == 0 {
@@ -113,7 +116,9 @@ impl Cursor {
             // store's current revision, not the requested one.
             self.request.revision = page.header.map_or(0, |header| header.revision);
         }
-        let fitting = page.kvs.len() * self.page_size_bytes / size_of(&page.kvs);
+
+        // Size the next page on the assumption that its records are as large as these.
+        let fitting = page.kvs.len() * self.page_size_bytes / records_size(&page.kvs);
         let fitting = i64::try_from(fitting).unwrap_or(i64::MAX);
         self.request.limit = fitting.clamp(RECORD_COUNT_MIN, self.record_count_max());
         Ok((page.kvs, Some(self)))
@@ -123,6 +128,7 @@ impl Cursor {
         if self.can_stream { STREAM_RECORD_COUNT_MAX } else { UNARY_RECORD_COUNT_MAX }
     }
 
+    /// Reads the next page, and falls back to the smallest page size if a larger one fails.
     async fn read_page(&mut self) -> Result<RangeResponse, Error> {
         while self.request.limit > RECORD_COUNT_MIN {
             match self.read_large_page().await {
@@ -167,14 +173,14 @@ async fn read_streamed(
     loop {
         let part = parts.message().await?.and_then(|part| part.range_response);
         let part = part.ok_or_else(|| Status::unavailable("the stream ended early"))?;
-        size += size_of(&part.kvs);
+        size += records_size(&part.kvs);
         page.kvs.extend(part.kvs);
         // Only the last part has a header.
         if part.header.is_some() {
             page.more = part.more;
             break;
         }
-        if size_bytes_max <= size {
+        if size >= size_bytes_max {
             break;
         }
     }
@@ -182,6 +188,6 @@ async fn read_streamed(
 }
 
 /// The size of the records, including an estimated overhead for each.
-fn size_of(records: &[KeyValue]) -> usize {
+fn records_size(records: &[KeyValue]) -> usize {
     records.iter().map(|record| record.key.len() + record.value.len() + 32).sum()
 }

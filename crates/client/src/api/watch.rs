@@ -243,7 +243,7 @@ impl WatchCursor {
             };
             match response {
                 Ok(Some(response)) => {
-                    if let Some(response) = self.take(response)? {
+                    if let Some(response) = self.keep_unseen(response)? {
                         return Ok(response);
                     }
                 }
@@ -289,6 +289,8 @@ impl WatchCursor {
         if let Some(cancel_error) = cancel_error(&created) {
             return Err(cancel_error);
         }
+
+        // Fix the start, so that a resumed watch does not skip the changes in between.
         if self.request.start_revision == 0 {
             self.request.start_revision = revision(&created) + 1;
         }
@@ -308,7 +310,7 @@ impl WatchCursor {
 
     /// Returns `response` without the events that the caller has already received, or `None` if
     /// nothing in it is new.
-    fn take(&mut self, mut response: WatchResponse) -> Result<Option<WatchResponse>, Error> {
+    fn keep_unseen(&mut self, mut response: WatchResponse) -> Result<Option<WatchResponse>, Error> {
         if let Some(cancel_error) = cancel_error(&response) {
             return Err(cancel_error);
         }
@@ -337,7 +339,7 @@ impl WatchCursor {
             None => return Ok(None),
         };
         let is_new = self.mark_seen(newest) && (!is_progress || self.wants_progress);
-        Ok(Some(response).filter(|_| is_new))
+        Ok(is_new.then_some(response))
     }
 
     /// Marks all revisions up to `revision` as seen. Returns `false` if the watch is already past

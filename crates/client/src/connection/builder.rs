@@ -293,10 +293,10 @@ impl Builder {
         // Waiting for all servers has no timeout.
         let time_max = if waits_for_all { Duration::MAX } else { timeout };
         let answer = tokio::time::timeout(time_max, query).await;
-        let late =
+        let timed_out =
             || io::Error::new(io::ErrorKind::TimedOut, format!("no leader after {time_max:?}"));
         let (info, watch) = answer
-            .unwrap_or_else(|_elapsed| Err(late()))
+            .unwrap_or_else(|_elapsed| Err(timed_out()))
             .map_err(|cause| ConnectError::Coordinator { address: address.clone(), cause })?;
         self.endpoints = info.endpoints;
         let client = self.build_with(tracer)?;
@@ -341,13 +341,21 @@ impl Builder {
         };
         let tls = tls.map(Arc::new);
         let servers = self.endpoints.iter().map(|endpoint| {
-            let tls = tls.clone().filter(|_| is_secure(endpoint));
+            let tls = if is_secure(endpoint) { tls.clone() } else { None };
             Server::new(endpoint, connect_time_max, tls, self.expected_clusters.get(endpoint))
                 .map_err(|reason| BuildError::Endpoint { endpoint: endpoint.clone(), reason })
         });
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
-        let sessions = (self.session_ttl, !self.has_only_session);
-        Ok(Client::new(servers, session, sessions, self.request_timeout, tracer, self.user))
+        let reopens_session = !self.has_only_session;
+        Ok(Client::new(
+            servers,
+            session,
+            self.session_ttl,
+            reopens_session,
+            self.request_timeout,
+            tracer,
+            self.user,
+        ))
     }
 
     /// Starts recording the client's actions, if tracing is configured.

@@ -95,7 +95,7 @@ impl Client {
         numbered: bool,
         context: Option<TraceContext>,
     ) -> PendingOperation {
-        let context = context.filter(|_| self.inner.tracer.is_some());
+        let context = if self.inner.tracer.is_some() { context } else { None };
         let numbered = numbered || context.is_some();
         let is_numbered = self.inner.session_ttl.is_some()
             && match kind {
@@ -137,7 +137,7 @@ impl Client {
     /// `began`, and includes the time spent waiting for another task that is opening a session.
     pub(crate) async fn open_session(&self, began: kvraft_base::Instant) -> Result<(), Error> {
         let Some(ttl) = self.inner.session_ttl else { return Ok(()) };
-        let deadline = self.inner.real(began + self.inner.request_timeout);
+        let deadline = self.inner.real_time(began + self.inner.request_timeout);
         let opening = tokio::time::timeout_at(deadline.into(), self.inner.opening.lock());
         let mut was_opened = opening.await.map_err(|_elapsed| Error::Unavailable {
             endpoint: self.preferred().to_owned(),
@@ -182,8 +182,9 @@ impl PendingOperation {
             self.operation = Some(session.begin(now, self.kind));
         } else if session.client().is_some() {
             let operation = session.begin_numbered(now, self.kind);
-            if let (Some(tracer), Some(context), Some(number)) =
-                (&self.inner.tracer, &mut self.context, operation.number())
+            if let Some(tracer) = &self.inner.tracer
+                && let Some(context) = &mut self.context
+                && let Some(number) = operation.number()
             {
                 tracer.on_begin(context, number);
             }
@@ -269,6 +270,7 @@ impl PendingOperation {
         }
     }
 
+    /// Makes attempts until one succeeds, or the retry policy ends the operation.
     /// Returns `None` if the session was lost and the operation was definitely not applied.
     async fn execute<Q, R, F, Fut>(
         &mut self,
@@ -287,7 +289,7 @@ impl PendingOperation {
         loop {
             let operation =
                 self.operation.as_mut().expect("`operation` is set until the call ends");
-            let sent = match auth.get(inner.real(operation.deadline())).await {
+            let sent = match auth.get(inner.real_time(operation.deadline())).await {
                 Ok(token) => inner.attempt(operation, token, request.clone(), rpc, tracer).await,
                 Err(failed) => Err(failed),
             };
@@ -309,7 +311,7 @@ impl PendingOperation {
             let next =
                 inner.session().fail(inner.now(), operation, failed.endpoint, failed.failure);
             match next {
-                Next::Retry { at } => tokio::time::sleep_until(inner.real(at).into()).await,
+                Next::Retry { at } => tokio::time::sleep_until(inner.real_time(at).into()).await,
                 Next::End(ending) => {
                     self.operation = None;
                     return inner.conclude(self.is_write, self.correct_ending(ending), failed);
@@ -334,7 +336,7 @@ impl Inner {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let attempt = self.session().attempt(self.now(), operation);
-        let attempt = attempt.ok_or_else(|| self.without_session())?;
+        let attempt = attempt.ok_or_else(|| self.session_lost_error())?;
         let server = self.server(attempt.endpoint);
         let mut request = Request::new(message);
         if let Some(token) = token {
@@ -354,7 +356,7 @@ impl Inner {
         if let Some((tracer, context)) = tracer {
             tracer.on_sent(context, request.metadata_mut());
         }
-        let deadline = self.real(attempt.deadline).max(Instant::now() + ATTEMPT_TIME_MIN);
+        let deadline = self.real_time(attempt.deadline).max(Instant::now() + ATTEMPT_TIME_MIN);
         let failed = |failure, code, cause| AttemptError {
             failure,
             endpoint: attempt.endpoint,
@@ -379,7 +381,7 @@ impl Inner {
         }
     }
 
-    fn without_session(&self) -> AttemptError {
+    fn session_lost_error(&self) -> AttemptError {
         AttemptError {
             failure: Failure::SessionLost,
             endpoint: self.session().preferred(),
@@ -388,6 +390,7 @@ impl Inner {
         }
     }
 
+    /// Converts the last failure into the caller's error, or `None` if the session was lost.
     fn conclude<R>(
         &self,
         is_write: bool,
@@ -411,7 +414,7 @@ impl Inner {
     }
 
     /// Converts a time on the session's clock to real time.
-    pub(crate) fn real(&self, at: kvraft_base::Instant) -> Instant {
+    pub(crate) fn real_time(&self, at: kvraft_base::Instant) -> Instant {
         self.origin + at.since(kvraft_base::Instant::ZERO)
     }
 }

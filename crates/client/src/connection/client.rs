@@ -80,7 +80,8 @@ impl Client {
     pub(crate) fn new(
         servers: Vec<Server>,
         session: Session,
-        (session_ttl, reopens_session): (Option<Duration>, bool),
+        session_ttl: Option<Duration>,
+        reopens_session: bool,
         request_timeout: Duration,
         tracer: Option<Tracer>,
         user: Option<User>,
@@ -150,7 +151,7 @@ impl Client {
     /// Lists, activates or deactivates alarms. etcd rejects puts while a `Nospace` alarm is active.
     ///
     /// # Errors
-    /// See [`Error`]. kvraft servers reject requests to activate an alarm.
+    /// See [`Error`].
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, Error> {
         let mut pending = self.begin(Kind::Repeatable, false);
         if request.action() != AlarmAction::Get {
@@ -195,7 +196,7 @@ impl Client {
         })
     }
 
-    /// Returns the leader's endpoint and member id.
+    /// Returns the leader's endpoint and member id, and makes that endpoint the preferred one.
     async fn query_leader(&self) -> Option<(EndpointId, u64)> {
         let mut requests = tokio::task::JoinSet::new();
         for (endpoint, _) in self.endpoints() {
@@ -210,8 +211,8 @@ impl Client {
             let Ok((endpoint, Ok(Ok(status)))) = response else { continue };
             let member = status.header.map_or(0, |header| header.member_id);
             // A deposed leader may still report itself as leader, in a lower term.
-            let leads = status.leader != 0 && status.leader == member;
-            if leads && newest.is_none_or(|(term, ..)| term < status.raft_term) {
+            let is_leader = status.leader != 0 && status.leader == member;
+            if is_leader && newest.is_none_or(|(term, ..)| term < status.raft_term) {
                 newest = Some((status.raft_term, endpoint, member));
             }
         }

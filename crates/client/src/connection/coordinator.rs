@@ -27,7 +27,7 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const GATHER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// How long a client with tracing enabled waits for its first trace token before it queries the
-/// coordinator; see [`Tracer::gives_tokens`].
+/// coordinator; see [`Tracer::wait_for_clock`].
 const TOKEN_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// A subscription to a coordinator's leader updates.
@@ -146,7 +146,7 @@ pub(crate) async fn query(
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
     if let Some(tracer) = tracer {
         // Ignore a timeout, because the trace token is optional.
-        let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, tracer.gives_tokens()).await;
+        let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, tracer.wait_for_clock()).await;
         tracer.on_leader_request();
     }
     let token = tracer.and_then(Tracer::token);
@@ -155,12 +155,15 @@ pub(crate) async fn query(
         let opened = coordinator.open(name, token.clone()).await;
         let is_refused =
             matches!(&opened, Err(it) if it.kind() == io::ErrorKind::ConnectionRefused);
-        if !(is_refused && waits_for_all && started.elapsed() < start_time_max) {
+        let should_retry = is_refused && waits_for_all && started.elapsed() < start_time_max;
+        if !should_retry {
             break opened?;
         }
         tokio::time::sleep(START_POLL_INTERVAL).await;
     };
     let mut info = next_update(&mut watch, tracer).await?;
+
+    // Wait for the other servers to register. After a timeout, use the endpoints known so far.
     let time_max = if waits_for_all { Duration::MAX } else { GATHER_TIME_MAX };
     let gathered = async {
         while !info.all_joined {
@@ -177,7 +180,7 @@ pub(crate) async fn query(
 async fn next_update(watch: &mut LeaderWatch, tracer: Option<&Tracer>) -> io::Result<LeaderInfo> {
     let info = watch.news().await?;
     if let Some(tracer) = tracer {
-        tracer.take_token(watch.take_token().as_deref());
+        tracer.receive_token(watch.take_token().as_deref());
         tracer.on_leader_response(info.server);
     }
     Ok(info)
@@ -207,11 +210,11 @@ pub(crate) async fn follow(
     }
 }
 
-/// Awaits `what`, but returns `None` shortly after the client is dropped.
-async fn while_alive<T>(client: &Weak<Inner>, what: impl Future<Output = T>) -> Option<T> {
-    let mut what = std::pin::pin!(what);
+/// Awaits `future`, but returns `None` shortly after the client is dropped.
+async fn while_alive<T>(client: &Weak<Inner>, future: impl Future<Output = T>) -> Option<T> {
+    let mut future = std::pin::pin!(future);
     while client.strong_count() > 0 {
-        if let Ok(done) = tokio::time::timeout(RETRY_INTERVAL, &mut what).await {
+        if let Ok(done) = tokio::time::timeout(RETRY_INTERVAL, &mut future).await {
             return Some(done);
         }
     }
@@ -229,11 +232,11 @@ impl Client {
     }
 
     fn on_leader_info(&self, info: &LeaderInfo, token: Option<&str>, leader: &mut u64) {
-        let is_another = std::mem::replace(leader, info.server) != info.server;
+        let has_changed = std::mem::replace(leader, info.server) != info.server;
         if let Some(tracer) = &self.inner.tracer {
-            tracer.take_token(token);
+            tracer.receive_token(token);
             // Record the change even if the client has already found the new leader itself.
-            if is_another {
+            if has_changed {
                 tracer.on_leader_changed(info.server);
             }
         }

@@ -104,8 +104,16 @@ impl Dialer {
         tcp.set_keepalive(Some(KEEP_ALIVE_TIME));
         tcp.set_keepalive_interval(Some(KEEP_ALIVE_INTERVAL));
         tcp.set_keepalive_retries(Some(KEEP_ALIVE_RETRIES));
-        let (socket, resolved, expected_cluster, last_failure, unfinished) = Default::default();
-        Self { tcp, socket, resolved, expected_cluster, tls, time_max, last_failure, unfinished }
+        Self {
+            tcp,
+            socket: None,
+            resolved: None,
+            expected_cluster: Arc::default(),
+            tls,
+            time_max,
+            last_failure: Arc::default(),
+            unfinished: Arc::default(),
+        }
     }
 
     pub(crate) fn with_socket(self, socket: Option<Arc<Path>>) -> Self {
@@ -161,6 +169,7 @@ impl Dialer {
         Attempt { task, began: Instant::now(), progress }
     }
 
+    /// Opens a connection, and verifies its cluster if one is expected.
     async fn open(&self, uri: Uri, progress: &Mutex<Progress>) -> io::Result<Stream> {
         let (stream, resolved) = self.open_unverified(&uri, progress).await?;
         let Some(expected) = self.expected_cluster.lock().clone() else { return Ok(stream) };
@@ -191,7 +200,9 @@ impl Dialer {
         };
         let Some(tls) = &self.tls else { return Ok((stream, resolved)) };
         progress.lock().step = "TLS";
-        Ok((Stream::open(PrefaceSent::new(tls.connect(&name, stream).await?).await?), resolved))
+        let encrypted = tls.connect(&name, stream).await?;
+        let accepted = PrefaceSent::new(encrypted).await?;
+        Ok((Stream::open(accepted), resolved))
     }
 
     async fn open_tcp(&self, uri: &Uri) -> io::Result<TcpStream> {

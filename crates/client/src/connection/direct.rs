@@ -44,7 +44,7 @@ impl Inner {
                 false => Error::Unavailable { endpoint, cause },
             }
         };
-        let deadline = self.real(self.now() + self.request_timeout);
+        let deadline = self.real_time(self.now() + self.request_timeout);
         let mut auth = AuthToken::new(self, false);
         let mut token = auth.cached().cloned();
         let mut connect_failure = None;
@@ -56,8 +56,10 @@ impl Inner {
             // A request that is still pending after the connect timeout has a connection, so an
             // earlier connect failure is not the cause of its timeout.
             let remaining = deadline.saturating_duration_since(Instant::now());
-            let earlier_cause =
-                connect_failure.take().filter(|_| remaining <= server.connect_timeout);
+            if remaining > server.connect_timeout {
+                connect_failure = None;
+            }
+            let earlier_cause = connect_failure.take();
             let answer = tokio::time::timeout_at(deadline.into(), rpc(server.channel(), request));
             let status = match answer.await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
@@ -78,7 +80,8 @@ impl Inner {
                 tokio::time::sleep(FAILURE_CACHE_TIME_MAX).await;
                 continue;
             }
-            if status.source().is_some() || is_in_doubt(failure) {
+            let is_transport_error = status.source().is_some();
+            if is_transport_error || is_in_doubt(failure) {
                 return Err(no_response(failure, server.describe(&status)));
             }
             if !auth.should_refresh(status.message()) {

@@ -96,8 +96,12 @@ impl Discovery {
         {
             return Some(self.identity.admits(&found.identity));
         }
-        let own = Some(self.identity.cluster_id()).filter(|id| *id != 0)?;
-        if client.status(endpoint).await.ok()?.header?.cluster_id != own {
+        let cluster_id = self.identity.cluster_id();
+        // A proxy that lists itself reports no cluster id.
+        if cluster_id == 0 {
+            return None;
+        }
+        if client.status(endpoint).await.ok()?.header?.cluster_id != cluster_id {
             return Some(false);
         }
         let before = ClusterPosition::read(&self.client, self.endpoint).await?;

@@ -129,11 +129,11 @@ impl Login {
 async fn log_in(client: Client, user: User, number: u64) -> Result<Token, Error> {
     match client.authenticate(user.name, user.password).await {
         Ok(AuthenticateResponse { token, .. }) => {
-            let bad = |_| Error::Refused {
+            let not_ascii = |_| Error::Refused {
                 code: Code::Internal,
                 message: "the server's auth token is not ASCII".to_owned(),
             };
-            let mut value: MetadataValue<Ascii> = token.parse().map_err(bad)?;
+            let mut value: MetadataValue<Ascii> = token.parse().map_err(not_ascii)?;
             value.set_sensitive(true);
             Ok(Token { number, value: Some(value) })
         }
@@ -185,7 +185,7 @@ pub(crate) struct AuthToken<'a> {
 
 impl<'a> AuthToken<'a> {
     pub(crate) fn new(inner: &'a Arc<Inner>, is_anonymous: bool) -> Self {
-        let login = inner.login.as_ref().filter(|_| !is_anonymous);
+        let login = if is_anonymous { None } else { inner.login.as_ref() };
         Self { inner, login, token: None, rejected: 0, is_refreshed: false }
     }
 
@@ -204,11 +204,11 @@ impl<'a> AuthToken<'a> {
             let client = Client { inner: Arc::clone(self.inner) };
             let pending = login.get_or_start(&client, self.rejected);
             let answer = tokio::time::timeout_at(deadline.into(), pending).await;
-            let late = |_| Error::Unavailable {
+            let timed_out = |_| Error::Unavailable {
                 endpoint: String::new(),
                 cause: "login timed out".to_owned(),
             };
-            let token = answer.map_err(late).and_then(|answer| answer);
+            let token = answer.map_err(timed_out).and_then(|answer| answer);
             self.token = Some(token.map_err(|error| self.failed(error))?);
         }
         Ok(self.token.as_ref())
@@ -219,8 +219,8 @@ impl<'a> AuthToken<'a> {
     pub(crate) fn should_refresh(&mut self, message: &str) -> bool {
         let sent = self.token.as_ref().map_or(0, |token| token.number);
         let has_token = self.token.as_ref().is_some_and(|token| token.value.is_some());
-        let is_unknown = !has_token && CERTIFICATE_ERRORS.contains(&message);
-        let wants_token = TOKEN_ERRORS.contains(&message) || is_unknown;
+        let is_certificate_rejected = !has_token && CERTIFICATE_ERRORS.contains(&message);
+        let wants_token = TOKEN_ERRORS.contains(&message) || is_certificate_rejected;
         if self.login.is_none() || self.is_refreshed || !wants_token {
             return false;
         }

@@ -82,9 +82,9 @@ impl Tracer {
     }
 
     /// Records the start of an operation, before its first attempt.
-    pub(crate) fn on_begin(&self, context: &mut TraceContext, number: (ClientId, OpId)) {
-        let client_id = number.0.0.to_string();
-        let op_id = number.1.0;
+    pub(crate) fn on_begin(&self, context: &mut TraceContext, (client, op): (ClientId, OpId)) {
+        let client_id = client.0.to_string();
+        let op_id = op.0;
         let key = context.key.clone();
         let action = match context.value.clone() {
             Some(value) => Action::Put { client_id, op_id, key, value },
@@ -107,12 +107,12 @@ impl Tracer {
 
     /// Records the receipt of a response's trace token. Only servers with tracing enabled send one.
     pub(crate) fn on_response(&self, metadata: &MetadataMap) {
-        self.take_token(metadata.get(METADATA_TRACE).and_then(|value| value.to_str().ok()));
+        self.receive_token(metadata.get(METADATA_TRACE).and_then(|value| value.to_str().ok()));
     }
 
     /// Waits until the tracing server has reported this client's vector clock, so that trace tokens
     /// can be generated.
-    pub(crate) async fn gives_tokens(&self) {
+    pub(crate) async fn wait_for_clock(&self) {
         self.outbox.gives_tokens().await;
     }
 
@@ -123,7 +123,7 @@ impl Tracer {
     }
 
     /// Receives a message's base64 token. An invalid token is ignored.
-    pub(crate) fn take_token(&self, token: Option<&str>) {
+    pub(crate) fn receive_token(&self, token: Option<&str>) {
         self.outbox.receive(token);
     }
 
@@ -131,11 +131,11 @@ impl Tracer {
     pub(crate) fn on_result(
         &self,
         context: &TraceContext,
-        number: (ClientId, OpId),
+        (client, op): (ClientId, OpId),
         value: Option<&[u8]>,
     ) {
-        let client_id = Some(number.0.0.to_string());
-        let op_id = number.1.0;
+        let client_id = Some(client.0.to_string());
+        let op_id = op.0;
         let key = context.key.clone();
         let value = value.map(text).unwrap_or_default();
         let action = match &context.value {

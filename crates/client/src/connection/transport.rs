@@ -104,8 +104,9 @@ impl Server {
             .expecting(Arc::clone(&self.expected_cluster));
         let liveness = dialer.liveness();
         let channel = self.endpoint.connect_with_connector_lazy(dialer);
-        let known = |runtime| RuntimeChannel { runtime, channel: channel.clone(), liveness };
-        channels.extend(runtime.map(known));
+        if let Some(runtime) = runtime {
+            channels.push(RuntimeChannel { runtime, channel: channel.clone(), liveness });
+        }
         channel
     }
 

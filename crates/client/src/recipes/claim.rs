@@ -98,6 +98,8 @@ impl Claim {
         };
         let mut claim = created_claim?;
         claim.wait_for_older(&key_prefix).await?;
+
+        // This claim's own key may have been deleted during the wait.
         let own = RangeRequest { key: claim.key.clone(), ..RangeRequest::default() };
         let response = read(lease.client(), own).await?;
         let exists = response.kvs.first().is_some_and(|own| own.create_revision == claim.created);
@@ -132,8 +134,8 @@ impl Claim {
                 response => break response?,
             }
         };
-        let now = response.header.as_ref().map_or(0, |header| header.revision);
-        let created = created_before(&response).unwrap_or(now);
+        let current_revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let created = created_before(&response).unwrap_or(current_revision);
         Ok(Self { lease, key, created, revision: 0, reserved: Some(reserved) })
     }
 

@@ -46,8 +46,12 @@ struct Fake {
 
 impl Fake {
     fn client(renewals: Renewals) -> (Self, Client) {
-        let (renewed_count, revoked, unlocked) = Default::default();
-        let fake = Self { renewals, renewed_count, revoked, unlocked };
+        let fake = Self {
+            renewals,
+            renewed_count: Arc::default(),
+            revoked: Arc::default(),
+            unlocked: Arc::default(),
+        };
         let address = serve(
             Server::builder()
                 .add_service(LeaseServer::new(fake.clone()))

@@ -33,7 +33,7 @@ pub(super) struct Turn {
 
 impl Sequencer {
     /// Enqueues an operation on `keys`, or on a range if `keys` is `None`.
-    pub(super) fn take(&mut self, keys: Option<&[Bytes]>) -> Turn {
+    pub(super) fn enqueue(&mut self, keys: Option<&[Bytes]>) -> Turn {
         let ended = Ended::new();
         let ends = ended.clone().drop_guard();
         let mut earlier = Vec::new();
@@ -75,10 +75,10 @@ pub(super) fn keys_of(request: &TxnRequest) -> Option<Vec<Bytes>> {
         // A nested transaction can access any key, and is rare.
         Op::RequestTxn(_) => None,
     });
-    let is_one = |named: Option<(&Bytes, &[u8])>| {
+    let single_key = |named: Option<(&Bytes, &[u8])>| {
         named.filter(|(_, range_end)| range_end.is_empty()).map(|(key, _)| key.clone())
     };
-    compared.chain(used).map(is_one).collect()
+    compared.chain(used).map(single_key).collect()
 }
 
 #[cfg(test)]
@@ -93,15 +93,15 @@ mod tests {
     fn conflicting_operations_run_in_order() {
         let mut sequencer = Sequencer::default();
         let mut on = |keys: &[&'static str]| {
-            sequencer.take(Some(&keys.iter().copied().map(Bytes::from).collect::<Vec<_>>()))
+            sequencer.enqueue(Some(&keys.iter().copied().map(Bytes::from).collect::<Vec<_>>()))
         };
         let is_ready = |turn: &mut Turn| turn.wait().now_or_never().is_some();
         let mut a = on(&["a"]);
         let mut b = on(&["b"]);
         let mut both = on(&["a", "b", "b"]);
         assert!(is_ready(&mut a) && is_ready(&mut b) && !is_ready(&mut both));
-        let mut range = sequencer.take(None);
-        let mut last = sequencer.take(Some(&["c".into()]));
+        let mut range = sequencer.enqueue(None);
+        let mut last = sequencer.enqueue(Some(&["c".into()]));
         drop(a);
         assert!(!is_ready(&mut both));
         drop(b);
@@ -117,7 +117,7 @@ mod tests {
     fn completed_operations_are_evicted() {
         let mut sequencer = Sequencer::default();
         for number in 0..1000 {
-            drop(sequencer.take(Some(&[format!("key {number}").into()])));
+            drop(sequencer.enqueue(Some(&[format!("key {number}").into()])));
         }
         assert!(sequencer.keys.len() < 10);
     }

@@ -50,8 +50,13 @@ impl Fake {
         let header = Some(ResponseHeader { cluster_id: 5, ..ResponseHeader::default() });
         let status = StatusResponse { header, leader: 1, ..StatusResponse::default() };
         let permits = Arc::new(Semaphore::new(permit_count));
-        let (ops, ranges) = Default::default();
-        Self { permits, ops, status, parts: Streaming::Unknown, ranges }
+        Self {
+            permits,
+            ops: Arc::default(),
+            status,
+            parts: Streaming::Unknown,
+            ranges: Arc::default(),
+        }
     }
 
     fn start(&self) -> String {

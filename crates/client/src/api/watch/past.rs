@@ -64,6 +64,8 @@ impl Client {
     ) -> impl Stream<Item = Result<KeyValue, Error>> + Send + '_ {
         let filter = (known_put == 0).then_some(FilterType::Noput);
         let changes = self.past_changes((key, range_end), revisions, filter, known_put);
+
+        // Only the pair of a deletion has version 0.
         changes.try_filter(|record| std::future::ready(record.version == 0))
     }
 
@@ -83,10 +85,12 @@ impl Client {
             ..WatchCreateRequest::default()
         };
         let last = *revisions.end();
-        let awaited = Some(known_put).filter(|known_put| revisions.contains(known_put));
+        let awaited = revisions.contains(&known_put).then_some(known_put);
         let open = async move {
             let (stream, created) = self.call(Kind::Repeatable, request, create).await?;
-            cancel_error(&created).map_or(Ok(()), Err)?;
+            if let Some(error) = cancel_error(&created) {
+                return Err(error);
+            }
             let cursor = Cursor { client: self, stream, last, awaited, progress_count: 0 };
             Ok::<_, Error>(stream::try_unfold(cursor, Cursor::next))
         };
@@ -106,6 +110,7 @@ struct Cursor<'a> {
 }
 
 impl Cursor<'_> {
+    /// Returns the records of the next response, or `None` once the history is complete.
     async fn next(mut self) -> Result<Option<(Vec<KeyValue>, Self)>, Error> {
         if self.progress_count == PROGRESS_COUNT {
             return Ok(None);
@@ -113,7 +118,9 @@ impl Cursor<'_> {
         let response = timeout(SILENCE_MAX, self.receive()).await;
         let response = response.unwrap_or_else(|_| Err("timed out".to_owned()));
         let response = response.map_err(|cause| self.unavailable(cause))?;
-        cancel_error(&response).map_or(Ok(()), Err)?;
+        if let Some(error) = cancel_error(&response) {
+            return Err(error);
+        }
         if response.canceled {
             return Err(self.unavailable("the server cancelled the watch".to_owned()));
         }
@@ -121,6 +128,7 @@ impl Cursor<'_> {
         self.awaited.take_if(|awaited| newest >= Some(*awaited));
         let is_covered = self.awaited.is_none() && revision(&response) >= self.last;
         self.progress_count = match newest {
+            // An event after the last revision ends the history at once.
             Some(newest) if newest > self.last => PROGRESS_COUNT,
             None if is_covered => self.progress_count + 1,
             _ => 0,
