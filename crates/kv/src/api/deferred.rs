@@ -18,7 +18,10 @@ use std::{
 };
 
 use crate::types::{
-    indexed_change::IndexedChange, key_value::KeyValue, record_pin::RecordPin, rev_key::RevKey,
+    indexed_change::IndexedChange,
+    key_value::{KeyValue, field_size},
+    record_pin::RecordPin,
+    rev_key::RevKey,
 };
 
 /// The maximum number of pairs in a `PairBatch`, which bounds its table lookups.
@@ -113,8 +116,7 @@ impl DeferredPairs {
         let mut sizes = DeferredSizes::default();
         for pair in &pairs {
             let size = pair.encoded_size();
-            let varint_size = (size | 1).ilog2() as usize / 7 + 1;
-            sizes.encoded += 1 + varint_size + size;
+            sizes.encoded += field_size(size);
             sizes.largest = sizes.largest.max(size);
             sizes.memory += pair.memory_size();
         }

@@ -209,8 +209,7 @@ impl Leases {
 
     /// Whether any of `keys` is attached to a lease.
     pub(crate) fn has_key_in(&self, keys: &Interval<'_>) -> bool {
-        let from = (Bound::Included(&*keys.first), Bound::Unbounded);
-        self.attached.range::<[u8], _>(from).next().is_some_and(|(key, _)| keys.contains(key))
+        self.attached_from(&keys.first).is_some_and(|key| keys.contains(key))
     }
 
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {

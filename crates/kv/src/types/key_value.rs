@@ -77,11 +77,15 @@ impl KeyValue {
 
 /// The bytes that a value of this size adds to a record.
 pub(crate) fn value_field_size(size_bytes: usize) -> usize {
-    let Some(top_bit) = size_bytes.checked_ilog2() else { return 0 };
+    // An empty field is omitted.
+    if size_bytes == 0 { 0 } else { field_size(size_bytes) }
+}
 
-    // The field is a one-byte tag, the length as a varint of 7 bits per byte, and the value.
-    let length_size = top_bit as usize / 7 + 1;
-    1 + length_size + size_bytes
+/// The encoded size of a protobuf field: a one-byte tag, the length and the content.
+pub(crate) fn field_size(content_size: usize) -> usize {
+    // A varint holds 7 bits per byte.
+    let length_size = content_size.max(1).ilog2() as usize / 7 + 1;
+    1 + length_size + content_size
 }
 
 /// Appends a tombstone record. As in etcd, it contains only the key.

@@ -6,7 +6,7 @@ use kvraft_base::{DecodeError, Writer, put_varint, take_varint};
 use super::WatchOptions;
 use crate::{
     api::changes::KeyChange,
-    types::key_value::{KeyValue, put_bytes, take_bytes},
+    types::key_value::{KeyValue, field_size, put_bytes, take_bytes},
 };
 
 /// Field numbers of `WatchResponse` and of `Event`.
@@ -149,12 +149,6 @@ pub(super) fn event_field_size(is_delete: bool, kv_size: usize, prev_size: Optio
 fn event_size(is_delete: bool, kv_size: usize, prev_size: Option<usize>) -> usize {
     let type_size = if is_delete { 2 } else { 0 };
     type_size + field_size(kv_size) + prev_size.map_or(0, field_size)
-}
-
-/// The encoded size of a field with this content size: tag, length and content.
-fn field_size(content_size: usize) -> usize {
-    let bits = usize::BITS - (content_size | 1).leading_zeros();
-    1 + usize::try_from(bits.div_ceil(7)).expect("at most 10 bytes") + content_size
 }
 
 /// An event as a client reads it.
