@@ -34,8 +34,12 @@ pub(super) fn fields<'a>(
 /// The last field with this number, if the message is valid.
 pub(super) fn field(message: &[u8], wanted: u64) -> Option<Field<'_>> {
     let mut found = None;
-    fields(message, |number, field| found = Some(field).filter(|_| number == wanted).or(found))
-        .ok()?;
+    fields(message, |number, field| {
+        if number == wanted {
+            found = Some(field);
+        }
+    })
+    .ok()?;
     found
 }
 

@@ -25,7 +25,9 @@ pub(super) fn checks_cluster_at_restart(file: &ConfigFile, flags: &Flags) -> boo
 /// assigns them.
 pub(super) fn complete(file: &mut ConfigFile, flags: &Flags, identity: Option<&Identity>) {
     let is_joining = !file.join.is_empty();
-    if let Some(identity) = identity.filter(|_| file.auto_rejoin) {
+    if let Some(identity) = identity
+        && file.auto_rejoin
+    {
         follow_replacement(file, flags, identity);
     }
     match identity {

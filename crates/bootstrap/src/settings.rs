@@ -100,7 +100,8 @@ impl Bootstrap {
             Ok(None) if identity::uses_coordinator(&file, flags) => {
                 // Ask the coordinator for a specific member id only if a flag or the configuration
                 // file sets one. The default id is not requested.
-                let wanted = flags.member.or_else(|| file.member.filter(|_| !flags.uses_defaults));
+                let configured = if flags.uses_defaults { None } else { file.member };
+                let wanted = flags.member.or(configured);
                 Origin::Coordinator(wanted.map(MemberId))
             }
             Ok(None) => Origin::Settings,
@@ -116,13 +117,17 @@ impl Bootstrap {
         let mut config = match completed.resolve() {
             Ok(config) => config,
             Err(error) => {
-                let missing = missing.filter(|_| is_identity_unknown(&error));
-                let explain = || identity::explain(error, path, &file.data_dir, identity);
-                return Err(missing.unwrap_or_else(explain));
+                return Err(match missing {
+                    Some(missing) if is_identity_unknown(&error) => missing,
+                    _ => identity::explain(error, path, &file.data_dir, identity),
+                });
             }
         };
         advertise::apply(&mut config, flags.advertise_peer.clone(), flags.advertise_client.clone());
-        if let Some(error) = missing.filter(|_| config.members.is_empty() && !flags.is_print_only) {
+        if let Some(error) = missing
+            && config.members.is_empty()
+            && !flags.is_print_only
+        {
             return Err(error);
         }
         config.validate()?;
@@ -174,7 +179,8 @@ impl Bootstrap {
                     let error = anyhow!("--print-config needs --name for a server that joins");
                     return Err(Error::Settings(error));
                 }
-                (own.id, file.name) = (None, Some(own.name.clone()));
+                own.id = None;
+                file.name = Some(own.name.clone());
             }
         }
         Ok(file.to_toml_with_options(&self.options))

@@ -231,12 +231,16 @@ fn arrange(program: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
             arranged.extend(words.next());
         } else if let Some(takes_next_word) = find(&flags, word) {
             moved.extend(words.next());
-            moved.extend(words.next_if(|_| takes_next_word));
+            if takes_next_word {
+                moved.extend(words.next());
+            }
         } else {
             // Put an unknown subcommand ahead of the moved flags, so that clap's error names it and
             // not one of the flags.
             let is_flag = word.as_encoded_bytes().starts_with(b"-");
-            arranged.extend(words.next_if(|_| !is_flag));
+            if !is_flag {
+                arranged.extend(words.next());
+            }
             break;
         }
     }

@@ -279,7 +279,7 @@ impl Prompt {
             }
             Command::Status => {
                 let is_table = self.is_terminal && self.write_out == WriteOut::Simple;
-                let for_programs = Some(self.write_out).filter(|_| !is_table);
+                let for_programs = if is_table { None } else { Some(self.write_out) };
                 status::show(&client, &self.connection, for_programs, false).await?;
                 return Ok(true);
             }

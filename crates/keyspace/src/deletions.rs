@@ -210,7 +210,9 @@ impl Deletion {
         };
         let Some((revision, facts)) = intact else { return Ok(()) };
         self.intact_revision = Some(revision);
-        let facts = facts.filter(|_| self.key_count == 1);
+        if self.key_count != 1 {
+            return Ok(());
+        }
         let Some(whole) = facts.and_then(|it| with_contents(it.location())) else { return Ok(()) };
         older.retain(|part| {
             let is_part = *part.revisions.start() > revision

@@ -80,7 +80,10 @@ fn single(value: Value<'_>, type_name: &str, depth: usize) -> Option<Node> {
 }
 
 fn nested(bytes: &[u8], type_name: &str, depth: usize) -> Option<Node> {
-    let message = Message::parse(bytes).filter(|_| depth < DEPTH_MAX)?;
+    if depth >= DEPTH_MAX {
+        return None;
+    }
+    let message = Message::parse(bytes)?;
     match type_name {
         "Time" | "MicroTime" if bytes.is_empty() => Some(Node::Literal("null".to_owned())),
         "Time" | "MicroTime" => {
@@ -105,8 +108,10 @@ fn unknown(values: &[Value<'_>], depth: usize) -> Node {
             // Most messages start with the tag of field 1, which is a newline.
             let is_readable = !bytes.starts_with(b"\n")
                 && bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());
-            (text(bytes).filter(|_| is_readable))
-                .or_else(|| nested(bytes, "", depth))
+            if is_readable && let Some(node) = text(bytes) {
+                return node;
+            }
+            nested(bytes, "", depth)
                 .or_else(|| text(bytes))
                 .unwrap_or_else(|| Node::Literal(format!("!!binary {}", STANDARD.encode(bytes))))
         }

@@ -87,7 +87,10 @@ impl Location {
     /// The prefix of the objects that this object defines, if it is a definition.
     #[must_use]
     pub fn defined_folder(&self) -> Option<String> {
-        let (plural, group) = self.name.split_once('.').filter(|_| self.resource == DEFINITIONS)?;
+        if self.resource != DEFINITIONS {
+            return None;
+        }
+        let (plural, group) = self.name.split_once('.')?;
         Some(self.folder(&format!("{group}/{plural}")))
     }
 }

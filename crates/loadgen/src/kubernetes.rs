@@ -274,7 +274,10 @@ async fn list(wire: Arc<Wire>, phase: Arc<Phase>) {
 }
 
 fn next_page(request: &RangeRequest, page: &RangeResponse) -> Option<RangeRequest> {
-    let last = page.kvs.last().filter(|_| page.more)?;
+    if !page.more {
+        return None;
+    }
+    let last = page.kvs.last()?;
     let revision = if request.revision == 0 { page.header?.revision } else { request.revision };
     Some(RangeRequest { key: [&last.key[..], &[0]].concat().into(), revision, ..request.clone() })
 }

@@ -167,8 +167,12 @@ impl Stream {
     async fn receive(&mut self) -> Result<(), String> {
         let part = self.call.next().await?.ok_or("closed by the server")?;
         self.decoder.read(&part).ok_or("malformed WatchResponse")?;
-        let reason = self.decoder.cancel_reason.as_ref().filter(|_| !self.decoder.is_mid_message());
-        reason.map_or(Ok(()), |reason| Err(format!("a watch was canceled: {reason}")))
+        if let Some(reason) = &self.decoder.cancel_reason
+            && !self.decoder.is_mid_message()
+        {
+            return Err(format!("a watch was canceled: {reason}"));
+        }
+        Ok(())
     }
 
     /// Records every event until the stream ends.

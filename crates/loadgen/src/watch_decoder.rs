@@ -38,7 +38,10 @@ impl WatchDecoder {
             let added = before.max(STEP_SIZE_BYTES).min(bytes.len());
             partial.extend_from_slice(&bytes[..added]);
             match self.read_complete(&partial)? {
-                0 => (self.partial, bytes) = (partial, &bytes[added..]),
+                0 => {
+                    self.partial = partial;
+                    bytes = &bytes[added..];
+                }
                 size => bytes = &bytes[size.checked_sub(before)?..],
             }
         }

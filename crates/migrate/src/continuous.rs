@@ -247,18 +247,14 @@ async fn save_changes(
     let mut writing = JoinSet::<Result<(ArchiveWriter, u64)>>::new();
     let mut next_write = Instant::now();
     let mut is_write_due = true;
-    let mut ticks = tokio::time::interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = start_ticks();
     let mut shutdown = Shutdown::new(stop);
     let mut end = None;
     loop {
         let is_polling = shutdown.needs_samples() && matches!(end, None | Some(End::Compacted));
         tokio::select! {
             response = watch.next(), if sequencer.accepts_changes() && end.is_none() => {
-                let is_contiguous = match response? {
-                    Some(response) => add_events(&mut sequencer, cluster, response)?,
-                    None => false,
-                };
+                let is_contiguous = add_events(&mut sequencer, cluster, response?)?;
                 end = (!is_contiguous).then_some(End::Compacted);
             }
             Some(sample) = samples.next(), if sequencer.accepts_updates() && is_polling => {
@@ -293,7 +289,10 @@ async fn save_changes(
         end = end.or_else(|| stopped.map(|has_caught_up| End::Stopped { has_caught_up }));
         let is_urgent = end.is_some() || !sequencer.accepts_changes();
         is_write_due = is_urgent || Instant::now() >= next_write;
-        let Some(writer) = idle_writer.take_if(|_| is_write_due) else { continue };
+        if !is_write_due {
+            continue;
+        }
+        let Some(writer) = idle_writer.take() else { continue };
         match (sequencer.take_batch(), end) {
             (Some(batch), _) => {
                 next_write = Instant::now() + backup.destination.write_interval();
@@ -305,8 +304,21 @@ async fn save_changes(
     }
 }
 
-/// Passes watch events to the sequencer. Returns false if earlier revisions are missing.
-fn add_events(sequencer: &mut Sequencer, cluster: u64, response: WatchResponse) -> Result<bool> {
+/// Missed ticks are not made up for, because a burst of them would look like a stalled watch.
+fn start_ticks() -> tokio::time::Interval {
+    let mut ticks = tokio::time::interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
+}
+
+/// Passes the result of [`KeyWatch::next`] to the sequencer. Returns false if earlier revisions are
+/// missing.
+fn add_events(
+    sequencer: &mut Sequencer,
+    cluster: u64,
+    response: Option<WatchResponse>,
+) -> Result<bool> {
+    let Some(response) = response else { return Ok(false) };
     let is_same_cluster = response.header.is_none_or(|header| header.cluster_id == cluster);
     ensure!(is_same_cluster, ArchiveError::OtherCluster);
     Ok(response.events.into_iter().all(|event| {

@@ -92,7 +92,7 @@ pub(crate) fn read(
             visited = visit(record.key, (!record.is_tombstone).then_some(row));
         }
         let is_continued = visited.is_ok() && progress(row.len() as u64);
-        is_continued.then_some(()).ok_or(BackupError::Cancelled)
+        if is_continued { Ok(()) } else { Err(BackupError::Cancelled) }
     });
     visited?;
     outcome.with_context(name)?;

@@ -226,7 +226,8 @@ pub fn new_cluster(
         );
         file.member = id;
         file.name = name.map(str::to_owned);
-        file.members = group_members(members, name.filter(|_| id.is_none()));
+        let own_name = if id.is_some() { None } else { name };
+        file.members = group_members(members, own_name);
     }
     IdSalt::of_new_cluster(&file).apply(&mut file);
     let config = file.resolve()?;

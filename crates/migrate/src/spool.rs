@@ -72,8 +72,11 @@ impl Copies {
     fn keep(&mut self, name: &str, offset: u64, bytes: &[u8]) {
         let start = self.size_bytes;
         let end = self.size_bytes + bytes.len() as u64;
-        let file = self.file.as_ref().filter(|_| end <= self.size_bytes_max);
-        if file.is_none_or(|file| file.write_at(start, bytes).is_err()) {
+        let is_written = match &self.file {
+            Some(file) if end <= self.size_bytes_max => file.write_at(start, bytes).is_ok(),
+            _ => false,
+        };
+        if !is_written {
             self.size_bytes_max = 0;
             return;
         }

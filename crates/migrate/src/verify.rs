@@ -86,7 +86,7 @@ fn check_snapshot(
     let mut record_count = 0;
     let read = file.records(&mut |_, row| {
         record_count += 1;
-        progress(row.len() as u64).then_some(()).ok_or(BackupError::Cancelled)
+        if progress(row.len() as u64) { Ok(()) } else { Err(BackupError::Cancelled) }
     });
     read.with_context(name)?;
     Ok((revision, record_count))

@@ -137,7 +137,8 @@ impl Archive {
             let next = self.bases.get(later).copied();
             return Err(ArchiveError::Missing { wanted, base, reached, broken, next }.into());
         }
-        let mut broken = broken.filter(|_| wanted.is_none());
+        // Damage after the wanted revision does not matter.
+        let mut broken = if wanted.is_some() { None } else { broken };
         if let Some(broken) = broken.take_if(|broken| broken.kind != BrokenKind::TornOrTruncated) {
             return Err(ArchiveError::Damaged { broken, reached }.into());
         }
@@ -196,7 +197,7 @@ impl Archive {
             let has_successor = frames.header().is_some_and(|header| header.has_successor);
             let is_last = self.logs.last() == Some(log);
             let missing = Broken { file, at: frames.at(), kind: BrokenKind::SuccessorMissing };
-            let missing = Some(missing).filter(|_| has_successor && is_last);
+            let missing = (has_successor && is_last).then_some(missing);
             walked.broken = frames.broken()?.or(missing).or(walked.broken);
         }
         Ok(walked)
@@ -253,7 +254,9 @@ impl Chosen<'_> {
             Ok::<_, BackupError>((accounts, metadata.leases().clone()))
         };
         let (mut accounts, mut leases) = split(timeline)?;
-        if let Some(gap) = timeline.gap.as_ref().filter(|_| is_within_gap(timeline)) {
+        if let Some(gap) = timeline.gap.as_ref()
+            && is_within_gap(timeline)
+        {
             let (later_accounts, later_leases) = split(&timeline.after_gap())?;
             let has_auth_changed = accounts.status != later_accounts.status;
             self.accuracy = Accuracy::Gap { from: gap.from, until: gap.until, has_auth_changed };

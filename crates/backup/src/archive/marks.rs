@@ -61,7 +61,7 @@ impl Archive {
             let passes = |[before, after]: &Around| {
                 !before.as_ref().is_some_and(is_after) && after.as_ref().is_none_or(is_after)
             };
-            let mut before = Some(*first).filter(|_| place > 0);
+            let mut before = (place > 0).then_some(*first);
             let mut frames = Frames::open(&*self.disk, &log_name(**log))?;
             let mut is_resumed = false;
             while let Some(item) = frames.next_item()? {

@@ -321,5 +321,8 @@ fn log_name(after: Revision) -> String {
 fn revision(name: &str, prefix: &str, suffix: &str) -> Option<Revision> {
     let digits = name.strip_prefix(prefix)?.strip_suffix(suffix)?;
     let is_ours = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().filter(|_| is_ours).map(Revision)
+    if !is_ours {
+        return None;
+    }
+    digits.parse().ok().map(Revision)
 }

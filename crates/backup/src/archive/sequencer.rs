@@ -179,7 +179,10 @@ impl Sequencer {
                 items.push(item);
             }
             let is_polled = released < self.polled.revision;
-            let Some(rows) = self.changes.pop_front_if(|_| is_polled) else { break };
+            if !is_polled {
+                break;
+            }
+            let Some(rows) = self.changes.pop_front() else { break };
             self.changes_size_bytes -= rows.iter().map(row_size_bytes).sum::<usize>();
             self.released.0 += 1;
             items.push(Item::Change { revision: self.released, rows });

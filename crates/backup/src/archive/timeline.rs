@@ -34,7 +34,10 @@ impl Timeline {
                 self.cursor = *cursor;
                 self.edit(edits);
             }
-            Item::Gap { cursor, gap } => (self.cursor, self.gap) = (*cursor, Some(gap.clone())),
+            Item::Gap { cursor, gap } => {
+                self.cursor = *cursor;
+                self.gap = Some(gap.clone());
+            }
             Item::Mark(_) | Item::Resumed | Item::LegacyLease { .. } => {}
         }
         if let Some(gap) = self.gap.take_if(|gap| self.revision >= gap.until) {
@@ -43,7 +46,9 @@ impl Timeline {
     }
 
     pub(super) fn edit(&mut self, edits: &[MetadataEdit]) {
-        if let Some(metadata) = self.metadata.as_mut().filter(|_| !edits.is_empty()) {
+        if let Some(metadata) = self.metadata.as_mut()
+            && !edits.is_empty()
+        {
             metadata.apply(edits);
             self.version = self.version.wrapping_add(1);
         }

@@ -70,10 +70,14 @@ impl Effect {
         }
         let mut request = None;
         let read = fields(payload, |number, field| {
-            request =
-                request.or_else(|| (![ID, HEADER].contains(&number)).then_some((number, field)));
+            if request.is_none() && ![ID, HEADER].contains(&number) {
+                request = Some((number, field));
+            }
         });
-        match request.filter(|_| read.is_ok()) {
+        if read.is_err() {
+            request = None;
+        }
+        match request {
             // A new leader's first entry.
             None if payload.is_empty() => None,
             // A bare v2 request has its method in this field.

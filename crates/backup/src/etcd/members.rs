@@ -57,8 +57,10 @@ impl Roster {
 
     /// Applies the committed entries to the v2 store in `snap`.
     pub(super) fn replay(snap: &Snap, wal: &Wal, database: &Self) -> Result<Self, BackupError> {
-        let roster = Self::of_snap(snap).filter(|_| snap.index >= wal.base);
-        let mut roster = roster.ok_or(BackupError::NoSnap { index: wal.base })?;
+        if snap.index < wal.base {
+            return Err(BackupError::NoSnap { index: wal.base });
+        }
+        let mut roster = Self::of_snap(snap).ok_or(BackupError::NoSnap { index: wal.base })?;
         for effect in wal.committed_after(snap.index) {
             match effect {
                 // etcd rejects a second learner, unless a setting allows it. The database has every

@@ -73,7 +73,8 @@ impl Segment<'_> {
     /// Returns `size` bytes, or fewer at the end of the file.
     fn read(&mut self, offset: u64, size: u64) -> Result<&[u8], DiskError> {
         let to_size = |size| usize::try_from(size).expect("records are smaller than memory");
-        let (offset, end) = (offset.min(self.size), (offset + size).min(self.size));
+        let end = (offset + size).min(self.size);
+        let offset = offset.min(self.size);
         if offset < self.start || end > self.start + self.buffer.len() as u64 {
             self.buffer.resize(to_size(size.max(READ_SIZE_BYTES).min(self.size - offset)), 0);
             self.start = offset;

@@ -75,10 +75,12 @@ impl Wal {
         match (kind, numbers, payload) {
             (TYPE_METADATA, [member, cluster, 0], []) => {
                 let ids = (ClusterId(cluster), MemberId(member));
-                return (*self.ids.get_or_insert(ids) == ids).then_some(());
+                let first_ids = *self.ids.get_or_insert(ids);
+                return (ids == first_ids).then_some(());
             }
             (TYPE_STATE, [term @ 0..NUMBER_MAX, _, commit @ 0..NUMBER_MAX], []) => {
-                (self.term, self.commit) = (self.term.max(term), self.commit.max(commit));
+                self.term = self.term.max(term);
+                self.commit = self.commit.max(commit);
             }
             (TYPE_SNAPSHOT, [index, _, 0], []) => _ = self.snapshots.insert(index),
             (TYPE_ENTRY, [kind @ 0..=1, term @ 0..NUMBER_MAX, index @ 1..NUMBER_MAX], _) => {

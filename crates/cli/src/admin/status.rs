@@ -108,7 +108,9 @@ async fn check(client: &Client, connection: &Connection, output: ListOutput) -> 
     }
     ensure!(has_status, "cannot check the cluster. {}", describe(&probes));
     let has_findings = !report.findings.is_empty();
-    if let Some(first) = report.unchecked.first().filter(|_| !has_findings) {
+    if let Some(first) = report.unchecked.first()
+        && !has_findings
+    {
         bail!("cannot check the whole cluster: {first}");
     }
     Ok(exit_code(has_findings))

@@ -87,7 +87,7 @@ impl Connection {
     /// Fills unset values from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         let coord = self.coord().map(ToOwned::to_owned);
-        let coord = coord.or_else(|| other.coord.filter(|_| self.endpoints.is_empty()));
+        let coord = if self.endpoints.is_empty() { coord.or(other.coord) } else { coord };
         let endpoints = if self.endpoints.is_empty() { other.endpoints } else { self.endpoints };
         let dial_timeout = self.dial_timeout.or(other.dial_timeout);
         let command_timeout = self.command_timeout.or(other.command_timeout);

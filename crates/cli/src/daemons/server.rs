@@ -289,7 +289,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     args.tls.apply(&mut file);
     if !args.initial_cluster.is_empty() {
         file.join.clear();
-        let own_name = args.name.as_deref().filter(|_| args.member.is_none());
+        let own_name = if args.member.is_some() { None } else { args.name.as_deref() };
         file.members = group_members(&args.initial_cluster, own_name);
     }
     if args.is_from_etcd {

@@ -238,7 +238,9 @@ pub(crate) async fn get_with(client: &Client, options: GetOptions) -> Result<Rep
 
 /// Warns and pauses before a range deletion, like etcdctl. Only at a terminal.
 pub(crate) async fn warn_of_range(options: &DelOptions) {
-    if let Some(warning) = options.warning().filter(|_| std::io::stdin().is_terminal()) {
+    if let Some(warning) = options.warning()
+        && std::io::stdin().is_terminal()
+    {
         eprintln!("{warning}");
         tokio::time::sleep(Duration::from_secs(2)).await;
     }

@@ -59,7 +59,8 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode> {
         "{} operations, {} of them known to have taken effect",
         judgement.operation_count, judgement.known_count
     );
-    let explained = judgement.is_violated().then(|| explain(&history)).flatten().map(|it| it.text);
+    let explained =
+        if judgement.is_violated() { explain(&history).map(|it| it.text) } else { None };
     if let Some(text) = &explained {
         println!("VIOLATION: {text}");
     }

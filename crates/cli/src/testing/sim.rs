@@ -299,9 +299,11 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
         let mut scenario = plan_files::read(path)?;
         // Warn about faults that target a nonexistent server. Only `--ui` needs this here: a normal
         // run prints the same notes when it ends.
-        for fault in scenario.plan.faults().iter().filter(|_| args.ui) {
-            if let Some(absent) = kvraft_live::absent_server(&scenario, &fault.fault) {
-                eprintln!("note: \"{fault}\" has no effect: {absent}");
+        if args.ui {
+            for fault in scenario.plan.faults() {
+                if let Some(absent) = kvraft_live::absent_server(&scenario, &fault.fault) {
+                    eprintln!("note: \"{fault}\" has no effect: {absent}");
+                }
             }
         }
         for beyond in scenario.beyond_assumptions() {

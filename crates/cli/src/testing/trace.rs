@@ -166,14 +166,17 @@ fn write(path: Option<&Path>, text: &str) -> Result<()> {
 
 /// Writes one file per ShiViz window. If there are several, they are numbered: `shiviz.1.log`.
 fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
-    let Some(path) = path.filter(|_| windows.len() != 1) else {
+    if let [window] = windows {
+        write(path, window)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let Some(path) = path else {
         if windows.len() > 1 {
             bail!(
                 "the trace is too long for one ShiViz window: add -o FILE to write it to {} files",
                 windows.len()
             );
         }
-        write(path, windows.first().map_or("", String::as_str))?;
         return Ok(ExitCode::SUCCESS);
     };
     for (number, window) in (1..).zip(windows) {

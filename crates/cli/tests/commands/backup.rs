@@ -100,7 +100,10 @@ fn salvage_saves_all_but_the_damaged_record() {
             let log = run(&["log", text(&data)]);
             log.status.success() && !success(&log).contains("cold")
         };
-        find_record().filter(|_| is_released).ok_or_else(|| "the journal has the record".to_owned())
+        if !is_released {
+            return Err("the journal has the record".to_owned());
+        }
+        find_record().ok_or_else(|| "no segment has the record".to_owned())
     });
     let segment = fs::File::options().write(true).open(path).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&segment, b"?", offset as u64).unwrap();

@@ -139,7 +139,10 @@ impl Cluster {
             let own = voters.clone().find(|line| line.contains(&format!(", {}, ", NAMES[at])));
             let id = own.and_then(|line| line.split(',').next()).filter(|id| *id != old);
             let is_complete = voters.count() == 3 && list.lines().count() == 3;
-            id.filter(|_| is_complete).map(ToOwned::to_owned).ok_or_else(|| list.clone())
+            match id {
+                Some(id) if is_complete => Ok(id.to_owned()),
+                _ => Err(list),
+            }
         })
     }
 

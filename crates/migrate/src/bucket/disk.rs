@@ -139,8 +139,10 @@ impl BucketDisk {
     }
 
     fn require(&self, is_supported: bool, operation: &'static str, name: &str) -> Result<()> {
-        let error = || self.store.error(operation, name, "not possible in a bucket");
-        is_supported.then_some(()).ok_or_else(error)
+        if !is_supported {
+            return Err(self.store.error(operation, name, "not possible in a bucket"));
+        }
+        Ok(())
     }
 }
 
@@ -175,7 +177,8 @@ impl Disk for BucketDisk {
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        self.directory.lock().remove(name).then_some(()).ok_or_else(|| self.not_found(name))
+        let is_removed = self.directory.lock().remove(name);
+        if is_removed { Ok(()) } else { Err(self.not_found(name)) }
     }
 
     fn list(&self, _: &str) -> Result<Vec<String>> {

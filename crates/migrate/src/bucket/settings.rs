@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use object_store::{
     Certificate, ClientOptions, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, Checksum},
@@ -42,9 +42,10 @@ pub(super) fn parse_location(path: &Path) -> Result<Option<(&str, Key)>> {
         && bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
     ensure!(is_valid, "{bucket:?} is not the name of a bucket: use s3://BUCKET/PREFIX");
     ensure!(key.len() <= PREFIX_SIZE_BYTES_MAX, "the prefix exceeds {PREFIX_SIZE_BYTES_MAX} bytes");
-    let key = Key::parse(key).ok().filter(|_| !key.starts_with('/'));
-    let key = key.context("the prefix has an empty part, `.`, `..` or a control character")?;
-    Ok(Some((bucket, key)))
+    match Key::parse(key) {
+        Ok(parsed) if !key.starts_with('/') => Ok(Some((bucket, parsed))),
+        _ => bail!("the prefix has an empty part, `.`, `..` or a control character"),
+    }
 }
 
 /// The `AWS_*` variables that are set and not empty.

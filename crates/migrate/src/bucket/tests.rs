@@ -157,7 +157,9 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
         let mut replaced = None;
         let mut current = None::<Process>;
         for _ in 0..60 {
-            if let Some(process) = current.as_mut().filter(|_| !prng.chance(1, 10)) {
+            if let Some(process) = current.as_mut()
+                && !prng.chance(1, 10)
+            {
                 match process.step(&mut prng, &mut kept) {
                     Ok(_) => {
                         assert!(!process.bucket.disk().has_losses());
@@ -172,7 +174,7 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
                 let link = Faulty::new(&objects, prng.next_u64());
                 link.faults.lock().request_count_max = prng.between(1, 120);
                 let previous = std::mem::replace(&mut current, Process::start(connect(&link)).ok());
-                replaced = previous.filter(|_| current.is_some());
+                replaced = if current.is_some() { previous } else { None };
                 links.push(link);
             }
             if let Some(old) = &mut replaced {
@@ -198,7 +200,8 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
 
 #[test]
 fn reader_keeps_its_files_for_the_grace_period_even_across_a_restart() {
-    let ((_, store), opened_ms) = (bucket(), crate::wall_ms());
+    let (_, store) = bucket();
+    let opened_ms = crate::wall_ms();
     let mut process = Process::start(store.clone()).unwrap();
     process.add_base().unwrap();
     process.append(120_000).unwrap();
@@ -260,7 +263,8 @@ fn audit_finds_the_loss_of_any_object_once_and_the_object_can_be_put_back() {
 
 #[test]
 fn idle_writer_commits_only_when_needed() {
-    let ((_, store), now) = (bucket(), Instant::now());
+    let (_, store) = bucket();
+    let now = Instant::now();
     let writer = Process::start(store.clone()).unwrap().bucket;
     let has_file = || newest(&store).files.contains_key("f");
     writer.update_or_defer(|| Ok(writer.disk().create("f")?), |_| true).unwrap();

@@ -279,7 +279,10 @@ impl BucketWriter {
 
     pub(super) fn prune_manifests(&self, store: &Store) -> Result<()> {
         let confirmed = self.committed.lock().as_ref().ok().map(|it| it.committer.number);
-        let Some(confirmed) = confirmed.filter(|_| !self.first.is_legacy()) else { return Ok(()) };
+        let Some(confirmed) = confirmed else { return Ok(()) };
+        if self.first.is_legacy() {
+            return Ok(());
+        }
         block_on(self.pruner.lock().prune(store, confirmed))
     }
 

@@ -56,7 +56,8 @@ impl Base {
     }
 
     async fn try_save(backup: &Backup) -> Result<(Self, String)> {
-        let (started, Backup { destination, reporter, .. }) = (SystemTime::now(), backup.clone());
+        let started = SystemTime::now();
+        let Backup { destination, reporter, .. } = backup.clone();
         let file = destination.stage(PARTIAL_FILE)?;
         let server = download(backup, &*file).await?;
         let install = move || {

@@ -162,7 +162,10 @@ impl<'a> Follower<'a> {
     /// Polls etcd's revision. Returns false if etcd has stopped after the cutover.
     async fn poll_etcd(&mut self) -> Result<bool> {
         match self.etcd.probe().await? {
-            Probe::At(revision) => (self.newest, self.failed_polls) = (revision, 0),
+            Probe::At(revision) => {
+                self.newest = revision;
+                self.failed_polls = 0;
+            }
             Probe::Unreachable => self.failed_polls += 1,
             Probe::Replaced => self.failed_polls = FAILED_POLLS_MAX,
         }

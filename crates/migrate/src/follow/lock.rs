@@ -85,9 +85,10 @@ impl Lock {
 
     async fn fence_others(&self) -> Result<(), Error> {
         for lease in self.target.lease_list().await?.leases {
-            let Some(session) = session_of(lease.id).filter(|_| lease.id != self.marker) else {
+            if lease.id == self.marker {
                 continue;
-            };
+            }
+            let Some(session) = session_of(lease.id) else { continue };
             match self.target.close_session(session).await {
                 // A session that has already expired needs no closing.
                 Ok(()) | Err(Error::SessionLost { .. }) => {}

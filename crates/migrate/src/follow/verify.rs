@@ -159,10 +159,13 @@ async fn newest_hash(client: &Client, revision: i64) -> Result<Option<HashKvResp
         let response = hash(client, 0).await?;
         let header = response.as_ref().and_then(|response| response.header.as_ref());
         let newest = header.map_or(0, |header| header.revision);
-        // Retry if the server is behind.
-        if revision <= newest {
-            return Ok(response.filter(|_| newest == revision));
+        if newest == revision {
+            return Ok(response);
         }
+        if newest > revision {
+            return Ok(None);
+        }
+        // The server is behind.
         sleep(RETRY_INTERVAL).await;
     }
 }

@@ -30,7 +30,9 @@ pub(super) const LOG_MATCHING: Rule = Rule {
                     (prev != before)
                         .then_some("is in two logs that disagree on the previous entry's term")
                 };
-                if let Some(differs) = differs.filter(|_| reported.insert(at)) {
+                if let Some(differs) = differs
+                    && reported.insert(at)
+                {
                     let what = format!("entry {} of term {} {differs}", entry.index, entry.term);
                     findings.push(facts.finding(&[first, place], what));
                 }
@@ -193,7 +195,7 @@ impl LeaderTerm {
         // If the committed entry is from the leader's own term, ignore trace records lost before
         // its election, because they cannot contain an acknowledgement of that entry.
         let is_own = self.log.get(&request.leader_commit) == Some(&request.term);
-        let since = self.since.filter(|_| is_own);
+        let since = if is_own { self.since } else { None };
         let missing = facts.missing(since, place, |who| match facts.history.host(who) {
             Some(host) => host == leader || (servers.contains(&host) && !hold.contains(&host)),
             // Include a host whose records are all lost, because it may have been a server.

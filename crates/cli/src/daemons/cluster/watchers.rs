@@ -127,7 +127,8 @@ async fn ready_text(client: &Client, endpoint: EndpointId) -> Option<String> {
 }
 
 async fn report_restarts(member: Member, screen: Screen) {
-    let (number, [address, _]) = (member.number, member.listen_addresses());
+    let number = member.number;
+    let [address, _] = member.listen_addresses();
     loop {
         wait_until(address, true).await;
         let holder = std::fs::read_to_string(member.files.data.join(kvraft_server::LOCK_FILE));

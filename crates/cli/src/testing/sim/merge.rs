@@ -111,8 +111,11 @@ impl Shards {
         }
         self.count = shard.count;
         self.interrupted.extend(summary.interrupted.then_some(shard));
-        let stats = summary.stats.filter(|_| summary.seeds > 0);
-        self.speeds.extend(stats.map(|stats| stats.times_real_time_median));
+        if let Some(stats) = summary.stats
+            && summary.seeds > 0
+        {
+            self.speeds.push(stats.times_real_time_median);
+        }
         match &mut self.total {
             Some(total) => total.add(summary)?,
             None => self.total = Some(summary),

@@ -131,8 +131,10 @@ fn print_result(args: &SimArgs, threads: &Threads, bar: &ProgressBar, result: &S
     }
     let seed = result.report.scenario.seed;
     if let Some(violation) = &result.report.violation {
-        let location = panics::location().filter(|_| violation.check == Check::NoPanic);
-        let location = location.map_or_else(String::new, |location| format!(", at {location}"));
+        let location = match panics::location() {
+            Some(location) if violation.check == Check::NoPanic => format!(", at {location}"),
+            _ => String::new(),
+        };
         bar.suspend(|| println!("FAIL seed {seed}: {violation}{location}"));
         // Further seeds can change neither the exit code nor any output.
         if crate::output::is_closed() {

@@ -108,7 +108,7 @@ impl ObjectChecker<'_> {
             }
         }
         self.require_any(object, &facts.owners(), verdict).await?;
-        let holder = facts.holder().filter(|_| !facts.is_derived());
+        let holder = if facts.is_derived() { None } else { facts.holder() };
         self.require_any(object, holder.as_slice(), verdict).await
     }
 
@@ -171,7 +171,9 @@ impl ObjectChecker<'_> {
                 None => {}
             }
         }
-        if let Some(note) = obstacle.note.filter(|_| !is_kept) {
+        if let Some(note) = obstacle.note
+            && !is_kept
+        {
             verdict.skip(Outcome::Blocked, note);
         }
         Ok(())

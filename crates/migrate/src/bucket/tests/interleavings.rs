@@ -144,7 +144,10 @@ async fn run(seed: u64, refusals: &mut BTreeSet<&str>) {
                 refusals.insert(refusal.unwrap_or_else(|| panic!("{error:#}")));
             }
         }
-        for link in links.iter().filter(|_| prng.chance(1, 3)) {
+        for link in &links {
+            if !prng.chance(1, 3) {
+                continue;
+            }
             let delayed = link.faults.lock().delayed.pop();
             if let Some(request) = delayed {
                 request.await;
