@@ -8,6 +8,12 @@ use crate::action::Action;
 /// Identifies an operation by its client id and sequence number.
 type Id = (String, u64);
 
+/// The records and ids of client requests, by host and sequence number.
+type Requests = BTreeMap<(u16, u64), Vec<(u32, Id)>>;
+
+const NO_RESPONSE_TOKEN: &str = "the response had no trace token, so the order is unknown: start \
+                                 the tracing server before the servers and clients";
+
 /// A client receives a result only after the operation is committed.
 pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
     name: "result-after-commit",
@@ -28,39 +34,32 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
         let requests = requests(facts);
         let clients: BTreeSet<_> =
             requests.keys().map(|(host, _)| facts.host_name(*host)).collect();
-        for (place, action) in facts.each() {
-            let (Action::PutResultRecvd { op_id, client_id, .. }
-            | Action::GetResultRecvd { op_id, client_id, .. }) = action
-            else {
-                continue;
-            };
-            let candidates = requests.get(&(facts.host(place), *op_id)).into_iter().flatten().rev();
-            // In older traces, results have no client id. Such a result matches the latest
-            // preceding request.
-            let is_answered = |(request, id): &&(u32, Id)| {
-                client_id.as_ref().is_none_or(|it| *it == id.0) && facts.before(*request, place)
-            };
-            let Some((request, id)) = candidates.into_iter().find(is_answered) else { continue };
+        for (place, _) in facts.each() {
+            let Some((request, id)) = find_request(facts, &requests, place) else { continue };
             let commits = committed.get(id).map_or(&[][..], Vec::as_slice);
-            if !commits.iter().any(|commit| facts.before(*commit, place)) {
-                let what = format!(
-                    "client {} received the result of its operation {op_id} although no \
-                     server had committed it yet",
-                    id.0
-                );
-                // A lost trace record could have shown the commit. Only a server's records from
-                // after the request qualify.
-                let missing = facts.missing(Some(*request), place, |who| !clients.contains(who));
-                findings.push(Finding { missing, ..facts.finding(&[*request, place], what) });
+            if commits.iter().any(|commit| facts.before(*commit, place)) {
+                continue;
             }
+            let (client_id, op_id) = id;
+            let what = format!(
+                "client {client_id} received the result of its operation {op_id} although no \
+                 server had committed it yet"
+            );
+            // A lost trace record could have shown the commit. Only a server's records from after
+            // the request qualify.
+            let missing = facts.missing(Some(*request), place, |who| !clients.contains(who));
+            let is_concurrent = commits.iter().any(|commit| !facts.before(place, *commit));
+            let is_unordered = is_concurrent && !has_response_token(facts, *request, place);
+            let doubt = is_unordered.then_some(NO_RESPONSE_TOKEN);
+            findings.push(Finding { missing, doubt, ..facts.finding(&[*request, place], what) });
         }
     },
 };
 
 /// Groups client requests by host and sequence number. A group can hold several requests, because a
 /// restarted client opens a new session and restarts its sequence numbers at 1.
-fn requests(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
-    let mut requests = BTreeMap::<_, Vec<_>>::new();
+fn requests(facts: &Facts<'_>) -> Requests {
+    let mut requests = Requests::new();
     for (place, action) in facts.each() {
         if let Action::Put { client_id, op_id, .. } | Action::Get { client_id, op_id, .. } = action
         {
@@ -69,6 +68,39 @@ fn requests(facts: &Facts<'_>) -> BTreeMap<(u16, u64), Vec<(u32, Id)>> {
         }
     }
     requests
+}
+
+/// Finds the request that the record `result` answers. Returns `None` for other kinds of records.
+fn find_request<'a>(
+    facts: &Facts<'_>,
+    requests: &'a Requests,
+    result: u32,
+) -> Option<&'a (u32, Id)> {
+    let (Action::PutResultRecvd { op_id, client_id, .. }
+    | Action::GetResultRecvd { op_id, client_id, .. }) = facts.at(result)?
+    else {
+        return None;
+    };
+    let candidates = requests.get(&(facts.host(result), *op_id))?;
+    // In older traces, results have no client id. Such a result matches the latest preceding
+    // request.
+    candidates.iter().rev().find(|(request, id)| {
+        client_id.as_ref().is_none_or(|it| *it == id.0) && facts.before(*request, result)
+    })
+}
+
+/// Whether the client received a token of this operation's trace between `request` and `result`.
+/// Only that token orders the result after the server's records. A response has none until both
+/// the client and the server have reached the tracing server.
+fn has_response_token(facts: &Facts<'_>, request: u32, result: u32) -> bool {
+    let trace_id = |place: u32| facts.log().records[place as usize].trace_id;
+    let own = facts.history.of_host(facts.host(result));
+    let start = own.partition_point(|place| facts.before(*place, request));
+    let end = own.partition_point(|place| facts.before(*place, result));
+    own[start..end].iter().any(|&place| {
+        let is_receipt = matches!(facts.at(place), Some(Action::ReceiveTokenTrace { .. }));
+        is_receipt && trace_id(place) == trace_id(result)
+    })
 }
 
 /// Exactly-once semantics. A deduplicated retry has the revision of the first attempt.
@@ -112,6 +144,7 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
                 puts.entry((key, value)).or_default().push(place);
             }
         }
+        let requests = requests(facts);
         for (place, action) in facts.each() {
             let Action::GetResultRecvd { key, value, .. } = action else { continue };
             let puts = puts.get(&(key.as_str(), value.as_str())).map_or(&[][..], Vec::as_slice);
@@ -124,10 +157,16 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
             let missing = facts.missing(None, place, |_| true);
             // Ignore puts that happened after the get: they cannot have supplied its value.
             let is_known = puts.iter().any(|put| !facts.before(place, *put));
-            let doubt = (missing.is_empty() && !is_known).then_some(
-                "the value may have been written before the trace began, by a transaction, or \
-                 through a server with tracing disabled",
-            );
+            let lacks_token = find_request(facts, &requests, place)
+                .is_some_and(|(request, _)| !has_response_token(facts, *request, place));
+            let doubt = if is_known {
+                lacks_token.then_some(NO_RESPONSE_TOKEN)
+            } else {
+                missing.is_empty().then_some(
+                    "the value may have been written before the trace began, by a transaction, or \
+                     through a server with tracing disabled",
+                )
+            };
             findings.push(Finding { missing, doubt, ..facts.finding(&[place], what) });
         }
     },

@@ -273,6 +273,48 @@ fn a_result_without_a_commit_is_found() {
     scenario.assert_broken(operations::RESULT_AFTER_COMMIT, "no server had committed");
 }
 
+/// A client sends no token until it has reached the tracing server, and so receives none.
+#[test]
+fn response_without_a_token_makes_the_commit_unknown() {
+    let mut scenario = correct_trace();
+    scenario.at(CLIENT, &put(3, "w"));
+    // The response to a concurrent operation belongs to another trace.
+    let (token, record) = scenario.nodes[0].generate_token(8);
+    scenario.records.push(record);
+    scenario.receive(CLIENT, &token);
+    scenario.at(0, &committed(3, "w"));
+    scenario.at(CLIENT, &put_result(3));
+    scenario.pass(0, CLIENT);
+    scenario.assert_unknown(operations::RESULT_AFTER_COMMIT, &[]);
+}
+
+#[test]
+fn response_without_a_token_does_not_hide_an_absent_or_later_commit() {
+    let mut scenario = correct_trace();
+    scenario.at(CLIENT, &put(3, "w"));
+    scenario.at(CLIENT, &put_result(3));
+    scenario.assert_still_broken(operations::RESULT_AFTER_COMMIT);
+    scenario.pass(CLIENT, 0);
+    scenario.at(0, &committed(3, "w"));
+    scenario.assert_still_broken(operations::RESULT_AFTER_COMMIT);
+}
+
+#[test]
+fn read_of_a_concurrent_put_is_unknown_only_without_a_response_token() {
+    let scenario = |has_token: bool| {
+        let mut scenario = correct_trace();
+        scenario.at(OTHER_CLIENT, &put(1, "w"));
+        scenario.at(CLIENT, &Action::Get { client_id: "1".into(), op_id: 3, key: "k".into() });
+        if has_token {
+            scenario.pass(0, CLIENT);
+        }
+        scenario.at(CLIENT, &read(3, "w"));
+        scenario
+    };
+    scenario(false).assert_unknown(operations::READ_OF_A_PUT, &[]);
+    scenario(true).assert_still_broken(operations::READ_OF_A_PUT);
+}
+
 #[test]
 fn a_put_that_is_committed_twice_is_found() {
     let mut scenario = correct_trace();
