@@ -20,6 +20,7 @@ mod ids;
 pub mod limits;
 mod members;
 mod prng;
+pub mod shell;
 mod table;
 mod time;
 pub mod units;

@@ -49,7 +49,7 @@ fn main() -> ExitCode {
 fn describe(error: &anyhow::Error) -> String {
     let text = format!("{error:#}");
     let Some(kvraft_bootstrap::Error::DataDir(path, _)) = error.downcast_ref() else { return text };
-    let path = common::connection::quote(&path.to_string_lossy());
+    let path = kvraft_base::shell::quote(&path.to_string_lossy());
     text.replace("--data-dir DIR", &format!("--data-dir {path}"))
 }
 

@@ -138,9 +138,5 @@ impl Request<'_> {
 
 /// Quotes a path for a shell, if it needs that.
 pub(crate) fn quote(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    if text.chars().all(|it| it.is_ascii_alphanumeric() || "/._-+:@%,=".contains(it)) {
-        return text.into_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
+    kvraft_base::shell::quote(&path.to_string_lossy())
 }

@@ -12,6 +12,7 @@ mod render;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
+use kvraft_base::shell::quote;
 use kvraft_bootstrap::is_local_address;
 use kvraft_client::{
     Client, Error, NewMember,
@@ -22,7 +23,7 @@ use kvraft_client::{
 pub(crate) use self::{find::find, render::MemberReply};
 use crate::{
     common::{
-        connection::{Common, Connection, parse_member_address, quote},
+        connection::{Common, Connection, parse_member_address},
         suggestions::same_shell_flags,
         tables::ListOutput,
     },

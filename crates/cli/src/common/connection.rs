@@ -281,12 +281,3 @@ pub(crate) fn parse_client_address(text: &str) -> Result<String, String> {
     let scheme = text.split_once("://").map(|(scheme, _)| format!("{scheme}://"));
     Ok(scheme.unwrap_or_default() + &address)
 }
-
-/// Quotes `text` for a shell, unless it has only safe characters.
-pub(crate) fn quote(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);
-    if !text.is_empty() && text.chars().all(plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}

@@ -5,9 +5,10 @@
 
 use std::{os::unix::ffi::OsStrExt as _, path::Path};
 
+use kvraft_base::shell::quote;
 use kvraft_client::Client;
 
-use super::connection::{Connection, quote};
+use super::connection::Connection;
 
 /// The flags for a kvraft command in the same shell, which inherits the variables.
 pub(crate) fn same_shell_flags(client: &Client, given: &Connection) -> String {

@@ -10,13 +10,12 @@ use std::{
 use anyhow::Result;
 use clap::{ArgAction, builder::BoolishValueParser};
 use kvraft_backup::{NewCluster, RestoreOptions};
-use kvraft_base::{Revision, id_text};
+use kvraft_base::{Revision, id_text, shell::quote};
 use kvraft_migrate::restore::{self, Options, Overrides, RestorePoint, RestoreReport, parse_time};
 use kvraft_replica::startup::{START_REVISION_MAX, start_revision_at};
 
 use self::members::MemberArgs;
 use super::Terminal;
-use crate::common::connection::quote;
 
 /// Restore a backup, or import etcd's data
 ///

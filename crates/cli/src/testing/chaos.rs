@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use kvraft_base::units::format_exact_millis;
+use kvraft_base::{shell::quote, units::format_exact_millis};
 use kvraft_chaos::{
     CommandOutput, DURATION_DEFAULT, DURATION_MAX, FaultSelection, Interrupted, Options, Plan,
     Report, RequestOptions, SERVER_COUNT_MAX, ServerProgram, Verdict, Waiver, text as report,
@@ -22,8 +22,7 @@ use serde_json::json;
 
 use crate::{
     common::{
-        connection::quote, exit_codes::EXIT_VIOLATION, seeds::parse_seeds, signals::Stop,
-        units::parse_duration,
+        exit_codes::EXIT_VIOLATION, seeds::parse_seeds, signals::Stop, units::parse_duration,
     },
     output,
 };

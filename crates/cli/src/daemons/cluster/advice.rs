@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use kvraft_base::shell::quote;
 use kvraft_launcher::addresses;
 
 use super::{
     BASE_PORT_DEFAULT, Member,
     directory::{Added, ClusterDirectory},
 };
-use crate::common::{connection::quote, tables::table};
+use crate::common::tables::table;
 
 pub(super) fn text(
     members: &[Member],
