@@ -56,9 +56,8 @@ impl Site {
         let store = Store::start(&folder.join("store"));
         let proxy = Proxy::start(store.port, prng.fork("proxy"));
         let server = nodes::cluster("bucket-cluster", 1).remove(0);
-        let builder = Client::builder().endpoints([&server.client]).request_timeout(TEST_TIME_MAX);
         let runtime = Runtime::new().unwrap();
-        let client = runtime.block_on(async { builder.build() }).unwrap();
+        let client = runtime.block_on(async { server.connect() });
         Self { folder, server, client, runtime, store, proxy, prng }
     }
 

@@ -58,7 +58,7 @@ fn finding(node: &Node, text: &str) -> String {
     lines.take(3).collect::<Vec<_>>().join("\n")
 }
 
-fn next_command(finding: &str) -> &str {
+pub(crate) fn next_command(finding: &str) -> &str {
     finding.rsplit_once("next: ").unwrap().1
 }
 

@@ -12,7 +12,7 @@ use kvraft_client::Client;
 use kvraft_launcher::Guard;
 use kvraft_wait::until;
 
-use crate::nodes::{Node, TEST_TIME_MAX, nodes};
+use crate::nodes::{Node, nodes};
 
 /// Starts a server whose standard error is `log`.
 fn start(name: &str, flags: &[&str], log: impl Into<Stdio>) -> (Guard, Node) {
@@ -24,8 +24,7 @@ fn start(name: &str, flags: &[&str], log: impl Into<Stdio>) -> (Guard, Node) {
 
 /// Returns a client, once the server has responded to it.
 async fn connect(node: &Node) -> Client {
-    let client = Client::builder().endpoints([&node.client]);
-    let client = client.request_timeout(TEST_TIME_MAX).build().unwrap();
+    let client = node.connect();
     until(async || client.put("first", "1").await.is_ok()).await;
     client
 }

@@ -7,17 +7,18 @@ use std::{
     process::{Command, Output},
 };
 
-use kvraft_client::{Client, proto::etcdserverpb::PutRequest};
+use kvraft_client::proto::etcdserverpb::PutRequest;
 use kvraft_launcher::Log;
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::Value;
 use time::{Duration, OffsetDateTime};
 
 use crate::{
+    advice::next_command,
     evidence::wait_for,
     nodes::{
-        KVRAFT, Node, TEST_TIME_MAX, assert_fails, block_on, combined, folder, found, nodes, run,
-        spawn, stderr, stdout, success, text,
+        KVRAFT, Node, TEST_TIME_MAX, assert_fails, block_on, client_builder, combined, folder,
+        found, nodes, run, spawn, stderr, stdout, success, text,
     },
     shell::{repository_path, run_script},
 };
@@ -77,8 +78,7 @@ impl Monitor {
     fn put_megabytes(&self, key: &'static str, count: usize) {
         block_on(async {
             let endpoint = self.flags[0].trim_start_matches("--endpoints=");
-            let builder = Client::builder().endpoints([endpoint]).request_timeout(TEST_TIME_MAX);
-            let client = builder.build().unwrap();
+            let client = client_builder(endpoint).build().unwrap();
             let put = PutRequest {
                 key: key.into(),
                 value: vec![7; 1_000_000].into(),
@@ -89,10 +89,6 @@ impl Monitor {
             }
         });
     }
-}
-
-fn next_command(finding: &str) -> &str {
-    finding.rsplit_once("next: ").unwrap().1
 }
 
 /// Pastes the finding's command into a shell.

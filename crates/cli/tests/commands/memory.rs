@@ -2,10 +2,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use kvraft_client::{
-    Client,
-    proto::etcdserverpb::{PutRequest, kv_client::KvClient},
-};
+use kvraft_client::proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use kvraft_wait::{apply, bounded_test};
 use tokio::net::TcpStream;
 use tonic::codegen::http::Request;
@@ -71,8 +68,7 @@ async fn large_responses_stay_within_the_memory_limit() {
     node.environment.push(("TOKIO_WORKER_THREADS".to_owned(), "2".to_owned()));
     node.start(&["--set", "limits.unread-size=64MiB", "--set", "limits.table-cache-size=8MiB"]);
 
-    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
-    let client = client.build().unwrap();
+    let client = node.connect();
     for number in 0..VALUE_COUNT {
         client.put(format!("k{number}"), vec![7; VALUE_SIZE_BYTES]).await.unwrap();
     }
@@ -94,8 +90,7 @@ async fn large_responses_stay_within_the_memory_limit() {
 async fn leased_keys_that_fill_the_memory_are_reported_and_can_be_revoked() {
     let mut node = nodes("memory-limit", 1).remove(0);
     node.start(&["--set", "memory-limit=64MiB"]);
-    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
-    let client = client.build().unwrap();
+    let client = node.connect();
     let lease = client.lease_grant(TEST_TIME_MAX).await.unwrap().id;
     // Unlike `Client`, this does not retry.
     let kv = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
@@ -122,8 +117,7 @@ async fn leased_keys_that_fill_the_memory_are_reported_and_can_be_revoked() {
 async fn puts_beyond_the_memory_for_requests_wait() {
     let mut node = nodes("memory-puts", 1).remove(0);
     node.start(&["--set", "memory-limit=64MiB", "--set", "request-timeout=10m"]);
-    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
-    client.build().unwrap().put("the server", "is ready").await.unwrap();
+    node.connect().put("the server", "is ready").await.unwrap();
     let kv = KvClient::connect(format!("http://{}", node.client)).await.unwrap();
     let value = Bytes::from(vec![7; VALUE_SIZE_BYTES]);
     let put = async |_| {
@@ -138,8 +132,7 @@ async fn puts_beyond_the_memory_for_requests_wait() {
 async fn deletion_that_exceeds_the_memory_names_a_part_that_fits() {
     let mut node = nodes("memory-deletion", 1).remove(0);
     node.start(&["--set", "memory-limit=64MiB"]);
-    let client = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
-    let client = client.build().unwrap();
+    let client = node.connect();
     for number in 100..300 {
         client.put(format!("k{number}{}", "x".repeat(60_000)), "").await.unwrap();
     }

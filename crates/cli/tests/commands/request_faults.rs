@@ -16,7 +16,9 @@ use kvraft_launcher::Guard;
 use kvraft_wait::retry;
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, TEST_TIME_MAX, assert_fails, block_on, folder, run, spawn, text};
+use crate::nodes::{
+    KVRAFT, TEST_TIME_MAX, assert_fails, block_on, client_builder, folder, run, spawn, text,
+};
 
 /// A running `kvraft chaos`. Its command only waits for the test to finish, which keeps the cluster
 /// up for the test's own requests.
@@ -43,8 +45,7 @@ impl Chaos {
     }
 
     fn client(&self, index: usize) -> Client {
-        let builder = Client::builder().endpoints([&self.endpoints[index]]);
-        builder.request_timeout(TEST_TIME_MAX).build().unwrap()
+        client_builder(&self.endpoints[index]).build().unwrap()
     }
 
     /// Sends a request to the JSON gateway.

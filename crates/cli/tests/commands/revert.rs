@@ -15,17 +15,12 @@ use kvraft_migrate::revert::{Options, Outcome, Revert, Source};
 use serde_json::Value;
 
 use crate::nodes::{
-    KVRAFT, Node, assert_fails, assert_succeeds, cluster, combined, stdout, success, text,
+    KVRAFT, Node, assert_fails, assert_succeeds, combined, server_with_client, stdout, success,
+    text,
 };
 
 /// The value and the lease of each key under `k/`.
 type State = BTreeMap<Bytes, (Bytes, i64)>;
-
-fn start(name: &str) -> (Node, Client) {
-    let node = cluster(name, 1).remove(0);
-    let builder = Client::builder().endpoints([&node.client]);
-    (node, builder.request_timeout(kvraft_wait::TEST_TIME_MAX).build().unwrap())
-}
 
 fn bounds() -> (Bytes, Bytes) {
     ("k/".into(), prefix_end(b"k/"))
@@ -82,7 +77,7 @@ fn paste(command: &str) -> std::process::Output {
 
 #[tokio::test]
 async fn listed_commands_undo_the_deletions_of_unusual_keys() {
-    let (node, client) = start("revert-list");
+    let (node, client) = server_with_client("revert-list");
     let list = || node.execute(&["revert", "", "--prefix", "-wjson", "--command-timeout", "4m"]);
     assert_eq!(stdout(&list()), "");
     let long = [b'l'; 2_000];
@@ -106,7 +101,7 @@ async fn listed_commands_undo_the_deletions_of_unusual_keys() {
 
 #[tokio::test]
 async fn binary_keys_return_from_the_history_and_from_a_backup() {
-    let (node, client) = start("revert-exact");
+    let (node, client) = server_with_client("revert-exact");
     for first in [0_u32, 100, 200] {
         let put = |number: u32| {
             let key = [b"k/", &number.to_be_bytes()[..]].concat().into();
@@ -146,7 +141,7 @@ async fn binary_keys_return_from_the_history_and_from_a_backup() {
 
 #[tokio::test]
 async fn newer_values_and_ended_leases_need_a_flag() {
-    let (node, client) = start("revert-flags");
+    let (node, client) = server_with_client("revert-flags");
     client.put("k/modified", "old").await.unwrap();
     put_leased(&client, "k/leased").await;
     let ended = put_leased(&client, "k/ended").await;
@@ -172,7 +167,7 @@ async fn newer_values_and_ended_leases_need_a_flag() {
 
 #[tokio::test]
 async fn concurrent_writes_are_kept_and_affect_no_other_key() {
-    let (_node, client) = start("revert-conflict");
+    let (_node, client) = server_with_client("revert-conflict");
     for key in ["k/a", "k/b", "k/c", "k/d"] {
         client.put(key, "old").await.unwrap();
     }

@@ -3,12 +3,12 @@
 use kvraft_client::{Client, Condition, Error, Operation};
 use kvraft_wait::{apply, bounded_test};
 
-use crate::nodes::{Node, TEST_TIME_MAX, nodes, success};
+use crate::nodes::{Node, TEST_TIME_MAX, client_builder, nodes, success};
 
 fn start(name: &str) -> (Node, Client) {
     let mut node = nodes(name, 1).remove(0);
     node.start(&[]);
-    let builder = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
+    let builder = client_builder(&node.client);
     (node, builder.exactly_once().build().unwrap())
 }
 

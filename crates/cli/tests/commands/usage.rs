@@ -1,19 +1,13 @@
 //! Tests `kvraft usage` against a real server and its backups.
+//!
+//! Each store begins with the key `first`, which takes 6 bytes.
 
-use kvraft_client::{
-    Client,
-    proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request},
-};
+use kvraft_client::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use serde_json::{Value, json};
 
-use crate::nodes::{Node, assert_fails, assert_succeeds, cluster, success, text};
-
-/// The store begins with the key `first`, which takes 6 bytes.
-fn start(name: &str) -> (Node, Client) {
-    let node = cluster(name, 1).remove(0);
-    let builder = Client::builder().endpoints([&node.client]);
-    (node, builder.request_timeout(kvraft_wait::TEST_TIME_MAX).build().unwrap())
-}
+use crate::nodes::{
+    Node, assert_fails, assert_succeeds, cluster, server_with_client, success, text,
+};
 
 fn execute(node: &Node, line: &str) -> std::process::Output {
     node.execute(&line.split(' ').chain(["--command-timeout=4m"]).collect::<Vec<_>>())
@@ -30,7 +24,7 @@ fn sizes(row: &Value) -> Value {
 
 #[tokio::test]
 async fn cluster_and_backup_report_the_same_sizes() {
-    let (node, client) = start("usage-sizes");
+    let (node, client) = server_with_client("usage-sizes");
     let put = async |key: &'static [u8], size_bytes: usize| {
         let response = client.put(key, vec![0; size_bytes - key.len()]).await.unwrap();
         response.header.unwrap().revision
@@ -70,7 +64,7 @@ async fn cluster_and_backup_report_the_same_sizes() {
 /// The small values raise the page's key limit, so that the large ones exceed the response limit.
 #[tokio::test]
 async fn large_values_after_many_small_ones_are_counted() {
-    let (node, client) = start("usage-pages");
+    let (node, client) = server_with_client("usage-pages");
     let put = |number: u32| {
         let put = PutRequest { key: format!("a/{number:03}").into(), ..Default::default() };
         RequestOp { request: Some(Request::RequestPut(put)) }

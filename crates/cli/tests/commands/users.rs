@@ -12,7 +12,7 @@ use kvraft_client::{
     proto::authpb::{Permission, permission::Type},
 };
 
-use crate::nodes::{KVRAFT, Node, TEST_TIME_MAX, cluster, nodes, success, text};
+use crate::nodes::{KVRAFT, Node, client_builder, cluster, nodes, success, text};
 
 /// A transcript of commands, prefixed with `$`, and the output of etcdctl 3.7 for each.
 const SESSION: &str = "\
@@ -114,8 +114,7 @@ fn refusal(node: &Node, arguments: &[&str], input: &str) -> String {
 }
 
 fn client(node: &Node, user: &str, password: &str) -> Client {
-    let builder = Client::builder().endpoints([&node.client]).request_timeout(TEST_TIME_MAX);
-    builder.user(user, password).build().unwrap()
+    client_builder(&node.client).user(user, password).build().unwrap()
 }
 
 #[test]

@@ -28,8 +28,7 @@ pub(crate) fn lose_volume(site: &Site, server: u16) {
 
 fn assert_color(site: &Site, servers: &[Process], expected: &str) {
     for (process, server) in servers.iter().zip(0..) {
-        let color = process.wait_for(|| site.run(server, "get color --print-value-only"));
-        assert_eq!(color.trim(), expected, "server {server}");
+        crate::starts::assert_color(site, server, process, expected);
     }
 }
 

@@ -52,7 +52,7 @@ fn join_peers(site: &Site) -> String {
     format!("join-peers = ['{}']", site.peer(0))
 }
 
-fn assert_color(site: &Site, server: u16, process: &Process, expected: &str) {
+pub(crate) fn assert_color(site: &Site, server: u16, process: &Process, expected: &str) {
     let color = process.wait_for(|| site.run(server, "get color --print-value-only"));
     assert_eq!(color.trim(), expected, "server {server}");
 }

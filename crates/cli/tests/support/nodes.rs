@@ -6,6 +6,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
+use kvraft_client::{Builder, Client};
 use kvraft_launcher::{Guard, Log, Member, Program};
 pub(crate) use kvraft_wait::TEST_TIME_MAX;
 
@@ -49,6 +50,10 @@ impl Node {
         self.process().unwrap().signal(name).unwrap();
     }
 
+    pub(crate) fn connect(&self) -> Client {
+        client_builder(&self.client).build().unwrap()
+    }
+
     /// Runs `kvraft` against this server.
     pub(crate) fn execute(&self, arguments: &[&str]) -> Output {
         run(&[arguments, &["--endpoints", &self.client]].concat())
@@ -87,6 +92,11 @@ impl Node {
     pub(crate) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
         crate::evidence::wait_for(&self.log, attempt)
     }
+}
+
+/// Prepares a client whose requests do not time out on a busy machine.
+pub(crate) fn client_builder(endpoint: &str) -> Builder {
+    Client::builder().endpoints([endpoint]).request_timeout(TEST_TIME_MAX)
 }
 
 pub(crate) fn text(path: &Path) -> &str {
@@ -164,4 +174,11 @@ pub(crate) fn cluster(name: &str, count: usize) -> Vec<Node> {
     found(&mut nodes, &[]);
     nodes[0].put("first", "1");
     nodes
+}
+
+/// Starts a [`cluster`] of one server, and connects to it.
+pub(crate) fn server_with_client(name: &str) -> (Node, Client) {
+    let node = cluster(name, 1).remove(0);
+    let client = node.connect();
+    (node, client)
 }

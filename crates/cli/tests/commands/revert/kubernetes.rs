@@ -4,8 +4,8 @@
 use kvraft_client::Client;
 use serde_json::{Value, json};
 
-use super::{counts, paste, start, suggestions};
-use crate::nodes::{Node, stdout, success, text};
+use super::{counts, paste, suggestions};
+use crate::nodes::{Node, server_with_client, stdout, success, text};
 
 struct Store {
     node: Node,
@@ -14,7 +14,7 @@ struct Store {
 
 impl Store {
     async fn start(name: &str) -> Self {
-        let (node, client) = start(name);
+        let (node, client) = server_with_client(name);
         let store = Self { node, client };
         for path in ["namespaces/default", "namespaces/shop"] {
             store.create(path, json!({})).await;
