@@ -2,7 +2,8 @@
 //!
 //! Each run of this script recompiles the program and its tests. It therefore watches the program's
 //! sources instead of Git's `HEAD`, and names the commit at which they were last compiled. A
-//! development build in a working copy watches nothing, and names no commit.
+//! development build in a working copy watches nothing, and names no commit. A build from before a
+//! commit stays `-modified` until a source changes.
 
 use std::{
     env, fs,

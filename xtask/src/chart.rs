@@ -1,4 +1,7 @@
 //! Lints the Helm chart, and generates `packaging/kubernetes.yml` from it.
+//!
+//! The chart's defaults keep the released names and selectors, so an existing installation can
+//! apply the manifest. Objects are therefore selected by `app` instead of Helm's usual labels.
 
 use std::fs;
 use std::path::Path;

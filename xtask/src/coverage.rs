@@ -2,7 +2,8 @@
 //! runs, and fails unless [`LIST_PATH`] gives a reason for each.
 //!
 //! Any change to the code changes what each seed does, so a fixed set of seeds would miss a rare
-//! function by chance. While an unlisted function has not run, the sweep therefore continues.
+//! function by chance. While an unlisted function has not run, the sweep therefore continues. A
+//! failing run takes ten times as long.
 
 mod functions;
 mod listed;

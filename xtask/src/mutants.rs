@@ -3,6 +3,9 @@
 //!
 //! One build contains the sample and the planted bugs, behind
 //! [runtime switches](crate::planted::switches). A surviving mutant is a result, not an error.
+//!
+//! A build for each mutant would take longer than its search. Each seed runs in its own process,
+//! which bounds hangs and memory.
 
 mod build;
 mod sample;

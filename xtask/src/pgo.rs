@@ -3,6 +3,9 @@
 //! LLVM silently ignores the counts of a function whose symbol name has changed. Cargo derives
 //! these names from `[profile.dist]`, the features and the target, but not from `RUSTFLAGS`.
 //! The instrumented and the final build must therefore differ only in `RUSTFLAGS`.
+//!
+//! Each release records its own profile, because a committed one would silently go stale. That
+//! takes a second build, and only `--no-pgo` compiles the same code every time.
 
 mod training;
 

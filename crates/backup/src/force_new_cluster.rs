@@ -8,6 +8,9 @@
 //! all earlier entries. The cluster id changes, so the handshake rejects servers of the old
 //! cluster.
 //!
+//! Recovery is manual, because software cannot distinguish dead servers from unreachable ones.
+//! etcd's recovery keeps the cluster id, so its old and new servers can mix.
+//!
 //! Invariants:
 //! - at every moment the directory is either the old or the new one, and a retry completes an
 //!   interrupted conversion;

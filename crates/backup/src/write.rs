@@ -1,4 +1,6 @@
 //! Writes the state as an etcd backend file.
+//!
+//! Backups have this format so that etcd's tools can restore them.
 
 use std::{cell::Cell, ops::ControlFlow};
 

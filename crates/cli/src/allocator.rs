@@ -1,4 +1,7 @@
-//! The program's allocator. This file has the project's only unsafe code.
+//! The program's allocator. This file has the program's only unsafe code.
+//!
+//! It calls `mi_collect`, because mimalloc's options either keep the free pages of an idle server,
+//! or return each page at once, which costs page faults.
 
 /// Uses mimalloc, because a put executes about 12% more CPU instructions with the system allocator.
 /// Tests use a counting allocator.

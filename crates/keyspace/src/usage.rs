@@ -5,6 +5,10 @@
 //! A cluster's retained versions are its state at the compaction revision and all later puts. The
 //! history is what remains of them after subtracting the live keys. A watch with `prev_kv` would
 //! deliver the history directly, but makes the server hold all values of a mass deletion in memory.
+//!
+//! This runs in the client, so it has its user's permissions, needs no new request and works with
+//! etcd. But every value crosses the network, and beyond some 27,000 names a row can be a lower
+//! bound.
 
 mod table;
 mod tally;

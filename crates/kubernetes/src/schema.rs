@@ -5,6 +5,9 @@
 //! is omitted if its value is zero. A field without a name is inlined. - A type is `str`, `bytes`,
 //! `int`, `bool`, a message, or a type with its own JSON form, such as   `Time`. `*TYPE` is a list,
 //! and `=TYPE` a map with string keys.
+//!
+//! The table takes 75 kB and no build time. It has the JSON names and inlined fields, which the
+//! `.proto` files lack. Newer fields appear as numbers until it is regenerated.
 
 use std::{collections::HashMap, sync::LazyLock};
 

@@ -1,6 +1,8 @@
 //! Runs the kvraft or etcd processes of a cluster on this machine, for `kvraft cluster`,
 //! `kvraft chaos`, the tests and `xtask`.
 //!
+//! A shell process waits to kill the servers if their owner is killed.
+//!
 //! Invariant: a server does not outlive its [`Member`], even if this process is killed.
 //!
 //! This crate sends no requests and has no async code, so that `xtask` builds quickly. Callers

@@ -12,6 +12,9 @@
 //! | `tokens/EPOCH-writer-NONCE` | proof that no later writer has pruned manifests |
 //! | `FILE.EPOCH.NUMBER` | a whole base, or a piece of a changes file |
 //!
+//! Snapshots pass through `TMPDIR`, because a base is named after its contents, and a restore reads
+//! it at random offsets.
+//!
 //! Invariants:
 //! - a [commit](commits) is atomic, and fences all earlier writers;
 //! - an object is complete before a manifest lists it, and is deleted only an hour after the

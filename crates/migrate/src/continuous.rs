@@ -4,6 +4,9 @@
 //! [`Sequencer`] orders both; this file only moves data between it, the network and the disk.
 //!
 //! Changes are still received during an fsync, and are then written together in the next batch.
+//!
+//! Users, roles and leases have no revisions, so only a poll finds their changes. The cost is that
+//! a key change waits up to 100 ms for the next poll.
 
 mod bases;
 mod destination;

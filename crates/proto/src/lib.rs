@@ -5,6 +5,8 @@
 //! etcd's packages, names and field numbers. After changing them, regenerate `src/generated` with
 //! `UPDATE_EXPECT=1 cargo test -p kvraft-protogen --test generated`.
 //!
+//! The generated code is committed, so that only this test compiles the generator.
+//!
 //! Invariants:
 //! - a published field number never changes its meaning;
 //! - every `bytes` field is a [`bytes::Bytes`](https://docs.rs/bytes), so decoding copies nothing.

@@ -1,7 +1,8 @@
 //! A naive model of the whole API, which predicts every response and watch event from the log.
 //!
 //! It never forgets anything: it keeps every version of every key, and the small rest of the state
-//! after each entry. A read that a server answered at any index can thus be checked later.
+//! after each entry. A read that a server answered at any index can thus be checked later. The cost
+//! is that each change of the API's behaviour is written twice.
 //!
 //! Invariant: the model shares with `kv` only plain values and their encoding, never logic. A
 //! mistake that all replicas share therefore differs from it.

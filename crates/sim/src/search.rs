@@ -1,4 +1,8 @@
 //! The search for bugs: draws runs from seeds, sweeps over many seeds, and shrinks failing runs.
+//!
+//! It uses no feedback, so rare sequences depend on chance or on predefined chains of faults. At 15
+//! CPU seconds each, extending the plans that reach new event sequences finds 4 of 7 mutants, and
+//! plain seeds find 5. Longer searches are not measured.
 
 mod smaller;
 mod storm;

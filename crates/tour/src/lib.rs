@@ -1,7 +1,8 @@
 //! The files of the tour, which `kvraft tour` serves and `cargo xtask site` writes to a folder.
 //!
 //! Runs without a bug are embedded as plans, which the host simulates with the current code. Runs
-//! with a planted bug are embedded as recordings, so no bug is compiled into the program.
+//! with a planted bug are embedded as recordings, so no bug is compiled into the program. A
+//! recording's times and seed may differ from those of the current code.
 
 pub mod source;
 

@@ -3,6 +3,10 @@
 //! The page polls a JSON API, which this crate serves on loopback and answers through the client
 //! library. The API is private to the page, and may change with it.
 //!
+//! As a client, the page opens no port on servers. It polls because a watch on all keys would
+//! receive every write. Changes thus appear up to two seconds late, and the plots cover only the
+//! time during which a page was open.
+//!
 //! Invariants:
 //! - every request passes `guard` first, including those for assets;
 //! - the cluster sees only the credentials in [`Options`], so it enforces that user's permissions;

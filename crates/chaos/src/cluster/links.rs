@@ -3,6 +3,9 @@
 //! A proxy does not parse the traffic, so it works for kvraft and etcd alike.
 //! Each direction of a connection follows the rules of its own link.
 //!
+//! Firewall rules and network namespaces would need root. A proxy identifies the sending server by
+//! the owner of its socket, which works only on Linux.
+//!
 //! Invariants:
 //! - bytes are never lost, reordered or changed. As with real TCP, a blocked link holds them, and
 //!   the end of the stream, until it is repaired or the connection times out;

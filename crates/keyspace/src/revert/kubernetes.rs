@@ -4,6 +4,9 @@
 //! Namespace follows its objects: until it exists, the API server rejects the replacements that
 //! controllers would create for them.
 //!
+//! Each stage takes one pass. The command has no credentials for the API server, so it checks
+//! objects against the store alone, and compares encryption keys by name only.
+//!
 //! Invariant: a verdict depends only on the two pinned states and on the revert's start time, so
 //! every pass assigns a key to the same stage.
 

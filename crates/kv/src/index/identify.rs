@@ -10,6 +10,13 @@
 //!
 //! A gap in a key's versions is not enough: compactions and salvaged backups leave gaps too.
 //!
+//! Skipping the record would serve an older value or "not found", and storing keys twice would need
+//! a new format. Wider damage to a current value stops a start, unless the index on disk covers it.
+//!
+//! A located bit only names the key, because other damage to `n` bytes passes for one bit with a
+//! probability of `8n / 2^32`. With that probability, damage of three or more bits that alters a
+//! key and leaves its record decodable is attributed to the wrong key.
+//!
 //! Invariants:
 //! - a claim continues the key's known history;
 //! - the load fails unless every claim is confirmed;

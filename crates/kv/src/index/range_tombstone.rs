@@ -3,6 +3,11 @@
 //! The deletion freezes the active memtable, and the expansion adds each key's tombstone to that
 //! frozen memtable. Later changes go to newer memtables, so they may affect the same keys.
 //!
+//! The range exists only in memory. Watchers, `HashKV` and etcd's backups need a record for each
+//! deleted key, so storing it would only move that work to them. Watch events wait for the
+//! expansion. The index sums only the number of keys, so a deletion that needs their sizes still
+//! pauses later writes.
+//!
 //! Invariants:
 //! - lookups and walks return the same live keys as after the expansion;
 //! - no checkpoint includes the deletion until it is expanded. So its memtable is not flushed, and

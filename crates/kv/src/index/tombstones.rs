@@ -1,7 +1,8 @@
 //! Measures the tombstones of the compacted revision, in slices.
 //!
 //! As in etcd, a compaction keeps them for watchers. Only a compaction after a further write drops
-//! them, so a quota that counted them could stay exceeded forever.
+//! them, so a quota that counted them could stay exceeded forever. With long keys, a table can thus
+//! reach about twice its quota.
 
 use std::ops::ControlFlow;
 

@@ -6,6 +6,9 @@
 //!
 //! Each quota is a row `quota/PREFIX` in [`TableId::Meta`], with its limit and usage as `u64`.
 //!
+//! Quotas are checked when an entry is applied, so all members reject the same writes, but a
+//! rejected write still passes through the log. The stored usage saves a scan at startup.
+//!
 //! Invariants:
 //! - between entries, a quota's usage equals the size of the live records under its prefix;
 //! - an entry that would increase a usage to more than its limit is rejected before any change.

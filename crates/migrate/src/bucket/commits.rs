@@ -7,6 +7,10 @@
 //! - the writer's token still exists. It was created before such a listing, so every later writer
 //!   finds it, and deletes it before pruning. Reading it is much cheaper than a listing.
 //!
+//! This needs no clock, and adds no version to an object. The costs are that an idle writer polls
+//! its token, a start after a crash waits 10 s, and only receipts reveal that the newest manifests
+//! were deleted.
+//!
 //! Invariants:
 //! - manifest `n` is deleted only after manifest `n + KEPT_COUNT` was confirmed, so the newest
 //!   `KEPT_COUNT` numbers have each been created only once;

@@ -1,6 +1,7 @@
 //! Commits in format 1, in which each commit replaces `manifest`, with `If-Match`.
 //!
-//! A prefix keeps its format, so that release 0.2.0 can restore and continue it after a rollback.
+//! A prefix keeps its format, so that release 0.2.0 can restore and continue it after a rollback. A
+//! version hold cannot decide this, because a backup may be upgraded before any server has one.
 
 use anyhow::{Result, bail, ensure};
 use kvraft_base::DiskErrorKind;

@@ -1,6 +1,8 @@
 //! Turns changes in revision order into rows in key order, in bounded memory.
 //!
 //! The rows are in a temporary file without a name, so it disappears even if the process is killed.
+//! A restore would instead hold every leased key in memory. The cost of sorting is that the whole
+//! backup is read, even for one key.
 
 use std::collections::BTreeMap;
 

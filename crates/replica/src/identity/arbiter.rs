@@ -11,6 +11,10 @@
 //!    addresses have been absent for a grace period, which outlasts a restart.
 //! 4. A process with the settings of another server is never accepted at an unlisted address.
 //!
+//! The address decides because a copy has the same data as its original, and usually the later
+//! start. The cost is a probe of each restarted server, and a delay for a move without
+//! `kvraft member update`.
+//!
 //! Invariant: only the holder exchanges frames with this server, or advertises addresses to it.
 //!
 //! Limits: after the grace period, a copy of a stopped or unreachable server passes for a moved

@@ -13,6 +13,8 @@
 //! 4. Otherwise, a member that connects is verified by dialing its listed address, where the same
 //!    server must answer. An added member skips this for a peer that has moved to a new address.
 //!
+//! This costs an extra handshake for each connection, and initial members need the same list.
+//!
 //! Invariant: a connection affects nothing before its verdict is [`Verdict::Accept`]. It delivers
 //! no frame, replaces no connection and changes no address.
 //!

@@ -3,6 +3,10 @@
 //! A member with a hold reports and proposes only the versions up to it, as an older build would.
 //! The leader needs every member's support, so one hold suffices, whichever build leads.
 //!
+//! A replicated hold would be a new kind of entry, which the older release could not apply. So the
+//! hold is local, and lifting it restarts each server. It also has an environment variable, because
+//! older releases reject an unknown key.
+//!
 //! Invariant: a hold never stops a member from serving a version that the cluster already has.
 
 use kvraft_kv::Versions;

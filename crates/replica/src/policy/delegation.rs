@@ -4,6 +4,8 @@
 //! user that its client claims to be. The leader returns that user's credentials, and its verdict.
 //! The follower verifies the password or token itself, so neither leaves it.
 //!
+//! This adds a round trip to each such call, but catching up can take longer than a lease lasts.
+//!
 //! Invariants:
 //! - a response reflects every change that was committed before its request was first sent;
 //! - its credentials and its verdict belong to one auth status, unless the verdict is a denial.

@@ -10,6 +10,9 @@
 //! enough to keep latency low. Otherwise it is large enough for full throughput. An overdue write
 //! gets at least the minimum of the large window, so that heavy clients do not starve.
 //!
+//! The small window costs some throughput. It adapts to latency, because a fixed size would suit
+//! only one disk and network.
+//!
 //! Invariants:
 //! - a request waits only while requests of its class are in flight, so the server is never idle;
 //! - requests of one flow and class start in order of arrival;

@@ -1,5 +1,9 @@
 //! The response to a shortage of memory: shrinking caches, and limiting writes and connections.
 //!
+//! Puts are delayed where possible, so that fragmentation cannot stop a server permanently. Keys
+//! without a lease are not limited by the memory for their deletion. They stay on the disk and can
+//! be deleted in parts, so a small server can hold a large store, but rejects a large deletion.
+//!
 //! Invariants:
 //! - a put is rejected only if deleting data would end the shortage;
 //! - a leased key is admitted only if deleting all leased keys at once fits. That depends only on

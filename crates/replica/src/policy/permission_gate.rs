@@ -18,6 +18,9 @@
 //!
 //! The gate also holds the server's [outage](outage), from which all waits for a leader are timed.
 //!
+//! The gate also applies without authentication. It costs one read after each election, and a
+//! server that is not intact serves nothing without a quorum.
+//!
 //! Invariants:
 //! - known permissions include every change that was committed before the server last found a
 //!   leader or, if it has no leader, every restriction in its own log at that time;

@@ -5,6 +5,10 @@
 //! 3. Once all voters have a copy, each replaces etcd's files with its copy, and starts.
 //! 4. A learner then starts empty, and receives a snapshot.
 //!
+//! A `CORRUPT` alarm prevents an adoption, because it may name no member or the wrong one. So does
+//! a damaged WAL, because a zeroed sector may hide acknowledged writes. After a power loss, etcd
+//! may therefore have to repair its WAL first.
+//!
 //! Invariants:
 //! - all voters start with equal tables, because they choose the source from the same reports. The
 //!   founding id covers that choice, so servers that chose differently reject each other;

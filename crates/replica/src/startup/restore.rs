@@ -6,6 +6,9 @@
 //! 3. The others fetch its copy.
 //! 4. Once all members have a durable copy, each starts on it.
 //!
+//! Every initial member is needed, because a silent one may have newer data. But a majority that
+//! starts first without `restore-from` founds an empty cluster.
+//!
 //! Invariants:
 //! - a backup is read only after every member has reported an empty directory;
 //! - a copy belongs to one attempt. After the loss of a directory, it is therefore never fetched

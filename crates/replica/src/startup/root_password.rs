@@ -1,6 +1,9 @@
 //! Decides whether a start must enable authentication, and how it updates the password's file.
 //!
 //! Entrypoint scripts pass the password to the first start only, and continue if that start fails.
+//! They also pass it to only one member, so it cannot be part of the initial state. Its hash is
+//! stored, and applied through ordinary requests. It never changes an existing cluster, whose
+//! clients would be locked out.
 //!
 //! Invariant: the file is durable before the password is read and before the directory is
 //! formatted, so every later start either enables authentication or is refused.

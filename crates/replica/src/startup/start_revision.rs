@@ -3,6 +3,9 @@
 //! It must exceed every revision that clients have seen, also from an earlier restore of the same
 //! backup. No record of those survives the loss of all disks, so it is derived from the time.
 //!
+//! A counter in the bucket would need write access, and would not cover a copied backup. With the
+//! time, revisions have 13 digits or more, and a majority of the clocks must be right.
+//!
 //! Invariant: `revision <= start_revision_at(now)` in every cluster that started at or below that
 //! bound, and has since averaged at most [`REVISIONS_PER_MS`].
 

@@ -3,6 +3,10 @@
 //! The dispatcher creates an [`AuditedCall`] from the decoded request, and serves the call in its
 //! scope. The services [`note`] the facts that only they learn, such as the verified user.
 //!
+//! Only the receiving server knows a client's address, reads and denials, so a complete record
+//! needs the logs of all members. A call does not wait for its line to be synced, so a crash loses
+//! the last lines.
+//!
 //! Invariants:
 //! - an audited call gets one line, before its first message or its error is sent. If it is
 //!   cancelled or times out earlier, its outcome is unknown;

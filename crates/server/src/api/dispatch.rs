@@ -9,6 +9,9 @@
 //! writes fairly.
 //!
 //! The most frequent methods are decoded in [`kv`], and all others by tonic's generated code.
+//!
+//! With a pipeline per transport, limits, deadlines and metrics would drift apart. Every put passes
+//! through this one, so its future must stay small.
 
 mod activity;
 mod kv;

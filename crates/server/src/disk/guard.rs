@@ -4,6 +4,10 @@
 //! database or WAL, it writes the file `snap/.touch` to test its access, and exits if that fails.
 //! The guard therefore has a folder of that name.
 //!
+//! The runbooks check that etcd still makes this test. A fake `db` would block a restore into
+//! `snap`, and `cp -a` would copy it without an error. A script that tests only for `db` must
+//! change.
+//!
 //! Invariants:
 //! - there is no `snap/db`, so no way of copying it yields an empty backup;
 //! - a folder appears and disappears with its contents, by a rename from or to [`STAGING`], or

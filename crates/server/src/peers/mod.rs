@@ -3,6 +3,8 @@
 //! Each server dials every other with two connections, control and bulk. Frames flow only from
 //! dialer to acceptor, so a pair of servers has two connections in each direction.
 //!
+//! WebSocket frames messages and passes proxies. gRPC streams would hide flow control.
+//!
 //! Invariants:
 //! - [`PeerNet::send`] never blocks or awaits. If the queue is full or there is no connection, the
 //!   frame is dropped and counted, and an error is returned. Raft tolerates loss;

@@ -1,4 +1,7 @@
 //! The text form of faults: name, target and parameters.
+//!
+//! It is here because `stage` and `kvraft chaos` use it too, and `Fault` is frozen. Newer faults
+//! define their lines in their own files.
 
 use std::{any::Any, fmt, time::Duration};
 

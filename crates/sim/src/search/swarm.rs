@@ -2,7 +2,8 @@
 //!
 //! Swarm testing (Groce et al., ISSTA 2012): each seed enables only a few kinds of faults and
 //! requests, and gives only some settings extreme values. With everything enabled, the cluster is
-//! down most of the time, and no fault meets the state that would expose a bug.
+//! down most of the time, and no fault meets the state that would expose a bug. The cost is that a
+//! bug that needs three unrelated kinds takes many seeds.
 
 use std::time::Duration;
 

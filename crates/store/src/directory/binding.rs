@@ -4,6 +4,8 @@
 //! ones. The random directory id is not enough either, because a copy of a directory keeps it when
 //! it becomes a new cluster.
 //!
+//! A binding needs no cluster version, so it also protects a cluster under a version hold.
+//!
 //! Invariant: a binding is stored only in bytes that older builds ignore. A file that such a build
 //! has written is *unbound*, and is accepted in any directory.
 

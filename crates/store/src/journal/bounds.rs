@@ -10,6 +10,9 @@
 //! | `member` | `id <= number` for every member except the initial ones | when members are added |
 //! | `lost` | `term <= number` for every lost write | from a loss until its repair |
 //!
+//! A second copy of each vote would add a sync to every election. Instead, a server that may have
+//! lost a vote continues above the bound on terms, which causes an election.
+//!
 //! Invariant: a bound is durable before the write that needs it begins.
 
 use kvraft_base::{Disk, DiskError, MemberId, Members, Term};

@@ -7,6 +7,10 @@
 //!
 //! Damage that zeroes a whole sector cannot be distinguished from a torn write. On a disk that
 //! tears sectors, a torn write may count as damage, which loses nothing.
+//!
+//! Treating every invalid last batch as acknowledged would leave a bare quorum without a leader
+//! after a power loss, and a commit record would need a second sync. The cost of relying on zeroes
+//! is that journal files cannot be reused.
 
 use super::{
     Part, Scan,

@@ -4,6 +4,8 @@
 //! otherwise. An interval of keys whose deltas add up to 0 thus has no live key, and an exponential
 //! search over the trees' separators finds the block in which such an interval ends.
 //!
+//! Reads therefore need not wait for a merge to rewrite a large index.
+//!
 //! Invariant: no skipped key is live at the requested revision, as far as the runs know.
 
 use kvraft_base::Damage;

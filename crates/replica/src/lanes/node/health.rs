@@ -5,6 +5,9 @@
 //! member that knows of it broadcasts its own [`Health`] once a second. A healthy cluster sends
 //! nothing.
 //!
+//! A degraded minority that kept leadership would block a healthy majority. The cost of continuing
+//! without it is that a full voter falls behind, and cannot replace another one that fails.
+//!
 //! Invariants:
 //! - leadership moves only to a voter that has recently reported itself healthy, so a fault that
 //!   hits all servers does not pass leadership around;

@@ -8,6 +8,9 @@
 //! Example: a 60 s lease is granted and never kept alive. After 30 s the log records "30 s left",
 //! and after 45 s "15 s left". A leader elected at that point expires the lease 15 s later.
 //!
+//! The replicated clock cannot time leases: it advances only with writes, and keep-alives are too
+//! frequent to log. The cost is that a leader change can extend a lease.
+//!
 //! Invariants:
 //! - only a leader that has applied an entry of its own term runs timers: a majority has confirmed
 //!   it, and an earlier leader can no longer expire a lease;

@@ -7,6 +7,8 @@
 //! Followers report their configuration to the leader periodically. A member that has not reported
 //! in this term counts as configured with the current limits.
 //!
+//! The limits are replicated because members must agree on which transactions are valid.
+//!
 //! Invariants:
 //! - nothing is sent or proposed before [`VERSION_LIMITS`], or while all limits are the defaults;
 //! - a limit is lowered only after every member has reported a lower one to the current leader;

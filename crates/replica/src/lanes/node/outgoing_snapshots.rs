@@ -7,7 +7,9 @@
 //! snapshot after another.
 //!
 //! A timeout cannot distinguish a lost chunk from one that is queued on a slow link. The leader
-//! therefore sends a ping behind the chunks, whose response proves that the link holds none of them.
+//! therefore sends a ping behind the chunks, whose response proves that the link holds none of
+//! them. The ping is the query for cluster versions, because older releases would drop a new kind
+//! of frame. It adds up to two round trips to the repair of a loss that only the timeout detects.
 //!
 //! Invariants:
 //! - a timeout causes a retransmission only after that proof, so copies never accumulate;

@@ -4,6 +4,9 @@
 //! the default. A leader whose own priority is below the default requests reports from all voters.
 //! A cluster without priorities therefore sends nothing.
 //!
+//! A local setting needs no new format and survives the replacement of a member, but the member
+//! list does not show it.
+//!
 //! Invariants:
 //! - leadership moves only to a strictly higher priority, so it cannot circulate;
 //! - the target has reported without interruption that it is ready to lead, for

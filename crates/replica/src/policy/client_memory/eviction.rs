@@ -2,6 +2,9 @@
 //!
 //! Active clients eventually release their memory, so waiting callers alone cause no eviction.
 //! Eviction depends on the total memory that stalled clients hold.
+//!
+//! A burst of reads therefore does not abort a paused backup. The cost is that stalled clients can
+//! keep three quarters of a pool until their connections time out.
 
 use std::collections::{BTreeMap, BTreeSet};
 

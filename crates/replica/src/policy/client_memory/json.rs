@@ -2,6 +2,9 @@
 //!
 //! etcd always does, so some clients parse each HTTP chunk as a document. But a message in one
 //! piece must be in memory whole, whereas any other is converted as fast as its client reads.
+//!
+//! Those clients silently skip a partial document, so a message that fits is sent whole, although
+//! its first byte then comes later.
 
 use std::time::Duration;
 

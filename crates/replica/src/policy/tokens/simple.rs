@@ -7,6 +7,8 @@
 //! is the revision at which the user's password was set, so a password change invalidates older
 //! tokens.
 //!
+//! Read access to a data directory allows forging tokens, but it exposes all data anyway.
+//!
 //! Invariants:
 //! - a token expires when it has been idle on all servers for its TTL. If a server has no record of
 //!   a token, the TTL counts from the issue time;

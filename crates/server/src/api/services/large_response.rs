@@ -5,6 +5,9 @@
 //! handler attaches a large response to its ordinary response as an extension, and the dispatcher
 //! sends it in place of the ordinary message.
 //!
+//! Memory is reserved for one batch at a time. A slow list thus delays other responses by only one
+//! batch, and a waiting response holds no values, but concurrent lists finish together.
+//!
 //! Invariants:
 //! - a batch is read only when the transport asks for more data, and after it has reserved its
 //!   memory;

@@ -9,6 +9,8 @@
 //! Three stages run concurrently: one thread generates the file, another hashes it, and a task
 //! sends it. The hash is OpenSSL's, which uses SIMD on a CPU without SHA instructions.
 //!
+//! Because the file is not stored first, a damaged record fails a download midway.
+//!
 //! Invariants:
 //! - the checksum is sent only if the whole file was generated without an error;
 //! - at most [`DOWNLOAD_COUNT_MAX`] views are open, however many clients there are;

@@ -4,6 +4,9 @@
 //! A trial receives the responses of the run's servers that its machine can reach during the
 //! faults. It does not carry out the decision, so it never changes the run. The adoption of etcd's
 //! data, a restore and the root password precede a cluster, so their trials have their own faults.
+//!
+//! Every seed can thus afford several trials. Except for `auto-rejoin`, the file operations of
+//! these roles are tested only with real servers.
 
 mod adoption;
 mod etcd_cluster;

@@ -4,6 +4,10 @@
 //! Events are recorded as they happen. Lasting conditions are evaluated on demand, and sampled on
 //! each tick and whenever a fault changes them.
 //!
+//! An exemption for a whole run would hide the bugs that only produce errors or exits. So each new
+//! kind of delay or loss must record its cause. Replication lag counts as a cause of delay, because
+//! the progress checks bound it.
+//!
 //! Invariant: no cause is taken from a server's assessment of its own health. Roles and log
 //! positions come from Raft, and other checks verify them.
 

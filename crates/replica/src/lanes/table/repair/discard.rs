@@ -2,7 +2,8 @@
 //! snapshot in its place.
 //!
 //! Such a follower never receives the deletions that would free its disk. It keeps asking the other
-//! members whether their data would fit without its table.
+//! members whether their data would fit without its table. It has no space for a second table, so
+//! it restarts without the first.
 //!
 //! Invariants:
 //! - a table is discarded only while a quorum of *other* voters permits it. Each has a newer table,
