@@ -11,7 +11,10 @@ use std::{
 use futures::future::join_all;
 use kvraft_proto::{
     etcdserverpb::{kv_server::*, *},
-    kvraft::v1::{CloseRequest, CloseResponse, OpenRequest, OpenResponse, session_server::*},
+    kvraft::v1::{
+        CloseRequest, CloseResponse, OpenRequest, OpenResponse, SetQuotaRequest, SetQuotaResponse,
+        quotas_server::*, session_server::*,
+    },
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Runtime, sync::oneshot};
@@ -96,6 +99,7 @@ impl Fake {
         let (incoming, address) = listen();
         let server = Server::builder()
             .add_service(KvServer::new(self.clone()))
+            .add_service(QuotasServer::new(self.clone()))
             .add_service(SessionServer::new(self.clone()));
         tokio::spawn(server.serve_with_incoming_shutdown(incoming, stopped));
         address
@@ -144,6 +148,13 @@ impl Session for Fake {
 
     async fn close(&self, _: Request<CloseRequest>) -> RpcResult<CloseResponse> {
         self.next_reply().perform(CloseResponse::default()).await
+    }
+}
+
+#[tonic::async_trait]
+impl Quotas for Fake {
+    async fn set(&self, _: Request<SetQuotaRequest>) -> RpcResult<SetQuotaResponse> {
+        self.next_reply().perform(SetQuotaResponse::default()).await
     }
 }
 
@@ -501,4 +512,16 @@ fn prefix_ends() {
     assert_eq!(&prefix_end(b"a\xff")[..], b"b");
     assert_eq!(&prefix_end(b"\xff")[..], b"\0");
     assert_eq!(&prefix_end(b"")[..], b"\0");
+}
+
+/// The first attempt may have set the quota, even though the retry is rejected.
+#[tokio::test]
+async fn quota_change_rejected_after_leader_change_has_unknown_outcome() {
+    let rejected = Reply::Fail(Code::InvalidArgument, "etcdserver: user name is empty");
+    let fake = Fake::with([rejected.clone(), LEADER_CHANGED, rejected]);
+    let client = plain(&[&fake.start()]);
+    let error = client.set_quota("a/", Some(1)).await.unwrap_err();
+    assert!(matches!(error, Error::Refused { .. }), "{error:?}");
+    let error = client.set_quota("a/", Some(1)).await.unwrap_err();
+    assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
 }

@@ -24,7 +24,8 @@ impl Client {
         size_bytes_max: Option<u64>,
     ) -> Result<SetQuotaResponse, Error> {
         let request = SetQuotaRequest { prefix: prefix.into(), size_bytes_max };
-        self.call(Kind::Repeatable, request, rpc!(QuotasClient::new, set)).await
+        let pending = self.begin(Kind::Repeatable, false).mark_write();
+        pending.run(request, rpc!(QuotasClient::new, set)).await
     }
 
     /// Lists the quotas and their usage, ordered by prefix.
