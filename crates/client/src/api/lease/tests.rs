@@ -238,3 +238,10 @@ async fn lock_with_revoked_lease_returns_lease_lost() {
     let error = lease.lock("name").await.unwrap_err();
     assert!(matches!(error, Error::LeaseLost { id: 7 }), "{error:?}");
 }
+
+#[test]
+fn ttl_is_rounded_up_without_overflow() {
+    assert_eq!(super::seconds_of(SECOND), 1);
+    assert_eq!(super::seconds_of(SECOND + Duration::from_nanos(1)), 2);
+    assert_eq!(super::seconds_of(Duration::MAX), i64::MAX);
+}
