@@ -137,10 +137,15 @@ pub fn force_new_cluster(
     let identity = Identity { cluster, member: found.member, members: members.clone(), directory };
     let last = entries.last().map_or(found.last, Entry::position);
     kvraft_store::form_new_cluster(disk, opened, &identity, hard_state, &entries)?;
-    let term = hard_state.term;
-    let attested = last.index;
-    let has_lost_end = false;
-    Ok(Survey { cluster, members, term, last, attested, has_lost_end, ..found })
+    Ok(Survey {
+        cluster,
+        members,
+        term: hard_state.term,
+        last,
+        attested: last.index,
+        has_lost_end: false,
+        ..found
+    })
 }
 
 /// Opens a directory for use outside its cluster. Fails if its state is missing.

@@ -52,7 +52,9 @@ pub(super) fn bytes_field(message: &[u8], wanted: u64) -> Option<&[u8]> {
 
 /// The numbers in a message's first three fields, and the bytes in field `payload`.
 pub(super) fn numbers_and_bytes(message: &[u8], payload: u64) -> Option<([u64; 3], &[u8])> {
-    let [mut first, mut second, mut third] = [0; 3];
+    let mut first = 0;
+    let mut second = 0;
+    let mut third = 0;
     let mut data = &[][..];
     let read = fields(message, |number, field| match (number, field) {
         (1, Field::Number(value)) => first = value,

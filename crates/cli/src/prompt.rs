@@ -337,9 +337,9 @@ impl Prompt {
                 }
                 _ = ticks.tick() => {
                     if self.is_terminal {
-                        let client = &self.client;
                         let endpoint = self.client.preferred();
-                        eprintln!("no response yet, trying {endpoint}, {}", session_text(client));
+                        let session = session_text(&self.client);
+                        eprintln!("no response yet, trying {endpoint}, {session}");
                     }
                 }
             }

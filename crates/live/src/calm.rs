@@ -31,8 +31,8 @@ pub fn calm_scenario(seed: u64, servers: u64) -> Scenario {
         let mut number = 0;
         while now_ms < SECONDS * 1_000 {
             let pause = prng.between(PAUSE_MS.0, PAUSE_MS.1);
-            now_ms = now_ms + pause;
-            number = number + 1;
+            now_ms += pause;
+            number += 1;
             let key =
                 prng.pick(&["apple", "pear", "plum", "cherry"]).expect("the list is not empty");
             let after = format!("client {client} after 0.{pause:03}s");

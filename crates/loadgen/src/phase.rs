@@ -58,8 +58,12 @@ pub(crate) fn micros(time: Duration) -> u64 {
 
 impl Tally {
     fn new() -> Self {
-        let (errors, elapsed) = Default::default();
-        Self { reads: latencies(), writes: latencies(), errors, elapsed }
+        Self {
+            reads: latencies(),
+            writes: latencies(),
+            errors: BTreeMap::new(),
+            elapsed: Duration::ZERO,
+        }
     }
 }
 
@@ -129,10 +133,14 @@ impl Schedule {
     /// tokio's timer is too coarse for this: its resolution of 1 ms is about as long as a whole
     /// request.
     pub(crate) fn start(start: Instant, duration: Duration, rate: Option<NonZeroU32>) -> Arc<Self> {
-        let due = Semaphore::new(0);
-        let taken_count = 0.into();
-        let late_count = 0.into();
-        let schedule = Arc::new(Self { start, duration, rate, due, taken_count, late_count });
+        let schedule = Arc::new(Self {
+            start,
+            duration,
+            rate,
+            due: Semaphore::new(0),
+            taken_count: 0.into(),
+            late_count: 0.into(),
+        });
         if let Some(rate) = rate {
             let schedule = Arc::clone(&schedule);
             std::thread::spawn(move || schedule.pace(rate));

@@ -416,11 +416,15 @@ impl Violation {
     /// Creates a violation that refers to no event, node or operation.
     #[must_use]
     pub fn new(at: u64, check: impl Into<Arc<str>>, text: impl Into<Arc<str>>) -> Self {
-        let check = check.into();
-        let text = text.into();
-        let nodes = Vec::new();
-        let operations = Vec::new();
-        Self { at, event: None, nodes, check, text, summary: None, operations }
+        Self {
+            at,
+            event: None,
+            nodes: Vec::new(),
+            check: check.into(),
+            text: text.into(),
+            summary: None,
+            operations: Vec::new(),
+        }
     }
 }
 
@@ -428,9 +432,15 @@ impl Event {
     /// Creates an event without fields, cause or changes.
     #[must_use]
     pub fn new(at: u64, node: NodeId, kind: impl Into<Name>) -> Self {
-        let fields = Vec::new();
-        let changes = Vec::new();
-        Self { at, node, kind: kind.into(), fields, cause: None, fate: None, changes }
+        Self {
+            at,
+            node,
+            kind: kind.into(),
+            fields: Vec::new(),
+            cause: None,
+            fate: None,
+            changes: Vec::new(),
+        }
     }
 
     pub(crate) fn field(&self, name: &str) -> Option<&Value> {

@@ -203,9 +203,11 @@ fn row(one: &Probe, report: &Report) -> [String; 11] {
         Ok(status) => status,
         Err(failure) => {
             let role = if one.is_running() { "responding" } else { "not responding" }.to_owned();
-            let [version, size, term, applied, sync, rtt] = Default::default();
-            let cause = failure.cause.clone();
-            return [name, endpoint, role, id, version, size, term, applied, sync, rtt, cause];
+            // The columns between the id and the errors stay empty.
+            let mut cells = <[String; 11]>::default();
+            cells[..4].clone_from_slice(&[name, endpoint, role, id]);
+            cells[10].clone_from(&failure.cause);
+            return cells;
         }
     };
     let role = match status.is_learner {

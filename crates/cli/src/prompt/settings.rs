@@ -48,8 +48,7 @@ impl Settings {
         let endpoints = self.endpoints.clone();
         let user = ClientUser::from_file(self.user.clone(), self.password_file.clone());
         let coord = self.coord.clone();
-        let dial_timeout = self.dial_timeout;
-        Connection::new(endpoints, coord, dial_timeout, self.command_timeout, user)
+        Connection::new(endpoints, coord, self.dial_timeout, self.command_timeout, user)
     }
 }
 

@@ -108,11 +108,15 @@ impl<'h, 'a> Converter<'h, 'a> {
                 states.learn(server_id, nodes[usize::from(history.place(place).0)]);
             }
         }
-        let events = BTreeMap::new();
-        let tokens = BTreeMap::new();
-        let operations = BTreeMap::new();
-        let by_client_name = BTreeMap::new();
-        Self { history, nodes, states, events, tokens, operations, by_client_name }
+        Self {
+            history,
+            nodes,
+            states,
+            events: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            operations: BTreeMap::new(),
+            by_client_name: BTreeMap::new(),
+        }
     }
 
     fn add(&mut self, place: u32, run: &mut Run) {

@@ -81,8 +81,13 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new() -> Self {
-        let (table, removing) = Default::default();
-        let mut cluster = Self { kv: Kv::new(), table, removing, now_ms: 0, history: Vec::new() };
+        let mut cluster = Self {
+            kv: Kv::new(),
+            table: MemoryTable::default(),
+            removing: RemovalQueue::default(),
+            now_ms: 0,
+            history: Vec::new(),
+        };
         cluster.apply(Request::RaiseVersion { version: Versions::OF_BUILD.newest });
         cluster
     }

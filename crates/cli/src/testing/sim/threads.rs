@@ -27,9 +27,13 @@ impl Threads {
     pub(super) fn new(count: Option<u64>, time_limit: Duration) -> Self {
         let cores = || thread::available_parallelism().map_or(1, NonZero::get) as u64;
         let count = count.unwrap_or_else(cores);
-        let started = Instant::now();
-        let cpu_started = ProcessTime::now();
-        Self { count, is_interrupted: Arc::default(), started, cpu_started, time_limit }
+        Self {
+            count,
+            is_interrupted: Arc::default(),
+            started: Instant::now(),
+            cpu_started: ProcessTime::now(),
+            time_limit,
+        }
     }
 
     /// Returns the CPU time that the whole process has used since the start.
