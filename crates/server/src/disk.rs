@@ -99,6 +99,7 @@ impl RealDisk {
             let root = Root::open(&folder)?.locked()?;
             // The volatile disk of a killed process leaves files whose names were never durable.
             own_files::clear_folder(&folder, HIDDEN_DIRECTORY)?;
+            // Complete a layout change, adoption or restore that was interrupted.
             if layout::is_moving(directory) {
                 // If the move is undone, the server reports why when it tries again.
                 drop(layout::complete_move(directory)?);
@@ -228,7 +229,9 @@ impl Disk for RealDisk {
         let full = self.full(dir);
         let listed = self.root.child(dir).and_then(|directory| directory.list());
         let mut names = listed.map_err(|error| failure("list", &full, &error))?;
-        names.retain(|name| !(dir.is_empty() && NON_STORE_NAMES.contains(&name.as_str())));
+        if dir.is_empty() {
+            names.retain(|name| !NON_STORE_NAMES.contains(&name.as_str()));
+        }
         Ok(names)
     }
 
@@ -333,8 +336,10 @@ impl Drop for RealFile {
     /// Closes a removed segment on a thread of its own. That frees its blocks, which takes
     /// milliseconds, and its last user is often the thread that sends heartbeats or syncs the log.
     fn drop(&mut self) {
-        if self.path.extension().is_some_and(|extension| extension == "rec" || extension == "seg")
-            && self.file.metadata().is_ok_and(|it| it.nlink() == 0 && it.len() >= 1 << 20)
+        let is_segment = self.path.extension().is_some_and(|it| it == "rec" || it == "seg");
+        let is_large_and_removed = |it: fs::Metadata| it.nlink() == 0 && it.len() >= 1 << 20;
+        if is_segment
+            && self.file.metadata().is_ok_and(is_large_and_removed)
             && let Ok(placeholder) = File::open("/dev/null")
         {
             let file = std::mem::replace(&mut self.file, placeholder);
@@ -434,6 +439,7 @@ impl DiskFile for RealFile {
     }
 }
 
+/// Converts an OS error to a [`DiskError`] that names the operation and the path.
 pub(crate) fn failure(operation: &'static str, path: &Path, error: &io::Error) -> DiskError {
     let kind = match error.kind() {
         io::ErrorKind::NotFound => DiskErrorKind::NotFound,
@@ -470,6 +476,7 @@ fn remove_durably(path: &Path) -> Result<(), DiskError> {
     sync_directory(parent_of(path))
 }
 
+/// Adds the new path to the error of a rename.
 fn with_target(error: DiskError, target: &Path) -> DiskError {
     DiskError { detail: format!("to {}: {}", target.display(), error.detail), ..error }
 }
@@ -499,6 +506,7 @@ fn make_unsynced(directory: &Path) -> Result<Vec<&Path>, DiskError> {
     Ok(missing)
 }
 
+/// The directory that contains `path`, which is "." for a bare name.
 fn parent_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,

@@ -24,7 +24,10 @@ pub(super) fn sync_each<T: Sync>(
             }
         }
         sync(first)?;
-        threads.into_iter().try_for_each(|it| it.join().unwrap_or_else(|it| resume_unwind(it)))
+        for thread in threads {
+            thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+        }
+        Ok(())
     })
 }
 

@@ -60,6 +60,7 @@ impl Directory {
     pub(super) fn create_dir(&self, name: &str) -> io::Result<bool> {
         match rustix::fs::mkdirat(self, name, Mode::RWXU) {
             Ok(()) => self.give_to_owner(name),
+            // Opening fails if the existing entry is not a directory.
             Err(Errno::EXIST) => return Self::open_in(self, name.as_ref()).map(|_| false),
             Err(error) => return Err(error.into()),
         }

@@ -73,6 +73,7 @@ pub(crate) enum Converted {
 }
 
 impl EtcdDirectory {
+    /// Locks etcd's database, and undoes a commit that stopped before its commit point.
     pub(crate) fn open(data_dir: &Path) -> Result<Self, DiskError> {
         let member = data_dir.join(MEMBER);
         let snap = member.join(SNAP);
@@ -91,6 +92,7 @@ impl EtcdDirectory {
         if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
             return refuse("etcd or another process is using its database: stop it first");
         }
+        // The commit renames `snap`, which cannot cross file systems.
         let device = |metadata: io::Result<fs::Metadata>| metadata.ok().map(|it| it.dev());
         if device(snap.symlink_metadata()) != device(member.metadata()) {
             return refuse("member/snap is a mount point: mount that volume at 'member' instead");
@@ -99,7 +101,9 @@ impl EtcdDirectory {
         let adopted = member.join(ADOPTED);
         if exists(&adopted) {
             // etcd may have run since, so the copy must be checked and agreed on again.
-            if !fs::read_dir(adopted.join(COLLECTED)).is_ok_and(|mut it| it.next().is_none()) {
+            let collected = fs::read_dir(adopted.join(COLLECTED));
+            let has_collected_nothing = collected.is_ok_and(|mut entries| entries.next().is_none());
+            if !has_collected_nothing {
                 return refuse(
                     "etcd has run here after an interrupted adoption, which left its earlier files \
                      in member/kvraft.adopted/etcd or in etcd-before-kvraft. Put the files to \
@@ -134,9 +138,9 @@ impl EtcdDirectory {
         cancelled: &CancellationToken,
     ) -> Result<EtcdData, DiskError> {
         let unreadable = |error: BackupError| {
-            let next = "start etcd again, and stop it cleanly. If that fails or does not help, \
-                        replace this member, or restore a backup";
-            refusal(&self.data_dir, &format_args!("etcd's data is unreadable: {error}; {next}"))
+            let advice = "start etcd again, and stop it cleanly. If that fails or does not help, \
+                          replace this member, or restore a backup";
+            refusal(&self.data_dir, &format_args!("etcd's data is unreadable: {error}; {advice}"))
         };
         let file = EtcdFile::open(&self.database).map_err(unreadable)?;
         let wal_dir = wal_dir.map_or_else(|| self.member.join(WAL), Path::to_owned);
@@ -157,10 +161,10 @@ impl EtcdDirectory {
         self.records_size_bytes.get_or_init(|| digest.size_bytes);
         let members = Some(summary.members).filter(|members| !members.infos.is_empty());
         let members = members.map(|draft| draft.finish()).transpose().map_err(|error| {
-            let next = "start etcd again, and change its members";
+            let advice = "start etcd again, and change its members";
             refusal(
                 &self.data_dir,
-                &format_args!("etcd's members are unsupported: {error}; {next}"),
+                &format_args!("etcd's members are unsupported: {error}; {advice}"),
             )
         })?;
         let alarms = file.alarms().map_err(unreadable)?;
@@ -177,8 +181,9 @@ impl EtcdDirectory {
             is_contradicted: false,
             staged: None,
         };
+        // Reuse an earlier process's copy only if it was made from the same state of etcd's files.
         let record = fs::read_to_string(self.member.join(STAGING).join(RECORD)).unwrap_or_default();
-        let seed = record.strip_prefix(&origin(&data)).and_then(|it| it.strip_suffix('\n'));
+        let seed = record.strip_prefix(&record_prefix(&data)).and_then(|it| it.strip_suffix('\n'));
         data.staged = seed.and_then(|seed| seed.parse().ok());
         Ok(data)
     }
@@ -223,6 +228,7 @@ impl EtcdDirectory {
             DiskError { kind: DiskErrorKind::Failed, operation: "convert", path, detail }
         };
         let size = self.records_size_bytes.get().copied().unwrap_or_default();
+        // A peer's database must be the one that it reported, and must continue the local one.
         if let Some(fetched) = &fetched {
             let file = EtcdFile::open(fetched).map_err(failed)?;
             let progress = &mut track("comparing etcd's databases", 2 * size, cancelled);
@@ -252,7 +258,8 @@ impl EtcdDirectory {
             kvraft_backup::verify_without_hash(disk, &restored, progress)
         };
         with_background_sync(&disk, |disk| write(disk).map_err(failed))?;
-        finish_copy(&disk, &format!("{}{seed}\n", origin(own))).map(|()| Converted::Staged)
+        finish_copy(&disk, &format!("{}{seed}\n", record_prefix(own)))?;
+        Ok(Converted::Staged)
     }
 
     /// Writes an empty copy for a learner.
@@ -269,6 +276,7 @@ impl EtcdDirectory {
         sync_directory(&self.member)?;
         let snap = self.member.join(SNAP);
         let collected = self.member.join(ADOPTED).join(COLLECTED);
+        // This move is the commit point. Opening the directory then completes the adoption.
         move_durably(&snap, &collected.join(SNAP)).map_err(|it| failure("move", &snap, &it))?;
         RealDisk::open(&self.data_dir).map(drop)
     }
@@ -279,7 +287,7 @@ fn state_of(file: &EtcdFile<'_>, digest: Digest) -> EtcdState {
 }
 
 /// The beginning of [`RECORD`], which changes if etcd runs again.
-fn origin(data: &EtcdData) -> String {
+fn record_prefix(data: &EtcdData) -> String {
     let (cluster, member) = data.ids.unwrap_or_default();
     let EtcdState { index, checksum, .. } = data.state;
     format!("{cluster:x} {member:x} {index} {checksum:x} {} ", data.last_request)
@@ -333,6 +341,8 @@ pub(super) fn complete_adoption(data_dir: &Path, member: &Path) -> Result<(), Di
     sync_directory(member)
 }
 
+/// Puts the copy's guard in the place of etcd's `snap` and `wal`, and moves etcd's files to
+/// [`ETCD_DIRECTORY`]. Skips the steps that an interrupted call has completed.
 fn move_etcd_files(data_dir: &Path, member: &Path) -> Result<(), DiskError> {
     let adopted = member.join(ADOPTED);
     let collected = adopted.join(COLLECTED);
@@ -358,6 +368,7 @@ fn move_etcd_files(data_dir: &Path, member: &Path) -> Result<(), DiskError> {
     let mut target = unused_name(data_dir);
     let mut result = move_durably(&collected, &target);
     if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
+        // `member` is a volume of its own, so the files must stay on it.
         target = unused_name(member);
         result = move_durably(&collected, &target);
     }
@@ -374,6 +385,7 @@ fn move_durably(from: &Path, to: &Path) -> io::Result<()> {
     [to, from].iter().try_for_each(|path| File::open(super::parent_of(path))?.sync_all())
 }
 
+/// The path of [`ETCD_DIRECTORY`] in `folder`, with a number appended if that name is taken.
 fn unused_name(folder: &Path) -> PathBuf {
     let numbered = (2_u64..).map(|number| format!("{ETCD_DIRECTORY}.{number}"));
     let mut paths =

@@ -95,10 +95,12 @@ pub(crate) fn update(member: &Path, wanted: Form) -> Result<(), DiskError> {
 pub(crate) fn create(member: &Path, form: Form) -> Result<(), DiskError> {
     let staging = member.join(STAGING);
     let mut changed = vec![parent_of(member).to_owned(), member.to_owned()];
-    if [SNAP, WAL, STAGING].iter().any(|name| exists(&member.join(name))) {
+    let has_leftovers = [SNAP, WAL, STAGING].iter().any(|name| exists(&member.join(name)));
+    if has_leftovers {
         sync_each(&changed, |folder| sync_directory(folder))?;
         return write(member, form);
     }
+    // Build both entries in the staging folder, so that all their syncs can run concurrently.
     let snap = staging.join(SNAP);
     let folders = match form {
         Form::File => vec![staging.join(WAL)],
@@ -129,6 +131,7 @@ pub(crate) fn write(member: &Path, wanted: Form) -> Result<(), DiskError> {
     if has_etcd_snap(member) || (wanted == Form::File && has_other_files(&snap)) {
         return Err(failure("replace", &snap, &io::Error::other("it holds other files")));
     }
+    // `snap` must exist before the staging entry is removed, or the guard would count as deleted.
     if !exists(&snap) {
         write_file(&snap)?;
     }
@@ -141,7 +144,8 @@ pub(crate) fn write(member: &Path, wanted: Form) -> Result<(), DiskError> {
         Form::File => write_file(path),
         Form::Folder => write_folder(&path.join(ACCESS_TEST)).and_then(|()| write_folder(path)),
     };
-    if snap.is_dir() == (wanted == Form::Folder) {
+    let has_wanted_form = snap.is_dir() == (wanted == Form::Folder);
+    if has_wanted_form {
         write_snap(&snap)?;
     } else {
         write_snap(&staging)?;
@@ -160,7 +164,8 @@ pub(super) fn remove(member: &Path) -> Result<(), DiskError> {
     let staging = member.join(STAGING);
     remove_durably(&staging)?;
     for path in [WAL, SNAP].map(|name| member.join(name)) {
-        if path.is_file() || (exists(&path.join(MARKER)) && !has_other_files(&path)) {
+        let is_guard = path.is_file() || (exists(&path.join(MARKER)) && !has_other_files(&path));
+        if is_guard {
             rename(&path, &staging)?;
             sync_directory(member)?;
             remove_durably(&staging)?;
@@ -175,6 +180,7 @@ pub(super) fn release(member: &Path) -> Result<(), DiskError> {
     entries.iter().try_for_each(|(folder, name)| remove_durably(&member.join(folder).join(name)))
 }
 
+/// Whether `folder` has an entry that is not part of the guard.
 fn has_other_files(folder: &Path) -> bool {
     let mut entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.any(|entry| entry.file_name() != MARKER && entry.file_name() != ACCESS_TEST)

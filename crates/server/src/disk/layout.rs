@@ -45,6 +45,7 @@ pub(super) const FORCED_TEXT: &[u8] = b"force-new-cluster was set at the last st
 /// The folder that becomes `member` once all files have moved into it.
 pub(super) const MOVING: &str = "member.kvraft-move";
 
+/// Whether the name is in use. Unlike [`Path::exists`], this is true for a dangling link.
 pub(super) fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()
 }
@@ -57,12 +58,14 @@ fn server_files(folder: &Path) -> Vec<String> {
     names
 }
 
+/// Whether `folder` directly contains an entry that may belong to a member's store.
 pub(super) fn has_data(folder: &Path) -> bool {
     ["identity", "journal", "table", "records"]
         .iter()
         .any(|name| own_files::may_hold_data(folder, name))
 }
 
+/// Whether `folder` contains the data of a replaced member.
 fn has_old_data(folder: &Path) -> bool {
     exists(&folder.join(REPLACED_DIRECTORY)) || exists(&folder.join(STAGING_DIRECTORY))
 }
@@ -78,7 +81,8 @@ pub(crate) fn state_directory(data_dir: &Path) -> Result<PathBuf, DiskError> {
         || has_old_data(&member)
         || guard::is_present(&member)
         || is_committing(&member);
-    match (has_data(data_dir) || is_moving(data_dir), is_in_member) {
+    let is_flat = has_data(data_dir) || is_moving(data_dir);
+    match (is_flat, is_in_member) {
         (true, true) => Err(refusal(
             data_dir,
             &format_args!(
@@ -100,6 +104,8 @@ pub(super) fn readable_directory(data_dir: &Path) -> Result<PathBuf, DiskError> 
     Ok(pending.find(|it| exists(&it.join("identity"))).unwrap_or(folder))
 }
 
+/// Whether `member` holds etcd's files that are not adopted. A WAL beside kvraft's data does not
+/// count, because one on a volume of its own stays there after an adoption.
 fn has_etcd_files(data_dir: &Path) -> bool {
     let member = data_dir.join(MEMBER);
     let has_only_wal = guard::has_etcd_wal(&member) && !has_data(&member) && !has_old_data(&member);
@@ -123,38 +129,37 @@ pub(crate) fn check(data_dir: &Path, member_directory: bool) -> Result<(), DiskE
     let is_flat = folder == data_dir;
     let snap = member.join(SNAP);
     let has_guard = if is_flat { member.is_file() } else { guard::is_present(&member) };
-    let is_bare = !has_data(&folder) && !has_old_data(&folder);
+    let lacks_data = !has_data(&folder) && !has_old_data(&folder);
     let data = data_dir.display();
     let member_path = member.display();
-    let problem = if is_moving(data_dir) || is_committing(&member) {
+    // Opening the directory completes these operations, so their partial state is expected.
+    if is_moving(data_dir) || is_committing(&member) {
         return Ok(());
-    } else if holds_etcd_data(data_dir) && !member_directory {
+    }
+    let has_store_in_member = !is_flat && exists(&member.join("identity")) && has_journal(&member);
+    let problem = if holds_etcd_data(data_dir) && !member_directory {
         Refusal::EtcdData.to_string()
-    } else if has_etcd_files(data_dir) && !is_bare && !is_flat {
+    } else if has_etcd_files(data_dir) && !lacks_data && !is_flat {
         format!(
             "{member_path} holds both kvraft's data and etcd's folder 'snap'. To serve etcd's, as \
              after a restore, keep only 'snap' and 'wal' in it. To serve kvraft's, move those two \
              away, and create the empty file {}",
             snap.display()
         )
-    } else if has_etcd_files(data_dir) && !is_bare && member_directory {
+    } else if has_etcd_files(data_dir) && !lacks_data && member_directory {
         format!(
             "it holds kvraft's data directly in {data}, and etcd's in {member_path}. To serve \
              etcd's, as after a restore, move all other entries of {data} away, or use 'kvraft \
              import'. To serve kvraft's, check whether clients have written to etcd, and move \
              {member_path} away"
         )
-    } else if is_bare && has_guard {
+    } else if lacks_data && has_guard {
         format!(
             "it is an incomplete copy: {member_path} holds only kvraft's guard against etcd, and \
              no data. Copy the whole data directory, or restore a backup. To start without any \
              data, delete {member_path}"
         )
-    } else if !is_flat
-        && guard::is_deleted(&member)
-        && exists(&member.join("identity"))
-        && has_journal(&member)
-    {
+    } else if has_store_in_member && guard::is_deleted(&member) {
         format!(
             "{} was deleted or emptied, as by a script that resets etcd, but kvraft's data is \
              beside it. To start without any data, delete all of {member_path}. To keep the data, \
@@ -180,6 +185,7 @@ pub(crate) fn create_member_directory(data_dir: &Path) -> Result<(), DiskError> 
         return Ok(());
     }
     remove_guard(data_dir, data_dir)?;
+    // The folder `journal` makes `state_directory` choose `member` from now on.
     make_unsynced(&data_dir.join(MEMBER).join("journal"))?;
     own_files::remove_lock(data_dir)
 }
@@ -198,11 +204,11 @@ pub(crate) fn write_flat_guard(data_dir: &Path) {
 
 /// Removes the guard of the server that keeps its files in `folder`.
 pub(super) fn remove_guard(data_dir: &Path, folder: &Path) -> Result<(), DiskError> {
-    match data_dir.join(MEMBER) {
-        _ if folder != data_dir => guard::remove(folder),
-        path if path.is_file() => remove_durably(&path),
-        _ => Ok(()),
+    if folder != data_dir {
+        return guard::remove(folder);
     }
+    let flat_guard = data_dir.join(MEMBER);
+    if flat_guard.is_file() { remove_durably(&flat_guard) } else { Ok(()) }
 }
 
 /// Whether `force-new-cluster` was set at the last start.
@@ -229,6 +235,7 @@ pub(crate) fn set_forced(data_dir: &Path, is_forced: bool) -> Result<(), DiskErr
     disk.sync_dir("")
 }
 
+/// Whether a change from the flat to the member layout has begun, and is not complete.
 pub(super) fn is_moving(data_dir: &Path) -> bool {
     exists(&data_dir.join(MOVING))
 }

@@ -135,6 +135,8 @@ pub(crate) fn delete_replaced(kept: &Path, _: DeleteProof) -> Result<(), DiskErr
     remove_if_empty(kept)
 }
 
+/// Collects the member's files in [`STAGING_DIRECTORY`], and renames that to
+/// [`REPLACED_DIRECTORY`].
 fn move_files(data_dir: &Path) -> io::Result<()> {
     let staging = data_dir.join(STAGING_DIRECTORY);
     let kept = data_dir.join(REPLACED_DIRECTORY);
@@ -164,10 +166,13 @@ fn supersede(folder: &Path) -> io::Result<()> {
     sync(parent_of(folder))
 }
 
+/// Removes a file or a folder with its contents, if it exists. Does not sync.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    removed
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 fn sync(folder: &Path) -> io::Result<()> {

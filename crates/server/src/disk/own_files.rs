@@ -75,7 +75,8 @@ pub(super) fn may_hold_data(folder: &Path, name: &str) -> bool {
         _ => {
             let files = list(&path);
             let is_other = |file: &String| file != LOST_AND_FOUND && !is_own_name(name, file);
-            path.is_file() || (!files.is_empty() && files.iter().all(is_other))
+            let has_only_other_files = !files.is_empty() && files.iter().all(is_other);
+            path.is_file() || has_only_other_files
         }
     };
     exists(&path) && !is_unrelated
@@ -210,6 +211,7 @@ fn origin_of_folder(folder: &Path, name: &str) -> Origin {
     }
 }
 
+/// Whether the server has created this file, judged by its first bytes and by the files beside it.
 fn is_own_file(folder: &Path, name: &str, signature: Signature) -> io::Result<bool> {
     let path = folder.join(name);
     if !path.metadata()?.is_file() {
@@ -222,8 +224,9 @@ fn is_own_file(folder: &Path, name: &str, signature: Signature) -> io::Result<bo
     }
     // A restore creates its marker before any other file.
     if Signature::is_blank(&head) && name != RESTORE_MARKER_PATH {
-        let has_outlasted = KEPT_AT_REJOIN.contains(&name) && exists(&folder.join(LOCK_FILE));
-        return Ok(has_outlasted || may_have_blank_files(folder));
+        let is_from_earlier_member =
+            KEPT_AT_REJOIN.contains(&name) && exists(&folder.join(LOCK_FILE));
+        return Ok(is_from_earlier_member || may_have_blank_files(folder));
     }
     if signature.matches(&head) {
         return Ok(true);
@@ -255,6 +258,7 @@ fn has_member(folder: &Path) -> bool {
         || is_recognized("table")
 }
 
+/// Whether the member in `folder` may have begun with other members, and so has the file `peers`.
 fn has_initial_peers(folder: &Path) -> bool {
     let Ok(disk) = RealDisk::inspect_folder(folder) else { return false };
     match kvraft_store::read_identity(&disk) {
@@ -278,6 +282,7 @@ fn is_own_name(folder: &str, name: &str) -> bool {
     }
 }
 
+/// Reads as much of a regular file as a [`Signature`] needs.
 fn read_head(path: &Path) -> io::Result<Vec<u8>> {
     // Opening a named pipe would block.
     if !path.metadata()?.is_file() {

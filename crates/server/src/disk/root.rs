@@ -109,6 +109,7 @@ impl Root {
                 return Err(moved(&self.path.join(name)));
             }
         }
+        // Without the lock file, a second process could lock the directory too.
         if let Some(mut lock) = self.lock.as_ref().map(acquire)
             && self.look_up_lock(&lock) == Lookup::Missing
             && let Ok(new) = self.take_lock()
@@ -155,9 +156,9 @@ const LOCK_REPLACED: &str = "the file LOCK was replaced, so another process may 
 /// Builds the error for a locked directory, with the holder's process id if known.
 fn locked_error(directory: &Path, lock: &mut File) -> DiskError {
     let mut holder = String::new();
-    let known = lock.take(32).read_to_string(&mut holder).is_ok();
+    let is_readable = lock.take(32).read_to_string(&mut holder).is_ok();
     let holder = match holder.trim().parse::<u32>() {
-        Ok(pid) if known => format!(" (pid {pid})"),
+        Ok(pid) if is_readable => format!(" (pid {pid})"),
         _ => String::new(),
     };
     DiskError {

@@ -55,7 +55,7 @@ impl StagedRestore {
         let disk = RealDisk::open(data_dir)?;
         let folder = folder_in(data_dir);
         let (directory, copy) = read_record(&folder)?.unwrap_or_else(|| (random_u64() | 1, None));
-        let copy = copy.filter(|_| exists(&folder.join(COPY)));
+        let copy = if exists(&folder.join(COPY)) { copy } else { None };
         let mut staged = Self { data_dir: data_dir.to_owned(), disk, folder, directory, copy };
         if copy.is_none() {
             make_directory(&staged.folder)?;
@@ -78,6 +78,7 @@ impl StagedRestore {
     }
 
     pub(crate) fn discard_copy(&mut self) -> Result<(), DiskError> {
+        // The record must stop naming the copy before any of its files is deleted.
         if self.copy.is_some() {
             self.write_record(None)?;
         }
@@ -118,7 +119,8 @@ impl StagedRestore {
     /// `member`.
     pub(crate) fn commit(self, wants_member_directory: bool, form: Form) -> Result<(), DiskError> {
         self.check_location()?;
-        let (copy, Self { data_dir, disk, folder, .. }) = (self.copy_path(), self);
+        let copy = self.copy_path();
+        let Self { data_dir, disk, folder, .. } = self;
         let member = data_dir.join(MEMBER);
         let is_flat = !wants_member_directory && !member.is_dir();
         // An interrupted format leaves files without data.
@@ -142,6 +144,7 @@ impl StagedRestore {
         clean_up(&data_dir)
     }
 
+    /// Replaces [`RECORD`] atomically and durably.
     fn write_record(&mut self, copy: Option<RestoredCopy>) -> Result<(), DiskError> {
         let mut body = Writer::new();
         body.u8(RECORD_VERSION).u64(self.directory);
@@ -179,14 +182,16 @@ pub(crate) fn abandon(data_dir: &Path) -> Result<(), DiskError> {
     own_files::remove_lock(disk.path())
 }
 
-/// The copy must be on the file system of `member`, which may be a volume of its own.
+/// The path of [`RESTORE_DIRECTORY`]. It must be on the file system of `member`, which may be a
+/// volume of its own.
 fn folder_in(data_dir: &Path) -> PathBuf {
     let outer = data_dir.join(RESTORE_DIRECTORY);
     let member = data_dir.join(MEMBER);
     if member.is_dir() && !exists(&outer) { member.join(RESTORE_DIRECTORY) } else { outer }
 }
 
-/// A damaged record counts as missing, so the restore starts over.
+/// Reads the directory id and the copy. A damaged record counts as missing, so the restore starts
+/// over.
 fn read_record(folder: &Path) -> Result<Option<(u64, Option<RestoredCopy>)>, DiskError> {
     let file = match RealFile::open(folder.join(RECORD)) {
         Err(error) if error.kind == DiskErrorKind::NotFound => return Ok(None),

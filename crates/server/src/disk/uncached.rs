@@ -17,6 +17,8 @@ pub(super) fn read(file: &File, offset: u64, size: usize) -> Option<io::Result<V
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC;
     let direct = File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);
+    // Read whole blocks into an aligned part of the buffer, and then trim it to the requested
+    // bytes.
     let skipped = usize::try_from(offset % ALIGNMENT as u64).ok()?;
     let aligned_size = (skipped + size).next_multiple_of(ALIGNMENT);
     let mut buffer = vec![0; aligned_size + ALIGNMENT];

@@ -328,13 +328,14 @@ impl Names {
         dirs
     }
 
+    /// Performs a change on the real disk, without a sync.
     fn apply(&mut self, change: Change) -> Result<(), DiskError> {
         match change {
-            Change::Link { path, node } => self.put(path, &node),
+            Change::Link { path, node } => self.publish_file(path, &node),
             Change::Rename { source, target, node } => {
                 let is_durable = self.durable.get(&source).is_some_and(|it| Arc::ptr_eq(it, &node));
                 if !is_durable {
-                    return self.put(target, &node);
+                    return self.publish_file(target, &node);
                 }
                 self.preserve_if_open(&target)?;
                 let location = self.real_path(&target);
@@ -352,12 +353,12 @@ impl Names {
                 let location = self.real_path(&path);
                 fs::remove_file(&location).map_err(|error| failure("remove", &location, &error))
             }
-            Change::MakeDir { path } => self.put_directory(&path),
+            Change::MakeDir { path } => self.publish_directory(&path),
         }
     }
 
     /// Gives a file its durable name, and atomically replaces any file with that name.
-    fn put(&mut self, path: String, node: &Arc<Node>) -> Result<(), DiskError> {
+    fn publish_file(&mut self, path: String, node: &Arc<Node>) -> Result<(), DiskError> {
         self.preserve_if_open(&path)?;
         let location = self.real_path(&path);
         let mut source = node.location.lock().clone();
@@ -387,7 +388,8 @@ impl Names {
         Ok(())
     }
 
-    fn put_directory(&mut self, path: &str) -> Result<(), DiskError> {
+    /// Moves a hidden directory to its durable name, and updates the locations of its files.
+    fn publish_directory(&mut self, path: &str) -> Result<(), DiskError> {
         let location = self.real_path(path);
         rename(&self.locations[path], &location)?;
         for (inner, node) in &self.durable {

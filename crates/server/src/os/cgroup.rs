@@ -42,22 +42,25 @@ fn parse_limit(text: &str) -> Option<u64> {
 /// The lowest limit of the process's group and its visible ancestors. For the formats of `mount`
 /// and `groups`, see proc_pid_mountinfo(5) and cgroups(7).
 fn limit_in_mount(mount: &str, groups: &str, read: impl Fn(&Path) -> String) -> Option<u64> {
-    let (place, system) = mount.split_once(" - ")?;
-    let (controller, files) = match system.split(' ').next()? {
+    // A mount is `ID PARENT DEVICE ROOT MOUNT_POINT OPTIONS - TYPE SOURCE OPTIONS`.
+    let (location, file_system) = mount.split_once(" - ")?;
+    let (controller, files) = match file_system.split(' ').next()? {
         // The kernel stalls a process above `memory.high`.
         "cgroup2" => ("", &["memory.max", "memory.high"][..]),
         // `memory.stat` includes the ancestors that a container cannot see.
         "cgroup" => ("memory", &["memory.limit_in_bytes", "memory.stat"][..]),
         _ => return None,
     };
+    // A group is `ID:CONTROLLERS:PATH`. With cgroup v2, the list of controllers is empty.
     let group = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
         controllers.split(',').any(|it| it == controller).then_some(Path::new(path))
     })?;
     let unescape = |path: &str| path.replace("\\040", " ").replace("\\134", "\\");
-    let mut paths = place.split(' ').skip(3).map(unescape);
+    let mut paths = location.split(' ').skip(3).map(unescape);
     let root = paths.next()?;
     let mount_point = paths.next()?;
+    // The mount shows only the groups below `root`.
     let folders = group.strip_prefix(root).ok()?.ancestors();
     let folders = folders.map(|folder| Path::new(&mount_point).join(folder));
     let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));

@@ -27,8 +27,8 @@ pub(crate) fn open_files_max() -> usize {
 
 /// Maximum number of client connections that leaves enough descriptors for the server.
 pub(crate) fn clients_max(open_files_max: usize) -> usize {
-    let own = OWN_FILES_MAX + open_files_max / SEGMENT_SHARE_DIVISOR;
-    open_files_max - own.min(open_files_max / 2)
+    let reserved = OWN_FILES_MAX + open_files_max / SEGMENT_SHARE_DIVISOR;
+    open_files_max - reserved.min(open_files_max / 2)
 }
 
 /// Maximum number of incoming peer connections that have not completed their handshake.

@@ -64,7 +64,7 @@ struct Queue {
     writing_size_bytes: usize,
     dropped: Dropped,
     /// The last attempt to write has failed.
-    failing: bool,
+    is_failing: bool,
     describe: DescribeLoss,
 }
 
@@ -101,14 +101,14 @@ impl Output {
             waiting: Vec::new(),
             writing_size_bytes: 0,
             dropped: Dropped::default(),
-            failing: false,
+            is_failing: false,
             describe: describe_loss,
         };
         let shared = Arc::new(Shared { queue: Mutex::new(queue), changed: Condvar::new() });
         let writing = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name(thread.to_owned());
         // Ignore an error: without threads, the server fails to start anyway.
-        drop(thread.spawn(move || writing.write_all(to)));
+        drop(thread.spawn(move || writing.run_writer(to)));
         Self { shared }
     }
 
@@ -119,7 +119,7 @@ impl Output {
 
     /// Waits until all lines are written, with a timeout. Returns at once if writes are failing.
     pub fn flush(&self) {
-        let is_busy = |queue: &mut Queue| !queue.failing && queue.has_more();
+        let is_busy = |queue: &mut Queue| !queue.is_failing && queue.has_more();
         self.shared.changed.wait_while_for(&mut self.shared.queue.lock(), is_busy, FLUSH_TIME_MAX);
     }
 
@@ -146,7 +146,8 @@ impl Shared {
         let mut queue = self.queue.lock();
         let size = queue.waiting.len() + queue.writing_size_bytes + lines.len();
         // After a drop, keep dropping until the loss is reported, so that the log has a single gap.
-        if size > WAITING_SIZE_BYTES_MAX || queue.dropped != Dropped::default() {
+        let is_dropping = queue.dropped != Dropped::default();
+        if size > WAITING_SIZE_BYTES_MAX || is_dropping {
             queue.dropped.line_count += 1;
             queue.dropped.size_bytes += lines.len() as u64;
         } else {
@@ -157,7 +158,7 @@ impl Shared {
     }
 
     /// The thread's loop; it never ends.
-    fn write_all(&self, mut to: impl Write) {
+    fn run_writer(&self, mut to: impl Write) {
         loop {
             let lines = self.take();
             let mut written = 0;
@@ -172,8 +173,11 @@ impl Shared {
                     Err(ErrorKind::WouldBlock) => Some(POLL_INTERVAL),
                     Err(_) => Some(RETRY_INTERVAL),
                 };
-                self.record_progress(lines.len() - written, wait == Some(RETRY_INTERVAL));
-                wait.into_iter().for_each(std::thread::sleep);
+                let is_failing = wait == Some(RETRY_INTERVAL);
+                self.record_progress(lines.len() - written, is_failing);
+                if let Some(wait) = wait {
+                    std::thread::sleep(wait);
+                }
             }
         }
     }
@@ -192,10 +196,10 @@ impl Shared {
         lines
     }
 
-    fn record_progress(&self, writing_size_bytes: usize, failing: bool) {
+    fn record_progress(&self, writing_size_bytes: usize, is_failing: bool) {
         let mut queue = self.queue.lock();
         queue.writing_size_bytes = writing_size_bytes;
-        queue.failing = failing;
+        queue.is_failing = is_failing;
         drop(queue);
         self.changed.notify_all();
     }

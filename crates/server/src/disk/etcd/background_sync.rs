@@ -51,6 +51,7 @@ pub(super) fn with_background_sync(
     let (jobs, receiver) = mpsc::sync_channel(PENDING_COUNT_MAX);
     let has_failed = AtomicBool::new(false);
     let run = |job| match job {
+        // The files of failed work are discarded, so they need no sync.
         _ if has_failed.load(Ordering::SeqCst) => Ok(()),
         Job::File(shared) => {
             shared.is_queued.store(false, Ordering::SeqCst);

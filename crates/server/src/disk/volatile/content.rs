@@ -33,9 +33,9 @@ impl Content {
     }
 
     /// Opens the real file, if this was not done yet.
-    pub(super) fn load(&mut self, place: &Path) -> Result<(), DiskError> {
+    pub(super) fn load(&mut self, path: &Path) -> Result<(), DiskError> {
         if self.file.is_none() {
-            let file = RealFile::open(place.to_path_buf())?;
+            let file = RealFile::open(path.to_path_buf())?;
             self.size = file.size()?;
             self.valid = self.size;
             self.file = Some(file);
@@ -81,13 +81,14 @@ impl Content {
     }
 
     pub(super) fn set_len(&mut self, size: u64) -> Result<(), DiskError> {
+        // Forget the bytes beyond the new end, so that they read as zero if the file grows again.
         if size < self.size {
             let (block, at) = locate(size);
             if at > 0 && self.dirty.contains_key(&block) {
                 self.dirty_block(block)?[at..].fill(0);
             }
-            let kept = if at == 0 { block } else { block + 1 };
-            self.dirty.split_off(&kept);
+            let kept_block_count = if at == 0 { block } else { block + 1 };
+            self.dirty.split_off(&kept_block_count);
             self.valid = self.valid.min(size);
         }
         self.size = size;
@@ -97,6 +98,8 @@ impl Content {
     /// Writes the dirty blocks and the size to the real file, and syncs it.
     pub(super) fn sync(&mut self) -> Result<(), DiskError> {
         let file = self.file();
+        // Truncate first, so that bytes that were cut off do not reappear in a file that grew
+        // again.
         if file.size()? != self.valid {
             file.set_len(self.valid)?;
         }
@@ -122,13 +125,14 @@ impl Content {
     /// Reads synced bytes from the real file. Bytes at or beyond the offset `self.valid` read as
     /// zero.
     fn read_synced(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
-        let there = self.valid.saturating_sub(offset).min(buffer.len() as u64);
-        let there = usize::try_from(there).expect("at most the buffer");
-        self.file().read_at(offset, &mut buffer[..there])?;
-        buffer[there..].fill(0);
+        let synced_size = self.valid.saturating_sub(offset).min(buffer.len() as u64);
+        let synced_size = usize::try_from(synced_size).expect("at most the buffer");
+        self.file().read_at(offset, &mut buffer[..synced_size])?;
+        buffer[synced_size..].fill(0);
         Ok(())
     }
 
+    /// Returns a block for writing. The first call copies its synced bytes into memory.
     fn dirty_block(&mut self, block: u64) -> Result<&mut Block, DiskError> {
         if !self.dirty.contains_key(&block) {
             let mut bytes = Box::new([0; BLOCK_SIZE]);
