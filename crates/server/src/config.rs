@@ -50,7 +50,7 @@ pub use self::{
     unix_url::UnixUrl,
 };
 pub(crate) use self::{
-    address::{is_of_this_machine, listen_address, strip_http_scheme},
+    address::{is_local_address, listen_address, strip_http_scheme},
     ids::{is_derived_cluster, normalized_id, unsalted_cluster_id},
     listen::{ListenAddress, TlsMode, default_client_address},
     log_filter::parse_filter,
@@ -392,7 +392,8 @@ impl ServerConfig {
     pub fn validate(&self) -> Result<(), ConfigError> {
         let mut ids: Vec<_> = self.members.iter().map(|member| member.id).collect();
         ids.sort_unstable();
-        if ids.first() == Some(&MemberId::ZERO) || ids.windows(2).any(|pair| pair[0] == pair[1]) {
+        let has_duplicate = ids.windows(2).any(|pair| pair[0] == pair[1]);
+        if ids.first() == Some(&MemberId::ZERO) || has_duplicate {
             return Err(ConfigError::Members("ids must be unique and positive"));
         }
         self.validate_addresses()?;
@@ -424,6 +425,7 @@ impl ServerConfig {
         }
         parse_filter(&self.log_level)?;
         self.limits.validate()?;
+        // Convert Raft's errors to ones that name the keys of the configuration file.
         self.raft().validate().map_err(|error| match error {
             kvraft_raft::ConfigError::Timing(heartbeat, election) => {
                 ConfigError::Timing { heartbeat, election }
@@ -475,6 +477,7 @@ impl ServerConfig {
         })
     }
 
+    /// This server's entry in the configured member list.
     fn own(&self) -> Option<&MemberConfig> {
         self.members.iter().find(|member| member.id == self.member)
     }
@@ -505,8 +508,7 @@ impl ServerConfig {
     /// enable TLS, otherwise the client settings.
     #[must_use]
     pub fn outward_tls(&self) -> TlsSettings {
-        let [peer, client] = [&self.peer_tls, &self.client_tls];
-        let tls = if peer.is_server_secure() { peer } else { client };
+        let tls = if self.peer_tls.is_server_secure() { &self.peer_tls } else { &self.client_tls };
         // `allowed_cn` applies only to peers, and a self-signed certificate cannot be verified.
         let skip_verify = tls.skip_verify || tls.self_signed;
         TlsSettings { allowed_cn: Vec::new(), skip_verify, ..tls.clone() }

@@ -98,7 +98,7 @@ pub(crate) fn strip_http_scheme(url: &str) -> &str {
 }
 
 /// Whether this is a loopback address, a wildcard or a Unix socket.
-pub(crate) fn is_of_this_machine(address: &str) -> bool {
+pub(crate) fn is_local_address(address: &str) -> bool {
     let ip = address.parse::<SocketAddr>().map(|address| address.ip());
     ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) || address.parse::<UnixUrl>().is_ok()
 }

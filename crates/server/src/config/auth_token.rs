@@ -58,26 +58,26 @@ impl FromStr for AuthToken {
             time_to_live: TIME_TO_LIVE_DEFAULT,
         };
         for part in parts {
-            let wrong = || AuthTokenError(format!("{part:?} is not a jwt option"));
-            let (key, value) = part.split_once('=').ok_or_else(wrong)?;
+            let unknown_option = || AuthTokenError(format!("{part:?} is not a jwt option"));
+            let (key, value) = part.split_once('=').ok_or_else(unknown_option)?;
             match key {
                 "sign-method" => value.clone_into(&mut jwt.sign_method),
                 "pub-key" => jwt.public_key = Some(value.into()),
                 "priv-key" => jwt.private_key = Some(value.into()),
                 "ttl" => {
                     let time = units::parse_time(value);
-                    let wrong = |error| AuthTokenError(format!("ttl: {error}"));
-                    jwt.time_to_live = time.map_err(wrong)?;
+                    let invalid_ttl = |error| AuthTokenError(format!("ttl: {error}"));
+                    jwt.time_to_live = time.map_err(invalid_ttl)?;
                 }
-                _ => return Err(wrong()),
+                _ => return Err(unknown_option()),
             }
         }
         if jwt.sign_method.parse::<Algorithm>().is_err() {
             let text = format!("{:?} is not a supported sign-method", jwt.sign_method);
             return Err(AuthTokenError(text));
         }
-        let is_secret = jwt.sign_method.starts_with("HS");
-        match (is_secret, &jwt.public_key, &jwt.private_key) {
+        let is_hmac = jwt.sign_method.starts_with("HS");
+        match (is_hmac, &jwt.public_key, &jwt.private_key) {
             (true, _, None) => {
                 Err(AuthTokenError("an HS sign-method needs priv-key, the secret".to_owned()))
             }
@@ -103,6 +103,7 @@ impl fmt::Display for AuthToken {
 }
 
 impl AuthToken {
+    /// The paths of the configured keys.
     pub(super) fn files(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let files = match self {
             Self::Simple => [None, None],

@@ -141,7 +141,7 @@ impl Limits {
 
     /// Checks each limit. An error names the key.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        let numbers = [
+        let must_be_positive = [
             ("table-cache-size", self.table_cache_size),
             ("checkpoint-size", self.checkpoint_size),
             ("overlay-size", self.overlay_size),
@@ -157,40 +157,43 @@ impl Limits {
             ("max-request-bytes", self.max_request_bytes),
             ("max-txn-ops", self.max_txn_ops),
         ];
-        if let Some((key, _)) = numbers.iter().find(|(_, number)| *number == 0) {
-            return Err(limit(key, 0, "is too small: at least 1"));
+        if let Some((key, _)) = must_be_positive.iter().find(|(_, number)| *number == 0) {
+            return Err(limit_error(key, 0, "is too small: at least 1"));
         }
-        if size(self.max_request_bytes) > REQUEST_SIZE_BYTES_CEILING {
+        if to_usize(self.max_request_bytes) > REQUEST_SIZE_BYTES_CEILING {
             let number = self.max_request_bytes;
-            return Err(limit("max-request-bytes", number, "is too large: at most 32MiB"));
+            return Err(limit_error("max-request-bytes", number, "is too large: at most 32MiB"));
         }
-        if size(self.max_txn_ops) > TXN_OPS_CEILING {
-            return Err(limit("max-txn-ops", self.max_txn_ops, "is too large: at most 65536"));
+        if to_usize(self.max_txn_ops) > TXN_OPS_CEILING {
+            let text = "is too large: at most 65536";
+            return Err(limit_error("max-txn-ops", self.max_txn_ops, text));
         }
         if self.journal_segment_size < SEGMENT_SIZE_MIN {
             let number = self.journal_segment_size;
-            return Err(limit("journal-segment-size", number, "is too small: at least 4KiB"));
+            return Err(limit_error("journal-segment-size", number, "is too small: at least 4KiB"));
         }
         if self.journal_segment_size > SEGMENT_SIZE_MAX {
             let number = self.journal_segment_size;
-            return Err(limit("journal-segment-size", number, "is too large: at most 1GiB"));
+            return Err(limit_error("journal-segment-size", number, "is too large: at most 1GiB"));
         }
-        if (ENTRY_SIZE_BYTES_MAX as u64) < self.append_size {
+        if self.append_size > ENTRY_SIZE_BYTES_MAX as u64 {
             let text = "exceeds the maximum entry size, 1638400 bytes";
-            return Err(limit("append-size", self.append_size, text));
+            return Err(limit_error("append-size", self.append_size, text));
         }
         if self.overlay_size < self.checkpoint_size {
             let text = "is less than checkpoint-size, so no checkpoint would ever start";
-            return Err(limit("overlay-size", self.overlay_size, text));
+            return Err(limit_error("overlay-size", self.overlay_size, text));
         }
         if self.snapshot_rate < SNAPSHOT_RATE_MIN {
-            return Err(limit("snapshot-rate", self.snapshot_rate, "is too small: at least 64KiB"));
+            let text = "is too small: at least 64KiB";
+            return Err(limit_error("snapshot-rate", self.snapshot_rate, text));
         }
         if self.watch_progress_notify_interval < PROGRESS_INTERVAL_MIN {
-            return Err(limit("watch-progress-notify-interval", 0, "is too short: at least 100ms"));
+            let text = "is too short: at least 100ms";
+            return Err(limit_error("watch-progress-notify-interval", 0, text));
         }
         if self.checkpoint_interval.is_zero() {
-            return Err(limit("checkpoint-interval", 0, "is too short: at least 1ms"));
+            return Err(limit_error("checkpoint-interval", 0, "is too short: at least 1ms"));
         }
         Ok(())
     }
@@ -203,7 +206,7 @@ impl Limits {
             retained_size_bytes: self.retained_size,
             reserve_size_bytes: self.disk_reserve,
             quota_size_bytes: self.quota,
-            cache_size_bytes: size(self.table_cache_size),
+            cache_size_bytes: to_usize(self.table_cache_size),
             ..Options::default()
         }
     }
@@ -221,8 +224,8 @@ impl Limits {
             reserve_size_bytes: self.disk_reserve,
             snapshot_rate: self.snapshot_rate,
             request_limits: RequestLimits {
-                size_bytes_max: size(self.max_request_bytes),
-                txn_ops_max: size(self.max_txn_ops),
+                size_bytes_max: to_usize(self.max_request_bytes),
+                txn_ops_max: to_usize(self.max_txn_ops),
             },
             ..NodeOptions::default()
         }
@@ -232,9 +235,9 @@ impl Limits {
     #[must_use]
     pub fn machine(&self) -> MachineOptions {
         MachineOptions {
-            checkpoint_size_bytes: size(self.checkpoint_size),
+            checkpoint_size_bytes: to_usize(self.checkpoint_size),
             checkpoint_interval: self.checkpoint_interval,
-            overlay_size_bytes_max: size(self.overlay_size),
+            overlay_size_bytes_max: to_usize(self.overlay_size),
             ..MachineOptions::default()
         }
     }
@@ -242,22 +245,22 @@ impl Limits {
     /// The memory limit for pending client requests, in bytes.
     #[must_use]
     pub fn waiting_size_max(&self) -> usize {
-        size(self.waiting_size)
+        to_usize(self.waiting_size)
     }
 
     /// The memory limit for unread responses, in bytes.
     #[must_use]
     pub fn unread_size_max(&self) -> usize {
-        size(self.unread_size)
+        to_usize(self.unread_size)
     }
 
     pub(super) fn set_raft(&self, raft: &mut kvraft_raft::Config) {
-        raft.append_size_bytes_max = size(self.append_size);
-        raft.inflight_count_max = size(self.inflight_appends);
-        raft.inflight_bytes_max = size(self.inflight_size);
-        raft.window_bytes_max = size(self.log_window_size);
-        raft.apply_bytes_max = size(self.applying_size);
-        raft.uncommitted_bytes_max = size(self.uncommitted_size);
+        raft.append_size_bytes_max = to_usize(self.append_size);
+        raft.inflight_count_max = to_usize(self.inflight_appends);
+        raft.inflight_bytes_max = to_usize(self.inflight_size);
+        raft.window_bytes_max = to_usize(self.log_window_size);
+        raft.apply_bytes_max = to_usize(self.applying_size);
+        raft.uncommitted_bytes_max = to_usize(self.uncommitted_size);
     }
 }
 
@@ -266,12 +269,12 @@ fn request_count_max(size_bytes_max: usize) -> usize {
     size_bytes_max.saturating_add(URGENT_SIZE_BYTES_MAX) / REQUEST_OVERHEAD_BYTES
 }
 
-fn limit(key: &'static str, number: u64, why: &'static str) -> ConfigError {
+fn limit_error(key: &'static str, number: u64, why: &'static str) -> ConfigError {
     ConfigError::Limit { key, number, why }
 }
 
 /// Converts a limit to `usize`. Saturates, since a limit beyond the address space is never reached.
-fn size(number: u64) -> usize {
+fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 

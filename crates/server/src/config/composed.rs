@@ -17,11 +17,13 @@ pub(super) fn normalize(file: ConfigFile, identity: Option<&Identity>) -> Config
     }
     let composed = map_names(&file, |text| text.nfc().collect());
     let decomposed = map_names(&file, |text| text.nfd().collect());
-    let is_kept = |file: &ConfigFile| identity.is_some_and(|of| has_derived_ids(of, file));
+    let matches_directory =
+        |file: &ConfigFile| identity.is_some_and(|stored| has_derived_ids(stored, file));
     let mut spellings = [composed.clone(), file, decomposed].into_iter();
-    spellings.find(is_kept).unwrap_or(composed)
+    spellings.find(matches_directory).unwrap_or(composed)
 }
 
+/// Returns a copy of `file` with `spell` applied to every name and to the cluster token.
 fn map_names(file: &ConfigFile, spell: impl Fn(&str) -> String) -> ConfigFile {
     let mut file = file.clone();
     let names = file.members.iter_mut().map(|member| &mut member.name);
@@ -36,6 +38,6 @@ fn has_derived_ids(identity: &Identity, file: &ConfigFile) -> bool {
     let Some(token) = &file.cluster_token else { return false };
     let id = |given: Option<u64>, name: &str| given.unwrap_or_else(|| derived_id(token, name));
     let mut members = file.members.iter().map(|member| id(member.id, &member.name));
-    id(file.cluster, "") == identity.cluster.0
-        && (file.members.is_empty() || members.any(|id| id == identity.member.0))
+    let has_member = file.members.is_empty() || members.any(|id| id == identity.member.0);
+    has_member && id(file.cluster, "") == identity.cluster.0
 }

@@ -274,7 +274,10 @@ impl ConfigFile {
     /// # Errors
     /// [`ConfigError`], which names the file, the line and the key.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        Ok(Self::read_by(path, |text| Ok((Self::parse(text)?, ServerOptions::default())))?.0)
+        let (file, _) = Self::read_with_parser(path, |text| {
+            Ok((Self::parse(text)?, ServerOptions::default()))
+        })?;
+        Ok(file)
     }
 
     /// Reads a file with any keys, as `kvraft server` does.
@@ -282,10 +285,10 @@ impl ConfigFile {
     /// # Errors
     /// As [`Self::read`].
     pub fn read_with_options(path: &Path) -> Result<(Self, ServerOptions), ConfigError> {
-        Self::read_by(path, options::parse_file)
+        Self::read_with_parser(path, options::parse_file)
     }
 
-    fn read_by(
+    fn read_with_parser(
         path: &Path,
         parse: fn(&str) -> Result<(Self, ServerOptions), toml::de::Error>,
     ) -> Result<(Self, ServerOptions), ConfigError> {
@@ -293,10 +296,11 @@ impl ConfigFile {
             .map_err(|error| ConfigError::Read { path: path.to_path_buf(), error })?;
         let (mut file, mut options) = parse(&text).map_err(|error| ConfigError::Parse {
             path: path.to_path_buf(),
-            hint: lookalike(&text, &error).unwrap_or_else(|| hint(error.message()))
+            hint: lookalike_hint(&text, &error).unwrap_or_else(|| hint(error.message()))
                 + &problems::summary(&text),
             error: Box::new(error),
         })?;
+        // Paths in the file are relative to its folder, not to the working directory.
         if let Some(parent) = path.parent() {
             options.resolve_paths(parent);
             file.data_dir = parent.join(&file.data_dir);
@@ -340,10 +344,9 @@ impl ConfigFile {
         let (key, value) =
             key_and_value.split_once('=').ok_or_else(|| failed("expected KEY=VALUE"))?;
         let key = key.trim();
-        let value = value.trim();
-        let text =
-            || toml::Value::String(key_and_value.split_once('=').map_or("", |(_, v)| v).into());
-        let value = parse_value(value).unwrap_or_else(text);
+        let value = parse_value(value.trim()).unwrap_or_else(|| toml::Value::String(value.into()));
+        // Change the settings as a TOML table, so that the file's parser checks the key and the
+        // value.
         let mut table =
             toml::Table::try_from(&*self).map_err(|error| failed(&error.to_string()))?;
         let mut parts = key.split('.');
@@ -372,7 +375,11 @@ impl ConfigFile {
                 let unquoted = parse_value(value).map(units::text_of);
                 options.set(key, unquoted.as_deref().unwrap_or(value))
             }
-            Some((key, _)) => self.set(key_and_value).map(|()| options.0.named_limits.add(key)),
+            Some((key, _)) => {
+                self.set(key_and_value)?;
+                options.0.named_limits.add(key);
+                Ok(())
+            }
             None => self.set(key_and_value),
         }
     }
@@ -385,6 +392,7 @@ impl ConfigFile {
         normalize(self, stored).fill_in()
     }
 
+    /// Derives the omitted ids and defaults, and validates the result.
     fn fill_in(mut self) -> Result<ServerConfig, ConfigError> {
         let (client_tls, peer_tls) = tls::resolve(&mut self)?;
         let token = self.cluster_token.as_deref();
@@ -394,12 +402,12 @@ impl ConfigFile {
             .collect();
         let members = members?;
         let member = own_id(self.member, self.name.as_deref(), &members)?;
-        let derived = token.map_or(DEFAULT_CLUSTER, |token| derived_id(token, ""));
-        let listed = members.iter().any(|entry| entry.id == member);
+        let derived_cluster = token.map_or(DEFAULT_CLUSTER, |token| derived_id(token, ""));
+        let is_listed = members.iter().any(|entry| entry.id == member);
         let config = with_shared_fields!(self => ServerConfig {
             member,
-            name: self.name.filter(|_| !listed).unwrap_or_default(),
-            cluster: ClusterId(self.cluster.unwrap_or(derived)),
+            name: if is_listed { String::new() } else { self.name.unwrap_or_default() },
+            cluster: ClusterId(self.cluster.unwrap_or(derived_cluster)),
             fail_over_jitter: self
                 .fail_over_jitter
                 .unwrap_or_else(|| default_jitter().min(self.election_timeout)),
@@ -515,22 +523,25 @@ fn parse_value(text: &str) -> Option<toml::Value> {
 
 /// Returns a hint if the failing line has a typographic quote or space, as pasted from word
 /// processors and web pages.
-fn lookalike(text: &str, error: &toml::de::Error) -> Option<String> {
+fn lookalike_hint(text: &str, error: &toml::de::Error) -> Option<String> {
     let (before, rest) = text.split_at_checked(error.span()?.start)?;
     let line = before.rsplit('\n').next()?.chars().chain(rest.lines().next()?.chars());
-    let is_odd =
+    let is_typographic =
         |letter: &char| "“”„‘’".contains(*letter) || (letter.is_whitespace() && !letter.is_ascii());
-    let odd = line.into_iter().find(is_odd)?;
-    let plain = if odd.is_whitespace() { "a plain space" } else { "a straight quote" };
-    let number = u32::from(odd);
+    let found = line.into_iter().find(is_typographic)?;
+    let plain = if found.is_whitespace() { "a plain space" } else { "a straight quote" };
+    let number = u32::from(found);
     Some(format!("\nthis line has the character U+{number:04X}: did you mean {plain}?"))
 }
 
 /// Suggests a similar key if the parser met an unknown one.
 pub(super) fn hint(message: &str) -> String {
+    if !message.contains("unknown field") {
+        return String::new();
+    }
+    // serde's message has the unknown key and then all known ones, each in backticks.
     let quoted: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
-    let Some((unknown, known)) = quoted.split_first().filter(|_| message.contains("unknown field"))
-    else {
+    let Some((unknown, known)) = quoted.split_first() else {
         return String::new();
     };
     let is_top_level = known.contains(&"data-dir");
@@ -548,8 +559,8 @@ pub(super) fn hint(message: &str) -> String {
 pub(super) fn suggest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> String {
     // If the unknown key is a prefix of a known one, their edit distance counts as 1.
     let distance = |key: &str| if key.starts_with(unknown) { 1 } else { levenshtein(unknown, key) };
-    let near = known.map(|key| (distance(key), key)).min();
-    match near {
+    let closest = known.map(|key| (distance(key), key)).min();
+    match closest {
         Some((distance, key)) if distance <= unknown.len() / 2 => {
             format!("\ndid you mean `{key}`?")
         }

@@ -18,7 +18,7 @@ use unicode_normalization::UnicodeNormalization as _;
 use super::{
     ConfigFile, derived_id,
     file::{DEFAULT_CLUSTER, extend_hash},
-    is_of_this_machine,
+    is_local_address,
 };
 
 /// The part of a cluster's derived ids that depends on its initial peer addresses.
@@ -29,7 +29,9 @@ impl IdSalt {
     /// The salt that turns one id into the other, if there is one.
     #[must_use]
     pub fn between(one: u64, other: u64) -> Option<Self> {
-        ((one ^ other) & !SALT_MASK == 0).then_some(Self(one ^ other))
+        let difference = one ^ other;
+        let differs_only_in_salt = difference & !SALT_MASK == 0;
+        differs_only_in_salt.then_some(Self(difference))
     }
 
     /// Computes a new cluster's salt. The result must be stable, as all initial members must agree
@@ -49,7 +51,7 @@ impl IdSalt {
                 return Self::default();
             }
             let addresses: Vec<_> = member.peer.split(',').map(canonical_address).collect();
-            local_count += usize::from(addresses.iter().all(|it| is_of_this_machine(it)));
+            local_count += usize::from(addresses.iter().all(|it| is_local_address(it)));
             entries.extend(addresses.iter().map(|address| format!("{id}={address}")));
         }
         // If the list mixes local addresses (loopback, wildcard or Unix) with remote ones, each
@@ -69,12 +71,14 @@ impl IdSalt {
         // Try both the member id and the cluster id, because only a derived id reveals the salt.
         // The cluster id is not derived after a restore or recovery, nor is the id of a member that
         // was added later.
-        let names = file.members.iter().map(|member| &member.name).chain(&file.name);
-        let mut by_member = names
-            .filter(|_| file.cluster_token.is_some())
-            .filter_map(|name| Self::between(unsalted_id(file, name), identity.member.0));
-        let by_cluster = Self::between(unsalted_cluster_id(file), identity.cluster.0);
-        by_member.next().or(by_cluster).unwrap_or_default()
+        let mut names = file.members.iter().map(|member| &member.name).chain(&file.name);
+        let salt_for = |name: &String| Self::between(unsalted_id(file, name), identity.member.0);
+        if file.cluster_token.is_some()
+            && let Some(salt) = names.find_map(salt_for)
+        {
+            return salt;
+        }
+        Self::between(unsalted_cluster_id(file), identity.cluster.0).unwrap_or_default()
     }
 
     /// XORs `id` with the salt. Applying the same salt again restores the original id.

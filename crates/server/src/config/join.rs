@@ -46,8 +46,9 @@ impl JoinInfo {
             }
         }
         while draft.voters.len() > limits::VOTERS_MAX {
-            let earliest = draft.voters.pop_first();
-            earliest.and_then(|id| draft.infos.remove(&id));
+            if let Some(lowest) = draft.voters.pop_first() {
+                draft.infos.remove(&lowest);
+            }
         }
         Ok(Self { members: draft.finish().map_err(ConfigError::Join)? })
     }

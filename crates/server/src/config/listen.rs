@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use kvraft_base::{MemberInfo, limits::MEMBER_ADDRESSES_MAX};
 
-use super::{ConfigError, MemberConfig, ServerConfig, UnixUrl, is_of_this_machine};
+use super::{ConfigError, MemberConfig, ServerConfig, UnixUrl, is_local_address};
 
 /// The value of `listen_client` or `listen_peer` for a server that uses only Unix sockets. A file
 /// spells it `off`. It is the broadcast address, which cannot receive TCP connections.
@@ -22,7 +22,9 @@ impl ListenAddress {
         match (self, other) {
             (Self::Tcp(one), Self::Tcp(other)) => {
                 let are_wildcards = one.ip().is_unspecified() && other.ip().is_unspecified();
-                one.port() != 0 && (one == other || (are_wildcards && one.port() == other.port()))
+                let is_same_wildcard = are_wildcards && one.port() == other.port();
+                // With port 0, each socket gets a port of its own.
+                one.port() != 0 && (one == other || is_same_wildcard)
             }
             (Self::Unix(one), Self::Unix(other)) => one.path() == other.path(),
             _ => false,
@@ -32,11 +34,10 @@ impl ListenAddress {
     /// Whether this is a wildcard address that covers `other`, so that both cannot be bound.
     fn includes(&self, other: &Self) -> bool {
         let (Self::Tcp(wildcard), Self::Tcp(other)) = (self, other) else { return false };
-        wildcard.ip().is_unspecified()
-            && !other.ip().is_unspecified()
-            && wildcard.port() != 0
-            && wildcard.port() == other.port()
-            && (wildcard.is_ipv6() || other.is_ipv4())
+        let covers_host = wildcard.ip().is_unspecified() && !other.ip().is_unspecified();
+        let covers_family = wildcard.is_ipv6() || other.is_ipv4();
+        let has_same_port = wildcard.port() != 0 && wildcard.port() == other.port();
+        covers_host && covers_family && has_same_port
     }
 }
 
@@ -176,9 +177,9 @@ impl ServerConfig {
         // Do not advertise a loopback peer address that this server no longer listens on. It may be
         // left over from when this server was a single-member cluster.
         let listens_locally = !self.listen_peer_unix.is_empty()
-            || self.tcp_peer_addresses().any(|address| is_of_this_machine(&address.to_string()));
+            || self.tcp_peer_addresses().any(|address| is_local_address(&address.to_string()));
         if !listens_locally {
-            info.peer_addresses.retain(|address| !is_of_this_machine(address));
+            info.peer_addresses.retain(|address| !is_local_address(address));
         }
         for (addresses, listen, unix) in [
             (&mut info.peer_addresses, self.listen_peer, &self.listen_peer_unix),
@@ -197,7 +198,8 @@ const NEEDS_PEER_CERT: &str = "unixs:// needs peer-cert-file or peer-auto-tls";
 
 /// Returns the addresses to bind. Merges duplicates, and drops addresses that are covered by a
 /// wildcard with the same TLS mode. Wildcards come last, because `0.0.0.0` also binds IPv6, and
-/// would otherwise take the port of a listed IPv6 address.
+/// would otherwise take the port of a listed IPv6 address. Each `tcp` address comes with whether it
+/// uses TLS.
 fn listeners(
     tcp: impl Iterator<Item = (SocketAddr, bool)>,
     unix: &[UnixUrl],
@@ -225,8 +227,10 @@ fn listeners(
 /// Formats a main listen address for display. If TCP is off, shows the first Unix socket.
 #[must_use]
 pub fn describe_listen(address: SocketAddr, unix: &[UnixUrl]) -> String {
-    let socket = unix.first().filter(|_| address == LISTEN_OFF);
-    socket.map_or_else(|| address.to_string(), UnixUrl::to_string)
+    match unix.first() {
+        Some(socket) if address == LISTEN_OFF => socket.to_string(),
+        _ => address.to_string(),
+    }
 }
 
 /// The listen addresses that can be advertised as they are.
@@ -235,7 +239,7 @@ fn reachable(listen: SocketAddr, unix: &[UnixUrl]) -> Vec<String> {
         return unix.iter().take(MEMBER_ADDRESSES_MAX).map(UnixUrl::to_string).collect();
     }
     let is_reachable = !listen.ip().is_unspecified() && listen.port() != 0;
-    Vec::from_iter(is_reachable.then(|| listen.to_string()))
+    if is_reachable { vec![listen.to_string()] } else { Vec::new() }
 }
 
 /// The client address of a member that listens on a wildcard and advertises none: the host of its
@@ -245,7 +249,8 @@ pub(crate) fn default_client_address(peer_addresses: &[String], port: u16) -> St
         let is_wildcard = address.parse().is_ok_and(|it: SocketAddr| it.ip().is_unspecified());
         !is_wildcard && address.parse::<UnixUrl>().is_err()
     };
-    let best = peer_addresses.iter().filter(has_host).min_by_key(|it| is_of_this_machine(it));
+    // Prefer an address that other machines can reach.
+    let best = peer_addresses.iter().filter(has_host).min_by_key(|it| is_local_address(it));
     let host = best.and_then(|address| address.rsplit_once(':'));
     format!("{}:{port}", host.map_or("localhost", |(host, _)| host))
 }

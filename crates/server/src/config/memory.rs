@@ -10,6 +10,7 @@ use crate::os::cgroup;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryLimit(pub(super) Option<u64>);
 
+/// An accessor for one of the limits.
 type Field = fn(&mut Limits) -> &mut u64;
 
 /// The keys under `[limits]` whose defaults derive from the budget or the disk's size.
@@ -44,7 +45,7 @@ impl NamedLimits {
     /// files.
     pub(super) fn in_file(file: &toml::Table) -> Self {
         let named = DERIVED.map(|(key, _)| file.get("limits").and_then(|it| it.get(key)).is_some());
-        if !named.contains(&false) {
+        if named.iter().all(|is_named| *is_named) {
             return Self::default();
         }
         Self { derived: named, has_flight_recorder: file.contains_key(FLIGHT_RECORDER) }
@@ -107,15 +108,16 @@ impl Limits {
         // The reserve covers the last admitted value, in both the journal and the table.
         let written_bytes = self.max_request_bytes.saturating_mul(5) / 2;
         derived.disk_reserve = written_bytes.clamp(derived.disk_reserve, defaults.disk_reserve);
-        let overlay_size = self.overlay_size;
+        let original_overlay_size = self.overlay_size;
         for (is_named, (_, field)) in options.0.named_limits.derived.into_iter().zip(DERIVED) {
-            if !is_named && field(self) == field(&mut defaults) {
+            let is_explicit = is_named || field(self) != field(&mut defaults);
+            if !is_explicit {
                 *field(self) = *field(&mut derived);
             }
         }
         // Leave room for applying entries during a checkpoint of an explicit size.
         let needed = self.checkpoint_size.saturating_mul(2);
-        self.overlay_size = self.overlay_size.max(needed.min(overlay_size));
+        self.overlay_size = self.overlay_size.max(needed.min(original_overlay_size));
     }
 }
 

@@ -70,6 +70,7 @@ impl ServerOptions {
             return Err(failed("unknown option".to_owned(), suggest(key, keys())));
         };
         (option.set)(&mut self.0, value).map_err(|why| failed(why, String::new()))?;
+        // The value no longer comes from the configuration file.
         self.0.relative_paths.remove(key);
         Ok(())
     }

@@ -37,6 +37,7 @@ fn check(label: &str, key: &str, value: Value) -> Option<String> {
     file.insert(key.to_owned(), value);
     let error = options::parse_file(&file.to_string()).err()?;
     let message = error.message().trim_end();
+    // Omit serde's long list of the known keys.
     let cause = message.split(", expected one of").next().unwrap_or(message);
     Some(format!("{label}: {cause}{}", hint(message).replace('\n', "; ")))
 }

@@ -17,6 +17,7 @@ pub fn read_settings(path: &Path) -> io::Result<String> {
 }
 
 fn decode(bytes: Vec<u8>) -> Result<String, String> {
+    // UTF-16 begins with a byte-order mark, or with a character that has a zero byte.
     let is_utf_16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]);
     if is_utf_16 {
         return Err(

@@ -41,8 +41,8 @@ pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings
         ..TlsSettings::default()
     };
     protocol.check_versions().map_err(|error| {
-        let is_suite = !protocol.cipher_suites.is_empty();
-        let key = if is_suite { "cipher-suites:" } else { "tls-min-version:" };
+        let has_suites = !protocol.cipher_suites.is_empty();
+        let key = if has_suites { "cipher-suites:" } else { "tls-min-version:" };
         ConfigError::Tls { key, why: error.to_string() }
     })?;
     let client = TlsSettings {
@@ -82,8 +82,8 @@ fn version(key: &'static str, text: Option<String>) -> Result<Option<TlsVersion>
 
 /// Checks the dependencies between settings.
 pub(super) fn validate(client: &TlsSettings, peer: &TlsSettings) -> Result<(), ConfigError> {
-    check(&CLIENT, client)?;
-    check(&PEER, peer)?;
+    check_port(&CLIENT, client)?;
+    check_port(&PEER, peer)?;
     if peer.cert_file.is_some() && peer.trusted_ca_file.is_none() {
         let why = "needs peer-trusted-ca-file: servers check each other's certificates";
         return Err(ConfigError::Tls { key: PEER.cert, why: why.to_owned() });
@@ -100,7 +100,8 @@ pub(super) fn validate(client: &TlsSettings, peer: &TlsSettings) -> Result<(), C
     Ok(())
 }
 
-fn check(keys: &Keys, settings: &TlsSettings) -> Result<(), ConfigError> {
+/// Fails if one of a port's settings needs another one that is not set.
+fn check_port(keys: &Keys, settings: &TlsSettings) -> Result<(), ConfigError> {
     let needs = |key, other, why| {
         let why = format!("needs {other}: {why}");
         Err(ConfigError::Tls { key, why })

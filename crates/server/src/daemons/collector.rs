@@ -176,6 +176,8 @@ async fn accept(mut port: ServicePort, files: mpsc::Sender<Batch>, stop: Cancell
     drop(files.send(lost).await);
 }
 
+/// Serves one node's connection. Sets `identity` after the handshake, so that the caller has it
+/// even after an error.
 async fn receive_records(
     stream: Stream,
     nodes: &Mutex<Nodes>,
@@ -202,17 +204,17 @@ async fn receive_records(
             Frame::Bye => return Ok(()),
             _ => return Err(invalid_data("unexpected frame type")),
         };
-        let taken = records_in(&lines);
+        let parsed = parse_records(&lines);
         // Reserve queue space first, so that accepted records always reach the writer, in order.
         let permit =
             files.reserve().await.map_err(|_| io::Error::other("the trace files are closed"))?;
-        let taken = taken.and_then(|records| {
+        let appended = parsed.and_then(|records| {
             let mut nodes = nodes.lock();
             let (batch, own) = nodes.append(identity, session, records)?;
             permit.send(batch);
             Ok(own)
         });
-        match taken {
+        match appended {
             Ok(own) => writer.write(&Frame::Taken(own)).await?,
             Err(error) => {
                 writer.write(&Frame::Refused(error.to_string())).await?;
@@ -224,7 +226,7 @@ async fn receive_records(
 }
 
 /// Parses exactly one record per line.
-fn records_in(lines: &str) -> io::Result<Vec<Record>> {
+fn parse_records(lines: &str) -> io::Result<Vec<Record>> {
     let records = (1..).zip(lines.lines()).map(|(number, line)| Record::from_json(line, number));
     records.collect::<Result<_, _>>().map_err(|error| invalid_data(&error.to_string()))
 }

@@ -89,9 +89,9 @@ impl CoordConfig {
     /// # Errors
     /// A message that names the key.
     pub fn validate(&self) -> Result<(), String> {
-        let most = kvraft_base::limits::VOTERS_MAX;
-        if self.num_servers == 0 || self.num_servers > most {
-            return Err(format!("num-servers = {}: must be from 1 to {most}", self.num_servers));
+        let max = kvraft_base::limits::VOTERS_MAX;
+        if self.num_servers == 0 || self.num_servers > max {
+            return Err(format!("num-servers = {}: must be from 1 to {max}", self.num_servers));
         }
         if self.lost_msgs_thresh == 0 {
             return Err("lost-msgs-thresh = 0: must be at least 1".to_owned());
@@ -125,7 +125,7 @@ const LINES_MAX: usize = 64;
 /// Maximum number of queued inputs. Beyond this, connections wait.
 const INPUTS_MAX: usize = 1024;
 
-enum In {
+enum TaskInput {
     Opened(LinkId, mpsc::Sender<String>),
     /// A message and its tracing token.
     Message(LinkId, ToCoordinator, Option<String>),
@@ -226,41 +226,42 @@ struct CoordTask {
 }
 
 impl CoordTask {
-    async fn run(mut self, mut inputs: mpsc::Receiver<In>, tick: Duration) {
+    async fn run(mut self, mut inputs: mpsc::Receiver<TaskInput>, tick: Duration) {
         let began = StdInstant::now();
         let mut ticks = tokio::time::interval(tick.max(Duration::from_millis(1)));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut lies =
+        // Without `lie_interval`, this timer is never polled, so its period does not matter.
+        let mut false_hints =
             tokio::time::interval(self.lie_interval.unwrap_or(Duration::from_secs(3600)));
         let mut out = Vec::new();
         loop {
             let input = tokio::select! {
                 input = inputs.recv() => input,
-                _ = ticks.tick() => Some(In::Tick),
-                _ = lies.tick(), if self.lie_interval.is_some() => {
+                _ = ticks.tick() => Some(TaskInput::Tick),
+                _ = false_hints.tick(), if self.lie_interval.is_some() => {
                     self.send_false_hints();
                     continue;
                 }
             };
             let input = match input {
                 None => return,
-                Some(In::Opened(link, lines)) => {
+                Some(TaskInput::Opened(link, lines)) => {
                     self.links.insert(link, lines);
                     continue;
                 }
-                Some(In::Message(link, message, token)) => {
+                Some(TaskInput::Message(link, message, token)) => {
                     self.tracer.receive(token.as_deref());
                     if token.is_some() && matches!(message, ToCoordinator::GetLeader { .. }) {
                         self.tracing_clients.insert(link);
                     }
                     Input::Message(link, message)
                 }
-                Some(In::Closed(link)) => {
+                Some(TaskInput::Closed(link)) => {
                     self.links.remove(&link);
                     self.tracing_clients.remove(&link);
                     Input::Closed(link)
                 }
-                Some(In::Tick) => Input::Tick,
+                Some(TaskInput::Tick) => Input::Tick,
             };
             let elapsed = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
             self.coordinator.step(Instant(elapsed), input, &mut out);
@@ -282,8 +283,12 @@ impl CoordTask {
             }
             Output::Close(link) => drop(self.links.remove(&link)),
             Output::Event(event) => {
-                console_line(&event).inspect(|line| (self.print)(line));
-                trace_action(&event).inspect(|action| self.tracer.record(action));
+                if let Some(line) = console_line(&event) {
+                    (self.print)(&line);
+                }
+                if let Some(action) = trace_action(&event) {
+                    self.tracer.record(&action);
+                }
             }
         }
     }
@@ -292,6 +297,7 @@ impl CoordTask {
         with_token(if is_traced { self.tracer.token() } else { None }, line)
     }
 
+    /// Queues a line. If the queue is full, drops its sender, which closes the connection.
     fn send(&mut self, link: LinkId, line: String) {
         let Some(lines) = self.links.get(&link) else { return };
         if lines.try_send(line).is_err() {
@@ -314,7 +320,7 @@ fn is_server(link: LinkId) -> bool {
     link.0.is_multiple_of(2)
 }
 
-async fn accept(mut port: ServicePort, role: Role, inputs: mpsc::Sender<In>) {
+async fn accept(mut port: ServicePort, role: Role, inputs: mpsc::Sender<TaskInput>) {
     let handle = move |stream, from: Remote, number: u64| async move {
         // Servers get even ids and clients get odd ones, as `is_server` expects.
         let link = LinkId(2 * number + u64::from(role == Role::Clients));
@@ -322,7 +328,7 @@ async fn accept(mut port: ServicePort, role: Role, inputs: mpsc::Sender<In>) {
             tracing::info!(%from, %error, "connection closed");
         }
         // Ignore a send error: it happens only at shutdown, when the coordinator task has ended.
-        drop(inputs.send(In::Closed(link)).await);
+        drop(inputs.send(TaskInput::Closed(link)).await);
     };
     port.serve(CONNECTIONS_MAX, handle).await;
 }
@@ -332,12 +338,12 @@ async fn relay(
     stream: Stream,
     role: Role,
     link: LinkId,
-    inputs: &mpsc::Sender<In>,
+    inputs: &mpsc::Sender<TaskInput>,
 ) -> io::Result<()> {
     let (reader, mut writer) = split(stream);
     let (to_write, mut lines) = mpsc::channel(LINES_MAX);
     let closed = |_| io::Error::other("the coordinator is shutting down");
-    inputs.send(In::Opened(link, to_write)).await.map_err(closed)?;
+    inputs.send(TaskInput::Opened(link, to_write)).await.map_err(closed)?;
     let write = async {
         while let Some(line) = lines.recv().await {
             write_line(&mut writer, &line).await?;
@@ -351,7 +357,7 @@ async fn relay(
             if is_from_client != (role == Role::Clients) {
                 return Err(io::Error::other("wrong port: servers and clients use different ones"));
             }
-            let input = In::Message(link, message.content, message.token);
+            let input = TaskInput::Message(link, message.content, message.token);
             inputs.send(input).await.map_err(closed)?;
         }
         Ok(())

@@ -47,13 +47,13 @@ impl PeerListener for PeerEvents {
             }
             PeerEvent::Frame { payload, .. } if self.tokens.on_frame(&payload) => {}
             PeerEvent::Frame { peer, lane: kind, payload } => {
-                return self.take_frame(peer, kind, payload);
+                return self.route_frame(peer, kind, payload);
             }
         }
         true
     }
 
-    fn delivered(&self) {
+    fn on_batch_end(&self) {
         self.driver.on_delivered();
     }
 
@@ -121,7 +121,9 @@ impl PeerEvents {
         }
     }
 
-    fn take_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
+    /// Passes a frame to the scheduler, the delegated checks or the core. Returns false if the
+    /// core's inbox is full.
+    fn route_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
         let (token, payload) = tracer::unwrap(payload);
         if let Some(edge) = self.edge.upgrade() {
             if edge.scheduler.on_frame(peer, &payload) || edge.delegation.on_frame(peer, &payload) {
@@ -133,10 +135,10 @@ impl PeerEvents {
         }
         // If the driver's inbox is full, a control frame is dropped, so reject the forwarded
         // request in it. A bulk frame needs no rejection, because its delivery is retried.
-        let refusable = kind == ConnectionKind::Control && Frame::is_forward(&payload);
-        let forward = refusable.then(|| payload.clone());
-        let taken = self.driver.on_frame(peer, kind, payload);
-        if !taken
+        let is_forwarded_request = kind == ConnectionKind::Control && Frame::is_forward(&payload);
+        let forward = is_forwarded_request.then(|| payload.clone());
+        let is_accepted = self.driver.on_frame(peer, kind, payload);
+        if !is_accepted
             && let Some(answer) = forward.and_then(|it| Frame::answer_to_dropped(&it))
             && let Some(edge) = self.edge.upgrade()
         {
@@ -144,6 +146,6 @@ impl PeerEvents {
             let _ = edge.enqueue_for_peer(peer, ConnectionKind::Control, answer);
             edge.flush_peers();
         }
-        taken
+        is_accepted
     }
 }

@@ -38,6 +38,8 @@ pub fn check_machine(config: &ServerConfig, options: &ServerOptions) -> Result<(
     Ok(check_writable(&config.data_dir)?)
 }
 
+/// Checks the access to the server's folder or, if that is missing, to its closest existing
+/// ancestor.
 fn check_writable(data_dir: &Path) -> Result<(), ConfigError> {
     let folder = match RealDisk::inspect(data_dir) {
         Ok(disk) => disk.path().to_owned(),

@@ -81,6 +81,7 @@ fn next_step(
     Err(refusal(&config.data_dir, &problem).into())
 }
 
+/// Carries out the next [`RootStep`] on the [`PendingRoot`] file, and returns the hash, if any.
 fn update_file(
     config: &ServerConfig,
     options: &ServerOptions,
@@ -93,8 +94,11 @@ fn update_file(
             if file.path().exists() {
                 tracing::warn!("discarding an earlier start's root password, to join a cluster");
             }
-            return Ok(file.remove().map(|()| None)?);
+            file.remove()?;
+            return Ok(None);
         }
+        // If the password cannot be read, the empty file keeps a later start from serving without
+        // one.
         RootStep::Create => file.write(b"")?,
         RootStep::Store => {}
         RootStep::Enable => return Ok(stored),

@@ -19,8 +19,8 @@ const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Logs all warnings, and returns the first problem with this server's certificates.
 pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {
-    let lists = [&config.client_tls, &config.peer_tls].map(revocation_warnings);
-    for warning in ineffective_settings(config).iter().chain(lists.iter().flatten()) {
+    let revocation_findings = [&config.client_tls, &config.peer_tls].map(revocation_warnings);
+    for warning in ineffective_settings(config).iter().chain(revocation_findings.iter().flatten()) {
         tracing::warn!("{warning}");
     }
     for (role, tls) in [("clients", &config.client_tls), ("peers", &config.peer_tls)] {
@@ -114,20 +114,21 @@ fn ineffective_settings(config: &ServerConfig) -> Vec<String> {
     let TlsSettings { cipher_suites, min_version, max_version, .. } = client;
     let has_tls = client.is_server_secure() || peer.is_server_secure();
     let is_tls12_suite = |name: &String| name.contains("_WITH_");
+    let restricts_tls = !cipher_suites.is_empty() || min_version.is_some() || max_version.is_some();
+    let has_only_tls12_suites =
+        !cipher_suites.is_empty() && cipher_suites.iter().all(is_tls12_suite);
     let conditional = [
         (
             config.client_cert_auth && client.trusted_ca_file.is_none(),
             "client-cert-auth has no effect without trusted-ca-file",
         ),
         (
-            !has_tls && (!cipher_suites.is_empty() || min_version.or(*max_version).is_some()),
+            !has_tls && restricts_tls,
             "cipher-suites, tls-min-version and tls-max-version have no effect: all connections \
              use plain text. Set cert-file and peer-cert-file",
         ),
         (
-            *min_version == Some(TlsVersion::Tls13)
-                && !cipher_suites.is_empty()
-                && cipher_suites.iter().all(is_tls12_suite),
+            *min_version == Some(TlsVersion::Tls13) && has_only_tls12_suites,
             "cipher-suites has no effect: it lists only TLS 1.2 suites, and tls-min-version is \
              TLS1.3",
         ),
@@ -137,7 +138,11 @@ fn ineffective_settings(config: &ServerConfig) -> Vec<String> {
             "auth-token-ttl has no effect on JSON Web Tokens: set ttl= in auth-token",
         ),
     ];
-    warnings.extend(conditional.iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    for (applies, warning) in conditional {
+        if applies {
+            warnings.push(warning.to_owned());
+        }
+    }
     warnings
 }
 

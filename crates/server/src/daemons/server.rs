@@ -113,10 +113,8 @@ impl Server {
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        if !options.0.restore_from.is_empty()
-            && config.join.is_none()
-            && read_identity(&config.data_dir)?.is_none()
-        {
+        let wants_restore = !options.0.restore_from.is_empty() && config.join.is_none();
+        if wants_restore && read_identity(&config.data_dir)?.is_none() {
             let why = "`Server` cannot restore a backup; use `Bootstrap::restore`";
             return Err(ConfigError::of("restore-from", &why).into());
         }
@@ -124,8 +122,9 @@ impl Server {
         Self::start_prepared(config, options, root_hash, None, on_fatal).await
     }
 
-    /// `root_hash` is the result of [`root_password::prepare`]. `token` is reported to servers that
-    /// want to join.
+    /// Binds the ports, opens the data directory, and starts the replica, the peer transport and
+    /// the API. `root_hash` is the result of [`root_password::prepare`]. `token` is reported to
+    /// servers that want to join.
     pub(super) async fn start_prepared(
         mut config: ServerConfig,
         options: &ServerOptions,
@@ -136,15 +135,15 @@ impl Server {
         let budget = options.memory_budget();
         let disk_size = fit_defaults(&mut config, budget, options);
         config.check_distinct_listeners()?;
-        let tls = start_tls(&config)?;
+        let tls = load_tls(&config)?;
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::bind(&config)?.with_root_hash(root_hash);
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
-        let opening = config.clone();
+        let open_config = config.clone();
         let hold = options.0.version_hold;
         let (replica, disk) =
-            on_thread(move || open(&opening, hold, budget, disk_size, incarnation)).await?;
+            on_thread(move || open(&open_config, hold, budget, disk_size, incarnation)).await?;
         let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
@@ -155,7 +154,8 @@ impl Server {
         edge.metrics.integrity.on_recovered(&replica.notes);
         let audit = start_audit(&config, options, &edge)?;
         let folder = disk.path().to_owned();
-        let guard = (folder != config.data_dir).then(|| GuardUpdater::new(folder.clone()));
+        let has_member_layout = folder != config.data_dir;
+        let guard = has_member_layout.then(|| GuardUpdater::new(folder.clone()));
         let location =
             LocationMonitor::start(disk, guard, Arc::clone(&edge)).map_err(StartError::Thread)?;
         let identity = replica.identity.clone();
@@ -171,23 +171,7 @@ impl Server {
         let serving =
             ports.serve((&config, options), incarnation, tls.clients, &driver, &edge, &stopping);
         log_start(&config, client_address, budget);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(announce(
-            Arc::clone(&driver),
-            Arc::clone(&edge.status_cache),
-            config.member,
-            config.own_info(),
-            client_address,
-        ));
-        if let Some(retention) = config.auto_compaction {
-            let origin = Origin { member: config.member, incarnation, ..Origin::default() };
-            let status_cache = Arc::clone(&edge.status_cache);
-            tasks.spawn(compaction_loop(retention, origin, Arc::clone(&driver), status_cache));
-        }
-        tasks.spawn(log_when_ready(Arc::clone(&edge)));
-        tasks.spawn(security_check::monitor(config.clone()));
-        tasks.spawn(abandon_when_removed(Arc::clone(&driver), Arc::clone(&edge.status_cache)));
-        CoordinatorLink::new(&config, &driver, &edge).map(|link| tasks.spawn(link.run()));
+        let tasks = start_tasks(&config, incarnation, client_address, &driver, &edge);
         let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
         let traces = traced.map(|(tracer, at)| tracer.start_sender(at, config.outward_tls()));
         Ok(Self {
@@ -267,6 +251,36 @@ impl Server {
     }
 }
 
+/// Starts the background tasks that are aborted at shutdown.
+fn start_tasks(
+    config: &ServerConfig,
+    incarnation: u64,
+    client_address: SocketAddr,
+    driver: &Arc<Driver>,
+    edge: &Arc<ServerEdge>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(announce(
+        Arc::clone(driver),
+        Arc::clone(&edge.status_cache),
+        config.member,
+        config.own_info(),
+        client_address,
+    ));
+    if let Some(retention) = config.auto_compaction {
+        let origin = Origin { member: config.member, incarnation, ..Origin::default() };
+        let status_cache = Arc::clone(&edge.status_cache);
+        tasks.spawn(compaction_loop(retention, origin, Arc::clone(driver), status_cache));
+    }
+    tasks.spawn(log_when_ready(Arc::clone(edge)));
+    tasks.spawn(security_check::monitor(config.clone()));
+    tasks.spawn(abandon_when_removed(Arc::clone(driver), Arc::clone(&edge.status_cache)));
+    if let Some(link) = CoordinatorLink::new(config, driver, edge) {
+        tasks.spawn(link.run());
+    }
+    tasks
+}
+
 /// Lowers the defaults in `config` to fit the memory and the disk, and returns the disk's size.
 fn fit_defaults(
     config: &mut ServerConfig,
@@ -319,13 +333,14 @@ async fn abandon_when_removed(driver: Arc<Driver>, status_cache: Arc<StatusCache
 /// on failure leaves it stopped.
 pub(super) fn exit_process(fatal: &Fatal) {
     flush_output();
-    exit(i32::from(!matches!(fatal, Fatal::Removed { .. })));
+    let is_removed = matches!(fatal, Fatal::Removed { .. });
+    exit(if is_removed { 0 } else { 1 });
 }
 
 /// Checks that a server could start on an empty data directory: its keys, its ports, and its access
 /// to the directory.
 pub(super) async fn check_start(config: &ServerConfig) -> Result<(), StartError> {
-    start_tls(config)?;
+    load_tls(config)?;
     check_tokens(config)?;
     late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
     check_ports(config)?;
@@ -404,6 +419,7 @@ fn open_options(
     disk_size: DiskSize,
     incarnation: u64,
 ) -> OpenOptions {
+    // The sizes that have no setting keep their defaults for this memory and disk.
     let mut defaults = OpenOptions::new(config.member, config.cluster);
     defaults.limit_memory(budget);
     defaults.limit_disk(disk_size);
@@ -498,12 +514,14 @@ fn start_flight(
     if config.flight_recorder == 0 {
         return None;
     }
-    let size_bytes = config.flight_recorder;
-    let cluster = config.cluster;
-    let member = config.member;
-    let started =
-        Flight::start(FlightConfig { directory, size_bytes, cluster, member, incarnation }, budget);
-    match started {
+    let flight_config = FlightConfig {
+        directory,
+        size_bytes: config.flight_recorder,
+        cluster: config.cluster,
+        member: config.member,
+        incarnation,
+    };
+    match Flight::start(flight_config, budget) {
         Ok(flight) => Some(flight),
         Err(error) => {
             tracing::warn!(%error, "cannot start the flight recorder; running without it");
@@ -524,7 +542,7 @@ pub(super) struct Tls {
 /// # Errors
 /// [`StartError::Tls`], which names the file.
 pub fn check_tls(config: &ServerConfig) -> Result<(), StartError> {
-    start_tls(config)?;
+    load_tls(config)?;
     security_check::check(config)
 }
 
@@ -546,6 +564,7 @@ pub fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
     config.check_distinct_listeners()?;
     let listeners = config.listeners_by_role().into_iter();
     let ports = listeners.map(|(role, address)| Port::bind(role, &address));
+    // Hold all ports at once, as a running server does.
     Ok(ports.collect::<Result<Vec<_>, _>>().map(drop)?)
 }
 
@@ -557,7 +576,8 @@ pub fn check_tokens(config: &ServerConfig) -> Result<(), StartError> {
     Tokens::new(config).map(drop).map_err(StartError::Tokens)
 }
 
-pub(super) fn start_tls(config: &ServerConfig) -> Result<Tls, StartError> {
+/// Reads the certificates and keys of both ports.
+pub(super) fn load_tls(config: &ServerConfig) -> Result<Tls, StartError> {
     let failed = |role| move |error| StartError::Tls { role, error };
     let accept = || Acceptor::new(&config.client_tls, &["h2", "http/1.1"]);
     let clients =
@@ -603,5 +623,5 @@ fn start_peers(
 pub(super) fn new_incarnation() -> u64 {
     const RANDOM_BITS: u64 = (1 << 10) - 1;
     let now = u64::try_from(wall_time().as_nanos()).unwrap_or(u64::MAX);
-    now & !RANDOM_BITS | random_u64() & RANDOM_BITS
+    (now & !RANDOM_BITS) | (random_u64() & RANDOM_BITS)
 }

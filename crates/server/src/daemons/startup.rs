@@ -102,11 +102,16 @@ impl Starter {
             |id, name: &str| id == Some(config.member.0) || file.name.as_deref() == Some(name);
         let listed = file.members.iter().filter(|member| is_own(member.id, &member.name));
         let listed = listed.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
-        let mut starter = Self::of(config, Founder::new(file), listed.collect(), &file.join_peers);
+        let mut starter =
+            Self::from_parts(config, Founder::new(file), listed.collect(), &file.join_peers);
         starter.applicant = admission::applicant(file);
         let settings = &mut starter.startup.settings;
         settings.auto_rejoin = config.auto_rejoin;
-        if let Some(stated) = file.cluster.filter(|_| starter.founder.is_none()) {
+        // Without a `Founder`, the configured cluster id is not a derived one, so it must match
+        // exactly.
+        if starter.founder.is_none()
+            && let Some(stated) = file.cluster
+        {
             settings.expected = ExpectedCluster::Id(ClusterId(stated));
         }
         if !file.join.is_empty() {
@@ -118,7 +123,7 @@ impl Starter {
 
     /// `listed` holds this server's addresses in the member list, and `peers` those of other
     /// servers that the list lacks.
-    fn of(
+    fn from_parts(
         config: &ServerConfig,
         founder: Option<Founder>,
         listed: Vec<String>,
@@ -236,9 +241,13 @@ impl Starter {
     ) -> Result<bool, StartError> {
         self.configure(config)?;
         let disk = match restart.0 {
-            Cause::OtherIds(cluster) => return self.take_ids(config, cluster).map(|()| true),
+            Cause::OtherIds(cluster) => {
+                self.use_ids_of(config, cluster)?;
+                return Ok(true);
+            }
             Cause::Replaced(new, volume) => {
-                return self.take_member(new, volume, config).await.map(|()| true);
+                self.become_member(new, volume, config).await?;
+                return Ok(true);
             }
             Cause::Rejected => DiskState::Rejected(directory::provenance(config).await?),
             Cause::TableDiscarded => return Ok(true),
@@ -256,8 +265,10 @@ impl Starter {
         settings.member_directory = self.options.0.member_directory;
         settings.rejoin_if_added = self.options.0.rejoin_if_added;
         settings.has_restore = !self.options.0.restore_from.is_empty();
-        let founder = self.founder.as_ref().filter(|_| settings.role != Role::Joiner);
-        settings.derived = founder.and_then(|founder| founder.derived_ids(config));
+        settings.derived = match &self.founder {
+            Some(founder) if settings.role != Role::Joiner => founder.derived_ids(config),
+            _ => None,
+        };
         self.queries.configure(config, settings.may_rejoin())
     }
 
@@ -288,11 +299,16 @@ impl Starter {
                 Step::Wait(obstacle) => log.log(&obstacle, &responses, &self.startup.settings),
             }
             time::sleep(RETRY_INTERVAL).await;
+            // Another volume may have been mounted during the wait.
             volume.check(&config.data_dir)?;
-            adopter.as_ref().map_or(Ok(()), |adopter| adopter.check_location())?;
+            if let Some(adopter) = &adopter {
+                adopter.check_location()?;
+            }
         }
     }
 
+    /// Acts on one decision of the state machine. `volume` identifies the data that it was based
+    /// on.
     async fn carry_out(
         &mut self,
         outcome: Outcome,
@@ -304,7 +320,8 @@ impl Starter {
             Outcome::Start | Outcome::Found(Founding::Late) => {}
             Outcome::Found(Founding::New) => warn_of_founding(config),
             Outcome::Found(Founding::WithIds(cluster)) => {
-                return self.take_ids(config, cluster).map(|()| Step::DecideAgain);
+                self.use_ids_of(config, cluster)?;
+                return Ok(Step::DecideAgain);
             }
             Outcome::Found(Founding::Again(at, member, proof)) => {
                 replace::clear_directory(config, volume, proof).await?;
@@ -315,14 +332,16 @@ impl Starter {
             Outcome::Replace(targets) => {
                 return match self.request_replacement(targets, responses, config, None).await? {
                     Replacement::Granted(new) => {
-                        self.take_member(new, volume, config).await.map(|()| Step::DecideAgain)
+                        self.become_member(new, volume, config).await?;
+                        Ok(Step::DecideAgain)
                     }
                     Replacement::Declined(reasons) => Ok(Step::Wait(Obstacle::Rejections(reasons))),
                 };
             }
             Outcome::Rejoin(readded) => {
                 if let Some(new) = replace::check_readded(&readded, responses, config).await? {
-                    return self.take_member(new, volume, config).await.map(|()| Step::DecideAgain);
+                    self.become_member(new, volume, config).await?;
+                    return Ok(Step::DecideAgain);
                 }
             }
             Outcome::QueryAgain => return Ok(Step::DecideAgain),
@@ -340,18 +359,21 @@ impl Starter {
     }
 
     /// Gives a server that has stored no entry the ids of `cluster`.
-    fn take_ids(
+    fn use_ids_of(
         &mut self,
         config: &mut ServerConfig,
         cluster: ClusterId,
     ) -> Result<(), StartError> {
-        self.founder.as_ref().map_or(Ok(()), |founder| founder.adopt(config, cluster))?;
+        if let Some(founder) = &self.founder {
+            founder.adopt(config, cluster)?;
+        }
         if matches!(self.startup.disk(), DiskState::Unused(..)) {
             self.startup.on_disk(DiskState::Stored);
         }
         self.configure(config)
     }
 
+    /// Starts the server, with a handler that passes recoverable fatal errors to [`Self::monitor`].
     async fn launch(&mut self, config: &ServerConfig) -> Result<Server, StartError> {
         // On a full disk, a new member could not even create its files.
         self.reclaim_before_start(config).await;

@@ -168,13 +168,15 @@ struct Connection {
 /// dialer decides when to give up.
 async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, AcceptError> {
     let (socket, hello) = read_hello(net.config.tls.as_deref(), stream, Some(net)).await?;
-    if hello.to == MemberId::ZERO && hello.features & FEATURE_REPLACE != 0 {
-        let answer = replace::respond(net, &hello).await;
-        return answer_and_close(socket, &answer, AcceptError::QueryServed).await;
+    // A greeting to member 0 is a query, which gets one response and opens no peer connection.
+    let is_query = hello.to == MemberId::ZERO;
+    if is_query && hello.features & FEATURE_REPLACE != 0 {
+        let response = replace::respond(net, &hello).await;
+        return respond_and_close(socket, &response, AcceptError::QueryServed).await;
     }
-    if hello.to == MemberId::ZERO && hello.features == FEATURE_PROCESS {
-        let answer = HelloResponse::Process(ProcessInfo::of(net));
-        return answer_and_close(socket, &answer, AcceptError::QueryServed).await;
+    if is_query && hello.features == FEATURE_PROCESS {
+        let response = HelloResponse::Process(ProcessInfo::of(net));
+        return respond_and_close(socket, &response, AcceptError::QueryServed).await;
     }
     handshake(net, socket, hello).await
 }
@@ -199,9 +201,10 @@ pub(super) async fn read_hello(
     if let Some(net) = net
         && offer.is_accepted
     {
-        send_answer(&mut socket, &own_description(net)).await?;
+        send_response(&mut socket, &own_description(net)).await?;
     }
     let first = Step::Greeting.run(STEP_TIMEOUT_MAX, socket.next()).await?;
+    // A dialer that wanted only the description closes the connection without a greeting.
     if offer.is_accepted && !matches!(first, Some(Ok(Message::Binary(_)))) {
         return Err(AcceptError::QueryServed);
     }
@@ -240,6 +243,8 @@ fn own_description(net: &Net) -> HelloResponse {
     HelloResponse::Members(introduction, net.identity().map(Box::new))
 }
 
+/// Checks a greeting's recipient, the caller's cluster, lease settings and membership, and its
+/// claim to act as that member. Sends the first rejection, or else the welcome.
 async fn handshake(
     net: &Arc<Net>,
     mut socket: Socket,
@@ -248,7 +253,7 @@ async fn handshake(
     report_later_member(net, &hello);
     if is_abandoned(net, &hello) {
         let reason = format!("member {:x} belongs to the abandoned cluster", hello.from);
-        return answer_and_close(socket, &HelloResponse::Abandoned, AcceptError::Refused(reason))
+        return respond_and_close(socket, &HelloResponse::Abandoned, AcceptError::Refused(reason))
             .await;
     }
     if let Err(reason) = check_recipient(net, &hello) {
@@ -258,34 +263,34 @@ async fn handshake(
         return refused;
     }
     if hello.to == MemberId::ZERO {
-        return answer_and_close(socket, &own_description(net), AcceptError::QueryServed).await;
+        return respond_and_close(socket, &own_description(net), AcceptError::QueryServed).await;
     }
     if let Err(reason) = verify_caller(net, &hello).await {
         return refuse(socket, reason).await;
     }
-    if let Err(reason) = check_terms(net, &hello) {
-        let answer = match hello.protocol_max {
+    if let Err(reason) = check_lease_terms(net, &hello) {
+        let response = match hello.protocol_max {
             PROTOCOL_LEASE.. => HelloResponse::OtherTerms { reason: reason.clone() },
             _ => HelloResponse::Refused { reason: reason.clone() },
         };
-        return answer_and_close(socket, &answer, AcceptError::Refused(reason)).await;
+        return respond_and_close(socket, &response, AcceptError::Refused(reason)).await;
     }
     let peer = match net.admit(&hello) {
         Admission::Welcome(peer) => peer,
         Admission::Removed(index) => {
             let removed = AcceptError::Removed { member: hello.from, index };
-            let answer = match hello.protocol_max {
+            let response = match hello.protocol_max {
                 PROTOCOL_MEMBERS.. => HelloResponse::Removed { index },
                 _ => HelloResponse::Refused { reason: removed.to_string() },
             };
-            return answer_and_close(socket, &answer, removed).await;
+            return respond_and_close(socket, &response, removed).await;
         }
         Admission::Refused(reason) => return refuse(socket, reason).await,
     };
     if hello.incarnation == 0 && net.identity().is_some() {
         // `probe_peer` only tests whether this server is alive, and claims nothing.
-        let answer = HelloResponse::Superseded { incarnation: 0 };
-        return answer_and_close(socket, &answer, AcceptError::QueryServed).await;
+        let response = HelloResponse::Superseded { incarnation: 0 };
+        return respond_and_close(socket, &response, AcceptError::QueryServed).await;
     }
     if let Err(error) = admit_caller(net, &peer, &hello).await {
         return reject_claim(socket, peer.id, error).await;
@@ -295,8 +300,8 @@ async fn handshake(
     }
     let protocol = hello.protocol_max.min(PROTOCOL_MAX);
     let incarnation = net.config.incarnation;
-    send_answer(&mut socket, &HelloResponse::Welcome { protocol, incarnation, features: FEATURES })
-        .await?;
+    let welcome = HelloResponse::Welcome { protocol, incarnation, features: FEATURES };
+    send_response(&mut socket, &welcome).await?;
     // Recreate the socket with a higher frame size limit, which only accepted peers get. No
     // buffered input is lost, because a peer sends nothing between its greeting and the response.
     let config = Some(web_socket_config_for(MESSAGE_SIZE_BYTES_MAX));
@@ -306,41 +311,42 @@ async fn handshake(
     Ok(Connection { socket, peer, kind: hello.kind, incarnation: hello.incarnation })
 }
 
+/// Rejects a process that may not act as `member`. A duplicate gets a response that makes it exit.
 async fn reject_claim<T>(
     socket: Socket,
     member: MemberId,
     error: ClaimError,
 ) -> Result<T, AcceptError> {
     let rejection = AcceptError::Claim { member, error };
-    let answer = match error {
+    let response = match error {
         ClaimError::Duplicate { incarnation } => HelloResponse::Superseded { incarnation },
         _ => HelloResponse::Refused { reason: rejection.to_string() },
     };
-    answer_and_close(socket, &answer, rejection).await
+    respond_and_close(socket, &response, rejection).await
 }
 
 async fn refuse<T>(socket: Socket, reason: String) -> Result<T, AcceptError> {
-    let answer = HelloResponse::Refused { reason: reason.clone() };
-    answer_and_close(socket, &answer, AcceptError::Refused(reason)).await
+    let response = HelloResponse::Refused { reason: reason.clone() };
+    respond_and_close(socket, &response, AcceptError::Refused(reason)).await
 }
 
 /// Sends the reason for closing a connection, then closes it.
-async fn answer_and_close<T>(
+async fn respond_and_close<T>(
     mut socket: Socket,
-    answer: &HelloResponse,
+    response: &HelloResponse,
     error: AcceptError,
 ) -> Result<T, AcceptError> {
-    send_answer(&mut socket, answer).await?;
+    send_response(&mut socket, response).await?;
     // Ignore a failure to close gracefully, because the response has already been sent.
     time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
     Err(error)
 }
 
-pub(super) async fn send_answer(
+pub(super) async fn send_response(
     socket: &mut Socket,
-    answer: &HelloResponse,
+    response: &HelloResponse,
 ) -> Result<(), AcceptError> {
-    let send = socket.send(Message::Binary(seal(0, &answer.encode())));
+    let send = socket.send(Message::Binary(seal(0, &response.encode())));
     Ok(Step::Greeting.run(STEP_TIMEOUT_MAX, send).await??)
 }
 
@@ -375,7 +381,7 @@ fn check_recipient(net: &Net, hello: &Hello) -> Result<(), String> {
 }
 
 /// Checks that a peer's lease read settings match this server's. The error describes both.
-fn check_terms(net: &Net, hello: &Hello) -> Result<(), String> {
+fn check_lease_terms(net: &Net, hello: &Hello) -> Result<(), String> {
     if hello.lease == net.config.lease {
         return Ok(());
     }
@@ -419,7 +425,7 @@ async fn process_in_batches<T>(net: &Net, reading: impl Future<Output = T>) -> T
     let mut reading = std::pin::pin!(reading);
     std::future::poll_fn(|context| {
         let polled = reading.as_mut().poll(context);
-        net.events.delivered();
+        net.events.on_batch_end();
         polled
     })
     .await
@@ -460,7 +466,7 @@ async fn read(
                 }
                 if batch_size_bytes >= READ_SIZE_BYTES {
                     batch_size_bytes = 0;
-                    net.events.delivered();
+                    net.events.on_batch_end();
                 }
             }
             // The library sends the pong during the next read.
@@ -490,11 +496,13 @@ async fn read_with_pongs(
         let message = time::timeout_at(*pong_at, socket.next()).await;
         let now = time::Instant::now();
         let is_ping = matches!(message, Ok(Some(Ok(Message::Ping(_)))));
+        // The library responds to a ping, which makes an unsolicited pong unnecessary.
         let is_due = !is_ping && *pong_at <= now;
         if is_ping || is_due {
             *pong_at = now + interval;
         }
-        if is_due && (message.is_ok() || moved.load(Ordering::Relaxed) != before) {
+        let has_progress = message.is_ok() || moved.load(Ordering::Relaxed) != before;
+        if is_due && has_progress {
             // The next read reports a broken connection.
             socket.send(Message::Pong(Bytes::new())).await.ok();
         }

@@ -8,7 +8,12 @@ use kvraft_replica::{Arbiter, Claim, ClaimError, Contact, Occupant, Verdict};
 use tokio::time;
 
 use super::{
-    Net, connect::STEP_TIMEOUT_MIN, dial::DialError, frame::Hello, identity::describe, link::Peer,
+    Net,
+    connect::STEP_TIMEOUT_MIN,
+    dial::DialError,
+    frame::Hello,
+    identity::{Description, describe},
+    link::Peer,
 };
 
 /// Decides on the process that has sent `hello`.
@@ -20,7 +25,11 @@ pub(super) async fn admit_caller(net: &Net, peer: &Peer, hello: &Hello) -> Resul
         () = peer.held_by(hello.incarnation) => return Ok(()),
         probes = probe_in_order(net, peer.id, addresses, STEP_TIMEOUT_MIN) => probes,
     };
-    let identity = hello.identity.as_ref().filter(|_| net.identity().is_some());
+    // A transport without an identity has probed nothing, so it cannot use the caller's.
+    let identity = match &hello.identity {
+        Some(identity) if net.identity().is_some() => Some(identity),
+        _ => None,
+    };
     peer.decide(&Claim {
         incarnation: hello.incarnation,
         is_identifiable: identity.is_some_and(|it| it.incarnation.is_some()),
@@ -35,10 +44,12 @@ pub(super) async fn admit_caller(net: &Net, peer: &Peer, hello: &Hello) -> Resul
 pub(super) async fn admit_callee(
     net: &Net,
     peer: &Peer,
-    (address, incarnation): (&str, u64),
+    address: &str,
+    incarnation: u64,
     step_timeout: Duration,
 ) -> Result<(), ClaimError> {
     let mut probes = Vec::new();
+    // A process at an address that is listed before this one takes precedence.
     if !peer.is_held_by(incarnation) {
         let earlier = peer.addresses_to_probe(&[]).into_iter().take_while(|it| it != address);
         probes = probe_in_order(net, peer.id, earlier.collect(), step_timeout).await;
@@ -59,7 +70,7 @@ pub(super) async fn admit_callee(
 /// some networks let a server's connections to its own address time out.
 pub(super) async fn check_own_address(net: &Net) -> Result<(), ClaimError> {
     if !net.is_own_address_checked.load(Ordering::Relaxed) {
-        let own = net.roster.read().own.clone();
+        let own = net.roster.read().own_addresses.clone();
         let probes = probe_in_order(net, net.config.me, own, STEP_TIMEOUT_MIN).await;
         Arbiter::check_own(net.config.incarnation, &probes)?;
         net.is_own_address_checked.store(true, Ordering::Relaxed);
@@ -78,14 +89,13 @@ async fn probe_in_order(
     let Some(own) = &net.identity() else { return Vec::new() };
     let probe = |address: String| async move {
         let described = describe(&address, member, net.config.tls.as_deref(), step_timeout);
+        let is_member = |it: &Description| {
+            it.has_ids(net.config.cluster, member)
+                && !matches!(own.check(&it.identity, Contact::Dialed), Verdict::Reject(_))
+        };
         // A slow name lookup must not outlast the caller's timeout for its greeting.
         let occupant = match time::timeout(step_timeout * 4, described).await {
-            Ok(Ok(Some(it)))
-                if (it.cluster, it.identity.member) == (net.config.cluster, member)
-                    && !matches!(own.check(&it.identity, Contact::Dialed), Verdict::Reject(_)) =>
-            {
-                Occupant::Process(it.identity.incarnation)
-            }
+            Ok(Ok(Some(it))) if is_member(&it) => Occupant::Process(it.identity.incarnation),
             Ok(Err(DialError::Timeout(timeout))) if timeout.is_after_connect() => {
                 Occupant::Unresponsive
             }

@@ -139,7 +139,7 @@ impl Drop for CloseOnDrop<'_> {
 async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut backoff = Backoff::new(net, peer, kind);
     let mut problems = ProblemLog::new(net.config.silence_max * START_GRACE_FACTOR);
-    let mut claims = Claims::default();
+    let mut claims = ExitClaims::default();
     // The index of the address to try.
     let mut attempt = 0;
     let mut step_timeout = STEP_TIMEOUT_MIN;
@@ -162,7 +162,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 backoff.reset();
                 step_timeout = STEP_TIMEOUT_MIN;
                 problems.on_connected();
-                claims = Claims::default();
+                claims = ExitClaims::default();
                 let end = tokio::select! {
                     end = write_frames(net, peer, kind, socket) => end,
                     () = aborted => DialError::Aborted,
@@ -195,7 +195,8 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         // change. A change does not close a working connection, because the new addresses may be
         // wrong.
         let has_waited = matches!(problem, DialError::Timeout(_));
-        let wait = if has_more_addresses || has_waited { Duration::ZERO } else { backoff.next() };
+        let wait =
+            if has_more_addresses || has_waited { Duration::ZERO } else { backoff.next_delay() };
         // A returning peer dials this server. Dialling back before its handshake has identified it
         // lets both directions connect at the same time.
         let may_have_returned = async {
@@ -215,13 +216,13 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
 /// exit. A single claim may be stale: the peer's log may be behind, or the other process may be
 /// about to exit. An accepted greeting resets the claims.
 #[derive(Default)]
-struct Claims {
+struct ExitClaims {
     /// By the address that was dialled. Any other result at that address resets it.
     superseded: BTreeMap<String, Instant>,
     removed: Option<Instant>,
 }
 
-impl Claims {
+impl ExitClaims {
     /// Records a peer's claim that this server was superseded or removed, and emits an event once
     /// the peer has repeated it for long enough. Other errors do not reset a removal claim, because
     /// they may come from another of the peer's addresses.
@@ -232,9 +233,8 @@ impl Claims {
                 let since = superseded.unwrap_or_else(Instant::now);
                 self.superseded.insert(address.to_owned(), since);
                 if since.elapsed() >= net.config.duplicate_timeout() {
-                    let peer = peer.id;
                     let incarnation = *incarnation;
-                    net.events.on_event(PeerEvent::Superseded { peer, incarnation });
+                    net.events.on_event(PeerEvent::Superseded { peer: peer.id, incarnation });
                 }
             }
             DialError::Abandoned => net.events.on_abandoned(peer.id),
@@ -262,12 +262,14 @@ async fn handshake(
         return Err(DialError::NoAddress);
     }
     let callee = check_callee(net, peer.id, address, step_timeout).await?;
+    // A peer without an incarnation may be an older build, which cannot detect that this process is
+    // a duplicate. This server then checks that itself.
     if let Some(incarnation) = callee.incarnation {
-        admit_callee(net, peer, (address, incarnation), step_timeout).await?;
+        admit_callee(net, peer, address, incarnation, step_timeout).await?;
     } else if let Err(ClaimError::Duplicate { incarnation }) = check_own_address(net).await {
         return Err(DialError::Superseded { incarnation });
     }
-    let addresses = net.roster.read().own.clone();
+    let addresses = net.roster.read().own_addresses.clone();
     let hello = Hello {
         incarnation: net.config.incarnation,
         kind,
@@ -293,7 +295,7 @@ async fn handshake(
         }
         HelloResponse::Welcome { incarnation, .. } => {
             // An older build reveals its incarnation only now.
-            admit_callee(net, peer, (address, incarnation), step_timeout).await?;
+            admit_callee(net, peer, address, incarnation, step_timeout).await?;
             Ok((socket, incarnation))
         }
         HelloResponse::Refused { reason } | HelloResponse::OtherTerms { reason } => {
@@ -309,6 +311,7 @@ async fn handshake(
         HelloResponse::Superseded { incarnation } => Err(DialError::Superseded { incarnation }),
         HelloResponse::Removed { index } => Err(DialError::Removed(index)),
         HelloResponse::Abandoned => Err(DialError::Abandoned),
+        // These are responses to queries, never to a peer's greeting.
         HelloResponse::Members(..)
         | HelloResponse::Replaced(_)
         | HelloResponse::Adopting(_)
@@ -331,7 +334,7 @@ async fn write_frames(net: &Net, peer: &Peer, kind: ConnectionKind, socket: Sock
     // The time of the oldest unanswered ping, and the bytes written before it.
     let mut unanswered: Option<(Instant, u64)> = None;
     // The number of bytes that the peer is known to have received.
-    let mut arrived = moved.load(Ordering::Relaxed);
+    let mut received = moved.load(Ordering::Relaxed);
     let began = Instant::now();
     let (sink, mut messages) = socket.split();
     let writer = Writer::shared(sink);
@@ -342,8 +345,9 @@ async fn write_frames(net: &Net, peer: &Peer, kind: ConnectionKind, socket: Sock
             biased;
             message = messages.next() => match message {
                 Some(Ok(Message::Pong(pong))) => {
-                    let answered = unanswered.take();
-                    arrived = answered.map_or(arrived, |(_, written)| written);
+                    if let Some((_, written)) = unanswered.take() {
+                        received = written;
+                    }
                     if kind == ConnectionKind::Control {
                         if let Some(took) = super::ping::round_trip(&pong, began.elapsed()) {
                             peer.round_trips.observe(took);
@@ -360,7 +364,7 @@ async fn write_frames(net: &Net, peer: &Peer, kind: ConnectionKind, socket: Sock
             },
             _ = ticks.tick() => match unanswered {
                 Some((sent, written))
-                    if net.config.ping_timeout(kind, written - arrived) <= sent.elapsed() =>
+                    if net.config.ping_timeout(kind, written - received) <= sent.elapsed() =>
                 {
                     Err(DialError::Unresponsive(timeout))
                 }
@@ -390,9 +394,10 @@ async fn timed_write(
     write: impl Future<Output = Result<(), tungstenite::Error>>,
 ) -> Result<(), DialError> {
     let limit = (timeout * 2).max(WRITE_TIMEOUT_MIN);
-    Ok(timeout_without_progress(moved, limit, write)
-        .await
-        .map_err(|_| DialError::Unresponsive(limit))??)
+    match timeout_without_progress(moved, limit, write).await {
+        Ok(written) => Ok(written?),
+        Err(_) => Err(DialError::Unresponsive(limit)),
+    }
 }
 
 /// Exponential backoff with jitter.
@@ -420,7 +425,7 @@ impl Backoff {
     }
 
     /// Returns a delay between half and all of the current backoff, then raises the backoff.
-    fn next(&mut self) -> Duration {
+    fn next_delay(&mut self) -> Duration {
         let wait = self.next;
         self.next = (wait + wait / BACKOFF_GROWTH_DIVISOR).min(self.max);
         self.prng.duration(wait / 2, wait)

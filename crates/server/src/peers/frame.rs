@@ -239,7 +239,10 @@ fn encode_identity(writer: &mut Writer, identity: Option<&PeerIdentity>) {
 }
 
 fn decode_identity(reader: &mut Reader) -> Result<Option<Box<PeerIdentity>>, DecodeError> {
-    reader.bool("has identity")?.then(|| PeerIdentity::decode(reader).map(Box::new)).transpose()
+    if !reader.bool("has identity")? {
+        return Ok(None);
+    }
+    Ok(Some(Box::new(PeerIdentity::decode(reader)?)))
 }
 
 fn encode_lease(writer: &mut Writer, lease: Option<LeaseTerms>) {
@@ -281,7 +284,7 @@ fn decode_addresses(reader: &mut Reader) -> Result<Vec<String>, DecodeError> {
     Ok(addresses)
 }
 
-/// The acceptor's response to a greeting.
+/// The acceptor's response to a greeting. The table at the top of this file explains the variants.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum HelloResponse {
     Welcome { protocol: u32, incarnation: u64, features: u64 },
@@ -368,6 +371,7 @@ impl HelloResponse {
             4 => Ok(Self::OtherTerms { reason: decode_reason(&mut reader)? }),
             5 => {
                 let introduction = decode_introduction(&mut reader)?;
+                // Before protocol 4, the response ends here.
                 let identity = match reader.remaining() {
                     0 => None,
                     _ => decode_identity(&mut reader)?,

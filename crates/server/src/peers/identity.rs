@@ -27,6 +27,12 @@ pub(crate) struct Description {
     pub(crate) introduction: Introduction,
 }
 
+impl Description {
+    pub(super) fn has_ids(&self, cluster: ClusterId, member: MemberId) -> bool {
+        self.cluster == cluster && self.identity.member == member
+    }
+}
+
 /// Fetches the identity of the server at `address`, which is expected to be `member`. Returns
 /// `None` if its build is too old to serve a member list.
 pub(super) async fn describe(
@@ -54,6 +60,7 @@ pub(super) fn description(
     Description { cluster, identity, introduction }
 }
 
+/// Derives a partial identity from the member list of an older build, which sends none.
 fn identity_from_list(
     member: MemberId,
     Introduction { index, list }: &Introduction,
@@ -96,8 +103,7 @@ pub(super) async fn check_callee(
         open_described(address, net.config.tls.as_deref(), step_timeout).await?;
     // Check only a server with the expected cluster id and member id. Any other server rejects the
     // handshake itself, and logs the reason.
-    let has_same_ids =
-        |it: &Description| (it.cluster, it.identity.member) == (net.config.cluster, member);
+    let has_same_ids = |it: &Description| it.has_ids(net.config.cluster, member);
     let Some(callee) = description_in(member, response).filter(has_same_ids) else {
         return Ok(Callee { incarnation: None, socket });
     };
@@ -133,6 +139,7 @@ pub(super) fn record_rejected_caller(net: &Net, hello: &Hello) {
 pub(super) async fn verify_caller(net: &Net, hello: &Hello) -> Result<(), String> {
     match check_caller(net, hello).await {
         Verdict::Accept => Ok(()),
+        // The handshake continues only to report the removal to the caller.
         Verdict::Unverified if net.is_removed(hello.from) => Ok(()),
         Verdict::Unverified => Err(format!(
             "cannot verify that member {:x} belongs to this cluster: member {:x} does not know its \
@@ -190,12 +197,13 @@ async fn check_older_caller(
         while let Some(answer) = answers.next().await {
             let Ok(answer) = answer else { continue };
             match answer {
+                // That build serves no member list, so there is nothing to check.
                 Ok(None) => return Verdict::Accept,
-                Ok(Some(Description { cluster, identity, .. }))
-                    if (cluster, identity.member) == (hello.cluster, hello.from)
-                        && identity.is_list_only() =>
+                Ok(Some(caller))
+                    if caller.has_ids(hello.cluster, hello.from)
+                        && caller.identity.is_list_only() =>
                 {
-                    return own.check(&identity, Contact::Inbound);
+                    return own.check(&caller.identity, Contact::Inbound);
                 }
                 Ok(Some(_)) | Err(_) => {}
             }

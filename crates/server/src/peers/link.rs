@@ -88,7 +88,7 @@ pub(super) enum PeerStatus {
 #[derive(Debug, Default)]
 struct State {
     /// The outgoing control connection is up.
-    outgoing: bool,
+    has_outgoing: bool,
     /// The current incoming connection of each kind: its sequence number, and the cancellation
     /// token that closes it.
     incoming: [Option<(u64, CancellationToken)>; 2],
@@ -105,6 +105,7 @@ impl State {
         self.incoming.iter().any(Option::is_some)
     }
 
+    /// Whether the incoming connection with this sequence number is open and has not been replaced.
     fn is_current(&self, kind: ConnectionKind, number: u64) -> bool {
         self.incoming[usize::from(kind.number())].as_ref().is_some_and(|it| it.0 == number)
     }
@@ -206,23 +207,25 @@ impl Peer {
         counts.bytes_sent += size_bytes as u64;
     }
 
+    /// Starts to accept frames for a new outgoing connection.
     pub(super) fn outgoing_up(&self, kind: ConnectionKind, writer: SharedWriter) {
         self.counts.lock().connects += 1;
         self.queue(kind).open(writer);
         if kind == ConnectionKind::Control {
             let mut state = self.state.lock();
-            state.outgoing = true;
-            self.report(&mut state, true);
+            state.has_outgoing = true;
+            self.set_connected(&mut state, true);
         }
     }
 
+    /// Drops the frames that are queued for a closed outgoing connection.
     pub(super) fn outgoing_down(&self, kind: ConnectionKind) {
         let dropped = self.queue(kind).close();
         self.counts.lock().frames_dropped += dropped;
         if kind == ConnectionKind::Control {
             let mut state = self.state.lock();
-            state.outgoing = false;
-            self.report(&mut state, false);
+            state.has_outgoing = false;
+            self.set_connected(&mut state, false);
         }
     }
 
@@ -248,7 +251,8 @@ impl Peer {
     /// Whether a control connection is up, in either direction.
     pub(super) fn is_holder_connected(&self) -> bool {
         let state = self.state.lock();
-        state.outgoing || state.incoming[usize::from(ConnectionKind::Control.number())].is_some()
+        state.has_outgoing
+            || state.incoming[usize::from(ConnectionKind::Control.number())].is_some()
     }
 
     pub(super) fn addresses_to_probe(&self, advertised: &[String]) -> Vec<String> {
@@ -261,20 +265,20 @@ impl Peer {
         let mut state = self.state.lock();
         let now = kvraft_base::Instant::ZERO + self.created_at.elapsed();
         let mut result = Ok(());
-        let is_new = self.arbiter.send_if_modified(|arbiter| {
+        let has_new_holder = self.arbiter.send_if_modified(|arbiter| {
             let before = arbiter.holder();
             result = arbiter.decide(now, claim);
             arbiter.holder() != before
         });
-        if is_new && state.has_incoming() {
+        if has_new_holder && state.has_incoming() {
             let previous = std::mem::take(&mut state.incoming);
             previous.iter().flatten().for_each(|(_, token)| token.cancel());
-            self.report(&mut state, false);
+            self.set_connected(&mut state, false);
             self.repeat_disconnected(&mut state);
         }
         drop(state);
         if let Some((address, Occupant::Process(_))) = claim.probes.last()
-            && is_new
+            && has_new_holder
             && !claim.listed.is_empty()
             && !claim.listed.contains(address)
         {
@@ -300,20 +304,23 @@ impl Peer {
         state.incoming_count += 1;
         let connection = (state.incoming_count, self.closed.child_token());
         let previous = state.incoming[usize::from(kind.number())].replace(connection.clone());
-        let replaced = previous.inspect(|(_, token)| token.cancel()).is_some();
+        if let Some((_, token)) = &previous {
+            token.cancel();
+        }
         if kind == ConnectionKind::Control {
-            if replaced {
+            if previous.is_some() {
                 // The peer has redialled, so its previous connection must have failed.
-                self.report(&mut state, false);
+                self.set_connected(&mut state, false);
             }
-            let outgoing = state.outgoing;
-            self.report(&mut state, outgoing);
+            let has_outgoing = state.has_outgoing;
+            self.set_connected(&mut state, has_outgoing);
         }
         drop(state);
         self.redial.notify_waiters();
         Some(connection)
     }
 
+    /// Unregisters a closed incoming connection, unless a newer one has replaced it.
     pub(super) fn incoming_down(&self, kind: ConnectionKind, number: u64) {
         let mut state = self.state.lock();
         if !state.is_current(kind, number) {
@@ -321,7 +328,7 @@ impl Peer {
         }
         state.incoming[usize::from(kind.number())] = None;
         if kind == ConnectionKind::Control {
-            self.report(&mut state, false);
+            self.set_connected(&mut state, false);
         }
         self.repeat_disconnected(&mut state);
     }
@@ -338,8 +345,8 @@ impl Peer {
     pub(super) fn outgoing_alive(&self, grace: Duration) {
         let mut state = self.state.lock();
         if state.disconnected_at.is_some_and(|at| at.elapsed() >= grace) {
-            let outgoing = state.outgoing;
-            self.report(&mut state, outgoing);
+            let has_outgoing = state.has_outgoing;
+            self.set_connected(&mut state, has_outgoing);
         }
     }
 
@@ -351,20 +358,21 @@ impl Peer {
         }
         state.has_delivered = true;
         let size = payload.len() as u64;
-        let taken = self.events.on_event(PeerEvent::Frame { peer: self.id, lane: kind, payload });
+        let is_accepted =
+            self.events.on_event(PeerEvent::Frame { peer: self.id, lane: kind, payload });
         drop(state);
-        if taken {
+        if is_accepted {
             let mut counts = self.counts.lock();
             counts.frames_received += 1;
             counts.bytes_received += size;
         } else {
             self.counts.lock().frames_refused += 1;
         }
-        taken
+        is_accepted
     }
 
     /// Emits an event if the connection state changed. Holding the lock keeps events in order.
-    fn report(&self, state: &mut State, connected: bool) {
+    fn set_connected(&self, state: &mut State, connected: bool) {
         if state.connected == connected {
             return;
         }

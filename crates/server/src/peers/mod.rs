@@ -128,8 +128,8 @@ impl PeerTls {
         let acceptor = Acceptor::new(settings, &[])?;
         // Peers cannot verify a self-signed certificate.
         let skip_verify = settings.skip_verify || settings.self_signed;
-        let dialling = TlsSettings { skip_verify, ..settings.clone() };
-        Ok(Self { acceptor, connector: Connector::new(&dialling, &[])? })
+        let dial_settings = TlsSettings { skip_verify, ..settings.clone() };
+        Ok(Self { acceptor, connector: Connector::new(&dial_settings, &[])? })
     }
 }
 
@@ -308,7 +308,7 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
 
     /// Called after each batch of frames, which may be empty. Unlike `on_event`, it
     /// holds none of this module's locks.
-    fn delivered(&self) {}
+    fn on_batch_end(&self) {}
 
     /// Returns the data that identifies this server's cluster. With `None`, the handshake compares
     /// only the cluster id and member ids.
@@ -387,6 +387,7 @@ impl Net {
     /// Runs a task until it ends or the server stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(tasks) = &mut *self.tasks.lock() {
+            // The set keeps finished tasks until they are joined.
             while tasks.try_join_next().is_some() {}
             tasks.spawn_on(task, &self.runtime);
         }
@@ -455,10 +456,10 @@ impl PeerNet {
     ) -> Result<Self, PeerError> {
         Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
         let address = config.listen;
-        let refused = |source| PeerError::Listen { address, source };
-        listener.set_nonblocking(true).map_err(refused)?;
-        let local_address = listener.local_addr().map_err(refused)?;
-        let listener = tokio::net::TcpListener::from_std(listener).map_err(refused)?;
+        let failed = |source| PeerError::Listen { address, source };
+        listener.set_nonblocking(true).map_err(failed)?;
+        let local_address = listener.local_addr().map_err(failed)?;
+        let listener = tokio::net::TcpListener::from_std(listener).map_err(failed)?;
         let mut net = Self::start_with_ports(vec![Port::Tcp(listener)], config, events)?;
         net.local_address = local_address;
         Ok(net)

@@ -101,6 +101,7 @@ pub(crate) async fn identify(address: &str, member: MemberId, tls: Option<&PeerT
         }
         Ok(HelloResponse::Adopting(data)) => Responder::Adopting(data),
         Ok(HelloResponse::Restoring(report)) => Responder::Restoring(report),
+        // etcd's peer port serves HTTP, but not the path of kvraft's WebSocket.
         Err(DialError::Socket(tungstenite::Error::Http(response)))
             if response.status() == StatusCode::NOT_FOUND =>
         {
@@ -131,13 +132,12 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
     }
     for address in &greeting.addresses {
         let answer = ask_description(address, config.tls.as_deref(), STEP_TIMEOUT_MIN).await;
-        if let Ok(HelloResponse::Members(introduction, identity)) = answer
-            && let Introduction { index, list } = &introduction
-            && let index = *index
-            && index > Index::ZERO
-            && list.members.iter().all(|member| member.id != config.me.0)
-            && !is_foreign_cluster(net, greeting.from, &introduction, identity)
-        {
+        let Ok(HelloResponse::Members(introduction, identity)) = answer else { continue };
+        let index = introduction.index;
+        let is_listed = introduction.list.members.iter().any(|member| member.id == config.me.0);
+        // The list at index 0 has not gone through consensus, so it proves no removal.
+        let is_removed = index > Index::ZERO && !is_listed;
+        if is_removed && !is_foreign_cluster(net, greeting.from, &introduction, identity) {
             net.events.on_event(PeerEvent::Removed { peer: greeting.from, index });
             return;
         }

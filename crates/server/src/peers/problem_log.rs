@@ -54,6 +54,7 @@ impl ProblemLog {
         } else if kind == ConnectionKind::Control {
             tracing::info!(%peer, %address, error = %problem, "waiting for peer to start");
         }
+        // Bound the map, because a peer's addresses may keep changing.
         if self.last.len() > MEMBER_ADDRESSES_MAX {
             self.last.clear();
         }

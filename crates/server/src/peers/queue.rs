@@ -73,16 +73,16 @@ impl Queue {
         let mut state = self.state.lock();
         let mut taken = Vec::new();
         let mut size_bytes = 0;
-        let mut waiting_bytes = 0;
+        let mut cost_bytes = 0;
         while let Some(frame) = state.frames.front() {
             if !taken.is_empty() && size_bytes + frame.len() > size_bytes_max {
                 break;
             }
             size_bytes += frame.len();
-            waiting_bytes += limits::peer_frame_cost(frame.len());
+            cost_bytes += limits::peer_frame_cost(frame.len());
             taken.extend(state.frames.pop_front());
         }
-        state.size_bytes -= waiting_bytes;
+        state.size_bytes -= cost_bytes;
         taken
     }
 

@@ -62,7 +62,7 @@ impl Eq for Introduction {}
 pub(super) struct Roster {
     pub(super) peers: BTreeMap<MemberId, Arc<Peer>>,
     /// This server's advertised addresses.
-    pub(super) own: Vec<String>,
+    pub(super) own_addresses: Vec<String>,
     pub(super) introduction: Introduction,
     id_max: MemberId,
     settled: Option<Index>,
@@ -92,19 +92,21 @@ impl Net {
     pub(super) fn set_peers(self: &Arc<Self>, peers: Peers) {
         let Peers { mut addresses, id_max, settled, introduction } = peers;
         let mut roster = self.roster.write();
-        roster.own = addresses.remove(&self.config.me).unwrap_or_default();
+        roster.own_addresses = addresses.remove(&self.config.me).unwrap_or_default();
         // A greeting cannot hold more addresses.
-        roster.own.truncate(limits::MEMBER_ADDRESSES_MAX);
+        roster.own_addresses.truncate(limits::MEMBER_ADDRESSES_MAX);
         roster.introduction = introduction;
         roster.id_max = id_max;
         roster.settled = settled;
         let until = Instant::now() + self.config.linger;
         for (id, peer) in &roster.peers {
-            let known = addresses.contains_key(id);
+            let is_listed = addresses.contains_key(id);
             peer.status.send_if_modified(|status| {
                 let next = match status {
-                    _ if known => PeerStatus::Member,
+                    _ if is_listed => PeerStatus::Member,
+                    // Only a settled configuration proves a removal.
                     _ if settled.is_none() => return false,
+                    // This guest may have been added after that configuration.
                     PeerStatus::Guest { .. } if *id > id_max => return false,
                     PeerStatus::Leaving { .. } => return false,
                     PeerStatus::Guest { .. } | PeerStatus::Member => PeerStatus::Leaving { until },
@@ -161,12 +163,13 @@ impl Net {
         {
             return Admission::Removed(settled);
         }
-        let guests = roster.peers.values().filter(|peer| peer.is_guest()).count();
+        let guest_count = roster.peers.values().filter(|peer| peer.is_guest()).count();
         if hello.addresses.is_empty() {
             return Admission::Refused(format!("member {id:x} is unknown and has no address"));
         }
-        if guests >= GUEST_COUNT_MAX {
-            let text = format!("member {id:x} is unknown; limit of {guests} unknown peers reached");
+        if guest_count >= GUEST_COUNT_MAX {
+            let text =
+                format!("member {id:x} is unknown; limit of {guest_count} unknown peers reached");
             return Admission::Refused(text);
         }
         let status = PeerStatus::Guest { until: Instant::now() + self.config.linger };
@@ -180,6 +183,8 @@ impl Net {
         !roster.peers.contains_key(&id) && roster.settled.is_some() && id <= roster.id_max
     }
 
+    /// Removes a peer whose deadline has passed. A guest that is still connected gets a new
+    /// deadline.
     fn remove_if_expired(&self, peer: &Peer) {
         let now = Instant::now();
         // Read this before locking the roster: the lock order is peer state, then roster.

@@ -11,7 +11,7 @@ use tokio::{sync::watch, task::JoinSet};
 
 use super::{
     PeerTls,
-    accept::{read_hello, send_answer},
+    accept::{read_hello, send_response},
     dial::Socket,
     frame::{FEATURE_FETCH, FEATURE_PROCESS, Hello, HelloResponse},
     process::ProcessInfo,
@@ -83,6 +83,7 @@ impl Standby {
             }
             Self::Rejoining(incarnation) => respond_rejoining(socket, &hello, incarnation).await,
             Self::Restoring(state) => {
+                // Only a running server greets a specific member, so a cluster may already exist.
                 if hello.to != MemberId::ZERO {
                     state.send_modify(|state| {
                         state.inbound.record(&state.members, &hello.addresses);
@@ -104,10 +105,11 @@ async fn respond_rejoining(
         return Ok(());
     }
     let process = ProcessInfo { incarnation, ..ProcessInfo::default() };
-    send_answer(&mut socket, &HelloResponse::Process(process)).await?;
+    send_response(&mut socket, &HelloResponse::Process(process)).await?;
     Transfer::new(socket).close().await
 }
 
+/// Sends the summary of etcd's data to any caller, or the database to a voter of etcd's cluster.
 async fn respond_adopting(
     mut socket: Socket,
     hello: &Hello,
@@ -122,7 +124,7 @@ async fn respond_adopting(
         (MemberId::ZERO, FEATURE_FETCH) if is_voter => HelloResponse::Database(database.size()?),
         _ => HelloResponse::Refused { reason: "it has not adopted etcd's data yet".to_owned() },
     };
-    send_answer(&mut socket, &response).await?;
+    send_response(&mut socket, &response).await?;
     let mut transfer = Transfer::new(socket);
     if let HelloResponse::Database(size) = response {
         transfer.send(database, size).await?;
@@ -130,6 +132,8 @@ async fn respond_adopting(
     transfer.close().await
 }
 
+/// Sends the restore's report to any caller, or the restored files to a voter that names their
+/// cluster.
 async fn respond_restoring(
     mut socket: Socket,
     hello: &Hello,
@@ -150,7 +154,7 @@ async fn respond_restoring(
         }
         _ => HelloResponse::Refused { reason: "it has no data yet; see its log".to_owned() },
     };
-    send_answer(&mut socket, &response).await?;
+    send_response(&mut socket, &response).await?;
     let mut transfer = Transfer::new(socket);
     if let (HelloResponse::Restored(_, files), Some(disk)) = (response, state.files) {
         for (path, size) in files {

@@ -48,6 +48,7 @@ impl Transfer {
         Self { socket, frame_count: 0 }
     }
 
+    /// Asks the server at `address` for its files, as `member` of `cluster`.
     async fn request(
         address: &str,
         tls: Option<&PeerTls>,
@@ -123,7 +124,8 @@ pub(crate) async fn fetch_database(
 pub(crate) async fn fetch_restored<P: FnMut(u64) -> bool>(
     address: &str,
     tls: Option<&PeerTls>,
-    (copy, member): (RestoredCopy, MemberId),
+    copy: RestoredCopy,
+    member: MemberId,
     disk: &RealDisk,
     track: impl FnOnce(u64) -> P,
 ) -> Result<(), FetchError> {
@@ -132,7 +134,8 @@ pub(crate) async fn fetch_restored<P: FnMut(u64) -> bool>(
         HelloResponse::Restored(offered, files) if offered == copy => files,
         _ => return Err(failed(&"it no longer offers the restored data")),
     };
-    let mut progress = track(files.iter().fold(0, |sum, (_, size)| size.saturating_add(sum)));
+    let total_bytes = files.iter().map(|(_, size)| *size).fold(0, u64::saturating_add);
+    let mut progress = track(total_bytes);
     for (path, size) in &files {
         if let Some((folder, _)) = path.split_once('/') {
             disk.create_dir(folder)?;

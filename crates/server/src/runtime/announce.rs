@@ -9,7 +9,7 @@ use kvraft_base::{MemberId, MemberInfo};
 use kvraft_replica::{ClientRequest, Outcome, policy::Announcer};
 
 use crate::{
-    config::{default_client_address, is_of_this_machine},
+    config::{default_client_address, is_local_address},
     runtime::{driver::Driver, status_cache::StatusCache},
 };
 
@@ -23,7 +23,7 @@ pub(crate) async fn announce(
 ) {
     let mut leader_known = status_cache.leader_known();
     let mut members = status_cache.members();
-    let mut announcer = Announcer::new(me, is_of_this_machine);
+    let mut announcer = Announcer::new(me, is_local_address);
     loop {
         let membership = members.borrow_and_update().in_force().clone();
         let own = with_client_address(&own, membership.members.info(me), bound);
@@ -41,6 +41,7 @@ pub(crate) async fn announce(
                     tracing::debug!(?outcome, "failed to publish this member's name and addresses");
                 }
             }
+            // There is nothing to publish, or no leader to accept it.
             _ => {
                 let changed = tokio::select! {
                     changed = leader_known.changed() => changed,
@@ -63,18 +64,20 @@ fn with_client_address(
     bound: SocketAddr,
 ) -> MemberInfo {
     let mut own = own.clone();
-    let Some(known) = known.filter(|_| own.client_addresses.is_empty() && bound.port() != 0) else {
+    let Some(known) = known else { return own };
+    if !own.client_addresses.is_empty() || bound.port() == 0 {
         return own;
-    };
+    }
     if !bound.ip().is_unspecified() {
         own.client_addresses.push(bound.to_string());
         return own;
     }
     let is_guess = |address: &String| {
         let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        let guesses =
-            |port| [&known.peer_addresses[..], &[]].map(|it| default_client_address(it, port));
-        port.is_some_and(|port| guesses(port).contains(address))
+        let Some(port) = port else { return false };
+        // A guess has the host of the peer address, or else `localhost`.
+        *address == default_client_address(&known.peer_addresses, port)
+            || *address == default_client_address(&[], port)
     };
     if known.client_addresses.iter().all(is_guess) {
         own.client_addresses.push(default_client_address(&known.peer_addresses, bound.port()));

@@ -59,6 +59,7 @@ impl ClientPools {
         let mut pools = self.pools.lock();
         let result = change(&mut pools);
         while let Some((waiter, grant)) = pools.grant_next() {
+            // The send fails if the caller has stopped waiting.
             if let Err(grant) = waiter.send(grant) {
                 pools.release(grant);
             }
@@ -85,6 +86,8 @@ impl ClientPools {
         self.accounts.lock().get(&client)?.upgrade()
     }
 
+    /// Closes the connections that the pools evict, and records the stalled clients for the
+    /// metrics.
     fn tick(&self) {
         let traffic_of = |client| self.account(client).map(|it| it.traffic()).unwrap_or_default();
         let found = self.pools.lock().tick(traffic_of);
@@ -110,10 +113,10 @@ impl ClientPools {
         evicted.truncate(NAME_COUNT_MAX);
     }
 
-    pub(crate) fn collect(&self, r: &mut Registry) {
+    pub(crate) fn collect(&self, registry: &mut Registry) {
         let waiting_count = self.pools.lock().waiting_count() as u64;
         let help = "Requests and responses that wait for memory";
-        r.gauge("kvraft_memory_waiting_requests", help, waiting_count);
+        registry.gauge("kvraft_memory_waiting_requests", help, waiting_count);
         // The clients of a Unix socket share one address, and a series must be unique.
         let mut sizes = BTreeMap::<_, usize>::new();
         for (address, held_bytes) in self.stalled.lock().iter() {
@@ -130,6 +133,6 @@ impl ClientPools {
         });
         let help = "Memory held by up to 10 clients that have stopped reading or sending, and by \
                     up to 10 that were disconnected for it in the last 5 minutes";
-        r.family("kvraft_stalled_client_bytes", help, series);
+        registry.family("kvraft_stalled_client_bytes", help, series);
     }
 }

@@ -66,7 +66,7 @@ use crate::{
         edge::ServerEdge,
         flight::Flight,
         request_memory::{AdmissionPermit, RequestMemory, Urgency},
-        watch::{WatchStream, Watchers, watchers},
+        watch::{WatchStream, WatchTask, Watchers, watchers},
     },
 };
 
@@ -190,7 +190,8 @@ impl Pending<'_> {
     pub(crate) async fn reply(mut self) -> Option<Reply> {
         let reply = (&mut self.receiver).await.ok();
         if let Some(timer) = self.read_timer.take() {
-            timer.finish(!matches!(reply, Some(Reply { outcome: Outcome::Answered(_), .. })));
+            let is_answered = matches!(reply, Some(Reply { outcome: Outcome::Answered(_), .. }));
+            timer.finish(!is_answered);
         }
         self.ticket = None;
         reply
@@ -226,9 +227,8 @@ impl Driver {
         let core_timeout = Stall::core_timeout(replica.node.raft().election_timeout());
         let (alive, watchdog) = watchdog::start(Arc::clone(&edge.status_cache), core_timeout)?;
         let metrics = Arc::clone(&edge.metrics);
-        let applied = replica.machine.kv().applied();
         let mut core = Core {
-            turns: TurnObserver::new(Arc::clone(&metrics), applied.index),
+            turns: TurnObserver::new(Arc::clone(&metrics), replica.machine.kv().applied().index),
             limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
             node: replica.node,
             machine: replica.machine,
@@ -257,13 +257,12 @@ impl Driver {
         core.begin();
         let direct_reads = Arc::clone(&core.direct_reads);
         let core = Arc::new(CoreInbox::new(core, clock));
-        tokio::spawn(Arc::clone(&core).step_for_readers());
-        let [watch_core, run_core, prefetch_core] = [(); 3].map(|()| Arc::clone(&core));
-        let deliver = move |input| watch_core.put_and_step(CoreIn::Lane(input));
-        tokio::spawn(watch_task.run(Arc::clone(&metrics.watch), move || clock.instant(), deliver));
+        start_tasks(&core, watch_task, &metrics, clock);
         edge.status_cache.set_space(replica.table.space());
         let host = DiskLaneHost { core: Arc::clone(&core), edge, clock };
         let table_host = host.clone();
+        let run_core = Arc::clone(&core);
+        let prefetch_core = Arc::clone(&core);
         let threads = vec![
             spawn("kvraft-core", move || run_core.run())?,
             spawn("kvraft-journal", move || run_journal(replica.journal, &journal_rx, &host))?,
@@ -317,6 +316,7 @@ impl Driver {
         self.request_of(Urgency::Ordinary, size_bytes, make)
     }
 
+    /// Like [`Self::request`], for a request of any urgency.
     pub(crate) fn request_of(
         &self,
         urgency: Urgency,
@@ -342,6 +342,7 @@ impl Driver {
         Ok(self.submit(admission.ok_or(Overloaded)?, make))
     }
 
+    /// Assigns a ticket to an admitted request, and passes it to the core.
     fn submit(
         &self,
         admission: AdmissionPermit,
@@ -389,7 +390,7 @@ impl Driver {
     ) -> Option<Result<(), DiskError>> {
         // Wait for memory instead of failing, because the client request that needs this table
         // operation may already have taken effect.
-        let _admission = self.request_memory.wait().await?;
+        let _admission = self.request_memory.admit_follow_up().await?;
         let (waiter, outcome) = oneshot::channel();
         drop(self.table.send(TableMsg::Request(request, waiter)));
         outcome.await.ok()
@@ -411,16 +412,16 @@ impl Driver {
         let buffers_size = self.read_buffers_size.load(Ordering::Relaxed);
         let backlog_max = ReadBuffers::backlog_bytes_max(self.peer_frames_size_max, buffers_size);
         let size = limits::peer_frame_cost(frame.len());
-        let before = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
+        let backlog_size = self.peer_frames_size.fetch_add(size, Ordering::Relaxed);
         // Only the backlog counts against the share, or a larger frame could never be received.
-        let most = limits::PEER_INBOX_SIZE_BYTES_MAX.min(backlog_max + size);
-        let room = limits::peer_frame_fits(frame.len(), before, most);
-        if room {
+        let size_max = limits::PEER_INBOX_SIZE_BYTES_MAX.min(backlog_max + size);
+        let has_room = limits::peer_frame_fits(frame.len(), backlog_size, size_max);
+        if has_room {
             self.core.put(CoreIn::Lane(LaneIn::Node(NodeIn::Frame { from, frame })));
         } else {
             self.peer_frames_size.fetch_sub(size, Ordering::Relaxed);
         }
-        room
+        has_room
     }
 
     fn update_read_buffers(&self, change: impl FnOnce(&mut ReadBuffers)) {
@@ -434,12 +435,12 @@ impl Driver {
         self.core.step();
     }
 
-    /// A peer's connection came up or went down.
-    pub(crate) fn on_connection(&self, peer: MemberId, up: bool) {
-        if !up {
+    /// Reports to the core that a peer's connection came up or went down.
+    pub(crate) fn on_connection(&self, peer: MemberId, is_up: bool) {
+        if !is_up {
             self.update_read_buffers(|buffers| buffers.on_disconnected(peer));
         }
-        let input = if up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
+        let input = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
         self.core.send(CoreIn::Lane(LaneIn::Node(input)));
     }
 
@@ -461,6 +462,14 @@ impl Driver {
             drop(thread.join());
         }
     }
+}
+
+/// Starts the tasks that step the core: one for reads, and one for the watchers.
+fn start_tasks(core: &Arc<CoreInbox>, watch_task: WatchTask, metrics: &Metrics, clock: Clock) {
+    tokio::spawn(Arc::clone(core).step_for_readers());
+    let core = Arc::clone(core);
+    let deliver = move |input| core.put_and_step(CoreIn::Lane(input));
+    tokio::spawn(watch_task.run(Arc::clone(&metrics.watch), move || clock.instant(), deliver));
 }
 
 /// Delivers replies on a runtime thread, where waking a task is cheap.

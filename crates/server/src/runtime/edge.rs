@@ -140,17 +140,17 @@ impl ServerEdge {
         let mut names = BTreeMap::new();
         for members in memberships.into_iter().flatten().map(|membership| &membership.members) {
             for id in members.ids() {
-                let known = addresses.entry(id).or_default();
+                let candidates = addresses.entry(id).or_default();
                 let Some(MemberInfo { name, peer_addresses, .. }) = members.info(id) else {
                     continue;
                 };
                 names.entry(id).or_insert(name);
-                add_new(known, peer_addresses);
+                add_new(candidates, peer_addresses);
             }
         }
-        for (id, known) in &mut addresses {
+        for (id, candidates) in &mut addresses {
             let by_name = names.get(id).and_then(|name| self.configured_names.get(*name));
-            add_new(known, self.configured.get(id).into_iter().chain(by_name).flatten());
+            add_new(candidates, self.configured.get(id).into_iter().chain(by_name).flatten());
         }
         Peers {
             addresses,
@@ -174,6 +174,8 @@ impl ServerEdge {
         let stored_name = members.info(self.me).map_or("", |info| &info.name);
         let is_renamed =
             !self.name.is_empty() && !stored_name.is_empty() && self.name != stored_name;
+        // Another name and no configured peers suggest a copy of the data that is meant to run
+        // alone.
         identity.is_standalone = is_renamed && self.configured.keys().all(|id| *id == self.me);
         identity.version = status.cluster_version;
         for (id, addresses) in self.peers_of(&known).addresses {
@@ -226,7 +228,8 @@ impl ServerEdge {
     /// this cluster's addresses.
     pub(crate) fn on_removal_claim(&self, peer: MemberId, index: Index) {
         let leader_known = self.status_cache.snapshot().raft.leader.is_some();
-        if leader_known || is_member(self.status_cache.members().borrow().settled(), self.me, index)
+        if leader_known
+            || disproves_removal(self.status_cache.members().borrow().settled(), self.me, index)
         {
             tracing::error!(
                 peer = %hex(peer),
@@ -307,11 +310,11 @@ impl ServerEdge {
     pub(crate) fn on_members(&self, membership: &Membership) {
         let Membership { index, members, committed } = membership;
         tracing::info!(%index, committed, "membership is {:x}", members.as_ref());
-        let removed = !membership.is_pending() && members.has_removed(self.me);
+        let is_removed = !membership.is_pending() && members.has_removed(self.me);
         if let Some(tracer) = &self.tracer {
             tracer.on_members(membership);
         }
-        self.status_cache.set_members(membership, removed);
+        self.status_cache.set_members(membership, is_removed);
         self.update_peers();
     }
 
@@ -367,7 +370,7 @@ fn add_new<'a>(known: &mut Vec<String>, more: impl IntoIterator<Item = &'a Strin
 /// Whether `settled` contains `me` and has a log index of at least `index`. `settled` is the latest
 /// committed configuration with no change in progress. A true result proves that `me` was not
 /// removed at or before `index`, because ids are never reused.
-fn is_member(settled: Option<&Membership>, me: MemberId, index: Index) -> bool {
+fn disproves_removal(settled: Option<&Membership>, me: MemberId, index: Index) -> bool {
     settled.is_some_and(|known| index <= known.index && known.members.contains(me))
 }
 

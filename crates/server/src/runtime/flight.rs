@@ -74,10 +74,13 @@ pub(crate) struct FlightConfig {
     pub(crate) incarnation: u64,
 }
 
+/// A unit of work for the writer thread.
 enum Item {
+    /// Begins a segment with this state.
     Image(Box<Image>, Follows),
     /// A block of encoded input batches.
     Records(Vec<u8>),
+    /// Ends the segment, for this reason.
     Cut(Cut),
     /// Deletes most of the recording because the disk is nearly full.
     Shrink,
@@ -98,6 +101,16 @@ struct State {
     is_flushing: bool,
     is_stopping: bool,
     is_writing: bool,
+}
+
+impl State {
+    fn has_unwritten_items(&self) -> bool {
+        !self.items.is_empty() || self.is_writing
+    }
+
+    fn must_write_promptly(&self) -> bool {
+        self.is_urgent || self.is_flushing || self.is_stopping
+    }
 }
 
 /// State shared by the core and the writer.
@@ -181,26 +194,28 @@ impl Flight {
             return self.pause(machine, None);
         }
         if self.pause_if_scarce(node.is_disk_scarce(), machine) {
-            return self.miss_turn();
+            return self.count_missed_turn();
         }
         if self.sink.has_skipped_image.load(Ordering::Relaxed) {
             self.back_off(now, machine);
         }
         if now.instant < self.retry_at {
-            return self.miss_turn();
+            return self.count_missed_turn();
         }
         if self.turns.is_none() || self.sink.wants_image.load(Ordering::Relaxed) {
             self.begin_segment(node, machine);
         }
         let Some(turns) = &mut self.turns else {
-            return self.miss_turn();
+            return self.count_missed_turn();
         };
+        // An installed snapshot replaces the state, so recording must continue from a new image.
         if !turns.turn(now, node_inbox, machine_inbox) {
             return self.pause(machine, Some(Cut::Installed));
         }
         self.flush_turns(machine);
     }
 
+    /// Pauses recording after a state image did not fit; see [`IMAGE_RETRY_DELAY`].
     fn back_off(&mut self, now: Now, machine: &mut MachineLane) {
         self.sink.has_skipped_image.store(false, Ordering::Relaxed);
         self.pause(machine, Some(Cut::Lost));
@@ -223,6 +238,8 @@ impl Flight {
         is_scarce
     }
 
+    /// Ends the current segment, and begins the next with an image of the core's state. Does
+    /// nothing if the buffer is half full, or if no image can be taken now.
     fn begin_segment(&mut self, node: &mut Node, machine: &mut MachineLane) {
         if !self.sink.has_room() {
             return;
@@ -256,6 +273,7 @@ impl Flight {
         }
     }
 
+    /// Moves the encoded inputs to the writer's buffer, or pauses recording if they do not fit.
     fn flush_turns(&mut self, machine: &mut MachineLane) {
         let Some(turns) = &mut self.turns else { return };
         let size_bytes = turns.bytes().len();
@@ -285,7 +303,7 @@ impl Flight {
         }
     }
 
-    fn miss_turn(&mut self) {
+    fn count_missed_turn(&mut self) {
         if let Follows::Gap(count) = &mut self.next {
             *count += 1;
         }
@@ -316,9 +334,15 @@ impl Drop for Flight {
 
 impl Sink {
     fn new(size_bytes_max: usize) -> Self {
-        let (state, filled, drained) = Default::default();
-        let (wants_image, has_skipped_image, has_failed) = Default::default();
-        Self { size_bytes_max, state, filled, drained, wants_image, has_skipped_image, has_failed }
+        Self {
+            size_bytes_max,
+            state: Mutex::default(),
+            filled: Condvar::new(),
+            drained: Condvar::new(),
+            wants_image: AtomicBool::new(false),
+            has_skipped_image: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -363,12 +387,11 @@ impl Sink {
         true
     }
 
+    /// Waits until the writer has written all items or has failed, for at most [`FLUSH_TIME_MAX`].
     fn flush(&self) {
         let until = Instant::now() + FLUSH_TIME_MAX;
         let mut state = self.state.lock();
-        while (!state.items.is_empty() || state.is_writing)
-            && !self.has_failed.load(Ordering::Relaxed)
-        {
+        while state.has_unwritten_items() && !self.has_failed.load(Ordering::Relaxed) {
             state.is_flushing = true;
             self.filled.notify_one();
             if self.drained.wait_until(&mut state, until).timed_out() {
@@ -383,8 +406,7 @@ impl Sink {
         let mut state = self.state.lock();
         self.wait_for_batch(&mut state);
         let until = Instant::now() + QUIET_TIME_MAX;
-        while !(state.is_urgent || state.is_flushing || state.is_stopping) && Instant::now() < until
-        {
+        while !state.must_write_promptly() && Instant::now() < until {
             state.is_idle = true;
             self.filled.wait_until(&mut state, until);
             self.wait_for_batch(&mut state);
@@ -415,10 +437,11 @@ impl Sink {
         }
     }
 
-    fn written(&self, failed: bool) {
+    /// Ends the write that [`Self::take`] began, and wakes any waiting flush.
+    fn finish_write(&self, has_failed: bool) {
         let mut state = self.state.lock();
         state.is_writing = false;
-        if failed {
+        if has_failed {
             state.items.clear();
             self.has_failed.store(true, Ordering::Relaxed);
         }
@@ -452,7 +475,7 @@ fn write(sink: &Sink, mut ring: Ring) {
                 tracing::warn!("flight recorder: cannot delete old files: {error}");
             }
         }
-        sink.written(written.is_err());
+        sink.finish_write(written.is_err());
         if written.is_err() {
             return;
         }

@@ -28,7 +28,8 @@ impl GuardUpdater {
 
     /// Updates the guard if necessary. After a failure, the next call tries again.
     pub(crate) fn on_status(&mut self, ServerStatus { raft, cluster_version, .. }: &ServerStatus) {
-        let has_replayed = raft.applied >= *self.replay_end.get_or_insert(raft.last.index);
+        let replay_end = *self.replay_end.get_or_insert(raft.last.index);
+        let has_replayed = raft.applied >= replay_end;
         let form = match *cluster_version {
             VERSION_GUARD_FOLDER.. => Form::Folder,
             // A new directory has the folder, but this cluster may return to an older build.

@@ -119,8 +119,8 @@ impl MemoryMonitor {
         let mut warning_due = Instant::now();
         loop {
             let sample = self.update(self.release_and_measure(), measure());
-            if self.reported_pressure() >= MemoryPressure::Critical && Instant::now() >= warning_due
-            {
+            let is_critical = self.reported_pressure() >= MemoryPressure::Critical;
+            if is_critical && Instant::now() >= warning_due {
                 warning_due = Instant::now() + WARNING_INTERVAL;
                 tracing::warn!(
                     used_mib = sample.used_bytes >> 20,
@@ -146,6 +146,7 @@ impl MemoryMonitor {
         memory::anonymous_bytes().unwrap_or(0)
     }
 
+    /// Stores a measurement, and asks the core to measure its pools in its next turn.
     fn update(&self, used_bytes: u64, pools: Vec<Pool>) -> Sample {
         let mut sample = self.sample.lock();
         sample.pools.extend(pools);
@@ -155,15 +156,17 @@ impl MemoryMonitor {
         sample.clone()
     }
 
-    pub(crate) fn collect(&self, r: &mut Registry) {
+    pub(crate) fn collect(&self, registry: &mut Registry) {
         let sample = self.sample.lock().clone();
         let help = "The setting memory-limit, or else the memory of the container or machine";
-        r.gauge("kvraft_memory_limit_bytes", help, self.budget.limit_bytes() as f64);
-        r.gauge("kvraft_memory_used_bytes", "Anonymous memory of the process", sample.used_bytes);
+        registry.gauge("kvraft_memory_limit_bytes", help, self.budget.limit_bytes() as f64);
+        let help = "Anonymous memory of the process";
+        registry.gauge("kvraft_memory_used_bytes", help, sample.used_bytes);
         let help = "1 while caches shrink, 2 while puts are delayed, 3 while they are rejected";
-        r.gauge("kvraft_memory_pressure", help, self.reported_pressure() as u64);
+        registry.gauge("kvraft_memory_pressure", help, self.reported_pressure() as u64);
         let series =
             |(name, size): (&str, u64)| (vec![("pool", name.into())], ConstGauge::new(size));
-        r.family("kvraft_memory_pool_bytes", "Estimated memory by use", sample.pools().map(series));
+        let help = "Estimated memory by use";
+        registry.family("kvraft_memory_pool_bytes", help, sample.pools().map(series));
     }
 }

@@ -25,6 +25,7 @@ pub(crate) async fn replace_member(
     let member = request.member;
     let membership = edge.status_cache.snapshot().raft.membership;
     let info = &membership.members.info(member).cloned().unwrap_or_default();
+    // Reject an invalid request before dialling its address.
     plan(edge, request, info)?;
     check_address(edge, request, info).await?;
     // The member may have reconnected in the meantime.
@@ -44,6 +45,7 @@ pub(crate) async fn replace_member(
     }
 }
 
+/// Returns the new member's id and the membership changes, or the reason for refusing.
 fn plan(
     edge: &ServerEdge,
     request: ReplaceRequest<'_>,

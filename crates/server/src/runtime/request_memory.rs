@@ -104,10 +104,10 @@ impl RequestMemory {
     /// Enlarges the budgets from limits `before` to the higher limits `after`. Without that, the
     /// largest requests would never fit.
     pub(crate) fn grow(&self, before: RequestLimits, after: RequestLimits) {
-        let before = before.above_default();
-        let after = after.above_default();
-        let size_bytes = after.0 - before.0;
-        let ops = after.1 - before.1;
+        let (size_before, ops_before) = before.above_default();
+        let (size_after, ops_after) = after.above_default();
+        let size_bytes = size_after - size_before;
+        let ops = ops_after - ops_before;
         self.clients.update(|pools| pools.grow_pending(size_bytes));
         let growth = size_bytes * ARRIVING_GROWTH_FACTOR + ops * TXN_OP_SIZE_BYTES;
         self.arriving_size_bytes_max.fetch_add(growth, Ordering::Relaxed);
@@ -153,7 +153,7 @@ impl RequestMemory {
     }
 
     /// Waits until the budget has room for a small request, and reserves that memory.
-    pub(crate) async fn wait(&self) -> Option<Reservation> {
+    pub(crate) async fn admit_follow_up(&self) -> Option<Reservation> {
         self.shared
             .reserve_with(false, |pools, waiter| pools.reserve_follow_up(waiter))
             .wait()

@@ -146,6 +146,7 @@ impl RequestScheduler {
         let mut scheduler = self.scheduler.lock();
         let result = change(&mut scheduler, now);
         while let Some((waiter, permit)) = scheduler.start_next(now) {
+            // The send fails if the caller has stopped waiting.
             if let Err(permit) = waiter.start.send(permit) {
                 scheduler.finish(now, permit, None);
             }

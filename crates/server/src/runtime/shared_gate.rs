@@ -12,6 +12,11 @@ use kvraft_replica::{
 };
 use tokio::sync::watch;
 
+/// The layout of `SharedGate::permissions`.
+const KNOWN_BIT: u64 = 1;
+const ENABLED_BIT: u64 = 2;
+const REVISION_SHIFT: u32 = 2;
+
 pub(crate) struct SharedGate {
     gate: watch::Sender<PermissionGate>,
     /// A copy of the permissions that needs no lock, because every watch event reads it. From the
@@ -53,7 +58,10 @@ impl SharedGate {
     /// Whether authentication is enabled, and the auth revision. `None` while that is unknown.
     pub(crate) fn auth_status(&self) -> Option<AuthStatus> {
         let bits = self.permissions.load(Ordering::Acquire);
-        (bits & 1 == 1).then_some(AuthStatus { enabled: bits & 2 == 2, revision: bits >> 2 })
+        if bits & KNOWN_BIT == 0 {
+            return None;
+        }
+        Some(AuthStatus { enabled: bits & ENABLED_BIT != 0, revision: bits >> REVISION_SHIFT })
     }
 
     /// Updates the gate from the lanes, and returns its deadline.
@@ -80,7 +88,10 @@ impl SharedGate {
     fn update_copies(&self, gate: &PermissionGate) {
         let bits = match gate.permissions() {
             Permissions::Unknown(_) => 0,
-            Permissions::Known(status) => status.revision << 2 | u64::from(status.enabled) << 1 | 1,
+            Permissions::Known(status) => {
+                let enabled = if status.enabled { ENABLED_BIT } else { 0 };
+                (status.revision << REVISION_SHIFT) | enabled | KNOWN_BIT
+            }
         };
         self.permissions.store(bits, Ordering::Release);
         let end_at = gate.streams_end_at();

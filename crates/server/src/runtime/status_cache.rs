@@ -70,6 +70,7 @@ impl KnownMembers {
         self.settled.as_ref()
     }
 
+    /// Records a configuration that has taken effect or was committed.
     fn enter(&mut self, membership: &Membership) {
         if membership.committed || self.committed.is_none() {
             self.committed = Some(membership.clone());
@@ -106,6 +107,8 @@ impl StatusCache {
         self.lineage.lock().clone()
     }
 
+    /// Replaces the status and its copies, and wakes the tasks that wait for a part that has
+    /// changed.
     pub(crate) fn publish(&self, snapshot: ServerStatus) {
         self.term.store(snapshot.raft.term.0, Ordering::Relaxed);
         self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
@@ -205,11 +208,11 @@ impl StatusCache {
     /// Stores the initial configuration, unless a newer one is already set.
     pub(crate) fn set_first_members(&self, membership: &Membership) {
         self.members.send_if_modified(|known| {
-            let first = known.in_force.is_none();
-            if first {
+            let is_first = known.in_force.is_none();
+            if is_first {
                 known.enter(membership);
             }
-            first
+            is_first
         });
     }
 

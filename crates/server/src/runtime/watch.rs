@@ -250,12 +250,14 @@ pub(crate) struct LargeEvents {
 }
 
 impl LargeEvents {
+    /// Stores encoded events for [`Self::next_chunk`], unless the stream was evicted.
     pub(crate) fn start(&self, events: Bytes) {
         if let Ok(queue) = self.queue.lock().as_mut() {
             queue.sending = events;
         }
     }
 
+    /// Stores unread events for [`Self::next_piece`], unless the stream was evicted.
     pub(crate) fn start_deferred(&self, events: Box<DeferredEvents>) {
         if let Ok(queue) = self.queue.lock().as_mut() {
             queue.deferred = Some(events);
@@ -270,11 +272,15 @@ impl LargeEvents {
         let mut queue = self.queue.lock();
         let deferred = &mut queue.as_mut().map_err(|end| *end)?.deferred;
         let piece = deferred.as_mut().and_then(|events| events.next_piece(size_bytes));
-        deferred.take_if(|events| events.count() == 0);
+        if deferred.as_ref().is_some_and(|events| events.count() == 0) {
+            *deferred = None;
+        }
         self.report_progress();
         Ok(piece)
     }
 
+    /// Reports to the hub that the client still reads, so that its stream is not evicted as
+    /// stalled.
     fn report_progress(&self) {
         let progress = WatchIn::Sent { stream: self.stream, size_bytes: 0 };
         drop(self.inbox.send(Message::In(progress)));
@@ -289,6 +295,7 @@ impl LargeEvents {
         }
         let chunk = sending.split_to(sending.len().min(WatchOptions::LARGE_SIZE_BYTES));
         if sending.is_empty() {
+            // Even an empty slice may keep the buffer allocated.
             *sending = Bytes::new();
         } else {
             self.report_progress();

@@ -55,7 +55,11 @@ async fn founder_takes_the_ids_of_a_cluster_with_another_salt() {
     let cluster = founder.find_cluster(&early, &config).await.unwrap();
     early.stop().await;
     let mut late = ServerConfig { data_dir: directory.path().join("late"), ..config.clone() };
-    soon(async || founder.prepare(&mut late).await.ok().filter(|()| late.cluster == cluster)).await;
+    soon(async || {
+        founder.prepare(&mut late).await.ok()?;
+        (late.cluster == cluster).then_some(())
+    })
+    .await;
     founder.adopt(&mut config, cluster).unwrap();
     for config in [&config, &late] {
         assert_eq!((config.cluster, config.member), (expected.cluster, expected.member));

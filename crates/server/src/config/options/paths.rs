@@ -35,9 +35,9 @@ impl ServerOptions {
     /// Fails if the path in the option `key` is ambiguous.
     pub(crate) fn check_path(&self, key: &str) -> Result<(), ConfigError> {
         let Some(written) = self.0.relative_paths.get(key) else { return Ok(()) };
-        let Ok(other) = Path::new(written).canonicalize() else { return Ok(()) };
+        let Ok(in_working_directory) = Path::new(written).canonicalize() else { return Ok(()) };
         let resolved = self.get(key).unwrap_or_default();
-        if Path::new(&resolved).canonicalize().is_ok_and(|path| path == other) {
+        if Path::new(&resolved).canonicalize().is_ok_and(|path| path == in_working_directory) {
             return Ok(());
         }
         let resolved = absolute(&resolved).unwrap_or_else(|_| resolved.into());
@@ -45,7 +45,7 @@ impl ServerOptions {
             "the relative path {written:?} is ambiguous: it means {} beside the configuration \
              file, but earlier releases read {} in the working directory. Use an absolute path",
             resolved.display(),
-            other.display()
+            in_working_directory.display()
         );
         Err(ConfigError::of(key, &why))
     }

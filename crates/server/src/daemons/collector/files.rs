@@ -57,12 +57,15 @@ pub(super) async fn write_records(
         let batch = tokio::select! {
             batch = batches.recv() => batch,
             _ = ticks.tick() => {
-                json.flush().and_then(|()| shiviz.flush())?;
+                json.flush()?;
+                shiviz.flush()?;
                 continue;
             }
         };
         let Some(batch) = batch else {
-            return json.flush().and_then(|()| shiviz.flush()).map(|()| count);
+            json.flush()?;
+            shiviz.flush()?;
+            return Ok(count);
         };
         for record in &batch {
             json.write(&(record.to_json() + "\n"))?;

@@ -36,12 +36,12 @@ struct Node {
 }
 
 /// Maximum number of placeholders for one gap. A killed node cannot have buffered more records.
-const FILLED_MAX: u64 = 100_000;
+const PLACEHOLDERS_MAX: u64 = 100_000;
 
-/// Approximate memory budget for placeholders per connection: enough for `FILLED_MAX` records whose
-/// clocks have 32 nodes. Without it, a node could cause unbounded allocation by skipping sequence
-/// numbers.
-const FILLED_SIZE_BYTES_MAX: u64 = 128 << 20;
+/// Approximate memory budget for placeholders per connection: enough for `PLACEHOLDERS_MAX` records
+/// whose clocks have 32 nodes. Without it, a node could cause unbounded allocation by skipping
+/// sequence numbers.
+const PLACEHOLDER_BUDGET_BYTES: u64 = 128 << 20;
 /// Estimated size of a record, and of each entry in its clock.
 const RECORD_SIZE_BYTES: u64 = 256;
 const COUNT_SIZE_BYTES: u64 = 24;
@@ -56,13 +56,13 @@ impl Nodes {
         let node = self.nodes.entry(identity.into()).or_default();
         node.session = self.session_last;
         node.connection_count += 1;
-        node.budget = FILLED_SIZE_BYTES_MAX;
+        node.budget = PLACEHOLDER_BUDGET_BYTES;
         let mut clock = node.clock.clone();
         let own = clock.get(identity);
         // Resume after the node's highest record number in other nodes' clocks. Skip at most
-        // `FILLED_MAX` numbers, since a killed node cannot have buffered more records.
+        // `PLACEHOLDERS_MAX` numbers, since a killed node cannot have buffered more records.
         let known = node.known_by_others.max(own);
-        let bound = if own == 0 { known } else { own.saturating_add(FILLED_MAX) };
+        let bound = if own == 0 { known } else { own.saturating_add(PLACEHOLDERS_MAX) };
         clock.set(&identity.into(), known.min(bound));
         Ok((self.session_last, clock))
     }
@@ -83,8 +83,9 @@ impl Nodes {
         for (identity, node) in &mut self.nodes {
             let last = node.clock.get(identity);
             let known = node.known_by_others;
-            if node.connection_count == 0 && last != 0 && last < known && known < u64::MAX {
-                node.fill(identity, known + 1, &mut batch);
+            let has_lost_records = last != 0 && last < known;
+            if node.connection_count == 0 && has_lost_records && known < u64::MAX {
+                node.fill_gap(identity, known + 1, &mut batch);
             }
         }
         batch
@@ -112,11 +113,13 @@ impl Nodes {
             if own == 0 || own == u64::MAX {
                 return Err(invalid_data("invalid record number"));
             }
+            // A node repeats its unacknowledged records after a reconnect.
             if own <= last {
                 continue;
             }
+            // The records before a node's first one may have gone to an earlier tracing server.
             if last != 0 {
-                node.fill(identity, own, &mut batch);
+                node.fill_gap(identity, own, &mut batch);
             }
             node.clock = record.clock.clone();
             batch.push(record);
@@ -137,16 +140,16 @@ impl Nodes {
 
 impl Node {
     /// Adds placeholders for the records between the last one and `next`.
-    fn fill(&mut self, identity: &str, next: u64, batch: &mut Batch) {
+    fn fill_gap(&mut self, identity: &str, next: u64, batch: &mut Batch) {
         let missing = next - self.clock.get(identity) - 1;
         let size_bytes = RECORD_SIZE_BYTES + COUNT_SIZE_BYTES * self.clock.len() as u64;
-        let budget = self.budget.checked_sub(missing.saturating_mul(size_bytes));
-        let Some(budget) = budget.filter(|_| missing <= FILLED_MAX) else {
+        let needed_bytes = missing.saturating_mul(size_bytes);
+        if missing > PLACEHOLDERS_MAX || needed_bytes > self.budget {
             // Too many placeholders would be needed. Leave the gap, which the trace verifier
             // reports.
             return;
-        };
-        self.budget = budget;
+        }
+        self.budget -= needed_bytes;
         let mut tracer = Tracer::resume(Arc::from(identity), self.clock.clone());
         for _ in 0..missing {
             batch.push(tracer.record(0, &Action::RecordsLost { count: 1 }));

@@ -104,13 +104,14 @@ pub async fn join_coordinator_over(
     let mut is_logged = false;
     loop {
         match try_join(tls, address, &hello).await {
-            Ok(response) => return joined(response?),
+            Ok(response) => return to_joined(response?),
             Err(error) => warn_once(&mut is_logged, address, &error),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
+/// Makes one attempt. The outer error is worth a retry, and the inner one is final.
 async fn try_join(
     tls: &TlsSettings,
     address: &str,
@@ -130,17 +131,18 @@ async fn try_join(
     }
 }
 
-fn joined(membership: Membership) -> Result<Joined, CoordError> {
+/// Validates the coordinator's member list, and derives the cluster id from it.
+fn to_joined(membership: Membership) -> Result<Joined, CoordError> {
     let Membership { member, token, members } = membership;
-    let mut all = token;
-    let mut last = 0;
+    let mut cluster_text = token;
+    let mut previous_id = 0;
     let mut list = Vec::new();
     for entry in members {
-        if entry.id <= last || entry.id > u64::MAX >> 1 {
+        if entry.id <= previous_id || entry.id > u64::MAX >> 1 {
             return Err(CoordError::Nonsense("member ids are not increasing or out of range"));
         }
-        last = entry.id;
-        all.push_str(&format!("\n{}={}", entry.id, entry.peer));
+        previous_id = entry.id;
+        cluster_text.push_str(&format!("\n{}={}", entry.id, entry.peer));
         let id = MemberId(entry.id);
         let name = entry.name;
         list.push(MemberConfig { id, name, peer: entry.peer, client: entry.client });
@@ -148,7 +150,11 @@ fn joined(membership: Membership) -> Result<Joined, CoordError> {
     if !list.iter().any(|entry| entry.id.0 == member) {
         return Err(CoordError::Nonsense("it does not include this server"));
     }
-    Ok(Joined { member: MemberId(member), cluster: ClusterId(derived_id(&all, "")), members: list })
+    Ok(Joined {
+        member: MemberId(member),
+        cluster: ClusterId(derived_id(&cluster_text, "")),
+        members: list,
+    })
 }
 
 /// A running server's link to its coordinator.
@@ -189,11 +195,15 @@ impl CoordinatorLink {
             cluster: Some(config.cluster.0),
             report_interval_ms: u64::try_from(report_interval.as_millis()).unwrap_or(u64::MAX),
         };
-        let driver = Arc::clone(driver);
-        let edge = Arc::clone(edge);
-        let tls = config.outward_tls();
-        let tracer = OptionalTracer(edge.tracer.clone());
-        Some(Self { address, tls, hello, report_interval, driver, edge, tracer })
+        Some(Self {
+            address,
+            tls: config.outward_tls(),
+            hello,
+            report_interval,
+            driver: Arc::clone(driver),
+            edge: Arc::clone(edge),
+            tracer: OptionalTracer(edge.tracer.clone()),
+        })
     }
 
     /// Sends reports and receives hints until cancelled.
@@ -256,7 +266,8 @@ impl CoordinatorLink {
             };
             let report = self.report();
             self.trace_failover(pending, &report);
-            let became_leader = !std::mem::replace(&mut is_leading, report.leads) && report.leads;
+            let became_leader = report.leads && !is_leading;
+            is_leading = report.leads;
             if is_requested {
                 let LogEnd { term, index: log_idx } = report.last;
                 // Leave the action's `token` field empty: the trace token is created only after the
@@ -277,8 +288,8 @@ impl CoordinatorLink {
     /// Traces the reported leader failure as handled, once another server has become leader.
     fn trace_failover(&self, pending: &Pending, report: &Report) {
         let failed_server_id = pending.failed.load(Ordering::Relaxed);
-        let has_leader = report.leader.is_some_and(|leader| leader != failed_server_id);
-        if failed_server_id != 0 && has_leader {
+        let has_new_leader = report.leader.is_some_and(|leader| leader != failed_server_id);
+        if failed_server_id != 0 && has_new_leader {
             pending.failed.store(0, Ordering::Relaxed);
             self.tracer.record(&Action::ServerFailHandled { failed_server_id });
         }
@@ -298,7 +309,7 @@ impl CoordinatorLink {
     }
 
     async fn receive_hints(&self, mut reader: LineReader, pending: &Pending) -> io::Result<()> {
-        let mut next = Instant::now();
+        let mut next_hint_at = Instant::now();
         while let Some(line) = reader.read(decode::<ToServer>).await? {
             match line.content {
                 ToServer::GetLogState {} => {
@@ -308,10 +319,10 @@ impl CoordinatorLink {
                 ToServer::LeaderLost { leader } => {
                     tracing::debug!(leader, "the coordinator reports that the leader has failed");
                     // Rate-limit repeated hints.
-                    if Instant::now() < next {
+                    if Instant::now() < next_hint_at {
                         continue;
                     }
-                    next = Instant::now() + HINT_INTERVAL;
+                    next_hint_at = Instant::now() + HINT_INTERVAL;
                     self.tracer.receive(line.token.as_deref());
                     self.tracer.record(&Action::ServerFailRecvd { failed_server_id: leader });
                     pending.failed.store(leader, Ordering::Relaxed);

@@ -31,6 +31,7 @@ impl OptionalTracer {
     }
 }
 
+/// The line that the coordinator prints for an event, if any.
 pub(super) fn console_line(event: &Event) -> Option<String> {
     Some(match event {
         Event::ServerWaiting(id) | Event::ServerJoining(id) => {
@@ -56,6 +57,7 @@ pub(super) fn console_line(event: &Event) -> Option<String> {
     })
 }
 
+/// The action that the coordinator records in the trace for an event, if any.
 pub(super) fn trace_action(event: &Event) -> Option<Action> {
     Some(match event {
         Event::ServerJoining(id) => Action::ServerJoiningRecvd { server_id: *id },

@@ -70,6 +70,8 @@ impl Starter {
         self.check_cluster(&settings, id, &members).await
     }
 
+    /// Checks that this server may join the cluster `id`. Asks its members for their tokens if the
+    /// id alone does not decide that.
     pub(super) async fn check_cluster(
         &self,
         settings: &Settings,

@@ -12,7 +12,7 @@ use super::{RETRY_INTERVAL, Starter, Step, replace::set_ids, waiting::Obstacle};
 use crate::{
     api::serving::Ports,
     config::{JoinInfo, ServerConfig},
-    daemons::server::start_tls,
+    daemons::server::load_tls,
     disk::{
         etcd::{Converted, EtcdDirectory, progress::track},
         refusal, total_size,
@@ -43,7 +43,7 @@ impl Adopter {
         config: &ServerConfig,
     ) -> Result<Self, StartError> {
         let directory = Arc::new(EtcdDirectory::open(&config.data_dir)?);
-        let tls = start_tls(config)?;
+        let tls = load_tls(config)?;
         let mut tasks = JoinSet::new();
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::bind(config)?;
@@ -53,7 +53,8 @@ impl Adopter {
         let reader = Arc::clone(&directory);
         let wal_dir = starter.options.0.etcd_wal_dir.clone();
         let data = run_cancellable(move |cancelled| {
-            reader.read(Some(Path::new(&wal_dir)).filter(|_| !wal_dir.is_empty()), cancelled)
+            let wal_dir = if wal_dir.is_empty() { None } else { Some(Path::new(&wal_dir)) };
+            reader.read(wal_dir, cancelled)
         });
         let data = watch::Sender::new(data.await?);
         let standby = Standby::Adopting(Arc::clone(&directory), data.subscribe());
@@ -67,7 +68,9 @@ impl Adopter {
             hash = format_args!("{:x}", own.state.hash),
             "checked etcd's data"
         );
-        own.members.iter().for_each(|members| starter.queries.add_members(members, member));
+        if let Some(members) = &own.members {
+            starter.queries.add_members(members, member);
+        }
         starter.startup.on_disk(DiskState::Etcd(Box::new(own)));
         Ok(Self { directory, data, tasks })
     }
@@ -85,6 +88,7 @@ impl Adopter {
         self.tasks.shutdown().await;
     }
 
+    /// Carries out one step. After a commit, `config` has the ids of etcd's member.
     pub(super) async fn run(
         &self,
         step: Adoption,
@@ -122,6 +126,7 @@ impl Adopter {
         Ok(Step::Ready)
     }
 
+    /// Writes a new copy, and reports the result to the peers. A failed copy is deleted.
     async fn convert(
         &self,
         conversion: Conversion,
@@ -134,7 +139,8 @@ impl Adopter {
         let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &starter.options);
         let written = self.write_copy(conversion, starter).await;
         let written = written.and_then(|converted| {
-            self.directory.check_space(reserve_bytes).map(|()| converted).map_err(FetchError::Disk)
+            self.directory.check_space(reserve_bytes)?;
+            Ok(converted)
         });
         if !matches!(written, Ok(Converted::Staged)) {
             // Return the space, which etcd may need. The first error is the one to report.
@@ -162,6 +168,7 @@ impl Adopter {
         Ok(Step::DecideAgain)
     }
 
+    /// Converts the local database, or a peer's if `conversion` names a source.
     async fn write_copy(
         &self,
         conversion: Conversion,

@@ -56,13 +56,14 @@ impl Starter {
     pub(super) async fn arrange_directory(&self, config: &ServerConfig) -> Result<(), DiskError> {
         let data_dir = config.data_dir.clone();
         let hold = self.options.0.version_hold;
-        let is_created = self.creates_member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
+        let creates_member_directory =
+            self.creates_member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
         let settings = &self.startup.settings;
         let wants_member_directory = settings.member_directory;
         let is_forced = settings.force_new_cluster;
         on_thread(move || {
             staged_restore::clean_up(&data_dir)?;
-            if is_created && matches!(read_identity(&data_dir), Ok(None)) {
+            if creates_member_directory && matches!(read_identity(&data_dir), Ok(None)) {
                 layout::create_member_directory(&data_dir)?;
             }
             if wants_member_directory {
@@ -113,7 +114,7 @@ fn upgrade_layout(data_dir: &Path) -> Result<(), DiskError> {
     }
     // The start that follows reports a damaged directory.
     let version = stored_version(&disk).unwrap_or_default();
-    let until = if version < VERSION_MEMBER_DIRECTORY {
+    let reason = if version < VERSION_MEMBER_DIRECTORY {
         format!("it moves there at the first start with cluster version {VERSION_MEMBER_DIRECTORY}")
     } else if let Err(error) = layout::move_to_member_directory(disk) {
         error.to_string()
@@ -124,7 +125,7 @@ fn upgrade_layout(data_dir: &Path) -> Result<(), DiskError> {
     tracing::warn!(
         data = %data_dir.display(),
         "the data is not in the folder 'member', so a copy of 'member' is not a backup, and \
-         deleting 'member' does not reset the server; {until}"
+         deleting 'member' does not reset the server; {reason}"
     );
     Ok(())
 }

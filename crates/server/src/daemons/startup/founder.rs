@@ -39,8 +39,9 @@ impl Founder {
         let unsalted_cluster = unsalted_cluster_id(file);
         let is_derived = |id| token.is_some() && IdSalt::between(id, unsalted_cluster).is_some();
         let own = file.members.iter().filter(|member| {
-            Some(&member.name) == file.name.as_ref()
-                || (member.id.is_some() && member.id == file.member)
+            let has_own_name = Some(&member.name) == file.name.as_ref();
+            let has_own_id = member.id.is_some() && member.id == file.member;
+            has_own_name || has_own_id
         });
         let listed = own.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
         let listed_addresses = listed.collect();
@@ -49,12 +50,10 @@ impl Founder {
             member.id.or(file.member).is_some_and(|id| IdSalt::between(id, derived).is_some())
         };
         let has_explicit_ids = file.cluster.is_some() || file.members.iter().any(states_derived_id);
-        file.cluster.is_none_or(is_derived).then_some(Self {
-            token,
-            unsalted_cluster,
-            listed_addresses,
-            has_explicit_ids,
-        })
+        if file.cluster.is_some_and(|id| !is_derived(id)) {
+            return None;
+        }
+        Some(Self { token, unsalted_cluster, listed_addresses, has_explicit_ids })
     }
 
     /// Asks each listed member once, before the first start, and changes the ids in `config` if a
@@ -66,6 +65,7 @@ impl Founder {
         if read_identity(&config.data_dir)?.is_some() {
             return Ok(());
         }
+        // Reject an invalid member list before any peer is queried.
         config.first_members()?;
         let mut starter = self.starter(config);
         starter.configure(config)?;
@@ -115,7 +115,7 @@ impl Founder {
     }
 
     fn starter(&self, config: &ServerConfig) -> Starter {
-        Starter::of(config, Some(self.clone()), self.listed_addresses.clone(), &[])
+        Starter::from_parts(config, Some(self.clone()), self.listed_addresses.clone(), &[])
     }
 
     /// This server's ids and initial members, or `None` if it has no valid list of them.

@@ -84,14 +84,15 @@ impl Starter {
         Restart(cause)
     }
 
+    /// Passes the running server's members to the queries, and its status to the state machine.
     fn observe(&mut self, server: &Server, config: &ServerConfig) {
         let membership = server.edge().status_cache.snapshot().raft.membership;
         self.queries.discover(&membership.members, config.member);
         self.startup.on_disk(DiskState::of_running(status(server, config)));
     }
 
-    /// Returns `None` once the peers' responses can no longer make the server restart, and there
-    /// is no old data to reclaim.
+    /// Queries the peers until the server must restart. Returns `None` once their responses can no
+    /// longer cause that, and there is no old data to reclaim.
     pub(super) async fn poll_peers(
         &mut self,
         server: &Server,
@@ -107,10 +108,14 @@ impl Starter {
             if query == Query::Skip && !may_act {
                 return None;
             }
+            // A sole founder lists no peers, so only a caller can reveal an existing cluster.
             let is_alone = self.startup.settings.role == Role::SoleFounder;
-            let peers = server.edge().peers.get().filter(|_| is_alone);
-            let caller = peers.and_then(|peers| peers.take_rejected_caller());
+            let caller = match server.edge().peers.get() {
+                Some(peers) if is_alone => peers.take_rejected_caller(),
+                _ => None,
+            };
             let responses = self.queries.run(query, caller).await;
+            // The server may have received entries or found a leader during the queries.
             self.observe(server, config);
             match self.startup.decide(&responses) {
                 Outcome::Found(Founding::WithIds(cluster)) => {

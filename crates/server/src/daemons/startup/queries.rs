@@ -42,9 +42,9 @@ impl Queries {
     pub(super) fn configure(
         &mut self,
         config: &ServerConfig,
-        discovers: bool,
+        discovers_peers: bool,
     ) -> Result<(), StartError> {
-        if discovers {
+        if discovers_peers {
             self.discovered.get_or_insert_default();
         }
         if self.tls.is_none() && config.peer_tls.is_server_secure() {
@@ -75,9 +75,12 @@ impl Queries {
     /// As [`Self::add_members`], until newer member lists replace these addresses.
     pub(super) fn discover(&mut self, members: &Members, own: MemberId) {
         let addresses = self.others(addresses_except(members, own));
-        self.discovered.iter_mut().for_each(|discovered| discovered.extend(addresses.clone()));
+        if let Some(discovered) = &mut self.discovered {
+            discovered.extend(addresses);
+        }
     }
 
+    /// Removes the schemes from `addresses`, and omits this server's own.
     fn others(&self, addresses: impl IntoIterator<Item = String>) -> BTreeSet<String> {
         let bare = addresses.into_iter().map(|address| strip_http_scheme(&address).to_owned());
         bare.filter(|address| !self.own.contains(address)).collect()
@@ -91,7 +94,9 @@ impl Queries {
     ) -> Responses {
         let mut responses = Responses::default();
         if query != Query::Brief {
-            (self.tasks, self.pending) = Default::default();
+            // Abort the queries of earlier rounds, whose responses may be outdated.
+            self.tasks = JoinSet::new();
+            self.pending.clear();
         }
         if query == Query::Skip {
             return responses;
@@ -113,9 +118,11 @@ impl Queries {
             Query::Brief => drop(time::timeout(BRIEF_TIMEOUT, collect).await),
             Query::Full | Query::Skip => collect.await,
         }
+        // Sort by address, so that decisions do not depend on the order of arrival.
         ended.sort_by(|one, other| one.0.cmp(&other.0));
         ended.into_iter().for_each(|response| record(&mut responses, response));
         responses.silent.extend(self.pending.iter().cloned());
+        // The next round also queries the members that the running peers list.
         if self.discovered.is_some() && !responses.running.is_empty() {
             let members = responses.running.iter().flat_map(|peer| &peer.members);
             let addresses = members.flat_map(|member| member.info.peer_addresses.clone());
@@ -124,6 +131,7 @@ impl Queries {
         responses
     }
 
+    /// Starts a query, unless one for this address is unfinished.
     fn spawn(&mut self, address: String, member: MemberId, contact: Contact) {
         if self.pending.insert(address.clone()) {
             let tls = self.tls.clone();

@@ -80,13 +80,11 @@ impl Starter {
             listener.shutdown().await;
             match response {
                 Ok(Replaced { member, introduction }) => {
-                    let list = introduction.list.members;
-                    let proof = target.on_committed();
                     return Ok(Replacement::Granted(NewMember {
                         cluster: *cluster,
                         member,
-                        list,
-                        proof,
+                        list: introduction.list.members,
+                        proof: target.on_committed(),
                     }));
                 }
                 Err(reason) => reasons.push(format!("{address}: {reason}")),
@@ -96,7 +94,7 @@ impl Starter {
     }
 
     /// Sets the old data aside, and gives `config` the new member's ids.
-    pub(super) async fn take_member(
+    pub(super) async fn become_member(
         &mut self,
         NewMember { cluster, member, list, proof }: NewMember,
         volume: Fingerprint,
@@ -143,14 +141,19 @@ pub(super) async fn check_readded(
 }
 
 fn to_proto(ListedMember { id, info, is_learner }: ListedMember) -> pb::Member {
-    let peer_ur_ls = info.peer_addresses;
-    let client_ur_ls = info.client_addresses;
-    pb::Member { id: id.0, name: info.name, peer_ur_ls, client_ur_ls, is_learner }
+    pb::Member {
+        id: id.0,
+        name: info.name,
+        peer_ur_ls: info.peer_addresses,
+        client_ur_ls: info.client_addresses,
+        is_learner,
+    }
 }
 
 /// Changes this server's ids, and keeps its addresses.
 pub(super) fn set_ids(config: &mut ServerConfig, cluster: ClusterId, member: MemberId) {
     let old = config.member;
+    // Drop any other entry that has the new id, so that ids stay unique.
     config.members.retain(|listed| listed.id == old || listed.id != member);
     config.members.iter_mut().filter(|own| own.id == old).for_each(|own| own.id = member);
     config.cluster = cluster;

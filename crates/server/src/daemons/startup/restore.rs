@@ -19,7 +19,7 @@ use crate::{
     config::{ConfigError, ServerConfig, ServerOptions, derived_id},
     daemons::{
         root_password,
-        server::{check_layout, check_start, read_identity, start_tls},
+        server::{check_layout, check_start, load_tls, read_identity},
     },
     disk::{
         RealDisk,
@@ -142,6 +142,7 @@ struct Restorer {
 }
 
 impl Restorer {
+    /// Opens or resumes the staged restore, and starts to serve probes and peers.
     fn start(starter: &Starter, config: &ServerConfig) -> Result<Self, StartError> {
         let derived = &starter.startup.settings.derived;
         let restore = Restore {
@@ -158,7 +159,7 @@ impl Restorer {
                 Err(error) => tracing::warn!(%error, "the age of the restored data is unknown"),
             }
         }
-        let tls = start_tls(config)?;
+        let tls = load_tls(config)?;
         let ports = Ports::bind(config)?;
         let peer_ports = Port::bind_peers(config)?;
         let state = watch::Sender::new(RestoreState {
@@ -267,6 +268,7 @@ impl Restorer {
         Ok(run_blocking(|| read_provenance(&self.staged.copy_path()))?.founding)
     }
 
+    /// Replaces this server's copy with the files of the member at `source`.
     async fn fetch(
         &mut self,
         source: &str,
@@ -280,7 +282,7 @@ impl Restorer {
         // Dropping this future cancels the transfer.
         let track = |size| track("fetching the restored data", size, &CancellationToken::new());
         let tls = starter.queries.tls.as_deref();
-        fetch_restored(source, tls, (copy, config.member), &disk, track).await?;
+        fetch_restored(source, tls, copy, config.member, &disk, track).await?;
         let notes = format!("the log of the member at {source} has the age of the restored data");
         Ok(self.record_notes(&notes)?)
     }
@@ -307,6 +309,7 @@ impl Restorer {
         run_blocking(|| self.staged.discard_copy())
     }
 
+    /// Gives a complete copy this server's identity, and offers it to the peers.
     fn finish_copy(&mut self, copy: RestoredCopy, config: &ServerConfig) -> Result<(), StartError> {
         let mut restored = config.clone();
         self.set_ids(&mut restored, copy);
@@ -320,9 +323,16 @@ impl Restorer {
         Ok(self.report_copy(Some(copy))?)
     }
 
+    /// Sets the copy that the peer port reports and serves.
     fn report_copy(&self, copy: Option<RestoredCopy>) -> Result<(), DiskError> {
-        let files = copy.map(|_| RealDisk::inspect_folder(&self.staged.copy_path())).transpose()?;
-        self.state.send_modify(|state| (state.report.copy, state.files) = (copy, files));
+        let files = match copy {
+            Some(_) => Some(RealDisk::inspect_folder(&self.staged.copy_path())?),
+            None => None,
+        };
+        self.state.send_modify(|state| {
+            state.report.copy = copy;
+            state.files = files;
+        });
         Ok(())
     }
 
@@ -334,6 +344,7 @@ impl Restorer {
         }
     }
 
+    /// Makes the copy this server's data, and gives `config` its ids.
     fn commit(
         self,
         copy: RestoredCopy,
@@ -342,9 +353,10 @@ impl Restorer {
     ) -> Result<(), DiskError> {
         self.set_ids(config, copy);
         let hold = options.0.version_hold;
-        let has_member = options.0.member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
+        let wants_member_directory =
+            options.0.member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
         let form = if hold.allows(VERSION_GUARD_FOLDER) { Form::Folder } else { Form::File };
-        run_blocking(|| self.staged.commit(has_member, form))?;
+        run_blocking(|| self.staged.commit(wants_member_directory, form))?;
         tracing::info!(
             cluster = format_args!("{:x}", copy.cluster),
             member = %hex(config.member),

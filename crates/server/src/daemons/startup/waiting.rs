@@ -49,10 +49,13 @@ impl WaitLog {
     }
 
     pub(super) fn log_restore(&mut self, reason: &str, is_routine: bool) {
-        match self.is_due(reason) {
-            true if is_routine => tracing::info!(%reason, "the restore is in progress"),
-            true => tracing::warn!(%reason, "cannot restore the backup yet; retrying"),
-            false => {}
+        if !self.is_due(reason) {
+            return;
+        }
+        if is_routine {
+            tracing::info!(%reason, "the restore is in progress");
+        } else {
+            tracing::warn!(%reason, "cannot restore the backup yet; retrying");
         }
     }
 

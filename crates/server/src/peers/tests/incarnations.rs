@@ -70,7 +70,9 @@ const COPY: u64 = 8;
 async fn copy_does_not_disturb_the_original_with_any_builds() {
     for builds in 0..8 {
         let [peer_is_new, original_is_new, copy_is_new] = [1, 2, 4].map(|bit| builds & bit != 0);
-        let ((a, a_at), (b, b_at), (other, _)) = (listener(), listener(), listener());
+        let (a, a_at) = listener();
+        let (b, b_at) = listener();
+        let (other, _) = listener();
         let listed = [(A, a_at), (B, b_at)];
         let mut a = start_process((A, 1), a, &listed, peer_is_new);
         let original = start_process((B, ORIGINAL), b, &listed, original_is_new);
@@ -108,7 +110,9 @@ async fn original_displaces_a_copy_when_it_returns() {
 /// are closed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_with_a_lower_incarnation_is_accepted() {
-    let ((a, a_at), (b, b_at), (other, _)) = (listener(), listener(), listener());
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let (other, _) = listener();
     let mut a = start(a, config(A, &[(B, b_at)]));
     let first = start(b, PeerConfig { incarnation: 9, ..config(B, &[(A, a_at)]) });
     a.connected(B).await;

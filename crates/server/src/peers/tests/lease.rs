@@ -76,7 +76,8 @@ async fn server_without_lease_reads_rejects_a_peer_with_them() {
 /// A peer with an earlier protocol does not check the lease settings, so the dialer disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dialer_with_lease_reads_rejects_an_older_protocol() {
-    let ((a, _), (b, b_at)) = (listener(), listener());
+    let (a, _) = listener();
+    let (b, b_at) = listener();
     b.set_nonblocking(true).unwrap();
     let b = tokio::net::TcpListener::from_std(b).unwrap();
     let mut a = start(a, PeerConfig { lease: Some(TERMS), ..config(A, &[(B, b_at)]) });

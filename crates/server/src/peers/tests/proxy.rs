@@ -21,7 +21,8 @@ impl Proxy {
     pub(super) async fn start(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (connections, pause): (Arc<Mutex<JoinSet<()>>>, _) = Default::default();
+        let connections = Arc::<Mutex<JoinSet<()>>>::default();
+        let pause = Arc::<Mutex<Duration>>::default();
         let tasks = Arc::clone(&connections);
         let shared_pause = Arc::clone(&pause);
         let mut listening = JoinSet::new();

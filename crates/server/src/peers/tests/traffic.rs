@@ -43,7 +43,8 @@ async fn frames_arrive_on_both_connections() {
 /// Frames to an unknown peer, over the size limit, or without a connection are dropped.
 #[tokio::test]
 async fn undeliverable_frames_are_dropped_and_counted() {
-    let ((a, _), (_unused, closed_port)) = (listener(), listener());
+    let (a, _) = listener();
+    let (_unused, closed_port) = listener();
     let a = start(a, config(A, &[(B, closed_port)]));
     let oversized = Bytes::from(vec![0; FRAME_SIZE_BYTES_CEILING + 1]);
     assert_eq!(a.net.send(C, ConnectionKind::Control, Bytes::new()), Err(SendError::Stranger));

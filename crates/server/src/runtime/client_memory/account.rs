@@ -85,11 +85,13 @@ impl Direction {
         work.await
     }
 
+    /// The bytes transferred so far, or `None` if the server is not waiting for the client.
     fn awaited_total(&self) -> Option<u64> {
         (self.awaited_count.load(Relaxed) > 0).then(|| self.total_bytes.load(Relaxed))
     }
 }
 
+/// Decrements `awaited_count` on drop, so that a cancelled wait ends too.
 struct Awaited<'a>(&'a Direction);
 
 impl Drop for Awaited<'_> {
@@ -287,6 +289,7 @@ impl Drop for Reservation {
     }
 }
 
+/// The owner of the bytes that [`Reservation::attach`] returns.
 struct UnsentBytes {
     bytes: Bytes,
     reservation: Reservation,

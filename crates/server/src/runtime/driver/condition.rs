@@ -21,9 +21,10 @@ impl Condition {
         } else if before.is_disk_low && !self.is_disk_low {
             tracing::info!("free disk space is sufficient again");
         }
+        if self.stall == before.stall && self.is_stepping_aside == before.is_stepping_aside {
+            return;
+        }
         match self.stall {
-            _ if (self.stall, self.is_stepping_aside)
-                == (before.stall, before.is_stepping_aside) => {}
             None => tracing::info!("server is no longer stalled"),
             Some(cause) if self.is_stepping_aside => tracing::warn!(
                 %cause,

@@ -71,7 +71,7 @@ impl Core {
     pub(super) fn begin(&mut self) {
         self.publish_table();
         self.publish_permissions(self.clock.instant());
-        self.publish();
+        self.publish_status();
     }
 
     /// Makes the journal and table threads stop once they have processed their queued inputs.
@@ -96,7 +96,7 @@ impl Core {
 
     /// Whether there is work without new input.
     pub(super) fn has_work(&self) -> bool {
-        !(self.arrived.is_empty() && self.node_inbox.is_empty() && self.machine_inbox.is_empty())
+        !self.arrived.is_empty() || !self.node_inbox.is_empty() || !self.machine_inbox.is_empty()
     }
 
     /// The time at which `turn` must be called even if no input arrives.
@@ -104,6 +104,7 @@ impl Core {
         self.node.deadline().min(self.machine.deadline()).min(self.gate_deadline)
     }
 
+    /// Moves an input into the inbox of its lane, and updates the waiters.
     fn accept(&mut self, input: CoreIn) {
         match input {
             CoreIn::Request(ticket, request, waiter) => {
@@ -131,6 +132,8 @@ impl Core {
     /// reading.
     pub(super) fn turn(&mut self) {
         let now = self.clock.now();
+        // CPU time is measured only for a sample of the turns, each of which counts `cpu_weight`
+        // times.
         let cpu_weight = self.turns.next_cpu_weight(now.instant);
         let cpu_began = (cpu_weight > 0).then(ThreadTime::now);
         for _ in 0..self.arrived.len().min(TURN_INPUT_COUNT_MAX) {
@@ -147,8 +150,10 @@ impl Core {
         if let Some(flight) = &mut self.flight {
             flight.node_done(&self.node, &self.outputs);
         }
-        self.route();
-        if self.waiters.len() > 1 || self.machine_inbox.iter().any(commits_several) {
+        self.route_outputs();
+        let has_concurrent_clients =
+            self.waiters.len() > 1 || self.machine_inbox.iter().any(commits_several);
+        if has_concurrent_clients {
             self.concurrent_at = now.instant;
         }
         let machine_began = self.clock.instant();
@@ -157,10 +162,11 @@ impl Core {
         if let Some(flight) = &mut self.flight {
             flight.end(&mut self.machine, &self.outputs);
         }
+        // New permissions must be visible before any response or event of this step is sent.
         self.publish_permissions(now.instant);
-        self.route();
-        self.publish();
-        self.answer();
+        self.route_outputs();
+        self.publish_status();
+        self.send_replies();
         self.edge.memory.on_turn(&self.node, &self.machine);
         if let Some(began) = cpu_began {
             self.turns.add_cpu_time(began.elapsed() * cpu_weight);
@@ -176,7 +182,9 @@ impl Core {
         });
     }
 
-    fn route(&mut self) {
+    /// Passes the outputs of the last step to their recipients, and starts to write the peers'
+    /// frames.
+    fn route_outputs(&mut self) {
         self.turns.on_outputs(&self.outputs, || self.node.status());
         move_election_first(&mut self.outputs);
         let mut outputs = std::mem::take(&mut self.outputs);
@@ -189,7 +197,7 @@ impl Core {
 
     /// Sends the pending replies to their waiters. Several replies go to the async runtime as one
     /// batch.
-    fn answer(&mut self) {
+    fn send_replies(&mut self) {
         if self.pending_replies.len() == 1 {
             self.pending_replies.drain(..).for_each(Waiter::answer);
         } else if !self.pending_replies.is_empty() {
@@ -206,11 +214,12 @@ impl Core {
         self.gate_deadline = self.edge.gate.observe(now, &self.node, &self.machine);
     }
 
-    fn publish(&mut self) {
+    fn publish_status(&mut self) {
         let kv = self.machine.kv();
         self.limits.observe(kv);
         let raft = self.node.status();
-        let followers = (raft.leader == Some(raft.id)).then_some(raft.peers.len());
+        let is_leader = raft.leader == Some(raft.id);
+        let followers = is_leader.then_some(raft.peers.len());
         self.turns.on_end(followers, self.machine.operation_counts().lease_revokes);
         self.edge.status_cache.set_lineage(self.node.lineage());
         self.edge.on_status(ServerStatus {
@@ -287,6 +296,7 @@ fn move_election_first(outputs: &mut [LaneOutput]) {
     let is_elected =
         |output: &LaneOutput| matches!(output, LaneOutput::Event(Event::BecameLeader { .. }));
     if let Some(at) = outputs.iter().position(is_elected) {
+        // The sort is stable, so the events keep their order, and so do the other outputs.
         outputs[..=at].sort_by_key(|output| !matches!(output, LaneOutput::Event(_)));
     }
 }

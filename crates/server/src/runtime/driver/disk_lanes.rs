@@ -84,6 +84,7 @@ impl TableRequest {
 /// Receives the result of a `TableRequest`.
 pub(super) type TableWaiter = oneshot::Sender<Result<(), DiskError>>;
 
+/// The main loop of the journal thread. All inputs that are waiting share one sync.
 pub(super) fn run_journal(
     mut lane: JournalLane,
     inputs: &Receiver<JournalMsg>,
@@ -91,15 +92,15 @@ pub(super) fn run_journal(
 ) {
     let mut inbox = Vec::new();
     let mut outputs = Vec::new();
-    let mut running = true;
-    while running {
+    let mut is_running = true;
+    while is_running {
         let Ok(first) = inputs.recv() else {
             return;
         };
         for message in std::iter::once(first).chain(inputs.try_iter()) {
             match message {
                 JournalMsg::In(input) => inbox.push(input),
-                JournalMsg::Stop => running = false,
+                JournalMsg::Stop => is_running = false,
             }
         }
         let began = StdInstant::now();
@@ -116,6 +117,7 @@ pub(super) fn run_journal(
     }
 }
 
+/// The main loop of the table thread, which alternates between its inputs and background work.
 pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: &DiskLaneHost) {
     let DiskLaneHost { edge, clock, .. } = host;
     let mut inputs = TableQueue::new(inputs);
@@ -140,9 +142,9 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         match message {
             Ok(TableMsg::In(input)) => inputs.take_batch(input, &mut inbox),
             Ok(TableMsg::Request(request, waiter)) => {
-                inbox.extend(
-                    matches!(request, TableRequest::Defragmented).then_some(TableIn::Defragment),
-                );
+                if matches!(request, TableRequest::Defragmented) {
+                    inbox.push(TableIn::Defragment);
+                }
                 waiting.push((request, waiter));
             }
             // An error means that the client has disconnected, so the backup is dropped.
@@ -152,26 +154,24 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         }
         let began = StdInstant::now();
         let before = lane.checkpointed();
-        inbox.extend(slice_due.take_if(|due| *due <= began).map(|_| TableIn::GoOn));
+        if slice_due.is_some_and(|due| due <= began) {
+            slice_due = None;
+            inbox.push(TableIn::GoOn);
+        }
         timer.before_step(&inbox, &edge.metrics.operations);
         lane.step(clock.now(), &mut inbox, &mut outputs);
         timer.after_step(&lane, &edge.metrics.operations);
-        if before < lane.checkpointed() {
+        let has_checkpointed = lane.checkpointed() > before;
+        if has_checkpointed {
             edge.metrics.on_checkpoint(began.elapsed());
         }
+        // The lane requests its next step of background work with `GoOn`, which is delayed until
+        // `slice_due`.
         let is_go_on = |output: &mut LaneOutput| matches!(output, LaneOutput::Table(TableIn::GoOn));
         let has_upkeep = outputs.extract_if(.., is_go_on).count() > 0;
         host.route(&mut outputs);
-        if let Some(defect) = lane.take_rejection() {
-            tracing::error!(
-                %defect,
-                "rejected an invalid or unreadable snapshot and kept the table; if this repeats \
-                 and this server's disk is sound, move leadership to another member and replace \
-                 the sender"
-            );
-        }
-        let space = lane.space();
-        edge.status_cache.set_space(space);
+        log_rejected_snapshot(&mut lane);
+        edge.status_cache.set_space(lane.space());
         quota_warning.observe(lane.quota_used_bytes());
         complete_requests(&mut waiting, &lane);
         if has_upkeep {
@@ -186,10 +186,21 @@ pub(super) fn run_table(mut lane: TableLane, inputs: &Receiver<TableMsg>, host: 
         }
         // A checkpoint may cover only some of the pending changes, so after each checkpoint, check
         // whether a waiting request needs another.
-        let may_need = is_request || before < lane.checkpointed();
+        let may_need = is_request || has_checkpointed;
         if may_need && waiting.iter().any(|(request, _)| request.needs_checkpoint(&lane)) {
             host.core.send(CoreIn::Lane(LaneIn::Machine(MachineIn::Checkpoint)));
         }
+    }
+}
+
+fn log_rejected_snapshot(lane: &mut TableLane) {
+    if let Some(defect) = lane.take_rejection() {
+        tracing::error!(
+            %defect,
+            "rejected an invalid or unreadable snapshot and kept the table; if this repeats \
+             and this server's disk is sound, move leadership to another member and replace \
+             the sender"
+        );
     }
 }
 

@@ -30,7 +30,7 @@ const CALLER_TURN_COUNT_MAX: usize = 2;
 pub(super) struct CoreInbox {
     state: Mutex<State>,
     filled: Condvar,
-    has_read: Notify,
+    read_queued: Notify,
     clock: Clock,
 }
 
@@ -51,7 +51,7 @@ impl CoreInbox {
             sleeps_until: None,
             is_stopping: false,
         };
-        Self { state: Mutex::new(state), filled: Condvar::new(), has_read: Notify::new(), clock }
+        Self { state: Mutex::new(state), filled: Condvar::new(), read_queued: Notify::new(), clock }
     }
 
     /// Queues an input for the core thread.
@@ -90,13 +90,13 @@ impl CoreInbox {
             return self.wake(state);
         }
         drop(state);
-        self.has_read.notify_one();
+        self.read_queued.notify_one();
     }
 
     /// The task that processes the inputs queued by [`CoreInbox::put_read`].
     pub(super) async fn step_for_readers(self: Arc<Self>) {
         loop {
-            self.has_read.notified().await;
+            self.read_queued.notified().await;
             let state = self.state.lock();
             if state.is_stopping {
                 return;
@@ -105,23 +105,27 @@ impl CoreInbox {
         }
     }
 
+    /// Whether several clients were recently waiting at once.
     fn is_concurrent(&self, core: &Core) -> bool {
         self.clock.instant().since(core.concurrent_at) < CONCURRENCY_WINDOW
     }
 
     fn step_if_idle<'a>(&'a self, mut state: MutexGuard<'a, State>) {
         // If another thread is stepping the core, it will see the new inputs.
-        let Some(core) = state.core.as_ref().filter(|_| !state.inputs.is_empty()) else {
+        let Some(core) = &state.core else { return };
+        if state.inputs.is_empty() {
             return;
-        };
+        }
         if !self.is_concurrent(core) {
             state = self.run_turns(state, CALLER_TURN_COUNT_MAX);
         }
-        if state.sleeps_until.is_some_and(|until| state.due() < until) {
+        let would_wake_late = state.sleeps_until.is_some_and(|until| state.due() < until);
+        if would_wake_late {
             self.wake(state);
         }
     }
 
+    /// Wakes the core thread if it sleeps, unless another thread is stepping the core.
     fn wake(&self, mut state: MutexGuard<'_, State>) {
         if state.core.is_some() && state.sleeps_until.take().is_some() {
             // Unlock first, or the core thread would wake only to wait for the lock.
@@ -142,7 +146,8 @@ impl CoreInbox {
             drop(state);
             core.turn();
             state = self.state.lock();
-            if state.is_stopping || (state.inputs.is_empty() && !core.has_work()) {
+            let is_idle = state.inputs.is_empty() && !core.has_work();
+            if state.is_stopping || is_idle {
                 break;
             }
         }
@@ -179,7 +184,7 @@ impl CoreInbox {
     /// Stops the core thread. Unprocessed inputs are dropped.
     pub(super) fn stop(&self) {
         self.state.lock().is_stopping = true;
-        self.has_read.notify_one();
+        self.read_queued.notify_one();
         self.filled.notify_one();
     }
 }

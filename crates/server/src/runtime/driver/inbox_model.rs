@@ -121,7 +121,8 @@ impl Core {
     fn turn(&mut self) {
         assert!(!self.progress.is_stepping.swap(true, Ordering::Relaxed), "concurrent turns");
         let count = usize::from(self.is_timer_set) + usize::from(self.turns_left == 1);
-        (self.is_timer_set, self.turns_left) = (false, self.turns_left.saturating_sub(1));
+        self.is_timer_set = false;
+        self.turns_left = self.turns_left.saturating_sub(1);
         for input in self.arrived.drain(..) {
             match input {
                 CoreIn::Long => self.turns_left = 2,

@@ -61,7 +61,8 @@ impl LimitsObserver {
     fn resize_memory(&mut self) {
         let accepted = self.current.max_each(self.configured);
         let highest = self.highest.max_each(accepted);
-        self.memory.grow(std::mem::replace(&mut self.highest, highest), highest);
+        self.memory.grow(self.highest, highest);
+        self.highest = highest;
         self.memory.set_request_size_limit(accepted.size_bytes_max);
     }
 }

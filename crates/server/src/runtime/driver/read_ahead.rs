@@ -87,9 +87,11 @@ pub(super) fn in_parallel<P: Copy + Send, R: Send>(
     thread::scope(|scope| {
         let work = &work;
         let start = |(at, part)| {
-            let builder = || thread::Builder::new().name("kvraft-read".into());
-            let thread = (at > 0).then(|| builder().spawn_scoped(scope, move || work(part)).ok());
-            (part, thread.flatten())
+            if at == 0 {
+                return (part, None);
+            }
+            let builder = thread::Builder::new().name("kvraft-read".into());
+            (part, builder.spawn_scoped(scope, move || work(part)).ok())
         };
         let started: Vec<_> = parts.enumerate().map(start).collect();
         let finish = |(part, thread): (P, Option<thread::ScopedJoinHandle<'_, R>>)| match thread {
@@ -100,6 +102,7 @@ pub(super) fn in_parallel<P: Copy + Send, R: Send>(
     })
 }
 
+/// Reads the records only to load them into the caches.
 fn read(table: &TableView, keys: &[Bytes]) -> Result<(), Damage> {
     keys.iter().try_for_each(|key| table.read(TableId::Records, key).map(drop))
 }

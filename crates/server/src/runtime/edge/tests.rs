@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use kvraft_base::{Index, MemberId, MemberInfo, MembersDraft};
 use kvraft_raft::Membership;
 
-use super::{ServerEdge, is_member};
+use super::{ServerEdge, disproves_removal};
 use crate::config::{MemberConfig, ServerConfig};
 
 const ME: MemberId = MemberId(1);
@@ -86,7 +86,7 @@ fn configured_members_are_known_by_their_names() {
 #[test]
 fn removal_claim_is_checked_against_the_settled_membership() {
     let with = membership(7, &[1, 2], true);
-    let is_refuted = |known: Option<&Membership>, index| is_member(known, ME, Index(index));
+    let is_refuted = |known: Option<&Membership>, index| disproves_removal(known, ME, Index(index));
     assert!(is_refuted(Some(&with), 7) && is_refuted(Some(&with), 3));
     assert!(!is_refuted(Some(&with), 8));
     assert!(!is_refuted(Some(&membership(7, &[2, 3], true)), 3));

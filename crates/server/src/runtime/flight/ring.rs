@@ -58,9 +58,9 @@ impl Ring {
     /// Whether the current file has reached the segment size. Recorded inputs must also fill at
     /// least half that size, so that a large state image alone does not fill a file.
     pub(super) fn is_full(&self) -> bool {
-        let turns = self.size_bytes.saturating_sub(self.head_bytes);
-        let full = self.segment_size_bytes();
-        self.file.is_some() && full <= self.size_bytes && full / 2 <= turns
+        let input_bytes = self.size_bytes.saturating_sub(self.head_bytes);
+        let segment_bytes = self.segment_size_bytes();
+        self.file.is_some() && self.size_bytes >= segment_bytes && input_bytes >= segment_bytes / 2
     }
 
     /// Begins the next file with a state image. If the image is so large that it leaves no room for
@@ -118,7 +118,7 @@ impl Ring {
     /// newest file.
     pub(super) fn shrink(&mut self) -> io::Result<()> {
         let mut kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
-        while self.segment_size_bytes() < kept && self.kept.len() > 1 {
+        while kept > self.segment_size_bytes() && self.kept.len() > 1 {
             let Some((number, size)) = self.kept.pop_front() else { break };
             self.remove(number)?;
             kept -= size;
@@ -141,14 +141,14 @@ impl Ring {
     /// Removes the oldest files until `size_bytes` more fit.
     fn make_room(&mut self, size_bytes: u64) -> io::Result<()> {
         let kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
-        let mut all = kept + self.size_bytes + size_bytes;
-        while self.config.size_bytes < all {
+        let mut total_bytes = kept + self.size_bytes + size_bytes;
+        while total_bytes > self.config.size_bytes {
             let Some((number, size)) = self.kept.pop_front() else {
                 let why = "the server's state is larger than the whole ring";
                 return Err(io::Error::other(why));
             };
             self.remove(number)?;
-            all -= size;
+            total_bytes -= size;
         }
         Ok(())
     }
@@ -183,12 +183,12 @@ pub(crate) fn make_private(directory: &Path) -> io::Result<()> {
     if !directory.is_dir() {
         return Ok(());
     }
-    let close = |path: &Path, mode| match fs::metadata(path)?.permissions().mode() & 0o077 {
+    let restrict = |path: &Path, mode| match fs::metadata(path)?.permissions().mode() & 0o077 {
         0 => Ok(()),
         _ => fs::set_permissions(path, Permissions::from_mode(mode)),
     };
-    close(directory, 0o700)?;
-    flight_files(directory)?.iter().try_for_each(|(_, path)| close(path, 0o600))
+    restrict(directory, 0o700)?;
+    flight_files(directory)?.iter().try_for_each(|(_, path)| restrict(path, 0o600))
 }
 
 fn path_of(directory: &Path, number: u64) -> PathBuf {
@@ -209,9 +209,9 @@ pub fn flight_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        let is_ours = path.extension().is_some_and(|ending| ending == FILE_EXTENSION);
+        let is_recording = path.extension().is_some_and(|ending| ending == FILE_EXTENSION);
         let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-        if let Some(number) = number.filter(|_| is_ours) {
+        if is_recording && let Some(number) = number {
             found.push((number, path));
         }
     }

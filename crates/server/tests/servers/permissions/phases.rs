@@ -51,9 +51,14 @@ async fn assert_every_call(server: &Server, revoked_token: &str, expect: Expect)
     let mut calls = Vec::new();
     for (name, body, columns) in rows() {
         for (token, expected) in [("", columns[0]), (revoked_token, columns[2])] {
-            let paths = [Some(grpc_path(name)), Some(name).filter(|it| !it.starts_with('/'))];
-            let paths = paths.into_iter().flatten().filter(|_| expected != "-");
-            calls.extend(paths.map(|path| (name, path, body.clone(), token, expected)));
+            if expected == "-" {
+                continue;
+            }
+            calls.push((name, grpc_path(name), body.clone(), token, expected));
+            let has_gateway_path = !name.starts_with('/');
+            if has_gateway_path {
+                calls.push((name, name, body.clone(), token, expected));
+            }
         }
     }
     assert!(calls.len() > 400, "the table has rows: {}", calls.len());

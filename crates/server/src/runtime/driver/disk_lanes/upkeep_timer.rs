@@ -15,28 +15,41 @@ const INDEX_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct UpkeepTimer {
-    /// For the compactions in progress: when the first one started, the log index of the last one,
-    /// and the total number of records to remove.
-    compaction: Option<(Instant, Index, usize)>,
+    compaction: Option<Compaction>,
     defragmenting_since: Option<Instant>,
     index: IndexStatus,
     index_logged_at: Option<Instant>,
     migration: MigrationLog,
 }
 
+/// The compactions in progress, which are timed as one.
+struct Compaction {
+    began: Instant,
+    /// The log index of the last one.
+    index: Index,
+    /// The total number of records to remove.
+    record_count: usize,
+}
+
 impl UpkeepTimer {
+    /// Starts to time the compaction at `index`, or adds it to those in progress.
+    fn add_compaction(&mut self, index: Index, record_count: usize) {
+        let begin = || Compaction { began: Instant::now(), index, record_count: 0 };
+        let compaction = self.compaction.get_or_insert_with(begin);
+        compaction.index = index;
+        compaction.record_count += record_count;
+    }
+
+    /// Starts to time the compactions and defragmentations that `inputs` request.
     pub(super) fn before_step(&mut self, inputs: &[TableIn], metrics: &Operations) {
         for input in inputs {
             match input {
                 TableIn::Remove(removed) => {
-                    let (_, index, count) =
-                        self.compaction.get_or_insert_with(|| (Instant::now(), Index::ZERO, 0));
-                    *index = removed.index();
-                    *count += removed.record_count();
+                    self.add_compaction(removed.index(), removed.record_count());
                 }
                 TableIn::Index(request) => {
                     if let Some(at) = request.compaction() {
-                        self.compaction.get_or_insert_with(|| (Instant::now(), at, 0)).1 = at;
+                        self.add_compaction(at, 0);
                     }
                 }
                 TableIn::Defragment => {
@@ -48,6 +61,7 @@ impl UpkeepTimer {
         }
     }
 
+    /// Reports the table's progress, and the duration of the work that the step has finished.
     pub(super) fn after_step(&mut self, lane: &TableLane, metrics: &Operations) {
         self.observe_index(lane.index_status(), metrics);
         let migration = lane.migration();
@@ -56,10 +70,12 @@ impl UpkeepTimer {
             migration.as_ref().map_or(0, |it| it.remaining_count),
         );
         self.migration.observe(migration);
-        if let Some((began, _, count)) = self.compaction.take_if(|it| lane.is_compacted(it.1)) {
-            metrics.on_compacted(count, began.elapsed());
+        if let Some(finished) = self.compaction.take_if(|it| lane.is_compacted(it.index)) {
+            metrics.on_compacted(finished.record_count, finished.began.elapsed());
         }
-        if let Some(began) = self.defragmenting_since.take_if(|_| lane.defragmented().is_some()) {
+        if lane.defragmented().is_some()
+            && let Some(began) = self.defragmenting_since.take()
+        {
             metrics.set_defragmenting(false);
             metrics.on_defragmented(began.elapsed());
         }
@@ -68,9 +84,9 @@ impl UpkeepTimer {
     fn observe_index(&mut self, status: IndexStatus, metrics: &Operations) {
         let before = std::mem::replace(&mut self.index, status);
         metrics.set_index(status.run_count, status.size_bytes);
-        if let Some((_, _, count)) = &mut self.compaction {
+        if let Some(compaction) = &mut self.compaction {
             let found = status.removed_count.saturating_sub(before.removed_count);
-            *count += usize::try_from(found).unwrap_or_default();
+            compaction.record_count += usize::try_from(found).unwrap_or_default();
         }
         let is_due = self.index_logged_at.is_none_or(|at| at.elapsed() >= INDEX_LOG_INTERVAL);
         if status.needed_bytes.is_some() && before.needed_bytes.is_none() {
@@ -79,7 +95,7 @@ impl UpkeepTimer {
                 "not enough disk space to move the key index to the disk; it stays in memory until \
                  more space is free"
             );
-        } else if let Some(target_revision) = status.building_upto.filter(|_| is_due) {
+        } else if is_due && let Some(target_revision) = status.building_upto {
             self.index_logged_at = Some(Instant::now());
             tracing::info!(revision = status.indexed, target_revision, "building the key index");
         } else if before.building_upto.is_some() && status.building_upto.is_none() {
