@@ -36,7 +36,7 @@ use super::{
     failure,
     guard::{self, Form},
     layout::{MEMBER, SNAP, WAL, exists},
-    make_directory, refusal, rename, sync_directory,
+    make_directory, refusal, remove_durably, rename, sync_directory,
 };
 use crate::os::random_u64;
 
@@ -192,10 +192,7 @@ impl EtcdDirectory {
     pub(crate) fn discard_copy(&self) -> Result<(), DiskError> {
         let staging = self.member.join(STAGING);
         for path in [staging.join(RECORD), staging, self.member.join(FETCHED)] {
-            if exists(&path) {
-                super::old_data::remove(&path).map_err(|it| failure("remove", &path, &it))?;
-                sync_directory(super::parent_of(&path))?;
-            }
+            remove_durably(&path)?;
         }
         Ok(())
     }

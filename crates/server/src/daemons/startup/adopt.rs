@@ -176,14 +176,14 @@ impl Adopter {
     ) -> Result<Converted, FetchError> {
         let directory = Arc::clone(&self.directory);
         let index = conversion.state.index;
-        directory.discard_copy().map_err(FetchError::Disk)?;
+        directory.discard_copy()?;
         let mut fetched = None;
         if let Some(source) = &conversion.source {
             tracing::info!(source, index, "fetching etcd's newest database");
-            let file = fetched.insert(directory.create_fetched().map_err(FetchError::Disk)?);
+            let file = fetched.insert(directory.create_fetched()?);
             let tls = starter.queries.tls.as_deref();
             let ids = (conversion.cluster, conversion.member);
-            let size = directory.database().size().map_err(FetchError::Disk)?;
+            let size = directory.database().size()?;
             // Dropping this future cancels the transfer.
             let never = CancellationToken::new();
             let progress = track("fetching etcd's database", size, &never);
