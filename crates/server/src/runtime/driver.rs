@@ -313,11 +313,11 @@ impl Driver {
         size_bytes: usize,
         make: impl FnOnce(Ticket) -> ClientRequest,
     ) -> Result<Pending<'_>, Overloaded> {
-        self.request_of(Urgency::Ordinary, size_bytes, make)
+        self.request_with_urgency(Urgency::Ordinary, size_bytes, make)
     }
 
     /// Like [`Self::request`], for a request of any urgency.
-    pub(crate) fn request_of(
+    pub(crate) fn request_with_urgency(
         &self,
         urgency: Urgency,
         size_bytes: usize,
@@ -327,17 +327,18 @@ impl Driver {
         Ok(self.submit(admission, make))
     }
 
-    /// Like [`Self::request_of`], but waits for memory until `until`.
-    pub(crate) async fn request_by(
+    /// Like [`Self::request_with_urgency`], but waits for memory until `until`.
+    pub(crate) async fn request_or_wait(
         &self,
-        (urgency, until): (Urgency, tokio::time::Instant),
+        urgency: Urgency,
+        until: tokio::time::Instant,
         size_bytes: usize,
         make: impl FnOnce(Ticket) -> ClientRequest,
     ) -> Result<Pending<'_>, Overloaded> {
         let mut admission = self.request_memory.admit(size_bytes, urgency);
         if admission.is_none() {
             // Boxed, so that the futures of requests that do not wait stay small.
-            admission = Box::pin(self.request_memory.admit_by(size_bytes, until)).await;
+            admission = Box::pin(self.request_memory.wait_for_admission(size_bytes, until)).await;
         }
         Ok(self.submit(admission.ok_or(Overloaded)?, make))
     }
@@ -368,7 +369,7 @@ impl Driver {
     /// Submits a small internal request and waits for its outcome. Returns `None` if it was not
     /// admitted, or if the server is stopping.
     pub(crate) async fn ask(&self, make: impl FnOnce(Ticket) -> ClientRequest) -> Option<Outcome> {
-        let pending = self.request_of(Urgency::Urgent, 0, make).ok()?;
+        let pending = self.request_with_urgency(Urgency::Urgent, 0, make).ok()?;
         Some(pending.reply().await?.outcome)
     }
 

@@ -121,7 +121,7 @@ impl RequestMemory {
 
     /// Waits for the memory of a request that [`Self::admit`] rejected. Returns `None` if too many
     /// requests wait, or at `until`.
-    pub(crate) async fn admit_by(
+    pub(crate) async fn wait_for_admission(
         &self,
         size_bytes: usize,
         until: Instant,
@@ -139,7 +139,7 @@ impl RequestMemory {
     }
 
     /// Waits until a large write may proceed, in FIFO order. Small writes do not wait.
-    pub(crate) async fn turn(
+    pub(crate) async fn wait_for_write_turn(
         &self,
         size_bytes: usize,
         until: Instant,
@@ -173,11 +173,11 @@ mod tests {
     async fn large_writes_queue_and_small_ones_do_not() {
         let memory = RequestMemory::new(1, 1).with_send_queue(4 << 20);
         let until = Instant::now() + Duration::from_secs(3600);
-        let begins = |size_bytes| memory.turn(size_bytes, until).now_or_never();
+        let begins = |size_bytes| memory.wait_for_write_turn(size_bytes, until).now_or_never();
         let half = 1 << 20;
         let first = begins(half);
         assert!(first.is_some());
-        let mut second = Box::pin(memory.turn(half, until));
+        let mut second = Box::pin(memory.wait_for_write_turn(half, until));
         assert!(second.as_mut().now_or_never().is_none());
         assert!(begins(half / 2).is_none(), "must not overtake a waiter");
         assert!(begins(16 << 10).is_some());

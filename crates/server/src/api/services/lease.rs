@@ -162,7 +162,8 @@ impl Service {
         let until = Instant::now() + self.0.request_timeout;
         loop {
             let urgency = if ask.renew { Urgency::Urgent } else { Urgency::Ordinary };
-            let pending = self.0.driver.request_of(urgency, 0, |_| ClientRequest::Lease(ask));
+            let pending =
+                self.0.driver.request_with_urgency(urgency, 0, |_| ClientRequest::Lease(ask));
             let deadline = Instant::now() + self.0.request_timeout;
             match outcome_by(deadline, pending, Certainty::Failed).await? {
                 Outcome::Lease(time) => return Ok(time),

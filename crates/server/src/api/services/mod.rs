@@ -334,12 +334,12 @@ impl Service {
         let start_by = until - self.0.request_timeout / 4;
         let slot = self.schedule(job, key, Stage::Replicate, start_by).await?;
         let memory = self.0.driver.request_memory();
-        let turn = memory.turn(size_bytes, until).await;
+        let turn = memory.wait_for_write_turn(size_bytes, until).await;
         let _turn = turn.map_err(|_| errors::timed_out(Certainty::Failed))?;
         let mut pause = BUSY_RETRY_INTERVAL;
         loop {
             let pending =
-                self.0.driver.request_by((Urgency::Ordinary, start_by), size_bytes, |ticket| {
+                self.0.driver.request_or_wait(Urgency::Ordinary, start_by, size_bytes, |ticket| {
                     command.time_ms = crate::os::wall_ms();
                     command.origin.ticket = ticket;
                     ClientRequest::Propose(command.encode())

@@ -167,7 +167,7 @@ impl Service {
         let has_passed_barrier = || CallContext::with(|call| call.has_passed_barrier) == Some(true);
         let linearizable = linearizable && !has_passed_barrier();
         let request = |_| ClientRequest::Query { query, linearizable };
-        let pending = self.0.driver.request_by((urgency, until), size_bytes, request).await;
+        let pending = self.0.driver.request_or_wait(urgency, until, size_bytes, request).await;
         outcome_by(until, pending, Certainty::Failed).await
     }
 }
