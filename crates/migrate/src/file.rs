@@ -13,10 +13,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_backup::{BackupError, Progress};
 use kvraft_base::{Disk as _, DiskError, DiskFile};
 use kvraft_server::RealDisk;
+use kvraft_store::{LOCK_SIZE_BYTES_MAX, is_lock_text};
 use openssl::sha::Sha256;
 
-/// A lock file holds a process id and a line break.
-const LOCK_SIZE_BYTES_MAX: usize = 11;
 const READ_SIZE_BYTES: usize = 256 << 10;
 
 /// A partial file with a temporary name.
@@ -110,10 +109,9 @@ pub(crate) fn read_small(path: &Path, size_bytes_max: usize) -> Result<Option<Ve
     }
 }
 
-/// Whether this is a lock file of kvraft. A crash can leave it empty, or filled with zeroes.
+/// Whether this is a lock file of kvraft.
 pub(crate) fn is_lock(path: &Path) -> Result<bool> {
-    let Some(holder) = read_small(path, LOCK_SIZE_BYTES_MAX)? else { return Ok(false) };
-    Ok(holder.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'\n' | 0)))
+    Ok(read_small(path, LOCK_SIZE_BYTES_MAX)?.is_some_and(|bytes| is_lock_text(&bytes)))
 }
 
 pub(crate) fn sync_directory(path: &Path) -> Result<()> {

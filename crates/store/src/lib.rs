@@ -63,7 +63,10 @@ pub use offline::{
     format::{clear_for_new_member, format, format_for_start, reformat},
     new_cluster::form_new_cluster,
     owner_evidence::OwnerEvidence,
-    ownership::{Signature, check_bindings, is_journal_name, is_records_name},
+    ownership::{
+        LOCK_SIZE_BYTES_MAX, Signature, check_bindings, is_journal_name, is_lock_text,
+        is_records_name,
+    },
     restore::{LOST_AND_FOUND, RestoreWriter},
     salvage::{Salvaged, salvage},
 };

@@ -155,9 +155,7 @@ pub(super) fn remove_if_empty(folder: &Path) -> Result<(), DiskError> {
 
 /// Whether the file at `path` holds no more than a process id.
 pub(super) fn is_lock(path: &Path) -> bool {
-    const SIZE_BYTES_MAX: usize = 16;
-    let is_expected = |byte: &u8| matches!(byte, b'0'..=b'9' | b'\n' | 0);
-    read_head(path).is_ok_and(|head| head.len() <= SIZE_BYTES_MAX && head.iter().all(is_expected))
+    read_head(path).is_ok_and(|head| kvraft_store::is_lock_text(&head))
 }
 
 /// Removes the lock file from a folder that the server no longer uses, without a sync.

@@ -21,6 +21,9 @@ use crate::{
     table::{self, resume::PARTIAL_PATH, set_aside},
 };
 
+/// A lock file holds a process id and a line break.
+pub const LOCK_SIZE_BYTES_MAX: usize = 11;
+
 /// The contents by which a kind of file is recognized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signature {
@@ -100,6 +103,13 @@ pub fn is_journal_name(name: &str) -> bool {
 #[must_use]
 pub fn is_records_name(name: &str) -> bool {
     set_aside::is_segment_name(name)
+}
+
+/// Whether these are the contents of a lock file. A crash can leave it empty, or full of zeroes.
+#[must_use]
+pub fn is_lock_text(bytes: &[u8]) -> bool {
+    let is_expected = |byte: &u8| matches!(byte, b'0'..=b'9' | b'\n' | 0);
+    bytes.len() <= LOCK_SIZE_BYTES_MAX && bytes.iter().all(is_expected)
 }
 
 /// The owner on which the table and the journal agree.
