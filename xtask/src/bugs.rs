@@ -216,7 +216,10 @@ impl Outcome {
 
     /// Returns the cost of the median search, or `None` if a search missed the bug.
     fn median(&self) -> Option<(f64, u64)> {
-        self.costs.get(self.costs.len() / 2).copied().filter(|_| self.misses.is_empty())
+        if !self.misses.is_empty() {
+            return None;
+        }
+        self.costs.get(self.costs.len() / 2).copied()
     }
 
     fn row(&self) -> String {
@@ -261,7 +264,7 @@ fn search_for(binary: &Path, bug: &Bug, starts: &[u64], options: &BugOptions) ->
         Outcome { name: bug.name.clone(), check: named.to_owned(), ..Outcome::default() };
     for &start in starts {
         // Shrinking the first failing run is enough.
-        let shrink = options.shrink.filter(|_| outcome.shrunk.is_empty()).unwrap_or(0);
+        let shrink = if outcome.shrunk.is_empty() { options.shrink.unwrap_or(0) } else { 0 };
         let search =
             Search { bug: &bug.name, check, start, seeds, seconds: options.seconds, shrink };
         match search.run(binary).and_then(|found| outcome.add(start, &found).map(|()| found)) {

@@ -53,7 +53,10 @@ pub(super) fn list(
     let exported: HashSet<_> = pending.iter().copied().collect();
     let mut described = HashSet::new();
     while let Some(at) = pending.pop() {
-        let Some(item) = workspace.item(at).filter(|_| described.insert(at)) else { continue };
+        let Some(item) = workspace.item(at) else { continue };
+        if !described.insert(at) {
+            continue;
+        }
         let render = renderer(at);
         let name = render.name(at);
         let is_exported = exported.contains(&at);
@@ -200,7 +203,9 @@ impl<'a> Describer<'a> {
                 ItemEnum::AssocConst { value, .. } => value.is_some(),
                 _ => false,
             };
-            required.extend((!has_default).then_some(name));
+            if !has_default {
+                required.push(name);
+            }
         }
         if self.is_exported {
             self.add("required", &required.join(" "));

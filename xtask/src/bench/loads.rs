@@ -83,7 +83,9 @@ pub(crate) fn bench(root: &Path, options: &BenchOptions) -> Result<()> {
             command.arg("-data-dir").arg(&setup.data_dir);
             measure(&mut command, servers).context(servers.name).inspect(|run| runs.push(*run))
         })?;
-        if let Some(file) = options.plot.as_ref().filter(|_| load.name == PLOTTED_LOAD.0) {
+        if let Some(file) = &options.plot
+            && load.name == PLOTTED_LOAD.0
+        {
             let image = plot_runs(&runs, options.seconds * PLOTTED_LOAD.1)?;
             std::fs::write(file, image).with_context(|| format!("writing {}", file.display()))?;
         }

@@ -34,7 +34,9 @@ impl<'a> Listed<'a> {
                 [path, ref names @ ..] => {
                     ensure!(has_reason, "line {number}: start its paragraph with `# REASON`");
                     entries.extend(names.iter().map(|name| Entry { path, name: Some(name) }));
-                    entries.extend(names.is_empty().then_some(Entry { path, name: None }));
+                    if names.is_empty() {
+                        entries.push(Entry { path, name: None });
+                    }
                 }
             }
         }

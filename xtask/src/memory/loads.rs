@@ -64,7 +64,9 @@ pub(super) fn check_loads(root: &Path, binary: &Path, chosen: &[String]) -> Resu
         let has_snapshot = cluster.servers[3].log.read().contains("installed a snapshot");
         ensure!(has_snapshot || name != SNAPSHOT_LOAD, "the join after `{name}` used no snapshot");
         println!("| `{name}` | {} | {load_mib} | {join_mib} |", report["operations"]);
-        exceeded.extend((load_mib.max(join_mib) >= LIMIT_MIB).then_some(name));
+        if load_mib.max(join_mib) >= LIMIT_MIB {
+            exceeded.push(name);
+        }
     }
     ensure!(exceeded.is_empty(), "a server exceeded {limit} in: {}", exceeded.join(", "));
     Ok(())

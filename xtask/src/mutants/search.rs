@@ -111,8 +111,9 @@ impl Control {
             outcome.reached_count += 1;
             outcome.changed_count +=
                 u64::from(run.trace_hash.is_some() && run.trace_hash != control.trace_hash);
-            let failure = run.failure.filter(|_| outcome.seconds <= self.seconds_max);
-            outcome.found = failure.map(|failure| (*seed, failure));
+            if outcome.seconds <= self.seconds_max {
+                outcome.found = run.failure.map(|failure| (*seed, failure));
+            }
         }
         Ok(outcome)
     }
@@ -162,7 +163,7 @@ fn parse(log: &str) -> Result<Run> {
     let reached: BTreeSet<_> = reached.map(str::to_owned).collect();
     let failure = result["check"].as_str().map(str::to_owned);
     ensure!(failure.is_some() || !reached.is_empty(), "the run reported no switch: {log}");
-    let trace_hash = result["trace_hash"].as_str().filter(|_| result["seeds"] == 1);
+    let trace_hash = if result["seeds"] == 1 { result["trace_hash"].as_str() } else { None };
     let seconds = result["seconds"].as_f64().context("'seconds' is missing")?;
     Ok(Run { seconds, failure, trace_hash: trace_hash.map(str::to_owned), reached })
 }

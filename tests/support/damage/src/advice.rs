@@ -58,7 +58,9 @@ pub(crate) fn find(text: &str) -> Vec<Advice> {
         }
     }
     let advises_move = text.contains("Move them away") || text.contains("move this file away");
-    found.extend(advises_move.then_some(Advice::MoveAway));
+    if advises_move {
+        found.push(Advice::MoveAway);
+    }
     found
 }
 

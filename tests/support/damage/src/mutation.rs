@@ -244,8 +244,8 @@ mod tests {
         let name = |mutation, member_count, damaged_count| {
             let mut case = Case { mutation, ..Case::draw(0, true) };
             case.setup.member_count = member_count;
-            let (path, description) = Default::default();
-            let damage = Damage { path, description, intact_count: Some(20) };
+            let damage =
+                Damage { path: String::new(), description: String::new(), intact_count: Some(20) };
             exemption(&case, &vec![&damage; damaged_count]).map(|exemption| exemption.name)
         };
         assert_eq!(name(Mutation::Zeroed, 1, 1), Some("zeroed-tail"));

@@ -77,10 +77,12 @@ impl Trial {
         let journal = self.case.setup.path("journal");
         let has_changed = |path: &str| files.at(path) != victim.damaged.at(path);
         if self.case.kind.is_in_journal() && has_changed(&journal) {
+            if victim.has_had_leader {
+                return None;
+            }
             // A member with peers cuts its log at the damage, so one file no longer fits the rest.
             let has_peers = self.cluster.members.len() > 1;
-            let path = if has_peers { journal } else { path.clone() };
-            return Some(path).filter(|_| !victim.has_had_leader);
+            return Some(if has_peers { journal } else { path.clone() });
         }
         // A server that has applied entries may have appended to its records.
         let is_records = matches!(self.case.kind, Kind::RecordSegment | Kind::RecordsFolder);
@@ -88,7 +90,10 @@ impl Trial {
             let intact_size = victim.intact.bytes(name).map_or(0, <[u8]>::len);
             name.ends_with(".rec") && contents.as_ref().map_or(0, Vec::len) > intact_size
         });
-        Some(path.clone()).filter(|_| !(is_records && has_grown && victim.has_had_leader))
+        if is_records && has_grown && victim.has_had_leader {
+            return None;
+        }
+        Some(path.clone())
     }
 
     pub(super) fn follow_advice(&mut self, last: &Outcome) -> Result<Option<Outcome>> {
