@@ -1,7 +1,6 @@
 package certificates
 
 import (
-	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -17,6 +16,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvraft/conformance/launcher"
 )
 
 var (
@@ -86,39 +87,25 @@ func listen(t *testing.T) *net.TCPListener {
 	return listener
 }
 
-// start runs kvraft until the returned function is called. That function returns its output.
-func start(t *testing.T, arguments ...string) (stop func() string) {
-	var output bytes.Buffer
-	command := exec.Command(*kvraft, arguments...)
-	command.Stdout, command.Stderr = &output, &output
-	if err := command.Start(); err != nil {
-		t.Fatal(err)
-	}
-	return func() string {
-		command.Process.Kill()
-		command.Wait()
-		return output.String()
-	}
+// start runs kvraft until the test ends.
+func start(t *testing.T, arguments ...string) *launcher.Process {
+	process := must(launcher.Start(exec.Command(*kvraft, arguments...), write(t, nil)))
+	t.Cleanup(process.Kill)
+	return process
 }
 
 // startServer returns the client address of a new server.
 func startServer(t *testing.T, identity *chain, arguments ...string) string {
-	reserved := listen(t)
-	address := reserved.Addr().String()
+	ports, _ := launcher.ClaimPorts(t)
+	address := launcher.Address(ports[0])
 	certFile, keyFile := identity.writeIdentity(t)
 	arguments = append([]string{"server", "--data-dir", t.TempDir(), "--listen-client", address,
 		"--listen-peer", "127.0.0.1:0", "--cert-file", certFile, "--key-file", keyFile}, arguments...)
-	reserved.Close()
-	stop := start(t, arguments...)
-	t.Cleanup(func() { stop() })
-	for deadline := time.Now().Add(timeout); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
-		if connection, err := net.Dial("tcp", address); err == nil {
-			connection.Close()
-			return address
-		}
+	server := start(t, arguments...)
+	if err := server.Await(timeout, func() error { return launcher.Dial(address) }); err != nil {
+		t.Fatalf("%v\n%s", err, server.Log())
 	}
-	t.Fatal("the server did not start: ", stop())
-	return ""
+	return address
 }
 
 // request returns nil if the server responds, or its TLS alert. Any other failure ends the test.
@@ -166,12 +153,12 @@ func TestClientCertificates(t *testing.T) {
 func acceptKvraft(t *testing.T, config *tls.Config, arguments ...string) error {
 	listener := listen(t)
 	endpoint := "https://" + listener.Addr().String()
-	stop := start(t, append([]string{"get", "key", "--endpoints", endpoint, "--dial-timeout", "2m", "--command-timeout", "2m"}, arguments...)...)
-	defer stop()
+	client := start(t, append([]string{"get", "key", "--endpoints", endpoint, "--dial-timeout", "2m", "--command-timeout", "2m"}, arguments...)...)
+	defer client.Kill()
 	listener.SetDeadline(time.Now().Add(timeout))
 	raw, err := listener.Accept()
 	if err != nil {
-		t.Fatal(err, stop())
+		t.Fatal(err, client.Log())
 	}
 	defer raw.Close()
 	raw.SetDeadline(time.Now().Add(timeout))

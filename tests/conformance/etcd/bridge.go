@@ -212,7 +212,7 @@ func (m *Member) ownsSocket(socket string) bool {
 	if m.process == nil {
 		return false
 	}
-	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", m.process.Process.Pid))
+	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", m.process.Command.Process.Pid))
 	for _, file := range files {
 		if name, _ := os.Readlink(file); name == socket {
 			return true

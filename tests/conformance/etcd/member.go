@@ -27,6 +27,8 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3rpc"
 	"go.uber.org/zap"
+
+	"kvraft/conformance/launcher"
 )
 
 // ElectionTicks is how many heartbeats may be missing before an election.
@@ -60,12 +62,11 @@ type Member struct {
 	// What other servers and the tests connect to.
 	peerBridge, clientBridge *Bridge
 	// direct asks the server itself.
-	direct *clientv3.Client
-	log    *os.File
+	direct  *clientv3.Client
+	logPath string
 
 	mu      sync.Mutex
-	process *exec.Cmd
-	ended   chan struct{}
+	process *launcher.Process
 	id      types.ID
 }
 
@@ -83,8 +84,9 @@ func newMember(t testutil.TB, name string, c *Cluster) *Member {
 	m.Name, m.DataDir, m.NewCluster = name, filepath.Join(t.TempDir(), name), true
 	m.TickMs, m.ElectionTicks = uint(heartbeat.Milliseconds()), ElectionTicks
 	m.Logger = zap.NewNop()
-	listener, addresses := claim(t, 2)
-	m.client, m.peer = addresses[0], addresses[1]
+	ports, listener := launcher.ClaimPorts(t)
+	m.client = launcher.Address(ports[0])
+	m.peer = launcher.Address(ports[1])
 	m.peerBridge = newBridge(listener, m.peer)
 	m.PeerURLs = urls(cfg.PeerTLS, listener.Addr().String())
 	m.ClientURLs = urls(cfg.ClientTLS, m.client)
@@ -97,17 +99,12 @@ func newMember(t testutil.TB, name string, c *Cluster) *Member {
 		m.clientBridge = newBridge(listener, m.client)
 		m.GRPCURL = urls(cfg.ClientTLS, listener.Addr().String())[0].String()
 	}
-	log, err := os.Create(m.DataDir + ".log")
-	if err != nil {
-		t.Fatal(err)
-	}
-	m.log = log
+	m.logPath = m.DataDir + ".log"
 	t.Cleanup(func() {
 		m.close()
-		if t.Failed() {
-			showEnd(t, m)
+		if t.Failed() && m.process != nil {
+			t.Logf("the log of %s ends with\n%s", m.Name, m.process.Tail())
 		}
-		log.Close()
 	})
 	return m
 }
@@ -130,25 +127,19 @@ func (m *Member) Launch() error {
 	if !strings.Contains(filepath.Base(program), "etcd") {
 		arguments = append([]string{"etcd"}, arguments...)
 	}
-	process := exec.Command(program, arguments...)
-	process.Stdout, process.Stderr = m.log, m.log
+	command := exec.Command(program, arguments...)
 	// A test that runs out of time ends without its cleanup.
-	process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := process.Start(); err != nil {
+	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	process, err := launcher.Start(command, m.logPath)
+	if err != nil {
 		return err
 	}
-	ended := make(chan struct{})
-	go func() {
-		process.Wait()
-		close(ended)
-	}()
 	m.mu.Lock()
-	m.process, m.ended = process, ended
+	m.process = process
 	m.mu.Unlock()
-	if err := m.waitUntilReached(ended); err != nil {
-		return err
+	if err := process.Await(patience, func() error { return launcher.Dial(m.client) }); err != nil {
+		return fmt.Errorf("%s: %w", m.Name, err)
 	}
-	var err error
 	m.direct, err = connect(m.cfg, m.cfg.ClientTLS, []string{m.URL()})
 	if err != nil {
 		return err
@@ -157,20 +148,6 @@ func (m *Member) Launch() error {
 		m.Client, err = NewClientV3(m)
 	}
 	return err
-}
-
-func (m *Member) waitUntilReached(ended <-chan struct{}) error {
-	for start := time.Now(); time.Since(start) < patience; time.Sleep(pause) {
-		if connection, err := net.Dial("tcp", m.client); err == nil {
-			return connection.Close()
-		}
-		select {
-		case <-ended:
-			return fmt.Errorf("%s has ended", m.Name)
-		default:
-		}
-	}
-	return fmt.Errorf("%s does not listen", m.Name)
 }
 
 // arguments gives etcd's flags, which kvraft also takes.
@@ -279,17 +256,16 @@ func (m *Member) end(signal os.Signal) {
 		m.ServerClient = nil
 	}
 	m.mu.Lock()
-	process, ended := m.process, m.ended
+	process := m.process
 	m.mu.Unlock()
 	if process == nil {
 		return
 	}
-	process.Process.Signal(signal)
+	process.Command.Process.Signal(signal)
 	select {
-	case <-ended:
+	case <-process.Exited:
 	case <-time.After(patience / 3):
-		process.Process.Kill()
-		<-ended
+		process.Kill()
 	}
 }
 
@@ -297,7 +273,7 @@ func (m *Member) kill() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.process != nil {
-		m.process.Process.Kill()
+		m.process.Command.Process.Kill()
 	}
 }
 
@@ -314,7 +290,10 @@ func (m *Member) close() {
 func (m *Member) StopNotify() <-chan struct{} {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.ended
+	if m.process == nil {
+		return nil
+	}
+	return m.process.Exited
 }
 
 // ReadyNotify gives a closed channel: whoever starts a server waits until it is ready.
@@ -465,10 +444,4 @@ func CheckLeaderTransition(m *Member, old uint64) uint64 {
 		}
 		time.Sleep(pause)
 	}
-}
-
-// showEnd shows the last few kilobytes of a server's log.
-func showEnd(t testutil.TB, m *Member) {
-	text, _ := os.ReadFile(m.log.Name())
-	t.Logf("the log of %s ends with\n%s", m.Name, text[max(0, len(text)-4000):])
 }

@@ -120,7 +120,7 @@ func (s *site) writeFile(name, text string) {
 
 // keepRunning starts a new pod, and restarts one that has exited.
 func (r *podRunner) keepRunning(p *runningPod) {
-	if p.process != nil && (!p.process.hasExited() || time.Since(p.started) < restartDelay) {
+	if p.process != nil && (!p.process.HasExited() || time.Since(p.started) < restartDelay) {
 		return
 	}
 	script := ""

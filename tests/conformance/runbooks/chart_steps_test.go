@@ -57,7 +57,7 @@ func (s *sequence) startEmptyPods() {
 // awaitLogLine waits until any server has logged a text, or is ready.
 func (s *sequence) awaitLogLine(text string) {
 	hasLogged := func(name string) bool {
-		return s.isReady(name) || strings.Contains(s.pods[name].process.log(), text)
+		return s.isReady(name) || strings.Contains(s.pods[name].process.Log(), text)
 	}
 	s.judgeUntil(text, func() error {
 		return pendingUnless(slices.ContainsFunc(s.current.servers(), hasLogged))

@@ -75,14 +75,14 @@ func restoreChartBackup(t *testing.T) {
 	n.setValues(n.guideBlock("restore: "))
 	n.operate("cd work; helm upgrade kvraft packaging/chart --values values.yaml --wait " +
 		"--set backup.location=")
-	n.expectCount(n.pods["kvraft-0"].process.log(), "restore-from is ignored", 1)
+	n.expectCount(n.pods["kvraft-0"].process.Log(), "restore-from is ignored", 1)
 
 	n.Log("a restore, into a cluster that requires client certificates")
 	n.followGuide("delete pvc --selector")
 	n.setValues("tls: {secretName: kvraft-tls, clientCertAuth: true}\n" +
 		"backup: {location: 's3://backups/prod-2', tlsSecretName: kvraft-tls}")
 	n.followGuide(helmInstall)
-	n.expectCount(n.pods["kvraft-0"].process.log(), "restored the backup", 1)
+	n.expectCount(n.pods["kvraft-0"].process.Log(), "restored the backup", 1)
 	n.expectColor("kvraft-1", "blue", asRoot)
 	n.putAndAwaitBackup("green")
 

@@ -74,7 +74,7 @@ func (s *site) expect(d difference, got outcome) {
 		want = d.kvraft
 	}
 	s.equal("the outcome", got, want)
-	namesCause := func(p *process) bool { return strings.Contains(p.log(), d.cause) }
+	namesCause := func(p *process) bool { return strings.Contains(p.Log(), d.cause) }
 	if got == refuses && !slices.ContainsFunc(s.processes, namesCause) {
 		s.Fatalf("no server has logged %q", d.cause)
 	}

@@ -77,7 +77,7 @@ var documentedCauses = sync.OnceValues(func() (phrases []string, _ error) {
 })
 
 func lastLine(m *member) string {
-	log := strings.TrimSpace(m.process.log())
+	log := strings.TrimSpace(m.process.Log())
 	return log[strings.LastIndex(log, "\n")+1:]
 }
 
@@ -103,7 +103,7 @@ func (h *history) awaitOutcome(copies string) string {
 	var causes []string
 	var changed time.Time
 	h.await("all servers to serve, or to log a documented cause", func() error {
-		exited = h.where(isPresent, func(m *member) bool { return m.process.hasExited() })
+		exited = h.where(isPresent, func(m *member) bool { return m.process.HasExited() })
 		var current, lines []string
 		for _, m := range members {
 			if !slices.Contains(serving, m) && h.isServing(m) {
@@ -125,7 +125,7 @@ func (h *history) awaitOutcome(copies string) string {
 	for _, m := range exited {
 		if len(serving) > 0 {
 			h.Fatalf("%v serve, but %s has exited: %s", serving, m, lastLine(m))
-		} else if h.documentedCause(m) == "" || m.process.command.ProcessState.Success() {
+		} else if h.documentedCause(m) == "" || m.process.Command.ProcessState.Success() {
 			h.Fatalf("%s has exited without a documented error: %s", m, lastLine(m))
 		}
 	}

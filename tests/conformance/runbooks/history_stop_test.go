@@ -69,7 +69,7 @@ func (h *history) swap(plan stopPlan, copies string) (seen counters) {
 	if plan.isHurried {
 		for _, m := range h.where(isRunning) {
 			m.process.mayExit = true
-			h.check(m.process.command.Process.Signal(syscall.SIGTERM))
+			h.check(m.process.Command.Process.Signal(syscall.SIGTERM))
 		}
 		time.Sleep(time.Second)
 		h.halt(syscall.SIGKILL, h.where(isRunning)...)
@@ -146,7 +146,7 @@ func (h *history) expectStandby(members []*member) {
 			if h.isServing(m) {
 				h.Fatalf("kvraft serves on %s while etcd runs on %v", m, h.where(isRunning))
 			}
-			if !m.process.hasExited() && h.documentedCause(m) == "" {
+			if !m.process.HasExited() && h.documentedCause(m) == "" {
 				return errors.New("its log has no documented cause: " + lastLine(m))
 			}
 			return nil

@@ -105,8 +105,8 @@ func (s *site) await(what string, condition func() error) {
 func (s *site) failOnExit(what string) {
 	s.Helper()
 	for _, p := range s.processes {
-		if !p.mayExit && p.hasExited() {
-			s.Fatalf("waiting for %s: %s has exited: %v", what, p.name, p.command.ProcessState)
+		if !p.mayExit && p.HasExited() {
+			s.Fatalf("waiting for %s: %s has exited: %v", what, p.name, p.Command.ProcessState)
 		}
 	}
 }

@@ -34,7 +34,7 @@ func (s *site) stopWithin(limit time.Duration, machines ...*machine) {
 		p := m.process
 		p.mayExit = true
 		processes = append(processes, p)
-		defer time.AfterFunc(limit, func() { p.command.Process.Kill() }).Stop()
+		defer time.AfterFunc(limit, func() { p.Command.Process.Kill() }).Stop()
 	}
 	s.end(syscall.SIGTERM, processes...)
 }
@@ -128,7 +128,7 @@ func BenchmarkStart(b *testing.B) {
 		s.shell("sync")
 		began := time.Now()
 		s.launch(m)
-		for s.probe(m, "/readyz") != nil && !m.process.hasExited() && time.Since(began) < 5*timeout {
+		for s.probe(m, "/readyz") != nil && !m.process.HasExited() && time.Since(began) < 5*timeout {
 			time.Sleep(50 * time.Millisecond)
 		}
 		s.equal("the revision", s.readRevision(m), revision)

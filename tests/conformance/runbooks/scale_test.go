@@ -131,7 +131,7 @@ func (s *largeStore) updateSteadily(ctx context.Context) string {
 
 // anonymousKiB returns 0 if the process has exited.
 func (p *process) anonymousKiB() (size int) {
-	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.command.Process.Pid))
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.Command.Process.Pid))
 	_, rest, _ := strings.Cut(string(status), "RssAnon:")
 	fmt.Sscan(rest, &size)
 	return size

@@ -4,18 +4,18 @@ import (
 	"crypto/tls"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
+
+	"kvraft/conformance/launcher"
 )
 
 // A site is the set of machines in one run of a runbook. Each machine has a directory named after
@@ -63,38 +63,10 @@ func newSite(t testing.TB, program string, ports []int) *site {
 
 func (s *site) isKvraft() bool { return s.program == *kvraft }
 
-// Ports are claimed in blocks, as in tests/support/ports: the process that listens on the first
-// port of a block owns the others.
-const (
-	firstPort  = 10_000
-	blockSize  = 50
-	blockCount = 440
-)
-
-var claimCount atomic.Int64
-
-// claimPorts reserves a block of ports until the test ends, and returns the unused ones.
-func claimPorts(t testing.TB) (ports []int) {
-	listen := func(port int) (net.Listener, error) {
-		return net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
-	}
-	for range blockCount {
-		first := firstPort + (os.Getpid()+int(claimCount.Add(1)))%blockCount*blockSize
-		claim, err := listen(first)
-		if err != nil {
-			continue
-		}
-		t.Cleanup(func() { claim.Close() })
-		for port := first + 1; port < first+blockSize; port++ {
-			if listener, err := listen(port); err == nil {
-				listener.Close()
-				ports = append(ports, port)
-			}
-		}
-		return ports
-	}
-	t.Fatal("no block of ports is free")
-	return nil
+// claimPorts reserves a block of ports until the test ends.
+func claimPorts(t testing.TB) []int {
+	ports, _ := launcher.ClaimPorts(t)
+	return ports
 }
 
 func (s *site) nextPort() int {
@@ -198,13 +170,7 @@ func (s *site) awaitServing(machines ...*machine) {
 func (s *site) awaitListening(m *machine) {
 	s.Helper()
 	_, address, _ := strings.Cut(m.peerURL, "://")
-	s.await(m.name+" to listen", func() error {
-		connection, err := net.Dial("tcp", address)
-		if err != nil {
-			return err
-		}
-		return connection.Close()
-	})
+	s.await(m.name+" to listen", func() error { return launcher.Dial(address) })
 }
 
 // tryStart starts the servers, and waits until one of them serves, refuses or reports etcd.
@@ -216,8 +182,8 @@ func (s *site) tryStart(machines ...*machine) (result outcome) {
 	}
 	s.await("a server to serve or exit", func() (err error) {
 		for _, m := range machines {
-			if m.process.hasExited() {
-				s.equal("the exit code is 0", m.process.command.ProcessState.Success(), false)
+			if m.process.HasExited() {
+				s.equal("the exit code is 0", m.process.Command.ProcessState.Success(), false)
 				result = refuses
 				return nil
 			}
@@ -225,7 +191,7 @@ func (s *site) tryStart(machines ...*machine) (result outcome) {
 				result = serves
 				return nil
 			}
-			if strings.Contains(m.process.log(), "still runs etcd") {
+			if strings.Contains(m.process.Log(), "still runs etcd") {
 				result = waits
 				return s.probe(m, "/livez")
 			}

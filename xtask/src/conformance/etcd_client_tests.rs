@@ -41,11 +41,7 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
             for file in excluded.chain(replaced) {
                 fs::remove_file(&file).with_context(|| file.display().to_string())?;
             }
-            for file in fs::read_dir(root.join("tests/conformance/etcd"))? {
-                let file = file?;
-                fs::copy(file.path(), framework.join(file.file_name()))?;
-            }
-            Ok(())
+            add_framework(root, &framework)
         })?;
         let suites = PACKAGES.map(|package| etcd.tests(package));
         let suites = suites.into_iter().collect::<Result<Vec<_>>>()?;
@@ -55,6 +51,20 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> St
             Ok(())
         })
     })
+}
+
+/// Copies our files to `framework`, with the package `launcher`, which etcd's module cannot import.
+fn add_framework(root: &Path, framework: &Path) -> Result<()> {
+    let ours = root.join("tests/conformance");
+    fs::create_dir(framework.join("launcher"))?;
+    fs::copy(ours.join("launcher/launcher.go"), framework.join("launcher/launcher.go"))?;
+    let import = format!("go.etcd.io/etcd/tests/v3/{FRAMEWORK}/launcher");
+    for file in fs::read_dir(ours.join("etcd"))? {
+        let file = file?;
+        let text = fs::read_to_string(file.path())?.replace("kvraft/conformance/launcher", &import);
+        fs::write(framework.join(file.file_name()), text)?;
+    }
+    Ok(())
 }
 
 /// Whether a list entry names a file rather than a test.

@@ -143,6 +143,7 @@ impl Go {
             "./bench",
             "./certificates",
             "./client",
+            "./launcher",
             "./mistakes",
             "./mixes",
             "./options",

@@ -1,14 +1,12 @@
 // Package testserver takes the place of k8s.io/apiserver/pkg/storage/etcd3/testserver in the
 // storage tests of Kubernetes: it starts another program where theirs starts etcd in the process.
-// Go's -overlay puts it there, so that nothing of theirs changes or is copied.
+// xtask puts this file into a copy of that module.
 //
 // CONFORMANCE_SERVER names the program: kvraft, or an etcd whose file name contains "etcd".
 package testserver
 
 import (
 	"context"
-	"fmt"
-	"net"
 	"net/url"
 	"os"
 	"os/exec"
@@ -22,6 +20,8 @@ import (
 	"go.etcd.io/etcd/client/v3/kubernetes"
 	"go.etcd.io/etcd/server/v3/embed"
 	storagetesting "k8s.io/apiserver/pkg/storage/testing"
+
+	"kvraft/conformance/launcher"
 )
 
 // patience is how long a server may take to start, or to end after it was asked to.
@@ -31,14 +31,11 @@ const patience = 60 * time.Second
 // addresses and the interval of progress notices are passed on.
 func NewTestConfig(t testing.TB) *embed.Config {
 	t.Helper()
-	port, err := freePorts(t)
-	if err != nil {
-		t.Fatal(err)
-	}
+	ports, _ := launcher.ClaimPorts(t)
 	config := embed.NewConfig()
 	config.Dir = t.TempDir()
-	config.ListenClientUrls = []url.URL{{Scheme: "http", Host: fmt.Sprintf("127.0.0.1:%d", port)}}
-	config.ListenPeerUrls = []url.URL{{Scheme: "http", Host: fmt.Sprintf("127.0.0.1:%d", port+1)}}
+	config.ListenClientUrls = []url.URL{{Scheme: "http", Host: launcher.Address(ports[0])}}
+	config.ListenPeerUrls = []url.URL{{Scheme: "http", Host: launcher.Address(ports[1])}}
 	return config
 }
 
@@ -53,7 +50,7 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 		t.Fatal("this server is started without TLS")
 	}
 	address := config.ListenClientUrls[0].Host
-	ended := start(t, config)
+	server := start(t, config)
 	client, err := kubernetes.New(clientv3.Config{
 		Endpoints:   []string{"http://" + address},
 		DialTimeout: 10 * time.Second,
@@ -61,15 +58,22 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	if err != nil {
 		t.Fatal(err)
 	}
-	waitUntilServed(t, client, ended)
+	err = server.Await(patience, func() error {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+		_, err := client.KV.Get(ctx, "served")
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
 	lists := storagetesting.NewKubernetesRecorder(client.Kubernetes)
 	client.KV = storagetesting.NewKVRecorder(client.KV, lists)
 	client.Kubernetes = lists
 	return client
 }
 
-// start gives a channel that is closed when the server has ended.
-func start(t testing.TB, config *embed.Config) <-chan struct{} {
+func start(t testing.TB, config *embed.Config) *launcher.Process {
 	t.Helper()
 	program := os.Getenv("CONFORMANCE_SERVER")
 	if program == "" {
@@ -79,31 +83,20 @@ func start(t testing.TB, config *embed.Config) <-chan struct{} {
 	if strings.Contains(filepath.Base(program), "etcd") {
 		arguments = etcdArguments
 	}
-	log, err := os.Create(filepath.Join(t.TempDir(), "log"))
+	command := exec.Command(program, arguments(config)...)
+	// A test that runs out of time ends without its cleanup.
+	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	server, err := launcher.Start(command, filepath.Join(t.TempDir(), "log"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	server := exec.Command(program, arguments(config)...)
-	server.Stdout, server.Stderr = log, log
-	// A test that runs out of time ends without its cleanup.
-	server.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := server.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ended := make(chan struct{})
-	go func() {
-		server.Wait()
-		close(ended)
-	}()
 	t.Cleanup(func() {
-		server.Process.Kill()
-		<-ended
+		server.Kill()
 		if t.Failed() {
-			showEnd(t, log.Name())
+			t.Logf("the server's log ends with\n%s", server.Tail())
 		}
-		log.Close()
 	})
-	return ended
+	return server
 }
 
 func etcdArguments(config *embed.Config) []string {
@@ -129,72 +122,4 @@ func kvraftArguments(config *embed.Config) []string {
 		arguments = append(arguments, "--set=limits.watch-progress-notify-interval="+interval)
 	}
 	return arguments
-}
-
-func waitUntilServed(t testing.TB, client *kubernetes.Client, ended <-chan struct{}) {
-	t.Helper()
-	start := time.Now()
-	for {
-		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-		_, err := client.KV.Get(ctx, "served")
-		cancel()
-		if err == nil {
-			return
-		}
-		select {
-		case <-ended:
-			t.Fatal("the server has ended")
-		default:
-		}
-		if time.Since(start) > patience {
-			t.Fatalf("the server does not answer: %v", err)
-		}
-	}
-}
-
-// showEnd shows the last few kilobytes of a log.
-func showEnd(t testing.TB, name string) {
-	text, _ := os.ReadFile(name)
-	t.Logf("the server's log ends with\n%s", text[max(0, len(text)-4000):])
-}
-
-// Blocks of ports are claimed as the maintainers' commands of kvraft do it: who listens on the
-// first port of a block has the others until the test ends. Ports that the system chooses would go
-// to connections, too.
-const (
-	firstPort  = 10_000
-	blockSize  = 50
-	blockCount = 440
-)
-
-// freePorts gives the first of two neighbouring ports.
-func freePorts(t testing.TB) (int, error) {
-	for n := range blockCount {
-		block := firstPort + (os.Getpid()+n)%blockCount*blockSize
-		claim, err := listen(block)
-		if err != nil {
-			continue
-		}
-		if areFree(block+1, block+2) {
-			t.Cleanup(func() { claim.Close() })
-			return block + 1, nil
-		}
-		claim.Close()
-	}
-	return 0, fmt.Errorf("no block of ports from %d on is free", firstPort)
-}
-
-func areFree(ports ...int) bool {
-	for _, port := range ports {
-		listener, err := listen(port)
-		if err != nil {
-			return false
-		}
-		listener.Close()
-	}
-	return true
-}
-
-func listen(port int) (net.Listener, error) {
-	return net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
 }
