@@ -95,7 +95,8 @@ func compactAll(b *bench) {
 		}
 		return value
 	}
-	client, before := b.connections[0], compactionCount()
+	client := b.connections[0]
+	before := compactionCount()
 	must(client.Compact(b.ctx, must(client.Get(b.ctx, key(0))).Header.Revision))
 	for compactionCount() <= before {
 		if b.ctx.Err() != nil {

@@ -55,7 +55,8 @@ func sendUntil(run context.Context, request func()) []time.Duration {
 // scheduled time, so a slow response cannot reduce the number of samples.
 func atRate(perSecond int, newRequest requester) preparer {
 	return func(b *bench) func() outcome {
-		request, interval := newRequest(b, b.connections[0], 0), time.Second/time.Duration(perSecond)
+		request := newRequest(b, b.connections[0], 0)
+		interval := time.Second / time.Duration(perSecond)
 		return func() outcome {
 			latencies := make([]time.Duration, *duration/interval)
 			start := time.Now()

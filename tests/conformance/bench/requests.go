@@ -80,9 +80,11 @@ func (b *bench) putRun(client *clientv3.Client, first, count int) {
 // swap exchanges two values in a software transaction, which retries after a conflict.
 func swap(b *bench, client *clientv3.Client, _ int) func() {
 	return func() {
-		first, second := b.randomKey(), b.randomKey()
+		first := b.randomKey()
+		second := b.randomKey()
 		must(concurrency.NewSTM(client, func(stm concurrency.STM) error {
-			one, other := stm.Get(first), stm.Get(second)
+			one := stm.Get(first)
+			other := stm.Get(second)
 			stm.Put(first, other)
 			stm.Put(second, one)
 			return nil

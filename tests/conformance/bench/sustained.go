@@ -26,7 +26,8 @@ const (
 func sustained(prepare preparer) preparer {
 	return func(b *bench) func() outcome {
 		*duration *= sustainedFactor
-		run, client := prepare(b), b.connections[0]
+		run := prepare(b)
+		client := b.connections[0]
 		return func() outcome {
 			revision := must(client.Get(b.ctx, key(0))).Header.Revision
 			time.AfterFunc(*duration/2, func() { must(client.Compact(b.ctx, revision)) })

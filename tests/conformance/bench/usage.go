@@ -126,7 +126,8 @@ func (m *meter) writtenBytes() int64 {
 
 // metric returns the value of a server's metric without labels.
 func metric(endpoint, name string) (value float64, isReported bool) {
-	client, scheme := &http.Client{Timeout: grace}, "http://"
+	client := &http.Client{Timeout: grace}
+	scheme := "http://"
 	if *cacert != "" {
 		client.Transport = &http.Transport{TLSClientConfig: must(transport.TLSInfo{TrustedCAFile: *cacert}.ClientConfig())}
 		scheme = "https://"

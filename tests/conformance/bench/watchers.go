@@ -32,7 +32,8 @@ func fanOut(b *bench) func() outcome {
 		}
 	}
 	return func() outcome {
-		start, delays := time.Now(), make([][]time.Duration, len(watchers))
+		start := time.Now()
+		delays := make([][]time.Duration, len(watchers))
 		var running sync.WaitGroup
 		for i, watcher := range watchers {
 			running.Go(func() { delays[i] = receive(watcher, start) })

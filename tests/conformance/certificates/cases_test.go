@@ -35,13 +35,17 @@ func extension(name string, critical bool, value any, id ...int) variation {
 }
 
 func signedWith(name string, rsa, ecdsa x509.SignatureAlgorithm) variation {
-	return edit(name, func(n *node) { n.rsaAlgorithm, n.ecdsaAlgorithm = rsa, ecdsa })
+	return edit(name, func(n *node) {
+		n.rsaAlgorithm = rsa
+		n.ecdsaAlgorithm = ecdsa
+	})
 }
 
 func pathLength(limit int) variation {
 	return edit(fmt.Sprint("path length ", limit), func(n *node) {
 		if n.IsCA {
-			n.MaxPathLen, n.MaxPathLenZero = limit, limit == 0
+			n.MaxPathLen = limit
+			n.MaxPathLenZero = limit == 0
 		}
 	})
 }
@@ -67,7 +71,8 @@ var keyTypes = []variation{
 var variations = append([]variation{
 	version1,
 	{"RSA 1024", func(p *plan, n *node, position int) {
-		n.key, p.exception = rsaKey(1024, position), "RSA key below 2048 bits"
+		n.key = rsaKey(1024, position)
+		p.exception = "RSA key below 2048 bits"
 	}},
 	signedWith("SHA-1", x509.SHA1WithRSA, x509.ECDSAWithSHA1),
 	signedWith("SHA-384", x509.SHA384WithRSA, x509.ECDSAWithSHA384),
@@ -80,9 +85,15 @@ var variations = append([]variation{
 	edit("revoked", func(n *node) { n.revoked = true }),
 	edit("wrong signature", func(n *node) { n.forged = true }),
 	{"missing", func(_ *plan, n *node, position int) { n.withheld = position > 0 }},
-	edit("CA:TRUE", func(n *node) { n.BasicConstraintsValid, n.IsCA = true, true }),
+	edit("CA:TRUE", func(n *node) {
+		n.BasicConstraintsValid = true
+		n.IsCA = true
+	}),
 	edit("CA:FALSE", func(n *node) {
-		n.BasicConstraintsValid, n.IsCA, n.MaxPathLen, n.MaxPathLenZero = true, false, -1, false
+		n.BasicConstraintsValid = true
+		n.IsCA = false
+		n.MaxPathLen = -1
+		n.MaxPathLenZero = false
 	}),
 	edit("no basic constraints", func(n *node) { n.BasicConstraintsValid = false }),
 	edit("no key usage", func(n *node) { n.KeyUsage = 0 }),
@@ -102,7 +113,10 @@ var variations = append([]variation{
 	extension("unknown critical extension", true, 0, 1, 2, 3, 6),
 	extension("Netscape server type", false, asn1.BitString{Bytes: []byte{0x40}, BitLength: 2}, 2, 16, 840, 1, 113730, 1, 1),
 	extension("critical OCSP no-check", true, asn1.NullRawValue, 1, 3, 6, 1, 5, 5, 7, 48, 1, 5),
-	edit("no names", func(n *node) { n.DNSNames, n.IPAddresses = nil, nil }),
+	edit("no names", func(n *node) {
+		n.DNSNames = nil
+		n.IPAddresses = nil
+	}),
 	edit("other address", func(n *node) { n.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 2)} }),
 	edit("wildcard", func(n *node) { n.DNSNames = []string{"*.example.org"} }),
 	edit("host as common name", func(n *node) { n.Subject.CommonName += ".example.com" }),
@@ -125,7 +139,8 @@ var variations = append([]variation{
 	edit("permits only IPv6", func(n *node) { n.PermittedIPRanges = network("::1/128") }),
 	edit("excludes the address", func(n *node) { n.ExcludedIPRanges = network("127.0.0.1/32") }),
 	edit("critical name constraints", func(n *node) {
-		n.PermittedDNSDomains, n.PermittedDNSDomainsCritical = []string{"org"}, true
+		n.PermittedDNSDomains = []string{"org"}
+		n.PermittedDNSDomainsCritical = true
 	}),
 }, keyTypes...)
 
@@ -150,7 +165,8 @@ func copyOf(n *node, change func(*node)) *node {
 func specialPlans() (plans []*plan) {
 	add := func(name string, intermediates int, finish func(*chain)) *plan {
 		p := newPlan(intermediates)
-		p.name, p.finish = name, finish
+		p.name = name
+		p.finish = finish
 		plans = append(plans, p)
 		return p
 	}
@@ -165,7 +181,10 @@ func specialPlans() (plans []*plan) {
 	add("an unrelated certificate is presented", 1, func(c *chain) {
 		c.presented = append(c.presented, newPlan(0).build().der[0])
 	})
-	add("an untrusted root is presented", 0, func(c *chain) { c.presented, c.trusted = c.der, nil })
+	add("an untrusted root is presented", 0, func(c *chain) {
+		c.presented = c.der
+		c.trusted = nil
+	})
 	add("only the intermediate is trusted", 1, func(c *chain) { c.trusted = c.der[1:2] })
 	add("only the leaf is trusted", 0, func(c *chain) { c.trusted = c.der[:1] })
 	trustLeaf := func(c *chain) {

@@ -90,9 +90,12 @@ func newPlan(intermediates int) *plan {
 			NotAfter:     time.Now().Add(24 * time.Hour),
 		}}
 		if position == 0 {
-			n.DNSNames, n.IPAddresses = []string{"a.example.org"}, []net.IP{net.IPv4(127, 0, 0, 1)}
+			n.DNSNames = []string{"a.example.org"}
+			n.IPAddresses = []net.IP{net.IPv4(127, 0, 0, 1)}
 		} else {
-			n.BasicConstraintsValid, n.IsCA, n.MaxPathLen = true, true, -1
+			n.BasicConstraintsValid = true
+			n.IsCA = true
+			n.MaxPathLen = -1
 			n.KeyUsage = x509.KeyUsageCertSign | x509.KeyUsageCRLSign
 			n.SubjectKeyId = []byte(n.Subject.CommonName)
 		}
@@ -177,7 +180,8 @@ func rewrite(der []byte, edit func([]asn1.RawValue) []asn1.RawValue, key crypto.
 func encode(value any) asn1.RawValue { return asn1.RawValue{FullBytes: must(asn1.Marshal(value))} }
 
 func (n *node) revokedBy(issuer *node) []byte {
-	signer, id := issuer.asIssuer(), sha256.Sum256(issuer.SubjectKeyId)
+	signer := issuer.asIssuer()
+	id := sha256.Sum256(issuer.SubjectKeyId)
 	signer.SubjectKeyId = id[:20]
 	return must(x509.CreateRevocationList(rand.Reader, &x509.RevocationList{
 		Number: big.NewInt(1), ThisUpdate: time.Now(), NextUpdate: time.Now().Add(time.Hour),

@@ -137,7 +137,9 @@ func TestClientCertificates(t *testing.T) {
 	var trusted, lists [][]byte
 	for _, p := range plans([]int{0, 1, 2}, *random, *seed) {
 		c := p.build()
-		chains, trusted, lists = append(chains, c), append(trusted, c.trusted...), append(lists, c.lists...)
+		chains = append(chains, c)
+		trusted = append(trusted, c.trusted...)
+		lists = append(lists, c.lists...)
 	}
 	address := startServer(t, newPlan(0).build(),
 		"--trusted-ca-file", write(t, toPEM("CERTIFICATE", trusted...)),
@@ -186,7 +188,8 @@ func TestServerCertificates(t *testing.T) {
 // kvraft signs and verifies handshakes with every type of key, as a server and as a client.
 func TestKeyTypes(t *testing.T) {
 	for _, v := range append([]variation{version1}, keyTypes...) {
-		c, server := newPlan(0).with(v, 0).build(), newPlan(0).build()
+		c := newPlan(0).with(v, 0).build()
+		server := newPlan(0).build()
 		address := startServer(t, c, "--trusted-ca-file", c.writeTrusted(t))
 		certFile, keyFile := c.writeIdentity(t)
 		for _, version := range versions {
@@ -216,7 +219,8 @@ func TestHostNames(t *testing.T) {
 		"127.0.0.2": {"127.0.0.2", "127.0.0.1", "[::ffff:127.0.0.1]", "[::1]", "common.name"},
 	} {
 		p := newPlan(0)
-		p.nodes[0].DNSNames, p.nodes[0].Subject.CommonName = []string{listed}, "common.name"
+		p.nodes[0].DNSNames = []string{listed}
+		p.nodes[0].Subject.CommonName = "common.name"
 		c := p.build()
 		certFile, keyFile := c.writeIdentity(t)
 		for _, host := range hosts {

@@ -28,8 +28,10 @@ func begin(work func() error) <-chan error {
 func TestMutex(t *testing.T) {
 	s := open(t)
 	w := s.watch("lock/", clientv3.WithPrefix())
-	first, second := s.session(), s.session()
-	held, wanted := concurrency.NewMutex(first, "lock"), concurrency.NewMutex(second, "lock")
+	first := s.session()
+	second := s.session()
+	held := concurrency.NewMutex(first, "lock")
+	wanted := concurrency.NewMutex(second, "lock")
 	s.must(held.Lock(s.ctx))
 	equal(t, "key", held.Key(), fmt.Sprintf("lock/%x", first.Lease()))
 	w.expect("put " + held.Key() + "=")
@@ -51,7 +53,8 @@ func TestMutex(t *testing.T) {
 func TestMutexOfLostSession(t *testing.T) {
 	s := open(t)
 	w := s.watch("lock/", clientv3.WithPrefix())
-	first, second := s.session(), s.session()
+	first := s.session()
+	second := s.session()
 	s.must(concurrency.NewMutex(first, "lock").Lock(s.ctx))
 	wanted := concurrency.NewMutex(second, "lock")
 	waiting := begin(func() error { return wanted.Lock(s.ctx) })
@@ -65,7 +68,8 @@ func TestMutexOfLostSession(t *testing.T) {
 // Who gives up waiting leaves no key behind, on which others would wait.
 func TestMutexIsNotWantedAnyMore(t *testing.T) {
 	s := open(t)
-	first, second := s.session(), s.session()
+	first := s.session()
+	second := s.session()
 	s.must(concurrency.NewMutex(first, "lock").Lock(s.ctx))
 	s.giveUpWaiting(fmt.Sprintf("lock/%x", second.Lease()), func(ctx context.Context) error {
 		return concurrency.NewMutex(second, "lock").Lock(ctx)
@@ -120,8 +124,10 @@ func TestLocker(t *testing.T) {
 func TestElection(t *testing.T) {
 	s := open(t)
 	w := s.watch("vote/", clientv3.WithPrefix())
-	first, second := s.session(), s.session()
-	one, two := concurrency.NewElection(first, "vote"), concurrency.NewElection(second, "vote")
+	first := s.session()
+	second := s.session()
+	one := concurrency.NewElection(first, "vote")
+	two := concurrency.NewElection(second, "vote")
 	_, err := one.Leader(s.ctx)
 	equal(t, "nobody leads", err, concurrency.ErrElectionNoLeader)
 	equal(t, "nobody proclaims", one.Proclaim(s.ctx, "x"), concurrency.ErrElectionNotLeader)

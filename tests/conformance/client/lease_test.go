@@ -51,7 +51,8 @@ func TestLeaseTimeHasABound(t *testing.T) {
 
 func TestLeaseKeys(t *testing.T) {
 	s := open(t)
-	first, second := s.lease(60), s.lease(60)
+	first := s.lease(60)
+	second := s.lease(60)
 	s.put("b", "1", clientv3.WithLease(first))
 	s.put("a", "1", clientv3.WithLease(first))
 	s.txn(nil, []clientv3.Op{clientv3.OpPut("c", "1", clientv3.WithLease(first))}, nil)
@@ -103,7 +104,8 @@ func TestLeases(t *testing.T) {
 		return ids
 	}
 	before := len(ids())
-	first, second := s.lease(60), s.lease(60)
+	first := s.lease(60)
+	second := s.lease(60)
 	found := ids()
 	equal(t, "leases", len(found), before+2)
 	equal(t, "first", slices.Contains(found, first), true)
@@ -135,7 +137,8 @@ func TestMissingLease(t *testing.T) {
 func TestLeaseEnds(t *testing.T) {
 	t.Parallel()
 	s := connect(t)
-	kept, left := s.lease(2), s.lease(2)
+	kept := s.lease(2)
+	left := s.lease(2)
 	w := s.watch("lease-ends/", clientv3.WithPrefix(), clientv3.WithFilterPut())
 	s.put("lease-ends/kept", "1", clientv3.WithLease(kept))
 	s.put("lease-ends/left", "1", clientv3.WithLease(left))

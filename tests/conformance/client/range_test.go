@@ -107,12 +107,15 @@ func stream(s store, key string, options ...clientv3.OpOption) (*clientv3.GetRes
 	s.t.Helper()
 	parts, err := s.GetStream(s.ctx, key, options...)
 	s.must(err)
-	answer, count := &clientv3.GetResponse{}, 0
+	answer := &clientv3.GetResponse{}
+	count := 0
 	for part := range parts {
 		s.must(part.Err())
 		equal(s.t, "only the last part has a header", answer.Header == nil, true)
 		answer.Kvs = append(answer.Kvs, part.Kvs...)
-		answer.Header, answer.Count, answer.More = part.Header, part.Count, part.More
+		answer.Header = part.Header
+		answer.Count = part.Count
+		answer.More = part.More
 		count++
 	}
 	return answer, count
@@ -128,7 +131,8 @@ func TestGetStream(t *testing.T) {
 		}
 		s.txn(nil, ops, nil)
 	}
-	all, whole := clientv3.WithPrefix(), s.get("", clientv3.WithPrefix())
+	all := clientv3.WithPrefix()
+	whole := s.get("", clientv3.WithPrefix())
 	parted, count := stream(s, "", all)
 	equal(t, "pairs", pairs(parted.Kvs), pairs(whole.Kvs))
 	equal(t, "count", parted.Count, 5000)

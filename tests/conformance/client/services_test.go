@@ -32,7 +32,8 @@ func (s store) lockInVain(w *watch, lease clientv3.LeaseID) <-chan error {
 
 func TestLockService(t *testing.T) {
 	s := open(t)
-	first, second := s.lease(60), s.lease(60)
+	first := s.lease(60)
+	second := s.lease(60)
 	key, err := s.lock(s.ctx, first)
 	s.must(err)
 	equal(t, "key", key, fmt.Sprintf("lock/%x", first))
@@ -70,7 +71,8 @@ func TestLockServiceGrantsLease(t *testing.T) {
 // Whose lease ends while it waits does not get the lock.
 func TestLockServiceWithLostLease(t *testing.T) {
 	s := open(t)
-	holder, waiter := s.lease(60), s.lease(60)
+	holder := s.lease(60)
+	waiter := s.lease(60)
 	_, err := s.lock(s.ctx, holder)
 	s.must(err)
 	waiting := s.lockInVain(s.watch("lock/", clientv3.WithPrefix()), waiter)
@@ -83,7 +85,8 @@ func TestLockServiceWithLostLease(t *testing.T) {
 
 func TestLockServiceIsNotWantedAnyMore(t *testing.T) {
 	s := open(t)
-	holder, waiter := s.lease(60), s.lease(60)
+	holder := s.lease(60)
+	waiter := s.lease(60)
 	_, err := s.lock(s.ctx, holder)
 	s.must(err)
 	s.giveUpWaiting(fmt.Sprintf("lock/%x", waiter), func(ctx context.Context) error {
@@ -110,7 +113,8 @@ func TestElectionService(t *testing.T) {
 		s.must(err)
 		equal(t, "observed", string(answer.Kv.Value), value)
 	}
-	first, second := s.lease(60), s.lease(60)
+	first := s.lease(60)
+	second := s.lease(60)
 	leader, err := campaign(first, "one")
 	s.must(err)
 	expect("one")

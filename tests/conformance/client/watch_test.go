@@ -182,7 +182,8 @@ func TestWatchFromCompactedRevision(t *testing.T) {
 
 func TestWatchIsCanceled(t *testing.T) {
 	s := open(t)
-	first, second := s.watch("a"), s.watch("a")
+	first := s.watch("a")
+	second := s.watch("a")
 	first.cancel()
 	for range first.answers {
 	}

@@ -35,7 +35,8 @@ func TestLeasing(t *testing.T) {
 		t.Cleanup(end)
 		return kv
 	}
-	first, second := caching(), caching()
+	first := caching()
+	second := caching()
 	s.put("a", "1")
 	for _, value := range []string{"2", "3", "4"} {
 		_, err := first.Get(s.ctx, "a")
@@ -70,7 +71,8 @@ func TestNaming(t *testing.T) {
 	defer cancel()
 	updates, err := service.NewWatchChannel(ctx)
 	s.must(err)
-	lease, address := s.lease(60), endpoints.Endpoint{Addr: "127.0.0.1:1"}
+	lease := s.lease(60)
+	address := endpoints.Endpoint{Addr: "127.0.0.1:1"}
 	s.must(service.AddEndpoint(s.ctx, "service/1", address, clientv3.WithLease(lease)))
 	equal(t, "added", (<-updates)[0].Op, endpoints.Add)
 	_, err = s.Revoke(s.ctx, lease)

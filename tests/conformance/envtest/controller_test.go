@@ -23,7 +23,8 @@ func (m mirror) Reconcile(ctx context.Context, key reconcile.Request) (reconcile
 		return reconcile.Result{}, client.IgnoreNotFound(err)
 	}
 	var target corev1.Secret
-	target.Namespace, target.Name = key.Namespace, key.Name
+	target.Namespace = key.Namespace
+	target.Name = key.Name
 	_, err := controllerutil.CreateOrUpdate(ctx, m.client, &target, func() error {
 		target.Data = map[string][]byte{field: []byte(source.Data[field])}
 		return controllerutil.SetControllerReference(&source, &target, m.client.Scheme())

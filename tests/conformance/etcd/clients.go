@@ -87,7 +87,8 @@ func (c *Cluster) ClusterClient(t testing.TB, options ...func(any)) (*clientv3.C
 func WithAuth(user, password string) func(any) {
 	return func(c any) {
 		config := c.(*clientv3.Config)
-		config.Username, config.Password = user, password
+		config.Username = user
+		config.Password = password
 	}
 }
 

@@ -81,8 +81,11 @@ func newMember(t testutil.TB, name string, c *Cluster) *Member {
 	cfg := c.Cfg
 	m := &Member{cluster: c, cfg: cfg, ClientTLSInfo: cfg.ClientTLS}
 	m.Server = &Server{member: m}
-	m.Name, m.DataDir, m.NewCluster = name, filepath.Join(t.TempDir(), name), true
-	m.TickMs, m.ElectionTicks = uint(heartbeat.Milliseconds()), ElectionTicks
+	m.Name = name
+	m.DataDir = filepath.Join(t.TempDir(), name)
+	m.NewCluster = true
+	m.TickMs = uint(heartbeat.Milliseconds())
+	m.ElectionTicks = ElectionTicks
 	m.Logger = zap.NewNop()
 	ports, listener := launcher.ClaimPorts(t)
 	m.client = launcher.Address(ports[0])

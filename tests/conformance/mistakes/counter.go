@@ -16,7 +16,8 @@ import (
 func countUsage(client *clientv3.Client, isCorrected bool) {
 	lastBatch := "usage/batches/" + rand.Text()
 	for count := 1; ; count++ {
-		batch, units := fmt.Sprint(count), 1+mathrand.IntN(50)
+		batch := fmt.Sprint(count)
+		units := 1 + mathrand.IntN(50)
 		add := func(store concurrency.STM) error {
 			// Mistake: without this record, a retry cannot tell that the batch was already added.
 			if isCorrected {

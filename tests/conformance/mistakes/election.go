@@ -27,7 +27,8 @@ func lead(client *clientv3.Client, isCorrected bool) error {
 		return err
 	}
 	defer session.Close()
-	ctx, election := context.Background(), concurrency.NewElection(session, "elections/scheduler")
+	ctx := context.Background()
+	election := concurrency.NewElection(session, "elections/scheduler")
 	if err := campaign(ctx, session, election); err != nil {
 		return err
 	}

@@ -29,7 +29,8 @@ func updateReports(client *clientv3.Client, name string, isCorrected bool) error
 		return err
 	}
 	defer session.Close()
-	ctx, lock := context.Background(), concurrency.NewMutex(session, "locks/report")
+	ctx := context.Background()
+	lock := concurrency.NewMutex(session, "locks/report")
 	for {
 		if err := lock.Lock(ctx); err != nil {
 			return err

@@ -35,7 +35,8 @@ type addFunc func(ctx context.Context, client *clientv3.Client, key, task string
 
 func addTasks(client *clientv3.Client, add addFunc, chooseKey func() string) {
 	for {
-		key, task := chooseKey(), rand.Text()[:8]
+		key := chooseKey()
+		task := rand.Text()[:8]
 		retry(func(ctx context.Context) (any, error) {
 			return nil, add(ctx, client, key, task)
 		})

@@ -31,7 +31,8 @@ func followWithoutGap(client *clientv3.Client, isCorrected bool) {
 // leader. The client library resumes other watches by itself.
 func followWhileThereIsALeader(client *clientv3.Client, isCorrected bool) {
 	go changeSettings(client)
-	ctx, next := clientv3.WithRequireLeader(context.Background()), list(client)+1
+	ctx := clientv3.WithRequireLeader(context.Background())
+	next := list(client) + 1
 	for {
 		_, isCompacted := follow(ctx, client, next)
 		time.Sleep(pace)

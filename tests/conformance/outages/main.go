@@ -49,9 +49,11 @@ func main() {
 	flag.Parse()
 	setup, cancel := context.WithTimeout(context.Background(), maxSetup)
 	defer cancel()
-	client, records := connect(*endpoints), newRecorder()
+	client := connect(*endpoints)
+	records := newRecorder()
 	// Granting these in advance lets the second client start all its probes during the outage.
-	earlyLeases, lateLeases := grantProbeLeases(setup, client), grantProbeLeases(setup, client)
+	earlyLeases := grantProbeLeases(setup, client)
+	lateLeases := grantProbeLeases(setup, client)
 	startTicks(records, strings.Split(*members, ","))
 	startProbes(records, "connected", client, earlyLeases)
 	if !records.awaitSuccesses(maxSetup) {

@@ -14,7 +14,9 @@ type changes map[int64][]model.EtcdOperation
 // changesTold reconstructs the committed requests from what clients saw, above all from watch
 // events.
 func changesTold(reports []report.ClientReport) ([]model.EtcdRequest, error) {
-	found, byTxn, writes := changes{}, changes{}, writesAsked(reports)
+	found := changes{}
+	byTxn := changes{}
+	writes := writesAsked(reports)
 	// Nobody is told of compactions. One without an answer may have taken effect at any time.
 	var inDoubt []model.EtcdRequest
 	for _, client := range reports {

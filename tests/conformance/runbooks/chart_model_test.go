@@ -66,7 +66,9 @@ func (m *chartModel) judge(s sample, acknowledged int) error {
 		return errors.New("the revision does not fit into a double")
 	}
 	if isFirst {
-		m.clusterID, m.keys, m.acknowledged = s.clusterID, s.keys, len(s.keys)
+		m.clusterID = s.clusterID
+		m.keys = s.keys
+		m.acknowledged = len(s.keys)
 		m.clusterIDs = append(m.clusterIDs, s.clusterID)
 	}
 	m.revisionMax = max(m.revisionMax, s.revision)

@@ -40,7 +40,8 @@ func (n *node) reconcile() {
 }
 
 func (n *node) reportReadiness(p *runningPod) {
-	c, isReady := p.Spec.Containers[0], true
+	c := p.Spec.Containers[0]
+	isReady := true
 	for _, probe := range []*httpProbe{c.StartupProbe, c.LivenessProbe, c.ReadinessProbe} {
 		if probe != nil && isReady {
 			isReady = errorOf(n.fetch(n.portURL(p.pod, probe.HTTPGet.Port)+probe.HTTPGet.Path)) == nil

@@ -83,7 +83,8 @@ func inOwnNetwork(t *testing.T, test func(*testing.T)) {
 	command := exec.Command("unshare", "-rn", "sh", "-ec", `ip link set lo up; exec "$@"`, "sh")
 	command.Args = slices.Concat(command.Args, os.Args, []string{"-test.run=^" + t.Name() + "$"})
 	command.Env = append(os.Environ(), marker+"=1")
-	command.Stdout, command.Stderr = t.Output(), t.Output()
+	command.Stdout = t.Output()
+	command.Stderr = t.Output()
 	if err := command.Run(); err != nil {
 		t.Fatal(err)
 	}
@@ -128,7 +129,8 @@ func (r *podRunner) keepRunning(p *runningPod) {
 		script += r.commandLine(p.pod, c) + "\n"
 	}
 	script += "exec " + r.commandLine(p.pod, p.Spec.Containers[0])
-	p.process, p.started = r.spawn(p.Metadata.Name, "sh", "-ec", script), time.Now()
+	p.process = r.spawn(p.Metadata.Name, "sh", "-ec", script)
+	p.started = time.Now()
 	p.process.mayExit = true
 }
 

@@ -40,7 +40,8 @@ type restorePoint struct {
 }
 
 func (r chartRevision) values() string {
-	restore, password := "", ""
+	restore := ""
+	password := ""
 	if r.hasPassword {
 		password = "root"
 	}
@@ -83,7 +84,8 @@ func (s *sequence) loseVolumes(names ...string) {
 // record makes a revision the current one, without changing any pod.
 func (s *sequence) record(r chartRevision) {
 	s.Log("  ", r.chart, r.values())
-	s.current, s.revisions = r, append(s.revisions, r)
+	s.current = r
+	s.revisions = append(s.revisions, r)
 	if r.image == currentImage {
 		s.isConverted[r.backup] = true
 	}

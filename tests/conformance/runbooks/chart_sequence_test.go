@@ -124,7 +124,8 @@ func except(names []string, excluded ...string) []string {
 
 // send posts fields as JSON, or sends a GET if they are nil.
 func (s *sequence) send(url, token string, fields map[string]any) ([]byte, error) {
-	method, body := "GET", []byte(nil)
+	method := "GET"
+	body := []byte(nil)
 	if fields != nil {
 		method = "POST"
 		body, _ = json.Marshal(fields)

@@ -28,7 +28,9 @@ func (s *sequence) installEmpty() {
 	r.hold = draw(s, 0, 0, releasedVersion-1)
 	r.hasPassword = s.drawPassword()
 	if draw(s, true, false) {
-		r.chart, r.image, r.hold = releasedChart, releasedImage, releasedVersion
+		r.chart = releasedChart
+		r.image = releasedImage
+		r.hold = releasedVersion
 	}
 	s.record(r)
 	s.model.begin(nil, 0, false)
@@ -208,10 +210,13 @@ func (s *sequence) restoreBackup() bool {
 	r := s.current
 	// The released chart restores correctly only once, and only its own program's formats.
 	if r.chart != releasedChart || len(s.model.clusterIDs) > 1 || len(s.points) > 1 {
-		r.chart, r.image = currentChart, currentImage
+		r.chart = currentChart
+		r.image = currentImage
 		r.hasPassword = s.drawPassword()
 	}
-	r.restore, r.backup, r.replicas = draw(s, s.points...), "", draw(s, r.replicas, 3)
+	r.restore = draw(s, s.points...)
+	r.backup = ""
+	r.replicas = draw(s, r.replicas, 3)
 	s.uninstall()
 	s.loseVolumes(serverPods...)
 	s.record(r)
@@ -249,7 +254,8 @@ func (s *sequence) failAll() bool {
 		return false
 	}
 	servers := s.current.servers()
-	lost, late := s.drawServers(len(servers)), s.drawServers(len(servers)-1)
+	lost := s.drawServers(len(servers))
+	late := s.drawServers(len(servers) - 1)
 	intact := except(servers, lost...)
 	s.forgetInitContainers()
 	lagging := s.drawServers((len(servers) - 1) / 2)

@@ -42,7 +42,8 @@ func (s *site) call(
 func (s *site) rootConfig(m *machine) clientv3.Config {
 	config := s.clientConfig(m)
 	if s.hasAuth {
-		config.Username, config.Password = "root", rootPassword
+		config.Username = "root"
+		config.Password = rootPassword
 	}
 	return config
 }
@@ -131,7 +132,8 @@ func (s *site) enableAuth(m *machine) {
 func (s *site) checkPermissions(m *machine) {
 	s.Helper()
 	config := s.clientConfig(m)
-	config.Username, config.Password = "reader", "secret"
+	config.Username = "reader"
+	config.Password = "secret"
 	s.await("the reader's permissions", func() error {
 		return withClient(config, func(ctx context.Context, c *clientv3.Client) error {
 			if _, err := c.Get(ctx, "leased"); !errors.Is(err, rpctypes.ErrPermissionDenied) {

@@ -9,7 +9,8 @@ var emptyState = []string{"revision 1", "authentication false"}
 func TestMemberDirectoryIsABackup(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(s.program, 1)
-		saved, ids := s.state(all...), s.ids(all...)
+		saved := s.state(all...)
+		ids := s.ids(all...)
 		s.stop(all...)
 		s.each(all, "cp -r data/member backup")
 		for _, restore := range []string{
@@ -31,7 +32,8 @@ func TestMemberDirectoryIsABackup(t *testing.T) {
 func TestMemberDirectoriesRestoreACluster(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(s.program, 3)
-		saved, ids := s.state(all...), s.ids(all...)
+		saved := s.state(all...)
+		ids := s.ids(all...)
 		s.stop(all...)
 		s.each(all, "tar -C data -czf backup.tgz member")
 		s.start(all...)
@@ -140,7 +142,8 @@ func TestStartedCopyLeavesTheOriginalRunning(t *testing.T) {
 		s.shell("mkdir -m 700 copy/data; cp -r m3/data/member copy/data")
 		s.start(all[2])
 		s.put(all[2], "key/1", "after the backup")
-		saved, ids := s.state(all...), s.ids(all...)
+		saved := s.state(all...)
+		ids := s.ids(all...)
 		s.launch(copied)
 		s.awaitExit(copied.process)
 		s.expectState(saved, all...)

@@ -132,7 +132,8 @@ func (h *history) halt(signal syscall.Signal, members ...*member) {
 	h.note("  %v %v", members, signal)
 	var processes []*process
 	for _, m := range members {
-		processes, m.runsEtcd = append(processes, m.process), false
+		processes = append(processes, m.process)
+		m.runsEtcd = false
 	}
 	h.end(signal, processes...)
 }

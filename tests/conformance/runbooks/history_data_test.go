@@ -45,7 +45,8 @@ func (h *history) anyKey() string {
 func (h *history) writeKeys() bool {
 	var writes []clientv3.Op
 	for range 1 + h.random.IntN(12) {
-		key, value := h.anyKey(), fmt.Sprint("value ", h.nextSerial())
+		key := h.anyKey()
+		value := fmt.Sprint("value ", h.nextSerial())
 		put := clientv3.OpPut(key, strings.Repeat(value, pick(h, 0, 1, 1, 1, 1, 1, 1, 600)))
 		batch := []clientv3.Op{put, clientv3.OpPut(key+"/a", value), clientv3.OpDelete(key + "/b")}
 		exists := []clientv3.Cmp{clientv3.Compare(clientv3.Version(key), ">", 0)}
@@ -75,7 +76,8 @@ func (h *history) deleteKeys() bool {
 
 // lease grants a lease, and attaches up to two keys.
 func (h *history) lease(seconds int64) int64 {
-	id, keyCount := h.random.Int64(), h.random.IntN(3)
+	id := h.random.Int64()
+	keyCount := h.random.IntN(3)
 	h.note("grant lease %x of %d s, with %d keys", id, seconds, keyCount)
 	h.request("a lease", func(ctx context.Context, c *clientv3.Client) error {
 		request := &pb.LeaseGrantRequest{ID: id, TTL: seconds}
@@ -128,7 +130,8 @@ func (h *history) awaitCheckpoint() {
 }
 
 func (h *history) compact() bool {
-	keptCount, isPhysical := pick[int64](h, 0, 1, 5), h.oneIn(2)
+	keptCount := pick[int64](h, 0, 1, 5)
+	isPhysical := h.oneIn(2)
 	h.note("compact all but %d revisions, physical: %t", keptCount, isPhysical)
 	h.request("a compaction", func(ctx context.Context, c *clientv3.Client) error {
 		now, err := c.Get(ctx, "health")
@@ -143,7 +146,9 @@ func (h *history) compact() bool {
 }
 
 func (h *history) addAccount() bool {
-	user, role, key := pick(h, accountNames...), pick(h, accountNames...), h.anyKey()
+	user := pick(h, accountNames...)
+	role := pick(h, accountNames...)
+	key := h.anyKey()
 	end := pick(h, "", "\x00", clientv3.GetPrefixRangeEnd(key))
 	kind := clientv3.PermissionType(h.random.IntN(3))
 	password := pick(h, passwords[0], passwords[0], "")

@@ -65,7 +65,8 @@ func (h *history) endWithDamage() bool {
 	h.check(err)
 	h.equal("the database has the value", bytes.Contains(database, []byte(good)), true)
 	h.check(os.WriteFile(path, bytes.ReplaceAll(database, []byte(good), []byte(bad)), 0o600))
-	m.isDamaged, h.justifiedCauses = true, []string{"different data"}
+	m.isDamaged = true
+	h.justifiedCauses = []string{"different data"}
 	h.runEtcd(m)
 	if h.oneIn(2) {
 		h.raise(pb.AlarmType_CORRUPT, m)
@@ -82,7 +83,8 @@ func (h *history) endWithV2Key() bool {
 	h.halt(syscall.SIGTERM, m)
 	m.settings = append(m.settings, "--enable-v2")
 	h.runEtcd(m)
-	h.v2Server, h.justifiedCauses = m, []string{"keys of the v2 API"}
+	h.v2Server = m
+	h.justifiedCauses = []string{"keys of the v2 API"}
 	h.requestV2(http.MethodPut)
 	h.writeKeys()
 	return true

@@ -29,7 +29,8 @@ func (h *history) announce(m *member, asLearner bool) {
 		return errorOf(c.MemberAdd(ctx, []string{m.peerURL}))
 	}, rpctypes.ErrPeerURLExist)
 	h.members = append(h.members, m)
-	m.isLearner, m.bootstrap = asLearner, h.bootstrapFlags("existing")
+	m.isLearner = asLearner
+	m.bootstrap = h.bootstrapFlags("existing")
 	h.awaitMemberLists()
 }
 

@@ -83,7 +83,8 @@ func (h *history) fillSegment() bool {
 		return false
 	}
 	h.note("fill a WAL segment")
-	unused, leftCount := clientv3.OpPut("unused", strings.Repeat("x", 1_000_000)), 65
+	unused := clientv3.OpPut("unused", strings.Repeat("x", 1_000_000))
+	leftCount := 65
 	h.request("large requests", func(ctx context.Context, c *clientv3.Client) error {
 		for ; leftCount > 0; leftCount-- {
 			if _, err := c.Txn(ctx).Else(unused).Commit(); err != nil {
@@ -138,10 +139,12 @@ func (h *history) restoreSnapshot() bool {
 			h.members = append(h.members, h.newMember())
 		}
 	}
-	tool, name := h.release, "etcdutl"
+	tool := h.release
+	name := "etcdutl"
 	var options []string
 	if h.release == etcd34 || h.release <= etcd35 && h.oneIn(3) {
-		tool, name = etcd34, "etcdctl"
+		tool = etcd34
+		name = "etcdctl"
 	} else if h.oneIn(3) {
 		options = []string{"--bump-revision=1000", "--mark-compacted"}
 	}
@@ -151,7 +154,8 @@ func (h *history) restoreSnapshot() bool {
 	h.note("restore it on %v with %s %s %v", h.members, name, tool, options)
 	h.each(machinesOf(h.members), "rm -rf data wal")
 	for _, m := range h.members {
-		m.isLearner, m.bootstrap = false, h.bootstrapFlags("new")
+		m.isLearner = false
+		m.bootstrap = h.bootstrapFlags("new")
 		command := []string{"'" + h.programOf(tool, name) + "' snapshot restore snapshot.db",
 			"--data-dir=" + m.name + "/data", initialCluster(machinesOf(h.members))}
 		command = slices.Concat(command, h.identityFlags(m.machine), m.walFlags(), options)

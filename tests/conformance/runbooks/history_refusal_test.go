@@ -113,7 +113,8 @@ func (h *history) awaitOutcome(copies string) string {
 			lines = append(lines, m.name+": "+lastLine(m))
 		}
 		if !slices.Equal(current, causes) {
-			causes, changed = current, time.Now()
+			causes = current
+			changed = time.Now()
 		}
 		isStuck := len(serving) == 0 && !slices.Contains(causes, "") &&
 			time.Since(changed) > endlessWait

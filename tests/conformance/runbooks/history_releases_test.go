@@ -92,7 +92,8 @@ func (h *history) downgrade() bool {
 		return false
 	}
 	h.awaitVersion("storage")
-	h.release, h.wasDowngraded = h.release-1, true
+	h.release = h.release - 1
+	h.wasDowngraded = true
 	h.note("downgrade to %s", h.release)
 	h.request("a downgrade", func(ctx context.Context, c *clientv3.Client) error {
 		return errorOf(c.Downgrade(ctx, clientv3.DowngradeEnable, h.release.clusterVersion()))
@@ -106,7 +107,8 @@ func (h *history) downgrade() bool {
 func (h *history) roll(r release, members ...*member) {
 	for _, m := range members {
 		h.halt(syscall.SIGTERM, m)
-		m.release, m.settings = r, h.drawSettings(r)
+		m.release = r
+		m.settings = h.drawSettings(r)
 		h.runEtcd(m)
 	}
 }

@@ -73,7 +73,9 @@ func (b blamer) Fatalf(format string, arguments ...any) {
 // summarize prints the counts, and fails if etcd has failed too often for the run to be a test.
 func summarize(t *testing.T, verdicts []*verdict) {
 	var failed, void []uint64
-	swaps, refused, causes := map[string]int{}, map[string]int{}, map[string]map[string]int{}
+	swaps := map[string]int{}
+	refused := map[string]int{}
+	causes := map[string]map[string]int{}
 	var passedCount, refusedCount int
 	for _, v := range verdicts {
 		switch {

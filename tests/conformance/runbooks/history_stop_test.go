@@ -28,7 +28,8 @@ type stopPlan struct {
 
 func (h *history) drawStopPlan() (plan stopPlan) {
 	plan.signal = pick(h, syscall.SIGTERM, syscall.SIGTERM, syscall.SIGTERM, syscall.SIGKILL)
-	plan.isSequential, plan.hasWriters = h.random.IntN(5) < 2, h.oneIn(2)
+	plan.isSequential = h.random.IntN(5) < 2
+	plan.hasWriters = h.oneIn(2)
 	plan.isNodeByNode = plan.isSequential && h.oneIn(2)
 	plan.isAtRest = !plan.hasWriters && h.oneIn(2)
 	plan.isHurried = plan.signal == syscall.SIGTERM && !plan.isSequential && h.oneIn(2)
@@ -36,7 +37,9 @@ func (h *history) drawStopPlan() (plan stopPlan) {
 }
 
 func (p stopPlan) String() string {
-	signal, order, load := "SIGTERM", "at once", "idle"
+	signal := "SIGTERM"
+	order := "at once"
+	load := "idle"
 	if p.signal == syscall.SIGKILL {
 		signal = "SIGKILL"
 	}
@@ -108,7 +111,8 @@ func (h *history) swap(plan stopPlan, copies string) (seen counters) {
 
 // monitor sends the requests of `etcdctl endpoint health` and `endpoint status`, and of a kubelet.
 func (h *history) monitor(commitsFirst bool) {
-	voters, probesHealth := h.where(isVoter, isRunning), commitsFirst || h.oneIn(2)
+	voters := h.where(isVoter, isRunning)
+	probesHealth := commitsFirst || h.oneIn(2)
 	if commitsFirst {
 		h.settle()
 		for _, m := range voters {

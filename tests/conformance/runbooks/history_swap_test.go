@@ -21,7 +21,8 @@ func (h *history) swapUntilServing() {
 	plan := h.drawStopPlan()
 	h.stopKind = plan.String()
 	if len(h.where(isRunning)) == 0 {
-		plan, h.stopKind = stopPlan{signal: syscall.SIGTERM}, "restored, and never started"
+		plan = stopPlan{signal: syscall.SIGTERM}
+		h.stopKind = "restored, and never started"
 	}
 	var causes []string
 	for {
@@ -52,9 +53,11 @@ func (h *history) swapUntilServing() {
 
 // isServing reports whether a server handles reads, even if it has no quorum.
 func (h *history) isServing(m *member) bool {
-	security, address := insecure.NewCredentials(), m.clientURL[len("http://"):]
+	security := insecure.NewCredentials()
+	address := m.clientURL[len("http://"):]
 	if h.tls != nil {
-		security, address = credentials.NewTLS(h.tls), m.clientURL[len("https://"):]
+		security = credentials.NewTLS(h.tls)
+		address = m.clientURL[len("https://"):]
 	}
 	options := append(h.witness.dialOptions(), grpc.WithTransportCredentials(security))
 	connection, err := grpc.NewClient(address, options...)

@@ -31,8 +31,10 @@ func newWitness() *witness { return &witness{lowest: counters{}, highest: counte
 func (w *witness) reset() (lowest, highest counters) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
-	lowest, highest = w.lowest, w.highest
-	w.lowest, w.highest = counters{}, counters{}
+	lowest = w.lowest
+	highest = w.highest
+	w.lowest = counters{}
+	w.highest = counters{}
 	return lowest, highest
 }
 

@@ -75,7 +75,8 @@ func BenchmarkStop(b *testing.B) {
 	for _, limit := range []time.Duration{0, 300 * time.Millisecond, stopTimeout, time.Minute} {
 		b.Run(fmt.Sprint("kill=", limit), func(b *testing.B) {
 			var stopping time.Duration
-			refusals, ports := 0, claimPorts(b)
+			refusals := 0
+			ports := claimPorts(b)
 			for b.Loop() {
 				s := newSite(b, *kvraft, ports)
 				s.flags = nil

@@ -9,7 +9,8 @@ const force = "--force-new-cluster"
 func TestReplaceFailedMember(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(s.program, 3)
-		clusterID, oldID := s.clusterID(all[0]), s.memberID(all[0], all[2])
+		clusterID := s.clusterID(all[0])
+		oldID := s.memberID(all[0], all[2])
 		s.kill(all[2])
 		s.put(all[0], "key/1", "without m3")
 		saved := s.state(all[:2]...)
@@ -59,7 +60,8 @@ func TestForceNewClusterAndGrow(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(s.program, 3)
 		for range 2 {
-			saved, clusterID := s.state(all...), s.clusterID(all[0])
+			saved := s.state(all...)
+			clusterID := s.clusterID(all[0])
 			s.kill(all[1:]...)
 			s.stop(all[0])
 			s.force(all[0])
@@ -115,7 +117,8 @@ func TestAbandonedMembersReturn(t *testing.T) {
 func TestForceNewClusterOnEtcdsData(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(*etcd, 3)
-		saved, ids := s.state(all...), s.ids(all[0])
+		saved := s.state(all...)
+		ids := s.ids(all[0])
 		s.kill(all[1:]...)
 		s.stop(all[0])
 		s.install(s.program, all...)

@@ -35,7 +35,8 @@ func compareWithAndWithoutWALDir(t *testing.T, runbook func(*site)) {
 func TestReplaceOneServer(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(*etcd, 1)
-		saved, ids := s.state(all...), s.ids(all...)
+		saved := s.state(all...)
+		ids := s.ids(all...)
 		s.replace(all...)
 		s.expectState(saved, all...)
 		s.equal("the ids", s.ids(all...), ids)
@@ -46,7 +47,8 @@ func TestReplaceOneServer(t *testing.T) {
 func TestReplaceThreeServers(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(*etcd, 3)
-		saved, ids := s.state(all...), s.ids(all...)
+		saved := s.state(all...)
+		ids := s.ids(all...)
 		s.replace(all...)
 		s.expectState(saved, all...)
 		s.equal("the ids", s.ids(all...), ids)
@@ -95,7 +97,8 @@ func TestReplaceWithTLSUsersLearnerAndLaggingMember(t *testing.T) {
 func TestReplacementWaitsForEveryVoter(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(*etcd, 3)
-		saved, replaced := s.state(all...), all[:2]
+		saved := s.state(all...)
+		replaced := all[:2]
 		s.stop(replaced...)
 		s.install(s.program, replaced...)
 		s.expect(startBesideEtcd, s.tryStart(replaced...))
@@ -146,7 +149,8 @@ func TestGoBackWithASnapshot(t *testing.T) {
 func TestGoBackToEtcdsFiles(t *testing.T) {
 	compare(t, func(s *site) {
 		all := s.found(*etcd, 3)
-		saved, ids := s.state(all...), s.ids(all...)
+		saved := s.state(all...)
+		ids := s.ids(all...)
 		s.stop(all...)
 		if !s.isKvraft() {
 			s.each(all, "cp -a data/member data/etcd-before-kvraft")

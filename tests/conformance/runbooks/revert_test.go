@@ -134,7 +134,8 @@ func startControlPlane(s *site) *controlPlane {
 func (c *controlPlane) execute(script string) (string, error) {
 	command := exec.Command("timeout", fmt.Sprint(c.timeout.Seconds()), "sh", "-ec", script)
 	var errors strings.Builder
-	command.Dir, command.Stderr = c.dir, &errors
+	command.Dir = c.dir
+	command.Stderr = &errors
 	command.Env = []string{
 		"PATH=" + c.dir + ":" + os.Getenv("PATH"), "HOME=" + c.dir, "KUBECONFIG=kubeconfig",
 	}

@@ -82,7 +82,8 @@ func (s *site) newMachine(name string) *machine {
 		url = "https://127.0.0.1:%d"
 	}
 	m := &machine{name: name}
-	m.clientURL, m.peerURL = fmt.Sprintf(url, s.nextPort()), fmt.Sprintf(url, s.nextPort())
+	m.clientURL = fmt.Sprintf(url, s.nextPort())
+	m.peerURL = fmt.Sprintf(url, s.nextPort())
 	s.check(os.Mkdir(filepath.Join(s.dir, name), 0o700))
 	s.install(s.program, m)
 	return m

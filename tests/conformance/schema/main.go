@@ -74,7 +74,8 @@ func (t table) message(goType reflect.Type) string {
 	for number := 2; t.messages[name] != "" && t.messages[name] != fields; number++ {
 		name = fmt.Sprint(goType.Name(), number)
 	}
-	t.names[goType], t.messages[name] = name, fields
+	t.names[goType] = name
+	t.messages[name] = fields
 	return name
 }
 

@@ -40,7 +40,9 @@ func objectValue(key string, version int64) string {
 // update raises the version of one of the writer's keys by compare-and-swap.
 func (o *objects) update(client *clientv3.Client, writer int) {
 	number := writer*keysPerWriter + rand.IntN(keysPerWriter)
-	key, version, attempts := objectKey(number), o.acknowledged[number].Load(), 0
+	key := objectKey(number)
+	version := o.acknowledged[number].Load()
+	attempts := 0
 	txn := retry(func(ctx context.Context) (*clientv3.TxnResponse, error) {
 		attempts++
 		return client.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", version)).
@@ -110,7 +112,8 @@ func (o *objects) compact(client *clientv3.Client) {
 
 // queue returns a step that adds a job, deletes the oldest, and checks the new head.
 func queue(client *clientv3.Client) func() {
-	job, next := func(number int) string { return fmt.Sprintf("jobs/%010d", number) }, 0
+	job := func(number int) string { return fmt.Sprintf("jobs/%010d", number) }
+	next := 0
 	return func() {
 		head := job(max(0, next-queueLength))
 		// The comparison keeps a late attempt from bringing a deleted job back.

@@ -63,7 +63,8 @@ func main() {
 			}
 		})
 	}
-	client, store := connect(), new(objects)
+	client := connect()
+	store := new(objects)
 	go store.watch(connect())
 	for writer := range writerCount {
 		every(100*time.Millisecond, func() { store.update(client, writer) })

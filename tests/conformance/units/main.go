@@ -22,7 +22,8 @@ func pick(words string) string {
 // number returns a decimal below limit, which is sometimes malformed.
 func number(limit int) string {
 	form := pick("W W W W 0W W. .F W.F W.F W.F W.00F W.F.F W,F")
-	whole, fraction := fmt.Sprint(random.IntN(limit)), fmt.Sprint(random.IntN(10_000))
+	whole := fmt.Sprint(random.IntN(limit))
+	fraction := fmt.Sprint(random.IntN(10_000))
 	return strings.NewReplacer("W", whole, "F", fraction).Replace(form)
 }
 

@@ -100,7 +100,8 @@ func start(t testing.TB, config *embed.Config) *launcher.Process {
 }
 
 func etcdArguments(config *embed.Config) []string {
-	client, peer := config.ListenClientUrls[0].String(), config.ListenPeerUrls[0].String()
+	client := config.ListenClientUrls[0].String()
+	peer := config.ListenPeerUrls[0].String()
 	return []string{
 		"--data-dir=" + config.Dir,
 		"--listen-client-urls=" + client, "--advertise-client-urls=" + client,
