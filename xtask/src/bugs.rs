@@ -10,10 +10,10 @@ use std::fs;
 use std::io::Seek as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use kvraft_harness::map_parallel;
 use serde_json::Value;
 
 use crate::break_raft::classic_bugs;
@@ -151,22 +151,6 @@ fn simulate(root: &Path, bugs: &[Bug], options: &BugOptions, from: u64) -> Resul
     }
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
-}
-
-/// Calls `work` for each item, on `jobs` threads. The results are in arbitrary order.
-pub(crate) fn map_parallel<T: Sync, R: Send>(
-    items: &[T],
-    jobs: u16,
-    work: impl Fn(&T) -> R + Sync,
-) -> Vec<R> {
-    let next = AtomicUsize::new(0);
-    let worker = || -> Vec<R> {
-        std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).map(&work).collect()
-    };
-    std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(worker)).collect();
-        workers.into_iter().flat_map(|worker| worker.join().expect("no search panics")).collect()
-    })
 }
 
 /// Whether a check is decided by several runs, instead of being violated in one.

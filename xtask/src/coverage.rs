@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use kvraft_harness::map_parallel;
 
 use self::functions::Function;
 use self::listed::Listed;
@@ -104,15 +105,10 @@ fn sweep_in_parallel(
     jobs: u32,
 ) -> Result<Vec<String>> {
     let share = (seeds.end - seeds.start).div_ceil(jobs);
-    std::thread::scope(|scope| {
-        let start = |first: u32| {
-            let part = first..seeds.end.min(first.saturating_add(share));
-            scope.spawn(|| sweep(hunt, profile, part))
-        };
-        let threads: Vec<_> = seeds.clone().step_by(share as usize).map(start).collect();
-        let results = threads.into_iter().map(|it| it.join().expect("a sweep does not panic"));
-        Ok(results.collect::<Result<Vec<_>>>()?.concat())
-    })
+    let results = map_parallel(seeds.clone().step_by(share as usize), jobs as usize, |first| {
+        sweep(hunt, profile, first..seeds.end.min(first.saturating_add(share)))
+    });
+    Ok(results.into_iter().collect::<Result<Vec<_>>>()?.concat())
 }
 
 /// Runs all `seeds`, and describes those that fail a check.

@@ -8,7 +8,8 @@ mod verdict;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
+use kvraft_harness::parse_seeds;
 
 use crate::run::build_kvraft;
 
@@ -36,18 +37,6 @@ impl MemoryOptions {
     pub(crate) fn of_seeds(seeds: Range<u64>) -> Self {
         Self { seeds: Some(seeds), ..Self::default() }
     }
-}
-
-fn parse_seeds(text: &str) -> Result<Range<u64>> {
-    let seeds = match text.split_once("..") {
-        Some((first, end)) => first.parse()?..end.parse()?,
-        None => {
-            let seed: u64 = text.parse()?;
-            seed..seed.checked_add(1).context("the seed is too large")?
-        }
-    };
-    ensure!(!seeds.is_empty(), "the range has no seed");
-    Ok(seeds)
 }
 
 pub(crate) fn check_memory(root: &Path, options: &MemoryOptions) -> Result<()> {

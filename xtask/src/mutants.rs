@@ -15,8 +15,8 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use kvraft_harness::map_parallel;
 
-use crate::bugs::map_parallel;
 use crate::run::{empty_folder, target_folder};
 use search::{Control, Outcome};
 

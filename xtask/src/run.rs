@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+pub(crate) use kvraft_harness::{line, output};
 pub(crate) use kvraft_launcher::signal;
 
 use crate::tools::need;
@@ -89,16 +90,6 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs `command` and returns its stdout. On failure, the error includes stdout and stderr.
-pub(crate) fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("starting {}", line(command)))?;
-    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    let status = output.status;
-    ensure!(status.success(), "{} exited with {status}: {stdout}{stderr}", line(command));
-    Ok(stdout)
-}
-
 /// Like [`output`], but parses stdout as JSON.
 pub(crate) fn json_output(command: &mut Command) -> Result<serde_json::Value> {
     let text = output(command)?;
@@ -110,17 +101,6 @@ pub(crate) fn npm(folder: &Path, arguments: &str) -> Command {
     let mut command = Command::new("npm");
     command.current_dir(folder).args(arguments.split(' '));
     command
-}
-
-pub(crate) fn line(command: &Command) -> String {
-    let name =
-        Path::new(command.get_program()).file_name().unwrap_or_else(|| command.get_program());
-    let mut line = name.to_string_lossy().into_owned();
-    for argument in command.get_args() {
-        line.push(' ');
-        line.push_str(&argument.to_string_lossy());
-    }
-    line
 }
 
 pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {

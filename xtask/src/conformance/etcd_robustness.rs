@@ -7,8 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use kvraft_harness::in_own_network;
 
-use super::etcd_runner::{in_own_network, unshare_args};
+use super::etcd_runner::unshare_args;
 use super::etcd_tests::Programs;
 use super::go::{Go, score};
 use super::go_suites::run_on_each;

@@ -6,11 +6,11 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use kvraft_harness::{in_own_network, map_parallel};
 
 use super::go::{Go, Score, Tests};
 use crate::processes::Guard;
@@ -103,14 +103,6 @@ pub(super) fn unshare_args() -> Result<Vec<&'static str>> {
     bail!("`unshare --net` failed: run these tests as root, or enable user namespaces")
 }
 
-/// Builds a command that runs `program` in its own network namespace.
-pub(super) fn in_own_network(unshare: &[&str], program: &Path) -> Command {
-    let mut command = Command::new("unshare");
-    command.args(unshare).args(["sh", "-c", "ip link set lo up && exec \"$@\"", "sh"]);
-    command.arg(program);
-    command
-}
-
 /// The server binary and log directory for a test run.
 struct Runner<'a> {
     unshare: &'a [&'static str],
@@ -123,20 +115,15 @@ impl Runner<'_> {
     /// Runs all tests concurrently, then retries each failure alone, because the tests' timeouts
     /// can be too short on a busy machine. Returns the number that failed twice.
     fn run_all(&self, tests: &[Test<'_>]) -> Result<usize> {
-        let queue = Mutex::new(tests.iter());
-        let failed = Mutex::new(Vec::new());
-        let next = || queue.lock().ok()?.next();
-        let work = || {
-            while let Some(test) = next() {
-                if self.run(test).is_err() {
-                    println!("{} failed and will be retried", test.name);
-                    failed.lock().expect("no thread panics").push(test);
-                }
+        let jobs = thread::available_parallelism()?.get() * TESTS_PER_PROCESSOR;
+        let results = map_parallel(tests, jobs, |test| {
+            if self.run(test).is_ok() {
+                return None;
             }
-        };
-        let count = thread::available_parallelism()?.get() * TESTS_PER_PROCESSOR;
-        thread::scope(|scope| (0..count).for_each(|_| drop(scope.spawn(work))));
-        let again = failed.into_inner().expect("no thread panics");
+            println!("{} failed and will be retried", test.name);
+            Some(test)
+        });
+        let again: Vec<_> = results.into_iter().flatten().collect();
         let mut failed_count = 0;
         for test in &again {
             if let Err(error) = self.run(test) {

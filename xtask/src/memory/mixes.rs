@@ -9,6 +9,7 @@ use std::sync::Mutex;
 
 use anyhow::{Context, Result, bail, ensure};
 use kvraft_base::checksum;
+use kvraft_harness::map_parallel;
 use serde::Deserialize;
 
 use super::peak::peak_mib;
@@ -57,22 +58,9 @@ impl Comparison {
     pub(super) fn check_seeds(&self, seeds: Range<u64>, job_count: u16) -> Result<()> {
         println!("\nA pair of figures is kvraft / etcd.\n\n{HEAD}");
         let count = seeds.end - seeds.start;
-        let seeds = Mutex::new(seeds);
-        let next_seed = || seeds.lock().expect("jobs do not panic").next();
-        let failures = Mutex::new(Vec::new());
-        let job = || {
-            while let Some(seed) = next_seed() {
-                if let Err(error) = self.check_seed(seed) {
-                    failures.lock().expect("jobs do not panic").push((seed, error));
-                }
-            }
-        };
-        std::thread::scope(|scope| {
-            for _ in 0..job_count {
-                scope.spawn(job);
-            }
-        });
-        let failures = failures.into_inner().expect("jobs do not panic");
+        let results =
+            map_parallel(seeds, job_count, |seed| self.check_seed(seed).map_err(|it| (seed, it)));
+        let failures: Vec<_> = results.into_iter().filter_map(Result::err).collect();
         for (seed, error) in &failures {
             println!("\nseed {seed}:\n{error:#}\nlogs: {}", self.logs(*seed).display());
             println!(

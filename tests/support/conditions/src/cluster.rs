@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::{join_all, try_join_all};
 use kvraft_chaos::Links;
 use kvraft_launcher::{Member, Program, members};
@@ -247,12 +247,4 @@ pub(crate) async fn call_within<T>(
 ) -> Result<T> {
     let response = timeout(time, request).await.map_err(|_| anyhow!("no response in {time:?}"))?;
     Ok(response.map_err(|status| anyhow!("{}", status.message()))?.into_inner())
-}
-
-/// Runs a program to its end, and fails with its error output.
-pub(crate) fn run(command: &mut std::process::Command) -> Result<()> {
-    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?} failed: {}", error.trim());
-    Ok(())
 }

@@ -1,22 +1,15 @@
 //! Runs trials as child processes, each in namespaces of its own.
 
-use std::{
-    ffi::OsString,
-    fs,
-    path::Path,
-    process::{self, Stdio},
-};
+use std::{ffi::OsString, fs, path::Path, process::Stdio};
 
 use anyhow::{Context as _, Result, anyhow};
 use futures::{StreamExt as _, stream};
+use kvraft_harness::isolated;
 use kvraft_launcher::Janitor;
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
-use crate::{Options, cluster::run};
-
-/// The arguments of `unshare`. The user namespace makes root unnecessary.
-const NAMESPACES: [&str; 3] = ["--map-root-user", "--net", "--mount"];
+use crate::Options;
 
 /// The trials of one row.
 pub(crate) struct Trials {
@@ -63,8 +56,8 @@ impl Trials {
         let data = directory.join("data");
         fs::create_dir_all(&data).with_context(|| format!("cannot create {}", data.display()))?;
         let janitor = Janitor::start(Some(&data))?;
-        let mut command = Command::new("unshare");
-        command.args(NAMESPACES).arg(std::env::current_exe()?).args(["trial", system]);
+        let mut command = Command::from(isolated(&std::env::current_exe()?));
+        command.args(["trial", system]);
         command.arg(fs::canonicalize(program)?).arg(&directory).args(&self.arguments);
         // Variables such as `HTTP_PROXY` and `RES_OPTIONS` would change how members connect.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
@@ -105,14 +98,4 @@ pub(crate) async fn run_rounds<T: DeserializeOwned>(
         pairs[index].push(pair);
     }
     Ok(pairs.into_iter().map(|row| row.into_iter().collect()).collect())
-}
-
-pub(crate) fn verify_namespaces() -> Result<()> {
-    run(process::Command::new("unshare").args(NAMESPACES).arg("true"))
-        .context("cannot create namespaces: allow user namespaces, or run as root")
-}
-
-/// Brings up the loopback interface, which is down in a new network namespace.
-pub(crate) fn enable_loopback() -> Result<()> {
-    run(process::Command::new("ip").args(["link", "set", "lo", "up"]))
 }

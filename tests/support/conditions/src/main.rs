@@ -36,6 +36,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, ValueEnum};
 use kvraft_chaos::ServerProgram;
+use kvraft_harness::{isolated, output};
 use serde_json::to_string_pretty;
 
 use crate::{
@@ -115,7 +116,6 @@ async fn main() -> Result<()> {
     match Job::parse() {
         Job::Table(options) => run_tables(&options).await,
         Job::Trial { system, program, directory, kind } => {
-            isolation::enable_loopback()?;
             println!("{}", run_trial(kind, system, &program, &directory).await?);
             Ok(())
         }
@@ -145,7 +145,8 @@ async fn run_trial(
 
 async fn run_tables(options: &Options) -> Result<()> {
     let (rows, outages) = select(options)?;
-    isolation::verify_namespaces()?;
+    output(&mut isolated("true".as_ref()))
+        .context("cannot create namespaces: allow user namespaces, or run as root")?;
     for (program, name) in [(&options.kvraft, "kvraft"), (&options.etcd, "etcd")] {
         let version = ServerProgram::detect(program).await?.version().to_owned();
         ensure!(version.starts_with(name), "--{name} names {version}");

@@ -5,6 +5,7 @@ use std::{fs, path::Path, process::Command, time::Duration};
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use kvraft_base::Prng;
+use kvraft_harness::output;
 use kvraft_launcher::Member;
 use kvraft_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RequestOp,
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     System,
-    cluster::{Cluster, call, call_within, run, volume},
+    cluster::{Cluster, call, call_within, volume},
     table::{Filler, Scope},
     workload::Workload,
 };
@@ -117,7 +118,8 @@ pub(crate) fn lift(filler: Filler, cluster: &Cluster) -> Result<()> {
 
 fn mount(cluster: &Cluster, scope: Scope, options: &str) -> Result<()> {
     affected(cluster, scope).try_for_each(|member| {
-        run(Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(volume(member)))
+        let mut mount = Command::new("mount");
+        output(mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(volume(member))).map(drop)
     })
 }
 

@@ -1,15 +1,15 @@
 //! Requests to one server's JSON API. An error holds the server's message.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{Read as _, Write as _},
     net::TcpStream,
-    thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use kvraft_harness::map_parallel;
 use serde_json::{Value, json};
 
 use crate::history::{Reading, Record, WRITES};
@@ -84,13 +84,9 @@ pub(crate) fn read_all(address: &str) -> Result<Reading> {
     }
     let keys: BTreeSet<&str> = WRITES.iter().map(|record| record.key.as_str()).collect();
     // A read may wait for a repair, so all of them run at once.
-    let results: Vec<_> = thread::scope(|scope| {
-        let reads: Vec<_> =
-            keys.iter().map(|key| scope.spawn(|| range(address, key, ""))).collect();
-        reads.into_iter().map(|read| read.join().expect("a read does not panic")).collect()
-    });
+    let results = map_parallel(&keys, keys.len(), |&key| (key, range(address, key, "")));
     let mut reading = Reading::default();
-    for (key, result) in keys.into_iter().zip(results) {
+    for (key, result) in BTreeMap::from_iter(results) {
         match result {
             Ok(records) => reading.records.extend(records),
             Err(error) if is_damage(&error) => reading.refused.push(key.to_owned()),

@@ -29,8 +29,9 @@ mod volumes;
 
 use std::{num::NonZeroUsize, ops::Range, path::PathBuf, time::Duration};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
+use kvraft_harness::parse_seeds;
 
 use crate::{case::Case, trial::Trial};
 
@@ -92,16 +93,6 @@ impl Options {
     fn case_folder(&self, seed: u64) -> PathBuf {
         self.out.join(format!("seed-{seed}"))
     }
-}
-
-fn parse_seeds(text: &str) -> Result<Range<u64>> {
-    let Some((first, end)) = text.split_once("..") else {
-        let seed: u64 = text.parse()?;
-        return Ok(seed..seed.checked_add(1).context("the seed is too large")?);
-    };
-    let seeds = first.parse()?..end.parse()?;
-    ensure!(!seeds.is_empty(), "the range has no seed");
-    Ok(seeds)
 }
 
 fn main() -> Result<()> {

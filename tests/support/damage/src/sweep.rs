@@ -5,11 +5,11 @@ use std::{
     fs::{self, File},
     num::NonZeroUsize,
     process::{Command, Stdio},
-    thread,
     time::Instant,
 };
 
 use anyhow::{Context as _, Result, ensure};
+use kvraft_harness::{isolated, map_parallel, output};
 use parking_lot::Mutex;
 
 use crate::{
@@ -19,7 +19,6 @@ use crate::{
     pacer::Pacer,
     report::{Report, Violation},
     template,
-    volumes::{self, NAMESPACES},
 };
 
 /// The ports that a template's members have stored.
@@ -43,29 +42,24 @@ pub(crate) fn run(options: &Options, seeds: &[u64], jobs: NonZeroUsize) -> Resul
     if options.no_namespaces {
         println!("without namespaces, a large disk-reserve stands in for each full volume");
     } else {
-        volumes::run(Command::new("unshare").args(NAMESPACES).arg("true"))
+        output(&mut isolated("true".as_ref()))
             .context("cannot create namespaces: allow user namespaces, or add --no-namespaces")?;
     }
     let templates = build_templates(options, seeds)?;
     println!("templates: {}, after {:.0?}", templates.len(), start.elapsed());
 
-    let pending = Mutex::new(seeds.iter().copied());
     let totals = Mutex::new(Totals::default());
     let pacer = Pacer::default();
-    let next_seed = || pending.lock().next();
-    let work = || {
-        while let Some(seed) = next_seed() {
-            let ports = &templates[&options.case(seed).setup];
-            let _turn = options.no_namespaces.then(|| ports.turn.lock());
-            let report = pacer.run(|| run_case(options, seed, ports.first));
-            let report = report.unwrap_or_else(|error| Report {
-                violations: [(Violation::Aborted, format!("{error:#}"))].into(),
-                ..Report::default()
-            });
-            totals.lock().add(options, seed, report);
-        }
-    };
-    thread::scope(|scope| (0..jobs.get()).for_each(|_| drop(scope.spawn(work))));
+    map_parallel(seeds, jobs, |&seed| {
+        let ports = &templates[&options.case(seed).setup];
+        let _turn = options.no_namespaces.then(|| ports.turn.lock());
+        let report = pacer.run(|| run_case(options, seed, ports.first));
+        let report = report.unwrap_or_else(|error| Report {
+            violations: [(Violation::Aborted, format!("{error:#}"))].into(),
+            ..Report::default()
+        });
+        totals.lock().add(options, seed, report);
+    });
 
     let Totals { failed_count, events, violations } = totals.into_inner();
     events.iter().for_each(|(event, count)| println!("{count:>6} {event}"));
@@ -90,21 +84,16 @@ fn build_templates(options: &Options, seeds: &[u64]) -> Result<BTreeMap<Setup, P
             first.with_context(|| template::folder(options, setup).display().to_string())?;
         Ok((setup, Ports { first, turn: Mutex::new(()) }))
     };
-    thread::scope(|scope| {
-        let builds: Vec<_> = setups.into_iter().map(|it| scope.spawn(move || build(it))).collect();
-        builds.into_iter().map(|build| build.join().expect("a build does not panic")).collect()
-    })
+    map_parallel(setups.iter().copied(), setups.len(), build).into_iter().collect()
 }
 
 fn run_case(options: &Options, seed: u64, first_port: u16) -> Result<Report> {
     let folder = options.case_folder(seed);
     remove_folder(&folder)?;
     fs::create_dir_all(&folder)?;
-    let mut command = Command::new(std::env::current_exe()?);
-    if !options.no_namespaces {
-        command = Command::new("unshare");
-        command.args(NAMESPACES).arg(std::env::current_exe()?);
-    }
+    let program = std::env::current_exe()?;
+    let mut command =
+        if options.no_namespaces { Command::new(program) } else { isolated(&program) };
     command.args(["case", &seed.to_string(), &first_port.to_string()]);
     command.arg("--kvraft").arg(&options.kvraft).arg("--out").arg(&options.out);
     command.args(["--timeout", &options.timeout.to_string()]);

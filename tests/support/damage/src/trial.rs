@@ -67,7 +67,7 @@ impl Trial {
         eprintln!("{case}; then {:?}", case.steps);
         let work = folder.join("work");
         if !options.no_namespaces {
-            volumes::isolate(&work)?;
+            volumes::mount(&work, volumes::AMPLE_BYTES)?;
         }
         let template = template::folder(options, case.setup);
         let mut trial = Self {

@@ -1,33 +1,20 @@
-//! The network and the volumes of a case, and the shortage of space on them.
+//! The volumes of a case, and the shortage of space on them.
 
 use std::{fs, path::Path, process::Command};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
+use kvraft_harness::output;
 
 use crate::files::Files;
 
-/// The arguments of `unshare`. The user namespace makes root unnecessary.
-pub(crate) const NAMESPACES: [&str; 3] = ["--map-root-user", "--net", "--mount"];
-
 /// Above the free space at which a follower without a table limits its log. Only used pages count.
-const AMPLE_BYTES: u64 = 8 << 30;
+pub(crate) const AMPLE_BYTES: u64 = 8 << 30;
 
-pub(crate) fn run(command: &mut Command) -> Result<()> {
-    let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
-}
-
-/// Prepares new namespaces: enables their loopback interface, and mounts a volume in memory.
-pub(crate) fn isolate(work: &Path) -> Result<()> {
-    run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
-    mount(work, AMPLE_BYTES)
-}
-
-fn mount(path: &Path, size_bytes: u64) -> Result<()> {
+/// Mounts a volume in memory.
+pub(crate) fn mount(path: &Path, size_bytes: u64) -> Result<()> {
     fs::create_dir_all(path)?;
     let size = format!("size={size_bytes}");
-    run(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path))
+    output(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path)).map(drop)
 }
 
 /// Writes the directory `data` to a new volume at its parent, which leaves `free_bytes`.
@@ -45,7 +32,7 @@ pub(crate) fn write_to_full_volume(files: &Files, data: &Path, free_bytes: u64) 
 /// Moves the directory `data` from its full volume to the ample one beneath it.
 pub(crate) fn leave_full_volume(data: &Path) -> Result<()> {
     let files = Files::read(data)?;
-    run(Command::new("umount").arg(volume_of(data)))?;
+    output(Command::new("umount").arg(volume_of(data)))?;
     files.write(data)
 }
 
