@@ -132,9 +132,7 @@ fn pause(kvraft: &Path, cluster: &mut Cluster, name: &str) -> Result<Duration> {
             signal(cluster.pid(leader)?, name)?;
             load.wait_for_more(100)
         })?;
-    cluster.kill(leader);
-    cluster.start_founder(leader)?;
-    cluster.caught_up(leader)?;
+    cluster.restart(leader)?;
     longest_pause(&written)
 }
 

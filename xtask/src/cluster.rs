@@ -65,48 +65,6 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Like [`Self::start`] without spares, and optionally with TLS for clients.
-    pub(crate) fn start_with_tls(
-        binary: &Path,
-        folder: &Path,
-        arguments: &[&str],
-        has_tls: bool,
-    ) -> Result<Self> {
-        let mut cluster = Self::new(binary, folder, 0, arguments)?;
-        if has_tls {
-            cluster.enable_client_tls(folder)?;
-        }
-        cluster.start_all()?;
-        Ok(cluster)
-    }
-
-    /// Starts three kvraft servers, and checks their health with kvraft's own client.
-    pub(crate) fn start_without_etcdctl(kvraft: &Path, folder: &Path) -> Result<Self> {
-        let mut cluster = Self::new(kvraft, folder, 0, &[])?;
-        cluster.start_all_without_etcdctl()?;
-        Ok(cluster)
-    }
-
-    /// Starts a cluster of one server.
-    pub(crate) fn start_single(binary: &Path, folder: &Path, arguments: &[&str]) -> Result<Self> {
-        let mut cluster = Self::new(binary, folder, 0, arguments)?;
-        cluster.founder_count = 1;
-        cluster.known = vec![0];
-        cluster.start_all()?;
-        Ok(cluster)
-    }
-
-    /// Starts a cluster with password authentication and, optionally, TLS.
-    pub(crate) fn start_with_auth(binary: &Path, folder: &Path, has_tls: bool) -> Result<Self> {
-        let mut cluster = Self::start_with_tls(binary, folder, &[], has_tls)?;
-        let (name, password) = USER;
-        cluster.etcdctl(&["user", "add", &format!("{name}:{password}")])?;
-        cluster.etcdctl(&["user", "grant-role", name, "root"])?;
-        cluster.etcdctl(&["auth", "enable"])?;
-        cluster.requires_password = true;
-        Ok(cluster)
-    }
-
     /// Imports a snapshot into three kvraft servers without starting them.
     pub(crate) fn import(binary: &Path, folder: &Path, snapshot: &Path) -> Result<Self> {
         let mut cluster = Self::new(binary, folder, 0, &[])?;
@@ -153,6 +111,30 @@ impl Cluster {
             server.flags.push(format!("--key-file={}", files.key.display()));
         }
         self.certificate = Some(files);
+        Ok(())
+    }
+
+    /// Makes the first server the only initial member.
+    pub(crate) fn make_single(&mut self) {
+        self.founder_count = 1;
+        self.known = vec![0];
+    }
+
+    /// Adds [`USER`] to the running cluster, and requires its password.
+    pub(crate) fn enable_auth(&mut self) -> Result<()> {
+        let (name, password) = USER;
+        self.etcdctl(&["user", "add", &format!("{name}:{password}")])?;
+        self.etcdctl(&["user", "grant-role", name, "root"])?;
+        self.etcdctl(&["auth", "enable"])?;
+        self.requires_password = true;
+        Ok(())
+    }
+
+    /// Starts a new cluster and lists its leader first, so that a single client uses the leader.
+    pub(crate) fn start_with_leader_first(&mut self) -> Result<()> {
+        self.start_all()?;
+        let leader = self.leader()?;
+        self.known.rotate_left(leader);
         Ok(())
     }
 
@@ -208,8 +190,21 @@ impl Cluster {
         self.end_with(at, "TERM")?;
         binary.clone_into(&mut self.binary);
         self.servers[at].program = program(binary);
+        self.restart(at)
+    }
+
+    /// Kills an initial member if it runs, starts it, and waits until it has caught up.
+    pub(crate) fn restart(&mut self, at: usize) -> Result<()> {
         self.start_founder(at)?;
         self.caught_up(at).map_err(|error| self.explain(error))
+    }
+
+    /// Kills the leader, and returns its index.
+    pub(crate) fn kill_leader(&mut self) -> Result<usize> {
+        let leader = self.leader()?;
+        self.kill(leader);
+        println!("killed the leader, {}", self.servers[leader].name);
+        Ok(leader)
     }
 
     pub(crate) fn kill(&mut self, at: usize) {

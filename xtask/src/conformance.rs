@@ -266,12 +266,9 @@ fn kill_leaders(binary: &Path, cluster: &mut Cluster) -> Result<()> {
     let written = Load::run(binary, cluster, &[Writer::Etcdctl(10); 4], |cluster, load| {
         for _ in 0..2 {
             load.wait_for_more(200)?;
-            let leader = cluster.leader()?;
-            cluster.kill(leader);
-            println!("killed the leader, {}", cluster.servers[leader].name);
+            let leader = cluster.kill_leader()?;
             load.wait_for_more(200)?;
-            cluster.start_founder(leader)?;
-            cluster.caught_up(leader)?;
+            cluster.restart(leader)?;
         }
         load.wait_for_more(200)
     })?;

@@ -199,7 +199,8 @@ pub(crate) fn check_crates(root: &Path) -> Result<()> {
 
 /// Runs a cluster and a simulation in `folder`.
 fn check_program(kvraft: &Path, folder: &Path) -> Result<()> {
-    let mut cluster = Cluster::start_without_etcdctl(kvraft, folder)?;
+    let mut cluster = Cluster::new(kvraft, folder, 0, &[])?;
+    cluster.start_all_without_etcdctl()?;
     cluster.kvraft(&["put", "color", "blue"])?;
     ensure!(cluster.kvraft(&["get", "color"])?.contains("blue"), "the cluster lost a put");
     cluster.stop()?;

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use kvraft_ports::free_ports;
 
 use crate::processes::Guard;
-use crate::run::{line, output, run, target_folder, wait_for};
+use crate::run::{empty_folder, line, output, run, target_folder, wait_for};
 
 /// How long a step may take on a busy machine.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
@@ -32,10 +32,7 @@ const KILL_AT: usize = 13;
 /// Runs the demo and writes its output to `target/seed-demo`.
 pub(crate) fn seed_demo(root: &Path, binary: &Path) -> Result<()> {
     let folder = target_folder(root)?.join("seed-demo");
-    if folder.exists() {
-        fs::remove_dir_all(&folder).context("removing the previous output")?;
-    }
-    fs::create_dir_all(&folder)?;
+    empty_folder(&folder)?;
     let demo = Demo { binary: binary.to_path_buf(), folder };
     demo.run_processes()?;
     demo.check()?;

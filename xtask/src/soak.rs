@@ -91,8 +91,7 @@ fn disturb(cluster: &mut Cluster, round: u32, folder: &Path) -> Result<&'static 
         cluster.kvraft(&["move-leader", &cluster.servers[1].name])?;
     }
     cluster.end_with(1, signal)?;
-    cluster.start_founder(1)?;
-    cluster.caught_up(1).map(|()| event)
+    cluster.restart(1).map(|()| event)
 }
 
 fn measure(pid: u32, data: &Path) -> Result<Usage> {

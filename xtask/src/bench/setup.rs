@@ -95,17 +95,17 @@ impl Setup {
         self.start("kvraft", &self.kvraft, &[])
     }
 
-    /// Starts a cluster and lists the leader first, so that a single client connects to the leader
-    /// in both systems.
     fn start(&self, name: &'static str, program: &Path, arguments: &[&str]) -> Result<Servers> {
         let folder = tempfile::tempdir_in(&self.data_dir);
         let folder = folder.context("creating a directory for the servers' data")?;
-        let mut cluster = match self.is_single {
-            true => Cluster::start_single(program, folder.path(), arguments)?,
-            false => Cluster::start_with_tls(program, folder.path(), arguments, self.has_tls)?,
-        };
-        let leader = cluster.leader()?;
-        cluster.known.rotate_left(leader);
+        let mut cluster = Cluster::new(program, folder.path(), 0, arguments)?;
+        if self.is_single {
+            cluster.make_single();
+        }
+        if self.has_tls {
+            cluster.enable_client_tls(folder.path())?;
+        }
+        cluster.start_with_leader_first()?;
         Ok(Servers { name, cluster, _folder: folder })
     }
 }

@@ -16,7 +16,7 @@ use crate::run::{Step, line, npm, run, target_folder, wait_for};
 const TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The authentication and transport security that clients need.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Access {
     Open,
     Password,
@@ -107,15 +107,18 @@ pub(crate) fn on_each(
     work: impl Fn(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
     for server in servers {
-        for access in modes {
+        for &access in modes {
             let name = format!("{} ({access:?})", server.display());
             println!("with {name}:");
             let folder = tempfile::tempdir()?;
-            let mut cluster = match access {
-                Access::Open => Cluster::start(server, folder.path(), 0, &[]),
-                Access::Password => Cluster::start_with_auth(server, folder.path(), false),
-                Access::PasswordAndTls => Cluster::start_with_auth(server, folder.path(), true),
-            }?;
+            let mut cluster = Cluster::new(server, folder.path(), 0, &[])?;
+            if access == Access::PasswordAndTls {
+                cluster.enable_client_tls(folder.path())?;
+            }
+            cluster.start_all()?;
+            if access != Access::Open {
+                cluster.enable_auth()?;
+            }
             wait_until_reconfigurable(&cluster)?;
             work(&mut cluster).context(name)?;
         }

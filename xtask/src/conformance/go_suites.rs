@@ -91,12 +91,9 @@ fn under_load(tests: &Tests, server: &Path, log: &Path) -> Result<Score> {
 
 /// Kills the leader and restarts it.
 fn kill(cluster: &mut Cluster) -> Result<()> {
-    let leader = cluster.leader()?;
-    cluster.kill(leader);
-    println!("killed the leader, {}", cluster.servers[leader].name);
+    let leader = cluster.kill_leader()?;
     cluster.leader()?;
-    cluster.start_founder(leader)?;
-    cluster.caught_up(leader)?;
+    cluster.restart(leader)?;
     let wanted = cluster.status(leader)?.applied + ENTRIES_BETWEEN_KILLS;
     wait_for("the load to resume", Duration::from_secs(120), || {
         ensure!(

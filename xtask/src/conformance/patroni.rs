@@ -107,11 +107,9 @@ fn conform(cluster: &mut Cluster, patroni: &Path) -> Result<()> {
 fn fail_over(cluster: &mut Cluster, nodes: &mut [Node], writes: &Writes) -> Result<()> {
     writes.wait_for_more()?;
     let first = primary(cluster)?;
-    let leader = cluster.leader()?;
-    cluster.kill(leader);
+    let leader = cluster.kill_leader()?;
     writes.wait_for_more()?;
-    cluster.start_founder(leader)?;
-    cluster.caught_up(leader)?;
+    cluster.restart(leader)?;
     ensure!(primary(cluster)? == first, "{first} lost its lease when the store's leader failed");
     println!("the store's leader was killed, and {first} is still the primary");
     let leader = cluster.leader()?;

@@ -43,9 +43,8 @@ pub(super) fn check_loads(root: &Path, binary: &Path, chosen: &[String]) -> Resu
     let is_chosen = |name| chosen.is_empty() || chosen.iter().any(|it| it == name);
     for (name, duration) in LOADS.into_iter().filter(|it| is_chosen(it.0)) {
         let folder = tempfile::tempdir_in(target_folder(root)?)?;
-        let mut cluster = Cluster::start(binary, folder.path(), 1, &["--set", &limit])?;
-        let leader = cluster.leader()?;
-        cluster.known.rotate_left(leader);
+        let mut cluster = Cluster::new(binary, folder.path(), 1, &["--set", &limit])?;
+        cluster.start_with_leader_first()?;
         let pids = Mutex::new(cluster.pids());
         let mut load = Command::new(&client);
         load.args(["-load", name, "-duration", duration, "-endpoints", &cluster.endpoints()]);

@@ -117,12 +117,11 @@ impl Comparison {
     fn run(&self, mix: &Mix, name: &str, binary: &Path, arguments: &[&str]) -> Result<Outcome> {
         let folder = self.logs(mix.seed).join(name);
         fs::create_dir(&folder)?;
-        let mut cluster = match mix.servers {
-            1 => Cluster::start_single(binary, &folder, arguments)?,
-            _ => Cluster::start(binary, &folder, 0, arguments)?,
-        };
-        let leader = cluster.leader()?;
-        cluster.known.rotate_left(leader);
+        let mut cluster = Cluster::new(binary, &folder, 0, arguments)?;
+        if mix.servers == 1 {
+            cluster.make_single();
+        }
+        cluster.start_with_leader_first()?;
         let mut client = self.client_command(mix.seed);
         client.args(["-endpoints", &cluster.endpoints()]);
         client.stderr(File::create(folder.join("client.log"))?);

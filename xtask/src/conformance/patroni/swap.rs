@@ -36,8 +36,7 @@ pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, kvraft: &'a Path) -> Step<'a>
         for _ in 0..ELECTION_COUNT {
             let leader = cluster.leader()?;
             cluster.end_with(leader, "TERM")?;
-            cluster.start_founder(leader)?;
-            cluster.caught_up(leader)?;
+            cluster.restart(leader)?;
         }
         let port = free_ports(2 * NODE_COUNT)?;
         let nodes = start(&cluster, &patroni, databases.path(), port, TIMEOUTS)?;
