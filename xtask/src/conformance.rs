@@ -34,8 +34,8 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::load::{Load, Writer, check, verify_writes};
 use crate::processes::Guard;
 use crate::run::{
-    Step, build_kvraft, kvraft_path, need_tools_of, output, run_steps, target_folder, wait_for,
-    workspace_root,
+    Step, build_kvraft, kvraft_path, need_tools_of, output, run_all_steps, run_steps,
+    target_folder, wait_for, workspace_root,
 };
 use crate::tools::need;
 
@@ -91,6 +91,9 @@ pub(crate) struct ConformanceOptions {
     /// Also run the tests written for etcd against etcd 3.7
     #[arg(long)]
     beside_etcd: bool,
+    /// Whether the remaining checks run after a failure.
+    #[arg(skip)]
+    pub(crate) keeps_going: bool,
 }
 
 impl ConformanceOptions {
@@ -161,7 +164,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     if options.binary.is_none() {
         build_kvraft(root, "quick")?;
     }
-    run_steps(steps)
+    if options.keeps_going { run_all_steps(steps) } else { run_steps(steps) }
 }
 
 /// Returns the checks for basic commands, restarts, crashes and membership changes.

@@ -5,6 +5,7 @@
 //! function by chance. While an unlisted function has not run, the sweep therefore continues. A
 //! failing run takes ten times as long.
 
+mod all;
 mod functions;
 mod listed;
 mod profile;
@@ -26,6 +27,10 @@ const LIST_PATH: &str = "testdata/unsimulated.txt";
 
 #[derive(clap::Args)]
 pub(crate) struct CoverageOptions {
+    /// List the functions of all crates that neither the tests, the seeds nor the quick
+    /// conformance suite run (Linux only)
+    #[arg(long, conflicts_with = "seeds_max")]
+    all: bool,
     /// Number of seeds
     #[arg(long, default_value_t = Self::default().seeds)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -42,11 +47,14 @@ pub(crate) struct CoverageOptions {
 impl Default for CoverageOptions {
     /// A function that one seed in 1,000 runs is missed with a probability of `e^-10`.
     fn default() -> Self {
-        Self { seeds: 1_000, seeds_max: 10_000, jobs: 2 }
+        Self { all: false, seeds: 1_000, seeds_max: 10_000, jobs: 2 }
     }
 }
 
 pub(crate) fn coverage(root: &Path, options: &CoverageOptions) -> Result<()> {
+    if options.all {
+        return all::list_unreached(root, options);
+    }
     let mut unreached = functions::of_crates(&root.join("crates"), &CRATES)?;
     let text = std::fs::read_to_string(root.join(LIST_PATH)).context(LIST_PATH)?;
     let listed = Listed::parse(&text).context(LIST_PATH)?;
@@ -62,8 +70,8 @@ pub(crate) fn coverage(root: &Path, options: &CoverageOptions) -> Result<()> {
         let seeds = seed_count..seed_count.saturating_add(options.seeds);
         seed_count = seeds.end;
         findings.extend(sweep_in_parallel(&hunt, &profile, seeds, options.jobs)?);
-        let executed = profile.executed_lines(&hunt)?;
-        unreached.retain(|it| !executed.contains(&(it.file.clone(), it.line)));
+        let executed = profile.executed_lines([hunt.clone()])?;
+        unreached.retain(|it| !it.has_run(&executed));
         let count = unreached.len();
         println!("{seed_count} seeds never run {count} of {function_count} functions:");
         for function in &unreached {

@@ -1,6 +1,6 @@
 //! Lists the functions and modules of a Rust file. Macros are not expanded.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
@@ -18,8 +18,8 @@ pub(crate) struct Outline {
 pub(crate) struct Function {
     /// `name`, or `Type::name`.
     pub(crate) name: String,
-    /// The first line of the signature, counted from 1.
-    pub(crate) line: usize,
+    /// The lines of the signature and the body, counted from 1.
+    pub(crate) lines: RangeInclusive<usize>,
     /// The bytes of the signature, without the visibility.
     pub(crate) signature: Range<usize>,
     /// The bytes of the body, with its braces.
@@ -28,7 +28,7 @@ pub(crate) struct Function {
     pub(crate) returns_impl_trait: bool,
     /// Whether another function contains this one.
     pub(crate) is_nested: bool,
-    /// Whether the function or an enclosing item has `#[cfg(test)]`.
+    /// Whether the function or an enclosing item exists only for tests or fuzzing.
     pub(crate) is_test_only: bool,
 }
 
@@ -66,7 +66,7 @@ impl Outline {
         let span: proc_macro2::Span = signature.span();
         self.functions.push(Function {
             name,
-            line: span.start().line,
+            lines: span.start().line..=block.brace_token.span.close().end().line,
             signature: span.byte_range(),
             block: block.brace_token.span.join().byte_range(),
             is_const: signature.constness.is_some(),
@@ -87,6 +87,14 @@ impl Visit<'_> for Outline {
             }
             visit::visit_item_mod(outline, item);
         });
+    }
+
+    fn visit_item_macro(&mut self, item: &syn::ItemMacro) {
+        if item.mac.path.segments.last().is_some_and(|it| it.ident == "cfg_if") {
+            let text = item.mac.tokens.to_string();
+            let names = text.split(" mod ").skip(1).filter_map(|rest| rest.split(' ').next());
+            self.modules.extend(names.map(str::to_owned));
+        }
     }
 
     fn visit_item_impl(&mut self, item: &syn::ItemImpl) {
@@ -129,8 +137,9 @@ impl Visit<'_> for ImplTraitSearch {
 }
 
 fn is_cfg_test(attribute: &Attribute) -> bool {
-    attribute.path().is_ident("cfg")
-        && attribute.parse_args::<syn::Ident>().is_ok_and(|condition| condition == "test")
+    let syn::Meta::List(list) = &attribute.meta else { return false };
+    let condition = list.tokens.to_string().replace(' ', "");
+    list.path.is_ident("cfg") && matches!(&*condition, "test" | "fuzzing" | "any(test,fuzzing)")
 }
 
 /// A type's name, without its path and arguments.

@@ -64,7 +64,7 @@ mod tests {
     fn entries_match_only_their_functions_and_folders() {
         let listed = Listed::parse("# Reason.\na.rs A::f gone\nb/\n").unwrap();
         let functions = [("a.rs", "A::f"), ("a.rs", "f"), ("b/c.rs", "g"), ("bc.rs", "g")]
-            .map(|(file, name)| Function { file: file.into(), name: name.into(), line: 1 });
+            .map(|(file, name)| Function { file: file.into(), name: name.into(), lines: 1..=1 });
         assert_eq!(functions.each_ref().map(|it| listed.contains(it)), [true, false, true, false]);
         assert_eq!(listed.matching_none(&functions), ["a.rs gone".to_owned()].into());
     }

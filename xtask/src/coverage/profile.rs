@@ -1,7 +1,7 @@
 //! Reads LLVM's source coverage.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Result;
@@ -30,18 +30,39 @@ impl Profile {
         self.folder.join(format!("raw/{seed}.profraw"))
     }
 
+    /// Writes the C file that `instrument-all.sh` links into each program, and returns its path.
+    pub(super) fn write_name_source(&self) -> Result<PathBuf> {
+        // `%m` gives all processes of a program one file, and `%c` updates it continuously.
+        let name = self.folder.join("raw/%m%c.profraw");
+        let source = self.folder.join("name.c");
+        std::fs::write(&source, format!("char __wrap___llvm_profile_filename[] = {name:?};\n"))?;
+        Ok(source)
+    }
+
     pub(super) fn lcov_path(&self) -> PathBuf {
         self.folder.join("lcov.info")
     }
 
-    /// The lines that `program` has executed, with their paths below `crates`.
-    pub(super) fn executed_lines(&self, program: &Path) -> Result<BTreeSet<(String, usize)>> {
+    /// The lines that `programs` have executed, with their paths below `crates`.
+    pub(super) fn executed_lines(
+        &self,
+        programs: impl IntoIterator<Item = PathBuf>,
+    ) -> Result<BTreeSet<(String, usize)>> {
         let raw = self.folder.join("raw");
         let merged = self.folder.join("merged.profdata");
         output(Command::new(&self.profdata).args(["merge", "-o"]).arg(&merged).arg(raw))?;
-        let mut export = Command::new(&self.cov);
-        export.args(["export", "-format=lcov", "-skip-functions", "-instr-profile"]);
-        let lcov = output(export.arg(merged).arg(program))?;
+        let mut lcov = String::new();
+        // In a joint export, one program's unused copy of an inline function hides another's calls.
+        for program in programs {
+            let mut export = Command::new(&self.cov);
+            export.args(["export", "-format=lcov", "-skip-functions", "-instr-profile"]);
+            match output(export.arg(&merged).arg(program)) {
+                Ok(text) => lcov += &text,
+                // The test program of a crate without functions.
+                Err(error) if error.to_string().contains("no coverage data found") => {}
+                Err(error) => return Err(error),
+            }
+        }
         std::fs::write(self.lcov_path(), &lcov)?;
         Ok(parse_lcov(&lcov))
     }
