@@ -13,7 +13,7 @@ use kvraft_base::{ClusterId, Disk, Instant};
 use kvraft_kv::{Origin, VERSION_GUARD_FOLDER, Versions, WatchOptions};
 use kvraft_replica::{
     ClientRequest, DiskSize, Fatal, IntegrityOptions, MachineOptions, MemoryBudget, NodeOptions,
-    Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES, VersionHold,
+    Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES,
 };
 use kvraft_store::{Identity, Options};
 use kvraft_tls::Acceptor;
@@ -141,14 +141,16 @@ impl Server {
         let peers = Port::bind_peers(&config)?;
         let incarnation = new_incarnation();
         let open_config = config.clone();
-        let hold = options.0.version_hold;
+        let open_settings = options.clone();
         let (replica, disk) =
-            on_thread(move || open(&open_config, hold, budget, disk_size, incarnation)).await?;
+            on_thread(move || open(&open_config, &open_settings, budget, disk_size, incarnation))
+                .await?;
         let tracer = config.tracing_server.is_some().then(|| {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
         let on_fatal = on_fatal.unwrap_or_else(|| Arc::new(exit_process));
+        let hold = options.0.version_hold;
         let edge = Arc::new(ServerEdge::new(&config, hold, budget, tracer, on_fatal));
         edge.directory.get_or_init(|| replica.identity.directory);
         edge.metrics.integrity.on_recovered(&replica.notes);
@@ -370,7 +372,7 @@ pub fn check_layout(data_dir: &Path, options: &ServerOptions) -> Result<(), Star
 /// Opens the data directory, initializes it if necessary, and runs recovery.
 fn open(
     config: &ServerConfig,
-    hold: VersionHold,
+    options: &ServerOptions,
     budget: MemoryBudget,
     disk_size: DiskSize,
     incarnation: u64,
@@ -384,6 +386,7 @@ fn open(
         let real = RealDisk::open(&config.data_dir)?;
         (real.clone(), Box::new(real))
     };
+    let hold = options.0.version_hold;
     let is_flat = real.path() == config.data_dir;
     if !kvraft_store::is_formatted(disk.as_ref())? {
         kvraft_store::clear_for_new_member(disk.as_ref())?;
@@ -406,15 +409,15 @@ fn open(
     // Pass `Instant::ZERO`, because the replica's monotonic clock starts only when the driver
     // starts.
     let now = Now { instant: Instant::ZERO, wall_ms: wall_ms() };
-    let options = open_options(config, hold, budget, disk_size, incarnation);
-    let replica = kvraft_replica::open(disk.as_ref(), options, now)?;
+    let replica_options = open_options(config, options, budget, disk_size, incarnation);
+    let replica = kvraft_replica::open(disk.as_ref(), replica_options, now)?;
     version_hold::log(hold, replica.machine.kv().cluster_version());
     Ok((replica, real))
 }
 
 fn open_options(
     config: &ServerConfig,
-    version_hold: VersionHold,
+    options: &ServerOptions,
     budget: MemoryBudget,
     disk_size: DiskSize,
     incarnation: u64,
@@ -450,7 +453,7 @@ fn open_options(
         },
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
         versions: Versions::OF_BUILD,
-        version_hold,
+        version_hold: options.0.version_hold,
         cluster: config.cluster,
         incarnation,
         seed: random_u64(),
