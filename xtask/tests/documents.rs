@@ -101,3 +101,24 @@ fn raft_excerpts_match_the_code() {
         assert!(files.any(|file| without_spaces(&read(file)).contains(&excerpt)), "{}", pair[1]);
     }
 }
+
+#[test]
+fn diffs_of_the_first_change_apply() {
+    let path = "docs/internals/first-change.md";
+    let page = read(path);
+    let diffs: Vec<_> = page.split("```").filter_map(|it| it.strip_prefix("diff\n")).collect();
+    assert!(!diffs.is_empty(), "the page has no diff");
+    for diff in diffs {
+        // A reader who follows the page has applied the diff already.
+        let is_current = git_can_apply(diff, &[]) || git_can_apply(diff, &["--reverse"]);
+        assert!(is_current, "update this diff in {path}:\n{diff}");
+    }
+}
+
+fn git_can_apply(diff: &str, flags: &[&str]) -> bool {
+    let patch = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::write(patch.path(), diff).expect("the file is writable");
+    let mut git = Command::new("git");
+    git.args(["-c", "safe.directory=*", "apply", "--check"]).args(flags).arg(patch.path());
+    git.current_dir(repository_path(".")).output().expect("git runs").status.success()
+}
