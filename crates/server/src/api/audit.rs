@@ -61,8 +61,10 @@ impl AuditedCall {
     pub(super) fn begin(log: &Arc<AuditLog>, record: Record) -> Result<Self, Status> {
         let is_audited_read = record.keys.iter().any(|access| log.is_audited_read(access));
         let pending = match Class::of(&record) {
-            Class::Unaudited if !is_audited_read => None,
-            class => Some(log.admit(class == Class::Essential && !is_audited_read)),
+            // A request that reveals audited keys is never essential, even if it frees space.
+            _ if is_audited_read => Some(log.admit(false)),
+            Class::Unaudited => None,
+            class => Some(log.admit(class == Class::Essential)),
         };
         if pending == Some(Admission::Rejected) {
             return Err(errors::audit_blocked());
@@ -170,12 +172,14 @@ pub(super) fn note_changes(changes: &[Changed]) {
 fn outcome_of(status: &Status, record: &Record) -> Outcome {
     // Compare messages, because the lock and election services replace the code.
     let is = |other: Status| other.message() == status.message();
+    // A verified user gets this error for an empty name in an argument, which is no denial.
+    let lacks_login = is(errors::refused(RequestError::UserEmpty)) && record.user.is_none();
     let is_denied = is(errors::permission_denied())
         || is(errors::invalid_token())
         || is(errors::auth_failed())
         || is(errors::no_password())
         || is(errors::refused(RequestError::AuthRevisionOld))
-        || (is(errors::refused(RequestError::UserEmpty)) && record.user.is_none());
+        || lacks_login;
     if is_denied {
         Outcome::Denied
     } else if status.metadata().get(METADATA_OUTCOME).is_some_and(|it| it == "unknown") {

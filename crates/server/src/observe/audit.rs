@@ -146,6 +146,7 @@ impl AuditLog {
     pub(crate) fn is_audited_read(&self, access: &KeyAccess) -> bool {
         let key = &access.key[..];
         let end = &access.range_end[..];
+        // The range starts within the prefix, or starts before it and extends into it.
         let overlaps = |prefix: &[u8]| {
             key.starts_with(prefix) || (key < prefix && (end == b"\0" || end > prefix))
         };
@@ -184,7 +185,8 @@ impl AuditLog {
         });
         let fields = record.encode(outcome);
         let mut queue = self.queue.lock();
-        if queue.lines.len() >= self.queue_size_bytes_max && admission != Admission::Guaranteed {
+        let is_full = queue.lines.len() >= self.queue_size_bytes_max;
+        if is_full && admission != Admission::Guaranteed {
             queue.dropped_count += 1;
             let (_, count) = queue.gap.get_or_insert_with(|| (wall_ms(), 0));
             *count += 1;
@@ -280,6 +282,7 @@ impl Queue {
         self.lines.extend_from_slice(b"}\n");
     }
 
+    /// Adds a line for the lines that were dropped since the last report, if any.
     fn report_gap(&mut self) {
         let Some((since_ms, count)) = self.gap.take() else { return };
         tracing::warn!(count, "dropped audit lines, because the destination was slow or failing");

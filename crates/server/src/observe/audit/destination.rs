@@ -67,10 +67,12 @@ pub(super) fn check(options: &ServerOptions) -> io::Result<()> {
         // After a power loss, a new file may consist of zeroes.
         let mut head = [0; 3];
         let size = File::open(&path)?.read_at(&mut head, 0)?;
-        if !br#"{"@"#.starts_with(&head[..size]) && head != [0; 3] {
+        let starts_like_a_line = br#"{"@"#.starts_with(&head[..size]);
+        if !starts_like_a_line && head != [0; 3] {
             return Err(io::Error::other("the file is not an audit log; name another"));
         }
     }
+    // Missing folders will be created, so the nearest existing path must be writable.
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
     Ok(accessat(CWD, existing, Access::WRITE_OK, AtFlags::EACCESS)?)
 }
@@ -147,7 +149,8 @@ impl LogFile {
         };
         // Another program may have renamed, deleted or truncated the file.
         let metadata = file.metadata()?;
-        if !self.path.metadata().is_ok_and(|named| named.ino() == metadata.ino()) {
+        let is_at_path = self.path.metadata().is_ok_and(|named| named.ino() == metadata.ino());
+        if !is_at_path {
             self.close()?;
             std::thread::sleep(REOPEN_DELAY);
             return Ok(0);
@@ -205,6 +208,7 @@ impl LogFile {
     }
 }
 
+/// Opens or creates a file for appending, and restricts it to its owner.
 fn open_private(path: &Path) -> io::Result<File> {
     let folder = path.parent().unwrap_or(path);
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;

@@ -152,6 +152,7 @@ impl Fields {
         self.raw("}");
     }
 
+    /// Writes a string field. If it is cut, the field `NAME_cut_bytes` counts the rest.
     fn text(&mut self, name: &str, text: &[u8]) {
         let kept = &text[..text.len().min(TEXT_SIZE_BYTES_MAX)];
         let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
