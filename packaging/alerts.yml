@@ -215,7 +215,7 @@ groups:
           or increase(kvraft_audit_dropped_lines_total[10m]) > 0
           or increase(kvraft_audit_rejected_requests_total[10m]) > 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: critical, finding: audit-log}
         annotations:
           runbook: docs/reference/audit-log.md#a-blocked-log
           summary: "{{ $labels.instance }} cannot write its audit log in time."

@@ -3,7 +3,7 @@
 //!
 //! The caller requests each member's status, reads its metrics with a [`Scraper`], and passes these
 //! [`Observation`]s to an [`Examiner`], which applies the rules. `packaging/alerts.yml` has the
-//! same rules for Prometheus, and one for a blocked audit log.
+//! same rules for Prometheus.
 //!
 //! Invariants:
 //! - a healthy cluster has no finding, so a single slow sync or round trip causes none;

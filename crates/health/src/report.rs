@@ -105,6 +105,8 @@ pub enum Kind {
     UncompactedHistory,
     /// A root password is set, but authentication is disabled.
     Authentication,
+    /// A server's audit log is blocked, or has recently dropped lines or rejected requests.
+    AuditLog,
 }
 
 impl Kind {
@@ -129,6 +131,7 @@ impl Kind {
             Self::Clock => "clock",
             Self::UncompactedHistory => "uncompacted-history",
             Self::Authentication => "authentication",
+            Self::AuditLog => "audit-log",
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The rules, and the facts about the whole cluster that they share.
 
 mod alarms;
+mod audit;
 mod authentication;
 mod availability;
 mod certificates;
@@ -60,6 +61,7 @@ impl<'a> Cluster<'a> {
         findings.extend(self.members.iter().filter_map(certificates::finding));
         findings.extend(self.members.iter().filter_map(|it| memory::finding(self, it)));
         findings.extend(self.members.iter().filter_map(|it| memory::stalled_clients(self, it)));
+        findings.extend(self.members.iter().filter_map(|it| audit::finding(self, it)));
         findings.sort_by_key(|finding| (finding.severity, finding.kind));
         let latency = |member| Latency {
             sync_seconds: latency::sync(self, member),

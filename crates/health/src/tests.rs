@@ -376,3 +376,19 @@ fn lost_records_are_named_by_revision_and_their_removal_is_no_repair() {
     let removed = cause("kvraft_recent_damage 1\nkvraft_damage_removed_total 2");
     assert!(removed.contains("removed") && !removed.contains("repaired"), "{removed}");
 }
+
+#[test]
+fn audit_log_is_reported_only_while_it_is_blocked_or_has_recently_failed() {
+    let counters = "kvraft_audit_dropped_lines_total 7\nkvraft_audit_rejected_requests_total 2";
+    for (gauge, state) in [
+        ("kvraft_audit_blocked", "is blocked"),
+        ("kvraft_audit_recent_failure", "was blocked within the last 10 minutes"),
+    ] {
+        let with = |value: u8| examine([kvraft(1, &format!("{counters}\n{gauge} {value}"))]);
+        let report = with(1);
+        assert_eq!(summary(&report), ["audit-log [s1] ssh host1 journalctl -n 100 -u kvraft"]);
+        let counts = "Lines dropped since its start: 7. Requests rejected: 2.";
+        assert_eq!(causes(&report), [format!("s1's audit log {state}. {counts}")]);
+        assert!(with(0).findings.is_empty());
+    }
+}

@@ -359,3 +359,32 @@ fn expiring_certificates_are_reported_until_they_are_replaced() {
     fs::write(&client, "").unwrap();
     monitor.expect(&expected);
 }
+
+#[test]
+fn blocked_audit_log_is_reported_and_so_is_its_recent_rejection() {
+    let mut nodes = nodes("findings-audit", 1);
+    let path = nodes[0].data.with_extension("audit");
+    found(
+        &mut nodes,
+        &[&format!("--set=audit-log={}", text(&path)), "--set=audit-log-strict=true"],
+    );
+    let monitor = Monitor::of(&nodes[0]);
+    nodes[0].put("k", "v");
+    monitor.wait_until_healthy();
+
+    // The server cannot reopen a directory. Until that exists, a late line recreates the file.
+    nodes[0].wait_for(|| {
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).map_err(|error| error.to_string())
+    });
+    let put = || drop(monitor.run("put k v --command-timeout=1s"));
+    let blocked = "CRITICAL audit-log: s0's audit log is blocked.";
+    nodes[0].wait_for(|| {
+        let finding = monitor.provoke(blocked, put);
+        if finding.contains("Requests rejected: 0.") { Err(finding) } else { Ok(()) }
+    });
+    nodes[0].wait_for_text("cannot write the audit log", || nodes[0].log());
+
+    fs::remove_dir(&path).unwrap();
+    monitor.expect("CRITICAL audit-log: s0's audit log was blocked within the last 10 minutes.");
+}

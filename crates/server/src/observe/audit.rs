@@ -38,6 +38,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A destination that takes longer for one batch is blocked. A flush waits no longer.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(3);
 
+/// How long a dropped line or a rejected request counts as recent, as in `KvraftAuditLogBlocked`.
+const RECENT_FAILURE_TIME: Duration = Duration::from_secs(600);
+
 pub(crate) struct AuditLog {
     read_prefixes: Vec<String>,
     is_strict: bool,
@@ -61,6 +64,8 @@ struct Queue {
     is_closed: bool,
     dropped_count: u64,
     rejected_count: u64,
+    /// The time of the last dropped line or rejected request.
+    last_failure_at: Option<Instant>,
 }
 
 /// The decision on an audited request, before it takes effect.
@@ -167,6 +172,7 @@ impl AuditLog {
             return Admission::BestEffort;
         }
         queue.rejected_count += 1;
+        queue.last_failure_at = Some(Instant::now());
         Admission::Rejected
     }
 
@@ -188,6 +194,7 @@ impl AuditLog {
         let is_full = queue.lines.len() >= self.queue_size_bytes_max;
         if is_full && admission != Admission::Guaranteed {
             queue.dropped_count += 1;
+            queue.last_failure_at = Some(Instant::now());
             let (_, count) = queue.gap.get_or_insert_with(|| (wall_ms(), 0));
             *count += 1;
             return;
@@ -266,9 +273,16 @@ pub(crate) fn collect(log: Option<&AuditLog>, r: &mut Registry) {
     r.counter("kvraft_audit_rejected_requests_total", help, read(|it| it.rejected_count));
     let is_blocked = log.is_some_and(|log| log.is_blocked(&log.queue.lock()));
     r.flag("kvraft_audit_blocked", "1 while the audit log is slow or failing", is_blocked);
+    let help = "1 if the audit log dropped a line or rejected a request in the last 10 minutes";
+    let has_failed = log.is_some_and(|log| log.queue.lock().has_recent_failure(Instant::now()));
+    r.flag("kvraft_audit_recent_failure", help, has_failed);
 }
 
 impl Queue {
+    fn has_recent_failure(&self, now: Instant) -> bool {
+        self.last_failure_at.is_some_and(|at| now < at + RECENT_FAILURE_TIME)
+    }
+
     /// Adds a line with the time, this server's identity, and `fields`.
     fn push(&mut self, fields: &[u8]) {
         let now_ms = wall_ms();

@@ -42,6 +42,7 @@ async fn full_queue_drops_only_unguaranteed_lines_and_reports_the_gap() {
     let is_low = Arc::new(AtomicBool::new(true));
     let writer = start(folder.path(), &[], Arc::clone(&is_low));
     until(async || writer.0.queue.lock().is_failing).await;
+    assert!(!writer.0.queue.lock().has_recent_failure(Instant::now()));
     (1..3000).for_each(|revision| append(&writer.0, revision, writer.0.admit(false)));
     append(&writer.0, 3000, Admission::Guaranteed);
     is_low.store(false, Ordering::Relaxed);
@@ -50,6 +51,8 @@ async fn full_queue_drops_only_unguaranteed_lines_and_reports_the_gap() {
     assert_eq!(numbers(folder.path(), "log", "dropped_lines"), [dropped]);
     let expected: Vec<_> = (1..3000 - dropped).chain([3000]).collect();
     assert_eq!(numbers(folder.path(), "log", "revision"), expected);
+    assert!(writer.0.queue.lock().has_recent_failure(Instant::now()));
+    assert!(!writer.0.queue.lock().has_recent_failure(Instant::now() + RECENT_FAILURE_TIME));
 }
 
 #[apply(bounded_test)]
