@@ -8,9 +8,12 @@ use kvraft_base::Prng;
 use kvraft_client::proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 use serde_json::Value;
 
-use crate::nodes::{
-    Node, TEST_TIME_MAX, assert_fails, assert_succeeds, block_on, folder, found, nodes, run,
-    stderr, success, text,
+use crate::{
+    discovery::post,
+    nodes::{
+        KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, block_on, folder, found, nodes,
+        run, spawn, stderr, success, text,
+    },
 };
 
 /// Puts random binary keys at once, and returns those that are acknowledged, by revision.
@@ -107,4 +110,51 @@ fn wrong_settings_and_files_are_rejected() {
         );
     }
     assert_fails(&run(&["who", "k", "--from", text(&other)]), &["not an audit log"]);
+}
+
+#[test]
+fn requests_of_the_web_page_are_logged_with_its_user() {
+    let mut nodes = nodes("audit-ui", 1);
+    let path = nodes[0].data.with_extension("audit");
+    found(&mut nodes, &[&format!("--set=audit-log={}", text(&path)), "--set=audit-log-reads=k"]);
+    let node = &nodes[0];
+    node.put("ready", "");
+    for command in [
+        "user add root:r",
+        "user add alice:a",
+        "role add web",
+        "role grant-permission web readwrite k",
+        "user grant-role alice web",
+        "auth enable",
+    ] {
+        success(
+            &node.execute(&Vec::from_iter(command.split(' ').chain(["--command-timeout=60s"]))),
+        );
+    }
+    let output = node.data.with_extension("ui");
+    let flags = ["--write", "--user=alice:a", "--command-timeout=60s", "--endpoints", &node.client];
+    let _page = spawn(Command::new(KVRAFT).arg("ui").args(flags), &output);
+    let printed = node.wait_for_text("Ctrl-C", || fs::read_to_string(&output).unwrap());
+    let url = printed.split_whitespace().find(|word| word.starts_with("http://")).unwrap();
+
+    // In base64, the keys are `k` and `x`.
+    post(url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);
+    post(url, "key", r#"{"key":"aw=="}"#);
+    post(url, "write", r#"{"key":"eA==","expected":0,"action":{"put":"MQ=="}}"#);
+    for (action, key, outcome) in
+        [("KV/Txn", "k", "success"), ("KV/Range", "k", "success"), ("KV/Txn", "x", "failure")]
+    {
+        let is_wanted = |line: &Value| {
+            line["event"]["action"] == action
+                && line["event"]["outcome"] == outcome
+                && line["kvraft"]["keys"][0]["key"] == key
+        };
+        let line = node.wait_for(|| {
+            let log = fs::read_to_string(&path).unwrap();
+            let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+            lines.find(is_wanted).ok_or_else(|| format!("no {action} of {key} in {log}"))
+        });
+        assert_eq!(line["user"]["name"], "alice", "{line}");
+        assert_eq!(line["kvraft"]["auth"], "token", "{line}");
+    }
 }

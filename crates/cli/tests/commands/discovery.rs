@@ -34,7 +34,7 @@ fn leadership(node: &Node) -> (u64, u64) {
 }
 
 /// Calls the API of the page at `url`, and returns the whole response.
-fn post(url: &str, method: &str, body: &str) -> String {
+pub(crate) fn post(url: &str, method: &str, body: &str) -> String {
     let (host, token) = url.trim_start_matches("http://").split_once('/').unwrap();
     let mut stream = TcpStream::connect(host).unwrap();
     let head = format!("Host: {host}\r\nConnection: close\r\nContent-Length: {}", body.len());
