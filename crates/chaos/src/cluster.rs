@@ -277,15 +277,17 @@ impl Cluster {
 
     fn record_health(&self) {
         self.timeline.record(TimelineEvent::Blocked(self.links.blocked()));
-        match self.time_until_healthy().filter(|_| !self.has_cut_off()) {
-            Some(remaining) => self.timeline.end_disturbance(remaining),
-            None => self.timeline.start_disturbance(),
+        match self.time_until_healthy() {
+            Some(remaining) if !self.has_cut_off() => self.timeline.end_disturbance(remaining),
+            _ => self.timeline.start_disturbance(),
         }
     }
 
     /// The time until no fault is active; `None` if a fault lasts until it is repaired.
     fn time_until_healthy(&self) -> Option<Duration> {
-        self.links.time_until_healthy().filter(|_| self.running() == self.servers())
+        let remaining = self.links.time_until_healthy()?;
+        let are_all_running = self.running() == self.servers();
+        are_all_running.then_some(remaining)
     }
 
     async fn kill(&self, numbers: &[u64]) {

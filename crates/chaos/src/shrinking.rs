@@ -69,8 +69,9 @@ pub async fn shrink(
                 match runtime.block_on(reproduces(&options, plan, failure, jobs)) {
                     Ok(true) => return Judged::Fails(index, plan.clone()),
                     Ok(false) => {}
+                    Err(_) if options.cancel.is_cancelled() => return Judged::Stop,
                     Err(cause) => {
-                        error = Some(cause).filter(|_| !options.cancel.is_cancelled());
+                        error = Some(cause);
                         return Judged::Stop;
                     }
                 }

@@ -241,8 +241,11 @@ impl<'a> Candidacy<'a> {
         let name = quoted(log.lock_name(self.key));
         let text = format!("the candidate's lease {lease_id:x} expired");
         let mut evidence = vec![first.evidence(log), Evidence { at: lost_at, text }];
-        let retry = self.requests.last().filter(|_| self.is_retrying());
-        evidence.extend(retry.map(|call| call.evidence(log)));
+        if let Some(retry) = self.requests.last()
+            && self.is_retrying()
+        {
+            evidence.push(retry.evidence(log));
+        }
         evidence.push(match self.comeback {
             Some(call) => call.evidence(log),
             None => Evidence { at: until, text: "still no campaign with a new lease".to_owned() },

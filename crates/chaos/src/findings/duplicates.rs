@@ -74,7 +74,9 @@ fn series(log: &Log) -> BTreeMap<impl Ord, Vec<Write<'_>>> {
         let ranges = call.reads.iter().map(|it| &it.range);
         let ranges = ranges.chain(call.comparisons.iter().map(|it| &it.range));
         fetched.extend(ranges.filter(|it| it.is_single_key()).map(|it| (client, &it.start)));
-        if let Some(reply) = call.applied().filter(|_| !call.puts.is_empty()) {
+        if let Some(reply) = call.applied()
+            && !call.puts.is_empty()
+        {
             let was_read: Vec<_> =
                 call.puts.iter().map(|it| fetched.remove(&(client, &it.key))).collect();
             applied.push((client, call, reply, was_read));
@@ -97,7 +99,10 @@ fn series(log: &Log) -> BTreeMap<impl Ord, Vec<Write<'_>>> {
         let mut write = Write { call, reply, updates: Vec::new(), creates: false, modifies: false };
         for (Put { key, value, lease }, was_read) in call.puts.iter().zip(was_read) {
             let old = values.insert(key, value);
-            let update = old.filter(|_| was_read).and_then(|it| Update::between(it, value));
+            let update = match old {
+                Some(old) if was_read => Update::between(old, value),
+                _ => None,
+            };
             write.creates |= old.is_none();
             write.modifies |= update.is_some();
             let name = if old.is_some() { key.to_vec() } else { pattern(directory(key)) };
@@ -241,7 +246,10 @@ impl Series<'_> {
     /// The repeated updates that came clearly sooner than any write after an acknowledged one.
     fn hasty(&self, repetitions: &[Repetition]) -> Vec<Repetition> {
         let intervals = self.intervals();
-        let usual = intervals.iter().min().filter(|_| intervals.len() >= SAMPLE_COUNT_MIN);
+        if intervals.len() < SAMPLE_COUNT_MIN {
+            return Vec::new();
+        }
+        let usual = intervals.iter().min();
         let Some(usual) = usual.copied().filter(|usual| *usual >= INTERVAL_MIN) else {
             return Vec::new();
         };

@@ -111,8 +111,11 @@ impl<'a> Loss<'a> {
         while let Some((call, put)) = self.successor(last) {
             // A key that returns on a lease that is never renewed expires again.
             let is_renewed = log.leases.get(&put.lease).is_none_or(|it| it.last_request.is_some());
-            let Some(at) = expiry(log, call, put).filter(|_| !is_renewed) else {
-                let is_doomed = !is_renewed && is_present(log, call, put) && self.end().is_none();
+            if is_renewed {
+                return Some(Outcome::Passed);
+            }
+            let Some(at) = expiry(log, call, put) else {
+                let is_doomed = is_present(log, call, put) && self.end().is_none();
                 return Some(if is_doomed { Outcome::Pending } else { Outcome::Passed });
             };
             since = at;

@@ -187,9 +187,11 @@ impl<'a> Lock<'a> {
         let held = self.open_claims(log, call).find(|it| it.tenure.contains(&call.revision_seen));
         let lost = || self.open_claims(log, call).find(|it| it.tenure.end <= call.revision_seen);
         // The holder's write can be applied before any response shows that it acquired the lock.
-        let applied = call.applied().filter(|_| !call.is_delayed_past_expiry);
         let acquired = || {
-            let revision = applied?.revision;
+            if call.is_delayed_past_expiry {
+                return None;
+            }
+            let revision = call.applied()?.revision;
             self.open_claims(log, call).find(|it| it.tenure.contains(&revision))
         };
         held.or_else(acquired).or_else(lost)
@@ -198,7 +200,10 @@ impl<'a> Lock<'a> {
 
 /// The keys without a lease that a call changed, and the lock keys that it deleted or replaced.
 fn written_keys<'a>(log: &'a Log, call: &Call, lock_key: &[u8]) -> Vec<&'a Change> {
-    let Some(reply) = call.applied().filter(|_| call.claim.is_none()) else { return Vec::new() };
+    if call.claim.is_some() {
+        return Vec::new();
+    }
+    let Some(reply) = call.applied() else { return Vec::new() };
     let changes = log.changes_from(reply.revision).iter();
     let changes = changes.take_while(|change| change.revision == reply.revision);
     changes.filter(|change| change.lease == 0 || change.key == lock_key).collect()
@@ -349,7 +354,8 @@ impl<'a> LostClaim<'a> {
         let lock = quoted(self.name);
         let summary =
             format!("The program {verb} {} after it had lost the lock {lock}{harm}.", quoted(key));
-        let (lease, Change { at, revision, .. }) = (claim.lease, self.deletion);
+        let lease = claim.lease;
+        let Change { at, revision, .. } = self.deletion;
         let text =
             format!("the lock's key with lease {lease:x} was deleted at revision {revision}");
         let mut evidence = vec![Evidence { at: *at, text }];

@@ -428,7 +428,10 @@ impl Log {
             (has_failed || self.ending == LogEnd::Interrupted)
                 && self.calls_of(owner, at).next().is_some()
         };
-        let closed = self.closed.get(&sender.connection).filter(|_| owner == sender.process);
+        if owner != sender.process {
+            return self.exit(owner);
+        }
+        let closed = self.closed.get(&sender.connection);
         let closed = closed.copied().filter(|at| !is_reconnect(*at));
         closed.into_iter().chain(self.exit(owner)).min()
     }

@@ -110,7 +110,10 @@ impl<'a> StaleRead<'a> {
         writers: &BTreeMap<i64, &'a Call>,
         ignored: Ignored<'_>,
     ) -> Option<Self> {
-        let reply = call.reply.filter(|_| call.is_serializable())?;
+        let reply = call.reply?;
+        if !call.is_serializable() {
+            return None;
+        }
         let later = log.changes_from(reply.revision.saturating_add(1)).iter();
         let lag =
             later.take(LAG_CHANGE_COUNT_MAX).take_while(|it| it.revision <= call.revision_seen);

@@ -74,8 +74,10 @@ fn query_inode(local: u16, remote: u16) -> io::Result<u32> {
     let size = socket.read(&mut response)?;
     let is_found = response[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes();
     let inode = response[..size].get(RESPONSE_INODE_OFFSET..).and_then(<[u8]>::first_chunk);
-    let inode = inode.filter(|_| is_found).ok_or(io::ErrorKind::NotFound)?;
-    Ok(u32::from_ne_bytes(*inode))
+    match inode {
+        Some(inode) if is_found => Ok(u32::from_ne_bytes(*inode)),
+        _ => Err(io::ErrorKind::NotFound.into()),
+    }
 }
 
 /// Finds the inode of the socket with these ports in the text of `/proc/net/tcp`.

@@ -170,7 +170,7 @@ impl Admitted {
         let Self { rpc, head, body, request, index, due } = self;
         let injector = &connection.injector;
         let sender = connection.sender;
-        let range = request.as_range().filter(|_| rpc.method == Method::Range);
+        let range = if rpc.method == Method::Range { request.as_range() } else { None };
         let relayed = match read_stale(connection, &rpc, &head, range, &due).await {
             Some(stale) => stale,
             // These calls wait for other clients by design.

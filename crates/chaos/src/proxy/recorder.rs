@@ -336,7 +336,10 @@ impl Recorder {
 
     /// The lock that the client of `process` holds, if `call` writes a key that it may protect.
     pub(super) fn held_lock(&self, process: ProcessId, call: &Call) -> Option<HeldLock> {
-        let put = call.puts.iter().find(|put| put.lease == 0).filter(|_| call.claim.is_none())?;
+        if call.claim.is_some() {
+            return None;
+        }
+        let put = call.puts.iter().find(|put| put.lease == 0)?;
         let log = &self.log;
         let (_, claim) = self.claims.iter().enumerate().rfind(|(position, claim)| {
             let is_rival = |it: &Claim| log.lock_name(&it.key) == log.lock_name(&claim.key);

@@ -128,8 +128,10 @@ impl Schedule {
     /// Whether a few more requests would fire an `on each` line, or more sites are likely to
     /// appear. Keep-alives can be a minute apart, so the caller states whether one is expected.
     pub(super) fn is_imminent(&self, now: Duration, awaits_keep_alive: bool) -> bool {
-        let faults = self.faults.iter().filter(|_| self.may_wait(now));
-        faults.filter(|(fault, _)| fault.is_per_site).any(|(fault, fired)| {
+        if !self.may_wait(now) {
+            return false;
+        }
+        self.faults.iter().filter(|(fault, _)| fault.is_per_site).any(|(fault, fired)| {
             let is_first_expiry = fault.trigger == Trigger::KeepAlive
                 && fault.effect == Effect::ExpireLease
                 && fault.ordinal <= 2;

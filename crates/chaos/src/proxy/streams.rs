@@ -95,9 +95,14 @@ pub(super) async fn relay(
     let guard = ended.clone().drop_guard();
     let header = if rpc.is_grpc() { "hasleader" } else { "grpc-metadata-hasleader" };
     let requires_leader = request.headers().get(header).is_some_and(|it| it == "true");
-    let (watches, has_lost_leader) = Default::default();
-    let relay =
-        Arc::new(Relay { connection, rpc, watches, ended, requires_leader, has_lost_leader });
+    let relay = Arc::new(Relay {
+        connection,
+        rpc,
+        watches: Mutex::default(),
+        ended,
+        requires_leader,
+        has_lost_leader: AtomicBool::new(false),
+    });
     let request = request.map(|body| {
         let shared = Arc::clone(&relay);
         let frames = messages(body, relay.rpc.requests.clone()).then(move |frame| {
@@ -296,7 +301,9 @@ impl Relay {
         let Some(response) = codec.decode::<WatchResponse>(message) else { return };
         let revision = response.header.map_or(0, |header| header.revision);
         let index = self.watches.lock().resolve(&response);
-        if let Some(index) = index.filter(|_| !response.events.is_empty()) {
+        if let Some(index) = index
+            && !response.events.is_empty()
+        {
             injector.hold_first_events(index, || self.watches.lock().unconfirmed.is_empty()).await;
         }
         injector.record(|recorder, now| {
@@ -307,7 +314,9 @@ impl Relay {
                 recorder.end_watch(now, index, WatchEnd::Compacted(response.compact_revision));
             } else if response.canceled {
                 recorder.end_watch(now, index, WatchEnd::Broken);
-            } else if let Some(watch) = recorder.watch(index).filter(|_| response.created) {
+            } else if let Some(watch) = recorder.watch(index)
+                && response.created
+            {
                 watch.created = Some((now, revision));
             }
         });

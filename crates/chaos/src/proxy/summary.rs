@@ -206,7 +206,7 @@ fn add(call: &mut Call, operation: &Operation, result: Option<&OperationResult>,
                 [(&txn.success, has_succeeded), (&txn.failure, !has_succeeded)]
             {
                 for (index, step) in branch.iter().enumerate() {
-                    let result = results.get(index).filter(|_| is_taken);
+                    let result = if is_taken { results.get(index) } else { None };
                     if let Some(step) = &step.request {
                         let result = result.and_then(|it| it.response.as_ref());
                         add(call, step, result, has_run && is_taken);
@@ -235,7 +235,9 @@ fn read(request: &pb::RangeRequest, result: Option<&OperationResult>) -> Read {
     ];
     let is_ascending =
         request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
-    let extent = match last.filter(|_| response.is_some_and(|it| it.more)) {
+    let is_truncated = response.is_some_and(|it| it.more);
+    let truncated_at = if is_truncated { last } else { None };
+    let extent = match truncated_at {
         _ if request.count_only && !request.range_end.is_empty() => Extent::Until(Bytes::new()),
         _ if bounds != [0; 4] => Extent::Selection,
         Some(last) if is_ascending => Extent::Until(Bytes::copy_from_slice(&last.key)),

@@ -83,7 +83,9 @@ impl Trial<'_> {
             self.cluster.set_cut_off(None);
             self.cluster.repair().await?;
         }
-        if let Some(script) = options.check.as_ref().filter(|_| self.has_connected()) {
+        if let Some(script) = &options.check
+            && self.has_connected()
+        {
             // A service keeps running, and being restarted, during the check.
             let mut check = Box::pin(self.check(script, ending == Ending::Stopped));
             report.check = Some(tokio::select! {
@@ -128,9 +130,10 @@ impl Trial<'_> {
                 None if options.runs_until_judged => sleep(plan.duration).await,
                 None => pending().await,
             }
-            let Some(proxy) = self.proxy.as_ref().filter(|_| options.runs_until_judged) else {
+            if !options.runs_until_judged {
                 return;
-            };
+            }
+            let Some(proxy) = &self.proxy else { return };
             let mut polled_at = Instant::now();
             while !proxy.is_settled() {
                 sleep(SETTLE_POLL_INTERVAL.max(polled_at.elapsed() * SETTLE_PAUSE_FACTOR)).await;

@@ -21,8 +21,9 @@ impl Fixture {
             let (listener, address) = listen().await.unwrap();
             (Route { server, listener, upstream }, address)
         };
-        let ((first, _), (second, peer), (clients, client)) =
-            (route(1).await, route(2).await, route(2).await);
+        let (first, _) = route(1).await;
+        let (second, peer) = route(2).await;
+        let (clients, client) = route(2).await;
         let own = if is_member { std::process::id() } else { 0 };
         let pids = Box::new(move || BTreeMap::from([(1, own)]));
         let processes = Processes { pids, admits_others: false, table: &Procfs };

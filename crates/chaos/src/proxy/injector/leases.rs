@@ -49,8 +49,9 @@ impl Injector {
 
     /// The lease's TTL, unless it has expired or a fault is already expiring it.
     fn expirable_ttl(&self, lease: i64) -> Option<Duration> {
-        let ttl = self.recorder.lock().live_ttl(lease);
-        ttl.filter(|_| !self.gates.borrow().leases.contains(&lease))
+        let ttl = self.recorder.lock().live_ttl(lease)?;
+        let is_expiring = self.gates.borrow().leases.contains(&lease);
+        if is_expiring { None } else { Some(ttl) }
     }
 
     /// Starts to delay the keep-alives of a lease of `process` until the lease is gone.
@@ -105,7 +106,8 @@ impl Injector {
     /// Waits until a lock's lease has expired, and another write has changed a key like `key`.
     pub(in crate::proxy) async fn await_successor(&self, sender: Sender, lease: i64, key: &[u8]) {
         let _delay = self.delay(Some(sender.process));
-        let (start, family) = (self.recorder.lock().revision_seen(), pattern(key));
+        let start = self.recorder.lock().revision_seen();
+        let family = pattern(key);
         let lock_key = self.recorder.lock().first_key(lease).to_vec();
         self.wait_for_lease(lease).await;
         self.wait_for(SUCCESSOR_WAIT_MAX, |recorder| {

@@ -113,7 +113,10 @@ impl Injector {
         let fault = self.disturbed.lock().get(&range).cloned();
         let is_open =
             || may_hold() && self.inspect(|log: &Log| has_open_gap(log, index)) == Some(true);
-        let Some(fault) = fault.filter(|_| is_open()) else { return };
+        let Some(fault) = fault else { return };
+        if !is_open() {
+            return;
+        }
         self.report(&fault, &format!("delays the events of {range}"));
         let closed = async {
             while is_open() {
@@ -236,6 +239,9 @@ impl Injector {
         let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
         let txn = TxnRequest { compare: vec![is_same_key], success, failure: Vec::new() };
         let response = client.txn(txn).await?;
-        Ok(response.header.filter(|_| response.succeeded).map(|header| (name, header.revision)))
+        if !response.succeeded {
+            return Ok(None);
+        }
+        Ok(response.header.map(|header| (name, header.revision)))
     }
 }
