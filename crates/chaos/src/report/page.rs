@@ -59,6 +59,13 @@ impl Report {
         let check = self.check.iter().filter(|check| !check.has_passed);
         let check = check.map(|it| run::Violation::new(end, "check-failed", it.to_string()));
         run.violations = violations.chain(findings).chain(check).collect();
+        if let Some(command) = &self.command
+            && let Some(failure) = command.failure()
+        {
+            let output = self.output_tail().unwrap_or_default();
+            let text = format!("The program {}.\n{output}", command.ending);
+            run.violations.push(run::Violation::new(end, failure, text));
+        }
         run::page(&[&run])
     }
 
