@@ -23,7 +23,7 @@ use crate::kernel::{self, Exit, Pid};
 const ADDED_PORT_MIN: u16 = 30_000;
 
 /// The result of a program or check. An error ends its process with the exit code 1.
-pub type ProgramResult = Result<(), Box<dyn Error>>;
+pub type ProgramResult = Result<(), Box<dyn Error + Send + Sync>>;
 
 /// The cluster of one run, as one copy of the program sees it.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If the server's files or its thread cannot be created.
-    pub fn add_server(&self) -> Result<String, Box<dyn Error>> {
+    pub fn add_server(&self) -> Result<String, Box<dyn Error + Send + Sync>> {
         Ok(self.servers.add(self.endpoints())?.to_string())
     }
 }

@@ -89,7 +89,7 @@ impl Gate {
         self.opened.notify_one();
     }
 
-    fn pass(&self) {
+    fn wait(&self) {
         let waited = self.opened.wait_while(lock(&self.is_open), |is_open| !*is_open);
         *waited.unwrap_or_else(PoisonError::into_inner) = false;
     }
@@ -125,7 +125,7 @@ fn enter<T>(call: impl FnOnce(&mut Kernel, ThreadId) -> T) -> Option<T> {
 }
 
 fn run_next(mut kernel: MutexGuard<'_, Kernel>) {
-    if kernel.processes.exit(ROOT).is_some() {
+    if kernel.processes.exit_status(ROOT).is_some() {
         return ROOT_ENDED.notify_all();
     }
     let next = kernel.scheduler.choose(interpose::find_readable);
@@ -143,7 +143,7 @@ fn block(wait: Wait, timeout: Option<Duration>) -> Option<bool> {
     let mut kernel = lock_kernel();
     let gate = kernel.scheduler.suspend(thread, wait, timeout);
     run_next(kernel);
-    gate.pass();
+    gate.wait();
     let is_woken = lock_kernel().scheduler.resume(thread);
     CURRENT.set(Some(thread));
     Some(is_woken)
@@ -161,7 +161,7 @@ fn add_thread() -> Option<(ThreadId, Arc<Gate>)> {
 
 /// Waits for a new thread's first turn.
 fn begin_thread(thread: ThreadId, gate: &Gate) {
-    gate.pass();
+    gate.wait();
     THREAD_END.with(|_| ());
     CURRENT.set(Some(thread));
 }
@@ -204,13 +204,13 @@ fn wait_for_root() -> Result<Exit> {
     // Count waits instead of reading the clock, so that a suspended test does not fail.
     let mut stalled_seconds = 0;
     loop {
-        if let Some(exit) = kernel.processes.exit(ROOT) {
+        if let Some(exit) = kernel.processes.exit_status(ROOT) {
             return Ok(exit);
         }
-        let before = kernel.scheduler.timer_count();
+        let before = kernel.scheduler.jump_count();
         let waited = ROOT_ENDED.wait_timeout(kernel, Duration::from_secs(1));
         kernel = waited.unwrap_or_else(PoisonError::into_inner).0;
-        let is_stalled = kernel.scheduler.timer_count() == before;
+        let is_stalled = kernel.scheduler.jump_count() == before;
         stalled_seconds = if is_stalled { stalled_seconds + 1 } else { 0 };
         ensure!(
             stalled_seconds < STALL_SECONDS_MAX,
@@ -242,7 +242,7 @@ pub(crate) fn exit(exit: Exit) -> ! {
     kernel.end_process(thread.pid, exit);
     run_next(kernel);
     loop {
-        Gate::default().pass();
+        Gate::default().wait();
     }
 }
 
@@ -275,7 +275,12 @@ pub(crate) fn wait(pid: Pid) -> Exit {
 }
 
 pub(crate) fn try_wait(pid: Pid) -> Option<Exit> {
-    enter(|kernel, _| kernel.processes.exit(pid))?
+    enter(|kernel, _| kernel.processes.exit_status(pid))?
+}
+
+/// Whether a process whose name starts with `prefix` has panicked.
+pub(crate) fn has_panicked(prefix: &str) -> bool {
+    enter(|kernel, _| kernel.processes.has_panicked(prefix)) == Some(true)
 }
 
 pub(crate) fn is_simulated() -> bool {

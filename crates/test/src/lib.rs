@@ -3,7 +3,10 @@
 //! ```no_run
 //! kvraft_test::Simulation::new().faults("kill,partition").run(async |cluster| {
 //!     let client = kvraft_client::Client::builder().endpoints(cluster.endpoints()).build()?;
-//!     while client.put("greeting", "hello").await.is_err() {}
+//!     for count in 0..50 {
+//!         while client.put("count", count.to_string()).await.is_err() {}
+//!         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+//!     }
 //!     Ok(())
 //! });
 //! ```
@@ -39,5 +42,9 @@ cfg_if::cfg_if! {
         /// Not available on this system.
         #[deprecated = "kvraft-test needs Linux with a dynamic glibc, on x86-64 or ARM64"]
         pub struct Simulation;
+        /// Not available on this system.
+        pub struct Cluster;
+        /// The result of a program or check.
+        pub type ProgramResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
     }
 }

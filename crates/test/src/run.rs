@@ -6,10 +6,11 @@
 
 pub(crate) mod child;
 mod host;
+mod workloads;
 
 use std::{
     fs::{self, File},
-    io::{BufRead as _, BufReader},
+    io::{self, BufRead as _, BufReader},
     path::{Path, PathBuf},
     process::Stdio,
     time::Duration,
@@ -34,7 +35,10 @@ const TRACE_FILE: &str = "trace.log";
 const OUTCOME_FILE: &str = "outcome.json";
 
 /// The failure of a run that produced no report.
-pub(crate) const ABORTED: &str = "run-aborted";
+const ABORTED: &str = "run-aborted";
+pub(crate) const NOT_DETERMINISTIC: &str = "not-deterministic";
+
+const DIRECTORY_PREFIX: &str = "run-";
 
 /// The result that a run's process returns.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -45,6 +49,34 @@ pub(crate) struct Outcome {
     pub(crate) suspicions: Vec<String>,
     pub(crate) report: String,
     pub(crate) virtual_time: Duration,
+    /// The number of injected faults and repairs.
+    pub(crate) fault_count: usize,
+    /// Whether the run did not start or did not finish. It is then neither repeated nor shrunk.
+    pub(crate) is_aborted: bool,
+}
+
+impl Outcome {
+    fn aborted(failure: &str, report: String) -> Self {
+        Self { failures: vec![failure.to_owned()], report, is_aborted: true, ..Self::default() }
+    }
+}
+
+/// Creates the directory for a test's runs, and removes those that a killed test has left behind.
+/// The returned lock protects the new runs from a concurrent process of the same test.
+pub(crate) fn prepare_directory(directory: &Path) -> io::Result<File> {
+    fs::create_dir_all(directory)?;
+    let lock = File::open(directory)?;
+    if lock.try_lock().is_ok() {
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(DIRECTORY_PREFIX) {
+                fs::remove_dir_all(entry.path())?;
+            }
+        }
+        lock.unlock()?;
+    }
+    lock.lock_shared()?;
+    Ok(lock)
 }
 
 /// A finished run. Dropping it removes its files.
@@ -58,10 +90,8 @@ impl Run {
     /// Runs `plan`. `replay` is the command that the report offers.
     pub(crate) fn execute(test: &Test, plan: &Plan, replay: &str) -> Result<Self> {
         let parent = test.directory();
-        fs::create_dir_all(&parent)
-            .with_context(|| format!("cannot create {}", parent.display()))?;
         let directory =
-            tempfile::Builder::new().prefix("run-").rand_bytes(12).tempdir_in(parent)?;
+            tempfile::Builder::new().prefix(DIRECTORY_PREFIX).rand_bytes(12).tempdir_in(parent)?;
         let files = files(directory.path(), plan.seed);
         fs::create_dir(&files)?;
         fs::write(directory.path().join(PLAN_FILE), plan.to_string())?;
@@ -70,6 +100,8 @@ impl Run {
         let output = log.open()?;
         let mut command = test.command();
         command.env(RUN_VARIABLE, directory.path()).env(REPLAY_VARIABLE, replay);
+        // Concurrent runs draw the same names for their temporary files.
+        command.env("TMPDIR", directory.path());
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let status = command.status().context("cannot start the test's executable again")?;
 
@@ -81,7 +113,7 @@ impl Run {
                     plan.seed,
                     log.tail()
                 );
-                Outcome { failures: vec![ABORTED.to_owned()], report, ..Outcome::default() }
+                Outcome::aborted(ABORTED, report)
             }
         };
         Ok(Self { plan: plan.clone(), outcome, directory })

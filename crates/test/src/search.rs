@@ -5,6 +5,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
+    io::{self, Write as _},
     num::NonZero,
     ops::Range,
     path::{Path, PathBuf},
@@ -12,13 +13,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use kvraft_chaos::{Plan, text};
 use kvraft_sim::Judged;
 use parking_lot::Mutex;
 
 use crate::{
-    run::{ABORTED, PAGE_FILE, PLAN_FILE, Run},
+    run::{NOT_DETERMINISTIC, PAGE_FILE, PLAN_FILE, Run, prepare_directory},
     settings::{PLAN_VARIABLE, SEEDS_VARIABLE, Settings, Test},
 };
 
@@ -76,6 +77,8 @@ enum SeedResult {
 struct Sweep {
     remaining: Range<u64>,
     virtual_time: Duration,
+    planned_fault_count: usize,
+    injected_fault_count: usize,
     /// The lowest seed of each unproven finding.
     suspicions: BTreeMap<String, u64>,
     failures: BTreeMap<u64, Result<SeedResult>>,
@@ -92,10 +95,23 @@ impl Sweep {
             return;
         };
         self.virtual_time += run.outcome.virtual_time;
+        self.planned_fault_count += run.plan.fault_count();
+        self.injected_fault_count += run.outcome.fault_count;
         for name in run.outcome.suspicions {
             let lowest = self.suspicions.entry(name).or_insert(seed);
             *lowest = seed.min(*lowest);
         }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.planned_fault_count > 0 && self.injected_fault_count == 0 {
+            warnings.push("the program ended before any fault; let it run longer".to_owned());
+        }
+        for (name, seed) in &self.suspicions {
+            warnings.push(format!("seed {seed} suggests {name}; `strict()` shows the report"));
+        }
+        warnings
     }
 }
 
@@ -108,7 +124,10 @@ impl Search {
     /// Runs seeds on all cores until one fails. Prints a summary if none does.
     pub(crate) fn find_failure(&self) -> Result<Option<Failure>> {
         let started = Instant::now();
-        let seeds = &self.settings.seeds;
+        let directory = self.test.directory();
+        let _lock = prepare_directory(&directory)
+            .with_context(|| format!("cannot prepare {}", directory.display()))?;
+        let seeds = self.settings.seeds();
         let sweep = Mutex::new(Sweep { remaining: seeds.clone(), ..Sweep::default() });
         let run_seeds = || {
             for seed in std::iter::from_fn(|| sweep.lock().next_seed()) {
@@ -121,21 +140,23 @@ impl Search {
                 scope.spawn(run_seeds);
             }
         });
-        let Sweep { virtual_time, suspicions, failures, .. } = sweep.into_inner();
-        match failures.into_values().next().transpose()? {
+        let mut sweep = sweep.into_inner();
+        match sweep.failures.pop_first().map(|(_, result)| result).transpose()? {
             Some(SeedResult::Failed(run)) => return self.report_failure(run).map(Some),
             Some(SeedResult::Diverged { runs, difference }) => {
                 return self.report_divergence(&runs, &difference).map(Some);
             }
             Some(SeedResult::Passed(_)) | None => {}
         }
-        for (name, seed) in suspicions {
-            println!("suspicious: {name}, first in seed {seed}; `strict()` shows its report");
+        for warning in sweep.warnings() {
+            // The harness would hide the output of `eprintln!`, because the test passes.
+            writeln!(io::stderr(), "warning: {}: {warning}", self.test.name)?;
         }
         println!(
-            "{} passed: {:.1} s of virtual time in {:.1} s",
+            "{} passed: {} faults and repairs, {:.1} s of virtual time in {:.1} s",
             text::count(seeds.end - seeds.start, "seed"),
-            virtual_time.as_secs_f64(),
+            sweep.injected_fault_count,
+            sweep.virtual_time.as_secs_f64(),
             started.elapsed().as_secs_f64()
         );
         Ok(None)
@@ -145,14 +166,14 @@ impl Search {
         let plan = self.settings.plan(seed);
         let replay = self.replay_seed(seed);
         let run = Run::execute(&self.test, &plan, &replay)?;
-        if run.outcome.failures == [ABORTED] {
+        if run.outcome.is_aborted {
             return Ok(SeedResult::Failed(run));
         }
         let has_failed = !run.outcome.failures.is_empty();
-        if has_failed || seed == self.settings.seeds.start || self.settings.repeats_all_seeds {
+        if has_failed || self.settings.is_repeated(seed) {
             let second = Run::execute(&self.test, &plan, &replay)?;
-            if second.outcome.failures == [ABORTED] {
-                return Ok(SeedResult::Failed(second));
+            if second.outcome.is_aborted {
+                return Ok(SeedResult::Failed(if has_failed { run } else { second }));
             }
             if let Some(difference) = run.find_difference(&second)? {
                 return Ok(SeedResult::Diverged { runs: Box::new([run, second]), difference });
@@ -177,15 +198,15 @@ impl Search {
         second.keep(&directory.join("second"))?;
         let seed = first.plan.seed;
         let mut report = format!(
-            "seed {seed} is not deterministic: two runs differ from {difference}\n\
-             The usual causes are a file, a process id, a memory address, or a thread or value \
-             that the test created before the simulation.\n\n"
+            "seed {seed} is not deterministic: two runs first differ at {difference}\n\
+             The usual causes are a file, a memory address, or a value that the test \
+             created before the simulation.\n\n"
         );
         match [first, second].into_iter().find(|run| !run.outcome.failures.is_empty()) {
             Some(failed) => report += &failed.outcome.report,
             None => report += &format!("repeat: {}\n", self.replay_seed(seed)),
         }
-        let name = "not-deterministic".to_owned();
+        let name = NOT_DETERMINISTIC.to_owned();
         Ok(Failure { name, plan: first.plan.to_string(), report, directory })
     }
 
@@ -195,12 +216,12 @@ impl Search {
         run.keep(&directory)?;
         let mut report = String::new();
         let shrunk_directory = self.directory(&run, "-shrunk");
-        if name != ABORTED
+        if !run.outcome.is_aborted
             && let Some(shrunk) = self.shrink(&run.plan, &name, &shrunk_directory)?
         {
             report = format!(
-                "{}\nfails with {}. This smaller plan fails too:\n\n{}\n",
-                self.replay_seed(run.plan.seed),
+                "seed {} fails with {}. This smaller plan fails too:\n\n{}\n",
+                run.plan.seed,
                 text::plan_size(&run.plan),
                 shrunk.plan
             );
@@ -209,7 +230,7 @@ impl Search {
             run.keep(&directory)?;
         }
         report += &run.outcome.report;
-        if name != ABORTED {
+        if directory.join(PAGE_FILE).exists() {
             report += &format!("view: {}\n", directory.join(PAGE_FILE).display());
         }
         Ok(Failure { name, plan: run.plan.to_string(), report, directory })

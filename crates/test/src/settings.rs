@@ -9,13 +9,33 @@ use crate::cluster::{Cluster, ProgramResult};
 
 pub(crate) const SEEDS_VARIABLE: &str = "KVRAFT_TEST_SEEDS";
 pub(crate) const PLAN_VARIABLE: &str = "KVRAFT_TEST_PLAN";
+const SHRINK_VARIABLE: &str = "KVRAFT_TEST_SHRINK_RUNS";
 
 /// The main function of a user's program or check.
 pub(crate) type Program = Arc<dyn Fn(Cluster) -> ProgramResult + Send + Sync>;
 
+/// The main function of a program that starts its own servers.
+pub(crate) type EmbeddingProgram = Arc<dyn Fn() -> ProgramResult + Send + Sync>;
+
+/// The code that a run executes.
+pub(crate) enum Workload {
+    /// The clients and checks of `kvraft chaos`.
+    BuiltIn,
+    Program(Program),
+    Embedding(EmbeddingProgram),
+}
+
+/// The passing seeds that run twice. A failed seed always does.
+#[derive(Clone, Copy)]
+pub(crate) enum Repetition {
+    None,
+    FirstSeed,
+    AllSeeds,
+}
+
 /// The values that the methods of `Simulation` set.
 pub(crate) struct Settings {
-    pub(crate) seeds: Range<u64>,
+    pub(crate) seeds: Option<Range<u64>>,
     pub(crate) server_count: u64,
     pub(crate) server_settings: Vec<String>,
     pub(crate) duration: Duration,
@@ -23,42 +43,62 @@ pub(crate) struct Settings {
     /// Replaces the random plans, apart from their seeds.
     pub(crate) plan: Option<Plan>,
     pub(crate) options: Options,
-    /// `None` for the built-in test.
-    pub(crate) program: Option<Program>,
+    pub(crate) workload: Workload,
     pub(crate) check: Option<Program>,
     pub(crate) is_strict: bool,
-    pub(crate) repeats_all_seeds: bool,
+    pub(crate) repetition: Repetition,
     pub(crate) shrink_run_count_max: usize,
 }
 
 impl Settings {
-    /// Applies the variables that select other seeds or a plan.
+    /// Applies the variables that override the test.
     pub(crate) fn read_environment(&mut self) -> Result<()> {
         if let Some(path) = env::var_os(PLAN_VARIABLE) {
             let context = || format!("cannot read {PLAN_VARIABLE}={}", path.display());
             let text = std::fs::read_to_string(&path).with_context(context)?;
-            self.set_plan(text.parse::<Plan>().with_context(context)?);
+            self.plan = Some(text.parse::<Plan>().with_context(context)?);
+            self.seeds = None;
             self.shrink_run_count_max = 0;
         }
         if let Some(text) = env::var_os(SEEDS_VARIABLE) {
-            self.seeds = text.to_str().and_then(parse_seeds).with_context(|| {
+            let seeds = text.to_str().and_then(parse_seeds).with_context(|| {
                 format!("{SEEDS_VARIABLE} must be a seed such as 7, or a range such as 0..100")
             })?;
+            self.seeds = Some(seeds);
         }
-        ensure!(!self.seeds.is_empty(), "the range of seeds is empty");
+        if let Some(text) = env::var_os(SHRINK_VARIABLE) {
+            let count = text.to_string_lossy().parse();
+            self.shrink_run_count_max =
+                count.with_context(|| format!("{SHRINK_VARIABLE} must be a number of runs"))?;
+        }
+        ensure!(!self.seeds().is_empty(), "the range of seeds is empty");
         Ok(())
     }
 
-    pub(crate) fn set_plan(&mut self, plan: Plan) {
-        self.seeds = plan.seed..plan.seed.saturating_add(1);
-        self.plan = Some(plan);
+    pub(crate) fn seeds(&self) -> Range<u64> {
+        match (&self.seeds, &self.plan) {
+            (Some(seeds), _) => seeds.clone(),
+            (None, Some(plan)) => plan.seed..plan.seed.saturating_add(1),
+            (None, None) => 0..10,
+        }
+    }
+
+    pub(crate) fn is_repeated(&self, seed: u64) -> bool {
+        match self.repetition {
+            Repetition::None => false,
+            Repetition::FirstSeed => seed == self.seeds().start,
+            Repetition::AllSeeds => true,
+        }
     }
 
     pub(crate) fn plan(&self, seed: u64) -> Plan {
         if let Some(plan) = &self.plan {
             return Plan { seed, ..plan.clone() };
         }
-        let requests = self.program.as_ref().map(|_| &self.options.requests);
+        let requests = match self.workload {
+            Workload::Program(_) => Some(&self.options.requests),
+            Workload::BuiltIn | Workload::Embedding(_) => None,
+        };
         Plan::draw(seed, self.server_count, self.duration, &self.faults, requests)
     }
 }
@@ -73,7 +113,7 @@ fn parse_seeds(text: &str) -> Option<Range<u64>> {
 
 /// The running `#[test]`.
 pub(crate) struct Test {
-    name: String,
+    pub(crate) name: String,
     executable: PathBuf,
 }
 
@@ -105,17 +145,26 @@ impl Test {
         let variables: String = variables.into_iter().map(assign).collect();
         let target = self.integration_target().map(|name| format!(" --test {name}"));
         let target = target.unwrap_or_default();
-        format!("{variables}cargo test{package}{target} -- --exact {}", self.name)
+        let profile = if self.profile_directory().ends_with("release") { " --release" } else { "" };
+        let name = &self.name;
+        format!(
+            "{variables}cargo test{profile}{package}{target} -- --include-ignored --exact {name}"
+        )
     }
 
     /// The directory for this test's runs: `target/PROFILE/kvraft-test/FILE/TEST`.
     pub(crate) fn directory(&self) -> PathBuf {
+        let tests = self.profile_directory().join("kvraft-test");
+        tests.join(self.target()).join(self.name.replace("::", "-"))
+    }
+
+    fn profile_directory(&self) -> PathBuf {
         let mut directory = self.executable.clone();
         directory.pop();
         if directory.ends_with("deps") {
             directory.pop();
         }
-        directory.join("kvraft-test").join(self.target()).join(self.name.replace("::", "-"))
+        directory
     }
 
     /// The name of the executable, without cargo's hash.
@@ -126,9 +175,11 @@ impl Test {
 
     /// The target's name if its source is in `tests`. `cargo test` may omit it by default.
     fn integration_target(&self) -> Option<String> {
-        let path =
-            PathBuf::from(env::var_os("CARGO_MANIFEST_DIR")?).join("tests").join(self.target());
-        let exists = path.with_extension("rs").exists() || path.join("main.rs").exists();
-        exists.then(|| self.target())
+        let tests = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR")?).join("tests");
+        // Cargo replaces hyphens in the executable's name.
+        [self.target(), self.target().replace('_', "-")].into_iter().find(|name| {
+            let path = tests.join(name);
+            path.with_extension("rs").exists() || path.join("main.rs").exists()
+        })
     }
 }

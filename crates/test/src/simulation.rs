@@ -6,12 +6,13 @@ use anyhow::{Result, ensure};
 use kvraft_chaos::{
     DURATION_DEFAULT, DURATION_MAX, FaultSelection, Options, SERVER_COUNT_MAX, ServerProgram,
 };
+use tokio::runtime::Builder;
 
 use crate::{
     cluster::{Cluster, ProgramResult},
     run::{RUN_VARIABLE, child},
     search::{Failure, Search},
-    settings::{Program, Settings, Test},
+    settings::{Program, Repetition, Settings, Test, Workload},
 };
 
 thread_local! {
@@ -40,31 +41,34 @@ impl Simulation {
         let mut options = Options::new(ServerProgram::linked());
         options.timeout = Duration::from_secs(120);
         Self(Settings {
-            seeds: 0..10,
+            seeds: None,
             server_count: 3,
             server_settings: Vec::new(),
             duration: DURATION_DEFAULT,
             faults: FaultSelection::default(),
             plan: None,
             options,
-            program: None,
+            workload: Workload::BuiltIn,
             check: None,
             is_strict: false,
-            repeats_all_seeds: false,
+            repetition: Repetition::FirstSeed,
             shrink_run_count_max: 50,
         })
     }
 
     /// Sets the seeds. The variable `KVRAFT_TEST_SEEDS` overrides them.
     pub fn seeds(mut self, seeds: Range<u64>) -> Self {
-        self.0.seeds = seeds;
+        self.0.seeds = Some(seeds);
         self
     }
 
     /// Sets the number of servers, from 1 to 7.
     #[track_caller]
     pub fn servers(mut self, count: u64) -> Self {
-        assert!((1..=SERVER_COUNT_MAX).contains(&count), "a cluster has 1 to 7 servers");
+        assert!(
+            (1..=SERVER_COUNT_MAX).contains(&count),
+            "a cluster has 1 to {SERVER_COUNT_MAX} servers"
+        );
         self.0.server_count = count;
         self
     }
@@ -86,20 +90,21 @@ impl Simulation {
     #[track_caller]
     pub fn duration(mut self, time: Duration) -> Self {
         assert!(!time.is_zero(), "the duration must be positive");
-        assert!(time <= DURATION_MAX, "the duration must be at most 10 minutes");
+        assert!(time <= DURATION_MAX, "the duration must be at most {} s", DURATION_MAX.as_secs());
         self.0.duration = time;
         self
     }
 
     /// Uses this plan in place of [`Self::servers`], [`Self::faults`] and [`Self::duration`], and
-    /// selects its seed. A later [`Self::seeds`] runs the same faults with other schedules.
+    /// selects its seed. [`Self::seeds`] runs the same faults with other schedules.
     #[track_caller]
     pub fn plan(mut self, text: &str) -> Self {
-        self.0.set_plan(parse("plan", text));
+        self.0.plan = Some(parse("plan", text));
         self
     }
 
-    /// Runs this many copies of the program, and restarts a copy that returns an error.
+    /// Runs this many copies of the program, and restarts a copy that returns an error. Such a
+    /// program must panic to report a violated invariant.
     #[track_caller]
     pub fn replicas(mut self, count: usize) -> Self {
         assert!(count > 0, "a simulation needs at least one replica");
@@ -114,6 +119,7 @@ impl Simulation {
     }
 
     /// Stops a service once all faults have ended, and it has had time to react to them.
+    /// [`Self::timeout`] stops it too, which is then not a failure.
     pub fn until_judged(mut self) -> Self {
         self.0.options.runs_until_judged = true;
         self
@@ -122,6 +128,7 @@ impl Simulation {
     /// Fails a program that runs for longer than this; 2 minutes by default.
     pub fn timeout(mut self, time: Duration) -> Self {
         self.0.options.timeout = time;
+        self.0.options.connect_timeout = time;
         self
     }
 
@@ -156,7 +163,13 @@ impl Simulation {
     /// Runs every seed twice, and compares the traces. By default, only the first seed and a failed
     /// seed are repeated.
     pub fn repeat_all_seeds(mut self) -> Self {
-        self.0.repeats_all_seeds = true;
+        self.0.repetition = Repetition::AllSeeds;
+        self
+    }
+
+    /// Runs a passing seed only once, which halves the time of a test with one seed.
+    pub fn repeat_only_failed_seeds(mut self) -> Self {
+        self.0.repetition = Repetition::None;
         self
     }
 
@@ -189,7 +202,7 @@ impl Simulation {
         mut self,
         program: impl AsyncFn(Cluster) -> ProgramResult + Send + Sync + 'static,
     ) -> Result<(), Failure> {
-        self.0.program = Some(with_runtime(program));
+        self.0.workload = Workload::Program(with_runtime(program));
         self.search()
     }
 
@@ -199,9 +212,47 @@ impl Simulation {
     /// With the report of the lowest seed that fails.
     #[track_caller]
     pub fn run_built_in(self) {
-        assert!(self.0.check.is_none(), "a check needs a program; use `run`");
+        self.assert_no_program_settings();
         if let Err(failure) = self.search() {
             panic!("{failure}");
+        }
+    }
+
+    /// Runs a program that starts its own servers, on a tokio runtime with two worker threads.
+    ///
+    /// No cluster is started, and no fault is injected. The seeds vary the order of the threads and
+    /// the delays of the network and the disk.
+    ///
+    /// # Panics
+    /// With the report of the lowest seed that fails.
+    #[track_caller]
+    pub fn run_without_cluster(
+        mut self,
+        program: impl AsyncFn() -> ProgramResult + Send + Sync + 'static,
+    ) {
+        self.assert_no_program_settings();
+        assert!(self.0.plan.is_none(), "a plan needs a cluster; use `run`");
+        assert!(self.0.server_settings.is_empty(), "a server setting needs a cluster; use `run`");
+        self.0.workload = Workload::Embedding(Arc::new(move || {
+            block_on(Builder::new_multi_thread().worker_threads(2), program())
+        }));
+        if let Err(failure) = self.faults("none").shrink_runs(0).search() {
+            panic!("{failure}");
+        }
+    }
+
+    #[track_caller]
+    fn assert_no_program_settings(&self) {
+        let Settings { options, check, .. } = &self.0;
+        for (method, is_set) in [
+            ("check", check.is_some()),
+            ("replicas", options.replica_count.is_some()),
+            ("stop_after", options.stop_after.is_some()),
+            ("until_judged", options.runs_until_judged),
+            ("allow", !options.requests.waivers.is_empty()),
+            ("allow_writes", !options.requests.writable_prefixes.is_empty()),
+        ] {
+            assert!(!is_set, "`{method}` applies only to `run` and `try_run`");
         }
     }
 
@@ -225,12 +276,14 @@ fn find_failure(mut settings: Settings) -> Result<Option<Failure>> {
 }
 
 fn with_runtime(main: impl AsyncFn(Cluster) -> ProgramResult + Send + Sync + 'static) -> Program {
-    Arc::new(move |cluster| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let result = runtime.block_on(main(cluster));
-        runtime.shutdown_background();
-        result
-    })
+    Arc::new(move |cluster| block_on(&mut Builder::new_current_thread(), main(cluster)))
+}
+
+fn block_on(builder: &mut Builder, main: impl Future<Output = ProgramResult>) -> ProgramResult {
+    let runtime = builder.enable_all().build()?;
+    let result = runtime.block_on(main);
+    runtime.shutdown_background();
+    result
 }
 
 #[track_caller]

@@ -31,6 +31,9 @@ const CLOCK_START: Duration = Duration::from_secs(1_893_456_000);
 /// The duration of a yield or an empty poll. Without it, a polling loop would stop the clock.
 const YIELD_TIME: Duration = Duration::from_micros(5);
 
+/// The id that the first process sees. It exceeds Linux's limit, so it names no real process.
+const PROCESS_ID_MIN: c_int = 5_000_000;
+
 /// Replaces functions. A body runs only on a simulated thread. It returns the function's result, or
 /// `None` to continue in libc. The module `real` has libc's own functions.
 macro_rules! replace {
@@ -67,8 +70,9 @@ macro_rules! replace {
     };
 }
 
-// `syscall` and `open64` are variadic. Linux on x86-64 and ARM64 passes variadic integers in the
-// same way as declared ones.
+// `syscall`, `fcntl` and `open64` are variadic, and stable Rust cannot define such functions. These
+// rely on Linux's ABIs for x86-64 and ARM64, which pass variadic integers like declared ones. An
+// argument that the caller has omitted is only passed on.
 replace! {
     fn clock_gettime(clock: c_int, time: *mut timespec) -> c_int {
         let now = CLOCK_START + enter(|kernel, _| kernel.scheduler.read_clock())?;
@@ -128,6 +132,10 @@ replace! {
             block(Wait::Thread(handle), None);
         }
         None
+    }
+
+    fn getpid() -> c_int {
+        enter(|_, thread| PROCESS_ID_MIN + thread.pid.cast_signed())
     }
 
     fn exit(code: c_int) -> () {
@@ -213,13 +221,26 @@ replace! {
         let socket = tcp_socket(fd)?;
         let received = unsafe { real::recv(fd, buffer, size, flags) };
         if received > 0 {
-            let bytes = unsafe { slice::from_raw_parts(buffer, received.cast_unsigned()) };
+            let size = size.min(received.cast_unsigned());
+            let bytes = unsafe { slice::from_raw_parts(buffer, size) };
             enter(|kernel, thread| {
                 let sender = kernel.network.owner(socket.remote).unwrap_or_default();
                 kernel.processes.record_read(kernel.scheduler.now(), thread.pid, sender, bytes);
             });
         }
         Some(received)
+    }
+
+    fn fcntl(fd: c_int, command: c_int, argument: usize) -> c_int {
+        if !matches!(command, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
+            return None;
+        }
+        let socket = tcp_socket(fd)?;
+        let duplicate = unsafe { real::fcntl(fd, command, argument) };
+        if duplicate >= 0 {
+            enter(|kernel, _| kernel.network.add_duplicate(duplicate, socket));
+        }
+        Some(duplicate)
     }
 
     fn close(fd: c_int) -> c_int {

@@ -60,6 +60,11 @@ impl Network {
         self.sockets.insert(descriptor, Socket { owner, local: 0, remote: 0 });
     }
 
+    /// Records a second descriptor of a socket.
+    pub(super) fn add_duplicate(&mut self, descriptor: RawFd, socket: Socket) {
+        self.sockets.insert(descriptor, socket);
+    }
+
     pub(super) fn remove(&mut self, descriptor: RawFd) {
         self.sockets.remove(&descriptor);
     }

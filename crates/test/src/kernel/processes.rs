@@ -95,8 +95,12 @@ impl Processes {
         Some(self.locks.extract_if(.., |_, owner| *owner == pid).map(|(file, _)| file).collect())
     }
 
-    pub(super) fn exit(&self, pid: Pid) -> Option<Exit> {
+    pub(super) fn exit_status(&self, pid: Pid) -> Option<Exit> {
         self.all[pid as usize].exit
+    }
+
+    pub(super) fn has_panicked(&self, prefix: &str) -> bool {
+        self.all.iter().any(|it| it.name.starts_with(prefix) && it.exit == Some(Exit::Panicked))
     }
 
     pub(super) fn name(&self, pid: Pid) -> &str {

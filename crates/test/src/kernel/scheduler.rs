@@ -68,7 +68,7 @@ pub(super) struct Scheduler {
     threads: Vec<Thread>,
     created_count: u64,
     wake_count: u64,
-    timer_count: u64,
+    jump_count: u64,
     running_process: Pid,
 }
 
@@ -80,7 +80,7 @@ impl Scheduler {
             threads: Vec::new(),
             created_count: 0,
             wake_count: 0,
-            timer_count: 0,
+            jump_count: 0,
             running_process: 0,
         }
     }
@@ -96,8 +96,8 @@ impl Scheduler {
     }
 
     /// The number of times that the clock has jumped.
-    pub(super) fn timer_count(&self) -> u64 {
-        self.timer_count
+    pub(super) fn jump_count(&self) -> u64 {
+        self.jump_count
     }
 
     pub(super) fn running_process(&self) -> Pid {
@@ -203,7 +203,7 @@ impl Scheduler {
         }
         if thread.due > self.now {
             self.now = thread.due;
-            self.timer_count += 1;
+            self.jump_count += 1;
         }
         self.running_process = thread.id.pid;
         Some(Arc::clone(&thread.gate))

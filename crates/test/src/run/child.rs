@@ -1,32 +1,37 @@
-//! The process of a run: starts the kernel, and runs `kvraft_chaos` on it.
+//! The process of a run: starts the kernel, and runs the workload on it.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
-    cmp::Reverse,
     env,
     fs::{self, File},
     io, panic,
     path::{Path, PathBuf},
-    sync::Arc,
+    thread,
+    time::Duration,
 };
 
-use anyhow::Result;
-use kvraft_chaos::{Plan, Report, Verdict, Violation, text};
-use kvraft_sim::Check;
-use rustix::process::{Signal, set_parent_process_death_signal};
+use anyhow::{Context as _, Result};
+use kvraft_chaos::Plan;
+use rustix::{
+    process::{Signal, getpid, set_parent_process_death_signal},
+    thread::gettid,
+};
 
 use super::{
-    OUTCOME_FILE, Outcome, PAGE_FILE, PLAN_FILE, REPLAY_VARIABLE, TRACE_FILE, files,
-    host::SimulatedHost,
+    NOT_DETERMINISTIC, OUTCOME_FILE, Outcome, PLAN_FILE, REPLAY_VARIABLE, TRACE_FILE, files,
+    workloads,
 };
 use crate::{
-    cluster::{Servers, exit_code},
+    cluster::{ProgramResult, exit_code},
     kernel::{self, Exit},
     settings::Settings,
 };
 
 /// The server writes some pings directly, and `h2` warns about their acknowledgements.
 const LOG_FILTER: &str = "info,h2::proto::ping_pong=off";
+
+/// The time for which Linux may still list a thread that has been joined.
+const THREAD_END_TIME: Duration = Duration::from_secs(1);
 
 /// Runs the plan in `directory`, writes the outcome there, and ends the real process.
 pub(crate) fn main(settings: Settings, directory: PathBuf) -> ! {
@@ -49,9 +54,45 @@ fn simulate(settings: Settings, directory: PathBuf) -> Result<Exit> {
     let plan: Plan = fs::read_to_string(directory.join(PLAN_FILE))?.parse()?;
     let trace = File::create(files(&directory, plan.seed).join(TRACE_FILE))?;
     let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let replay = env::var(REPLAY_VARIABLE)?;
+    if let Some(thread) = find_other_thread()? {
+        let report = format!(
+            "the thread \"{thread}\" was started before the simulation, so it runs in real time; \
+             start threads and runtimes inside the program, and use a plain `#[test]`\n\n"
+        );
+        save(&Outcome::aborted(NOT_DETERMINISTIC, report), &directory)?;
+        return Ok(Exit::Code(0));
+    }
     kernel::run(plan.seed, &name, trace, move || {
-        exit_code(run_chaos(settings, &plan, &directory).map_err(Into::into))
+        exit_code(run_root(settings, &plan, &directory, &replay))
     })
+}
+
+fn run_root(settings: Settings, plan: &Plan, directory: &Path, replay: &str) -> ProgramResult {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(workloads::run(settings, plan, directory, replay));
+    runtime.shutdown_background();
+    Ok(save(&outcome?, directory)?)
+}
+
+fn save(outcome: &Outcome, directory: &Path) -> Result<()> {
+    Ok(fs::write(directory.join(OUTCOME_FILE), serde_json::to_vec(outcome)?)?)
+}
+
+/// Returns the name of a thread other than this one and the main thread of the test harness.
+fn find_other_thread() -> Result<Option<String>> {
+    let known = [getpid(), gettid()].map(|id| id.as_raw_nonzero().to_string());
+    for entry in fs::read_dir("/proc/self/task").context("cannot list the threads in /proc")? {
+        let path = entry?.path();
+        if known.iter().any(|id| path.ends_with(id)) {
+            continue;
+        }
+        thread::sleep(THREAD_END_TIME);
+        if let Ok(name) = fs::read_to_string(path.join("comm")) {
+            return Ok(Some(name.trim_end().to_owned()));
+        }
+    }
+    Ok(None)
 }
 
 /// Makes a panic on any thread or task end its simulated process.
@@ -63,62 +104,12 @@ fn set_panic_hook() {
             eprintln!("{backtrace}");
         }
         eprintln!("{panic}");
-        if kernel::is_simulated() && !kvraft_server::is_panic_contained() {
+        if !kernel::is_simulated() {
+            // The kernel itself has panicked.
+            std::process::abort();
+        }
+        if !kvraft_server::is_panic_contained() {
             kernel::exit(Exit::Panicked);
         }
     }));
-}
-
-fn run_chaos(settings: Settings, plan: &Plan, directory: &Path) -> Result<()> {
-    let Settings { mut options, program, check, server_settings, is_strict, .. } = settings;
-    // The host calls functions, so these words only mark their presence.
-    options.command = program.iter().map(|_| "program".into()).collect();
-    options.check = check.as_ref().map(|_| "check".to_owned());
-    options.out = Some(directory.to_owned());
-    let servers = Arc::new(Servers::new(directory.join("cluster"), server_settings)?);
-    let host = Arc::new(SimulatedHost { servers: Arc::clone(&servers), program, check });
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let report = runtime.block_on(kvraft_chaos::run_on(host, &options, plan));
-    runtime.shutdown_background();
-
-    let mut report = report?;
-    complete(&mut report, &servers);
-    let replay = env::var(REPLAY_VARIABLE)?;
-    let outcome = summarize(&report, &replay, is_strict);
-    if !outcome.failures.is_empty() {
-        fs::write(files(directory, plan.seed).join(PAGE_FILE), report.page(&replay))?;
-    }
-    Ok(fs::write(directory.join(OUTCOME_FILE), serde_json::to_vec(&outcome)?)?)
-}
-
-/// Adds the observations that `kvraft_chaos` does not make itself.
-fn complete(report: &mut Report, servers: &Servers) {
-    report.has_virtual_time = true;
-    for failure in servers.added_failures() {
-        report.violations.push(Violation::new(Check::NoPanic, failure));
-    }
-    for role in servers.roles.lock().iter() {
-        let at = role.at.saturating_sub(report.startup);
-        report.add_role(at, role.server, role.term, role.is_leader);
-    }
-    // The table's advice names flags of `kvraft chaos`. It remains in `report.json`.
-    report.coverage.clear();
-}
-
-fn summarize(report: &Report, replay: &str, is_strict: bool) -> Outcome {
-    let mut outcome = Outcome {
-        report: text::heading(&report.plan, &report.server_program) + &text::text(report, replay),
-        virtual_time: report.startup + report.elapsed,
-        ..Outcome::default()
-    };
-    let mut failures: Vec<_> = report.failures().collect();
-    failures.sort_by_key(|(verdict, _)| Reverse(*verdict));
-    for (verdict, name) in failures {
-        if verdict == Verdict::Suspicious && !is_strict {
-            outcome.suspicions.push(name.to_owned());
-        } else {
-            outcome.failures.push(name.to_owned());
-        }
-    }
-    outcome
 }

@@ -22,6 +22,9 @@ use crate::{
     settings::Program,
 };
 
+/// Followed by its number, this is the name of a copy of the program.
+pub(super) const PROGRAM_PREFIX: &str = "program-";
+
 pub(super) struct SimulatedHost {
     pub(super) servers: Arc<Servers>,
     pub(super) program: Option<Program>,
@@ -54,7 +57,7 @@ impl Host for SimulatedHost {
     ) -> Result<Box<dyn CommandProcess>> {
         let (name, main) = match environment.replica {
             0 => ("check".to_owned(), &self.check),
-            replica => (format!("program-{replica}"), &self.program),
+            replica => (format!("{PROGRAM_PREFIX}{replica}"), &self.program),
         };
         let main = main.clone().with_context(|| format!("the simulation has no {name}"))?;
         let cluster = Cluster {

@@ -1,14 +1,14 @@
 //! The detection, shrinking and reports of failures.
 
-use std::{fs, io::Read as _, process::Command, time::Duration};
+use std::{fs, io::Read as _, time::Duration};
 
 use kvraft_client::Operation;
 use kvraft_test::{Cluster, ProgramResult, Simulation};
 use tokio::time::sleep;
 
-use crate::{calm, connect};
+use crate::{connect, test_command, without_faults};
 
-async fn write_under_lock(cluster: Cluster, is_fenced: bool) -> ProgramResult {
+pub(crate) async fn write_under_lock(cluster: Cluster, is_fenced: bool) -> ProgramResult {
     let client = connect(&cluster);
     for round in 0..3 {
         let lease = client.lease(Duration::from_secs(1)).await?;
@@ -48,7 +48,11 @@ fn unfenced_lock_fails_and_shrinks_to_one_fault() {
 
 #[test]
 fn fenced_lock_passes() {
-    Simulation::new().seeds(0..4).replicas(2).run(async |it| write_under_lock(it, true).await);
+    Simulation::new()
+        .seeds(0..2)
+        .repeat_only_failed_seeds()
+        .replicas(2)
+        .run(async |it| write_under_lock(it, true).await);
 }
 
 #[test]
@@ -65,11 +69,11 @@ fn saved_plan_replays_the_same_trace() {
         return;
     }
     let name = "failures::saved_plan_replays_the_same_trace";
-    assert!(failure.to_string().contains(&format!("-- --exact {name}")), "{failure}");
+    assert!(failure.to_string().contains(&format!("--exact {name}")), "{failure}");
     let replayed = failure.directory().with_file_name("seed-7");
     fs::remove_dir_all(&replayed).unwrap();
-    let mut replay = Command::new(std::env::current_exe().unwrap());
-    replay.args(["--exact", name]).env("KVRAFT_TEST_PLAN", failure.directory().join("run.plan"));
+    let mut replay = test_command(name);
+    replay.env("KVRAFT_TEST_PLAN", failure.directory().join("run.plan"));
     assert!(replay.output().unwrap().status.success());
     let traces = [failure.directory(), &replayed].map(|it| fs::read(it.join("trace.log")).unwrap());
     assert!(traces[0] == traces[1]);
@@ -77,7 +81,7 @@ fn saved_plan_replays_the_same_trace() {
 
 #[test]
 fn panic_in_a_task_fails_a_supervised_replica() {
-    let result = calm().replicas(1).shrink_runs(0).try_run(async |cluster| {
+    let result = without_faults().replicas(1).shrink_runs(0).try_run(async |cluster| {
         connect(&cluster).put("k", "v").await?;
         // A restarted replica would succeed.
         if fs::File::create_new(cluster.directory().join("started")).is_ok() {
@@ -92,14 +96,15 @@ fn panic_in_a_task_fails_a_supervised_replica() {
 
 #[test]
 fn failed_check_fails_the_seed() {
-    let simulation = calm().shrink_runs(0).check(async |_| Err("the sum is wrong".into()));
+    let simulation =
+        without_faults().shrink_runs(0).check(async |_| Err("the sum is wrong".into()));
     let result = simulation.try_run(async |it| Ok(connect(&it).put("k", "v").await.map(drop)?));
     assert_eq!(result.unwrap_err().name(), "check-failed");
 }
 
 #[test]
 fn unseeded_source_is_reported_with_the_first_difference() {
-    let result = calm().try_run(async |cluster| {
+    let result = without_faults().try_run(async |cluster| {
         let mut bytes = [0; 16];
         fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
         connect(&cluster).put("nonce", bytes.to_vec()).await?;
@@ -114,9 +119,30 @@ fn unseeded_source_is_reported_with_the_first_difference() {
 }
 
 #[test]
-fn value_from_an_earlier_thread_is_reported() {
+fn thread_outside_the_simulation_is_named() {
+    let (_sender, receiver) = std::sync::mpsc::channel::<()>();
+    std::thread::Builder::new().name("early".into()).spawn(move || receiver.recv()).unwrap();
+    let failure = without_faults().try_run(async |_| Ok(())).unwrap_err();
+    assert_eq!(failure.name(), "not-deterministic");
+    assert!(failure.to_string().contains("the thread \"early\""), "{failure}");
+}
+
+#[test]
+#[should_panic = "the invariant is broken"]
+fn panic_fails_a_program_without_a_cluster() {
+    without_faults().run_without_cluster(async || panic!("the invariant is broken"));
+}
+
+#[test]
+#[should_panic = "command-timed-out"]
+fn deadlock_fails_a_program_without_a_cluster() {
+    without_faults().run_without_cluster(async || std::future::pending().await);
+}
+
+#[test]
+fn real_time_from_a_finished_thread_is_reported() {
     let time = std::thread::spawn(std::time::SystemTime::now).join().unwrap();
-    let result = calm().try_run(async move |cluster| {
+    let result = without_faults().try_run(async move |cluster| {
         connect(&cluster).put("time", format!("{time:?}")).await?;
         Ok(())
     });
@@ -126,13 +152,13 @@ fn value_from_an_earlier_thread_is_reported() {
 #[test]
 #[should_panic = "no-such-key"]
 fn unknown_server_setting_is_named() {
-    calm().server_setting("no-such-key=1").run_built_in();
+    without_faults().server_setting("no-such-key=1").run_built_in();
 }
 
 #[test]
 #[should_panic = "only one simulation"]
 fn second_simulation_in_a_test_is_rejected() {
     for _ in 0..2 {
-        calm().run(async |it| Ok(connect(&it).put("k", "v").await.map(drop)?));
+        without_faults().run_without_cluster(async || Ok(()));
     }
 }

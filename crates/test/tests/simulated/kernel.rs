@@ -14,12 +14,11 @@ use std::{
 
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::{calm, connect};
+use crate::{connect, without_faults};
 
 #[test]
 fn sleeps_and_timeouts_take_exact_virtual_time() {
-    calm().run(async |cluster| {
-        connect(&cluster).put("k", "v").await?;
+    without_faults().run_without_cluster(async || {
         assert_eq!(UNIX_EPOCH.elapsed()?.as_secs() / 60, 1_893_456_000 / 60);
         let started = Instant::now();
         thread::sleep(Duration::from_secs(2));
@@ -32,8 +31,7 @@ fn sleeps_and_timeouts_take_exact_virtual_time() {
 
 #[test]
 fn contending_threads_and_random_numbers_repeat() {
-    calm().seeds(0..3).repeat_all_seeds().run(async |cluster| {
-        connect(&cluster).put("k", "v").await?;
+    without_faults().seeds(0..3).repeat_all_seeds().run_without_cluster(async || {
         let order = parking_lot::Mutex::new(Vec::new());
         let contend = |number| {
             for _ in 0..50 {
@@ -50,6 +48,22 @@ fn contending_threads_and_random_numbers_repeat() {
         let set = thread::spawn(|| (0..20).collect::<HashSet<_>>()).join().unwrap();
         let bytes: [u8; 8] = ring::rand::generate(&ring::rand::SystemRandom::new())?.expose();
         println!("{:?} {set:?} {bytes:?}", order.lock());
+        println!("{} {}", std::process::id(), tempfile::tempdir()?.path().display());
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "the threads ran in reverse order"]
+fn seeds_vary_the_order_of_threads() {
+    without_faults().seeds(0..100).run_without_cluster(async || {
+        let order = parking_lot::Mutex::new(Vec::new());
+        thread::scope(|scope| {
+            scope.spawn(|| order.lock().push(1));
+            scope.spawn(|| order.lock().push(2));
+            scope.spawn(|| order.lock().push(3));
+        });
+        assert_ne!(*order.lock(), [3, 2, 1], "the threads ran in reverse order");
         Ok(())
     });
 }
@@ -58,8 +72,7 @@ fn contending_threads_and_random_numbers_repeat() {
 fn connections_stay_within_the_run() {
     let real = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     real.set_nonblocking(true).unwrap();
-    calm().run(async move |cluster| {
-        connect(&cluster).put("k", "v").await?;
+    without_faults().run_without_cluster(async move || {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         assert_eq!(TcpListener::bind(address).await.unwrap_err().kind(), ErrorKind::AddrInUse);
@@ -68,12 +81,7 @@ fn connections_stay_within_the_run() {
         drop(listener);
         let refused = TcpStream::connect(address).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
-        // A simulated listener may have the same port, and would then change the trace.
-        if real.local_addr()?.port() > address.port() + 100 {
-            std::net::TcpStream::connect(real.local_addr()?).unwrap_err();
-        } else {
-            std::net::TcpStream::connect(address).unwrap_err();
-        }
+        std::net::TcpStream::connect(real.local_addr()?).unwrap_err();
         assert_eq!(real.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
         Ok(())
     });
@@ -82,13 +90,14 @@ fn connections_stay_within_the_run() {
 #[test]
 fn exit_ends_only_its_replica_and_frees_its_port() {
     static START_COUNT: AtomicUsize = AtomicUsize::new(0);
-    let simulation = calm().replicas(1).check(async |_| {
+    let simulation = without_faults().replicas(1).check(async |_| {
         assert_eq!(START_COUNT.load(Ordering::Relaxed), 3);
         Ok(())
     });
     simulation.run(async |cluster| {
         connect(&cluster).put("k", "v").await?;
-        let _listener = TcpListener::bind("127.0.0.1:8080").await.unwrap();
+        let listener = std::net::TcpListener::bind("127.0.0.1:8080").unwrap();
+        let _duplicate = listener.try_clone().unwrap();
         if START_COUNT.fetch_add(1, Ordering::Relaxed) < 2 {
             std::process::exit(3);
         }

@@ -1,21 +1,30 @@
 //! Tests of the simulation itself, and of servers and clients in virtual time.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
+#![cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod failures;
 mod kernel;
+mod options;
 mod outages;
 mod servers;
 
-use std::time::Duration;
+use std::{process::Command, time::Duration};
 
 use kvraft_client::Client;
 use kvraft_test::{Cluster, Simulation};
 
 /// One seed, on a single server without faults.
-fn calm() -> Simulation {
+fn without_faults() -> Simulation {
     Simulation::new().servers(1).faults("none").seeds(0..1)
+}
+
+/// A command that runs one test of this suite.
+fn test_command(name: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", name]);
+    command
 }
 
 fn connect(cluster: &Cluster) -> Client {

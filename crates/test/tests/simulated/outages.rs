@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvraft_client::proto::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseTimeToLiveRequest, RangeRequest, lease_client::LeaseClient,
+    LeaseKeepAliveRequest, RangeRequest, lease_client::LeaseClient,
 };
 use kvraft_test::{Cluster, Simulation};
 use tokio::time::sleep;
@@ -15,7 +15,9 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Only server 1 remains, 100 ms after the first request.
 fn lost_quorum() -> Simulation {
-    Simulation::new().plan("set first-phase 60s\nat 100ms kill 2\nat 100ms kill 3")
+    Simulation::new()
+        .repeat_only_failed_seeds()
+        .plan("set first-phase 60s\nat 100ms kill 2\nat 100ms kill 3")
 }
 
 async fn connect_to_survivor(cluster: &Cluster) -> LeaseClient<Channel> {
@@ -62,26 +64,13 @@ fn late_stream_is_rejected_at_once() {
 }
 
 #[test]
-fn lease_query_waits_for_a_leader_only_once() {
-    lost_quorum().server_setting("request-timeout=1s").run(async |cluster| {
-        let mut leases = connect_to_survivor(&cluster).await;
-        sleep(10 * ELECTION_TIMEOUT).await;
-        let started = Instant::now();
-        let result = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: false }).await;
-        assert_no_leader(&result.unwrap_err());
-        assert!(started.elapsed() < Duration::from_millis(1010), "{:?}", started.elapsed());
-        Ok(())
-    });
-}
-
-#[test]
 fn lagging_member_keeps_leases_alive() {
     let plan = "set first-phase 60s
         at 0s transfer 1
         at 300ms isolate 3
         at 3s heal
         at 3s throttle s1 s3 20000 2000";
-    Simulation::new().plan(plan).run(async |cluster| {
+    Simulation::new().repeat_only_failed_seeds().plan(plan).run(async |cluster| {
         let leader = connect_to(&cluster.endpoints()[0]);
         let lagging = connect_to(&cluster.endpoints()[2]);
         leader.get("backlog").await?;

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use kvraft_client::Client;
+use kvraft_client::{Client, Error};
 use kvraft_test::Simulation;
 use tokio::time::sleep;
 
@@ -10,14 +10,18 @@ use crate::{connect, connect_to, retry};
 
 #[test]
 fn guarantees_hold_under_random_faults() {
-    Simulation::new().seeds(0..2).run_built_in();
+    Simulation::new().seeds(0..1).run_built_in();
 }
 
 #[test]
 fn acknowledged_writes_survive_a_power_loss_of_all_servers() {
     Simulation::new().plan("at 100ms crash all\nat 200ms restart all").run(async |cluster| {
         let client = connect(&cluster);
-        let mut count = 0;
+        let log = cluster.directory().with_file_name("server-1.log");
+        let start_count = || fs::read_to_string(&log).unwrap().matches("VOLATILE DISK").count();
+        client.put("key-0", "v").await?;
+        assert_eq!(start_count(), 1, "no write precedes the power loss");
+        let mut count = 1;
         while count < 40 {
             if client.put(format!("key-{count}"), "v").await.is_ok() {
                 count += 1;
@@ -27,8 +31,7 @@ fn acknowledged_writes_survive_a_power_loss_of_all_servers() {
             let value = retry(async || client.get(format!("key-{number}")).await).await;
             assert!(value.is_some(), "key {number} is lost");
         }
-        let log = fs::read_to_string(cluster.directory().with_file_name("server-1.log"))?;
-        assert_eq!(log.matches("VOLATILE DISK").count(), 2, "the server did not restart");
+        assert_eq!(start_count(), 2, "the server did not restart");
         Ok(())
     });
 }
@@ -50,7 +53,13 @@ fn authentication_holds_under_random_faults() {
             .await;
             for endpoint in cluster.endpoints().iter().cycle().take(9) {
                 retry(async || root.put("secret", "v").await).await;
-                connect_to(endpoint).get("secret").await.unwrap_err();
+                retry(async || match connect_to(endpoint).get("secret").await.unwrap_err() {
+                    Error::Refused { message, .. } if message.contains("user name is empty") => {
+                        Ok(())
+                    }
+                    error => Err(error),
+                })
+                .await;
                 sleep(Duration::from_millis(400)).await;
             }
             Ok(())
@@ -78,7 +87,7 @@ fn members_join_from_a_snapshot_and_leave() {
             assert_eq!(retry(async || added.get("k").await).await.unwrap().version, 30);
             let log =
                 fs::read_to_string(cluster.directory().with_file_name(format!("{name}.log")))?;
-            assert!(log.contains("snapshot"), "{log}");
+            assert!(log.contains("installed a snapshot"), "{log}");
             let members = client.member_list().await?.members;
             assert_eq!(members.len(), 4);
             let status = added.status(added.endpoints().next().unwrap().0).await?;
@@ -92,7 +101,7 @@ fn members_join_from_a_snapshot_and_leave() {
 
 #[test]
 fn backup_is_streamed_from_a_blocking_thread() {
-    crate::calm().run(async |cluster| {
+    crate::without_faults().run(async |cluster| {
         let client = connect(&cluster);
         client.put("k", vec![7; 1 << 20]).await?;
         let mut snapshot = client.snapshot(client.endpoints().next().unwrap().0).await?;

@@ -1,0 +1,43 @@
+//! The methods that stop a program, or change the verdict on it.
+
+use std::time::Duration;
+
+use kvraft_test::{Cluster, ProgramResult, Simulation};
+
+use crate::{connect, failures::write_under_lock, without_faults};
+
+async fn serve(cluster: Cluster) -> ProgramResult {
+    connect(&cluster).put("k", "v").await?;
+    std::future::pending().await
+}
+
+#[test]
+fn endless_program_times_out_with_advice() {
+    let simulation = without_faults().shrink_runs(0).timeout(Duration::from_secs(1));
+    let failure = simulation.try_run(serve).unwrap_err();
+    assert_eq!(failure.name(), "command-timed-out");
+    assert!(failure.to_string().contains("with `stop_after`"), "{failure}");
+}
+
+#[test]
+fn service_that_is_stopped_after_a_time_passes() {
+    without_faults().stop_after(Duration::from_secs(1)).run(serve);
+}
+
+#[test]
+fn service_that_is_stopped_once_judged_passes() {
+    without_faults().duration(Duration::from_secs(1)).until_judged().run(serve);
+}
+
+#[test]
+fn allowed_mistake_passes() {
+    let plan = "set servers 1\non each locked-write 2 expire-lease";
+    let simulation = Simulation::new().plan(plan).replicas(2).allow("unfenced-lock");
+    simulation.run(async |cluster| write_under_lock(cluster, false).await);
+}
+
+#[test]
+#[should_panic = "`replicas` applies only to `run`"]
+fn method_without_an_effect_is_rejected() {
+    without_faults().replicas(2).run_built_in();
+}
