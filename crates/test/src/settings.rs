@@ -3,6 +3,7 @@
 use std::{env, ops::Range, path::PathBuf, process::Command, sync::Arc, thread, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
+use kvraft_base::shell::quote;
 use kvraft_chaos::{FaultSelection, Options, Plan};
 
 use crate::cluster::{Cluster, ProgramResult};
@@ -140,8 +141,7 @@ impl Test {
     ) -> String {
         let package = env::var("CARGO_PKG_NAME").map(|name| format!(" -p {name}"));
         let package = package.unwrap_or_default();
-        let assign =
-            |(name, value): (_, String)| format!("{name}='{}' ", value.replace('\'', r"'\''"));
+        let assign = |(name, value): (_, String)| format!("{name}={} ", quote(&value));
         let variables: String = variables.into_iter().map(assign).collect();
         let target = self.integration_target().map(|name| format!(" --test {name}"));
         let target = target.unwrap_or_default();

@@ -82,11 +82,7 @@ impl Obstacle {
 fn shell_prefix(key: &[u8]) -> String {
     let text = key.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let text = text.split(char::is_control).next().unwrap_or_default();
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-_.:".contains(it);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+    kvraft_base::shell::quote(text)
 }
 
 /// The extent to which a run has tested one mistake.
