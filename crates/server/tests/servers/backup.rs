@@ -14,7 +14,9 @@ use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tonic::{Code, transport::Channel};
 
-use super::{TEST_TIME_MAX, apply, bounded_test, channel, put_request, start_single};
+use super::{
+    TEST_TIME_MAX, apply, bounded_test, channel, put_request, simulated_test, start_single,
+};
 
 type Maintenance = MaintenanceClient<Channel>;
 
@@ -126,7 +128,7 @@ async fn concurrent_snapshots_are_complete() {
     server.stop().await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn stalled_client_is_aborted_when_another_waits() {
     let (server, mut kv, _, _directory) = start(|_| {}).await;
     for key in ["a", "b"] {

@@ -7,11 +7,11 @@ use kvraft_proto::etcdserverpb::{
 };
 use kvraft_server::{Server, ServerOptions};
 
-use super::{apply, bounded_test, connect, http_get, put_request, single_config, until};
+use super::{apply, connect, http_get, put_request, simulated_test, single_config, until};
 
 /// A deletion may take 32 MiB, which is enough for 10,584 of these keys. If this process uses much
 /// memory, the limit falls to 8,467.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
     let directory = tempfile::tempdir().unwrap();
     let mut options = ServerOptions::default();

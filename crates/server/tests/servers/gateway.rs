@@ -17,7 +17,9 @@ use tokio::{
 };
 use tonic::codegen::http::Request;
 
-use super::{apply, bounded_test, free_address, read_all, send_http, start_single, until};
+use super::{
+    apply, bounded_test, free_address, read_all, send_http, simulated_test, start_single, until,
+};
 
 async fn start() -> (Server, TempDir) {
     start_with(|_| {}).await
@@ -174,7 +176,7 @@ async fn watch_sends_one_chunk_per_message() {
 }
 
 /// A polling client cannot end a stream itself, so it sets a timeout.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn streams_end_at_the_client_timeout() {
     let (server, _directory) = start().await;
     for path in ["/v3/watch", "/v3/election/observe"] {

@@ -11,7 +11,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{apply, bounded_test, connect, put_request, send_http, start_single};
+use super::{apply, bounded_test, connect, put_request, send_http, simulated_test, start_single};
 
 const VALUE_SIZE_BYTES: usize = 600_000;
 
@@ -98,7 +98,7 @@ async fn responses_and_stream_messages_that_fit_are_not_split() {
 }
 
 /// The first batches of the waiting responses take all memory for batches.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn concurrent_responses_take_turns_and_are_not_split() {
     let (server, _directory) = start(4 << 20, 2).await;
     let read = async |_| {

@@ -21,7 +21,9 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tonic::{codegen::http::Request, transport::Channel};
 
-use super::{apply, bounded_test, channel, http_get, put_request, soon, start_single};
+use super::{
+    apply, bounded_test, channel, http_get, put_request, simulated_test, soon, start_single,
+};
 
 /// Sizes of the test values. Their sum exceeds all buffers between server and client.
 const VALUE_SIZES: [usize; 8] = [700_000, 10, 1_200_000, 0, 30_000, 700_001, 700_002, 500];
@@ -210,7 +212,7 @@ async fn writes_stream_their_previous_pairs() {
     fixture.server.stop().await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn a_slow_client_gets_its_revision_after_a_compaction() {
     let mut fixture = Fixture::start().await;
     let stalled = fixture.call("Range", &all(), false).await;
@@ -232,7 +234,7 @@ async fn a_slow_client_gets_its_revision_after_a_compaction() {
 }
 
 /// The watchers receive a revision whose events exceed both one chunk and the `unread-size` limit.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn stalled_json_watchers_do_not_exhaust_the_budget() {
     let mut fixture = Fixture::with_unread_size(8 << 20).await;
     fixture.kv.put(put_request("kz", vec![7; 1_400_000])).await.unwrap();
@@ -281,7 +283,7 @@ async fn parallel_reads_and_deletions_wait_for_memory() {
     fixture.server.stop().await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn stalled_client_is_disconnected_and_named_when_another_waits() {
     let mut fixture = Fixture::start().await;
     let range = pb::RangeRequest { key: fixture.pairs[0].key.clone(), ..Default::default() };

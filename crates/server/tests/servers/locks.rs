@@ -16,7 +16,7 @@ use tonic::{Status, transport::Channel};
 use super::{
     TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs,
     proxy::{Cut, make_cuttable},
-    put_request, range_request, run, start_single, stop_all, until,
+    put_request, range_request, run, simulated_test, start_single, stop_all, until,
 };
 
 /// The clients that compete for the lock called "name". Each is identified by its lease id.
@@ -80,7 +80,7 @@ async fn start(directory: &TempDir, cut: &Cut) -> (Vec<Server>, Vec<ServerConfig
 
 /// A client waits at a server that gets partitioned, cancels, and acquires the lock through another
 /// server. When the partition heals, the first server must not release the lock.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn partitioned_server_does_not_release_a_held_lock() {
     let directory = tempfile::tempdir().unwrap();
     let partition = Cut::new(false);

@@ -25,6 +25,7 @@ mod startup;
 mod tls;
 mod tracing;
 mod uncommitted_membership;
+mod virtual_time;
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -43,6 +44,8 @@ use tokio::{
     net::TcpStream,
 };
 use tonic::{Request, transport::Channel};
+
+use self::virtual_time::simulated_test;
 
 /// Configures a single server with its data in the subdirectory `data`.
 fn single_config(directory: &Path) -> ServerConfig {

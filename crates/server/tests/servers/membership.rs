@@ -30,7 +30,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
     apply, bounded_test, channel, cluster_configs, free_address, http_get, put_request,
-    range_request, soon, stop_all, until,
+    range_request, simulated_test, soon, stop_all, until,
 };
 
 /// Transient errors during membership changes.
@@ -325,7 +325,7 @@ async fn joining_server_resumes_after_restart() {
 
 /// A joined server that has not reached any peer must not serve an empty store. It still reports
 /// itself live, because a restart would not help.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn isolated_new_server_does_not_serve_an_empty_store() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
@@ -356,7 +356,7 @@ async fn isolated_new_server_does_not_serve_an_empty_store() {
 }
 
 /// A server that is slow to catch up sends clients to other servers, but still reports its status.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn catching_up_server_rejects_clients() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
@@ -400,7 +400,7 @@ async fn a_learner_serves_writes_and_reads() {
 }
 
 /// A server that was removed while down learns of its removal on every later start.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn removed_server_exits_after_restart() {
     let mut fleet = Fleet::start(3).await;
     let gone = fleet.leader().await;
@@ -424,7 +424,7 @@ async fn removed_server_exits_after_restart() {
 
 /// Two of the three initial members are removed and restarted on empty disks with their usual
 /// settings. As a majority of the initial members, they could otherwise found a second cluster.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn removed_founders_with_empty_disks_exit() {
     let mut fleet = Fleet::start(3).await;
     for id in [2, 3] {
@@ -476,7 +476,7 @@ async fn server_with_stale_membership_is_contacted() {
 
 /// A stopping leader transfers leadership, so another server leads as soon as it exits. Otherwise
 /// leader leases would delay the election by an election timeout.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn stopping_leader_transfers_leadership() {
     let election_timeout = Duration::from_secs(4);
     let mut fleet = Fleet::start_with(3, |config| ServerConfig {

@@ -5,11 +5,7 @@ mod audit;
 mod link;
 mod phases;
 
-use std::{
-    path::Path,
-    sync::LazyLock,
-    time::{Duration, Instant},
-};
+use std::{path::Path, sync::LazyLock, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::{Stream, StreamExt as _, stream};
@@ -32,7 +28,7 @@ use tonic_prost::ProstCodec;
 
 use super::{
     TEST_TIME_MAX, apply, bounded_test, cluster_configs, connect, http_get, put_request,
-    range_request, run, soon, stop_all, until, watch_request, with_token,
+    range_request, run, simulated_test, soon, stop_all, watch_request, with_token,
 };
 
 async fn start(count: u64) -> (Vec<Server>, TempDir) {
@@ -266,26 +262,19 @@ async fn token_is_valid_on_every_server_until_password_changes() {
 }
 
 /// A token kept in use at one server stays valid at another.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn token_use_extends_its_life_on_every_server() {
     let time_to_live = Duration::from_secs(3);
     let (servers, _directory) =
         start_with(2, |config, _| config.auth_token_ttl = time_to_live).await;
     prepare(&servers[0]).await;
     let range = encoded(json!({ "key": "@a1" }));
-    // On a busy machine the token may expire between two calls, so retry with a new one.
-    loop {
-        let user = login(&servers[0], "u").await;
-        let given = Instant::now();
-        until(async || {
-            call(&servers[0], "kv/range", &range, &user).await;
-            given.elapsed() > time_to_live
-        })
-        .await;
-        if outcome(&call(&servers[1], "kv/range", &range, &user).await) == "ok" {
-            break;
-        }
+    let user = login(&servers[0], "u").await;
+    for _ in 0..6 {
+        call_ok(&servers[0], "kv/range", range.clone(), &user).await;
+        tokio::time::sleep(time_to_live / 4).await;
     }
+    call_ok(&servers[1], "kv/range", range, &user).await;
     stop_all(servers).await;
 }
 
@@ -333,7 +322,7 @@ async fn password_change_invalidates_jwt() {
     stop_all(servers).await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn expired_token_is_rejected_on_open_streams() {
     tokio::join!(outlive_a_token(true), outlive_a_token(false));
 }

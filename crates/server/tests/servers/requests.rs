@@ -33,7 +33,7 @@ use tonic_health::{
 
 use super::{
     TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, connect, http_get, put_request,
-    range_request, run, single_config, soon, until, watch_request, with_token,
+    range_request, run, simulated_test, single_config, soon, until, watch_request, with_token,
 };
 
 /// Starts only the first server of a cluster of `size`.
@@ -54,7 +54,7 @@ fn put(value: &str) -> PutRequest {
     put_request("k", value)
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn require_leader_and_deadlines_are_respected_without_leader() {
     let (server, url, _directory) = start(2).await;
     let mut kv = KvClient::connect(url.clone()).await.unwrap();
@@ -89,7 +89,7 @@ async fn require_leader_and_deadlines_are_respected_without_leader() {
 
 /// A server that has long been without a leader fails lease calls quickly, so that clients have
 /// time to try another server before their leases expire.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn lease_calls_fail_fast_after_long_leader_loss() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = cluster_configs(directory.path(), 2).remove(0);
@@ -136,7 +136,7 @@ async fn keep_alive_until_refused(leases: &mut LeaseClient<Channel>) {
 }
 
 /// As in etcd, the rejection replaces the response headers, so no timer precedes it.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn new_streams_that_require_a_leader_are_rejected_without_one() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 2);
@@ -164,7 +164,7 @@ async fn new_streams_that_require_a_leader_are_rejected_without_one() {
 }
 
 /// etcd's clients cancel a watch after "no leader", which a starting etcd never sends.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn server_that_never_had_a_leader_rejects_a_watch_with_a_retryable_error() {
     let (server, url, _directory) = start(2).await;
     keep_alive_until_refused(&mut LeaseClient::connect(url.clone()).await.unwrap()).await;
@@ -175,7 +175,7 @@ async fn server_that_never_had_a_leader_rejects_a_watch_with_a_retryable_error()
     server.stop().await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn readiness_probe_does_not_wait_for_an_overdue_leader() {
     let directory = tempfile::tempdir().unwrap();
     let mut config = cluster_configs(directory.path(), 2).remove(0);

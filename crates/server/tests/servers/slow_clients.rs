@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{
-    apply, bounded_test, connect, http_get, put_request, single_config, start_single, until,
+    apply, connect, http_get, put_request, simulated_test, single_config, start_single, until,
 };
 
 const DATA: u8 = 0;
@@ -72,7 +72,7 @@ async fn start_with_pings(interval: &str) -> (Server, TempDir) {
     (server.await.unwrap(), directory)
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn request_data_counts_as_the_answer_to_a_ping() {
     let (server, _directory) = start_with_pings("1s").await;
     let mut upload = Upload::begin(&server).await;
@@ -87,7 +87,7 @@ async fn request_data_counts_as_the_answer_to_a_ping() {
 }
 
 /// The client's own ping would queue behind its data, so it needs other frames.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn server_keeps_sending_frames_during_a_slow_upload() {
     let (server, _directory) = start_with_pings("0").await;
     let mut upload = Upload::begin(&server).await;
@@ -104,7 +104,7 @@ async fn server_keeps_sending_frames_during_a_slow_upload() {
     server.stop().await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn paused_backup_outlasts_stalled_clients_that_fill_the_pool() {
     let (server, _, _directory) = start_single(|it| it.limits.unread_size = 2 << 20).await;
     let mut kv = KvClient::new(connect(&server));

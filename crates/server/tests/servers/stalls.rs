@@ -18,8 +18,8 @@ use tokio::io::AsyncReadExt as _;
 use tonic::{Code, Status, Streaming};
 
 use super::{
-    TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, http_get, put_request,
-    range_request, read_all, run, run_all, send_http, soon, stop_all, until,
+    apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, read_all,
+    run, run_all, send_http, simulated_test, soon, stop_all, until,
 };
 
 async fn end_of<T>(mut responses: Streaming<T>) -> Status {
@@ -31,14 +31,10 @@ async fn end_of<T>(mut responses: Streaming<T>) -> Status {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn blocked_core_ends_all_streams_and_fails_readiness() {
-    tokio::time::timeout(TEST_TIME_MAX, block_the_core()).await.unwrap();
-}
-
 /// Blocks the core thread of a server by giving it a fatal-error handler that blocks. The handler
 /// runs on that thread when the server is removed from the cluster.
-async fn block_the_core() {
+#[apply(simulated_test)]
+async fn blocked_core_ends_all_streams_and_fails_readiness() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 3);
     let (release, released) = mpsc::channel::<()>();
@@ -97,6 +93,7 @@ async fn block_the_core() {
     stop_all(others.into_iter().chain([server])).await;
 }
 
+/// Runs in real time, because a simulation reports unlimited free space.
 #[apply(bounded_test)]
 async fn full_follower_steps_aside_without_an_alarm() {
     let directory = tempfile::tempdir().unwrap();

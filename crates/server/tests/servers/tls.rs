@@ -22,8 +22,8 @@ use tokio::{
 };
 
 use super::{
-    TEST_TIME_MAX, apply, bounded_test, cluster_configs, free_address, run, run_all, single_config,
-    stop_all, until,
+    TEST_TIME_MAX, apply, bounded_test, cluster_configs, free_address, run, run_all,
+    simulated_test, single_config, stop_all, until,
 };
 
 /// Timeout for a client that is expected to be rejected.
@@ -262,7 +262,7 @@ async fn certificate_authenticates_its_user() {
 }
 
 /// New certificates and a new CA take effect without a restart. Invalid files are ignored.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn certificates_are_renewed_while_the_server_runs() {
     let directory = tempfile::tempdir().unwrap();
     let old = Authority::new(directory.path(), "old");
@@ -312,7 +312,7 @@ async fn a_certificate_is_revoked_while_the_server_runs() {
     server.stop().await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn stalled_handshake_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let files = Authority::new(directory.path(), "ours").issue("server", 1, YEAR_FAR);

@@ -11,9 +11,9 @@ use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
 
 use super::{
-    TEST_TIME_MAX, channel, cluster_configs, http_get,
+    TEST_TIME_MAX, apply, channel, cluster_configs, http_get,
     proxy::{Cut, make_cuttable},
-    put_request, run, run_all, soon, stop_all, until,
+    put_request, run, run_all, simulated_test, soon, stop_all, until,
 };
 
 /// Usually long enough for a request to reach a partitioned leader. If not, the setup starts over.
@@ -91,54 +91,48 @@ async fn has_third_member(server: &Server) -> bool {
 
 /// When a new leader overwrites a membership change, the request fails at once with an unknown
 /// outcome, instead of timing out.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test)]
 async fn overwritten_change_fails_before_its_timeout() {
-    let test = async {
-        let Partitioned { directory: _directory, cut, mut configs, mut servers, removal } =
-            soon(async || append_uncommitted_removal(Some(TEST_TIME_MAX * 10)).await).await;
-        // Connect the other two directly, so that they elect a leader.
-        for at in [1, 2] {
-            servers[at].take().unwrap().stop().await;
+    let Partitioned { directory: _directory, cut, mut configs, mut servers, removal } =
+        soon(async || append_uncommitted_removal(Some(TEST_TIME_MAX * 10)).await).await;
+    // Connect the other two directly, so that they elect a leader.
+    for at in [1, 2] {
+        servers[at].take().unwrap().stop().await;
+    }
+    let direct = [1, 2].map(|at| configs[at].listen_peer.to_string());
+    for at in [1, 2] {
+        for (member, peer) in configs[at].members[1..].iter_mut().zip(&direct) {
+            member.peer.clone_from(peer);
         }
-        let direct = [1, 2].map(|at| configs[at].listen_peer.to_string());
-        for at in [1, 2] {
-            for (member, peer) in configs[at].members[1..].iter_mut().zip(&direct) {
-                member.peer.clone_from(peer);
-            }
-            servers[at] = Some(run(&configs[at]).await);
-        }
+        servers[at] = Some(run(&configs[at]).await);
+    }
 
-        make_leader(&servers, &configs, 2).await;
-        cut.send_replace(false);
-        // The request timeout exceeds the test's timeout, so this error must come from the
-        // overwritten entry.
-        let error = removal.await.unwrap().unwrap_err();
-        assert!(error.message().contains("previous leader failure"), "{error}");
-        stop_all(servers.into_iter().flatten()).await;
-    };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the test timed out");
+    make_leader(&servers, &configs, 2).await;
+    cut.send_replace(false);
+    // The request timeout exceeds the test's timeout, so this error must come from the
+    // overwritten entry.
+    let error = removal.await.unwrap().unwrap_err();
+    assert!(error.message().contains("previous leader failure"), "{error}");
+    stop_all(servers.into_iter().flatten()).await;
 }
 
 /// The leader of {1, 2, 3} appends the removal of 3 to its own log only, and stops. 3 becomes
 /// leader. When 1 restarts, its configuration excludes 3, and 2 is down.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[apply(simulated_test)]
 async fn leader_reaches_server_whose_configuration_excludes_it() {
-    let test = async {
-        let Partitioned { directory: _directory, cut, configs, mut servers, removal } =
-            soon(async || append_uncommitted_removal(None).await).await;
-        servers[0].take().unwrap().stop().await;
-        assert!(removal.await.unwrap().is_err(), "the removal cannot have reached a quorum");
-        cut.send_replace(false);
-        make_leader(&servers, &configs, 2).await;
-        servers[1].take().unwrap().stop().await;
-        servers[0] = Some(run(&configs[0]).await);
-        // With server 2 down, a quorum needs servers 1 and 3, although 1 does not consider 3 a
-        // member.
-        make_leader(&servers, &configs, 2).await;
-        let mut cluster = ClusterClient::new(channel(&configs[0]));
-        let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap();
-        assert_eq!(list.into_inner().members.len(), 3);
-        stop_all(servers.into_iter().flatten()).await;
-    };
-    tokio::time::timeout(TEST_TIME_MAX, test).await.expect("the test timed out");
+    let Partitioned { directory: _directory, cut, configs, mut servers, removal } =
+        soon(async || append_uncommitted_removal(None).await).await;
+    servers[0].take().unwrap().stop().await;
+    assert!(removal.await.unwrap().is_err(), "the removal cannot have reached a quorum");
+    cut.send_replace(false);
+    make_leader(&servers, &configs, 2).await;
+    servers[1].take().unwrap().stop().await;
+    servers[0] = Some(run(&configs[0]).await);
+    // With server 2 down, a quorum needs servers 1 and 3, although 1 does not consider 3 a
+    // member.
+    make_leader(&servers, &configs, 2).await;
+    let mut cluster = ClusterClient::new(channel(&configs[0]));
+    let list = cluster.member_list(MemberListRequest { linearizable: true }).await.unwrap();
+    assert_eq!(list.into_inner().members.len(), 3);
+    stop_all(servers.into_iter().flatten()).await;
 }

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use kvraft_server::ServerOptions;
 
 use super::*;
-use crate::{send_http, single_config};
+use crate::{send_http, single_config, until};
 
 /// The calls that are logged only if they are denied. A new call must be logged, or listed here.
 const UNAUDITED: &str = "lease/timetolive lease/leases lease/keepalive cluster/member/list \

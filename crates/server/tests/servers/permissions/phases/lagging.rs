@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::{LOAD_SIZE_BYTES, Scene, metric, restrict};
 use crate::{
-    TEST_TIME_MAX, apply, bounded_test, connect,
+    TEST_TIME_MAX, apply, connect,
     permissions::{call, call_ok, encoded, login, outcome, prepare, rows, use_jwt, watch},
-    put_request, run, soon, stop_all, until, watch_request, with_token,
+    put_request, run, simulated_test, soon, stop_all, until, watch_request, with_token,
 };
 
 /// Writes more than the throttled link carries in five minutes.
@@ -51,7 +51,7 @@ async fn cut_off(scene: &Scene, learner: &Server) {
     scene.link.throttle();
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn reconnected_server_serves_keep_alives_watches_and_serializable_reads() {
     let mut scene = Scene::new(false).await;
     scene.add_learner("").await;
@@ -81,7 +81,7 @@ async fn reconnected_server_serves_keep_alives_watches_and_serializable_reads() 
 }
 
 /// `auth enable` keeps the auth revision, and follows the backlog in the log.
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn reconnected_server_that_misses_auth_enable_serves_no_keys() {
     let mut scene = Scene::new(false).await;
     scene.add_learner("").await;
@@ -101,12 +101,12 @@ async fn reconnected_server_that_misses_auth_enable_serves_no_keys() {
     assert_lags_and_stop(scene, learner).await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn restarted_server_has_the_leader_check_simple_tokens() {
     check_lease_calls_after_a_restart(Scene::new(false).await).await;
 }
 
-#[apply(bounded_test)]
+#[apply(simulated_test)]
 async fn restarted_server_that_needs_a_snapshot_has_the_leader_check_json_web_tokens() {
     let scene = Scene::with(true, |config, directory| use_jwt(config, directory, TEST_TIME_MAX));
     check_lease_calls_after_a_restart(scene.await).await;
