@@ -3,7 +3,9 @@
 //! One build of `tests/support/hunt`, a thin wrapper around the simulator, contains all bugs behind
 //! [runtime switches](crate::planted::switches). Starting seeds are drawn at run time, because
 //! finding a bug from a hand-picked seed proves little. As a control, the same binary must pass on
-//! the same seeds with no bug enabled. Bugs in `server` are left to the module `chaos`.
+//! the same seeds with no bug enabled. Bugs in `server` are left to [`whole_servers`] and `chaos`.
+
+mod whole_servers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -64,7 +66,7 @@ pub(crate) struct BugOptions {
     /// Do not verify that the same seeds pass without a bug
     #[arg(long)]
     no_control: bool,
-    /// Skip the bugs that `kvraft chaos` searches for, which need one build each
+    /// Skip the search with real processes, which needs one build for each bug
     #[arg(long)]
     no_chaos: bool,
     /// Search with this build of `cargo xtask mutants`, which contains the planted bugs too
@@ -99,17 +101,26 @@ impl BugOptions {
 pub(crate) fn bugs(root: &Path, options: &BugOptions) -> Result<()> {
     let names = if options.classic { classic_bugs() } else { options.names.clone() };
     let mut bugs = planted(root, &names)?;
-    bugs.retain(|bug| bug.check.is_some() || bug.chaos_check.is_some());
+    bugs.retain(|bug| bug.check.is_some() || bug.needs_whole_servers());
     ensure!(!bugs.is_empty(), "only `cargo xtask model-check --planted` searches for these bugs");
-    bugs.retain(|bug| bug.check.is_some() || !options.no_chaos);
-    ensure!(!bugs.is_empty(), "only `kvraft chaos` searches for these bugs: remove --no-chaos");
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let from = options.from.unwrap_or_else(|| u64::from(now.subsec_nanos()));
     println!("to repeat this search: --from {from}");
-    let (simulated, real): (Vec<_>, Vec<_>) = bugs.into_iter().partition(|bug| bug.check.is_some());
-    let simulated = (!simulated.is_empty()).then(|| simulate(root, &simulated, options, from));
-    let real = (!real.is_empty()).then(|| find_bugs(root, &real, from));
-    simulated.into_iter().chain(real).collect()
+    let (core_bugs, mut server_bugs): (Vec<_>, Vec<_>) =
+        bugs.into_iter().partition(|bug| bug.check.is_some());
+    // A miss does not end the other searches.
+    let mut results = Vec::new();
+    if !core_bugs.is_empty() {
+        results.push(simulate(root, &core_bugs, options, from));
+    }
+    if !server_bugs.is_empty() {
+        results.push(whole_servers::search(root, &server_bugs, options, from));
+    }
+    server_bugs.retain(|bug| bug.chaos_check.is_some());
+    if !server_bugs.is_empty() && !options.no_chaos {
+        results.push(find_bugs(root, &server_bugs, from));
+    }
+    results.into_iter().collect()
 }
 
 fn build(root: &Path, bugs: &[Bug]) -> Result<PathBuf> {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::break_raft::{BreakRaftOptions, break_raft};
 use crate::browser_tests::{self, browser_tests};
@@ -16,7 +16,7 @@ use crate::damage::{DamageOptions, damage};
 use crate::determinism::determinism;
 use crate::memory::{MemoryOptions, check_memory};
 use crate::repeat::{RepeatOptions, repeat};
-use crate::run::{Step, build_debug, cargo, run, run_all_steps};
+use crate::run::{Step, build_debug, cargo, output, run, run_all_steps};
 use crate::site::recordings::{RecordingOptions, recordings};
 use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
@@ -96,7 +96,8 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
 fn simulate_whole_servers(root: &Path, first: u64) -> Result<()> {
     let mut sweep = cargo(root);
     sweep.args(["test", "--workspace", "--test", "simulated", "under_random_faults"]);
-    run(sweep.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + WHOLE_SEED_COUNT)))?;
+    sweep.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + WHOLE_SEED_COUNT));
+    ensure!(!output(&mut sweep)?.contains("running 0 tests"), "the swept tests were renamed");
     // The example starts from the workspace's versions of all libraries.
     std::fs::copy(root.join("Cargo.lock"), root.join("tests/conformance/rust/Cargo.lock"))?;
     run(cargo(root).args(["test", "--manifest-path", "tests/conformance/rust/Cargo.toml"]))

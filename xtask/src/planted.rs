@@ -23,8 +23,10 @@ pub(crate) struct Bug {
     pub(crate) check: Option<String>,
     /// The rule of the model checker that must find it.
     pub(crate) rule: Option<String>,
-    /// The check of `kvraft chaos` that must find it.
+    /// The check of `kvraft chaos` that must find it, in real and in virtual time.
     pub(crate) chaos_check: Option<String>,
+    /// The test in virtual time that must fail.
+    pub(crate) test: Option<String>,
 }
 
 impl Bug {
@@ -36,11 +38,16 @@ impl Bug {
         let check = value("check: ");
         let rule = value("model: ");
         let chaos_check = value("chaos: ");
+        let test = value("test: ");
         ensure!(
-            check.is_some() || rule.is_some() || chaos_check.is_some(),
-            "{name}: the header has no 'check:', 'model:' or 'chaos:' line"
+            check.is_some() || rule.is_some() || chaos_check.is_some() || test.is_some(),
+            "{name}: the header has no 'check:', 'model:', 'chaos:' or 'test:' line"
         );
-        Ok(Self { name, patch: patch.to_path_buf(), check, rule, chaos_check })
+        Ok(Self { name, patch: patch.to_path_buf(), check, rule, chaos_check, test })
+    }
+
+    pub(crate) fn needs_whole_servers(&self) -> bool {
+        self.chaos_check.is_some() || self.test.is_some()
     }
 
     /// Applies the patch to the files in `folder`.

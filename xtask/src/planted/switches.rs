@@ -51,9 +51,24 @@ struct Variant<'a> {
 impl<'a> Switches<'a> {
     /// Merges the bugs that have a `check:` line. Also returns those that cannot be merged.
     pub(crate) fn of_bugs(root: &'a Path, bugs: &'a [Bug]) -> (Self, BTreeMap<String, Error>) {
+        Self::merge(root, bugs.iter().filter(|bug| bug.check.is_some()))
+    }
+
+    /// Like [`Self::of_bugs`], for the bugs that need whole servers.
+    pub(crate) fn of_server_bugs(
+        root: &'a Path,
+        bugs: &'a [Bug],
+    ) -> (Self, BTreeMap<String, Error>) {
+        Self::merge(root, bugs.iter().filter(|bug| bug.needs_whole_servers()))
+    }
+
+    fn merge(
+        root: &'a Path,
+        bugs: impl Iterator<Item = &'a Bug>,
+    ) -> (Self, BTreeMap<String, Error>) {
         let mut switches = Self { root, variants: [(SWITCH_PATH.to_owned(), Vec::new())].into() };
         let mut rejected = BTreeMap::new();
-        for bug in bugs.iter().filter(|bug| bug.check.is_some()) {
+        for bug in bugs {
             if let Err(error) = switches.add_patch(bug) {
                 switches.remove(&bug.name);
                 rejected.insert(bug.name.clone(), error);
@@ -247,6 +262,14 @@ fn opaque() -> impl Copy {
     3
 }
 ";
+
+    #[test]
+    fn every_server_patch_can_be_merged() {
+        let root = workspace_root();
+        let bugs = planted(&root, &[]).unwrap();
+        let (_, rejected) = Switches::of_server_bugs(&root, &bugs);
+        assert!(rejected.is_empty(), "{rejected:?}");
+    }
 
     #[test]
     fn every_simulator_patch_can_be_merged() {
