@@ -52,8 +52,8 @@ fn main() {
             let report = run(seed, choices);
             let took = began.elapsed().as_secs_f64();
             assert_clean(name, &report);
-            events = events + report.event_count;
-            operations = operations + report.operation_count;
+            events += report.event_count;
+            operations += report.operation_count;
             seconds += took;
             speeds.push(report.virtual_time.as_secs_f64() / took);
         }

@@ -286,7 +286,7 @@ impl Model {
             let keys = self.keys.of_lease(*lease, state.revision);
             let Some(left) = room_bytes.checked_sub(deletion_cost(keys.iter())) else { continue };
             room_bytes = left;
-            count = count + 1;
+            count += 1;
             keys.iter().for_each(|key| self.keys.delete(key, state.revision + 1));
             Arc::make_mut(&mut state.leases).remove(lease);
         }

@@ -75,7 +75,7 @@ impl Pages {
                 Some(page) => piece.copy_from_slice(&page[start..start + count]),
                 None => piece.fill(0),
             }
-            at = at + count;
+            at += count;
             rest = after;
         }
         true
@@ -104,7 +104,7 @@ impl Pages {
             let start = at % PAGE_SIZE_BYTES;
             let (piece, after) = rest.split_at(rest.len().min(PAGE_SIZE_BYTES - start));
             write_piece(&mut self.places[at / PAGE_SIZE_BYTES], start, piece);
-            at = at + piece.len();
+            at += piece.len();
             rest = after;
         }
     }

@@ -95,8 +95,8 @@ fn damage_to_checkpointed_entries_loses_nothing() {
         let is_whole = attested <= last.index;
         assert_eq!(tail.len() == log[11..].len(), is_whole, "{context}: {last}, {attested}");
         assert!(is_whole || !covered.iter().any(|path| context.starts_with(path)), "{context}");
-        whole = whole + u64::from(is_whole);
-        incomplete = incomplete + u64::from(!is_whole);
+        whole += u64::from(is_whole);
+        incomplete += u64::from(!is_whole);
         if (whole + incomplete) % 8 != 0 {
             return;
         }
