@@ -18,7 +18,11 @@ mod kv;
 mod tracked;
 mod txn_size;
 
-use std::{convert::Infallible, pin::pin, sync::Arc};
+use std::{
+    convert::Infallible,
+    pin::{Pin, pin},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use futures::stream;
@@ -83,6 +87,13 @@ enum Payload {
     Encoded(Bytes),
     /// A stream of such messages.
     Stream(Body),
+}
+
+/// Like `Box::pin`, but allocates first, so that the compiler can omit a copy of the future. The
+/// future of a call has kilobytes of state, of which most calls touch little.
+pub(super) fn box_in_place<F>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
+    let place = Box::new_uninit();
+    Box::into_pin(Box::write(place, create()))
 }
 
 impl Dispatcher {

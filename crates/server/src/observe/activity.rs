@@ -23,7 +23,7 @@ use kvraft_proto::kvraft::v1::{Change, ChangesRequest, TopResponse};
 use kvraft_replica::{MemoryBudget, MemoryShare};
 use parking_lot::Mutex;
 
-pub(crate) use self::changes::Changed;
+pub(crate) use self::changes::{Changed, Write};
 use self::{changes::Changes, ranking::Ranking};
 
 /// Maximum number of folders (key prefixes), and of clients, tracked at a time.
@@ -101,9 +101,11 @@ impl Activity {
     }
 
     /// Records changes, evicting the oldest.
-    pub(crate) fn record_changes(&self, changes: impl IntoIterator<Item = Changed>) {
+    pub(crate) fn record_changes(&self, write: &Write<'_>, changes: &[Changed]) {
         let mut known = self.changes.lock();
-        changes.into_iter().for_each(|change| known.add(change));
+        for change in changes {
+            known.add(write, change);
+        }
     }
 
     /// Returns the busiest folders and clients.

@@ -17,7 +17,7 @@ use crate::{
         message::plain_content,
     },
     observe::{
-        activity::{Access, Changed},
+        activity::{Access, Changed, Write},
         audit::Record,
     },
 };
@@ -61,26 +61,20 @@ impl Dispatcher {
     }
 
     /// Records the keys that the current caller has changed, for `kvraft who` and the audit log.
-    pub(super) fn record_changes(
-        &self,
-        header: Option<pb::ResponseHeader>,
-        changes: impl IntoIterator<Item = Changed> + AsRef<[Changed]>,
-    ) {
-        audit::note_changes(changes.as_ref());
+    pub(super) fn record_changes(&self, header: Option<pb::ResponseHeader>, changes: &[Changed]) {
+        audit::note_changes(changes);
         let state = self.state();
         // Record no user while authentication is disabled, because the name that the caller claims
         // is then unverified.
         let is_verified = state.edge.gate.auth_status().is_some_and(|status| status.enabled);
         let user = if is_verified { state.tokens.user(&Caller::current()) } else { Bytes::new() };
-        let revision = header.unwrap_or_default().revision;
-        let time_ms = crate::os::wall_ms();
-        state.edge.metrics.activity.record_changes(changes.into_iter().map(|change| Changed {
-            revision,
-            time_ms,
-            client: Arc::clone(self.client.address()),
-            user: user.clone(),
-            ..change
-        }));
+        let write = Write {
+            revision: header.unwrap_or_default().revision,
+            time_ms: crate::os::wall_ms(),
+            client: self.client.address(),
+            user: &user,
+        };
+        state.edge.metrics.activity.record_changes(&write, changes);
     }
 }
 
@@ -106,15 +100,12 @@ fn main_txn_key(txn: &pb::TxnRequest) -> Option<(Access, &[u8])> {
     keys.min_by_key(|(access, _)| *access == Access::Read)
 }
 
-// Keys are copied, because a slice would keep the whole request in memory.
-
 pub(super) fn put_change(put: &pb::PutRequest) -> Changed {
-    Changed { key: Bytes::copy_from_slice(&put.key), ..Changed::default() }
+    Changed { key: put.key.clone(), ..Changed::default() }
 }
 
 pub(super) fn delete_change(delete: &pb::DeleteRangeRequest) -> Changed {
-    let [key, range_end] = [&delete.key, &delete.range_end].map(|it| Bytes::copy_from_slice(it));
-    Changed { key, range_end, is_delete: true, ..Changed::default() }
+    Changed { key: delete.key.clone(), range_end: delete.range_end.clone(), is_delete: true }
 }
 
 /// The changes that a transaction, or one of its operations, may make.

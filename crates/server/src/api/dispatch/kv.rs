@@ -11,7 +11,7 @@ use kvraft_proto::{
 use prost::Message;
 use tonic::{Extensions, Request, Status, codegen::http::HeaderMap, metadata::MetadataMap};
 
-use super::{Dispatcher, Reply, activity, txn_size};
+use super::{Dispatcher, Reply, activity, box_in_place, txn_size};
 use crate::{
     api::{
         message::{grpc_response, put_prefix},
@@ -73,18 +73,20 @@ impl Dispatcher {
     ) -> Result<Reply, Status> {
         let service = &self.service;
         match request {
-            KvRequest::Range(range) => encode(service.range(wrap(range, headers)).await?),
+            KvRequest::Range(range) => {
+                encode(box_in_place(|| service.serve_range(wrap(range, headers))).await?)
+            }
             KvRequest::Put(put) => {
                 let change = activity::put_change(&put);
-                let response = service.put(wrap(put, headers)).await?;
-                self.record_changes(response.get_ref().header, [change]);
+                let response = box_in_place(|| service.serve_put(wrap(put, headers))).await?;
+                self.record_changes(response.get_ref().header, &[change]);
                 encode(response)
             }
             KvRequest::DeleteRange(delete) => {
                 let change = activity::delete_change(&delete);
                 let response = service.delete_range(wrap(delete, headers)).await?;
                 if response.get_ref().deleted > 0 {
-                    self.record_changes(response.get_ref().header, [change]);
+                    self.record_changes(response.get_ref().header, &[change]);
                 }
                 encode(response)
             }
@@ -94,7 +96,7 @@ impl Dispatcher {
                 let response = service.txn(wrap(txn, headers)).await?;
                 possible.resolve(response.get_ref(), &mut changes);
                 if !changes.is_empty() {
-                    self.record_changes(response.get_ref().header, changes);
+                    self.record_changes(response.get_ref().header, &changes);
                 }
                 encode(response)
             }

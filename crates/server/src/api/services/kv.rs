@@ -20,9 +20,12 @@ use crate::{
     runtime::driver::TableRequest,
 };
 
-#[tonic::async_trait]
-impl Kv for Service {
-    async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
+// The dispatcher calls the most frequent methods without the trait, which would copy their futures.
+impl Service {
+    pub(crate) async fn serve_range(
+        &self,
+        request: GrpcRequest<pb::RangeRequest>,
+    ) -> GrpcResult<pb::RangeResponse> {
         let (metadata, _, range) = request.into_parts();
         let is_single_key = range.range_end.is_empty();
         let tracer = if is_single_key { self.0.edge.tracer.as_deref() } else { None };
@@ -55,17 +58,10 @@ impl Kv for Service {
         Ok(with_token(Delivery::Whole(reservation).respond(response), token))
     }
 
-    async fn range_stream(
+    pub(crate) async fn serve_put(
         &self,
-        request: GrpcRequest<pb::RangeRequest>,
-    ) -> GrpcResult<BoxStream<pb::RangeStreamResponse>> {
-        // The dispatcher replaces this empty body with the parts; see `RangeParts`.
-        let mut response = tonic::Response::new(futures::stream::empty().boxed());
-        response.extensions_mut().insert(self.stream_range(request)?);
-        Ok(response)
-    }
-
-    async fn put(&self, request: GrpcRequest<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
+        request: GrpcRequest<pb::PutRequest>,
+    ) -> GrpcResult<pb::PutResponse> {
         let session = session_of(request.metadata())?;
         let (metadata, _, put) = request.into_parts();
         let size_bytes = put.encoded_len();
@@ -82,6 +78,27 @@ impl Kv for Service {
         });
         let response = convert::put_response(response, header);
         Ok(with_token(delivery.respond(response), token))
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for Service {
+    async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
+        self.serve_range(request).await
+    }
+
+    async fn range_stream(
+        &self,
+        request: GrpcRequest<pb::RangeRequest>,
+    ) -> GrpcResult<BoxStream<pb::RangeStreamResponse>> {
+        // The dispatcher replaces this empty body with the parts; see `RangeParts`.
+        let mut response = tonic::Response::new(futures::stream::empty().boxed());
+        response.extensions_mut().insert(self.stream_range(request)?);
+        Ok(response)
+    }
+
+    async fn put(&self, request: GrpcRequest<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
+        self.serve_put(request).await
     }
 
     async fn delete_range(

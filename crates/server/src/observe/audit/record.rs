@@ -68,6 +68,10 @@ impl Record {
     pub(crate) fn add_key(&mut self, operation: Operation, key: &Bytes, range_end: &Bytes) {
         let key = key.clone();
         let range_end = range_end.clone();
+        if self.keys.is_empty() {
+            // Most requests have one key, but the first `push` would allocate room for four.
+            self.keys.reserve_exact(1);
+        }
         self.keys.push(KeyAccess { operation, key, range_end, is_changed: false });
     }
 

@@ -5,7 +5,7 @@
 //! together share one write. Lease keep-alives run in that task too. Other requests get a task
 //! each; see [`streamed`].
 
-use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
+use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     api::{
-        dispatch::{Dispatcher, KvMethod, Reply},
+        dispatch::{Dispatcher, KvMethod, Reply, box_in_place},
         message::{GRPC_ENCODING, ok_trailers},
         transport::{Endpoint, is_grpc, socket_meter::SocketMeter},
     },
@@ -101,7 +101,8 @@ pub(super) async fn serve(
                 let (request, respond) = accepted?;
                 let request = request.map(RequestBody::new);
                 if is_served_inline(&request) {
-                    calls.push(serve_inline(&endpoint.dispatcher, request, respond));
+                    let call = || serve_inline(&endpoint.dispatcher, request, respond);
+                    calls.push(box_in_place(call));
                 } else if request.uri().path() == "/etcdserverpb.Lease/LeaseKeepAlive" {
                     lease_streams.push(streamed::serve(endpoint.clone(), request, respond));
                 } else {
@@ -163,9 +164,11 @@ async fn serve_inline(
     request: Request<RequestBody>,
     mut respond: SendResponse<Bytes>,
 ) {
+    // Pinned here, because `select!` would copy the future.
+    let dispatching = pin!(dispatcher.dispatch(request, dispatcher.new_permit()));
     let reply = tokio::select! {
         biased;
-        reply = dispatcher.dispatch(request, dispatcher.new_permit()) => reply,
+        reply = dispatching => reply,
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
     // An error means that the client has disconnected.
