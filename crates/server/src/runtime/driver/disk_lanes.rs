@@ -26,6 +26,9 @@ use self::{table_queue::TableQueue, upkeep_timer::UpkeepTimer};
 use super::{Clock, CoreIn, inbox::CoreInbox, quota_warning::QuotaWarning};
 use crate::runtime::edge::ServerEdge;
 
+/// A journal batch with this many entries indicates concurrent writers.
+const SHARED_BATCH_ENTRY_COUNT: usize = 4;
+
 /// How often the table checks whether responses in progress still need compacted records.
 const PIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -93,16 +96,23 @@ pub(super) fn run_journal(
     let mut inbox = Vec::new();
     let mut outputs = Vec::new();
     let mut is_running = true;
+    let mut last_entry_count = 0;
     while is_running {
         let Ok(first) = inputs.recv() else {
             return;
         };
+        // Many clients are writing. If all CPUs are busy, the waiting threads add their writes to
+        // this batch, which saves syncs. With an idle CPU, this returns at once.
+        if last_entry_count >= SHARED_BATCH_ENTRY_COUNT {
+            std::thread::yield_now();
+        }
         for message in std::iter::once(first).chain(inputs.try_iter()) {
             match message {
                 JournalMsg::In(input) => inbox.push(input),
                 JournalMsg::Stop => is_running = false,
             }
         }
+        last_entry_count = inbox.iter().map(entry_count).sum();
         let began = StdInstant::now();
         lane.persist(&mut inbox, &mut outputs);
         if outputs.iter().any(|output| matches!(output, LaneOutput::Node(NodeIn::Durable(_)))) {
@@ -114,6 +124,13 @@ pub(super) fn run_journal(
         if !outputs.is_empty() {
             host.route(&mut outputs);
         }
+    }
+}
+
+fn entry_count(input: &JournalIn) -> usize {
+    match input {
+        JournalIn::Write(write) => write.entries.len(),
+        _ => 0,
     }
 }
 
