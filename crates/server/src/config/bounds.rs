@@ -189,8 +189,9 @@ impl Limits {
             return Err(limit_error("snapshot-rate", self.snapshot_rate, text));
         }
         if self.watch_progress_notify_interval < PROGRESS_INTERVAL_MIN {
-            let text = "is too short: at least 100ms";
-            return Err(limit_error("watch-progress-notify-interval", 0, text));
+            let millis = u64::from(self.watch_progress_notify_interval.subsec_millis());
+            let text = "ms is too short: at least 100ms";
+            return Err(limit_error("watch-progress-notify-interval", millis, text));
         }
         if self.checkpoint_interval.is_zero() {
             return Err(limit_error("checkpoint-interval", 0, "is too short: at least 1ms"));

@@ -195,6 +195,10 @@ fn errors_name_the_key() {
         (format!("request-timeout = true\n{SMALLEST}"), "request-timeout = true"),
         (format!("{SMALLEST}[limits]\nappend-size = 0"), "limits.append-size = 0"),
         (format!("{SMALLEST}[limits]\njournal-segment-size = 5"), "limits.journal-segment-size"),
+        (
+            format!("{SMALLEST}[limits]\nwatch-progress-notify-interval = \"50ms\""),
+            "limits.watch-progress-notify-interval = 50 ms is too short",
+        ),
         (format!("{SMALLEST}[limits]\nretain = 5"), "unknown field `retain`"),
         (SMALLEST.replace("\"data\"", "“data”"), "U+201C: did you mean a straight quote?"),
         (SMALLEST.replace("data-dir =", "data-dir\u{a0}="), "U+00A0: did you mean a plain space?"),
