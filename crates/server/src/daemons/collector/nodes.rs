@@ -92,7 +92,7 @@ impl Nodes {
     }
 
     /// Accepts records from a node. Returns the new ones, with placeholders for lost records, and
-    /// the highest accepted sequence number.
+    /// the highest accepted sequence number. If any record is invalid, none is accepted.
     pub(super) fn append(
         &mut self,
         identity: &str,
@@ -103,16 +103,18 @@ impl Nodes {
         if node.session != session {
             return Err(invalid_data(REPLACED));
         }
-        let mut batch = Vec::with_capacity(records.len());
-        for record in records {
+        for record in &records {
             if *record.identity != *identity {
                 return Err(invalid_data("record belongs to another node"));
             }
-            let own = record.own();
-            let last = node.clock.get(identity);
-            if own == 0 || own == u64::MAX {
+            if matches!(record.own(), 0 | u64::MAX) {
                 return Err(invalid_data("invalid record number"));
             }
+        }
+        let mut batch = Vec::with_capacity(records.len());
+        for record in records {
+            let own = record.own();
+            let last = node.clock.get(identity);
             // A node repeats its unacknowledged records after a reconnect.
             if own <= last {
                 continue;
@@ -176,6 +178,20 @@ mod tests {
         let sent = (0..200).map(|n| record(1 + 1000 * n)).collect();
         let (batch, own) = nodes.append("a", session, sent).unwrap();
         assert_eq!((batch.len(), own), (200 + 5 * 999, 199_001));
+    }
+
+    #[test]
+    fn valid_records_of_a_rejected_batch_can_be_sent_again() {
+        let mut nodes = Nodes::default();
+        let (session, _) = nodes.register("a").unwrap();
+        let valid = Tracer::new("a").create_trace(1);
+        let foreign = Tracer::new("b").create_trace(2);
+        nodes.append("a", session, vec![valid.clone(), foreign]).unwrap_err();
+
+        let (session, clock) = nodes.register("a").unwrap();
+        assert_eq!(clock.get("a"), 0);
+        let (batch, _) = nodes.append("a", session, vec![valid.clone()]).unwrap();
+        assert_eq!(batch, [valid]);
     }
 
     /// Missing records get placeholders only once their node has disconnected and cannot send them.
