@@ -29,6 +29,8 @@ pub(super) struct Changes {
     entries: VecDeque<Entry>,
     /// The texts of all entries, in the same order. One buffer saves allocations in every write.
     texts: VecDeque<u8>,
+    /// The limit for the contents of both queues. Neither shrinks, so their capacities can add up
+    /// to twice the limit if the size of the keys changes.
     size_bytes_max: usize,
 }
 
