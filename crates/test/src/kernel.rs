@@ -124,14 +124,17 @@ fn enter<T>(call: impl FnOnce(&mut Kernel, ThreadId) -> T) -> Option<T> {
     Some(result)
 }
 
-fn run_next(mut kernel: MutexGuard<'_, Kernel>) {
+/// Returns `None` after the run, and in a deadlock, which [`run`] reports as a stall.
+fn choose_next(mut kernel: MutexGuard<'_, Kernel>) -> Option<Arc<Gate>> {
     if kernel.processes.exit_status(ROOT).is_some() {
-        return ROOT_ENDED.notify_all();
+        ROOT_ENDED.notify_all();
+        return None;
     }
-    let next = kernel.scheduler.choose(interpose::find_readable);
-    drop(kernel);
-    // Without a next thread, all are deadlocked, which `run` reports as a stall.
-    if let Some(gate) = next {
+    kernel.scheduler.choose(interpose::find_readable)
+}
+
+fn run_next(kernel: MutexGuard<'_, Kernel>) {
+    if let Some(gate) = choose_next(kernel) {
         gate.open();
     }
 }
@@ -142,8 +145,15 @@ fn block(wait: Wait, timeout: Option<Duration>) -> Option<bool> {
     let thread = CURRENT.take()?;
     let mut kernel = lock_kernel();
     let gate = kernel.scheduler.suspend(thread, wait, timeout);
-    run_next(kernel);
-    gate.wait();
+    match choose_next(kernel) {
+        // The same thread continues, which needs no system call.
+        Some(next) if Arc::ptr_eq(&next, &gate) => {}
+        Some(next) => {
+            next.open();
+            gate.wait();
+        }
+        None => gate.wait(),
+    }
     let is_woken = lock_kernel().scheduler.resume(thread);
     CURRENT.set(Some(thread));
     Some(is_woken)
