@@ -70,23 +70,27 @@ fn lagging_member_keeps_leases_alive() {
         at 300ms isolate 3
         at 3s heal
         at 3s throttle s1 s3 20000 2000";
-    Simulation::new().repeat_only_failed_seeds().plan(plan).run(async |cluster| {
-        let leader = connect_to(&cluster.endpoints()[0]);
-        let lagging = connect_to(&cluster.endpoints()[2]);
-        leader.get("backlog").await?;
-        sleep(ELECTION_TIMEOUT).await;
-        for _ in 0..20 {
-            leader.put("backlog", vec![7; 20_000]).await?;
-        }
-        sleep(Duration::from_secs(5)).await;
-        let lease = leader.lease_grant(Duration::from_secs(2)).await?.id;
-        for _ in 0..6 {
-            assert!(lagging.lease_keep_alive(lease).await?.ttl > 0);
+    // The last read is stale on purpose.
+    Simulation::new().repeat_only_failed_seeds().allow("stale-read").plan(plan).run(
+        async |cluster| {
+            let leader = connect_to(&cluster.endpoints()[0]);
+            let lagging = connect_to(&cluster.endpoints()[2]);
+            leader.get("backlog").await?;
             sleep(ELECTION_TIMEOUT).await;
-        }
-        let read = RangeRequest { key: "backlog".into(), serializable: true, ..Default::default() };
-        let pairs = lagging.range(read).await?.kvs;
-        assert!(pairs.iter().all(|pair| pair.version < 20), "the member has caught up");
-        Ok(())
-    });
+            for _ in 0..20 {
+                leader.put("backlog", vec![7; 20_000]).await?;
+            }
+            sleep(Duration::from_secs(5)).await;
+            let lease = leader.lease_grant(Duration::from_secs(2)).await?.id;
+            for _ in 0..6 {
+                assert!(lagging.lease_keep_alive(lease).await?.ttl > 0);
+                sleep(ELECTION_TIMEOUT).await;
+            }
+            let read =
+                RangeRequest { key: "backlog".into(), serializable: true, ..Default::default() };
+            let pairs = lagging.range(read).await?.kvs;
+            assert!(pairs.iter().all(|pair| pair.version < 20), "the member has caught up");
+            Ok(())
+        },
+    );
 }
