@@ -53,9 +53,9 @@ const PART_SIZE_BYTES: usize = 28 * 1024;
 /// The stages pass the file on in pieces of this size, however large its values are.
 const PIECE_SIZE_BYTES: usize = 8 * PART_SIZE_BYTES;
 
-/// The number of pieces or parts that may wait between two stages. On a busy machine, they must
-/// keep the hash supplied while another stage waits for a CPU.
-const QUEUED_COUNT_MAX: usize = 8;
+/// The number of pieces or parts that may wait between two stages. Longer queues delay the
+/// other responses on the same connection.
+const QUEUED_COUNT_MAX: usize = 4;
 
 /// Maximum concurrent snapshot downloads. With two, a single slow client neither delays other
 /// backups nor is aborted because of them. Each download takes two threads and a few MiB of memory.
