@@ -71,7 +71,8 @@ impl Service {
         if gate.admit_for(need, self.0.driver.now()) == Admission::Serve {
             return Ok(());
         }
-        // Only an open stream ends when its leader is overdue.
+        // Without a leader, a stream opens at once, so that its `EndConditions` can end it. Each of
+        // its messages still waits for the gate.
         let is_stream = kind == CallKind::Events;
         if is_stream && !gate.has_leader() {
             return Ok(());
