@@ -98,6 +98,9 @@ fn simulate_whole_servers(root: &Path, first: u64) -> Result<()> {
     sweep.args(["test", "--workspace", "--test", "simulated", "under_random_faults"]);
     sweep.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + WHOLE_SEED_COUNT));
     ensure!(!output(&mut sweep)?.contains("running 0 tests"), "the swept tests were renamed");
+    let mut servers = cargo(root);
+    servers.args(["test", "--workspace", "--test", "servers"]);
+    run(servers.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + 5)))?;
     // The example starts from the workspace's versions of all libraries.
     std::fs::copy(root.join("Cargo.lock"), root.join("tests/conformance/rust/Cargo.lock"))?;
     run(cargo(root).args(["test", "--manifest-path", "tests/conformance/rust/Cargo.toml"]))

@@ -178,6 +178,9 @@ impl Search {
             if let Some(difference) = run.find_difference(&second)? {
                 return Ok(SeedResult::Diverged { runs: Box::new([run, second]), difference });
             }
+            if !second.outcome.failures.is_empty() {
+                return Ok(SeedResult::Failed(second));
+            }
         }
         Ok(if has_failed { SeedResult::Failed(run) } else { SeedResult::Passed(run) })
     }

@@ -1,7 +1,7 @@
 //! Runs a test in virtual time, where its sleeps take no time and its timeouts are exact.
 
-/// Like `bounded_test`, in virtual time. `KVRAFT_TEST_SEEDS=0..100` tries more schedules. On a system
-/// that `kvraft-test` does not support, the test runs in real time.
+/// Like `bounded_test`, in virtual time. `KVRAFT_TEST_SEEDS=0..100` tries more schedules. On a
+/// system that `kvraft-test` does not support, the test runs in real time.
 macro_rules! simulated_test {
     ($(#[$attribute:meta])* async fn $name:ident() { $($body:tt)* }) => {
         std::cfg_select! {
@@ -9,6 +9,7 @@ macro_rules! simulated_test {
                 target_os = "linux",
                 target_env = "gnu",
                 any(target_arch = "x86_64", target_arch = "aarch64"),
+                not(target_feature = "crt-static"),
             ) => {
                 $(#[$attribute])*
                 #[test]

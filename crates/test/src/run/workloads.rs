@@ -1,6 +1,16 @@
 //! The first simulated process, which runs the workload and judges it.
 
-use std::{cmp::Reverse, fs, io::Write as _, path::Path, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    fs,
+    io::Write as _,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::Result;
 use kvraft_chaos::{Ending, Plan, Report, Verdict, Violation, text};
@@ -67,11 +77,19 @@ async fn run_without_cluster(
     let mut file = log.open()?;
     // The trace has each line too, and reports a full disk.
     let output = Box::new(move |_, line: &str| drop(file.write_all(line.as_bytes())));
-    let pid = kernel::spawn("program", output, move || exit_code(program()))?;
+    let has_returned = Arc::new(AtomicBool::new(false));
+    let shared = Arc::clone(&has_returned);
+    let pid = kernel::spawn("program", output, move || {
+        let result = program();
+        shared.store(true, Ordering::Relaxed);
+        exit_code(result)
+    })?;
     let exit = timeout(time_max, spawn_blocking(move || kernel::wait(pid))).await;
     let mut outcome = Outcome { virtual_time: started.elapsed(), ..Outcome::default() };
     let failure = match exit.ok().transpose()? {
-        Some(Exit::Code(0)) => return Ok(outcome),
+        Some(Exit::Code(0)) if has_returned.load(Ordering::Relaxed) => return Ok(outcome),
+        // A removed server exits with 0, which would skip the program's remaining assertions.
+        Some(Exit::Code(0)) => "command-exited-early",
         Some(Exit::Code(_) | Exit::Killed) => "command-failed",
         Some(Exit::Panicked) => "command-panicked",
         None => "command-timed-out",

@@ -134,6 +134,12 @@ fn panic_fails_a_program_without_a_cluster() {
 }
 
 #[test]
+#[should_panic = "command-exited-early"]
+fn early_exit_fails_a_program_without_a_cluster() {
+    without_faults().run_without_cluster(async || std::process::exit(0));
+}
+
+#[test]
 #[should_panic = "command-timed-out"]
 fn deadlock_fails_a_program_without_a_cluster() {
     without_faults().run_without_cluster(async || std::future::pending().await);

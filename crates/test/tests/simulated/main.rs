@@ -1,6 +1,6 @@
 //! Tests of the simulation itself, and of servers and clients in virtual time.
 
-#![cfg(all(target_os = "linux", target_env = "gnu"))]
+#![cfg(all(target_os = "linux", target_env = "gnu", not(target_feature = "crt-static")))]
 #![cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
