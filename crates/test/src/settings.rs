@@ -129,7 +129,8 @@ impl Test {
 
     /// The command that runs only this test, in a new process.
     pub(crate) fn command(&self) -> Command {
-        let mut command = Command::new(&self.executable);
+        // A build during a sweep replaces the file, but this link keeps the running version.
+        let mut command = Command::new("/proc/self/exe");
         command.args(["--exact", &self.name, "--include-ignored", "--nocapture"]);
         command
     }
