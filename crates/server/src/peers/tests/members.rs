@@ -37,7 +37,7 @@ fn impatient(config: PeerConfig) -> PeerConfig {
 }
 
 /// A third server joins two busy ones. It can send and receive, and none of their frames is lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[kvraft_wait::apply(super::virtual_time::simulated_test)]
 async fn adding_a_peer_does_not_disturb_other_connections() {
     let (a, a_at) = listener();
     let (b, b_at) = listener();
@@ -202,7 +202,7 @@ async fn only_committed_removal_is_reported_in_the_dialers_protocol() {
     assert!(matches!(answer, Some(HelloResponse::Welcome { .. })), "{answer:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[kvraft_wait::apply(super::virtual_time::simulated_test)]
 async fn uncommitted_removal_keeps_connections_open() {
     let (a, a_at) = listener();
     let (b, b_at) = listener();
@@ -259,7 +259,7 @@ async fn advertised_address_is_dialed() {
 
 /// An unknown server, added while this one was down, is admitted temporarily and forgotten when it
 /// disconnects. It is rejected once its id is known to be removed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[kvraft_wait::apply(super::virtual_time::simulated_test)]
 async fn unknown_member_is_admitted_as_a_guest() {
     let (a, a_at) = listener();
     let (c, c_at) = listener();

@@ -24,6 +24,8 @@ mod lease;
 mod members;
 mod proxy;
 mod traffic;
+#[path = "../../../tests/servers/virtual_time.rs"]
+mod virtual_time;
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const A: MemberId = MemberId(1);

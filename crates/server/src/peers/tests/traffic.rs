@@ -148,7 +148,7 @@ async fn bulk_connection_sends_pongs_during_a_frame() {
 }
 
 /// A peer that does not read fills only its own bounded queue, and delays no other peer.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[kvraft_wait::apply(super::virtual_time::simulated_test)]
 async fn slow_peer_does_not_block_another() {
     let (a, a_at) = listener();
     let (b, b_at) = listener();
