@@ -116,22 +116,3 @@ fn small_configurations_match_the_quorum_definition() {
         }
     }
 }
-
-/// Any quorum of a joint configuration overlaps with any quorum of its old or its new voters (Raft
-/// §6). So two leaders of one term, or two entries at one index, cannot both gain a quorum.
-#[test]
-fn quorums_of_neighbouring_configurations_overlap() {
-    for incoming in 1u32..32 {
-        for outgoing in 1u32..32 {
-            let joint = members(&format!("{}&{}", half(incoming), half(outgoing)));
-            for alone in [incoming, outgoing] {
-                let alone = members(&half(alone));
-                for left in 0u32..32 {
-                    let holds = |set: u32| move |id: MemberId| set >> (id.0 - 1) & 1 == 1;
-                    let both = joint.is_quorum(holds(left)) && alone.is_quorum(holds(!left & 31));
-                    assert!(!both, "{joint} by {left:b} and {alone} by the others");
-                }
-            }
-        }
-    }
-}

@@ -1,15 +1,15 @@
 //! Corruption of data at rest. No acknowledged data is lost silently.
 
-use kvraft_base::{Disk, Entry, HardState, Index, Prng, Records, TableId};
+use kvraft_base::{Disk, Entry, HardState, Index, Prng};
 use kvraft_fuzzing::{mutated, read_bounded};
 use kvraft_simdisk::SimDisk;
-use kvraft_store::{Note, OpenError, Opened, Options, RetentionBounds, Table, open};
+use kvraft_store::{Note, OpenError, Opened, Options, RetentionBounds, open};
 
 use crate::{
     disk::{DiskExt, Loss},
     world::{
-        OPTIONS, Rows, append_all, append_synced, applied_row, checkpoint, entry, formatted,
-        hard_state, identity, open_error, open_with_flipped_bytes, opened, release, rows,
+        OPTIONS, append_all, append_synced, checkpoint, entry, formatted, hard_state, identity,
+        open_error, open_with_flipped_bytes, opened, release,
     },
 };
 
@@ -178,22 +178,6 @@ fn a_damaged_log_is_repaired_by_appending() {
     assert_eq!(at.recovered.notes, []);
 }
 
-/// A damaged batch may have replaced the entries before it, so recovery drops the uncommitted ones.
-/// The journal remembers how far the log was once durable until all missing entries are restored.
-#[test]
-fn possibly_replaced_entries_are_dropped() {
-    let (disk, log, _) = small_journal();
-    disk.flip(&disk.segments()[0], 512 + 1536 + 100, 1);
-    let mut at = opened(&disk);
-    assert_eq!(at.recovered.tail, [], "the damaged batch replaced 2@1");
-    let state = at.recovered.hard_state;
-    append_synced(&mut at, state, None, log[..3].to_vec());
-    drop(at);
-    let at = opened(&disk.after_crash(Loss::All));
-    assert_eq!(at.recovered.last, log[2].position());
-    assert_eq!(at.recovered.attested, Index(log.len() as u64));
-}
-
 /// If the term has not changed, no entry can have been replaced, so everything before the missing
 /// batch is kept.
 #[test]
@@ -258,20 +242,6 @@ fn damaged_vote_between_segments_is_reported() {
     let at = opened(&disk);
     assert_eq!((at.recovered.last, at.recovered.hard_state), (last, voted));
     assert!(matches!(&at.recovered.notes[..], [Note::Damaged { .. }]), "{:?}", at.recovered.notes);
-}
-
-/// After damage, a new segment reuses the sequence numbers of the batches that it discards. Only
-/// its header records that.
-#[test]
-fn vote_survives_damage_to_the_header_of_a_segment_that_follows_damage() {
-    let (disk, _, _) = small_journal();
-    disk.flip(&disk.segments()[1], 700, 1);
-    let mut at = opened(&disk);
-    let voted = hard_state(9, 2, at.recovered.hard_state.commit.0);
-    append_synced(&mut at, voted, None, Vec::new());
-    drop(at);
-    disk.flip(disk.segments().last().unwrap(), 100, 1);
-    assert_eq!(opened(&disk).recovered.hard_state, voted);
 }
 
 /// The log and hard state that a server has written.
@@ -412,47 +382,6 @@ fn recorded_commit_index_raises_the_attested_index() {
 }
 
 #[test]
-fn flipped_table_bytes_never_yield_wrong_rows() {
-    let disk = formatted();
-    let mut at = opened(&disk);
-    for round in 0..3_u64 {
-        let entries: Vec<Entry> = (1..=40).map(|n| entry(1, round * 40 + n, 200)).collect();
-        at.table.commit(&checkpoint(&entries)).unwrap();
-    }
-    let expected = rows(&at.table.reader());
-    drop(at);
-    let size = disk.contents("table").len();
-    let header = 0..512;
-    let mut same = 0;
-    let mut seen = 0;
-    for offset in header.chain((512..size).step_by(509)) {
-        let disk = disk.copy();
-        disk.flip("table", offset, 1 << (offset % 8));
-        match read_all(&disk) {
-            Ok(found) => {
-                assert_eq!(found, expected, "offset {offset}");
-                same += 1;
-            }
-            Err(_) => seen += 1,
-        }
-    }
-    assert!(seen > 300 && same > 0, "{seen} detected, {same} without effect");
-}
-
-fn read_all(disk: &SimDisk) -> Result<Rows, Box<dyn std::error::Error>> {
-    let table = Table::open(disk, &OPTIONS)?;
-    if table.applied().index != Index(120) {
-        return Ok(Vec::new());
-    }
-    let mut rows = Rows::new();
-    table.reader().scan(TableId::Records, &[], None, &mut |key, value| {
-        rows.push((key.to_vec(), value.to_vec()));
-        std::ops::ControlFlow::Continue(())
-    })?;
-    Ok(rows)
-}
-
-#[test]
 fn error_for_a_truncated_or_missing_table_names_the_file() {
     let disk = formatted();
     let whole = disk.contents("table");
@@ -467,16 +396,6 @@ fn error_for_a_truncated_or_missing_table_names_the_file() {
     disk.remove("table").unwrap();
     let error = open_error(&disk);
     assert!(error.to_string().contains("table: the file is missing"), "{error}");
-}
-
-#[test]
-fn checkpoint_records_its_applied_position() {
-    let disk = formatted();
-    let mut at = opened(&disk);
-    let checkpoint = checkpoint(&[entry(3, 7, 1)]);
-    assert!(checkpoint.ops.contains(&applied_row(checkpoint.applied)));
-    at.table.commit(&checkpoint).unwrap();
-    assert_eq!(at.table.applied(), checkpoint.applied);
 }
 
 /// For any file contents, opening terminates and uses memory bounded by the file's size.

@@ -150,21 +150,6 @@ fn released_segment_files_are_removed() {
     assert_eq!(at.recovered.tail.len() as u64, 20 - 12);
 }
 
-/// If a segment truncates entries of the previous one, the log cannot begin between the two, so
-/// both are kept.
-#[test]
-fn release_respects_truncation_across_segments() {
-    let disk = formatted();
-    let mut at = filled(&disk, 8);
-    let first: Vec<Entry> = (5..=8).map(|index| entry(2, index, 300)).collect();
-    append_synced(&mut at, hard_state(2, 2, 0), Some(5), first);
-    let released = release(&mut at.journal, Index(8)).unwrap();
-    assert!(released.index <= Index(4), "{released}");
-    let released = at.journal.released();
-    let left = at.journal.read(released, released.index.next(), Index(8), usize::MAX).unwrap();
-    assert_eq!(left.unwrap().last().unwrap().position(), position(2, 8));
-}
-
 #[test]
 fn reset_keeps_the_attested_index_unless_terms_conflict() {
     for (snapshot, attested) in

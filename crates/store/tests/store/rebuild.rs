@@ -76,7 +76,7 @@ fn a_damaged_table_is_set_aside() {
     let size = whole.contents("table").len();
     let mut same = 0;
     let mut rebuilt = 0;
-    for offset in (0..512).step_by(3).chain((512..size).step_by(509)) {
+    for offset in (0..512).chain((512..size).step_by(509)) {
         let disk = whole.copy();
         disk.flip("table", offset, 1 << (offset % 8));
         let at = start(&disk).unwrap();
@@ -92,7 +92,7 @@ fn a_damaged_table_is_set_aside() {
         assert!(at.recovered.attested <= Index(30), "offset {offset}: log incomplete");
         rebuilt += 1;
     }
-    assert!(rebuilt > 50 && same > 0, "{rebuilt} rebuilt, {same} without effect");
+    assert!(rebuilt > 300 && same > 0, "{rebuilt} rebuilt, {same} without effect");
 }
 
 /// Damage found at runtime is persisted, so the next start rejects the table even if it would not

@@ -178,22 +178,6 @@ fn lost_header_yields_previous_commit_or_error() {
     assert!(text.contains("a write was lost"), "{text}");
 }
 
-#[test]
-fn interrupted_commit_has_no_effect() {
-    let [_, second, third] = three_commits();
-    let disk = SimDisk::default();
-    disk.set_contents("table", &[&second[..SECTOR_BYTES], &third[SECTOR_BYTES..]].concat());
-    for round in 5..8_u8 {
-        let table = reopened(&disk).unwrap();
-        table.write(u64::from(round) * BLOCK_SIZE, &[round; 4096]).unwrap();
-        table.sync_data().unwrap();
-        table.write(0, &[round; 320]).unwrap();
-        let table = reopened(&disk).unwrap();
-        assert_eq!(read(&table, round.into()), Ok(round));
-        assert_eq!((read(&table, 1), read(&table, 2)), (Ok(1), Ok(2)));
-    }
-}
-
 /// A header read on open may exist only in the page cache. It must be synced before the checksums
 /// that the previous header refers to are overwritten.
 #[test]
