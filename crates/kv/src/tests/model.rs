@@ -544,7 +544,7 @@ fn run(steps: Vec<Step>) {
                 let size: usize = model.rows.iter().map(|row| row.4.len()).sum();
                 assert_eq!(stats.records_size_bytes, size as u64);
                 assert!(machine.kv.leases().eq(model.leases.iter().map(|(id, time)| (*id, *time))));
-                model.leases.keys().for_each(|lease| check_keys(&machine, &model, *lease));
+                (1..4).for_each(|id| check_lease_query(&machine, &model, LeaseId(id)));
             }
             Step::Range(range) => {
                 let answer = machine.query(&Query::Range(range.clone()));
@@ -571,11 +571,12 @@ fn is_lease_request(request: &Request) -> bool {
     )
 }
 
-/// Asserts that a lease's keys are exactly those whose pairs reference it.
-fn check_keys(machine: &Machine, model: &Model, lease: LeaseId) {
+/// Asserts that a lease has the model's TTL, and exactly the keys whose pairs reference it.
+fn check_lease_query(machine: &Machine, model: &Model, lease: LeaseId) {
     let Ok(Answer::Lease(answer)) = machine.query(&Query::Lease { lease }) else {
         panic!("a lease query never fails");
     };
+    assert_eq!(answer.ttl_s, model.leases.get(&lease).map(|time| time.ttl_s));
     let named = model.newest().values().filter(|kv| kv.lease == lease).map(|kv| &kv.key);
     assert!(answer.keys.iter().eq(named), "keys of lease {lease}");
 }
