@@ -6,10 +6,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, EntryKind, LeaseId, OpId, Revision, checksum, checksum_append};
+use kvraft_base::{ClientId, EntryKind, LeaseId, OpId, Prng, Revision, checksum, checksum_append};
 use proptest::prelude::*;
 
-use super::{harness::Machine, random};
+use super::{
+    harness::{Machine, session},
+    random,
+    script::{parse_query, parse_request},
+};
 use crate::{
     Answer, CompactResponse, Compare, CompareResult, CompareTarget, DeleteRangeRequest,
     DeleteRangeResponse, HashKvResponse, KeyValue, LeaseTime, PutRequest, PutResponse, Query,
@@ -604,5 +608,56 @@ proptest! {
     #[test]
     fn agrees_with_the_model(steps in prop::collection::vec(step(), 1..60)) {
         run(steps);
+    }
+}
+
+/// A request on three keys and two leases, in script syntax.
+fn dense_request(prng: &mut Prng) -> String {
+    let key = prng.one_of(&["a", "b", "c"]);
+    let value = prng.below(3);
+    let lease = prng.between(1, 2);
+    match prng.below(16) {
+        0..2 => format!("put {key} {value} prev"),
+        2..5 => format!("put {key} {value} lease={lease}"),
+        5 => format!("put {key} '' {}", prng.one_of(&["ignore_value", "ignore_lease"])),
+        6 => format!("del {} prev", prng.one_of(&["''", "a c", "a z"])),
+        7 => format!("del {key}"),
+        8 => format!("txn if then ( put {key} 1 ) ( txn if value:{key}=1 then ( get a z ) )"),
+        9..12 => format!("grant {lease} 10"),
+        12 => format!("{} {lease}", prng.one_of(&["revoke", "expire"])),
+        _ => format!("compact {}", prng.between(1, 12)),
+    }
+}
+
+fn dense_step(prng: &mut Prng) -> Step {
+    match prng.below(12) {
+        0 => Step::Checkpoint(prng.one_of(&[1, usize::MAX])),
+        1 => Step::Crash,
+        2..6 => {
+            let filter = prng.one_of(&["min_mod", "max_mod", "min_create", "max_create"]);
+            let option = prng.one_of(&["rev", filter]);
+            let limit = prng.one_of(&[-1, 0, 1, 2]);
+            let line = format!("get a z limit={limit} {option}={}", prng.below(12));
+            let Query::Range(range) = parse_query(&line) else { panic!("{line} is not a range") };
+            Step::Range(range)
+        }
+        _ => {
+            let op = prng.between(1, 5);
+            let session = if prng.chance(1, 4) { session(1, op, prng.below(op)) } else { None };
+            Step::Request { session, after_ms: 0, request: parse_request(&dense_request(prng)) }
+        }
+    }
+}
+
+/// The requests of `step` cover all options, but rarely name a session, lease or past revision that
+/// exists. These requests usually do.
+#[test]
+fn dense_histories_agree_with_the_model() {
+    for seed in 0..400 {
+        let mut prng = Prng::new(seed);
+        let setup = ["open 0", "raise 6"].map(parse_request);
+        let setup = setup.map(|request| Step::Request { session: None, after_ms: 0, request });
+        let steps = (0..60).map(|_| dense_step(&mut prng));
+        run(setup.into_iter().chain(steps).collect());
     }
 }
