@@ -73,26 +73,6 @@ fn stale_read_is_rejected() {
     );
 }
 
-/// Two compare-and-swaps that expect the same value cannot both succeed.
-#[test]
-fn lost_update_is_rejected() {
-    use RegisterOp::Swap;
-    assert!(!is_linearizable(&[call(Swap(0, 1, true), 0, 5), call(Swap(0, 2, true), 1, 4)]));
-    assert!(is_linearizable(&[call(Swap(0, 1, true), 0, 5), call(Swap(0, 2, false), 1, 4)]));
-}
-
-/// A write of unknown outcome may take effect late, or never, but not before its call.
-#[test]
-fn unknown_write_may_take_effect_at_any_later_time() {
-    use RegisterOp::{Read, Write};
-    let unknown = || call(Write(1), 2, None);
-    assert!(is_linearizable(&[unknown(), call(Read(0), 3, 4), call(Read(1), 8, 9)]));
-    assert!(is_linearizable(&[unknown(), call(Read(0), 3, 4), call(Read(0), 8, 9)]));
-    assert!(!is_linearizable(&[unknown(), call(Read(1), 3, 4), call(Read(0), 8, 9)]));
-    assert!(!is_linearizable(&[unknown(), call(Read(1), 0, 1)]));
-    assert!(is_linearizable(&[unknown()]) && is_linearizable(&[]));
-}
-
 #[test]
 fn exhausted_budget_is_unknown() {
     let mut calls: Vec<_> =

@@ -1,97 +1,8 @@
-//! etcd's semantics, with one edge case per test.
+//! etcd's semantics, with one edge case per test. `model` covers the common cases.
 
 use expect_test::expect;
 
 use super::script::check;
-
-#[test]
-fn fresh_store_is_at_revision_one() {
-    check(expect![[r#"
-        get a
-            rev=1 count=0
-        put a 1
-            rev=2
-        get a
-            rev=2 count=1 a=1[2,2,1]
-    "#]]);
-}
-
-/// A transaction creates one main revision, and its ranges see its earlier writes.
-#[test]
-fn transaction_is_one_revision() {
-    check(expect![[r#"
-        put c 0
-            rev=2
-        txn if then ( put a 1 ) ( get a ) ( del c ) ( get c )
-            rev=3 then (rev=3) (rev=3 count=1 a=1[3,3,1]) (rev=3 deleted=1) (rev=3 count=0)
-        get a z
-            rev=3 count=1 a=1[3,3,1]
-        get a z rev=2
-            rev=3 count=1 c=0[2,2,1]
-    "#]]);
-}
-
-/// A transaction that changes nothing keeps the revision, and a delete that matches nothing reports
-/// the current revision.
-#[test]
-fn nothing_changed_keeps_revision() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        del nothing
-            rev=2 deleted=0
-        txn if then ( get a ) ( del nothing )
-            rev=2 then (rev=2 count=1 a=1[2,2,1]) (rev=2 deleted=0)
-        txn if then ( del nothing ) ( put b 1 ) ( del nothing )
-            rev=3 then (rev=2 deleted=0) (rev=3) (rev=3 deleted=0)
-    "#]]);
-}
-
-#[test]
-fn putting_the_same_value_creates_a_revision() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        put a 1 prev
-            rev=3 prev a=1[2,2,1]
-        get a
-            rev=3 count=1 a=1[2,3,2]
-    "#]]);
-}
-
-#[test]
-fn delete_resets_the_key_version() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        put a 2
-            rev=3
-        del a prev
-            rev=4 deleted=1 prev a=2[2,3,2]
-        put a 3
-            rev=5
-        get a
-            rev=5 count=1 a=3[5,5,1]
-        get a rev=3
-            rev=5 count=1 a=2[2,3,2]
-        get a rev=4
-            rev=5 count=0
-    "#]]);
-}
-
-#[test]
-fn historical_range_has_current_header() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        put a 2
-            rev=3
-        put b 1
-            rev=4
-        get a \0 rev=2
-            rev=4 count=1 a=1[2,2,1]
-    "#]]);
-}
 
 /// A put checks the lease before the key. Inside a transaction, it does so from version 6 on.
 #[test]
@@ -148,39 +59,6 @@ fn range_end_selects_keys_as_in_etcd() {
     "#]]);
 }
 
-/// The count ignores the limit and filters. `more` is computed after filtering and sorting.
-#[test]
-fn count_ignores_limit_and_filters() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        put b 2
-            rev=3
-        put c 3
-            rev=4
-        put a 4
-            rev=5
-        get a z limit=1
-            rev=5 count=3 more a=4[2,5,2]
-        get a z limit=3
-            rev=5 count=3 a=4[2,5,2] b=2[3,3,1] c=3[4,4,1]
-        get a z limit=-1
-            rev=5 count=3 a=4[2,5,2] b=2[3,3,1] c=3[4,4,1]
-        get a z limit=1 min_mod=4
-            rev=5 count=3 more a=4[2,5,2]
-        get a z min_mod=4 max_mod=4
-            rev=5 count=3 c=3[4,4,1]
-        get a z min_create=3 max_create=3
-            rev=5 count=3 b=2[3,3,1]
-        get a z min_mod=9
-            rev=5 count=3
-        get a z count limit=1
-            rev=5 count=3
-        get a z keys
-            rev=5 count=3 a=[2,5,2] b=[3,3,1] c=[4,4,1]
-    "#]]);
-}
-
 /// Without a sort order, a sort target other than the key sorts ascending, but the limit is applied
 /// in key order before sorting.
 #[test]
@@ -212,40 +90,6 @@ fn ranges_are_sorted_as_in_etcd() {
             rev=6 count=3 a=3[2,6,2] c=1[4,5,2] b=2[3,3,1]
         get a z sort=create desc
             rev=6 count=3 c=1[4,5,2] b=2[3,3,1] a=3[2,6,2]
-    "#]]);
-}
-
-/// The compaction revision itself is readable, but older and future revisions are not. 0 or less
-/// means the newest.
-#[test]
-fn compaction_bounds_history() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        put a 2
-            rev=3
-        put a 3
-            rev=4
-        compact 3
-            rev=4
-        get a rev=2
-            OutOfRange: etcdserver: mvcc: required revision has been compacted
-        get a rev=3
-            rev=4 count=1 a=2[2,3,2]
-        get a rev=4
-            rev=4 count=1 a=3[2,4,3]
-        get a rev=5
-            OutOfRange: etcdserver: mvcc: required revision is a future revision
-        get a rev=-7
-            rev=4 count=1 a=3[2,4,3]
-        compact 3
-            OutOfRange: etcdserver: mvcc: required revision has been compacted
-        compact 5
-            OutOfRange: etcdserver: mvcc: required revision is a future revision
-        compact 4
-            rev=4
-        get a rev=3
-            OutOfRange: etcdserver: mvcc: required revision has been compacted
     "#]]);
 }
 
@@ -316,19 +160,6 @@ fn nested_transaction_can_delete_a_siblings_put() {
         crash
         get a
             rev=3 count=1 a=2[3,3,1]
-    "#]]);
-}
-
-/// All comparisons see the state before the outermost transaction.
-#[test]
-fn nested_comparisons_see_the_state_before() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        txn if value:a=1 then ( put a 2 ) ( txn if value:a=2 then ( put b 1 ) else ( put b 2 ) )
-            rev=3 then (rev=3) (rev=0 else (rev=3))
-        get a z
-            rev=3 count=2 a=2[2,3,2] b=2[3,3,1]
     "#]]);
 }
 
@@ -419,32 +250,6 @@ fn tombstone_at_compaction_stays() {
             keys=1 changes=1 records=12B clock=0 sessions=0 results=0B
         get a rev=4
             rev=4 count=0
-    "#]]);
-}
-
-#[test]
-fn revision_survives_without_records() {
-    check(expect![[r#"
-        put a 1
-            rev=2
-        put b 1
-            rev=3
-        del a z
-            rev=4 deleted=2
-        put c 1
-            rev=5
-        del c
-            rev=6 deleted=1
-        compact 6
-            rev=6
-        checkpoint
-        crash
-        put d 1
-            rev=7
-        compact 7
-            rev=7
-        get a z
-            rev=7 count=1 d=1[7,7,1]
     "#]]);
 }
 

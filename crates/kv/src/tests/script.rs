@@ -7,7 +7,7 @@
 //! del KEY [END] [prev]
 //! txn if FIELD:KEY[..END](=|!=|<|>)VALUE … then (OP) … else (OP) …     can be nested
 //! compact N | hashkv [N] | open TTL_MS | close CLIENT | raise VERSION
-//! grant LEASE TTL | revoke LEASE | expire LEASE … | lease LEASE | leases
+//! grant LEASE TTL | revoke LEASE | expire LEASE … | leases
 //! time MS | term N | checkpoint | crash | stats
 //! @CLIENT/OP/ACKED REQUEST
 //! ```
@@ -21,9 +21,9 @@ use kvraft_base::{ClientId, LeaseId, Revision, Term};
 
 use super::harness::{Machine, compact, session};
 use crate::{
-    Answer, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, LeaseAnswer,
-    PutRequest, PutResponse, Query, RangeRequest, RangeResponse, Request, RequestError, RequestOp,
-    Response, ResponseOp, SortOrder, SortTarget, Stats, TxnRequest, TxnResponse,
+    Answer, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest,
+    PutResponse, Query, RangeRequest, RangeResponse, Request, RequestError, RequestOp, Response,
+    ResponseOp, SortOrder, SortTarget, Stats, TxnRequest, TxnResponse,
 };
 
 /// Runs a script on a fresh store. Each request is followed by its expected response, indented.
@@ -62,7 +62,7 @@ fn run(machine: &mut Machine, line: &str) -> Option<String> {
         "checkpoint" => while machine.write_checkpoint(1) {},
         "crash" => machine.crash(),
         "stats" => return Some(show_stats(machine.kv.stats())),
-        "get" | "read" | "lease" | "leases" | "hashkv" => {
+        "get" | "read" | "leases" | "hashkv" => {
             return Some(query(machine, &parse_query(line)));
         }
         word => {
@@ -90,10 +90,13 @@ fn query(machine: &Machine, query: &Query) -> String {
         ),
         Answer::Hash { hash, .. } => format!("{hash}"),
         Answer::Pairs(_) => unreachable!("no script has a large response"),
-        Answer::Lease(LeaseAnswer { ttl_s, keys, .. }) => format!("ttl={ttl_s:?} keys={keys:?}"),
         Answer::Leases { leases, .. } => format!("{leases:?}"),
-        Answer::Auth { .. } | Answer::Metadata(_) | Answer::Quotas(_) | Answer::Allowed { .. } => {
-            unreachable!("scripts have no auth queries")
+        Answer::Lease(_)
+        | Answer::Auth { .. }
+        | Answer::Metadata(_)
+        | Answer::Quotas(_)
+        | Answer::Allowed { .. } => {
+            unreachable!("scripts have no syntax for this query")
         }
     }))
 }
@@ -175,7 +178,6 @@ impl<'a> Words<'a> {
         match self.next() {
             "get" => Query::Range(self.range()),
             "read" => Query::Txn(self.skip("txn").txn()),
-            "lease" => Query::Lease { lease: LeaseId(self.number()) },
             "leases" => Query::Leases,
             "hashkv" if self.at_end() => Query::HashKv { revision: Revision(0) },
             "hashkv" => Query::HashKv { revision: Revision(self.number()) },

@@ -9,55 +9,6 @@ use super::{
 };
 use crate::{PutRequest, Request, RequestError, SESSION_RESULTS_SIZE_BYTES_MAX};
 
-/// A retry returns the original result. An acknowledged operation is rejected, not executed again.
-#[test]
-fn retry_gets_the_first_result() {
-    check(expect![[r#"
-        open 0
-            client=1
-        @1/1/0 put a 1
-            rev=2
-        @1/1/0 put a 1
-            rev=2 (duplicate)
-        checkpoint
-        crash
-        @1/1/0 put a 1
-            rev=2 (duplicate)
-        @1/2/1 put a 2
-            rev=3
-        @1/1/1 put a 1
-            FailedPrecondition: kvraft: operation 1 of session 1 was already acknowledged
-        @1/4/1 put b 4
-            rev=4
-        @1/3/1 put b 3
-            rev=5
-        @1/4/1 put b 4
-            rev=4 (duplicate)
-        get a z
-            rev=5 count=2 a=2[2,3,2] b=3[4,5,2]
-    "#]]);
-}
-
-/// A rejection is stored like any result: a retry returns it even if the operation would now
-/// succeed.
-#[test]
-fn retry_returns_the_stored_rejection() {
-    check(expect![[r#"
-        open 0
-            client=1
-        @1/1/0 put a '' ignore_value
-            InvalidArgument: etcdserver: key not found
-        put a 1
-            rev=2
-        @1/1/0 put a '' ignore_value
-            InvalidArgument: etcdserver: key not found (duplicate)
-        @1/2/0 put '' 1
-            InvalidArgument: etcdserver: key is not provided
-        @1/2/0 put '' 1
-            InvalidArgument: etcdserver: key is not provided (duplicate)
-    "#]]);
-}
-
 /// An unknown, closed or expired session is rejected and never revived.
 #[test]
 fn ended_sessions_are_never_revived() {

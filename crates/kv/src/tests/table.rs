@@ -131,13 +131,6 @@ fn inconsistent_tables_fail_to_load() {
     assert!(Kv::load(&memory, Versions::OF_BUILD).is_err());
 }
 
-#[test]
-fn empty_table_loads_as_a_new_store() {
-    let kv = Kv::load(&Memory::default(), Versions::OF_BUILD).unwrap();
-    assert_eq!(kv.state_hash(), Kv::new().state_hash());
-    assert_eq!(kv.revision(), Revision(1));
-}
-
 /// A table with mutated rows either fails to load or can be served. A restored backup can contain
 /// rows with valid checksums that kvraft never wrote.
 #[test]

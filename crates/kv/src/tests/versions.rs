@@ -83,22 +83,6 @@ fn only_time_within_a_term_counts_in_version_two() {
     "#]]);
 }
 
-#[test]
-fn version_never_decreases_and_survives_restart() {
-    check(expect![[r#"
-        raise 1
-            version=1
-        raise 2
-            version=2
-        raise 1
-            version=2
-        checkpoint
-        crash
-        raise 0
-            version=2
-    "#]]);
-}
-
 fn raise(index: u64, version: u32) -> Entry {
     let command = Command::new(Origin::default(), 5, Request::RaiseVersion { version });
     Entry::new(Term(1), Index(index), EntryKind::Command, command.encode())

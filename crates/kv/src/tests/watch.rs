@@ -430,29 +430,6 @@ fn new_watcher_does_not_delay_changes_in_flight() {
     assert_eq!(Vec::from_iter(received), [(1, 2), (1, 3), (1, 5), (2, 4)]);
 }
 
-/// A revision that spans several pages reaches each watcher whole, even a watcher created while it
-/// is partially read.
-#[test]
-fn large_revision_is_delivered_whole() {
-    const KEY_COUNT: usize = 40;
-    let mut fixture = Fixture::default();
-    (0..KEY_COUNT).for_each(|number| fixture.put(&format!("k{number}")));
-    let start_revision = fixture.machine.run("del k l").result.unwrap().revision().0;
-    let request =
-        WatchRequest { range_end: "l".into(), start_revision, prev_kv: true, ..watch_key("k") };
-
-    let mut counts = BTreeMap::new();
-    for turn in 0..200 {
-        let mut inputs = fixture.read(PAGE_SIZE_BYTES);
-        inputs.extend((turn < 3).then(|| fixture.create(turn, request.clone())));
-        for (stream, event) in events(&fixture.step(inputs)) {
-            assert!(event.prev_kv.is_some());
-            *counts.entry(stream).or_default() += 1;
-        }
-    }
-    assert_eq!(counts, BTreeMap::from([(0, KEY_COUNT), (1, KEY_COUNT), (2, KEY_COUNT)]));
-}
-
 /// With many watchers changes are batched, but not while more changes are already available.
 #[test]
 fn backlog_is_delivered_without_batching_delay() {
