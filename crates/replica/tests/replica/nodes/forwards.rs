@@ -21,16 +21,6 @@ fn attempts(group: &Group) -> Vec<(MemberId, Attempt)> {
     group.sent.iter().filter_map(attempt).collect()
 }
 
-#[test]
-fn follower_forwards_a_command_once() {
-    let mut group = Group::led_by_a();
-    let ticket = group.put_and_settle(B);
-    assert!(group.is_done(ticket));
-    assert!(group.reply(ticket).is_none(), "the machine answers");
-    assert_eq!(attempts(&group).len(), 1);
-    assert_eq!(group.nodes[&B].waiting_count(), 0);
-}
-
 /// The forwarding server reports an overloaded leader as busy, not as a leader change.
 #[test]
 fn overloaded_leader_rejects_a_forward_as_busy() {

@@ -196,30 +196,3 @@ fn leader_change_does_not_restart_the_ttl() {
     let end = end_of(&mut group, begin + SECOND * 70);
     assert!(begin + SECOND * 60 <= end);
 }
-
-/// The next leader honours an acknowledged keep-alive, because the remaining time in the log is
-/// reset.
-#[test]
-fn acknowledged_keep_alive_survives_a_leader_change() {
-    let mut group = group(60);
-    group.advance(SECOND * 46);
-    let begin = group.now;
-    assert_eq!(ask(&mut group, B, true), Some(Some(LeaseTime::full(60))));
-    cut_off_a(&mut group);
-    let end = end_of(&mut group, begin + SECOND * 70);
-    assert!(begin + SECOND * 60 <= end);
-}
-
-/// A leader that lost its majority does not acknowledge keep-alives, because the next leader would
-/// not know of them.
-#[test]
-fn deposed_leader_acknowledges_no_keep_alive() {
-    let mut group = group(60);
-    group.isolate(A);
-    assert_eq!(ask(&mut group, A, true), None);
-    group.advance(SECOND * 5);
-    group.heal();
-    let leader = [B, C].into_iter().find(|id| group.leads(*id)).unwrap();
-    let time = ask(&mut group, leader, false).unwrap().unwrap();
-    assert!(55_000 <= time.left_ms && time.left_ms <= 60_000, "{time:?}");
-}

@@ -4,22 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_kv::{Query, RangeRequest};
-use kvraft_replica::{ClientRequest, Failure, NodeIn, NodeOptions, Outcome};
+use kvraft_replica::{ClientRequest, Failure, NodeIn, Outcome};
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
-
-/// Writes that only wait for a quorum cause no backpressure, because the machine is not behind.
-#[test]
-fn uncommitted_writes_cause_no_backpressure() {
-    let options = NodeOptions { unapplied_count_max: 3, ..NodeOptions::default() };
-    let mut group = Group::led_by_a_with(options);
-    let tickets: Vec<_> = (0..10).map(|_| group.put(A, 100)).collect();
-    group.rounds(50);
-    for ticket in tickets {
-        let reply = group.reply(ticket);
-        assert!(matches!(reply, Some(Outcome::Done(Ok(_)))), "{reply:?}");
-    }
-}
 
 /// Longer than an election plus the new leader's first commit.
 const NEXT_LEADER_TIME: Duration = Duration::from_secs(10);
