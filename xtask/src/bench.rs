@@ -94,8 +94,8 @@ fn load_generator(
 ///
 /// # Errors
 /// Fails if a cluster cannot be run.
-pub(crate) fn fail_over(root: &Path, count: usize) -> Result<()> {
-    let kvraft = build_kvraft(root, PROFILE)?;
+pub(crate) fn fail_over(root: &Path, count: usize, binary: Option<PathBuf>) -> Result<()> {
+    let kvraft = binary.map_or_else(|| build_kvraft(root, PROFILE), Ok)?;
     let port = free_ports(2)?;
     let servers = format!("127.0.0.1:{port}");
     let clients = format!("127.0.0.1:{}", port + 1);

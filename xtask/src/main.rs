@@ -170,6 +170,9 @@ enum Job {
         /// Number of leaders to fail
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
         count: u16,
+        /// Use this kvraft binary instead of building with the `dist` profile
+        #[arg(long, value_name = "FILE")]
+        binary: Option<PathBuf>,
     },
     /// Measure write latency while a follower catches up on many keys
     Rejoin(RejoinOptions),
@@ -255,7 +258,7 @@ fn main() -> Result<()> {
         Job::Bench(options) => bench::bench(&root, &options),
         Job::BenchStorage(options) => bench::bench_storage(&root, &options),
         Job::BenchKubernetes(options) => bench::bench_kubernetes(&root, &options),
-        Job::FailOver { count } => bench::fail_over(&root, usize::from(count)),
+        Job::FailOver { count, binary } => bench::fail_over(&root, usize::from(count), binary),
         Job::Rejoin(options) => bench::rejoin(&root, &options),
     }
 }
