@@ -11,14 +11,17 @@ use cargo_metadata::Message;
 
 use super::profile::Profile;
 use super::{CoverageOptions, functions, sweep_in_parallel};
+use crate::browser_tests::{self, browser_tests};
 use crate::chaos::chaos;
 use crate::conformance::{ConformanceOptions, QUICK_TOOLS, conformance};
+use crate::packages::{self, packages};
 use crate::run::{Step, cargo, line, output, run, run_all_steps, target_folder};
+use crate::seed_demo::seed_demo;
 use crate::suites::{default_suites, long_suites, simulator_unit_tests};
 use crate::tools::need;
 
 pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<()> {
-    need(QUICK_TOOLS)?;
+    need(&[QUICK_TOOLS, browser_tests::TOOLS, packages::TOOLS].concat())?;
     let functions = functions::of_all_crates(&root.join("crates"))?;
     let target = target_folder(root)?;
     let profile = Profile::new(target.join("coverage/all"))?;
@@ -44,6 +47,11 @@ pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<(
         Ok(())
     }));
     steps.push(Step::new("chaos on real processes", || chaos(&kvraft, 0..3)));
+    steps.push(Step::new("the example of KVRaft (Go)", || seed_demo(root, &kvraft)));
+    steps.push(Step::new("packages", || packages(root, &kvraft)));
+    steps.push(Step::new("browser tests", || {
+        browser_tests(root, &kvraft, &["--grep-invert", "@nightly"])
+    }));
     steps.push(Step::new("conformance", || {
         let mut options = ConformanceOptions::quick(kvraft.clone());
         options.keeps_going = true;
