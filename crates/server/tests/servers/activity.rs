@@ -3,15 +3,17 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kvraft_proto::{
     etcdserverpb::{
-        Compare, DeleteRangeRequest, RequestOp, TxnRequest, compare::TargetUnion,
-        kv_client::KvClient, request_op::Request as Op,
+        Compare, DeleteRangeRequest, TxnRequest, compare::TargetUnion, kv_client::KvClient,
+        request_op::Request as Op,
     },
     kvraft::v1::{ChangesRequest, TopRequest, activity_client::ActivityClient},
 };
 use serde_json::json;
 use tonic::codec::CompressionEncoding;
 
-use super::{apply, bounded_test, channel, gateway, put_request, range_request, start_single};
+use super::{
+    apply, bounded_test, channel, gateway, put_request, range_request, start_single, txn_request,
+};
 
 fn put(key: &'static str) -> Op {
     Op::RequestPut(put_request(key, ""))
@@ -19,10 +21,6 @@ fn put(key: &'static str) -> Op {
 
 fn delete(key: &'static str) -> Op {
     Op::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() })
-}
-
-fn branch<const N: usize>(operations: [Op; N]) -> Vec<RequestOp> {
-    operations.map(|operation| RequestOp { request: Some(operation) }).into()
 }
 
 #[apply(bounded_test)]
@@ -33,12 +31,12 @@ async fn transaction_records_only_the_changes_it_made() {
     let target_union = Some(TargetUnion::Version(7));
     let failing = TxnRequest {
         compare: vec![Compare { key: "missing".into(), target_union, ..Compare::default() }],
-        success: branch([put("skipped")]),
-        failure: branch([put("nested")]),
+        failure: txn_request([put("nested")]).success,
+        ..txn_request([put("skipped")])
     };
     let read = Op::RequestRange(range_request("old"));
-    let success = branch([read, delete("missing"), delete("old"), Op::RequestTxn(failing)]);
-    kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+    let txn = txn_request([read, delete("missing"), delete("old"), Op::RequestTxn(failing)]);
+    kv.txn(txn).await.unwrap();
 
     let all = ChangesRequest { key: "a".into(), range_end: "z".into(), limit: 0 };
     let found = ActivityClient::new(channel(&config)).changes(all).await.unwrap().into_inner();
@@ -57,8 +55,7 @@ async fn json_and_compressed_requests_are_tracked() {
     gzip.put(request.clone()).await.unwrap();
     let delete = DeleteRangeRequest { key: "gzip/a".into(), ..DeleteRangeRequest::default() };
     gzip.delete_range(delete).await.unwrap();
-    let txn = TxnRequest { success: branch([put("gzip/b")]), ..TxnRequest::default() };
-    gzip.txn(txn).await.unwrap();
+    gzip.txn(txn_request([put("gzip/b")])).await.unwrap();
     let [a, b] = ["json/a", "json/b"].map(|key| json!({ "key": STANDARD.encode(key) }));
     let txn = json!({ "success": [{ "request_put": b }] });
     for (path, body) in [("/v3/kv/put", &a), ("/v3/kv/deleterange", &a), ("/v3/kv/txn", &txn)] {

@@ -5,8 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use kvraft_backup::{EtcdFile, NewCluster, RestoreOptions, restore, verify};
 use kvraft_base::{Disk as _, MemberId, Members};
 use kvraft_proto::etcdserverpb::{
-    HashKvRequest, PutRequest, SnapshotRequest, kv_client::KvClient,
-    maintenance_client::MaintenanceClient,
+    HashKvRequest, SnapshotRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use kvraft_server::{RealDisk, Server, ServerConfig};
 use kvraft_wait::soon;
@@ -28,12 +27,6 @@ async fn start(
     (server, KvClient::new(channel.clone()), MaintenanceClient::new(channel), directory)
 }
 
-async fn put(kv: &mut KvClient<Channel>, number: u32) {
-    let key = number.to_be_bytes().to_vec().into();
-    let value = vec![7; 1000].into();
-    kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
-}
-
 async fn fill(kv: &mut KvClient<Channel>, size_mib: u32) {
     for _ in 0..size_mib {
         kv.put(put_request("large", vec![7; 1 << 20])).await.unwrap();
@@ -47,7 +40,7 @@ async fn snapshot_restores_to_the_same_hash() {
     let set = |config: &mut ServerConfig| config.limits.checkpoint_interval = 10 * TEST_TIME_MAX;
     let (server, mut kv, mut maintenance, directory) = start(set).await;
     for number in 0..100 {
-        put(&mut kv, number).await;
+        kv.put(put_request(&format!("k{number}"), vec![7; 1000])).await.unwrap();
     }
     let hash = maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner().hash;
     let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
@@ -105,21 +98,22 @@ async fn damaged_record_fails_the_snapshot_before_its_checksum() {
     server.stop().await;
 }
 
+async fn assert_complete_snapshot(mut maintenance: Maintenance) {
+    let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+    let mut sum = Sha256::new();
+    let mut last = Vec::new();
+    while let Some(part) = parts.message().await.unwrap() {
+        sum.update(std::mem::replace(&mut last, part.blob.to_vec()));
+    }
+    assert_eq!(last, sum.finalize()[..]);
+}
+
 /// Concurrent backups are all complete, although only two are sent at a time.
 #[apply(bounded_test)]
 async fn concurrent_snapshots_are_complete() {
     let (server, mut kv, maintenance, _directory) = start(|_| {}).await;
     fill(&mut kv, 3).await;
-    let save = async || {
-        let mut maintenance = maintenance.clone();
-        let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
-        let mut sum = Sha256::new();
-        let mut last = Vec::new();
-        while let Some(part) = parts.message().await.unwrap() {
-            sum.update(std::mem::replace(&mut last, part.blob.to_vec()));
-        }
-        assert_eq!(last, sum.finalize()[..]);
-    };
+    let save = || assert_complete_snapshot(maintenance.clone());
     // Abandoned backups do not block the others.
     let abandoned = maintenance.clone().snapshot(SnapshotRequest {}).await.unwrap();
     let unread = maintenance.clone().snapshot(SnapshotRequest {}).await.unwrap();
@@ -175,13 +169,7 @@ async fn slow_snapshot_client_does_not_block_shutdown() {
 #[apply(bounded_test)]
 async fn snapshot_needs_no_free_disk_space() {
     let reserve = |config: &mut ServerConfig| config.limits.disk_reserve = 1 << 60;
-    let (server, _, mut maintenance, _directory) = start(reserve).await;
-    let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
-    let mut sum = Sha256::new();
-    let mut last = Vec::new();
-    while let Some(part) = parts.message().await.unwrap() {
-        sum.update(std::mem::replace(&mut last, part.blob.to_vec()));
-    }
-    assert_eq!(last, sum.finalize()[..]);
+    let (server, _, maintenance, _directory) = start(reserve).await;
+    assert_complete_snapshot(maintenance).await;
     server.stop().await;
 }

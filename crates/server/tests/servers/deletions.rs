@@ -2,28 +2,26 @@
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, RequestOp, TxnRequest, kv_client::KvClient,
-    lease_client::LeaseClient, request_op::Request,
+    DeleteRangeRequest, LeaseGrantRequest, kv_client::KvClient, lease_client::LeaseClient,
+    request_op::Request,
 };
-use kvraft_server::{Server, ServerOptions};
 
-use super::{apply, connect, http_get, put_request, simulated_test, single_config, until};
+use super::{
+    apply, connect, http_get, put_request, run_with, simulated_test, single_config, txn_request,
+    until,
+};
 
 /// A deletion may take 32 MiB, which is enough for 10,584 of these keys. If this process uses much
 /// memory, the limit falls to 8,467.
 #[apply(simulated_test)]
 async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
     let directory = tempfile::tempdir().unwrap();
-    let mut options = ServerOptions::default();
-    options.set("memory-limit", "64MiB").unwrap();
-    let server = Server::start_with_options(single_config(directory.path()), &options, None);
-    let server = server.await.unwrap();
+    let server = run_with(&single_config(directory.path()), &[("memory-limit", "64MiB")]).await;
     let kv = KvClient::new(connect(&server));
     let put_hundred = async |hundred: usize| {
         let keys = (0..100).map(|at| format!("{:05}{}", 100 * hundred + at, "k".repeat(995)));
         let puts = keys.map(|key| Request::RequestPut(put_request(&key, "")));
-        let success = puts.map(|put| RequestOp { request: Some(put) }).collect();
-        kv.clone().txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+        kv.clone().txn(txn_request(puts)).await.unwrap();
     };
     stream::iter(0..107).for_each_concurrent(16, put_hundred).await;
 

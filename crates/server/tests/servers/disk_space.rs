@@ -3,23 +3,20 @@
 use std::time::Duration;
 
 use kvraft_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, RequestOp, StatusRequest,
-    TxnRequest, alarm_request::AlarmAction, kv_client::KvClient,
-    maintenance_client::MaintenanceClient, request_op::Request as Op,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, StatusRequest,
+    alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    request_op::Request as Op,
 };
 use kvraft_wait::soon;
 use tonic::{Code, Status};
 
 use super::{
     apply, bounded_test, channel, put_request, range_request, run, single_config, start_single,
+    txn_request,
 };
 
 fn delete() -> DeleteRangeRequest {
     DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() }
-}
-
-fn txn(request: Op) -> TxnRequest {
-    TxnRequest { success: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() }
 }
 
 fn assert_no_space<T: std::fmt::Debug>(result: Result<T, Status>) {
@@ -55,11 +52,11 @@ async fn full_disk_rejects_only_value_writes() {
         start_single(|it| it.limits.disk_reserve = 1 << 60).await;
     let mut kv = KvClient::new(channel(&config));
     assert_no_space(kv.put(put_request("k", "v")).await);
-    assert_no_space(kv.txn(txn(Op::RequestPut(put_request("k", "v")))).await);
+    assert_no_space(kv.txn(txn_request([Op::RequestPut(put_request("k", "v"))])).await);
     let range = range_request("k");
     assert_eq!(kv.range(range).await.unwrap().into_inner().count, 0);
     kv.delete_range(delete()).await.unwrap();
-    kv.txn(txn(Op::RequestDeleteRange(delete()))).await.unwrap();
+    kv.txn(txn_request([Op::RequestDeleteRange(delete())])).await.unwrap();
     kv.compact(CompactionRequest { revision: 1, physical: false }).await.unwrap();
     let mut maintenance = MaintenanceClient::new(channel(&config));
     let alarms = maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms;

@@ -15,8 +15,8 @@ use tokio::task::JoinSet;
 use tonic::{Code, transport::Channel};
 
 use super::{
-    apply, bounded_test, channel, cluster_configs, http_get, leader_of, put_request, range_request,
-    run, run_all, soon, start_single, stop_all, until,
+    apply, bounded_test, channel, http_get, leader_of, put_request, range_request, run, soon,
+    start_cluster, start_single, stop_all, until,
 };
 
 /// Keeps 32 copies of a call in flight on one connection, until the returned set is dropped.
@@ -59,9 +59,7 @@ async fn until_queued(light: &ServerConfig, heavy: &ServerConfig, prefix: &str, 
 
 #[apply(bounded_test)]
 async fn light_client_on_another_server_makes_a_greedy_writer_queue() {
-    let directory = tempfile::tempdir().unwrap();
-    let configs = cluster_configs(directory.path(), 2);
-    let servers = run_all(&configs).await;
+    let (servers, configs, _directory) = start_cluster(2).await;
     leader_of(&servers).await;
     let put = put_request("/registry/events/a", vec![0; 4096]);
     let greedy = flood(&configs[0], move |mut kv| {

@@ -23,6 +23,7 @@ use tonic::{codegen::http::Request, transport::Channel};
 
 use super::{
     apply, bounded_test, channel, http_get, put_request, simulated_test, soon, start_single,
+    txn_request,
 };
 
 /// Sizes of the test values. Their sum exceeds all buffers between server and client.
@@ -68,38 +69,46 @@ impl Fixture {
         }
         Self { server, channel, kv, pairs, _directory: directory }
     }
+}
 
-    /// Sends a request on a connection of its own, and returns the unread body of the response.
-    async fn post(&self, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> h2::RecvStream {
-        let socket = TcpStream::connect(self.server.local_addr()).await.unwrap();
-        socket.set_nodelay(true).unwrap();
-        let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
-        tokio::spawn(connection);
-        let request = Request::post(format!("http://x{path}"));
-        let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
-        let (response, mut sending) =
-            client.send_request(request.body(()).unwrap(), false).unwrap();
-        sending.send_data(body.into(), true).unwrap();
-        let response = response.await.unwrap();
-        assert_eq!(response.status(), 200);
-        response.into_body()
-    }
+/// Sends a request on a connection of its own, and returns the unread body of the response.
+async fn post(
+    server: &Server,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: Vec<u8>,
+) -> h2::RecvStream {
+    let socket = TcpStream::connect(server.local_addr()).await.unwrap();
+    socket.set_nodelay(true).unwrap();
+    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    tokio::spawn(connection);
+    let request = Request::post(format!("http://x{path}"));
+    let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
+    let (response, mut sending) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    sending.send_data(body.into(), true).unwrap();
+    let response = response.await.unwrap();
+    assert_eq!(response.status(), 200);
+    response.into_body()
+}
 
-    /// Calls a KV method. `gzip` selects the server's code path: tonic serves compressed requests,
-    /// and the connection's task serves uncompressed ones inline.
-    async fn call(&self, method: &str, message: &impl Message, gzip: bool) -> h2::RecvStream {
-        let mut message = message.encode_to_vec();
-        if gzip {
-            let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-            encoder.write_all(&message).unwrap();
-            message = encoder.finish().unwrap();
-        }
-        let size = u32::try_from(message.len()).unwrap().to_be_bytes();
-        let body = [&[u8::from(gzip)], &size[..], &message].concat();
-        let encoding = if gzip { "gzip" } else { "identity" };
-        let headers = [("content-type", "application/grpc"), ("grpc-encoding", encoding)];
-        self.post(&format!("/etcdserverpb.KV/{method}"), &headers, body).await
+/// Calls a KV method, with a compressed request if `gzip` is set.
+pub(super) async fn call(
+    server: &Server,
+    method: &str,
+    message: &impl Message,
+    gzip: bool,
+) -> h2::RecvStream {
+    let mut message = message.encode_to_vec();
+    if gzip {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&message).unwrap();
+        message = encoder.finish().unwrap();
     }
+    let size = u32::try_from(message.len()).unwrap().to_be_bytes();
+    let body = [&[u8::from(gzip)], &size[..], &message].concat();
+    let encoding = if gzip { "gzip" } else { "identity" };
+    let headers = [("content-type", "application/grpc"), ("grpc-encoding", encoding)];
+    post(server, &format!("/etcdserverpb.KV/{method}"), &headers, body).await
 }
 
 async fn read_body(body: &mut h2::RecvStream) -> Vec<u8> {
@@ -127,12 +136,6 @@ fn all() -> pb::RangeRequest {
     pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
-fn txn(operations: Vec<Op>) -> pb::TxnRequest {
-    let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
-    pb::TxnRequest { success, ..Default::default() }
-}
-
-/// Returns the key-value pairs in all responses of a transaction, in order.
 fn pairs_of(txn: pb::TxnResponse) -> Vec<KeyValue> {
     let pairs = txn.responses.into_iter().flat_map(|it| match it.response.unwrap() {
         Done::ResponseRange(range) => range.kvs,
@@ -150,18 +153,19 @@ async fn every_transport_streams_ranges_and_transactions() {
     let newest = pb::RangeRequest { sort_order: 2, sort_target: 3, limit: 7, ..all() };
     let newest_pairs = Vec::from_iter(pairs[1..].iter().rev().cloned());
     let small = pb::RangeRequest { key: pairs[1].key.clone(), ..Default::default() };
-    let reads = txn(vec![Op::RequestRange(small), Op::RequestRange(newest.clone())]);
+    let reads = txn_request([Op::RequestRange(small), Op::RequestRange(newest.clone())]);
     for gzip in [false, true] {
         let found: pb::RangeResponse =
-            read_message(fixture.call("Range", &newest, gzip).await).await;
+            read_message(call(&fixture.server, "Range", &newest, gzip).await).await;
         assert!(found.kvs == newest_pairs && found.more && found.count == 8);
         assert_ne!(found.header.unwrap().member_id, 0);
-        let found = read_message(fixture.call("Txn", &reads, gzip).await).await;
+        let found = read_message(call(&fixture.server, "Txn", &reads, gzip).await).await;
         assert!(pairs_of(found) == [&pairs[1..2], &newest_pairs].concat());
     }
 
     let mut json =
-        fixture.post("/v3/kv/range", &[], br#"{"key":"aw==","range_end":"bA=="}"#.into()).await;
+        post(&fixture.server, "/v3/kv/range", &[], br#"{"key":"aw==","range_end":"bA=="}"#.into())
+            .await;
     let json: Value = serde_json::from_slice(&read_body(&mut json).await).unwrap();
     let values =
         json["kvs"].as_array().unwrap().iter().map(|kv| kv["value"].as_str().unwrap_or(""));
@@ -190,14 +194,14 @@ async fn writes_stream_their_previous_pairs() {
     let key = pairs[3].key.clone();
     let range_end = "l".into();
     let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
-    let nested = txn(vec![Op::RequestPut(put), Op::RequestDeleteRange(delete)]);
-    let writes = txn(vec![Op::RequestRange(all()), Op::RequestTxn(nested)]);
-    let done = read_message(fixture.call("Txn", &writes, false).await).await;
+    let nested = txn_request([Op::RequestPut(put), Op::RequestDeleteRange(delete)]);
+    let writes = txn_request([Op::RequestRange(all()), Op::RequestTxn(nested)]);
+    let done = read_message(call(&fixture.server, "Txn", &writes, false).await).await;
     assert!(pairs_of(done) == [&before[..], &before[2..]].concat());
     let before = fixture.kv.range(all()).await.unwrap().into_inner().kvs;
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
     let done: pb::DeleteRangeResponse =
-        read_message(fixture.call("DeleteRange", &delete, true).await).await;
+        read_message(call(&fixture.server, "DeleteRange", &delete, true).await).await;
     assert!(done.deleted == 3 && done.prev_kvs == before);
 
     // The election service uses the same read path, so it must handle large values too.
@@ -215,7 +219,7 @@ async fn writes_stream_their_previous_pairs() {
 #[apply(simulated_test)]
 async fn a_slow_client_gets_its_revision_after_a_compaction() {
     let mut fixture = Fixture::start().await;
-    let stalled = fixture.call("Range", &all(), false).await;
+    let stalled = call(&fixture.server, "Range", &all(), false).await;
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
     let revision =
         fixture.kv.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
@@ -241,7 +245,7 @@ async fn stalled_json_watchers_do_not_exhaust_the_budget() {
     let request = br#"{"create_request":{"key":"aw==","range_end":"bA==","prev_kv":true}}"#;
     let mut watchers = Vec::new();
     for _ in 0..3 {
-        watchers.push(fixture.post("/v3/watch", &[], request.into()).await);
+        watchers.push(post(&fixture.server, "/v3/watch", &[], request.into()).await);
     }
     let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
     fixture.kv.delete_range(delete).await.unwrap();
@@ -287,7 +291,7 @@ async fn parallel_reads_and_deletions_wait_for_memory() {
 async fn stalled_client_is_disconnected_and_named_when_another_waits() {
     let mut fixture = Fixture::start().await;
     let range = pb::RangeRequest { key: fixture.pairs[0].key.clone(), ..Default::default() };
-    let mut stalled = fixture.call("Range", &range, false).await;
+    let mut stalled = call(&fixture.server, "Range", &range, false).await;
     stalled.data().await.unwrap().unwrap();
     assert!(fixture.kv.range(all()).await.unwrap().into_inner().kvs == fixture.pairs);
     let metrics = http_get(fixture.server.local_addr(), "/metrics").await;

@@ -32,10 +32,11 @@ use std::{net::SocketAddr, path::Path, sync::Arc};
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_ports::free_address;
 use kvraft_proto::etcdserverpb::{
-    PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
+    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, request_op,
+    watch_request::RequestUnion,
 };
 use kvraft_replica::Fatal;
-use kvraft_server::{MemberConfig, Server, ServerConfig};
+use kvraft_server::{MemberConfig, Server, ServerConfig, ServerOptions};
 use kvraft_wait::{TEST_TIME_MAX, apply, bounded_test, soon, until};
 
 use tempfile::TempDir;
@@ -76,8 +77,17 @@ fn cluster_configs(directory: &Path, count: u64) -> Vec<ServerConfig> {
 
 /// Starts a server that panics on a fatal error.
 async fn run(config: &ServerConfig) -> Server {
+    run_with(config, &[]).await
+}
+
+/// Like `run`, with the keys and values of further options.
+async fn run_with(config: &ServerConfig, settings: &[(&str, &str)]) -> Server {
+    let mut options = ServerOptions::default();
+    for (key, value) in settings {
+        options.set(key, value).unwrap();
+    }
     let on_fatal = Arc::new(|fatal: &Fatal| panic!("{fatal}"));
-    Server::start_with(config.clone(), on_fatal).await.unwrap()
+    Server::start_with_options(config.clone(), &options, Some(on_fatal)).await.unwrap()
 }
 
 async fn start_single(change: impl FnOnce(&mut ServerConfig)) -> (Server, ServerConfig, TempDir) {
@@ -85,6 +95,12 @@ async fn start_single(change: impl FnOnce(&mut ServerConfig)) -> (Server, Server
     let mut config = single_config(directory.path());
     change(&mut config);
     (run(&config).await, config, directory)
+}
+
+async fn start_cluster(count: u64) -> (Vec<Server>, Vec<ServerConfig>, TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let configs = cluster_configs(directory.path(), count);
+    (run_all(&configs).await, configs, directory)
 }
 
 async fn run_all(configs: &[ServerConfig]) -> Vec<Server> {
@@ -116,6 +132,11 @@ fn put_request(key: &str, value: impl Into<Vec<u8>>) -> PutRequest {
 
 fn range_request(key: &str) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
+}
+
+fn txn_request(operations: impl IntoIterator<Item = request_op::Request>) -> TxnRequest {
+    let success = operations.into_iter().map(|it| RequestOp { request: Some(it) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
 }
 
 fn watch_request(key: &str, start_revision: i64) -> WatchRequest {

@@ -37,11 +37,9 @@ use super::{
 };
 
 /// Starts only the first server of a cluster of `size`.
-async fn start(size: u64) -> (Server, String, TempDir) {
+async fn start(size: u64) -> (Server, TempDir) {
     let directory = tempfile::tempdir().unwrap();
-    let server = run(&cluster_configs(directory.path(), size)[0]).await;
-    let url = format!("http://{}", server.local_addr());
-    (server, url, directory)
+    (run(&cluster_configs(directory.path(), size)[0]).await, directory)
 }
 
 fn require_leader<T>(message: T) -> Request<T> {
@@ -56,8 +54,8 @@ fn put(value: &str) -> PutRequest {
 
 #[apply(simulated_test)]
 async fn require_leader_and_deadlines_are_respected_without_leader() {
-    let (server, url, _directory) = start(2).await;
-    let mut kv = KvClient::connect(url.clone()).await.unwrap();
+    let (server, _directory) = start(2).await;
+    let mut kv = KvClient::new(connect(&server));
     let range = RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() };
     kv.range(range.clone()).await.unwrap();
     let refused = kv.range(require_leader(range)).await.unwrap_err();
@@ -65,7 +63,7 @@ async fn require_leader_and_deadlines_are_respected_without_leader() {
 
     // The overall health check passes, so that the server is not restarted. The KV service's check
     // fails, so that load balancers send requests elsewhere.
-    let mut health = HealthClient::new(Endpoint::new(url).unwrap().connect().await.unwrap());
+    let mut health = HealthClient::new(connect(&server));
     for (service, expected) in
         [("", ServingStatus::Serving), ("etcdserverpb.KV", ServingStatus::NotServing)]
     {
@@ -166,10 +164,10 @@ async fn new_streams_that_require_a_leader_are_rejected_without_one() {
 /// etcd's clients cancel a watch after "no leader", which a starting etcd never sends.
 #[apply(simulated_test)]
 async fn server_that_never_had_a_leader_rejects_a_watch_with_a_retryable_error() {
-    let (server, url, _directory) = start(2).await;
-    keep_alive_until_refused(&mut LeaseClient::connect(url.clone()).await.unwrap()).await;
+    let (server, _directory) = start(2).await;
+    keep_alive_until_refused(&mut LeaseClient::new(connect(&server))).await;
     let requests = require_leader(futures::stream::iter([watch_request("k", 1)]));
-    let status = WatchClient::connect(url).await.unwrap().watch(requests).await.unwrap_err();
+    let status = WatchClient::new(connect(&server)).watch(requests).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);
     assert_eq!(status.message(), "kvraft: no leader is currently known");
     server.stop().await;
@@ -209,7 +207,7 @@ async fn leases_are_listed_without_a_leader() {
 /// the keep-alives of all leases every half second until they are answered.
 #[apply(bounded_test)]
 async fn many_keep_alives_may_wait_for_a_leader() {
-    let (server, _, _directory) = start(2).await;
+    let (server, _directory) = start(2).await;
     let mut sent = raw_request(1, "/etcdserverpb.Lease/LeaseKeepAlive", "localhost", &[], &[]);
     sent.truncate(sent.len() - 9);
     let message = [&[0, 0, 0, 0, 10, 8][..], &[0xff; 8], &[0x7f]].concat();
@@ -222,8 +220,8 @@ async fn many_keep_alives_may_wait_for_a_leader() {
 
 #[apply(bounded_test)]
 async fn health_watch_reports_shutdown() {
-    let (server, url, _directory) = start(1).await;
-    let mut health = HealthClient::new(Endpoint::new(url).unwrap().connect().await.unwrap());
+    let (server, _directory) = start(1).await;
+    let mut health = HealthClient::new(connect(&server));
     let mut responses = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
     let status = ServingStatus::Serving as i32;
     assert_eq!(responses.message().await.unwrap().unwrap().status, status);
@@ -236,11 +234,11 @@ async fn health_watch_reports_shutdown() {
 
 #[apply(bounded_test)]
 async fn keep_alive_succeeds_while_request_queue_is_full() {
-    let (server, url, directory) = start(1).await;
-    let mut leases = LeaseClient::connect(url.clone()).await.unwrap();
+    let (server, directory) = start(1).await;
+    let mut leases = LeaseClient::new(connect(&server));
     leases.lease_grant(LeaseGrantRequest { ttl: 6000, id: 7 }).await.unwrap();
-    KvClient::connect(url.clone()).await.unwrap().put(put("v")).await.unwrap();
-    let token = log_in(url).await;
+    KvClient::new(connect(&server)).put(put("v")).await.unwrap();
+    let token = log_in(&server).await;
     server.stop().await;
 
     let mut config = cluster_configs(directory.path(), 1).remove(0);
@@ -306,10 +304,9 @@ async fn a_long_range_outlives_its_token() {
     let auth_token = format!("jwt,sign-method=HS256,ttl=1h,priv-key={}", secret.display());
     config.auth_token = auth_token.parse().unwrap();
     let server = run(&config).await;
-    let url = format!("http://{}", server.local_addr());
     // Store much more than the server sends before the client reads, so that the stream is still
     // running when the token becomes invalid.
-    let mut kv = KvClient::connect(url.clone()).await.unwrap();
+    let mut kv = KvClient::new(connect(&server));
     for number in 10..70 {
         kv.put(put_request(&format!("k{number}"), "v".repeat(300_000))).await.unwrap();
     }
@@ -318,7 +315,7 @@ async fn a_long_range_outlives_its_token() {
     // While authentication is off, any token is accepted.
     let mut parts = kv.range_stream(range("old")).await.unwrap().into_inner();
     while parts.message().await.unwrap().is_some() {}
-    let token = log_in(url.clone()).await;
+    let token = log_in(&server).await;
     let mut parts = kv.range_stream(range(&token)).await.unwrap().into_inner();
     let mut count = 0;
     while let Some(part) = parts.message().await.unwrap() {
@@ -326,7 +323,7 @@ async fn a_long_range_outlives_its_token() {
             let name = "alice".to_owned();
             let user = AuthUserAddRequest { name, password: "a".to_owned(), ..Default::default() };
             let user = with_token(user, &token);
-            AuthClient::connect(url.clone()).await.unwrap().user_add(user).await.unwrap();
+            AuthClient::new(connect(&server)).user_add(user).await.unwrap();
         }
         count += part.range_response.unwrap().kvs.len();
     }
@@ -335,8 +332,8 @@ async fn a_long_range_outlives_its_token() {
 }
 
 /// Turns authentication on, and returns a token.
-async fn log_in(url: String) -> String {
-    let mut auth = AuthClient::connect(url).await.unwrap();
+async fn log_in(server: &Server) -> String {
+    let mut auth = AuthClient::new(connect(server));
     let name = "root".to_owned();
     let password = "r".to_owned();
     let user =
@@ -350,11 +347,10 @@ async fn log_in(url: String) -> String {
 
 #[apply(bounded_test)]
 async fn unusual_requests_are_served() {
-    let (server, url, _directory) = start(1).await;
+    let (server, _directory) = start(1).await;
     until(async || server.is_leader()).await;
-    let mut plain = KvClient::connect(url.clone()).await.unwrap();
-    let mut compressed =
-        KvClient::connect(url.clone()).await.unwrap().send_compressed(CompressionEncoding::Gzip);
+    let mut plain = KvClient::new(connect(&server));
+    let mut compressed = KvClient::new(connect(&server)).send_compressed(CompressionEncoding::Gzip);
     let value = "value ".repeat(20_000);
     compressed.put(put(&value)).await.unwrap();
     let range = range_request("k");
@@ -375,9 +371,10 @@ async fn unusual_requests_are_served() {
         let response = raw_response(address, &status_request(1, authority), 1).await;
         assert_eq!(response.kind, HEADERS, "{authority:?}");
     }
-    let by_ipv6 = Endpoint::new(url.clone()).unwrap().origin("http://[::1]:1".parse().unwrap());
+    let url = format!("http://{address}");
+    let by_ipv6 = Endpoint::new(url).unwrap().origin("http://[::1]:1".parse().unwrap());
     KvClient::new(by_ipv6.connect_lazy()).put(put("v")).await.unwrap();
-    compress_everything(Endpoint::new(url).unwrap().connect_lazy()).await;
+    compress_everything(connect(&server)).await;
     put_in_pieces(address, &mut plain).await;
     cancel_many(address).await;
     server.stop().await;

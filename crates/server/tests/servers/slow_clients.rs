@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use kvraft_proto::etcdserverpb::{
-    RangeRequest, SnapshotRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    SnapshotRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
-use kvraft_server::{Server, ServerOptions};
+use kvraft_server::Server;
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -15,7 +15,8 @@ use tokio::{
 };
 
 use super::{
-    apply, connect, http_get, put_request, simulated_test, single_config, start_single, until,
+    apply, connect, http_get, large_responses, put_request, range_request, run_with,
+    simulated_test, single_config, start_single, until,
 };
 
 const DATA: u8 = 0;
@@ -65,11 +66,8 @@ impl Upload {
 
 async fn start_with_pings(interval: &str) -> (Server, TempDir) {
     let directory = tempfile::tempdir().unwrap();
-    let mut options = ServerOptions::default();
-    options.set("grpc-keepalive-interval", interval).unwrap();
-    options.set("grpc-keepalive-timeout", "1h").unwrap();
-    let server = Server::start_with_options(single_config(directory.path()), &options, None);
-    (server.await.unwrap(), directory)
+    let options = [("grpc-keepalive-interval", interval), ("grpc-keepalive-timeout", "1h")];
+    (run_with(&single_config(directory.path()), &options).await, directory)
 }
 
 #[apply(simulated_test)]
@@ -119,19 +117,11 @@ async fn paused_backup_outlasts_stalled_clients_that_fill_the_pool() {
     // Two unread values leave no room for a third.
     let mut unread = Vec::new();
     for _ in 0..2 {
-        let socket = TcpStream::connect(server.local_addr()).await.unwrap();
-        let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
-        tokio::spawn(connection);
-        let request = tonic::codegen::http::Request::post("http://x/etcdserverpb.KV/Range");
-        let request = request.header("content-type", "application/grpc").body(()).unwrap();
-        let (response, mut sending) = client.send_request(request, false).unwrap();
-        sending.send_data(b"\0\0\0\0\x04\x0a\x02k0"[..].into(), true).unwrap();
-        let mut body = response.await.unwrap().into_body();
+        let mut body = large_responses::call(&server, "Range", &range_request("k0"), false).await;
         body.data().await.unwrap().unwrap();
         unread.push(body);
     }
-    let range = RangeRequest { key: "k1".into(), ..Default::default() };
-    assert_eq!(kv.range(range).await.unwrap().into_inner().kvs.len(), 1);
+    assert_eq!(kv.range(range_request("k1")).await.unwrap().into_inner().kvs.len(), 1);
     assert!(metrics().await.contains("connection=\"closed\""));
 
     let mut size_bytes = 0;

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, mpsc};
 use futures::{StreamExt as _, stream};
 use kvraft_proto::{
     etcdserverpb::{
-        LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, WatchCreateRequest,
-        WatchRequest, cluster_client::ClusterClient, kv_client::KvClient,
-        lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
+        LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest,
+        cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+        watch_client::WatchClient,
     },
     v3electionpb::{LeaderRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, lock_client::LockClient},
@@ -19,7 +19,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::{
     apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, read_all,
-    run, run_all, send_http, simulated_test, soon, stop_all, until,
+    run, run_all, send_http, simulated_test, soon, stop_all, until, watch_request,
 };
 
 async fn end_of<T>(mut responses: Streaming<T>) -> Status {
@@ -61,8 +61,7 @@ async fn blocked_core_ends_all_streams_and_fails_readiness() {
     let renewals = stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(stream::pending());
     let mut keep_alive = leases.lease_keep_alive(renewals).await.unwrap().into_inner();
     keep_alive.message().await.unwrap();
-    let create = RequestUnion::CreateRequest(WatchCreateRequest::default());
-    let creations = stream::iter([WatchRequest { request_union: Some(create) }]);
+    let creations = stream::iter([watch_request("", 0)]);
     let watch =
         WatchClient::new(connection.clone()).watch(creations.chain(stream::pending())).await;
     let mut watch = watch.unwrap().into_inner();

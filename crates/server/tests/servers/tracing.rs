@@ -18,39 +18,16 @@ use kvraft_trace::{
     tracer::Tracer,
     verify::verify,
 };
-use tempfile::TempDir;
 
 use super::{
-    apply, bounded_test, cluster_configs, free_address, leader_of, put_request, range_request, run,
-    stop_all, until,
+    apply, bounded_test, cluster_configs, connect, free_address, leader_of, put_request,
+    range_request, run, run_all, stop_all, until,
 };
 
-struct Cluster {
-    configs: Vec<ServerConfig>,
-    servers: Vec<Server>,
-    _directory: TempDir,
-}
-
-impl Cluster {
-    async fn start(tracing_server: SocketAddr) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let mut configs = cluster_configs(directory.path(), 3);
-        let mut servers = Vec::new();
-        for config in &mut configs {
-            config.tracing_server = Some(tracing_server.to_string());
-            servers.push(run(config).await);
-        }
-        Self { configs, servers, _directory: directory }
-    }
-
-    fn url(&self, at: usize) -> String {
-        format!("http://{}", self.configs[at].listen_client)
-    }
-
-    async fn restart(&mut self, at: usize) {
-        self.servers.remove(at).stop().await;
-        self.servers.insert(at, run(&self.configs[at]).await);
-    }
+/// Configures three servers that send their traces to `collector`.
+fn traced_configs(directory: &Path, collector: SocketAddr) -> Vec<ServerConfig> {
+    let trace = |config| ServerConfig { tracing_server: Some(collector.to_string()), ..config };
+    cluster_configs(directory, 3).into_iter().map(trace).collect()
 }
 
 /// A client that traces its requests and responses as the library would.
@@ -66,8 +43,7 @@ impl Client {
         self.lines.push(self.tracer.record(99, action).to_json());
     }
 
-    /// Puts through one server, by its URL.
-    async fn put(&mut self, url: &str, key: &str, value: &str) {
+    async fn put(&mut self, server: &Server, key: &str, value: &str) {
         self.op += 1;
         let client_id = self.id.to_string();
         let op_id = self.op;
@@ -83,8 +59,7 @@ impl Client {
         metadata.insert(METADATA_OP, self.op.into());
         metadata.insert(METADATA_ACKED, (self.op - 1).into());
         metadata.insert(METADATA_TRACE, token.to_base64().parse().unwrap());
-        let mut kv = KvClient::connect(url.to_owned()).await.unwrap();
-        let response = kv.put(request).await.unwrap();
+        let response = KvClient::new(connect(server)).put(request).await.unwrap();
         let token = response.metadata().get(METADATA_TRACE).unwrap().to_str().unwrap();
         let token = Token::from_base64(token).unwrap();
         self.lines.push(self.tracer.receive_token(&token).to_json());
@@ -166,23 +141,25 @@ async fn server_traces_satisfy_every_rule() {
     let directory = tempfile::tempdir().unwrap();
     let config = collector_config(directory.path(), "trace", free_address());
     let collector = Collector::start(config.clone()).await.unwrap();
-    let mut cluster = Cluster::start(collector.local_address()).await;
-    let leader = leader_of(&cluster.servers).await;
-    let mut sessions = SessionClient::connect(cluster.url(leader)).await.unwrap();
+    let configs = traced_configs(directory.path(), collector.local_address());
+    let mut servers = run_all(&configs).await;
+    let leader = leader_of(&servers).await;
+    let mut sessions = SessionClient::new(connect(&servers[leader]));
     let id = sessions.open(OpenRequest { ttl_ms: 0 }).await.unwrap().into_inner().client_id;
     let mut client = Client { tracer: Tracer::new("client1"), lines: Vec::new(), id, op: 0 };
     for number in 0..9 {
         // Also put through followers, which forward the request.
-        client.put(&cluster.url(number % 3), &format!("k{number}"), "v").await;
+        client.put(&servers[number % 3], &format!("k{number}"), "v").await;
     }
-    cluster.restart(leader).await;
-    leader_of(&cluster.servers).await;
-    for number in 0..3 {
-        client.put(&cluster.url(number), "again", "w").await;
+    servers.remove(leader).stop().await;
+    servers.insert(leader, run(&configs[leader]).await);
+    leader_of(&servers).await;
+    for server in &servers {
+        client.put(server, "again", "w").await;
     }
-    let mut kv = KvClient::connect(cluster.url(0)).await.unwrap();
+    let mut kv = KvClient::new(connect(&servers[0]));
     kv.range(range_request("again")).await.unwrap();
-    stop_all(cluster.servers.drain(..)).await;
+    stop_all(servers).await;
     let count = collector.stop().await.unwrap();
 
     let log = read(&config.output_file);
@@ -207,9 +184,10 @@ async fn servers_never_wait_for_the_tracing_server() {
     let directory = tempfile::tempdir().unwrap();
     let config = |name: &str, listen| collector_config(directory.path(), name, listen);
     let address = free_address();
-    let cluster = Cluster::start(address).await;
-    let leader = leader_of(&cluster.servers).await;
-    let mut kv = KvClient::connect(cluster.url(leader)).await.unwrap();
+    let configs = traced_configs(directory.path(), address);
+    let servers = run_all(&configs).await;
+    let leader = leader_of(&servers).await;
+    let mut kv = KvClient::new(connect(&servers[leader]));
     let put = |value: &str| put_request("k", value);
     kv.put(put("before")).await.unwrap();
     let collector = Collector::start(config("first", address)).await.unwrap();
@@ -226,7 +204,7 @@ async fn servers_never_wait_for_the_tracing_server() {
     let collector = Collector::start(config("second", address)).await.unwrap();
     kv.put(put("after")).await.unwrap();
     wait_for("second", "after").await;
-    stop_all(cluster.servers).await;
+    stop_all(servers).await;
     collector.stop().await.unwrap();
     let first = std::fs::read_to_string(directory.path().join("first.log")).unwrap();
     let second = std::fs::read_to_string(directory.path().join("second.log")).unwrap();

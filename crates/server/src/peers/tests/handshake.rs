@@ -20,12 +20,12 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, tungstenite::Message};
 
 use super::{
     A, B, C, CLUSTER, ConnectionKind, PeerEvent, TEST_TIME_MAX, closed_port, config, frame,
-    listener, pair, proxy::Proxy, start, until,
+    lease::TERMS, listener, pair, proxy::Proxy, start, until,
 };
 use crate::peers::{
     Introduction, PeerConfig, PeerListener, PeerNet, ask_members,
     connect::{self, Timeouts, exchange_hello, open_described},
-    frame::{Hello, HelloError, HelloResponse, LeaseTerms, seal, unseal},
+    frame::{Hello, HelloError, HelloResponse, seal, unseal},
 };
 
 const COPY: RestoredCopy =
@@ -208,13 +208,13 @@ async fn bad_frames_close_the_connection() {
 /// A greeting survives a round trip, even with trailing fields from later versions.
 #[test]
 fn hello_round_trips() {
-    let mut bytes = hello().encode().to_vec();
-    bytes.extend_from_slice(b"later");
-    assert_eq!(Hello::decode(Bytes::from(bytes)).unwrap(), hello());
     let addresses = vec!["one:1".to_owned(), "two:2".to_owned()];
     let newer = Hello { protocol_max: 2, addresses, ..hello() };
-    assert_eq!(Hello::decode(newer.encode()).unwrap(), newer);
-    for hello in [hello(), newer] {
+    let with_lease = |lease| Hello { protocol_max: 3, lease, ..hello() };
+    for hello in [hello(), newer, with_lease(None), with_lease(Some(TERMS))] {
+        assert_eq!(Hello::decode(hello.encode()).unwrap(), hello);
+        let extended = [&hello.encode()[..], b"later"].concat();
+        assert_eq!(Hello::decode(Bytes::from(extended)).unwrap(), hello);
         for size in 0..hello.encode().len() {
             let cut = Hello::decode(hello.encode().slice(..size));
             assert!(matches!(cut, Err(HelloError::Malformed(_))), "{size}");
@@ -229,7 +229,6 @@ fn hello_round_trips() {
 /// Any greeting or answer is either rejected or survives a round trip.
 #[test]
 fn mutated_handshakes_are_rejected_or_round_trip() {
-    let terms = LeaseTerms { election_timeout: Duration::from_secs(1), drift_ppm_max: 500 };
     let addresses = vec!["127.0.0.1:2380".to_owned(), "[::1]:2380".to_owned()];
     let identity = Some(Box::new(PeerIdentity {
         members: [A, B].into(),
@@ -237,7 +236,7 @@ fn mutated_handshakes_are_rejected_or_round_trip() {
         addresses: [(B, addresses.iter().cloned().collect())].into(),
         ..PeerIdentity::default()
     }));
-    let greeting = Hello { protocol_max: 4, addresses, lease: Some(terms), identity, ..hello() };
+    let greeting = Hello { protocol_max: 4, addresses, lease: Some(TERMS), identity, ..hello() };
     assert_eq!(Hello::decode(greeting.encode()), Ok(greeting.clone()));
     read_mutated(&[greeting.encode(), hello().encode()], 10_000, |bytes| {
         if let Ok(greeting) = Hello::decode(Bytes::copy_from_slice(bytes)) {
@@ -254,10 +253,14 @@ fn mutated_handshakes_are_rejected_or_round_trip() {
         HelloResponse::Members(Introduction { index: Index(3), list }, greeting.identity),
         HelloResponse::Welcome { protocol: 3, incarnation: 1, features: 0 },
         HelloResponse::Refused { reason: "another cluster".into() },
+        HelloResponse::OtherTerms { reason: "why".into() },
         HelloResponse::Removed { index: Index(9) },
         HelloResponse::Restoring(RestoreReport { copy: Some(COPY), ..RestoreReport::default() }),
         HelloResponse::Restored(COPY, vec![("table".into(), 9)]),
     ];
+    for answer in &answers {
+        assert_eq!(HelloResponse::decode(answer.encode()).unwrap(), *answer);
+    }
     read_mutated(&answers.each_ref().map(HelloResponse::encode), 10_000, |bytes| {
         drop(unseal(1, Bytes::copy_from_slice(bytes)));
         if let Ok(answer) = HelloResponse::decode(Bytes::copy_from_slice(bytes)) {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use kvraft_base::ClusterId;
 use tokio_tungstenite::tungstenite::Message;
@@ -14,11 +13,11 @@ use super::{
 };
 use crate::peers::{
     LeaseTerms,
-    frame::{Hello, HelloError, HelloResponse, seal},
+    frame::{Hello, HelloResponse, seal},
     probe_peer,
 };
 
-const TERMS: LeaseTerms =
+pub(super) const TERMS: LeaseTerms =
     LeaseTerms { election_timeout: Duration::from_secs(1), drift_ppm_max: 10_000 };
 
 fn hello_with(lease: Option<LeaseTerms>) -> Hello {
@@ -102,21 +101,4 @@ async fn probe_finds_a_server_with_lease_reads() {
     assert!(probe_peer(&at, CLUSTER, B, A, super::TEST_TIME_MAX).await);
     assert!(!probe_peer(&at, CLUSTER, A, B, super::TEST_TIME_MAX).await);
     assert!(!probe_peer(&at, ClusterId(0xbad), B, A, super::TEST_TIME_MAX).await);
-}
-
-/// The lease settings survive a round trip, even with trailing fields. A truncated greeting is
-/// rejected.
-#[test]
-fn lease_settings_round_trip() {
-    for hello in [hello_with(None), hello_with(Some(TERMS))] {
-        let mut bytes = hello.encode().to_vec();
-        for size in 0..bytes.len() {
-            let cut = Hello::decode(Bytes::copy_from_slice(&bytes[..size]));
-            assert!(matches!(cut, Err(HelloError::Malformed(_))), "{size}");
-        }
-        bytes.extend_from_slice(b"later");
-        assert_eq!(Hello::decode(Bytes::from(bytes)).unwrap(), hello);
-    }
-    let answer = HelloResponse::OtherTerms { reason: "why".to_owned() };
-    assert_eq!(HelloResponse::decode(answer.encode()).unwrap(), answer);
 }

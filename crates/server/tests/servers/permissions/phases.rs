@@ -13,7 +13,7 @@ use kvraft_proto::etcdserverpb::{
     MemberAddRequest, SnapshotRequest, cluster_client::ClusterClient, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
 };
-use kvraft_server::{JoinInfo, MemberConfig, Server, ServerConfig, ServerOptions};
+use kvraft_server::{JoinInfo, MemberConfig, Server, ServerConfig};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     apply, bounded_test, cluster_configs, connect, free_address, http_get, put_request, run,
-    run_all, soon, stop_all, until, watch_request, with_token,
+    run_all, run_with, soon, stop_all, until, watch_request, with_token,
 };
 
 /// The size of the keys that precede `auth enable`, and a part of it.
@@ -239,11 +239,9 @@ async fn first_start_with_a_root_password_and_no_quorum() {
     let mut config = cluster_configs(directory.path(), 3).remove(0);
     shorten_timeouts(&mut config);
     config.bcrypt_cost = 4;
-    let mut options = ServerOptions::default();
     let file = directory.path().join("password");
     fs::write(&file, "root").unwrap();
-    options.set("root-password-file", file.to_str().unwrap()).unwrap();
-    let server = Server::start_with_options(config, &options, None).await.unwrap();
+    let server = run_with(&config, &[("root-password-file", file.to_str().unwrap())]).await;
     assert_every_call(&server, "of another cluster", Expect::Unavailable).await;
     for (probe, code) in [("/livez", 200), ("/health?serializable=true", 200), ("/readyz", 503)] {
         let response = http_get(server.local_addr(), probe).await;

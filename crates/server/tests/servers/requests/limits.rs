@@ -3,7 +3,7 @@
 use futures::stream;
 use kvraft_base::limits::REQUEST_SIZE_BYTES_CEILING;
 use kvraft_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, RequestOp, StatusRequest, TxnRequest,
+    AlarmRequest, AlarmType, DeleteRangeRequest, PutRequest, StatusRequest, TxnRequest,
     alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
     request_op::Request as Op, watch_client::WatchClient,
 };
@@ -13,7 +13,7 @@ use tonic::{Code, transport::Channel};
 
 use crate::{
     apply, bounded_test, channel, cluster_configs, leader_of, put_request, range_request, run,
-    run_all, single_config, soon, stop_all, watch_request,
+    run_all, single_config, soon, start_cluster, stop_all, txn_request, watch_request,
 };
 
 fn kv(config: &ServerConfig) -> KvClient<Channel> {
@@ -25,8 +25,7 @@ fn put(key: &str, size_bytes: usize) -> PutRequest {
 }
 
 fn puts(count: usize) -> TxnRequest {
-    let op = |n: usize| RequestOp { request: Some(Op::RequestPut(put(&n.to_string(), 1))) };
-    TxnRequest { success: (0..count).map(op).collect(), ..TxnRequest::default() }
+    txn_request((0..count).map(|number| Op::RequestPut(put(&number.to_string(), 1))))
 }
 
 #[apply(bounded_test)]
@@ -99,9 +98,7 @@ async fn flight_recorder_resumes_after_a_request_larger_than_its_ring() {
 
 #[apply(bounded_test)]
 async fn raised_alarm_rejects_writes_on_all_members_until_it_is_disarmed() {
-    let directory = tempfile::tempdir().unwrap();
-    let configs = cluster_configs(directory.path(), 2);
-    let servers = run_all(&configs).await;
+    let (servers, configs, _directory) = start_cluster(2).await;
     let alarm = async |at: usize, action: AlarmAction, kind: AlarmType| {
         let request = AlarmRequest { action: action.into(), member_id: 9, alarm: kind.into() };
         let mut client = MaintenanceClient::new(channel(&configs[at]));
