@@ -185,14 +185,7 @@ fn mismatch(response: &Response) -> Status {
             Response::DeleteRange(_) => "delete range",
             Response::Txn(_) => "txn",
             Response::Compact(_) => "compaction",
-            Response::SessionOpened { .. } => "open session",
-            Response::SessionClosed { .. } => "close session",
-            Response::LeaseGranted { .. } => "grant lease",
-            Response::LeaseRevoked { .. } => "revoke lease",
-            Response::LeasesTended { .. } => "lease maintenance",
-            Response::Auth { .. } => "change of users",
-            Response::Set { .. } => "change of limits or alarms",
-            Response::VersionRaised { .. } => "raise version",
+            _ => "not a KV request",
         }
     ))
 }

@@ -118,6 +118,7 @@ impl Disk for Queued<Box<dyn Disk>> {
     }
 }
 
+/// `evict` is not forwarded, because the verification is about to read the pages.
 impl DiskFile for Queued<Arc<SharedFile>> {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
         self.inner.file.read_at(offset, buffer)
@@ -138,9 +139,6 @@ impl DiskFile for Queued<Arc<SharedFile>> {
     fn allocate(&self, size: u64) -> Result<(), DiskError> {
         self.inner.file.allocate(size)
     }
-
-    /// Does nothing: the verification is about to read these pages.
-    fn evict(&self) {}
 
     /// Does nothing: write-backs serve only to keep the syncs of a running server's journal short.
     fn write_back(&self) -> Result<(), DiskError> {

@@ -14,7 +14,6 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Damage, DiskError, Index, MemberId};
-use kvraft_raft::Event;
 use kvraft_replica::{
     ConnectionKind, Fatal, Host, IntegrityEvent, JournalIn, JournalLane, LaneIn, LaneOutput,
     MachineIn, NodeIn, NotSent, TableIn, TableLane, policy::UpkeepPace, route,
@@ -232,8 +231,8 @@ fn complete_requests(waiting: &mut Vec<(TableRequest, TableWaiter)>, lane: &Tabl
     }
 }
 
-/// The [`Host`] that routes the outputs of the journal and table threads. None of these outputs go
-/// to clients.
+/// The [`Host`] that routes the outputs of the journal and table threads. These include no replies
+/// and no Raft events.
 #[derive(Clone)]
 pub(super) struct DiskLaneHost {
     pub(super) core: Arc<CoreInbox>,
@@ -257,10 +256,6 @@ impl Host for &DiskLaneHost {
         self.edge.enqueue_for_peer(to, kind, frame)?;
         self.edge.flush_peers();
         Ok(())
-    }
-
-    fn on_event(&mut self, event: Event) {
-        self.edge.on_event(&event);
     }
 
     fn on_integrity(&mut self, event: IntegrityEvent) {
