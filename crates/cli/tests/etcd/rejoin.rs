@@ -356,6 +356,13 @@ fn empty_server_rejoins_only_if_its_next_start_accepts_the_token() {
     let mut id = cluster.await_voter(0, "");
     cluster.members[0].wipe().unwrap();
     let wrong = cluster.rejoin_flags("wrong");
+    // A server that starts before its peers finds the mismatch only while it runs.
+    cluster.members.iter_mut().for_each(Member::kill);
+    cluster.serve(0, &wrong);
+    cluster.await_log(0, "serving");
+    (1..3).for_each(|at| cluster.restart(at, |_| {}));
+    cluster.await_log(0, "cannot rejoin with this data directory");
+    cluster.members[0].wipe().unwrap();
     cluster.serve(0, &wrong);
     let log = cluster.wait_for(0, || {
         let log = cluster.members[0].log.read();

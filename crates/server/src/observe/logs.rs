@@ -184,8 +184,16 @@ fn now() -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    /// Returns the lines that `action` logs on this thread.
+    pub(crate) fn capture(action: impl FnOnce()) -> String {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let logger = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap());
+        tracing::subscriber::with_default(logger.finish(), action);
+        io::read_to_string(file).unwrap()
+    }
 
     #[test]
     fn the_message_about_dropped_lines_has_the_format_of_the_log() {

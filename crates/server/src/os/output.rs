@@ -272,6 +272,7 @@ mod tests {
         for _ in 0..5000 {
             output.line(&line);
         }
+        Write::flush(&mut &output).expect("a blocked destination causes no error");
         drop(allow);
         let text = read_until(&read, "in time\n");
         let whole = text.lines().filter(|read| *read == line).count();

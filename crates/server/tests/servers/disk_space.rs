@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use kvraft_proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, StatusRequest,
-    alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
-    request_op::Request as Op,
+    AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
+    StatusRequest, alarm_request::AlarmAction, kv_client::KvClient,
+    maintenance_client::MaintenanceClient, request_op::Request as Op,
 };
 use kvraft_wait::soon;
 use tonic::{Code, Status};
@@ -59,6 +59,8 @@ async fn full_disk_rejects_only_value_writes() {
     kv.txn(txn_request([Op::RequestDeleteRange(delete())])).await.unwrap();
     kv.compact(CompactionRequest { revision: 1, physical: false }).await.unwrap();
     let mut maintenance = MaintenanceClient::new(channel(&config));
+    let refused = maintenance.defragment(DefragmentRequest {}).await.unwrap_err();
+    assert!(refused.message().contains("not enough disk space to defragment"), "{refused}");
     let alarms = maintenance.alarm(AlarmRequest::default()).await.unwrap().into_inner().alarms;
     let listed: Vec<_> = alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm())).collect();
     assert_eq!(listed, [(config.member.0, AlarmType::Nospace)]);

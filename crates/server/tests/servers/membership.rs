@@ -449,6 +449,23 @@ async fn removed_founders_with_empty_disks_exit() {
     fleet.stop().await;
 }
 
+#[apply(simulated_test)]
+async fn empty_founder_detects_its_lost_disk_when_a_later_member_connects() {
+    let mut fleet = Fleet::start(2).await;
+    let later = fleet.join(fleet.leader().await, false).await;
+    fleet.list(later).await;
+    fleet.halt(1).await;
+    fleet.halt(2).await;
+    let config = ServerConfig { auto_rejoin: true, ..fleet.configs[&1].clone() };
+    std::fs::remove_dir_all(&config.data_dir).unwrap();
+    let (sender, mut fatals) = tokio::sync::mpsc::unbounded_channel();
+    let on_fatal = Arc::new(move |fatal: &Fatal| drop(sender.send(fatal.to_string())));
+    fleet.servers.insert(1, Server::start_with(config, on_fatal).await.unwrap());
+    let expected = Fatal::DiskReplaced { member: MemberId(1), peer: MemberId(later) };
+    assert_eq!(fatals.recv().await.unwrap(), expected.to_string());
+    fleet.stop().await;
+}
+
 /// A server that was down while all others were replaced is contacted by the new members, although
 /// none of the members that it knows still runs.
 #[apply(bounded_test)]

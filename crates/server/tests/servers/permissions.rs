@@ -287,6 +287,24 @@ fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) 
         AuthToken::Jwt(JwtSettings { sign_method, public_key: None, private_key, time_to_live });
 }
 
+#[apply(bounded_test)]
+async fn overlong_password_and_login_without_a_signing_key_are_rejected() {
+    let (servers, _directory) = start_with(1, |config, directory| {
+        let key = directory.join("key");
+        std::fs::write(&key, rcgen::KeyPair::generate().unwrap().public_key_pem()).unwrap();
+        let setting = format!("jwt,sign-method=ES256,pub-key={}", key.display());
+        config.auth_token = setting.parse().unwrap();
+    })
+    .await;
+    let user = |password: &str| json!({ "name": "u", "password": password });
+    let response = call(&servers[0], "auth/user/add", &user(&"x".repeat(73)), "").await;
+    assert_eq!(outcome(&response), "2 bcrypt: password length exceeds 72 bytes");
+    prepare(&servers[0]).await;
+    let response = call(&servers[0], "auth/authenticate", &user("u"), "").await;
+    assert_eq!(outcome(&response), "2 auth: token signing attempted with verify-only key");
+    stop_all(servers).await;
+}
+
 /// A password change invalidates a stolen `root` token.
 #[apply(bounded_test)]
 async fn password_change_invalidates_jwt() {

@@ -6,12 +6,15 @@ mod limits;
 use std::{net::SocketAddr, time::Duration};
 
 use kvraft_proto::{
+    METADATA_CLIENT, METADATA_OP,
     etcdserverpb::{
         AuthEnableRequest, AuthStatusRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
-        AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest,
-        LeaseStatus, LeaseTimeToLiveRequest, PutRequest, RangeRequest, auth_client::AuthClient,
-        kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+        AuthenticateRequest, CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+        LeaseLeasesRequest, LeaseStatus, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+        auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
+        watch_client::WatchClient,
     },
+    kvraft::v1::{OpenRequest, session_client::SessionClient},
     v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
@@ -33,7 +36,8 @@ use tonic_health::{
 
 use super::{
     TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, connect, http_get, put_request,
-    range_request, run, simulated_test, single_config, soon, until, watch_request, with_token,
+    range_request, run, run_with, simulated_test, single_config, soon, stop_all, until,
+    watch_request, with_token,
 };
 
 /// Starts only the first server of a cluster of `size`.
@@ -343,6 +347,47 @@ async fn log_in(server: &Server) -> String {
     auth.user_grant_role(grant).await.unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     auth.authenticate(AuthenticateRequest { name, password }).await.unwrap().into_inner().token
+}
+
+fn in_session<T>(message: T, client: u64, op: &str) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(METADATA_CLIENT, client.into());
+    request.metadata_mut().insert(METADATA_OP, op.parse().unwrap());
+    request
+}
+
+#[apply(simulated_test)]
+async fn invalid_operation_numbers_and_unknown_services_are_named() {
+    let (server, _directory) = start(1).await;
+    let opened = SessionClient::new(connect(&server)).open(OpenRequest { ttl_ms: 0 }).await;
+    let client = opened.unwrap().into_inner().client_id;
+    let mut kv = KvClient::new(connect(&server));
+    kv.put(in_session(put("v"), client, "1")).await.unwrap();
+    let compaction = CompactionRequest { revision: 2, physical: false };
+    for (op, text) in [("1", "for a different request: put"), ("0x2", "not a decimal number")] {
+        let status = kv.compact(in_session(compaction, client, op)).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument);
+        assert!(status.message().ends_with(text), "{status}");
+    }
+    let mut grpc = tonic::client::Grpc::new(connect(&server));
+    grpc.ready().await.unwrap();
+    let path = "/kvraft.v9.Future/Call".parse().unwrap();
+    let codec = tonic_prost::ProstCodec::<(), ()>::default();
+    let status = grpc.unary(Request::new(()), path, codec).await.unwrap_err();
+    assert_eq!(status.code(), Code::Unimplemented);
+    assert!(status.message().contains("the Future service is not served"), "{status}");
+    server.stop().await;
+}
+
+#[apply(simulated_test)]
+async fn request_fails_while_another_member_lacks_its_cluster_version() {
+    let directory = tempfile::tempdir().unwrap();
+    let configs = cluster_configs(directory.path(), 2);
+    let older = run_with(&configs[0], &[("hold-cluster-version", "4")]).await;
+    let server = Server::start(configs[1].clone()).await.unwrap();
+    let refused = AuthClient::new(connect(&server)).auth_enable(AuthEnableRequest {}).await;
+    assert_eq!(refused.unwrap_err().message(), "etcdserver: not capable");
+    stop_all([older, server]).await;
 }
 
 #[apply(bounded_test)]

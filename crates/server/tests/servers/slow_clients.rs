@@ -132,3 +132,21 @@ async fn paused_backup_outlasts_stalled_clients_that_fill_the_pool() {
     drop(unread);
     server.stop().await;
 }
+
+#[apply(simulated_test)]
+async fn read_fails_with_a_retryable_error_if_too_many_wait_for_memory() {
+    let (server, _, _directory) = start_single(|config| {
+        config.limits.unread_size = 256 << 10;
+        config.limits.waiting_size = 1 << 20;
+    })
+    .await;
+    let kv = KvClient::new(connect(&server));
+    kv.clone().put(put_request("k", vec![7; 200_000])).await.unwrap();
+    let unread = large_responses::call(&server, "Range", &range_request("k"), false).await;
+    let reads = (0..150).map(async |_| kv.clone().range(range_request("k")).await.err());
+    let status = futures::future::select_all(reads.map(Box::pin)).await.0.unwrap();
+    assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+    assert!(status.message().contains("limits.unread-size"), "{status}");
+    drop(unread);
+    server.stop().await;
+}

@@ -99,5 +99,18 @@ async fn rejoiner_replaces_a_lost_member_and_then_its_outdated_volume() {
     assert!(rejoiner.recover(loss, &mut config).await.unwrap() && config.member > second.member);
     let server = rejoiner.start(&mut config).await.unwrap();
     assert_has_key(&server).await;
-    stop_all(started.into_iter().map(|(server, ..)| server).chain([server])).await;
+    server.stop().await;
+
+    let third = config.member;
+    config.members.retain(|member| member.id == third);
+    fs::remove_dir_all(&config.data_dir).unwrap();
+    let mut rejoiner = Rejoiner::new(&files[2], &config);
+    assert!(!rejoiner.has_peer_settings());
+    rejoiner.add_peers(first.peer_addresses().into_values());
+    rejoiner.require_configured_cluster(&ConfigFile { cluster: Some(9), ..files[2].clone() });
+    assert!(rejoiner.replace(&mut config).await.unwrap_err().is_refusal());
+    rejoiner.require_configured_cluster(&files[2]);
+    rejoiner.replace(&mut config).await.unwrap();
+    assert!(config.member > third);
+    stop_all(started.into_iter().map(|(server, ..)| server)).await;
 }

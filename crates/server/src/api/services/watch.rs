@@ -333,5 +333,8 @@ mod tests {
             assert_eq!(status.code(), Code::Unavailable);
             assert_ne!(status.message(), "etcdserver: no leader");
         }
+        for cause in [EvictionCause::Stalled, EvictionCause::Damaged] {
+            assert_eq!(end_status(StreamEnd::Evicted(cause)).code(), Code::Unavailable);
+        }
     }
 }

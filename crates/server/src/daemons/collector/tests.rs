@@ -1,6 +1,6 @@
 //! Nodes that restart, vanish, send invalid data or connect twice.
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, os::fd::AsRawFd as _};
 
 use kvraft_recorder::{Outbox, Sender};
 use kvraft_trace::{
@@ -184,4 +184,19 @@ async fn files_are_flushed_while_running() {
     link.send(&noops(&mut Tracer::new("server1"), 4)).await;
     until(async || fixture.log().records.len() >= 4).await;
     collector.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn failed_write_is_reported_with_its_path_also_by_a_later_stop() {
+    let (fixture, _) = Fixture::start().await;
+    let (reader, writer) = io::pipe().unwrap();
+    let path = format!("/dev/fd/{}", writer.as_raw_fd());
+    let config = CollectorConfig { output_file: PathBuf::from(&path), ..fixture.config.clone() };
+    let mut collector = Collector::start(config).await.unwrap();
+    drop(reader);
+    let (mut link, _) = Link::open(&collector, "server1").await;
+    link.send(&noops(&mut Tracer::new("server1"), 1)).await;
+    let error = collector.failed().await.unwrap_err().to_string();
+    assert!(error.starts_with(&format!("cannot write {path}: Broken pipe")), "{error}");
+    assert_eq!(collector.stop().await.unwrap_err().to_string(), error);
 }

@@ -195,4 +195,18 @@ mod tests {
         let disk = crate::disk::RealDisk::open(folder.path()).unwrap();
         with_background_sync(&disk, |disk| disk.sync_dir("missing")).unwrap_err();
     }
+
+    #[test]
+    fn space_is_measured_and_allocated_without_a_sync() {
+        let folder = tempfile::TempDir::new().unwrap();
+        let inner = crate::disk::RealDisk::open(folder.path()).unwrap().handle();
+        let (jobs, queue) = mpsc::sync_channel(PENDING_COUNT_MAX);
+        let disk = Queued { inner, jobs };
+        assert_ne!(disk.free_bytes().unwrap(), u64::MAX);
+        let file = disk.create("file").unwrap();
+        file.allocate(4096).unwrap();
+        file.write_back().unwrap();
+        assert_eq!(file.size().unwrap(), 4096);
+        assert_eq!(queue.try_iter().count(), 0);
+    }
 }

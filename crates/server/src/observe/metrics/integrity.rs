@@ -291,6 +291,7 @@ mod tests {
     use kvraft_raft::{Membership, RoleName};
 
     use super::*;
+    use crate::observe::logs::tests::capture;
 
     /// A follower that knows 9 entries to be committed.
     fn status(applied: u64, state_missing: bool, log_incomplete: bool) -> Status {
@@ -351,5 +352,16 @@ mod tests {
             let statuses = [status(9, false, true), status(9, false, false)];
             assert_eq!(repairs(&notes, statuses), expected, "{notes:?}");
         }
+    }
+
+    #[test]
+    fn divergence_names_a_member_only_if_a_majority_agrees() {
+        let integrity = Integrity::new(&mut Registry::default());
+        for (member, text) in [(MemberId(26), "member=1a"), (MemberId::ZERO, "no majority")] {
+            let event = IntegrityEvent::Diverged { kind: HashKind::State, index: Index(9), member };
+            let log = capture(|| integrity.on_event(&event));
+            assert!(log.contains(text), "{log}");
+        }
+        assert_eq!(integrity.mismatches.get(), 2);
     }
 }

@@ -4,7 +4,9 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use kvraft_base::{ClusterId, Index, MemberId, Revision, limits::FRAME_SIZE_BYTES_CEILING};
+use kvraft_base::{
+    ClusterId, Disk as _, Index, MemberId, Members, Revision, limits::FRAME_SIZE_BYTES_CEILING,
+};
 use kvraft_fuzzing::read_mutated;
 use kvraft_proto::etcdserverpb::{Member, MemberListResponse, ResponseHeader};
 use kvraft_replica::{
@@ -23,10 +25,14 @@ use super::{
     lease::TERMS, listener, pair, proxy::Proxy, start, until,
 };
 use crate::peers::{
-    Introduction, PeerConfig, PeerListener, PeerNet, ask_members,
+    FetchError, Introduction, PeerConfig, PeerListener, PeerNet, ReplaceRequest, RestoreState,
+    Standby, ask_members, ask_process,
     connect::{self, Timeouts, exchange_hello, open_described},
+    fetch_restored,
     frame::{Hello, HelloError, HelloResponse, seal, unseal},
+    request_replacement,
 };
+use crate::{disk::RealDisk, net::listener::Port};
 
 const COPY: RestoredCopy =
     RestoredCopy { attempt: 1, cluster: CLUSTER, founding: 2, revision: Revision(3) };
@@ -65,7 +71,10 @@ async fn invalid_handshakes_are_rejected_with_a_reason() {
     let (a, at) = listener();
     let (_b, b_at) = listener();
     let _a = start(a, config(A, &[(B, b_at)]));
+    let identity = Some(Box::new(PeerIdentity { version: 1, ..PeerIdentity::default() }));
+    let identified = Hello { protocol_max: 4, identity, ..hello() };
     let cases = [
+        (Hello { cluster: ClusterId(0xbad), ..identified }, "belongs to cluster bad"),
         (Hello { cluster: ClusterId(0xbad), ..hello() }, "belongs to cluster bad"),
         (Hello { to: C, ..hello() }, "expected member 3"),
         (Hello { from: MemberId(99), ..hello() }, "member 63 is unknown"),
@@ -100,6 +109,35 @@ async fn member_list_is_served_without_a_cluster_id() {
     let _a = start(a, config);
     let received = ask_members(&at.to_string(), &TlsSettings::default()).await;
     assert_eq!(received, Ok(Some(introduction)));
+}
+
+#[tokio::test]
+async fn transport_without_a_server_has_no_token_and_replaces_no_member() {
+    let net = PeerNet::start(config(A, &[]), |_| true).unwrap();
+    let at = net.local_address().to_string();
+    assert!(format!("{net:?}").contains(&at));
+    assert_eq!(ask_process(&at, None).await.unwrap().token, None);
+    let request = ReplaceRequest { member: B, addresses: &[], incarnation: 9 };
+    let response = request_replacement(&at, None, CLUSTER, request, TEST_TIME_MAX).await;
+    assert_eq!(response.unwrap_err(), "it does not replace members");
+}
+
+#[tokio::test]
+async fn fetch_distinguishes_a_withdrawn_copy_from_a_local_disk_error() {
+    let folder = tempfile::tempdir().unwrap();
+    let [source, target] = ["a", "b"].map(|it| RealDisk::open(&folder.path().join(it)).unwrap());
+    source.create("table").unwrap();
+    target.create_dir("table").unwrap();
+    let report = RestoreReport { copy: Some(COPY), ..RestoreReport::default() };
+    let members = Members::new([A, B]).unwrap();
+    let state = RestoreState { report, members, files: Some(source), inbound: Default::default() };
+    let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let at = port.local_addr().unwrap().to_string();
+    let standby = Standby::Restoring(tokio::sync::watch::Sender::new(state));
+    tokio::spawn(standby.serve(vec![Port::Tcp(port)], None));
+    let fetch = |copy| fetch_restored(&at, None, copy, B, &target, |_| |_: u64| true);
+    assert!(matches!(fetch(RestoredCopy { attempt: 0, ..COPY }).await, Err(FetchError::Peer(_))));
+    until(async || matches!(fetch(COPY).await, Err(FetchError::Disk(_)))).await;
 }
 
 /// The handshake needs longer than the initial timeout of a step, as it does between continents.

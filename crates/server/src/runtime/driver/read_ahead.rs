@@ -109,48 +109,59 @@ fn read(table: &TableView, keys: &[Bytes]) -> Result<(), Damage> {
 
 #[cfg(test)]
 mod tests {
-    use kvraft_base::{
-        Checkpoint, ClusterId, Disk as _, Index, META_APPLIED, MemberId, Members, Position,
-        TableOp, Term, Writer,
-    };
+    use kvraft_base::{ClusterId, Disk as _, Entry, EntryKind, MemberId, Members, Revision, Term};
+    use kvraft_kv::{Command, Kv, Origin, PutRequest, Request, record_key};
     use kvraft_store::{Identity, Options, Table, format, open};
 
     use super::*;
     use crate::disk::RealDisk;
 
-    fn key(number: u32) -> Bytes {
-        Bytes::copy_from_slice(&number.to_be_bytes())
+    /// The row key of the record of put `number`.
+    fn key(number: i64) -> Bytes {
+        record_key(Revision(number + 2), 0, false)
+    }
+
+    fn put(kv: &Kv, number: i64) -> Entry {
+        let key = number.to_string().into();
+        let value = vec![7; 1_000].into();
+        let put = Request::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() });
+        let command = Command::new(Origin::default(), 0, put).encode();
+        Entry::new(Term(1), kv.applied().index.next(), EntryKind::Command, command)
     }
 
     /// Makes a table of 1,000 records, a few in each page.
-    fn fill(disk: &RealDisk) {
+    fn fill(disk: &RealDisk) -> Kv {
         let members = Members::new([MemberId(1)]).unwrap();
         let identity =
             Identity { cluster: ClusterId(1), member: MemberId(1), members, directory: 1 };
         format(disk, &identity).unwrap();
-        let applied = Position::new(Term(1), Index(1));
-        let mut position = Writer::new();
-        applied.encode(&mut position);
-        let put = |table, key, value| TableOp::Put { table, key, value };
-        let record = |number| put(TableId::Records, key(number), vec![7; 1_000].into());
-        let mut ops: Vec<_> = (0..1_000).map(record).collect();
-        ops.push(put(TableId::Meta, META_APPLIED.into(), position.finish()));
         let mut table = open(disk, &Options::default(), None).unwrap().table;
-        table.commit(&Checkpoint { applied, ops }).unwrap();
+        let mut kv = Kv::new();
+        for number in 0..1_000 {
+            kv.apply(&table.reader(), &put(&kv, number)).unwrap();
+        }
+        table.commit(&kv.pending_checkpoint(usize::MAX).unwrap().checkpoint()).unwrap();
+        kv
     }
 
     #[test]
     fn fetched_records_no_longer_need_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(directory.path()).unwrap();
-        fill(&disk);
-        let view = Table::open(&disk, &Options::default()).unwrap().reader().view().unwrap();
+        let kv = fill(&disk);
+        let reader = Table::open(&disk, &Options::default()).unwrap().reader();
+        let view = reader.view().unwrap();
         let mut keys: Vec<_> = (0..500).step_by(5).map(key).collect();
-        let mut reads = ParallelReads(std::sync::mpsc::channel().0);
-        reads.fetch(&view, keys.clone()).unwrap();
+        let (sender, started) = std::sync::mpsc::channel();
+        let mut reads = ParallelReads(sender);
+        reads.fetch(&view, keys[..50].to_vec()).unwrap();
+        let mut prefetch = Prefetch::new(&kv);
+        (250..500).step_by(5).for_each(|number| prefetch.add_entry(&kv, &put(&kv, number)));
+        assert!(reads.start(reader, prefetch));
+        prefetch_in_parallel(&view, &started.recv().unwrap().1);
         disk.open("table").unwrap().set_len(0).unwrap();
         for key in &keys {
-            assert_eq!(view.read(TableId::Records, key).unwrap().unwrap(), [7; 1_000][..]);
+            assert!(view.read(TableId::Records, key).unwrap().unwrap().ends_with(&[7; 1_000]));
         }
         // This key is not cached, so reading it fails. It sorts last, so a spawned thread reads it,
         // and `fetch` must return that thread's error.

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use kvraft_base::{Index, MemberId, MemberInfo, MembersDraft};
-use kvraft_raft::Membership;
+use kvraft_raft::{Event, Membership};
 
 use super::{ServerEdge, disproves_removal};
 use crate::config::{MemberConfig, ServerConfig};
@@ -91,4 +91,11 @@ fn removal_claim_is_checked_against_the_settled_membership() {
     assert!(!is_refuted(Some(&with), 8));
     assert!(!is_refuted(Some(&membership(7, &[2, 3], true)), 3));
     assert!(!is_refuted(None, 3));
+}
+
+#[test]
+fn wait_for_admission_logs_the_silent_members_as_the_cli_prints_them() {
+    let event = Event::AdmissionAwaited { silent: vec![MemberId(26), MemberId(27)] };
+    let log = crate::observe::logs::tests::capture(|| edge(None).on_event(&event));
+    assert!(log.contains("waiting for members 1a, 1b to confirm"), "{log}");
 }

@@ -1,7 +1,7 @@
 //! Tests of the conversions to etcd's messages and errors.
 
 use kvraft_base::{MemberId, Members};
-use kvraft_raft::Refusal;
+use kvraft_raft::{Refusal, TransferError};
 use kvraft_replica::policy::MemberRejection::*;
 use tonic::Code;
 
@@ -22,23 +22,27 @@ fn members_are_listed_with_urls() {
 }
 
 #[test]
-fn rejections_have_etcds_codes_and_texts() {
-    let failed = Code::FailedPrecondition;
+fn transient_rejections_have_the_codes_and_texts_that_clients_expect() {
+    let failed = Refusal::Transfer(TransferError::Failed(MemberId(3)));
     let not_leader = Refusal::NotLeader { leader: Some(MemberId(3)) };
     for (status, code, text) in [
-        (rejected(NotFound), Code::NotFound, "member not found"),
-        (rejected(NotALearner), failed, "can only promote a learner member"),
-        (rejected(AddressTaken), failed, "Peer URLs already exists"),
         (
             rejected(NotEnoughStarted),
-            failed,
+            Code::FailedPrecondition,
             "re-configuration failed due to not enough started members",
         ),
-        (rejected(Unhealthy), Code::Unavailable, "unhealthy cluster"),
-        (not_transferred(not_leader), failed, "not leader"),
+        (not_transferred(not_leader), Code::FailedPrecondition, "not leader"),
+        (
+            not_transferred(failed),
+            Code::Unavailable,
+            "request timed out, leader transfer took too long",
+        ),
     ] {
         assert_eq!((status.code(), status.message()), (code, &*format!("etcdserver: {text}")));
     }
+    let status = rejected(Leader(Refusal::TermNotCommitted));
+    assert_eq!(status.code(), Code::Unavailable);
+    assert_eq!(status.metadata().get(kvraft_proto::METADATA_OUTCOME).unwrap(), "failed");
 }
 
 /// Missing member information is taken from the configuration.
