@@ -50,6 +50,12 @@ async fn join_and_restart(directory: &Path) {
     assert!(matches!(restoring.start().await, Err(Error::JoinRejected(_))));
     spare.cluster_token = Some("other".to_owned());
     assert!(matches!(start(&spare).await, Err(Error::JoinRejected(_))));
+    client.auth().user_add("root", "secret").await.unwrap();
+    client.auth().user_grant_role("root", "root").await.unwrap();
+    client.auth().enable().await.unwrap();
+    spare.cluster_token = None;
+    let Err(Error::JoinRejected(error)) = start(&spare).await else { panic!("not rejected") };
+    assert!(format!("{error:#}").contains("log in with --user"), "{error:#}");
     restarted.run_until(async {}).await.unwrap();
 
     settings.join = Vec::new();

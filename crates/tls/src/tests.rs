@@ -195,6 +195,15 @@ async fn self_signed_server_verifies_clients() {
 }
 
 #[test]
+fn debug_output_omits_keys_certificates_and_data() {
+    let pki = Pki::new();
+    let credentials = Credentials::for_server(&pki.issue("server", 2), &[]).unwrap();
+    assert_contains(&format!("{credentials:?}"), r#".key"], .. }"#);
+    assert!(!format!("{:?}", credentials.verifier(None)).contains("root"));
+    assert!(!format!("{:?}", Stream::open(io::Cursor::new(vec![77]))).contains("77"));
+}
+
+#[test]
 fn allowed_names_without_a_ca_are_an_error() {
     let server = Pki::new();
     let allowed_cn = vec!["a".to_owned()];

@@ -48,7 +48,7 @@ fn unfenced_lock_fails_and_shrinks_to_one_fault() {
 
 #[test]
 fn fenced_lock_passes() {
-    Simulation::new()
+    Simulation::default()
         .seeds(0..2)
         .repeat_only_failed_seeds()
         .replicas(2)
@@ -77,6 +77,8 @@ fn saved_plan_replays_the_same_trace() {
     assert!(replay.output().unwrap().status.success());
     let traces = [failure.directory(), &replayed].map(|it| fs::read(it.join("trace.log")).unwrap());
     assert!(traces[0] == traces[1]);
+    assert!(replay.env("KVRAFT_TEST_SEEDS", "8").output().unwrap().status.success());
+    assert!(replayed.with_file_name("seed-8").exists());
 }
 
 #[test]
@@ -91,7 +93,7 @@ fn panic_in_a_task_fails_a_supervised_replica() {
     });
     let failure = result.unwrap_err();
     assert_eq!(failure.name(), "command-panicked");
-    assert!(failure.to_string().contains("the invariant is broken"), "{failure}");
+    assert!(format!("{failure:?}").contains("the invariant is broken"), "{failure}");
 }
 
 #[test]

@@ -37,6 +37,26 @@ fn allowed_mistake_passes() {
 }
 
 #[test]
+#[should_panic = "SUSPICIOUS unfenced-lock"]
+fn strict_run_fails_on_an_unproven_mistake() {
+    let plan = "set servers 1\non locked-write 2 expire-lease";
+    let simulation = Simulation::new().plan(plan).replicas(1).shrink_runs(0).strict();
+    simulation.run(async |cluster| write_under_lock(cluster, false).await);
+}
+
+#[test]
+fn fault_writes_below_an_allowed_prefix() {
+    let simulation = Simulation::new().plan("set servers 1\non get 1 write").allow_writes("k");
+    simulation.run(async |cluster| {
+        let client = connect(&cluster);
+        client.put("key", "v").await?;
+        client.get("key").await?;
+        assert_eq!(client.get("key").await?.unwrap().version, 2);
+        Ok(())
+    });
+}
+
+#[test]
 #[should_panic = "`replicas` applies only to `run`"]
 fn method_without_an_effect_is_rejected() {
     without_faults().replicas(2).run_built_in();

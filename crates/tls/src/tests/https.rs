@@ -41,6 +41,8 @@ async fn self_signed_ca_serves_only_if_trusted_with_its_host_and_key() {
     assert_outcome(own.clone(), &pki, "localhost", "accepted").await;
     assert_outcome(own.clone(), &pki, "root", "is not valid for root").await;
     assert_outcome(own.clone(), &Pki::new(), "localhost", "unknown authority").await;
+    let malformed = CertifiedKey::new(vec![vec![0x30, 0].into()], Arc::clone(&own.key));
+    assert_outcome(malformed, &pki, "localhost", "has an encoding error").await;
     let wrong_key = CertifiedKey::new(own.cert, identity(&pki.issue("other", 2)).key);
     assert_outcome(wrong_key, &pki, "localhost", "BadSignature").await;
 }
