@@ -1,17 +1,15 @@
 //! Runs a cluster in this process, as an embedding program does.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
-
-use std::{path::Path, time::Duration};
-
 use kvraft_bootstrap::{Bootstrap, Error, Origin};
-use kvraft_client::Client;
+use kvraft_client::{Client, proto::etcdserverpb::Member};
 use kvraft_ports::free_address;
 use kvraft_server::{ConfigFile, Server, ServerConfig, ServerOptions};
+use kvraft_wait::{TEST_TIME_MAX, apply, bounded_test, until};
 
-const TEST_TIME_MAX: Duration = Duration::from_secs(300);
-
-async fn join_and_restart(directory: &Path) {
+#[apply(bounded_test)]
+async fn server_joins_becomes_a_voter_and_restarts_with_the_same_settings() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
     let first = ServerConfig::alone(directory.join("a"), free_address(), free_address());
     let founder = Bootstrap::new(ConfigFile::from(&first)).unwrap().start().await.unwrap();
     let client = free_address();
@@ -28,11 +26,9 @@ async fn join_and_restart(directory: &Path) {
 
     let client = Client::builder().endpoints([client.to_string()]);
     let client = client.request_timeout(TEST_TIME_MAX).build().unwrap();
-    while !client.member_list().await.is_ok_and(|list| {
-        list.members.iter().any(|member| member.name == "b" && !member.is_learner)
-    }) {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let is_voter = |member: &Member| member.name == "b" && !member.is_learner;
+    until(async || client.member_list().await.is_ok_and(|it| it.members.iter().any(is_voter)))
+        .await;
     client.put("key", "value").await.unwrap();
     joined.run_until(async {}).await.unwrap();
 
@@ -64,14 +60,7 @@ async fn join_and_restart(directory: &Path) {
     founder.run_until(async {}).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn server_joins_becomes_a_voter_and_restarts_with_the_same_settings() {
-    let directory = tempfile::tempdir().unwrap();
-    let test = join_and_restart(directory.path());
-    tokio::time::timeout(TEST_TIME_MAX, test).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[apply(bounded_test)]
 async fn start_that_would_skip_a_requested_restore_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let config = ServerConfig::alone(directory.path().join("a"), free_address(), free_address());

@@ -152,11 +152,8 @@ impl Fleet {
 
     /// Waits until the leader lists a member as a voter.
     async fn until_voter(&self, id: u64) {
-        soon(async || {
-            let members = self.list(self.leader().await).await;
-            members.iter().any(|member| member.id == id && !member.is_learner).then_some(())
-        })
-        .await;
+        let is_voter = |member: &Member| member.id == id && !member.is_learner;
+        until(async || self.list(self.leader().await).await.iter().any(is_voter)).await;
     }
 
     /// Removes a member and waits until its server has exited.
@@ -368,11 +365,7 @@ async fn catching_up_server_rejects_clients() {
     config.request_timeout = Some(Duration::from_millis(200));
     fleet.run(id).await;
     let mut maintenance = MaintenanceClient::new(fleet.channel(id));
-    soon(async || {
-        let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
-        (status.leader != 0).then_some(())
-    })
-    .await;
+    until(async || maintenance.status(StatusRequest {}).await.unwrap().get_ref().leader != 0).await;
     let refused_put = KvClient::new(fleet.channel(id)).put(put_request("k", "")).await.unwrap_err();
     let requests = futures::stream::pending::<WatchRequest>();
     let refused_watch = WatchClient::new(fleet.channel(id)).watch(requests).await.unwrap_err();
@@ -406,18 +399,15 @@ async fn removed_server_exits_after_restart() {
     let gone = fleet.leader().await;
     fleet.halt(gone).await;
     let leader = fleet.leader().await;
-    soon(async || {
-        let removed = fleet.cluster(leader).member_remove(MemberRemoveRequest { id: gone }).await;
-        removed.ok()
-    })
-    .await;
+    let remove = MemberRemoveRequest { id: gone };
+    until(async || fleet.cluster(leader).member_remove(remove).await.is_ok()).await;
     for _ in 0..2 {
         fleet.run(gone).await;
         fleet.until_removed(gone).await;
         fleet.halt(gone).await;
         fleet.removed.lock().unwrap().clear();
     }
-    let refused = fleet.cluster(leader).member_remove(MemberRemoveRequest { id: gone }).await;
+    let refused = fleet.cluster(leader).member_remove(remove).await;
     assert_eq!(refused.unwrap_err().message(), "etcdserver: member not found");
     fleet.stop().await;
 }

@@ -278,7 +278,7 @@ async fn token_use_extends_its_life_on_every_server() {
     stop_all(servers).await;
 }
 
-fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) {
+pub(super) fn use_jwt(config: &mut ServerConfig, directory: &Path, time_to_live: Duration) {
     let key = directory.join("key");
     std::fs::write(&key, "secret").unwrap();
     let sign_method = "HS256".to_owned();

@@ -3,16 +3,16 @@
 //! `testdata/released/VERSION.tar.gz` holds the directories of three servers after a SIGKILL, and
 //! `hash.json`, the prior output of `etcdctl endpoint hashkv`.
 
-use std::{fs::File, net::SocketAddr, path::Path};
+use std::{fs::File, path::Path};
 
 use flate2::read::GzDecoder;
 use kvraft_proto::etcdserverpb::{
     HashKvRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
-use kvraft_server::{Server, ServerConfig};
+use kvraft_server::ServerConfig;
 use kvraft_wait::soon;
 
-use super::{apply, bounded_test, put_request, run_all, stop_all};
+use super::{apply, bounded_test, connect, put_request, run_all, stop_all};
 
 /// The expected hash of the data in `47c66c8.tar.gz`, at revision 88 after a compaction at revision
 /// 50.
@@ -26,12 +26,13 @@ async fn format_1_opens_and_accepts_writes() {
     // Run twice, to check that this build can reopen its own writes.
     for round in 0..2 {
         let servers = run_all(&configs).await;
-        let addresses: Vec<SocketAddr> = servers.iter().map(Server::local_addr).collect();
-
-        for address in &addresses {
-            assert_eq!(hash(*address).await, HASH_47C66C8, "round {round}, {address}");
+        for server in &servers {
+            let mut client = MaintenanceClient::new(connect(server));
+            let found = soon(async || client.hash_kv(HashKvRequest { revision: 88 }).await.ok());
+            assert_eq!(found.await.get_ref().hash, HASH_47C66C8, "round {round}");
         }
-        put(addresses[0]).await;
+        let put = KvClient::new(connect(&servers[0])).put(put_request("new", "value")).await;
+        assert!(put.unwrap().into_inner().header.unwrap().revision > 88);
 
         stop_all(servers).await;
         for config in &configs {
@@ -64,24 +65,4 @@ fn configs(cluster: &Path) -> Vec<ServerConfig> {
             ServerConfig::from_toml(&file).unwrap()
         })
         .collect()
-}
-
-/// The digest of all keys at revision 88, as soon as this server has it.
-async fn hash(address: SocketAddr) -> u32 {
-    let mut client = MaintenanceClient::connect(format!("http://{address}")).await.unwrap();
-    soon(async || client.hash_kv(HashKvRequest { revision: 88 }).await.ok()).await.into_inner().hash
-}
-
-async fn put(address: SocketAddr) {
-    let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
-    assert!(
-        88 < client
-            .put(put_request("new", "value"))
-            .await
-            .unwrap()
-            .into_inner()
-            .header
-            .unwrap()
-            .revision
-    );
 }

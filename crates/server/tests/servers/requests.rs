@@ -35,9 +35,9 @@ use tonic_health::{
 };
 
 use super::{
-    TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, connect, http_get, put_request,
-    range_request, run, run_with, simulated_test, single_config, soon, stop_all, until,
-    watch_request, with_token,
+    TEST_TIME_MAX, apply, bounded_test, channel, cluster_configs, connect, http_get,
+    permissions::use_jwt, put_request, range_request, run, run_with, simulated_test, single_config,
+    soon, stop_all, until, watch_request, with_token,
 };
 
 /// Starts only the first server of a cluster of `size`.
@@ -302,11 +302,8 @@ async fn writes_wait_under_backpressure() {
 #[apply(bounded_test)]
 async fn a_long_range_outlives_its_token() {
     let directory = tempfile::tempdir().unwrap();
-    let secret = directory.path().join("secret");
-    std::fs::write(&secret, "secret").unwrap();
     let mut config = single_config(directory.path());
-    let auth_token = format!("jwt,sign-method=HS256,ttl=1h,priv-key={}", secret.display());
-    config.auth_token = auth_token.parse().unwrap();
+    use_jwt(&mut config, directory.path(), TEST_TIME_MAX);
     let server = run(&config).await;
     // Store much more than the server sends before the client reads, so that the stream is still
     // running when the token becomes invalid.

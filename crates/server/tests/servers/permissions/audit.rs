@@ -2,10 +2,8 @@
 
 use std::{fs, path::PathBuf};
 
-use kvraft_server::ServerOptions;
-
 use super::*;
-use crate::{send_http, single_config, until};
+use crate::{run_with, send_http, single_config, until};
 
 /// The calls that are logged only if they are denied. A new call must be logged, or listed here.
 const UNAUDITED: &str = "lease/timetolive lease/leases lease/keepalive cluster/member/list \
@@ -15,14 +13,16 @@ const UNAUDITED: &str = "lease/timetolive lease/leases lease/keepalive cluster/m
     /kvraft.v1.Session/Close";
 
 /// Starts a server with an audit log, and returns the log's path.
-async fn start_audited(directory: &TempDir, reads: &str, is_strict: bool) -> (Server, PathBuf) {
+async fn start_audited(reads: &str, is_strict: bool) -> (Server, PathBuf, TempDir) {
+    let directory = tempfile::tempdir().unwrap();
     let config = ServerConfig { bcrypt_cost: 4, ..single_config(directory.path()) };
     let path = directory.path().join("audit.log");
-    let mut options = ServerOptions::default();
-    options.set("audit-log", path.to_str().unwrap()).unwrap();
-    options.set("audit-log-reads", reads).unwrap();
-    options.set("audit-log-strict", &is_strict.to_string()).unwrap();
-    (Server::start_with_options(config, &options, None).await.unwrap(), path)
+    let options = [
+        ("audit-log", path.to_str().unwrap()),
+        ("audit-log-reads", reads),
+        ("audit-log-strict", &is_strict.to_string()),
+    ];
+    (run_with(&config, &options).await, path, directory)
 }
 
 /// Waits until the log contains `last`, and returns its text.
@@ -53,8 +53,7 @@ fn keys_of(body: &Value) -> Vec<String> {
 
 #[apply(bounded_test)]
 async fn every_call_is_logged_with_its_user_keys_and_outcome() {
-    let directory = tempfile::tempdir().unwrap();
-    let (server, log) = start_audited(&directory, "*", false).await;
+    let (server, log, _directory) = start_audited("*", false).await;
     prepare(&server).await;
     let mut callers = vec![(None, String::new()), (None, "wrong".to_owned())];
     for user in ["stranger", "u", "root"] {
@@ -107,8 +106,7 @@ async fn every_call_is_logged_with_its_user_keys_and_outcome() {
 
 #[apply(bounded_test)]
 async fn log_has_changes_and_cancelled_calls_but_no_secrets() {
-    let directory = tempfile::tempdir().unwrap();
-    let (server, log) = start_audited(&directory, "", false).await;
+    let (server, log, _directory) = start_audited("", false).await;
     let member = json!({ "peerURLs": ["http://u:secret@127.0.0.1:1"] });
     call(&server, "cluster/member/add", &member, "").await;
     call(&server, "auth/authenticate", &json!({ "name": "secret", "password": "u" }), "").await;
@@ -141,8 +139,7 @@ async fn log_has_changes_and_cancelled_calls_but_no_secrets() {
 
 #[apply(bounded_test)]
 async fn strict_mode_rejects_audited_requests_but_allows_freeing_space() {
-    let directory = tempfile::tempdir().unwrap();
-    let (server, log) = start_audited(&directory, "x", true).await;
+    let (server, log, _directory) = start_audited("x", true).await;
     prepare(&server).await;
     read_until(&log, "AuthEnable").await;
     fs::remove_file(&log).unwrap();
@@ -175,8 +172,7 @@ async fn strict_mode_rejects_audited_requests_but_allows_freeing_space() {
 
 #[apply(bounded_test)]
 async fn malformed_reads_are_logged() {
-    let directory = tempfile::tempdir().unwrap();
-    let (server, log) = start_audited(&directory, "", false).await;
+    let (server, log, _directory) = start_audited("", false).await;
     for action in ["KV/Range", "KV/RangeStream", "KV/Txn"] {
         let mut client = Grpc::new(connect(&server));
         client.ready().await.unwrap();
