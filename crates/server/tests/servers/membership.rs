@@ -380,7 +380,7 @@ async fn catching_up_server_rejects_clients() {
 
 /// Unlike etcd's learners, a learner serves the same requests as any server.
 #[apply(bounded_test)]
-async fn a_learner_serves_writes_and_reads() {
+async fn learner_serves_writes_and_reads_but_cannot_lead() {
     let mut fleet = Fleet::start(1).await;
     fleet.leader().await;
     let learner = fleet.join(1, false).await;
@@ -389,6 +389,9 @@ async fn a_learner_serves_writes_and_reads() {
     assert_all_readable(fleet.channel(learner), 1).await;
     let is_learner = |member: &Member| member.id == learner && member.is_learner;
     assert!(fleet.list(learner).await.iter().any(is_learner));
+    let transfer = MoveLeaderRequest { target_id: 0 };
+    let refused = MaintenanceClient::new(fleet.channel(1)).move_leader(transfer).await.unwrap_err();
+    assert_eq!(refused.metadata().get(METADATA_OUTCOME).unwrap(), "failed");
     fleet.stop().await;
 }
 
