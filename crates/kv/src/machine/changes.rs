@@ -15,7 +15,7 @@ use crate::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
         LostPart, PinnedRecord,
     },
-    machine::{kv::Kv, lost::LostTracker},
+    machine::kv::Kv,
     types::{
         damage::undecodable,
         key_value::{Fields, encode_deleted, encode_tombstone},
@@ -94,8 +94,9 @@ impl Kv {
     ) -> Result<(), Damage> {
         let mut outcome = Ok(());
         let first = (from.revision, from.sub);
-        let records = &WithLostKeys { records, lost: &self.lost };
-        self.overlay.scan_records(records, first, &mut |key, row| {
+        let scan_table =
+            |key: &[u8], visit: &mut RowVisitor<'_>| self.scan_with_lost_keys(records, key, visit);
+        self.overlay.scan_records(scan_table, first, &mut |key, row| {
             let added = RevKey::decode(key)
                 .map_err(|error| undecodable("key of a record", &error))
                 .and_then(|rev| add(rev, Bytes::copy_from_slice(row)));
@@ -150,31 +151,19 @@ impl Kv {
         let is_delete = rev.tombstone;
         Ok(KeyChange { revision: rev.main, key, is_delete, kv, prev_kv, lost, prev_record })
     }
-}
 
-/// A table in whose scans a lost record has only its key.
-struct WithLostKeys<'a> {
-    records: &'a dyn Records,
-    lost: &'a LostTracker,
-}
-
-impl Records for WithLostKeys<'_> {
-    fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        self.records.read(table, key)
-    }
-
-    fn scan(
+    /// Visits the table's records from the row key `first` on. A lost record has only its key.
+    fn scan_with_lost_keys(
         &self,
-        table: TableId,
+        records: &dyn Records,
         first: &[u8],
-        end: Option<&[u8]>,
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), Damage> {
-        if table != TableId::Records || self.lost.is_empty() {
-            return self.records.scan(table, first, end, visit);
+        if self.lost.is_empty() {
+            return records.scan(TableId::Records, first, None, visit);
         }
         let mut outcome = Ok(());
-        self.records.scan_past_damage(first, end, &mut |row_key, row| {
+        records.scan_past_damage(first, None, &mut |row_key, row| {
             let damage = match row {
                 Ok(row) => return visit(row_key, row),
                 Err(row) => row.damage,

@@ -12,7 +12,7 @@
 
 use std::ops::ControlFlow;
 
-use kvraft_base::{Damage, Revision, checksum, checksum_append};
+use kvraft_base::{Damage, Revision, RowVisitor, TableId, checksum, checksum_append};
 
 use crate::{
     api::{
@@ -154,7 +154,10 @@ impl HashCursor {
             Ok(budget.is_spent().then_some(false))
         };
         let mut outcome = Ok(None);
-        view.overlay.scan_records(view.records, first, &mut |row_key, row| {
+        let scan_table = |key: &[u8], visit: &mut RowVisitor<'_>| {
+            view.records.scan(TableId::Records, key, None, visit)
+        };
+        view.overlay.scan_records(scan_table, first, &mut |row_key, row| {
             outcome = add(row_key, row);
             if let Ok(None) = outcome { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;

@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// The users, roles and authentication status.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Auth {
     status: AuthStatus,
     /// Signs tokens. It is regenerated whenever authentication is enabled, which invalidates all

@@ -18,7 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, Index, Position, Records, TableId, TableOp};
+use kvraft_base::{Damage, Index, Position, Records, RowVisitor, TableId, TableOp};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -64,9 +64,6 @@ struct Slot {
     /// `None` marks a deleted row.
     value: Option<Bytes>,
 }
-
-/// Called with the key and the bytes of each record; breaks to stop.
-type VisitRecord<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// The changes that are not in the table yet: one batch per applied entry, and a map (`view`) from
 /// each changed row to its newest value.
@@ -207,17 +204,18 @@ impl Overlay {
 
     /// Visits the records from this revision and sub-revision on, in order, merging table and
     /// queue. Excludes those of the entry being applied. The visitor breaks to stop.
+    /// `scan_table` visits the table's records from a row key on.
     pub(crate) fn scan_records(
         &self,
-        records: &dyn Records,
+        scan_table: impl FnOnce(&[u8], &mut RowVisitor<'_>) -> Result<(), Damage>,
         (main, sub): (i64, u32),
-        visit: &mut VisitRecord<'_>,
+        visit: &mut RowVisitor<'_>,
     ) -> Result<(), Damage> {
         let first = RevKey { main, sub, tombstone: false }.encode();
         let mut queued =
             self.records_from(main, sub).map(|(rev, row)| (rev.encode(), row)).peekable();
         let mut flow = ControlFlow::Continue(());
-        records.scan(TableId::Records, &first, None, &mut |key, value| {
+        scan_table(&first, &mut |key, value| {
             while let Some((key, row)) = queued.next_if(|(queued, _)| queued.as_ref() < key) {
                 flow = visit(&key, &row);
                 flow?;

@@ -195,6 +195,7 @@ fn clamp(value: u64, limit: usize) -> usize {
     usize::try_from(value).map_or(limit, |value| value.min(limit))
 }
 
+/// The page cache hints and `write_back` keep their defaults: only record segments use them.
 impl DiskFile for Hold {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
         let Some(pending) = self.pending()? else { return self.0.file.read_at(offset, buffer) };
@@ -227,14 +228,6 @@ impl DiskFile for Hold {
         Ok(bytes)
     }
 
-    fn evict(&self) {
-        self.0.file.evict();
-    }
-
-    fn prefetch(&self, offset: u64, size: usize) {
-        self.0.file.prefetch(offset, size);
-    }
-
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let Some(mut pending) = self.pending()? else { return self.0.file.write_at(offset, bytes) };
         pending.size = pending.size.max(offset + bytes.len() as u64);
@@ -262,10 +255,6 @@ impl DiskFile for Hold {
 
     fn is_detached(&self) -> bool {
         self.0.file.is_detached()
-    }
-
-    fn write_back(&self) -> Result<(), DiskError> {
-        if self.is_released() { self.0.file.write_back() } else { Ok(()) }
     }
 
     fn sync(&self) -> Result<(), DiskError> {

@@ -185,6 +185,7 @@ struct ReservedFile {
     file: Box<dyn DiskFile>,
 }
 
+/// `evict` and `allocate` keep their defaults: imports, probes and the reserve bypass this wrapper.
 impl DiskFile for ReservedFile {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
         self.file.read_at(offset, buffer)
@@ -202,10 +203,6 @@ impl DiskFile for ReservedFile {
         self.file.close_gradually();
     }
 
-    fn evict(&self) {
-        self.file.evict();
-    }
-
     fn prefetch(&self, offset: u64, size: usize) {
         self.file.prefetch(offset, size);
     }
@@ -220,10 +217,6 @@ impl DiskFile for ReservedFile {
 
     fn set_len(&self, size: u64) -> Result<(), DiskError> {
         retry_when_full(&*self.disk, || self.file.set_len(size))
-    }
-
-    fn allocate(&self, size: u64) -> Result<(), DiskError> {
-        self.file.allocate(size)
     }
 
     fn is_severed(&self) -> bool {

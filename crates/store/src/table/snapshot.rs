@@ -13,7 +13,7 @@
 //! Invariants: an import is invisible until [`Import::install`], and an interrupted one leaves a
 //! file that recovery removes, unless it can resume.
 
-use std::{fmt, ops::ControlFlow};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -34,6 +34,7 @@ use crate::{
 };
 
 /// The source of an outgoing snapshot: a consistent view of the table.
+#[derive(Debug)]
 pub struct Export {
     view: TableView,
     /// The receiver already has the records with keys below this key, so their values are omitted.
@@ -43,19 +44,10 @@ pub struct Export {
 }
 
 /// The position of the next row: in `table`, at the key `first` or later.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct Cursor {
     table: usize,
     first: Vec<u8>,
-}
-
-impl fmt::Debug for Export {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Export")
-            .field("position", &self.encoder.position)
-            .field("number", &self.encoder.number)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Export {
@@ -162,6 +154,7 @@ fn scan_from(
 }
 
 /// Writes the fields around the rows of each chunk.
+#[derive(Debug)]
 struct Encoder {
     has_segments: bool,
     position: Position,

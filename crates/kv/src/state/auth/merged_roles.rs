@@ -1,8 +1,8 @@
 //! A cache of each user's permitted keys, merged over its roles, so that a permission check does
 //! not visit every role.
 //!
-//! Invariant: the cache affects only the cost of a check. It is not serialized or compared, and it
-//! is empty after a clone and after each increment of the auth revision.
+//! Invariant: the cache affects only the cost of a check. It is not serialized, and it is empty
+//! after a clone and after each increment of the auth revision.
 
 use std::{
     collections::BTreeMap,
@@ -59,11 +59,3 @@ impl Clone for MergedRoles {
         Self::default()
     }
 }
-
-impl PartialEq for MergedRoles {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for MergedRoles {}

@@ -10,8 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use kvraft_base::{Damage, Index, MemberId, Records, Revision, RowVisitor, TableId};
+use kvraft_base::{Index, MemberId, MemoryTable, Records, Revision};
 use kvraft_kv::{Kv, Query, Stats};
 use kvraft_replica::LaneId;
 
@@ -30,30 +29,13 @@ const EXPANDING: &str = "steps that left a range tombstone unexpanded";
 pub(crate) const COUNTERS: &[&str] = &[MANY_KEYS, VERY_MANY_KEYS, EXPANDING];
 
 /// An empty table. The replayed store keeps everything in memory.
-#[derive(Debug)]
-struct NoTable;
-
-impl Records for NoTable {
-    fn read(&self, _table: TableId, _key: &[u8]) -> Result<Option<Bytes>, Damage> {
-        Ok(None)
-    }
-
-    fn scan(
-        &self,
-        _table: TableId,
-        _first: &[u8],
-        _end: Option<&[u8]>,
-        _visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Damage> {
-        Ok(())
-    }
-}
+static NO_TABLE: MemoryTable = MemoryTable(BTreeMap::new());
 
 /// Checks that a table holds exactly the records that the log retains up to the store's index.
 pub(crate) fn compare_records(world: &World, kv: &Kv, table: &dyn Records) -> Result<(), String> {
     let mut replayed = Kv::new();
     for entry in world.ledger.agreed().iter().take_while(|it| it.index <= kv.applied().index) {
-        replayed.apply(&NoTable, entry).map_err(|error| error.to_string())?;
+        replayed.apply(&NO_TABLE, entry).map_err(|error| error.to_string())?;
     }
     compare_hashes(kv, table, &replayed)
 }
@@ -62,7 +44,7 @@ fn compare_hashes(kv: &Kv, table: &dyn Records, replayed: &Kv) -> Result<(), Str
     let oldest = Query::HashKv { revision: kv.compacted().max(Revision(1)) };
     for query in [oldest, Query::Hash].map(as_server) {
         let found = kv.query(table, &query);
-        let expected = replayed.query(&NoTable, &query);
+        let expected = replayed.query(&NO_TABLE, &query);
         if found != expected {
             return Err(format!(
                 "{} returns {}, but the log gives {}",
@@ -154,7 +136,7 @@ impl States {
 
     fn replay(&mut self, world: &World, index: Index, out: &mut Findings) {
         let entry = world.ledger.committed_entry(index).expect("the entry is committed");
-        if let Err(error) = self.replayed.apply(&NoTable, entry) {
+        if let Err(error) = self.replayed.apply(&NO_TABLE, entry) {
             out.fail(Check::StateIsReplayed, format!("entry {index} cannot be applied: {error}"));
         }
         self.digests.push((
