@@ -8,7 +8,7 @@ use kvraft_simdisk::SimDisk;
 use super::{Input, System};
 use crate::{clock::Clock, stage::script::Line};
 
-const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
+pub(super) const WALL_ORIGIN_MS: i64 = 1_700_000_000_000;
 
 /// A machine: its disk and clocks outlive its process.
 pub(super) struct Host<S: System> {

@@ -18,12 +18,12 @@ use kvraft_simdisk::{CrashPolicy, DiskCosts, SimDisk};
 
 use super::{
     BrokenRule, ClientCall, Input, Report, Script, Step, System,
-    host::{ClientState, Host},
+    host::{ClientState, Host, WALL_ORIGIN_MS},
     recording::{Recording, Sent},
     step::Effects,
 };
 use crate::{
-    clock::RATE_PPM,
+    clock::{Clock, RATE_PPM},
     heap::EventHeap,
     network::{Endpoint, Network},
     plan::{Fault, Target, TimedFault},
@@ -296,7 +296,7 @@ impl<'s, S: System> Stage<'s, S> {
         let mut step = Step {
             me: end,
             now: self.now,
-            wall_ms: self.now.0 / 1_000_000,
+            wall_ms: Clock::new(WALL_ORIGIN_MS).wall_ms(self.now),
             servers: &self.ids,
             prng: &mut self.system_prng,
             disk: None,

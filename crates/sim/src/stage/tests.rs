@@ -59,11 +59,15 @@ impl System for Counting {
     }
 
     fn act(&self, client: &mut u64, input: Input<Self>, step: &mut Step<'_, Self>) {
+        assert!(!step.me().is_server() && format!("{step:?}").starts_with("Step(Client("));
+        let origin_ms = step.wall_ms() - step.now().0 / 1_000_000;
+        assert_eq!(origin_ms.try_into(), Ok(host::WALL_ORIGIN_MS), "servers have the same origin");
         match input {
             Input::Ask(_) | Input::Wake => {
                 *client += 1;
                 step.send(Endpoint::Server(MemberId(1)), (*client, 0));
-                step.wake_after(Duration::from_millis(300));
+                let timeout_ms = step.prng().between(250, 350);
+                step.wake_after(Duration::from_millis(timeout_ms));
             }
             Input::Message { message: (number, count), .. } if number == *client => {
                 *client += 1;
