@@ -213,6 +213,7 @@ fn old_handles_are_severed() {
     assert_eq!(disk.open("a").unwrap_err().kind, DiskErrorKind::Severed);
     let next = disk.reboot();
     assert_eq!(content(&next, "a").unwrap(), b"1", "the machine did not lose power");
+    assert_eq!(format!("{file:?} {next:?}"), "SimFile(a, cycle 0) SimDisk(s1, cycle 1)");
     let handle = next.handle();
     disk.crash(&mut Prng::new(0), CrashPolicy::KEEP_ALL);
     assert_eq!(handle.list("").unwrap_err().kind, DiskErrorKind::Severed);
@@ -345,10 +346,12 @@ fn leftover_files_are_listed() {
 #[test]
 fn corruption_is_durable() {
     let disk = disk();
-    put_durable(&disk, "a", &[0; 4]);
+    let file = put_durable(&disk, "a", &[0; 4]);
     assert!(disk.damage("a", 2, 0x80));
+    file.write_at(0, &[7; 2]).unwrap();
+    assert!(disk.damage("a", 1, 1), "the sector has an unsynced write");
     assert!(!disk.damage("a", 4, 1) && !disk.damage("b", 0, 1));
-    assert_eq!(content(&crash(&disk, CrashPolicy::LOSE_ALL), "a").unwrap(), [0, 0, 0x80, 0]);
+    assert_eq!(content(&crash(&disk, CrashPolicy::LOSE_ALL), "a").unwrap(), [0, 1, 0x80, 0]);
 }
 
 /// Reads beyond the end are errors, not zeroes.

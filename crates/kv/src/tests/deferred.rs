@@ -1,5 +1,7 @@
 //! Deferred pairs of large responses are unaffected by later writes and compactions.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use bytes::Bytes;
 use kvraft_base::{ClientId, Damage, Instant, OpId, Revision, TableId};
 
@@ -101,7 +103,11 @@ fn only_queued_and_corrupt_records_need_the_state_machine() {
 fn each_record_is_prefetched_once_and_one_batch_ahead() {
     let (machine, _) = filled();
     let mut pairs = machine.range(range_all()).deferred.unwrap();
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
+    let unread_hash = hasher.hash_one(machine.range(range_all()).deferred.unwrap());
+    assert_eq!(hasher.hash_one(&pairs), unread_hash);
     let batches: Vec<_> = std::iter::from_fn(|| pairs.next_batch(1 << 20)).collect();
+    assert_ne!(hasher.hash_one(&pairs), unread_hash);
     let keys_of = |batches: &[crate::PairBatch]| {
         let pairs = batches.iter().flat_map(|batch| &batch.pairs);
         let mut keys: Vec<_> = pairs.map(|pair| pair.change().unwrap().rev.encode()).collect();

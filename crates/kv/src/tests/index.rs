@@ -497,7 +497,7 @@ fn restored_table_is_indexed_before_it_is_loaded() {
     }
     assert!(Indexer::for_restored(&pair.memory, IndexOptions::tiny(8)).unwrap().is_none());
     let probe = Probe::new(&pair.memory, false);
-    Kv::load(&probe, Versions::OF_BUILD).unwrap();
+    Kv::load(&probe, Versions::default()).unwrap();
     assert_eq!(probe.record_count.get(), 0);
     pair.crash();
     pair.compare_at(Revision(85));

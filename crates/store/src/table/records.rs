@@ -231,3 +231,22 @@ fn undecodable(view: &TableView, error: &dyn std::fmt::Display) -> Damage {
 pub(super) fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        options::Options,
+        table::{Table, temp::begin_temp},
+    };
+
+    #[test]
+    fn truncated_state_row_is_reported_as_damage() {
+        let store = begin_temp(&kvraft_simdisk::SimDisk::default(), "table").unwrap();
+        let mut table = Table::new(store, &Options::default());
+        let change = RowChange::put(RowTable::Segments, STATE_KEY.into(), "\x01\0\0\0".into());
+        table.commit_plan(table.applied, vec![change].into()).unwrap();
+        let Err(TableError::Damage(damage)) = table.load() else { panic!("no damage") };
+        assert!(damage.to_string().contains("invalid index of a record segment"), "{damage}");
+    }
+}

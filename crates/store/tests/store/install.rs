@@ -151,17 +151,17 @@ fn a_journal_that_lost_its_end_is_refused() {
 #[test]
 fn stale_install_marker_is_ignored() {
     let (disk, _) = checkpointed();
+    // The journal is intact, so only the table shows that an entry is lost.
+    opened(&disk).table.commit(&checkpoint(&[entry(1, 21, 600)])).unwrap();
     let before = before_install();
     let chunks = snapshot();
     let (_, marked, _) = crash_at_each_step(&before, |disk| install(disk, &chunks).is_ok())
         .find(|(_, disk, _)| disk.paths().contains(&"install".into()))
         .expect("an install writes its marker");
     disk.set_contents("install", &marked.contents("install"));
-    let kept = disk.segments()[0].clone();
-    for path in disk.segments().into_iter().filter(|path| *path != kept) {
-        kvraft_base::Disk::remove(&disk, &path).unwrap();
-    }
-    assert!(matches!(open_error(&disk), OpenError::HardStateLost { .. }));
+    let OpenError::HardStateLost { path, detail } = open_error(&disk) else { panic!("no loss") };
+    assert_eq!(Some(path), disk.segments().pop());
+    assert!(detail.contains("but the table holds"), "{detail}");
 }
 
 fn log_bounds(at: &Opened) -> (Position, Position, Index) {

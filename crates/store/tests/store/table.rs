@@ -90,6 +90,7 @@ fn snapshot_includes_every_table() {
     let expected = rows(&table.reader());
     for size in [1, 1000, 1_000_000] {
         let mut export = table.export().unwrap();
+        assert!(format!("{export:?}").len() < 1000, "rows and pages are not printed");
         let at = export.position();
         table.commit(&checkpoint(&[entry(2, at.index.0 + 1, 5)])).unwrap();
         let disk = formatted();

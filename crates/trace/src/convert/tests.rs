@@ -113,6 +113,8 @@ fn killed_leader_is_shown_as_down() {
         let run = run_of_log(&Log::from_records(records.to_vec()), "").unwrap();
         assert_eq!(run.check(), Ok(()));
         assert_eq!(run.events.len(), records.len(), "no event is added");
+        let changes = run.events.iter().flat_map(|event| &event.changes);
+        assert!(changes.filter(|it| **it == Change::Power(Power::Down)).count() <= 1);
         let is_down = |event: &Event| event.changes.contains(&Change::Power(Power::Down));
         run.events.iter().position(is_down)
     };
@@ -122,6 +124,10 @@ fn killed_leader_is_shown_as_down() {
     assert_eq!(down(&records), Some(1));
     records.extend([server.create_trace(2), server.record(2, &start)]);
     assert_eq!(down(&records), Some(1), "the server is down until its restart");
+    records.pop();
+    let exit = Record { tag: "Kill".into(), body: "null".into(), ..records.pop().unwrap() };
+    records.insert(2, exit);
+    assert_eq!(down(&records), Some(2), "a simulated server records its exit");
 }
 
 /// The resulting trace has valid clocks, and a token for each message.

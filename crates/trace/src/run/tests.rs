@@ -148,6 +148,7 @@ fn page_references_no_external_resource() {
         assert!(!page.contains(word), "the page contains {word}");
     }
     assert_eq!(page.matches("</html>").count(), 1);
+    assert!(!page.contains("'self'") && live_page(&full()).contains("connect-src 'self'"));
 }
 
 /// A run that is corrupted before compression is rejected, or decodes to a valid run.

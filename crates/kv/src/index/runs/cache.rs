@@ -143,6 +143,7 @@ mod tests {
         }
         assert_eq!((0..5_000).filter_map(|number| cache.get(1, number)).count(), 100 * WAY_COUNT);
         assert_eq!(cache.get(2, 0), None);
+        assert!(format!("{cache:?}").len() < 100, "rows are not printed");
         cache.shrink();
         assert_eq!(cache.size_bytes(), 25 * WAY_COUNT * row(0).len());
         assert_eq!(cache.get(1, 4_999), Some(row(4_999)));

@@ -220,12 +220,12 @@ fn a_turn_that_differs_is_found() {
     let mut replay = Replay::new(segment.image().unwrap());
     // Stop at the first difference: later recorded inputs respond to requests that the diverged
     // replay never made.
-    let differed = segment.steps().any(|step| {
+    let difference = segment.steps().find_map(|step| {
         let mut step = step.unwrap();
         step.turn.now.instant = Instant(step.turn.now.instant.0 / 2);
-        replay.play(step).difference.is_some()
+        replay.play(step).difference
     });
-    assert!(differed);
+    assert!(difference.unwrap().to_string().starts_with("the node's digest is "));
 }
 
 /// A file truncated or corrupted at any point is read up to that point, or rejected with an offset.

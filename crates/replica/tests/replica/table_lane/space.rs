@@ -204,6 +204,10 @@ fn mostly_live_segment_is_cleaned_when_puts_lack_space() {
         let segments = table.disk.list("records").unwrap();
         table.remove(2);
         table.settle();
+        table.leave_free(0);
+        assert!(!table.defragment());
+        let error = table.lane.defragmented().unwrap().unwrap_err();
+        assert!(error.is_out_of_space() && error.detail.contains("record segment"), "{error}");
         assert_eq!(table.disk.list("records").unwrap(), segments);
         table.leave_free(free_bytes);
         table.step(vec![TableIn::Demand(DiskDemand::new(0, deletion_bytes, 0))]);
