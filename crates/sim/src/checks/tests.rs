@@ -284,6 +284,16 @@ fn vote(scene: &mut Fixture, voter: u64, candidate: u64, term: u64) {
 }
 
 #[test]
+fn vote_before_its_sync_is_detected() {
+    let mut scene = Fixture::settled();
+    let body = Body::VoteAnswer { granted: true };
+    let message = Message { from: MemberId(2), to: MemberId(3), term: Term(2), body };
+    scene.world.publish(&Notice::Message(&message));
+    let violation = scene.world.findings().violation.take().unwrap();
+    assert!(violation.detail.ends_with("its disk still has term 1 and no vote"), "{violation}");
+}
+
+#[test]
 fn joint_election_needs_a_quorum_of_both_halves() {
     for (voters, is_elected) in [(&[4, 5][..], false), (&[2, 4], true)] {
         let mut scene = Fixture::settled();

@@ -11,6 +11,7 @@ use kvraft_base::Instant;
 use kvraft_replica::{LaneId, Stall};
 
 use super::simulation::Simulation;
+use crate::{network::Endpoint, world::Stage};
 
 fn run_until(run: &mut Simulation, seconds: u64) {
     while run.world.now < Instant::ZERO + Duration::from_secs(seconds) {
@@ -46,5 +47,33 @@ fn server_with_a_hung_lane_steps_aside_and_recovers() {
             while run.step().unwrap() {}
             assert_eq!(run.world.servers[&id].lanes.as_ref().unwrap().node.stall(), None);
         }
+    }
+}
+
+#[test]
+fn stage_timeout_describes_the_unfinished_work() {
+    let patient_client = "client 1 home 1 operation 600s\nclient 1 after 2s get k";
+    let watcher = 2_000;
+    let operator = 4_000;
+    for (lines, stage, client, expected) in [
+        (patient_client, Stage::Quorum, 1, "client 1 of server 1: "),
+        ("set watchers 1", Stage::Faults, watcher, "a watcher does not catch up"),
+        ("", Stage::Quorum, operator, "fails a write with"),
+        ("large-values 2 1000", Stage::Cleanup, operator, "a large value is not written"),
+        ("reclaim", Stage::Cleanup, operator, "the last outcome was"),
+        ("expect-low-latency\nset network-loss 200000", Stage::Faults, 1, " took "),
+    ] {
+        let plan = format!("set first-phase 1s\n{lines}");
+        let mut run = Simulation::new(&plan.parse().unwrap(), false).unwrap();
+        let violation = loop {
+            match run.step() {
+                Ok(is_running) => assert!(is_running, "no violation with {plan}"),
+                Err(violation) => break violation,
+            }
+            if run.world.stage >= stage {
+                run.world.network.disconnect(Endpoint::Client(client));
+            }
+        };
+        assert!(violation.detail.contains(expected), "{plan}: {violation}");
     }
 }

@@ -6,7 +6,7 @@
 
 mod minimize;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod totals;
 
 use std::{

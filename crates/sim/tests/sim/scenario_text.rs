@@ -41,6 +41,7 @@ fn same_plan_with_another_seed_gives_another_trace() {
 #[test]
 fn longer_first_phase_only_adds_faults() {
     let drawn = Scenario::draw(2, Choices::default());
+    assert_eq!(ClusterConfig::draw(2, Choices::default()), drawn.config);
     let first_phase = Some(Duration::from_secs(30));
     let longer = Scenario::draw(2, Choices { first_phase, ..Choices::default() });
     assert_eq!(longer.config.faults_until, Duration::from_secs(30));
@@ -114,6 +115,13 @@ fn errors_name_line_and_word() {
     for wrong in ["set servers", "seed", "seed 1 2", "check", "set leave-broken maybe", "clients"] {
         assert!(wrong.parse::<Scenario>().is_err(), "{wrong}");
     }
+}
+
+#[test]
+fn run_reports_a_client_whose_home_is_not_a_member() {
+    let mut scenario: Scenario = "client 1 home 3".parse().unwrap();
+    scenario.config.servers = 1;
+    assert_eq!(run_scenario(scenario, &|| true).violation.unwrap().check, Check::PlanIsSound);
 }
 
 #[test]

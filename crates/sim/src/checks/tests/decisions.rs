@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvraft_base::{
     Entry, EntryKind, Index, Instant, LeaseId, MemberId, Position, Term, Ticket, Write, Writer,
 };
-use kvraft_kv::{Command, LeaseTime, Origin, Query, Request, Versions};
+use kvraft_kv::{Command, LeaseTime, Origin, Query, Request, RequestError, Versions};
 use kvraft_raft::{Body, LeaseReads, Message, Status};
 use kvraft_replica::{
     ClientRequest, Fatal, Frame, IntegrityEvent, LaneId, LaneOutput, LeaseRequest, MachineIn,
@@ -15,8 +15,10 @@ use kvraft_replica::{
 use super::{Fixture, plain, write};
 use crate::{
     checks::{
-        api::lease_timers::LeaseTimers, consensus::confirmations::Confirmations,
-        limits::admission::Admission, storage::grants::Grants,
+        api::{lease_timers::LeaseTimers, responses::Responses},
+        consensus::confirmations::Confirmations,
+        limits::admission::Admission,
+        storage::grants::Grants,
     },
     plan::Plan,
     types::{Check, ClusterConfig},
@@ -115,6 +117,18 @@ fn read_needs_a_heartbeat_round_after_its_arrival() {
         scene.world.publish(&Notice::Stepped { id: LEADER, lane: LaneId::Node, outputs });
         scene.assert_verdict(is_confirmed, Check::Linearizable);
     }
+}
+
+#[test]
+fn wrongly_denied_read_violates_the_check_of_permissions() {
+    let mut scene = Fixture::new();
+    scene.world.add_observer(Box::<Responses>::default());
+    let request = &ClientRequest::Query { query: Box::new(Query::Leases), linearizable: false };
+    scene.world.publish(&Notice::Request { id: LEADER, ticket: TICKET, request, operation: None });
+    let outcome = Outcome::Answered(Err(RequestError::PermissionDenied));
+    let reply = Reply { ticket: TICKET, outcome, index: Index::ZERO };
+    scene.world.publish(&Notice::Reply(LEADER, &reply));
+    scene.assert_fails(Check::RightsHold);
 }
 
 #[test]

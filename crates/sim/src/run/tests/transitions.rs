@@ -56,3 +56,18 @@ fn healthy_cluster_is_fast_and_comes_to_rest() {
     report.assert_clean();
     assert_eq!(counts.get("idle cluster came to rest"), 1);
 }
+
+#[test]
+fn operator_recovers_from_damage_and_from_a_full_disk_in_the_quorum() {
+    let alike = "seed 6\nset servers 2\nset first-phase 1s\ndamage-trials 12";
+    let learner = "set servers 1\nset first-phase 2s\nat 1s change add-learner\ndamage-trials 12";
+    let full = "set first-phase 6s\nset disk-reserve 4194304\nalways small-disk 8000000 3
+                flood 0 600 100 16000\nat 0.8s transfer 1\nat 5s replace 2";
+    for (lines, counter) in
+        [(alike, "all members damaged"), (learner, "files put back"), (full, "enlarged-disk")]
+    {
+        let (report, counts) = run(lines);
+        report.assert_clean();
+        assert!(counts.get(counter) > 0, "{counter} never occurred");
+    }
+}

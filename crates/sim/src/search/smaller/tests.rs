@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     run::{Failure, Horizon, run_plan},
-    search::sweep::{Executor, minimize},
+    search::sweep::{minimize, tests::Sequential},
     world::Stage,
 };
 
@@ -26,22 +26,6 @@ fn parse(text: &str) -> Scenario {
 
 fn fail(text: &str) -> Failure {
     Failure::find(&parse(text), Horizon::of_events(u64::MAX), &|| true).unwrap()
-}
-
-struct OneThread;
-
-impl Executor for OneThread {
-    fn run_workers(&self, work: &(dyn Fn() + Sync)) {
-        work();
-    }
-
-    fn elapsed(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn is_cancelled(&self) -> bool {
-        false
-    }
 }
 
 #[test]
@@ -70,6 +54,14 @@ fn one_cut_removes_ineffective_faults_and_all_that_follows_the_violation() {
 }
 
 #[test]
+fn triggered_fault_is_replaced_by_a_timed_one() {
+    let failure = fail(&STALE_READ.replace("at 2.5s isolate", "on transfer 1 1s isolate"));
+    let timed = cuts::timed_triggers(&failure)[0].to_string();
+    assert!(!timed.contains("on transfer"), "{timed}");
+    assert_eq!(fail(&timed).violation.check, failure.violation.check);
+}
+
+#[test]
 fn candidate_stops_after_the_stage_of_the_violation() {
     let late = fail("set first-phase 1s\nset network-loss 1000000");
     let early = Failure { stage: Stage::Faults, ..late.clone() };
@@ -82,21 +74,26 @@ fn shrunk_plan_keeps_the_violation_and_drops_the_rest() {
     let requests = "api 1s root put /a v\n".repeat(50);
     let text = format!("{STALE_READ}{LATE_LINES}{requests}set watchers 1\nsize txn-ops 64");
     let report = run_scenario(parse(&text), &|| true);
-    let minimized = minimize(&report, &OneThread, |_, _| {}).unwrap();
+    let minimized = minimize(&report, &Sequential::default(), |_, _| {}).unwrap();
     let shrunk = parse(&minimized.scenario.to_string());
     assert!(minimized.is_minimal);
     assert!(shrunk.item_count() <= 6, "{shrunk}");
     assert_eq!(shrunk.changed_settings(), ["lease-drift"]);
+    assert_eq!(shrunk.rule().map(|rule| rule.check()), shrunk.check);
     assert_eq!(shrunk.rule(), report.violation.unwrap().rule());
     assert!(shrunk.expects(&fail(&shrunk.to_string()).violation));
 }
 
 #[test]
+#[expect(deprecated, reason = "also covers the former names")]
 fn violation_of_another_rule_is_noted_and_does_not_count_as_a_reproduction() {
     let named = parse(&format!("rule locks-are-exclusive{STALE_READ}"));
     assert!(named.without(0, 1).to_string().starts_with("rule locks-are-exclusive\n"));
     let run = run_plan(named.clone(), false);
     assert!(run.notes[0].ends_with("the run ends with a different violation"));
+    assert!(
+        crate::stage::judge_linear(&crate::StoreModel, &run.report.history.calls(), 1_000).is_err()
+    );
     let trial = Trial::of(&run.report).unwrap();
     assert!(trial.fails(&parse(STALE_READ)).is_some());
     assert!(trial.fails(&named).is_none());

@@ -5,7 +5,7 @@ use crate::{shrink::Judged, types::Choices};
 
 /// One worker, and a stopped clock.
 #[derive(Default)]
-struct Sequential(AtomicBool);
+pub(in crate::search) struct Sequential(AtomicBool);
 
 impl Executor for Sequential {
     fn run_workers(&self, work: &(dyn Fn() + Sync)) {
@@ -46,6 +46,8 @@ fn cancellation_keeps_the_completed_seeds() {
     assert_eq!(*lock(&seeds), [1, 4]);
     let totals = sweep.totals();
     assert_eq!((totals.seeds, totals.repeated, totals.verdict()), (2, 2, Verdict::Clean));
+    let leaders = &totals.per_seed["leaders"];
+    assert_eq!(Some(&leaders.median()), leaders.seeds.keys().max(), "the upper of two values");
 }
 
 #[test]
@@ -61,6 +63,7 @@ fn seed_is_stuck_after_the_timeout_without_a_cancellation_check() {
         sweep.poll_stuck(Duration::from_secs(1), Duration::from_secs(3))
     });
     assert_eq!(polls, [None, None, None, Some(8)]);
+    assert_eq!(sweep.running_seeds(), [(7, Duration::ZERO), (8, Duration::ZERO)]);
 }
 
 #[test]
