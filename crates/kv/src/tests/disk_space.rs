@@ -59,6 +59,16 @@ fn deletion_over_its_limit_changes_nothing_and_names_a_part() {
 }
 
 #[test]
+#[expect(deprecated, reason = "the former names are under test")]
+fn former_methods_limit_a_deletion_and_complete_a_checkpoint() {
+    let mut kv = nine_keys(VERSION_DELETION_LIMITS).kv;
+    assert_eq!(kv.deletion_bytes_within(1 << 20), None);
+    assert!(kv.deletion_bytes_within(0) >= Some(9 * disk_cost::deletion(b"a1")), "leased keys fit");
+    kv.settle(kv.applied());
+    assert!(kv.checkpoint(usize::MAX).is_none());
+}
+
+#[test]
 fn expiry_over_its_limit_keeps_the_lease() {
     let mut machine = nine_keys(VERSION_DELETION_LIMITS);
     for (key_count, left_count) in [(8, 9), (9, 0)] {
