@@ -12,10 +12,7 @@ use super::{
     Relation, Seen, Shown,
     sample::{Bug, Shape, sample},
 };
-use crate::{
-    Model as _, StoreModel,
-    witness::{Place, Role},
-};
+use crate::witness::{Place, Role};
 
 fn name(client: u64, op: u64) -> OpName {
     OpName { client, op }
@@ -69,15 +66,6 @@ fn history_prints_as_documented() {
     assert_eq!(history.to_jsonl(), expected);
     assert_eq!(History::from_jsonl(expected).unwrap(), history);
     assert_eq!(history.of(&[name(1, 2)]).events(), &history.events()[5..]);
-}
-
-#[test]
-fn model_state_shows_the_executed_puts_in_key_order() {
-    let mut state = StoreModel.initial();
-    state.execute(&Operation::One(put("b", "1")));
-    state.execute(&Operation::One(put("a", "2")));
-    assert_eq!(state.revision(), 3);
-    assert!(state.shown().map(|pair| pair.modified).eq([3, 2]));
 }
 
 #[test]

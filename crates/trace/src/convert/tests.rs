@@ -15,10 +15,7 @@ fn trace() -> Log {
     let mut client = Tracer::new("client1");
     let mut leader = Tracer::new("server1");
     let mut follower = Tracer::new("server2");
-    let id = "1".to_owned();
-    let key = "k".to_owned();
-    let value = "v".to_owned();
-    let put = Action::Put { client_id: id, op_id: 1, key, value };
+    let put = Action::Put { client_id: "1".into(), op_id: 1, key: "k".into(), value: "v".into() };
     let id = "1".to_owned();
     let key = "k".to_owned();
     let value = "v".to_owned();
