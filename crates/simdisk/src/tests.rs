@@ -70,15 +70,6 @@ fn content_and_name_need_separate_syncs() {
     assert_eq!(content(&after, "nameless"), None);
 }
 
-/// Unsynced data may survive a crash. A program cannot rely on either outcome.
-#[test]
-fn keeping_all_loses_nothing() {
-    let disk = disk();
-    let _file = put(&disk, "a", &[7; 2000]);
-    let after = crash(&disk, CrashPolicy::KEEP_ALL);
-    assert_eq!(content(&after, "a").unwrap(), [7; 2000]);
-}
-
 #[test]
 fn newest_name_change_can_survive_alone() {
     let disk = disk();

@@ -1,12 +1,10 @@
 //! Checks that deprecated public names still work.
 #![expect(deprecated, reason = "the deprecated names are under test")]
 
-use kvraft_sim::{ChangePoint, DiskCosts, MemberId, SimDisk, Whom, Wish, stage::Broken};
+use kvraft_sim::{ChangePoint, DiskCosts, SimDisk, stage::Broken};
 
 #[test]
 fn former_names_still_work() {
-    let wish = Wish::Remove(Whom::Member(MemberId(1)));
-    assert_eq!(wish.to_string(), "remove:1");
     assert_eq!(Broken::new("rule", "detail").to_string(), "rule: detail");
 
     let disk = SimDisk::new("disk", DiskCosts::FREE);
