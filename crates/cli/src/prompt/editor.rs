@@ -162,7 +162,7 @@ impl Default for Completions {
 impl Completions {
     /// Returns the start of the last word in `line`, and its completions.
     pub(super) fn of(&self, line: &str) -> (usize, Vec<String>) {
-        let start = line.rfind(char::is_whitespace).map_or(0, |at| at + 1);
+        let start = line.trim_end_matches(|it: char| !it.is_whitespace()).len();
         let (before, word) = line.split_at(start);
         let mut found: Vec<String> = match before.split_whitespace().next() {
             None | Some("help") => self.commands.iter().map(|(name, _)| name.clone()).collect(),

@@ -14,6 +14,7 @@ fn tab_completes_commands_and_options() {
     assert_eq!(completions.of("pu"), (0, vec!["put ".to_owned()]));
     assert_eq!(completions.of("get k --li"), (6, vec!["--limit ".to_owned()]));
     assert_eq!(completions.of("help comp"), (5, vec!["compact ".to_owned()]));
+    assert_eq!(completions.of("help\u{a0}comp"), (6, vec!["compact ".to_owned()]));
     assert_eq!(completions.of("get "), (4, Vec::new()));
     assert_eq!(completions.of("nothing --x"), (8, Vec::new()));
     let (_, all) = completions.of("");
