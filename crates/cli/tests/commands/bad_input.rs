@@ -12,7 +12,7 @@ use std::{
 use kvraft_launcher::Guard;
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, folder, run, success};
+use crate::nodes::{KVRAFT, folder, run, run_with_input, success};
 
 /// A server on OS-assigned ports, killed on drop.
 struct Server {
@@ -107,11 +107,9 @@ fn invalid_requests_fail_with_etcd_messages() {
     assert_rejected(&server.run(&["compact", "3"]), &[compacted]);
     assert_rejected(&server.run(&["get", "k", "--order", "SIDEWAYS"]), &["SIDEWAYS", "--order"]);
 
-    let mut put = Command::new(KVRAFT);
-    put.args(["put", "large", "--endpoints", &server.clients]);
-    let mut put = put.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    put.stdin.take().unwrap().write_all(&vec![b'x'; 1_600_000]).unwrap();
-    assert_rejected(&put.wait_with_output().unwrap(), &["etcdserver: request is too large"]);
+    let put =
+        run_with_input(&["put", "large", "--endpoints", &server.clients], &vec![b'x'; 1_600_000]);
+    assert_rejected(&put, &["etcdserver: request is too large"]);
 }
 
 #[test]

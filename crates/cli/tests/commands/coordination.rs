@@ -16,7 +16,10 @@ use futures::TryStreamExt as _;
 use kvraft_client::{Client, Error};
 use kvraft_launcher::Guard;
 
-use crate::nodes::{KVRAFT, Node, TEST_TIME_MAX, cluster, signal, stderr, success};
+use crate::nodes::{
+    KVRAFT, Node, TEST_TIME_MAX, client_builder, cluster, server_with_client, signal, stderr,
+    success,
+};
 
 /// A server, with helpers that run commands against it.
 struct Store(Node);
@@ -74,18 +77,8 @@ impl Streaming {
     }
 }
 
-/// Starts a cluster of `count` servers and waits until it serves.
-fn stores(name: &str, count: usize) -> Vec<Store> {
-    cluster(&format!("coordination-{name}"), count).into_iter().map(Store).collect()
-}
-
 fn store(name: &str) -> Store {
-    stores(name, 1).remove(0)
-}
-
-fn client(stores: &[Store]) -> Client {
-    let endpoints = stores.iter().map(|store| &store.0.client);
-    Client::builder().endpoints(endpoints).request_timeout(TEST_TIME_MAX).build().unwrap()
+    Store(cluster(&format!("coordination-{name}"), 1).remove(0))
 }
 
 /// Covers etcdctl's event format, several watches in one process, and running a command per event.
@@ -302,8 +295,9 @@ fn listeners_observe_the_elected_leader() {
 #[tokio::test]
 async fn a_watch_survives_its_server() {
     const LAST: usize = 300;
-    let mut stores = stores("survives", 3);
-    let client = client(&stores);
+    let mut nodes = cluster("coordination-survives", 3);
+    let builder = Client::builder().endpoints(nodes.iter().map(|node| &node.client));
+    let client = builder.request_timeout(TEST_TIME_MAX).build().unwrap();
     let mut watch = client.watch("k").prev_kv().open().await.unwrap();
     let writer = tokio::spawn({
         let client = client.clone();
@@ -326,7 +320,7 @@ async fn a_watch_survives_its_server() {
             wanted = value + 1;
         }
         if wanted > 50 {
-            stores[0].0.kill();
+            nodes[0].kill();
         }
     }
     writer.await.unwrap();
@@ -335,8 +329,7 @@ async fn a_watch_survives_its_server() {
 /// A lock has at most one holder, and a cancelled waiter does not block others.
 #[tokio::test]
 async fn a_lock_has_one_holder() {
-    let stores = stores("holders", 1);
-    let client = client(&stores);
+    let (_node, client) = server_with_client("coordination-holders");
     let is_held = Arc::new(AtomicBool::new(false));
     let lease = client.lease(Duration::from_secs(60)).await.unwrap();
     let first = lease.lock("l").await.unwrap();
@@ -385,8 +378,7 @@ async fn a_lock_has_one_holder() {
 /// An election leader whose lease is revoked can no longer change its value.
 #[tokio::test]
 async fn deposed_leader_cannot_proclaim() {
-    let stores = stores("deposed", 1);
-    let client = client(&stores);
+    let (_node, client) = server_with_client("coordination-deposed");
     let lease = client.lease(Duration::from_secs(60)).await.unwrap();
     let election = client.election("e");
     assert_eq!(election.leader().await.unwrap(), None);
@@ -404,11 +396,8 @@ async fn deposed_leader_cannot_proclaim() {
 /// client.
 #[tokio::test]
 async fn closing_its_session_fences_a_client() {
-    let stores = stores("session", 1);
-    let server =
-        || Client::builder().endpoints([&stores[0].0.client]).request_timeout(TEST_TIME_MAX);
-    let old = server().only_session().build().unwrap();
-    let new = client(&stores);
+    let (node, new) = server_with_client("coordination-session");
+    let old = client_builder(&node.client).only_session().build().unwrap();
     old.put("key", "old").await.unwrap();
     let (session, _) = old.session().unwrap();
     new.close_session(session).await.unwrap();

@@ -1,8 +1,6 @@
 //! Tests the hints and warnings for common mistakes.
 
-use std::{fs, process::Command};
-
-use crate::nodes::{KVRAFT, assert_fails, assert_succeeds, cluster, run, stderr, success};
+use crate::nodes::{assert_fails, assert_succeeds, cluster, run, stderr, success};
 
 #[test]
 fn set_suggests_put_only_as_a_command() {
@@ -14,11 +12,8 @@ fn set_suggests_put_only_as_a_command() {
 fn empty_or_unterminated_input_works_with_a_warning() {
     let node = cluster("hints-input", 1).remove(0);
     let warns = |arguments: &[&str], input: &str| {
-        let path = node.data.with_file_name("input");
-        fs::write(&path, input).unwrap();
-        let mut command = Command::new(KVRAFT);
-        command.args(arguments).args(["--endpoints", &node.client, "--command-timeout", "4m"]);
-        let output = command.stdin(fs::File::open(path).unwrap()).output().unwrap();
+        let output =
+            node.execute_with_input(&[arguments, &["--command-timeout=4m"]].concat(), input);
         assert_succeeds(&output, &["OK"]);
         stderr(&output).contains("warning")
     };

@@ -9,9 +9,11 @@ use std::{
     process::{Command, Stdio},
 };
 
-use kvraft_client::{Client, NewMember};
+use kvraft_client::NewMember;
 
-use crate::nodes::{KVRAFT, Node, block_on, found, nodes, run, stderr, stdout, success};
+use crate::nodes::{
+    KVRAFT, Node, assert_succeeds, block_on, cluster, found, nodes, run, stderr, stdout, success,
+};
 
 /// Starts three servers, and waits until `member list` on each shows all client addresses. Returns
 /// the servers and those addresses.
@@ -34,10 +36,7 @@ fn a_single_server_grows_by_a_voter() {
     nodes[0].put("k", "before");
     let first = nodes[0].client.clone();
     let peer = nodes[1].peer.clone();
-    let added = block_on(async {
-        let client = Client::builder().endpoints([&first]).build().unwrap();
-        client.member_add([&peer], NewMember::Voter).await.unwrap()
-    });
+    let added = block_on(nodes[0].connect().member_add([&peer], NewMember::Voter)).unwrap();
     let member = added.member.unwrap();
     assert!(!member.is_learner, "the response reports a voter, as requested");
     assert!(added.members.contains(&member) && added.members.len() == 2);
@@ -94,10 +93,7 @@ fn loss_of_quorum_is_reported() {
 
 #[test]
 fn kubernetes_benchmark_sends_every_kind_of_request_without_errors() {
-    let mut nodes = nodes("kubernetes", 1);
-    let node = &mut nodes[0];
-    node.start(&[]);
-    node.put("k", "v");
+    let node = cluster("kubernetes", 1).remove(0);
     let bench = "bench kubernetes --key-space 600 --value-size 64 --clients 4 --rate 100 --nodes 80 \
                  --duration 1s --compact-interval 200ms --compact-all \
                  --command-timeout 120s -w json";
@@ -118,9 +114,7 @@ fn kubernetes_benchmark_sends_every_kind_of_request_without_errors() {
 /// A killed server returns no older data after its restart, even for serializable reads.
 #[test]
 fn restart_after_kill_serves_no_stale_data() {
-    let mut nodes = nodes("back", 1);
-    let node = &mut nodes[0];
-    node.start(&[]);
+    let mut node = cluster("back", 1).remove(0);
     node.put("k", "first");
     node.wait(&["bench", "put", "--clients", "8", "--duration", "1s"], |_| true);
     node.put("k", "last");
@@ -133,10 +127,7 @@ fn restart_after_kill_serves_no_stale_data() {
 /// A data directory with a missing part is rejected with that part's name, and left unchanged.
 #[test]
 fn incomplete_data_directory_is_rejected() {
-    let mut nodes = nodes("half", 1);
-    let node = &mut nodes[0];
-    node.start(&[]);
-    node.put("k", "v");
+    let mut node = cluster("half", 1).remove(0);
     node.kill();
     for (part, named) in
         [("identity", "identity: no such file"), ("journal", "journal: no such directory")]
@@ -151,7 +142,7 @@ fn incomplete_data_directory_is_rejected() {
         fs::rename(&aside, &path).unwrap();
     }
     node.start(&[]);
-    node.wait(&["get", "k", "--print-value-only"], |printed| printed == "v\n");
+    node.wait(&["get", "first", "--print-value-only"], |printed| printed == "1\n");
 }
 
 /// Any one server can report who made a change, whichever server handled it.
@@ -190,7 +181,5 @@ fn who_uses_the_given_endpoints() {
     let lease = granted.split(' ').nth(1).unwrap();
     node.wait(&["put", "k", "v", "--lease", lease], |printed| printed == "OK\n");
     node.wait(&["lease", "revoke", lease], |_| true);
-    let printed = node.execute(&["who", "k"]);
-    let errors = String::from_utf8(printed.stderr).unwrap();
-    assert!(printed.status.success() && errors.contains("its lease has ended"), "{errors}");
+    assert_succeeds(&node.execute(&["who", "k"]), &["its lease has ended"]);
 }

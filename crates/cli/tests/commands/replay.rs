@@ -4,7 +4,6 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::Write as _,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
 };
@@ -15,7 +14,7 @@ use kvraft_replica::{
 };
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, Node, found, nodes, run, text};
+use crate::nodes::{KVRAFT, Node, assert_succeeds, found, nodes, run, text};
 
 /// Flags that size the flight recorder. The test's load fills more than one of its 4 MiB segments,
 /// but not all 16 MiB.
@@ -72,13 +71,8 @@ fn applied(node: &Node) -> u64 {
 /// compare-and-swap on the key.
 fn swap(node: &Node, key: &str, value: &str) {
     node.wait(&["put", key, &format!("{value}-2"), "--prev-kv"], |printed| printed.contains(value));
-    let mut txn = Command::new(KVRAFT);
-    txn.args(["txn", "--endpoints", &node.client]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut txn = txn.spawn().unwrap();
     let script = format!("value(\"{key}\") = \"{value}-2\"\n\nput {key} {value}-3\n\n\n");
-    txn.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-    let printed = txn.wait_with_output().unwrap().stdout;
-    assert!(String::from_utf8_lossy(&printed).starts_with("SUCCESS"));
+    assert_succeeds(&node.execute_with_input(&["txn"], script), &["SUCCESS"]);
 }
 
 /// Writes a key through each server, kills and restarts one server under load, and reads
@@ -205,10 +199,7 @@ fn assert_damage_is_reported(data: &Path) {
     let at = bytes.len() - 5;
     bytes[at] ^= 1;
     fs::write(last, bytes).unwrap();
-    let replayed = run(&["replay", text(data)]);
-    let printed = String::from_utf8_lossy(&replayed.stderr);
-    assert!(replayed.status.success(), "{printed}");
-    assert!(printed.contains("at offset") && printed.contains("does not match"), "{printed}");
+    assert_succeeds(&run(&["replay", text(data)]), &["at offset", "does not match"]);
 
     let nothing = run(&["replay", text(&data.join("journal"))]);
     let printed = String::from_utf8_lossy(&nothing.stderr);

@@ -5,7 +5,7 @@ use std::{
     process::{Command, Output},
 };
 
-use crate::nodes::{KVRAFT, folder, run, stdout, success};
+use crate::nodes::{KVRAFT, assert_fails, folder, run, stdout, success};
 
 fn trace(arguments: &[&str]) -> Output {
     run(&[&["trace"], arguments].concat())
@@ -33,9 +33,8 @@ fn traces_are_converted() {
     fs::write(&file, log(4)).unwrap();
     let file = file.to_str().unwrap();
     let shiviz = trace(&["convert", "--to", "shiviz", file]);
-    assert!(shiviz.status.success());
     assert!(
-        stdout(&shiviz).ends_with("server2 {\"server2\":4}\n9223372036854775808 NoOpRequest {}\n")
+        success(&shiviz).ends_with("server2 {\"server2\":4}\n9223372036854775808 NoOpRequest {}\n")
     );
     let other = dir.join("shiviz_output.log");
     fs::write(&other, &shiviz.stdout).unwrap();
@@ -76,12 +75,8 @@ fn errors_report_their_position() {
     let file = dir.join("bad.log");
     fs::write(&file, format!("{}{{\"TracerIdentity\":7}}\n", log(1))).unwrap();
     let failed = trace(&["verify", file.to_str().unwrap()]);
-    let printed = String::from_utf8(failed.stderr).unwrap();
     assert_eq!(failed.status.code(), Some(1));
-    assert!(
-        printed.contains("bad.log is not a trace: line 3, column 19: invalid type"),
-        "{printed}"
-    );
+    assert_fails(&failed, &["bad.log is not a trace: line 3, column 19: invalid type"]);
 
     fs::write(&file, log(3).replace("\"server1\":2}", "\"server1\":1}")).unwrap();
     let verified = trace(&["verify", file.to_str().unwrap()]);
@@ -94,8 +89,7 @@ fn errors_report_their_position() {
     fs::write(&file, log(3)).unwrap();
     assert_eq!(trace(&["verify", file.to_str().unwrap()]).status.code(), Some(0));
     let checked = trace(&["check", file.to_str().unwrap()]);
-    assert_eq!(checked.status.code(), Some(0));
-    assert!(stdout(&checked).contains("not applicable  one-leader-per-term"));
+    assert!(success(&checked).contains("not applicable  one-leader-per-term"));
 }
 
 /// A simulated run's trace satisfies Raft's rules and has consistent clocks.
@@ -105,11 +99,8 @@ fn simulated_runs_write_traces() {
     let folder = dir.to_str().unwrap();
     success(&run(&["sim", "--seed", "6", "--trace-dir", folder]));
     let file = dir.join("trace_output.log");
-    let verified = trace(&["verify", file.to_str().unwrap()]);
-    assert_eq!(verified.status.code(), Some(0), "{}", stdout(&verified));
-    let checked = trace(&["check", file.to_str().unwrap()]);
-    let printed = stdout(&checked);
-    assert_eq!(checked.status.code(), Some(0), "{printed}");
+    success(&trace(&["verify", file.to_str().unwrap()]));
+    let printed = success(&trace(&["check", file.to_str().unwrap()]));
     for rule in ["one-leader-per-term", "log-matching", "leader-completeness"] {
         assert!(printed.contains(&format!("kept            {rule}")), "{printed}");
     }

@@ -1,10 +1,6 @@
 //! Tests users and roles on a real server, through the CLI and the library.
 
-use std::{
-    io::Write as _,
-    process::{Command, Output, Stdio},
-    time::Duration,
-};
+use std::{process::Command, time::Duration};
 
 use futures::TryStreamExt as _;
 use kvraft_client::{
@@ -12,7 +8,7 @@ use kvraft_client::{
     proto::authpb::{Permission, permission::Type},
 };
 
-use crate::nodes::{KVRAFT, Node, client_builder, cluster, nodes, success, text};
+use crate::nodes::{KVRAFT, Node, assert_succeeds, client_builder, cluster, nodes, success, text};
 
 /// A transcript of commands, prefixed with `$`, and the output of etcdctl 3.7 for each.
 const SESSION: &str = "\
@@ -91,24 +87,14 @@ fn node(name: &str) -> Node {
     cluster(&format!("users-{name}"), 1).remove(0)
 }
 
-fn execute(node: &Node, arguments: &[&str], input: &str) -> Output {
-    let mut command = Command::new(KVRAFT);
-    command.args(arguments).env("KVRAFT_ENDPOINTS", &node.client);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    // The command may exit without reading its input.
-    drop(child.stdin.take().unwrap().write_all(input.as_bytes()));
-    child.wait_with_output().unwrap()
-}
-
 #[track_caller]
 fn succeed(node: &Node, arguments: &[&str], input: &str) -> String {
-    success(&execute(node, arguments, input))
+    success(&node.execute_with_input(arguments, input))
 }
 
 #[track_caller]
 fn refusal(node: &Node, arguments: &[&str], input: &str) -> String {
-    let output = execute(node, arguments, input);
+    let output = node.execute_with_input(arguments, input);
     assert!(!output.status.success(), "{arguments:?}");
     String::from_utf8(output.stderr).unwrap()
 }
@@ -139,9 +125,7 @@ fn passwords_are_read_and_not_shown() {
     let error = refusal(&node, &["get", "first"], "");
     assert!(error.contains("user name is empty") && error.contains("--user NAME"), "{error}");
     // `status` succeeds, because health checks only need to know that the server responds.
-    let status = execute(&node, &["status"], "");
-    let errors = String::from_utf8_lossy(&status.stderr);
-    assert!(status.status.success() && errors.contains("user name is empty"), "{errors}");
+    assert_succeeds(&node.execute(&["status"]), &["user name is empty"]);
     let error = refusal(&node, &["status", "--check"], "");
     assert!(error.contains("cannot check") && error.contains("--user NAME"), "{error}");
     let error = refusal(&node, &["backup", text(&node.data.with_extension("db"))], "");

@@ -1,6 +1,7 @@
 //! Servers and other processes, which do not outlive their test.
 
 use std::{
+    io::Write as _,
     ops::{Deref, DerefMut},
     path::Path,
     process::{Child, Command, Output, Stdio},
@@ -59,6 +60,10 @@ impl Node {
         run(&[arguments, &["--endpoints", &self.client]].concat())
     }
 
+    pub(crate) fn execute_with_input(&self, arguments: &[&str], input: impl AsRef<[u8]>) -> Output {
+        run_with_input(&[arguments, &["--endpoints", &self.client]].concat(), input.as_ref())
+    }
+
     /// Retries a command until it succeeds and its output satisfies `until`.
     pub(crate) fn wait(&self, arguments: &[&str], until: impl Fn(&str) -> bool) -> String {
         self.wait_for(|| {
@@ -105,6 +110,15 @@ pub(crate) fn text(path: &Path) -> &str {
 
 pub(crate) fn run(arguments: &[&str]) -> Output {
     Command::new(KVRAFT).args(arguments).stdin(Stdio::null()).output().unwrap()
+}
+
+pub(crate) fn run_with_input(arguments: &[&str], input: &[u8]) -> Output {
+    let mut command = Command::new(KVRAFT);
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().unwrap();
+    // The command may exit without reading its input.
+    drop(child.stdin.take().unwrap().write_all(input));
+    child.wait_with_output().unwrap()
 }
 
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
