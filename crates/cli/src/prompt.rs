@@ -311,7 +311,7 @@ impl Prompt {
     async fn start(&mut self, command: Command) -> Result<Option<Command>> {
         let Some(pipelined) = &mut self.pipelined else { return Ok(Some(command)) };
         match command {
-            Command::Put(options) => pipelined.put(options.request()?).await?,
+            Command::Put(options) if !options.prev_kv => pipelined.put(options.request()?).await?,
             Command::Get(options) if options.is_plain() => {
                 pipelined.get(options.request()?.key).await?;
             }

@@ -77,7 +77,7 @@ async fn print_all(mut results: Results, count: watch::Sender<(u64, u64)>, is_co
 }
 
 /// Formats the operation's number and result like KVRaft (Go).
-pub(super) fn line(completed: &Completed) -> String {
+fn line(completed: &Completed) -> String {
     let op = completed.op.0;
     match &completed.result {
         Ok(Outcome::Get(Some(record))) => {

@@ -3,9 +3,8 @@
 use std::{path::Path, time::Duration};
 
 use clap::Parser as _;
-use kvraft_client::{Completed, Error, OpId, Outcome, proto::mvccpb::KeyValue};
 
-use super::{Command, describe_parse_error, editor::Completions, pipelined, settings::Settings};
+use super::{Command, describe_parse_error, editor::Completions, settings::Settings};
 
 /// Tab completes commands, and options after their first character.
 #[test]
@@ -42,17 +41,6 @@ fn invalid_line_gets_a_one_line_error() {
         "invalid value 'x' for '--limit <COUNT>': invalid digit found in string"
     );
     assert!(matches!(Command::try_parse_from(["quit"]), Ok(Command::Exit)));
-}
-
-/// Pipelined results are formatted as in KVRaft (Go).
-#[test]
-fn pipelined_results_show_operation_numbers() {
-    let line = |result| pipelined::line(&Completed { op: OpId(3), result });
-    assert_eq!(line(Ok(Outcome::Get(None))), "Result: {3 }");
-    let found = KeyValue { value: "blue".into(), ..KeyValue::default() };
-    assert_eq!(line(Ok(Outcome::Get(Some(found)))), "Result: {3 blue}");
-    let lost = Error::SessionLost { count: 3 };
-    assert_eq!(line(Err(lost)), "error: operation 3: the session was lost 3 times in a row");
 }
 
 #[test]

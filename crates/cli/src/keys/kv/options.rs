@@ -27,7 +27,7 @@ pub(crate) struct PutOptions {
     value: Option<OsString>,
     /// Also return the previous key and value
     #[arg(long)]
-    prev_kv: bool,
+    pub(crate) prev_kv: bool,
     /// Keep the current value
     #[arg(long)]
     ignore_value: bool,

@@ -1,4 +1,4 @@
-//! Tests pasting into `kvraft client`. util-linux's `script` provides the pseudo-terminal.
+//! Tests interactive commands. util-linux's `script` provides the pseudo-terminal.
 
 use std::{
     fs::{self, File},
@@ -8,7 +8,7 @@ use std::{
 
 use kvraft_launcher::Guard;
 
-use crate::nodes::{KVRAFT, Node, nodes, text};
+use crate::nodes::{KVRAFT, Node, assert_fails, cluster, nodes, stdout, text};
 
 /// A prompt on a pseudo-terminal.
 struct Terminal<'a> {
@@ -84,4 +84,13 @@ fn ctrl_c_discards_the_rest_of_a_paste() {
     node.signal("CONT");
     terminal.send("put done x\r");
     assert_eq!(terminal.keys_after("done"), "config/db done");
+}
+
+#[test]
+fn commands_with_other_output_wait_for_the_pipeline() {
+    let node = cluster("pipelined", 1).remove(0);
+    let script = "get a\nput a 1\nget a\nput a 2 --prev-kv\nget a --prefix\nput a 3 --lease 5\n";
+    let output = node.execute_with_input(&["client", "--ch-capacity=4"], script);
+    assert_eq!(stdout(&output), "Result: {1 }\nResult: {2 OK}\nResult: {3 1}\nOK\na\n1\na\n2\n");
+    assert_fails(&output, &["error: operation 4: etcdserver: requested lease not found"]);
 }
