@@ -16,6 +16,7 @@ use kvraft_proto::{
         quotas_server::*, session_server::*,
     },
 };
+use kvraft_wait::TEST_TIME_MAX;
 use parking_lot::Mutex;
 use tokio::{runtime::Runtime, sync::oneshot};
 use tonic::{
@@ -172,9 +173,6 @@ const SESSION_EXPIRED: Reply =
     Reply::Fail(Code::FailedPrecondition, "kvraft: session unknown or expired");
 const LEADER_CHANGED: Reply = Reply::Fail(Code::Unavailable, "etcdserver: leader changed");
 const NO_STAMP: [Option<String>; 3] = [None, None, None];
-
-/// Long enough to fail only tests that hang, not slow ones.
-const TEST_TIME_MAX: Duration = Duration::from_secs(120);
 
 fn retry() -> RetryPolicy {
     RetryPolicy {
@@ -359,8 +357,7 @@ async fn definite_failure(mut write: impl AsyncFnMut() -> Result<PutResponse, Er
 #[tokio::test]
 async fn write_fails_definitely_without_reachable_server() {
     let address = closed_port();
-    let builder = Client::builder().endpoints([address.as_str()]).retry(retry());
-    let client = builder.request_timeout(Duration::from_millis(500)).build().unwrap();
+    let client = builder(&[&address]).request_timeout(Duration::from_millis(500)).build().unwrap();
     let error = definite_failure(async || client.put("k", "v").await).await;
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     assert!(error.to_string().contains(&address), "{error}");
@@ -400,14 +397,19 @@ async fn read_is_retried() {
     assert_eq!((response.count, fake.puts().len()), (5, 3));
 }
 
-/// A session that expired before the write was applied is replaced transparently.
+/// A session that expired before the write was applied is replaced transparently, also for the
+/// writes that are queued behind it.
 #[tokio::test]
 async fn expired_session_is_replaced() {
     let fake = Fake::with([Reply::Success, SESSION_EXPIRED]);
     let client = exactly_once(&[&fake.start()]);
     client.put("k", "v").await.unwrap();
-    client.put("k", "w").await.unwrap();
-    assert_eq!(fake.puts(), [stamp(7, 1, 0), stamp(7, 2, 1), stamp(8, 1, 0)]);
+    let (pipeline, mut results) = client.pipeline(2.try_into().unwrap()).await.unwrap();
+    pipeline.put("k", "w").await.unwrap();
+    pipeline.put("k", "x").await.unwrap();
+    results.recv().await.unwrap().result.unwrap();
+    results.recv().await.unwrap().result.unwrap();
+    assert_eq!(fake.puts(), [stamp(7, 1, 0), stamp(7, 2, 1), stamp(8, 1, 0), stamp(8, 2, 1)]);
 }
 
 /// Closing an expired session succeeds without opening a new one.

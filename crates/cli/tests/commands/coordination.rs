@@ -381,8 +381,12 @@ async fn deposed_leader_cannot_proclaim() {
     let (_node, client) = server_with_client("coordination-deposed");
     let lease = client.lease(Duration::from_secs(60)).await.unwrap();
     let election = client.election("e");
+    let first = election.campaign(&lease, "first").await.unwrap();
+    let first_revision = first.revision();
+    first.resign().await.unwrap();
     assert_eq!(election.leader().await.unwrap(), None);
     let leadership = election.campaign(&lease, "a").await.unwrap();
+    assert!(leadership.revision() > first_revision);
     leadership.proclaim("b").await.unwrap();
     assert_eq!(election.leader().await.unwrap().unwrap().value, "b");
     client.lease_revoke(lease.id()).await.unwrap();

@@ -52,6 +52,7 @@ async fn each_condition_compares_its_field_and_selects_a_branch() {
         assert_eq!(outcome.succeeded(), holds, "{condition:?}");
         let keys: Vec<_> = outcome.found().map(|pair| pair.key.clone()).collect();
         assert_eq!(keys, [holds.to_string()]);
+        assert_eq!(outcome.into_response().responses.len(), 1);
     }
 
     let deletion = client.transaction().then(Operation::delete("k")).then(Operation::get("k"));

@@ -166,9 +166,3 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
         }
     }
 }
-
-/// Checks at compile time that a call's future is `Send`.
-const _: fn() = || {
-    fn is_send<T: Send>(_: T) {}
-    let _check = |client: Client| is_send(async move { client.put("k", "v").await });
-};

@@ -125,6 +125,8 @@ async fn membership_requests_are_encoded_correctly() {
     client.member_remove(9).await.unwrap();
     client.member_list().await.unwrap();
     let (endpoint, _) = client.endpoints().next().unwrap();
+    assert_eq!(endpoint.to_string(), "0");
+    client.member_list_of(endpoint).await.unwrap();
     client.move_leader(endpoint, 7).await.unwrap();
     assert_eq!(
         fake.seen(),
@@ -136,6 +138,7 @@ async fn membership_requests_are_encoded_correctly() {
             "update 9 http://j:3",
             "remove 9",
             "list true",
+            "list false",
             "move 7",
         ]
     );

@@ -142,11 +142,20 @@ async fn watch_resumes_after_last_event() {
         vec![created(9), events(&[11, 11, 12]), Err(Status::unavailable("etcdserver: no leader"))],
         vec![created(15), events(&[13])],
     ]);
-    let mut watch = client.watch("k").open().await.unwrap();
+    let mut watch = client.watch("k").without_deletes().open().await.unwrap();
     assert_eq!(next(&mut watch).await, [10, 11]);
     assert_eq!(next(&mut watch).await, [12]);
     assert_eq!(next(&mut watch).await, [13]);
     assert_eq!(fake.starts(), [0, 12, 13]);
+    assert!(fake.received.lock()[2].filters().eq([watch_create_request::FilterType::Nodelete]));
+}
+
+#[tokio::test]
+async fn history_that_ends_early_is_an_error() {
+    let (_fake, client) = Fake::client([vec![created(9), events(&[2])], vec![]]);
+    let puts = client.past_puts("a".into(), "b".into(), 1..=9, 0).collect::<Vec<_>>().await;
+    let [Ok(_), Err(Error::Unavailable { endpoint, .. })] = &puts[..] else { panic!("{puts:?}") };
+    assert_eq!(endpoint, client.preferred());
 }
 
 /// Dropping a watch cancels it on the server, which would otherwise leak it.
