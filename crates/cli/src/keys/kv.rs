@@ -145,13 +145,7 @@ pub(crate) async fn get(args: GetArgs) -> Result<()> {
                 && response.kvs.len() > 1
             {
                 for record in &mut response.kvs {
-                    record.value = [
-                        b"---
-",
-                        &record.value[..],
-                    ]
-                    .concat()
-                    .into();
+                    record.value = [b"---\n", &record.value[..]].concat().into();
                 }
             }
         }

@@ -12,7 +12,8 @@ use std::{
 use kvraft_client::NewMember;
 
 use crate::nodes::{
-    KVRAFT, Node, assert_succeeds, block_on, cluster, found, nodes, run, stderr, stdout, success,
+    KVRAFT, Node, assert_succeeds, block_on, cluster, found, nodes, run, spawn, stderr, stdout,
+    success,
 };
 
 /// Starts three servers, and waits until `member list` on each shows all client addresses. Returns
@@ -45,6 +46,7 @@ fn a_single_server_grows_by_a_voter() {
         success(&run(&["put", "k", value, "--endpoints", &first, "--command-timeout", "2m"]));
     };
     put("not started");
+    nodes[0].wait(&["member", "list", "-w", "table"], |table| table.contains("not started"));
     nodes[1].start(&["--join", &first]);
     let own = format!("{:x}, started, s1, ", member.id);
     let votes = |list: &str| list.lines().any(|it| it.starts_with(&own) && it.ends_with("false"));
@@ -53,6 +55,7 @@ fn a_single_server_grows_by_a_voter() {
         votes(list)
     });
     nodes[1].put("k", "both");
+    nodes[0].wait(&["move-leader"], |printed| printed.ends_with(&format!(" to {:x}\n", member.id)));
 }
 
 /// Servers configured only with peer addresses exchange their client addresses.
@@ -109,6 +112,39 @@ fn kubernetes_benchmark_sends_every_kind_of_request_without_errors() {
         assert_eq!(report["events"]["count"], 3 * report["operations"].as_u64().unwrap());
         counts.iter().all(|count| report.pointer(count).unwrap() != 0)
     });
+}
+
+#[test]
+fn kubernetes_benchmark_reports_a_second_writer() {
+    let node = cluster("kubernetes-conflict", 1).remove(0);
+    let bench = ["bench", "kubernetes", "--key-space=1", "--clients=1", "--rate=50"];
+    let mut other = Command::new(KVRAFT);
+    other.args(bench).args(["--duration=5m", "--command-timeout=4m", "--endpoints", &node.client]);
+    let _other = spawn(&mut other, &node.log.path);
+    let brief = [&bench[..], &["--duration=200ms"]].concat();
+    node.wait_for_text("another client wrote the key", || stdout(&node.execute(&brief)));
+}
+
+#[test]
+fn noop_server_acknowledges_requests_and_stores_nothing() {
+    let node = nodes("noop", 1).remove(0);
+    let arguments = ["noop-server", "--listen", &node.client];
+    let _server = spawn(Command::new(KVRAFT).args(arguments), &node.log.path);
+    node.put("k", "v");
+    node.wait(&["get", "k"], str::is_empty);
+    node.wait(&["del", "k"], |printed| printed == "0\n");
+    node.wait(&["compact", "1"], |printed| printed == "compacted revision 1\n");
+    assert_eq!(block_on(node.connect().transaction().commit()).unwrap().revision(), 1);
+}
+
+#[test]
+fn decoded_values_form_a_yaml_stream() {
+    let node = cluster("decode", 1).remove(0);
+    let object = include_bytes!("../../../kubernetes/testdata/config-map.pb");
+    success(&node.execute_with_input(&["put", "a", "--command-timeout=4m"], object));
+    let yaml = node.wait(&["get", "", "--prefix", "--decode", "--print-value-only"], |_| true);
+    assert!(yaml.starts_with("---\napiVersion: v1\nkind: ConfigMap\n"), "{yaml}");
+    assert!(yaml.ends_with("bin: AP8=\n---\n1\n"), "{yaml}");
 }
 
 /// A killed server returns no older data after its restart, even for serializable reads.

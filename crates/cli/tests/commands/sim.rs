@@ -18,10 +18,11 @@ fn file(name: &str) -> PathBuf {
 /// seed in which that event occurred.
 #[test]
 fn a_sweep_begins_with_its_verdict() {
-    let text = stdout(&run(&["sim", "--seeds", "0..4", "--jobs", "1", "--slow-seconds", "3600"]));
+    let text = stdout(&run(&["sim", "--seeds=0..4", "--jobs=1", "--slow-seconds=3600", "--stats"]));
     assert!(text.starts_with("clean: no rule was broken in 4 seeds\n"), "{text}");
     let elected = text.lines().find(|line| line.contains("a leader was elected")).unwrap();
     assert!(elected.contains("in 4 of 4 seeds") && elected.contains("--seed "), "{elected}");
+    assert!(text.contains("the median seed had ") && text.contains(" leaders\n"), "{text}");
 }
 
 #[test]

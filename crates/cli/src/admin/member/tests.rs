@@ -1,9 +1,14 @@
 //! Tests of member lookup and output.
 
 use clap::Parser;
-use kvraft_client::proto::etcdserverpb::{Member, ResponseHeader};
+use kvraft_client::{
+    Error,
+    proto::etcdserverpb::{Member, ResponseHeader},
+};
 
-use super::{AddArgs, MemberArgs, MemberCommand, MemberReply, find, start_command};
+use super::{
+    AddArgs, MemberArgs, MemberCommand, MemberReply, find, hint_if_unknown, start_command,
+};
 use crate::output::WriteOut;
 
 #[derive(Parser)]
@@ -110,4 +115,11 @@ fn start_command_is_complete_for_addresses_and_host_names() {
     for bad in ["member add d", "member add d --peer nowhere", "member add d --peer :1"] {
         assert!(Line::try_parse_from(bad.split(' ')).is_err(), "{bad}");
     }
+}
+
+#[test]
+fn only_an_unknown_outcome_advises_listing_the_members() {
+    let advises = |error| hint_if_unknown(error, " --user a").to_string().contains("list --user a");
+    assert!(advises(Error::Unknown { endpoint: String::new(), cause: String::new() }));
+    assert!(!advises(Error::Unavailable { endpoint: String::new(), cause: String::new() }));
 }

@@ -8,26 +8,33 @@ use std::{
 
 use kvraft_launcher::Guard;
 
-use crate::nodes::{KVRAFT, Node, assert_fails, cluster, nodes, stdout, text};
+use crate::nodes::{KVRAFT, Node, TEST_TIME_MAX, assert_fails, cluster, nodes, stdout, text};
 
-/// A prompt on a pseudo-terminal.
-struct Terminal<'a> {
-    node: &'a Node,
+/// A command on a pseudo-terminal.
+struct Terminal {
+    node: Node,
     script: Guard,
 }
 
-impl<'a> Terminal<'a> {
-    fn open(node: &'a Node) -> Self {
-        node.wait(&["put", "config/db", "v"], |_| true);
-        let client = format!("exec '{KVRAFT}' client --endpoints {}", node.client);
+impl Terminal {
+    /// Starts a server, and opens a prompt for it.
+    fn open(name: &str) -> Self {
+        let mut node = nodes(name, 1).remove(0);
+        node.start(&[]);
+        node.put("config/db", "v");
+        let terminal = Self::run(&format!("client --endpoints {}", node.client), node);
+        terminal.wait_for("kvraft> ");
+        terminal
+    }
+
+    fn run(arguments: &str, node: Node) -> Self {
+        let command = format!("exec '{KVRAFT}' {arguments}");
         let mut script = Command::new("script");
-        script.args(["--quiet", "--flush", "--command", &client, "/dev/null"]);
+        script.args(["--quiet", "--flush", "--command", &command, "/dev/null"]);
         script.env("TERM", "xterm").env("SHELL", "/bin/sh");
         script.env("HOME", text(node.data.parent().unwrap())).stdin(Stdio::piped());
         script.stdout(File::create(node.data.with_extension("screen")).unwrap());
-        let terminal = Self { node, script: Guard::spawn(&mut script).unwrap() };
-        terminal.wait_for("kvraft> ");
-        terminal
+        Self { node, script: Guard::spawn(&mut script).unwrap() }
     }
 
     fn send(&mut self, input: &str) {
@@ -47,9 +54,7 @@ impl<'a> Terminal<'a> {
 }
 
 fn paste_runs_line_by_line(name: &str, paste: fn(&str) -> String) {
-    let mut node = nodes(name, 1).remove(0);
-    node.start(&[]);
-    let mut terminal = Terminal::open(&node);
+    let mut terminal = Terminal::open(name);
     terminal.send(&paste("# comment\rput a 1\rput cache 2\rdel cache\rstatus\rput done1 x"));
     assert_eq!(terminal.keys_after("done1"), "a config/db done1");
 
@@ -72,16 +77,14 @@ fn bracketed_paste_runs_line_by_line() {
 
 #[test]
 fn ctrl_c_discards_the_rest_of_a_paste() {
-    let mut node = nodes("interrupted-paste", 1).remove(0);
-    node.start(&[]);
-    let mut terminal = Terminal::open(&node);
+    let mut terminal = Terminal::open("interrupted-paste");
     // Pause the server, so that the first command cannot finish before the interrupt.
-    node.signal("STOP");
+    terminal.node.signal("STOP");
     terminal.send("get a\rdel config/db\r");
     terminal.wait_for("no response yet");
     terminal.send("\x03");
     terminal.wait_for("cancelled");
-    node.signal("CONT");
+    terminal.node.signal("CONT");
     terminal.send("put done x\r");
     assert_eq!(terminal.keys_after("done"), "config/db done");
 }
@@ -93,4 +96,22 @@ fn commands_with_other_output_wait_for_the_pipeline() {
     let output = node.execute_with_input(&["client", "--ch-capacity=4"], script);
     assert_eq!(stdout(&output), "Result: {1 }\nResult: {2 OK}\nResult: {3 1}\nOK\na\n1\na\n2\n");
     assert_fails(&output, &["error: operation 4: etcdserver: requested lease not found"]);
+}
+
+#[test]
+fn prompt_completes_a_command_and_reports_a_lost_leader() {
+    let mut terminal = Terminal::open("lost-leader");
+    terminal.send("pu\tdone x\r");
+    assert_eq!(terminal.keys_after("done"), "config/db done");
+    terminal.node.kill();
+    terminal.wait_for("No leader among the endpoints.");
+}
+
+#[test]
+fn sweep_prints_its_status_on_request() {
+    let mut terminal = Terminal::run("sim --seeds 0..1000 --jobs 1", nodes("sweep", 1).remove(0));
+    terminal.send("t\r");
+    terminal.wait_for("per second; 0 failed");
+    terminal.send("\x03");
+    terminal.script.wait_for_end(TEST_TIME_MAX).unwrap();
 }
