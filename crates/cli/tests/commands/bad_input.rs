@@ -304,7 +304,7 @@ fn configuration_errors_name_file_and_key() {
     }
     assert_rejected(&run(&["coord", "--config", name]), &[name, "line 1"]);
     fs::write(&path, b"= \xff").unwrap();
-    assert_rejected(&run(&["coord", "--config", name]), &[name, "not UTF-8 at byte 2"]);
+    assert_rejected(&run(&["sim", "--plan", name]), &[name, "not UTF-8 at byte 2"]);
     assert_rejected(&run(&["chaos", "--duration", "11m"]), &["at most 10m"]);
     assert_rejected(&run(&["server", "--config", "/nowhere.toml"]), &["/nowhere.toml"]);
     assert_rejected(&run(&["server", "--set", "limits.x=1"]), &["--set", "limits.x=1"]);

@@ -6,9 +6,12 @@ use std::{
     process::Command,
 };
 
+use kvraft_launcher::Guard;
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, Node, assert_fails, block_on, combined, nodes, run, spawn, success};
+use crate::nodes::{
+    KVRAFT, Node, assert_fails, block_on, cluster, combined, nodes, run, spawn, success,
+};
 
 const REJECTION: &str = "belongs to another cluster";
 
@@ -44,6 +47,23 @@ pub(crate) fn post(url: &str, method: &str, body: &str) -> String {
     response
 }
 
+/// Starts `kvraft ui`, and returns its URL.
+fn open_page(node: &Node, endpoints: &str) -> (Guard, String) {
+    let log = node.data.with_extension("ui");
+    let flags = ["ui", "--write", "--command-timeout", "1s", "--endpoints", endpoints];
+    let page = spawn(Command::new(KVRAFT).args(flags), &log);
+    let printed = node.wait_for_text("Ctrl-C", || std::fs::read_to_string(&log).unwrap());
+    let url = printed.split_whitespace().find(|word| word.starts_with("http://")).unwrap();
+    (page, url.to_owned())
+}
+
+#[test]
+fn page_reports_an_endpoint_of_another_cluster() {
+    let [ours, theirs] = ["page-ours", "page-theirs"].map(|name| cluster(name, 1).remove(0));
+    let (_page, url) = open_page(&ours, &format!("{},{}", ours.client, theirs.client));
+    ours.wait_for_text(REJECTION, || post(&url, "cluster", "{}"));
+}
+
 #[test]
 fn addresses_of_a_cluster_with_equal_ids_are_not_used() {
     let mut nodes = nodes("discovery", 4);
@@ -59,14 +79,10 @@ fn addresses_of_a_cluster_with_equal_ids_are_not_used() {
     assert_fails(&follower.execute(&["move-leader"]), &[REJECTION]);
     assert_eq!(leadership(&theirs[0]), before);
 
-    let log = follower.data.with_extension("ui");
-    let flags = ["ui", "--write", "--command-timeout", "1s", "--endpoints", &follower.client];
-    let _page = spawn(Command::new(KVRAFT).args(flags), &log);
-    let printed = follower.wait_for_text("Ctrl-C", || std::fs::read_to_string(&log).unwrap());
-    let url = printed.split_whitespace().find(|word| word.starts_with("http://")).unwrap();
-    follower.wait_for_text(REJECTION, || post(url, "cluster", "{}"));
+    let (_page, url) = open_page(follower, &follower.client);
+    follower.wait_for_text(REJECTION, || post(&url, "cluster", "{}"));
     follower.kill();
-    let response = post(url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);
+    let response = post(&url, "write", r#"{"key":"aw==","expected":0,"action":{"put":"MQ=="}}"#);
     assert!(response.contains("error"), "{response}");
     assert_eq!(theirs[0].wait(&["get", "k"], |_| true), "");
 }

@@ -3,7 +3,7 @@
 
 use std::{fs, process::Output};
 
-use kvraft_client::{Client, NewMember};
+use kvraft_client::{Client, EndpointId, NewMember};
 use kvraft_wait::soon;
 use serde_json::Value;
 
@@ -14,11 +14,7 @@ use crate::nodes::{
 
 /// A store's hash at a revision.
 fn hash(node: &Node, revision: i64) -> u32 {
-    block_on(async {
-        let client = Client::builder().endpoints([&node.client]).build().unwrap();
-        let (endpoint, _) = client.endpoints().next().unwrap();
-        client.hash_kv(endpoint, revision).await.unwrap().hash
-    })
+    block_on(node.connect().hash_kv(EndpointId(0), revision)).unwrap().hash
 }
 
 /// Returns the revision and key count from a linearizable read.

@@ -7,7 +7,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair,
 use kvraft_launcher::Guard;
 
 use crate::nodes::{
-    KVRAFT, Node, combined, first_members, found, nodes, run, spawn, success, text,
+    KVRAFT, assert_fails, assert_succeeds, first_members, found, nodes, run, spawn, success, text,
 };
 
 /// Starts an auxiliary process. The first argument names its log file.
@@ -50,13 +50,6 @@ impl Files {
     }
 }
 
-/// Runs a command and returns its combined output, as `Err` if it failed.
-fn try_run(server: &Node, arguments: &[&str]) -> Result<String, String> {
-    let output = server.execute(arguments);
-    let printed = combined(&output);
-    if output.status.success() { Ok(printed) } else { Err(printed) }
-}
-
 /// Over TLS, a server without a member list joins through the coordinator, and a client finds that
 /// server through the coordinator. All of them send traces to the tracing server.
 #[test]
@@ -87,17 +80,10 @@ fn coordinator_and_tracing_server_use_tls() {
     let url = format!("https://{to_clients}");
     let put = |coord| [&["put", "k", "v", "--coord", coord][..], &files.client_flags()].concat();
     server.wait(&put(&url), |printed| printed == "OK\n");
-    let plain = try_run(server, &put(&to_clients)).unwrap_err();
-    assert!(plain.contains("coordinator"), "{plain}");
-    server.wait_for(|| {
-        let trace = fs::read_to_string(directory.join("trace_output.log")).unwrap_or_default();
-        let has_both = trace.contains("\"server1\"") && trace.contains("\"coord\"");
-        if has_both {
-            Ok(())
-        } else {
-            Err(format!("the trace lacks a server or the coordinator: {trace}"))
-        }
-    });
+    assert_fails(&server.execute(&put(&to_clients)), &["coordinator"]);
+    let trace = || fs::read_to_string(directory.join("trace_output.log")).unwrap_or_default();
+    server.wait_for_text("\"server1\"", trace);
+    server.wait_for_text("\"coord\"", trace);
 }
 
 /// The load generator works with servers that require certificates and a login.
@@ -113,15 +99,13 @@ fn the_load_generator_logs_in_over_tls() {
     for operation in ["mixed", "watch", "lease"] {
         let few = ["--key-space", "10", "--leases", "10", "--duration", "200ms", "-w", "json"];
         let bench = [&["bench", operation][..], &few, &client].concat();
-        let report = try_run(server, &[&bench[..], &["--user", "root:r"]].concat()).unwrap();
-        assert!(report.contains("\"errors\":{}"), "{report}");
-        let refused = try_run(server, &bench).unwrap_err();
+        let report = server.execute(&[&bench[..], &["--user", "root:r"]].concat());
+        assert_succeeds(&report, &["\"errors\":{}"]);
         // Without `client-cert-auth`, a certificate does not authenticate a user.
-        assert!(refused.contains("user name is empty"), "{refused}");
+        assert_fails(&server.execute(&bench), &["user name is empty"]);
     }
     let stranger = ["bench", "put", "--cert", &files.cert, "--key", &files.key];
-    let refused = try_run(server, &stranger).unwrap_err();
-    assert!(refused.contains("unknown authority"), "{refused}");
+    assert_fails(&server.execute(&stranger), &["unknown authority"]);
 }
 
 /// Runs the commands of the security guide, with loopback addresses for its three hosts.

@@ -107,7 +107,7 @@ impl LeaderWatch {
 /// # Errors
 /// See [`LeaderWatch`].
 pub async fn ask_leader(address: &str, client: &str) -> io::Result<LeaderInfo> {
-    LeaderWatch::open(address, client, None).await?.news().await
+    ask_leader_over(&TlsSettings::default(), address, client).await
 }
 
 /// Queries the coordinator for the leader, using `tls` if `address` starts with `https://`.
