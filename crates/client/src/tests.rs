@@ -201,9 +201,7 @@ fn exactly_once(endpoints: &[&str]) -> Client {
 }
 
 /// An address that always refuses connections, because the OS never assigns this port.
-fn closed_port() -> String {
-    "127.0.0.1:1".to_owned()
-}
+const CLOSED_PORT: &str = "127.0.0.1:1";
 
 /// A put with an unknown outcome is retried with the same sequence number. The next put reports
 /// that sequence number as completed.
@@ -248,7 +246,7 @@ async fn unknown_outcome_is_not_retried_without_session() {
 async fn fails_over_from_closed_port() {
     let fake = Fake::default();
     let address = fake.start();
-    let client = plain(&[&closed_port(), &address]);
+    let client = plain(&[CLOSED_PORT, &address]);
     client.put("k", "v").await.unwrap();
     assert_eq!(fake.puts(), [NO_STAMP]);
     assert_eq!(client.preferred(), address);
@@ -356,11 +354,11 @@ async fn definite_failure(mut write: impl AsyncFnMut() -> Result<PutResponse, Er
 /// With no reachable server, a write fails definitely, and the error names the server and cause.
 #[tokio::test]
 async fn write_fails_definitely_without_reachable_server() {
-    let address = closed_port();
-    let client = builder(&[&address]).request_timeout(Duration::from_millis(500)).build().unwrap();
+    let client =
+        builder(&[CLOSED_PORT]).request_timeout(Duration::from_millis(500)).build().unwrap();
     let error = definite_failure(async || client.put("k", "v").await).await;
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
-    assert!(error.to_string().contains(&address), "{error}");
+    assert!(error.to_string().contains(CLOSED_PORT), "{error}");
     assert!(error.to_string().contains("refused"), "{error}");
 }
 
@@ -368,8 +366,7 @@ async fn write_fails_definitely_without_reachable_server() {
 /// thread is blocked until after the deadline.
 #[tokio::test]
 async fn last_attempt_sees_refused_connection() {
-    let builder = Client::builder().endpoints([closed_port()]).retry(retry());
-    let client = builder.request_timeout(Duration::from_millis(1)).build().unwrap();
+    let client = builder(&[CLOSED_PORT]).request_timeout(Duration::from_millis(1)).build().unwrap();
     let write = async || {
         let busy = async { std::thread::sleep(Duration::from_millis(3)) };
         tokio::join!(client.put("k", "v"), busy).0
@@ -425,7 +422,7 @@ async fn expired_session_is_closed() {
 /// The request timeout includes waiting for other tasks that are opening a session.
 #[tokio::test]
 async fn request_timeout_covers_opening_session() {
-    let builder = Client::builder().endpoints([closed_port()]).retry(retry()).exactly_once();
+    let builder = Client::builder().endpoints([CLOSED_PORT]).retry(retry()).exactly_once();
     let client = builder.request_timeout(Duration::from_millis(500)).build().unwrap();
     // If each put started its timeout only after the previous one failed, the puts would take 120
     // s, twice the limit below.
@@ -483,7 +480,7 @@ async fn error_identifies_port_without_grpc() {
 #[test]
 fn default_timeouts_adapt_to_explicit_ones() {
     let [short, second, hour] = [100, 1_000, 3_600_000].map(Duration::from_millis);
-    let builder = || Client::builder().endpoints([closed_port()]);
+    let builder = || Client::builder().endpoints([CLOSED_PORT]);
     for builder in [builder().session_ttl(hour).only_session(), builder().session_ttl(hour)] {
         assert_eq!(builder.exactly_once().build().unwrap().inner.session_ttl, Some(hour));
     }

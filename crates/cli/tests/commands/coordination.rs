@@ -17,7 +17,7 @@ use kvraft_client::{Client, Error};
 use kvraft_launcher::Guard;
 
 use crate::nodes::{
-    KVRAFT, Node, TEST_TIME_MAX, client_builder, cluster, server_with_client, signal, stderr,
+    KVRAFT, Node, TEST_TIME_MAX, assert_fails, client_builder, cluster, server_with_client, signal,
     success,
 };
 
@@ -121,8 +121,7 @@ fn compacted_watch_suggests_a_revision() {
     }
     store.succeed(&["compact", "4"]);
     let output = store.execute(&["watch", "a", "--rev", "2"]);
-    let printed = stderr(&output);
-    assert!(printed.contains("--rev 4") && printed.contains("compacted"), "{printed}");
+    assert_fails(&output, &["--rev 4", "compacted"]);
     assert_eq!(output.status.code(), Some(1));
 }
 

@@ -6,8 +6,9 @@ use std::{
     process::Command,
 };
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use kvraft_launcher::Guard;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::nodes::{
     KVRAFT, Node, assert_fails, block_on, cluster, combined, nodes, run, spawn, success,
@@ -62,6 +63,17 @@ fn page_reports_an_endpoint_of_another_cluster() {
     let [ours, theirs] = ["page-ours", "page-theirs"].map(|name| cluster(name, 1).remove(0));
     let (_page, url) = open_page(&ours, &format!("{},{}", ours.client, theirs.client));
     ours.wait_for_text(REJECTION, || post(&url, "cluster", "{}"));
+}
+
+#[test]
+fn page_does_not_recreate_an_object_without_its_namespace() {
+    let node = cluster("page-recreate", 1).remove(0);
+    node.put("/registry/namespaces/default", "{}");
+    let (_page, url) = open_page(&node, &node.client);
+    let key = BASE64_STANDARD.encode("/registry/secrets/shop/login");
+    let value = BASE64_STANDARD.encode(include_bytes!("../../../kubernetes/testdata/secret.pb"));
+    let draft = json!({"key": key, "value": value, "revision": 2, "mayBePermanent": false});
+    node.wait_for_text("skips this object", || post(&url, "recreate", &draft.to_string()));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use std::{
 };
 
 use kvraft_client::NewMember;
+use kvraft_launcher::Guard;
 
 use crate::nodes::{
     KVRAFT, Node, assert_succeeds, block_on, cluster, found, nodes, run, spawn, stderr, stdout,
@@ -85,13 +86,11 @@ fn loss_of_quorum_is_reported() {
     // A watcher also reports the loss of the leader, and the recovery.
     let mut watch = Command::new(KVRAFT);
     watch.args(["watch", "k", "--endpoints", &clients[0]]).stderr(Stdio::piped());
-    let mut watch = watch.spawn().unwrap();
-    let mut errors = BufReader::new(watch.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut watch = Guard::spawn(&mut watch).unwrap();
+    let mut errors = BufReader::new(watch.child.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(errors.any(|line| line.contains("has no leader")));
     nodes[1].start(&[]);
     assert!(errors.any(|line| line.contains("the watch has resumed")));
-    watch.kill().unwrap();
-    watch.wait().unwrap();
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::{fs, process::Output};
 
-use kvraft_client::{Client, EndpointId, NewMember};
+use kvraft_client::{EndpointId, NewMember};
 use kvraft_wait::soon;
 use serde_json::Value;
 
@@ -120,12 +120,9 @@ fn grow_again(nodes: &mut [Node], before: (i64, i64), state: u32) {
 
 /// Adds a voter as `etcdctl member add` does without `--learner`. `kvraft member add` cannot do
 /// this.
-fn add_voter(endpoint: &str, peer: &str) {
-    block_on(async {
-        let client = Client::builder().endpoints([endpoint]).build().unwrap();
-        // The request is rejected until every voter is connected.
-        soon(async || client.member_add([peer], NewMember::Voter).await.ok()).await;
-    });
+fn add_voter(node: &Node, peer: &str) {
+    // The request is rejected until every voter is connected.
+    block_on(soon(async || node.connect().member_add([peer], NewMember::Voter).await.ok()));
 }
 
 /// A member added as a voter stays a learner until it starts, so no quorum has counted it. A new
@@ -137,7 +134,7 @@ fn a_voter_that_was_added_keeps_its_id() {
     let started = ", started, s1, ";
     nodes[0].wait(&["member", "list"], |printed| printed.contains(started));
     let peer = nodes[2].peer.clone();
-    add_voter(&nodes[0].client, &peer);
+    add_voter(&nodes[0], &peer);
     let list = nodes[0].wait(&["member", "list"], |printed| printed.contains(", unstarted, , "));
     let unstarted = list.lines().find(|line| line.contains(", unstarted, , ")).unwrap();
     let voter = unstarted.split(',').next().unwrap();
