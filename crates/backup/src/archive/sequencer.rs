@@ -76,12 +76,6 @@ impl Sequencer {
         Revision(self.released.0.saturating_add_unsigned(self.changes.len() as u64))
     }
 
-    /// The newest revision that has been returned in a batch.
-    #[must_use]
-    pub fn released(&self) -> Revision {
-        self.released
-    }
-
     /// Whether the cluster has revisions that the watch has not delivered yet.
     #[must_use]
     pub fn is_watch_behind(&self) -> bool {

@@ -24,7 +24,6 @@ const INLINE_SIZE_BYTES_MAX: usize = PAGE_SIZE / 4;
 const CHILDREN_MIN: usize = 2;
 
 /// Writes a new bbolt file.
-#[derive(Debug)]
 pub struct BoltWriter<'f> {
     pages: Pages<'f>,
     root: Tree,
@@ -43,7 +42,7 @@ impl<'f> BoltWriter<'f> {
     /// pages come first, in order and without gaps from offset [`META_SIZE_BYTES`]. The meta pages
     /// at the start of the file come last.
     pub fn with_sink(sink: impl FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f) -> Self {
-        let sink = Sink(Box::new(sink));
+        let sink = Box::new(sink);
         let pages = Pages { sink, is_measuring: false, buffer: Vec::new(), written: 2, next: 2 };
         Self { pages, root: Tree::default(), open: None }
     }
@@ -108,7 +107,7 @@ impl<'f> BoltWriter<'f> {
             Header { id, flags: FLAG_META, count: 0, overflow: 0 }.encode(&mut page);
             Meta { page_size, root, free_list, end, transaction: id }.encode(&mut page);
             page.resize(PAGE_SIZE, 0);
-            (self.pages.sink.0)(offset(id), &page)?;
+            (self.pages.sink)(offset(id), &page)?;
         }
         Ok(offset(end))
     }
@@ -136,18 +135,9 @@ fn offset(page: u64) -> u64 {
 
 type WriteAt<'f> = dyn FnMut(u64, &[u8]) -> Result<(), DiskError> + 'f;
 
-struct Sink<'f>(Box<WriteAt<'f>>);
-
-impl std::fmt::Debug for Sink<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Sink")
-    }
-}
-
 /// Writes the file's pages sequentially.
-#[derive(Debug)]
 struct Pages<'f> {
-    sink: Sink<'f>,
+    sink: Box<WriteAt<'f>>,
     /// Whether pages are only counted, so that `buffer` stays empty.
     is_measuring: bool,
     buffer: Vec<u8>,
@@ -175,7 +165,7 @@ impl Pages<'_> {
     }
 
     fn flush(&mut self) -> Result<(), DiskError> {
-        (self.sink.0)(offset(self.written), &self.buffer)?;
+        (self.sink)(offset(self.written), &self.buffer)?;
         self.buffer.clear();
         self.written = self.next;
         Ok(())

@@ -172,16 +172,7 @@ fn start_revision_must_exceed_that_of_the_backup() {
 #[test]
 fn held_restore_has_the_version_and_formats_of_the_hold() {
     // These keys are long enough for an index on disk.
-    let row = |number: u8| {
-        let key = vec![number; 30_000].into();
-        let revision = Revision(number.into());
-        let create_revision = revision;
-        let mod_revision = revision;
-        let pair =
-            KeyValue { key, create_revision, mod_revision, version: 1, ..KeyValue::default() };
-        (kvraft_kv::record_key(revision, 0, false).to_vec(), pair.encode().to_vec())
-    };
-    let file = write_buckets(&[("key", (2..150).map(row).collect())].into());
+    let file = crate::single_pass::database_of(30_000, &vec![Vec::new(); 148]);
     let newest = Versions::OF_BUILD.newest;
     let mut clusters = Vec::new();
     for (hold, version) in [(4, 5), (7, 7), (8, 8), (newest + 1, newest)] {

@@ -14,7 +14,7 @@ use crate::etcd::{bytes_of, file_of, restore_at, write_buckets};
 const KEY_SIZES: [usize; 2] = [10, 30_000];
 
 /// A database with one put for each value.
-fn database_of(key_size: usize, values: &[Vec<u8>]) -> Box<dyn DiskFile> {
+pub(crate) fn database_of(key_size: usize, values: &[Vec<u8>]) -> Box<dyn DiskFile> {
     let row = |(value, number): (&Vec<u8>, u8)| {
         let revision = Revision(number.into());
         let pair = KeyValue {
