@@ -10,7 +10,6 @@ use crate::{
     bucket::{BucketDisk, MANIFEST, Store, block_on},
     file,
     restore::{point, source::Source},
-    spool::Spool,
     unpack::unpack,
 };
 
@@ -24,7 +23,7 @@ pub(crate) struct Location<'a> {
 enum Kind {
     Local,
     Object { store: Store, size_bytes: u64, modified_ms: Option<u64> },
-    Prefix { store: Store, disk: BucketDisk, spool: Spool },
+    Prefix { store: Store, disk: BucketDisk },
 }
 
 impl<'a> Location<'a> {
@@ -42,10 +41,10 @@ impl<'a> Location<'a> {
                 None => BucketDisk::inspect_copy(&store)?,
             },
         };
-        let spool = Spool::new(&disk)?;
-        let archive = Archive::open(&spool)?;
+        let disk = disk.with_spool()?;
+        let archive = Archive::open(&disk)?;
         ensure!(!archive.is_empty(), "{}: no backup has this name or prefix", path.display());
-        Ok(Self { request, kind: Kind::Prefix { store, disk, spool }, archive: Some(archive) })
+        Ok(Self { request, kind: Kind::Prefix { store, disk }, archive: Some(archive) })
     }
 
     fn open_local(request: Request<'a>) -> Result<Self> {
@@ -97,8 +96,8 @@ impl<'a> Location<'a> {
 
     /// Keeps no copy of further changes from a bucket, because the caller will read them only once.
     pub(crate) fn stop_spooling(&self) {
-        if let Kind::Prefix { spool, .. } = &self.kind {
-            spool.stop();
+        if let Kind::Prefix { disk: BucketDisk { spool: Some(spool), .. }, .. } = &self.kind {
+            spool.lock().stop();
         }
     }
 
@@ -131,7 +130,7 @@ impl<'a> Location<'a> {
             (Kind::Object { store, size_bytes, modified_ms }, _) => {
                 download(store, "", *size_bytes, *modified_ms)
             }
-            (Kind::Prefix { store, disk, .. }, base) => {
+            (Kind::Prefix { store, disk }, base) => {
                 let base = base.unwrap_or_default();
                 let (name, size_bytes) = disk.object_of(&base)?;
                 // The bases of an uploaded folder have no time.

@@ -10,7 +10,7 @@ pub(crate) mod source;
 pub(crate) mod summary;
 mod target;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::path::Path;
 

@@ -3,25 +3,17 @@
 //!
 //! The remote files must not change. Bytes that cannot be kept are downloaded again.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range};
 
 use kvraft_backup::archive::{Archive, base_name};
-use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile};
-use parking_lot::Mutex;
+use kvraft_base::{Disk, DiskError, DiskFile};
 
 use crate::file;
 
 type Result<T> = std::result::Result<T, DiskError>;
 
-/// A read-only view of a remote disk.
-#[derive(Debug)]
-pub(crate) struct Spool {
-    remote: Box<dyn Disk>,
-    copies: Arc<Mutex<Copies>>,
-}
-
 #[derive(Debug, Default)]
-struct Copies {
+pub(crate) struct Spool {
     /// `None` if no temporary file can be created.
     file: Option<Box<dyn DiskFile>>,
     size_bytes: u64,
@@ -31,34 +23,36 @@ struct Copies {
 }
 
 impl Spool {
-    /// Wraps the files of a continuous backup.
+    /// Creates an empty spool for the files of a continuous backup.
     pub(crate) fn new(remote: &dyn Disk) -> Result<Self> {
         let size_bytes_max = share_of(file::temporary_free_bytes().unwrap_or(0), remote)?;
-        Ok(Self::with_file(remote, file::temporary().ok(), size_bytes_max))
-    }
-
-    fn with_file(remote: &dyn Disk, file: Option<Box<dyn DiskFile>>, size_bytes_max: u64) -> Self {
-        let copies = Copies { file, size_bytes_max, ..Copies::default() };
-        Self { remote: remote.handle(), copies: Arc::new(copies.into()) }
+        Ok(Self { file: file::temporary().ok(), size_bytes_max, ..Self::default() })
     }
 
     /// Keeps no further bytes.
-    pub(crate) fn stop(&self) {
-        self.copies.lock().size_bytes_max = 0;
+    pub(crate) fn stop(&mut self) {
+        self.size_bytes_max = 0;
     }
-}
 
-/// The part of the free space that a spool may use. It leaves room for a downloaded base and the
-/// restored data, which may be on the same disk.
-fn share_of(free_bytes: u64, remote: &dyn Disk) -> Result<u64> {
-    let mut base_bytes = 0;
-    for base in Archive::open(remote)?.bases() {
-        base_bytes = remote.open(&base_name(*base))?.size()?.max(base_bytes);
+    /// Reads from the remote file `name`. Calls `download` from the first byte that is not kept.
+    pub(crate) fn read_at(
+        &mut self,
+        name: &str,
+        mut offset: u64,
+        mut buffer: &mut [u8],
+        download: impl FnOnce(u64, &mut [u8]) -> Result<()>,
+    ) -> Result<()> {
+        while let Some(size) = self.read(name, offset, buffer) {
+            offset += size as u64;
+            buffer = &mut buffer[size..];
+        }
+        if !buffer.is_empty() {
+            download(offset, buffer)?;
+            self.keep(name, offset, buffer);
+        }
+        Ok(())
     }
-    Ok(free_bytes.saturating_sub(base_bytes.saturating_mul(2)) / 4)
-}
 
-impl Copies {
     /// Fills the start of `buffer`, and returns that size. Returns `None` if no byte is kept there.
     fn read(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Option<usize> {
         let (first, extent) = self.extents.get(name)?.range(..=offset).next_back()?;
@@ -91,84 +85,14 @@ impl Copies {
     }
 }
 
-fn read_only<T>(operation: &'static str, name: &str) -> Result<T> {
-    let path = name.to_owned();
-    let detail = "the backup is open only for reading".to_owned();
-    Err(DiskError { kind: DiskErrorKind::Denied, operation, path, detail })
-}
-
-impl Disk for Spool {
-    fn handle(&self) -> Box<dyn Disk> {
-        Box::new(Self { remote: self.remote.handle(), copies: Arc::clone(&self.copies) })
+/// The part of the free space that a spool may use. It leaves room for a downloaded base and the
+/// restored data, which may be on the same disk.
+fn share_of(free_bytes: u64, remote: &dyn Disk) -> Result<u64> {
+    let mut base_bytes = 0;
+    for base in Archive::open(remote)?.bases() {
+        base_bytes = remote.open(&base_name(*base))?.size()?.max(base_bytes);
     }
-
-    fn open(&self, name: &str) -> Result<Box<dyn DiskFile>> {
-        let remote = self.remote.open(name)?;
-        let copies = Arc::clone(&self.copies);
-        Ok(Box::new(SpooledFile { name: name.to_owned(), remote, copies }))
-    }
-
-    fn list(&self, name: &str) -> Result<Vec<String>> {
-        self.remote.list(name)
-    }
-
-    fn create(&self, name: &str) -> Result<Box<dyn DiskFile>> {
-        read_only("create", name)
-    }
-
-    fn create_dir(&self, name: &str) -> Result<()> {
-        read_only("create directory", name)
-    }
-
-    fn rename(&self, name: &str, _: &str) -> Result<()> {
-        read_only("rename", name)
-    }
-
-    fn remove(&self, name: &str) -> Result<()> {
-        read_only("remove", name)
-    }
-
-    fn sync_dir(&self, name: &str) -> Result<()> {
-        read_only("sync", name)
-    }
-}
-
-#[derive(Debug)]
-struct SpooledFile {
-    name: String,
-    remote: Box<dyn DiskFile>,
-    copies: Arc<Mutex<Copies>>,
-}
-
-impl DiskFile for SpooledFile {
-    fn read_at(&self, mut offset: u64, mut buffer: &mut [u8]) -> Result<()> {
-        let mut copies = self.copies.lock();
-        while let Some(size) = copies.read(&self.name, offset, buffer) {
-            offset += size as u64;
-            buffer = &mut buffer[size..];
-        }
-        if !buffer.is_empty() {
-            self.remote.read_at(offset, buffer)?;
-            copies.keep(&self.name, offset, buffer);
-        }
-        Ok(())
-    }
-
-    fn size(&self) -> Result<u64> {
-        self.remote.size()
-    }
-
-    fn write_at(&self, _: u64, _: &[u8]) -> Result<()> {
-        read_only("write", &self.name)
-    }
-
-    fn set_len(&self, _: u64) -> Result<()> {
-        read_only("resize", &self.name)
-    }
-
-    fn sync(&self) -> Result<()> {
-        read_only("sync", &self.name)
-    }
+    Ok(free_bytes.saturating_sub(base_bytes.saturating_mul(2)) / 4)
 }
 
 #[cfg(test)]
@@ -197,13 +121,16 @@ mod tests {
             let mut prng = Prng::new(seed);
             let local = SimDisk::default();
             let size_bytes_max = prng.between(0, 150);
-            let spool = Spool::with_file(&remote, local.create("copy").ok(), size_bytes_max);
+            let file = local.create("copy").ok();
+            let mut spool = Spool { file, size_bytes_max, ..Spool::default() };
             local.arm_write_failure(prng.between(1, 60));
             local.arm_read_failure(prng.between(1, 60));
             for _ in 0..60 {
                 let (name, bytes) = prng.pick(&files).unwrap();
                 let [at, size] = [32, 8].map(|max| usize::try_from(prng.between(0, max)).unwrap());
-                let found = spool.open(name).unwrap().read_vec(at as u64, size).unwrap();
+                let download = |offset, rest: &mut [u8]| remote.open(name)?.read_at(offset, rest);
+                let mut found = vec![0; size];
+                spool.read_at(name, at as u64, &mut found, download).unwrap();
                 assert_eq!(found, bytes[at..at + size], "seed {seed}");
             }
             assert!(local.peek_size("copy").unwrap() <= size_bytes_max, "seed {seed}");

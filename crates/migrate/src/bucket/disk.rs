@@ -21,6 +21,7 @@ use super::{
     receipts,
     store::Result,
 };
+use crate::spool::Spool;
 
 /// The names of an archive's files start with one of these.
 pub(super) const BASES: &str = "base-";
@@ -67,13 +68,21 @@ pub(crate) struct BucketDisk {
     pub(super) directory: Arc<Mutex<Directory>>,
     /// The numbered manifest from which the files were read.
     number: Option<u64>,
+    /// The copy of downloaded bytes. A writer has none, because its files change.
+    pub(crate) spool: Option<Arc<Mutex<Spool>>>,
 }
 
 impl BucketDisk {
     pub(super) fn new(store: Store, files: BTreeMap<String, FileEntry>) -> Self {
         let files = files.into_iter().map(|(name, entry)| (name, Arc::new(entry.into()))).collect();
         let directory = Arc::new(Directory { files, ..Directory::default() }.into());
-        Self { store, directory, number: None }
+        Self { store, directory, number: None, spool: None }
+    }
+
+    /// Keeps a local copy of the bytes that are read from now on.
+    pub(crate) fn with_spool(self) -> Result<Self> {
+        let spool = Some(Arc::new(Mutex::new(Spool::new(&self)?)));
+        Ok(Self { spool, ..self })
     }
 
     /// Opens the last commit for reading. Returns `None` if the prefix has no manifest.
@@ -198,10 +207,10 @@ struct BucketFile {
     cursor: Mutex<Cursor>,
 }
 
-impl DiskFile for BucketFile {
+impl BucketFile {
     /// From a missing object on, the body reads as zeroes. These fail the archive's checksums, and
     /// the changes before them can still be restored.
-    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
+    fn download(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
         let entry = self.entry.lock();
         let end = offset.saturating_add(buffer.len() as u64);
         if end > entry.size_bytes() {
@@ -232,6 +241,13 @@ impl DiskFile for BucketFile {
             self.disk.directory.lock().missing.get_or_insert(object);
         }
         Ok(())
+    }
+}
+
+impl DiskFile for BucketFile {
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
+        let Some(spool) = &self.disk.spool else { return self.download(offset, buffer) };
+        spool.lock().read_at(&self.name, offset, buffer, |at, rest| self.download(at, rest))
     }
 
     /// Rewrites the start of the head, or appends after the head.

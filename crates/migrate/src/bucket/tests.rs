@@ -9,8 +9,9 @@ use std::{collections::BTreeSet, sync::Arc, time::Instant};
 use anyhow::Result;
 use futures::{FutureExt as _, TryStreamExt as _};
 use kvraft_backup::archive::{Archive, ArchiveWriter, base_name};
-use kvraft_base::{Disk as _, DiskFile, Index, Prng, Revision};
-use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate};
+use kvraft_base::{Disk as _, DiskFile, Prng, Revision};
+use kvraft_kv::KeyValue;
+use kvraft_simdisk::SimDisk;
 use object_store::{ObjectStore as _, PutMode, memory::InMemory};
 
 use self::faulty::{Faulty, Quirk};
@@ -23,6 +24,7 @@ use super::{
     transfer::PART_SIZE_BYTES_MIN,
     writer::{IDLE_COMMIT_INTERVAL, LEGACY_COMMIT_INTERVAL, RECEIPT_INTERVAL},
 };
+use crate::restore::tests::{polled, save};
 
 const CLUSTER: u64 = 7;
 
@@ -58,14 +60,6 @@ fn file_with(bytes: &[u8]) -> Box<dyn DiskFile> {
     let file = crate::file::temporary().unwrap();
     file.write_at(0, bytes).unwrap();
     file
-}
-
-fn polled(revision: Revision) -> MetadataUpdate {
-    MetadataUpdate {
-        index: Index(1),
-        revision,
-        content: MetadataContent::Full(Metadata::default()),
-    }
 }
 
 /// A backup process. Each of its bases contains only the base's name.
@@ -424,6 +418,26 @@ fn any_range_is_read_correctly_and_ascending_reads_fetch_each_object_once() {
         let [start, end] = ends;
         assert!(file.read_vec(start as u64, end - start).unwrap() == bytes[start..end]);
     }
+}
+
+#[test]
+fn restore_downloads_its_changes_once() {
+    let folder = SimDisk::default();
+    save(&folder, 10, 8, 1 << 20);
+    let link = Faulty::reliable(&bucket().0, None);
+    let store = connect(&link);
+    for name in folder.list("").unwrap() {
+        block_on(store.put(&name, folder.contents(&name).into(), PutMode::Create)).unwrap();
+    }
+    let disk = BucketDisk::inspect_copy(&store).unwrap().with_spool().unwrap();
+    let archive = Archive::open(&disk).unwrap();
+    let chosen = archive.choose_at(100).unwrap().chosen;
+    assert_eq!(chosen.revision(), Revision(11));
+    let base = folder.open(&chosen.base()).unwrap();
+    let file = kvraft_backup::EtcdFile::open(&*base).unwrap().with_changes(&chosen).unwrap();
+    file.records(&mut |_, _| Ok(())).unwrap();
+    let size_bytes = archive.size_bytes_after(Revision(1)).unwrap();
+    assert!((10 << 20..=size_bytes).contains(&link.faults.lock().read_bytes));
 }
 
 #[test]

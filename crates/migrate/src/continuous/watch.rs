@@ -100,22 +100,15 @@ fn responses(client: &Client, after: Revision) -> Responses {
 #[cfg(test)]
 mod tests {
     use kvraft_backup::archive::ArchiveWriter;
-    use kvraft_base::Index;
-    use kvraft_kv::{Metadata, MetadataContent, MetadataUpdate};
-    use kvraft_server::RealDisk;
+    use kvraft_simdisk::SimDisk;
     use tokio::net::TcpListener;
 
     use super::*;
 
     #[tokio::test]
     async fn silent_watch_moves_to_the_next_server_only_if_the_cluster_is_ahead() {
-        let update = |revision| MetadataUpdate {
-            index: Index(1),
-            revision: Revision(revision),
-            content: MetadataContent::Full(Metadata::default()),
-        };
-        let folder = tempfile::tempdir().unwrap();
-        let disk = RealDisk::open(folder.path()).unwrap();
+        let update = |revision| crate::restore::tests::polled(Revision(revision));
+        let disk = SimDisk::default();
         let mut sequencer = ArchiveWriter::start(&disk, None, 7, update(1), 0).unwrap().sequencer();
         let bind = || TcpListener::bind("127.0.0.1:0");
         let servers = [bind().await.unwrap(), bind().await.unwrap()];

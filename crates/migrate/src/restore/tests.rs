@@ -1,16 +1,14 @@
 //! Tests the memory and the reads that a restore needs.
 
 use kvraft_backup::{
-    archive::{Archive, ArchiveWriter, base_name},
+    archive::{ArchiveWriter, base_name},
     bolt::BoltWriter,
 };
 use kvraft_base::{Disk, Index, Revision, checksum, checksum_append};
 use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate, record_key};
 use kvraft_server::RealDisk;
-use kvraft_simdisk::SimDisk;
 
 use super::*;
-use crate::spool::Spool;
 
 const HEAP_SIZE_BYTES_MAX: u64 = 40 << 20;
 const OPTIONS: Options = Options {
@@ -22,20 +20,28 @@ const OPTIONS: Options = Options {
     skip_hash_check: false,
 };
 
+pub(crate) fn polled(revision: Revision) -> MetadataUpdate {
+    MetadataUpdate {
+        index: Index(1),
+        revision,
+        content: MetadataContent::Full(Metadata::default()),
+    }
+}
+
 /// Saves puts of new keys after an empty base, in the largest batches. Returns their `HashKV`.
-fn save(disk: &dyn Disk, count: i64, key_size_bytes: usize, value_size_bytes: usize) -> u32 {
+pub(crate) fn save(
+    disk: &dyn Disk,
+    count: i64,
+    key_size_bytes: usize,
+    value_size_bytes: usize,
+) -> u32 {
     let base = disk.create(&base_name(Revision(1))).unwrap();
     let mut bolt = BoltWriter::new(&*base);
     bolt.bucket("key").unwrap();
     let size = bolt.finish().unwrap();
     base.write_at(size, &crate::file::sha256(&*base, size, &mut |_| true).unwrap()).unwrap();
 
-    let update = |revision| MetadataUpdate {
-        index: Index(1),
-        revision,
-        content: MetadataContent::Full(Metadata::default()),
-    };
-    let mut writer = ArchiveWriter::start(disk, None, 7, update(Revision(1)), 0).unwrap();
+    let mut writer = ArchiveWriter::start(disk, None, 7, polled(Revision(1)), 0).unwrap();
     let mut sequencer = writer.sequencer();
     let mut hash = checksum(b"key");
     let mut pair =
@@ -50,7 +56,7 @@ fn save(disk: &dyn Disk, count: i64, key_size_bytes: usize, value_size_bytes: us
         hash = checksum_append(hash, &record_key(revision, 0, false));
         hash = checksum_append(hash, &pair.encode());
         if !sequencer.accepts_changes() || revision.0 > count {
-            sequencer.add_update(update(revision), revision.0.unsigned_abs()).unwrap();
+            sequencer.add_update(polled(revision), revision.0.unsigned_abs()).unwrap();
             writer.append(sequencer.take_batch().unwrap()).unwrap();
         }
     }
@@ -162,18 +168,4 @@ fn cancelled_restore_removes_all_of_its_files() {
         run(&backup, &data, &cluster, &OPTIONS, &Cancel(step)).unwrap_err();
         assert!(!root.path().join("new").exists(), "{:?}", leftovers::Contents::read(&data));
     }
-}
-
-#[test]
-fn remote_changes_are_read_once() {
-    let remote = SimDisk::default();
-    save(&remote, 10, 8, 1 << 20);
-    let base = SimDisk::default().set_contents("base", &remote.contents(&base_name(Revision(1))));
-    let before = remote.stats().read_bytes;
-    let archive = Archive::open(&Spool::new(&remote).unwrap()).unwrap();
-    let chosen = archive.choose_at(100).unwrap().chosen;
-    assert_eq!(chosen.revision(), Revision(11));
-    let file = EtcdFile::open(&*base).unwrap().with_changes(&chosen).unwrap();
-    file.records(&mut |_, _| Ok(())).unwrap();
-    assert!(remote.stats().read_bytes - before <= archive.size_bytes_after(Revision(1)).unwrap());
 }

@@ -26,11 +26,13 @@ pub(super) struct Faulty {
     pub(super) faults: Arc<Mutex<Faults>>,
 }
 
+#[derive(Default)]
 pub(super) struct Faults {
     /// `None` for a connection that loses no request.
     prng: Option<Prng>,
     /// The number of requests after which the process counts as killed.
     pub(super) request_count_max: u64,
+    pub(super) read_bytes: u64,
     pub(super) quirk: Option<Quirk>,
     /// Requests that have failed for their sender, and may still arrive.
     pub(super) delayed: Vec<BoxFuture<'static, ()>>,
@@ -53,7 +55,7 @@ impl Faulty {
     }
 
     pub(super) fn reliable(objects: &Arc<InMemory>, quirk: Option<Quirk>) -> Self {
-        let faults = Faults { prng: None, request_count_max: u64::MAX, quirk, delayed: Vec::new() };
+        let faults = Faults { request_count_max: u64::MAX, quirk, ..Faults::default() };
         Self { objects: Arc::clone(objects), faults: Arc::new(faults.into()) }
     }
 
@@ -117,7 +119,9 @@ impl ObjectStore for Faulty {
         if self.has(Quirk::DeniesReads) {
             return Err(Error::PermissionDenied { path: path.to_string(), source: "403".into() });
         }
-        self.send(path, |it, path| async move { it.get_opts(&path, opts).await }).await
+        let got = self.send(path, |it, path| async move { it.get_opts(&path, opts).await }).await?;
+        self.faults.lock().read_bytes += got.range.end - got.range.start;
+        Ok(got)
     }
 
     fn delete_stream(
