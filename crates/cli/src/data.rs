@@ -10,17 +10,25 @@ pub(crate) mod revert;
 pub(crate) mod usage;
 
 use kvraft_migrate::{Progress, Reporter};
+use tokio_util::sync::CancellationToken;
 
 use crate::{common::progress, output::print};
 
 /// Prints the messages and progress of `kvraft-migrate`.
-struct Terminal;
+#[derive(Default)]
+struct Terminal {
+    /// Cancels the current step.
+    abort: CancellationToken,
+    /// Marks an orderly stop, which ignores a closed output: Ctrl-C also ends the reader of a pipe.
+    shutdown: CancellationToken,
+}
 
 impl Reporter for Terminal {
     fn info(&self, message: &str) -> anyhow::Result<()> {
         // Do not use `println!`, which exits on a closed pipe. `kvraft follow` would then skip its
         // cleanup, and could leave etcd rejecting puts.
-        print(format!("{message}\n").as_bytes())
+        let printed = print(format!("{message}\n").as_bytes());
+        if self.shutdown.is_cancelled() { Ok(()) } else { printed }
     }
 
     fn warn(&self, message: &str) {
@@ -30,9 +38,10 @@ impl Reporter for Terminal {
     fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
         let template = "{msg} {bar:30} {bytes} of {total_bytes}, {bytes_per_sec}";
         let bar = progress::bar(size_bytes, template).with_message(name);
+        let abort = self.abort.clone();
         Box::new(move |bytes| {
             bar.inc(bytes);
-            true
+            !abort.is_cancelled()
         })
     }
 }

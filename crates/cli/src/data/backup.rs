@@ -12,7 +12,6 @@ use axum::{
 };
 use kvraft_client::Client;
 use kvraft_migrate::{
-    Progress, Reporter,
     continuous::{self, Metrics},
     read_header, snapshot, verify,
 };
@@ -67,7 +66,7 @@ pub(crate) struct BackupArgs {
 pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     let BackupArgs { file, overwrite, connection, .. } = &args;
     if args.verify {
-        return tokio::task::block_in_place(|| verify::run(file, &Terminal));
+        return tokio::task::block_in_place(|| verify::run(file, &Terminal::default()));
     }
     if args.continuous {
         return run_continuously(&args).await;
@@ -75,7 +74,9 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     // Prompt for the password before installing signal handlers, so that Ctrl-C still exits.
     connection.user.login()?;
     let mut stop = Stop::listen().and_hangup();
-    let save = async |client: &Client| snapshot::save(client, file, *overwrite, &Terminal).await;
+    let save = async |client: &Client| {
+        snapshot::save(client, file, *overwrite, &Terminal::default()).await
+    };
     tokio::select! {
         saved = connection.ask(save) => saved,
         signal = stop.recv() => bail!("{signal}: the backup was not finished"),
@@ -94,7 +95,7 @@ async fn run_continuously(args: &BackupArgs) -> Result<()> {
     let client = connection.client()?;
     let mut signals = Stop::listen().and_hangup();
     let stop = CancellationToken::new();
-    let terminal = Arc::new(StoppingTerminal(stop.clone()));
+    let terminal = Arc::new(Terminal { shutdown: stop.clone(), ..Terminal::default() });
     let saving = continuous::run_until(client, &connect, file, policy, terminal, metrics, &stop);
     let second_signal = async {
         let signal = signals.recv().await;
@@ -105,24 +106,6 @@ async fn run_continuously(args: &BackupArgs) -> Result<()> {
     tokio::select! {
         saved = saving => saved,
         signal = second_signal => bail!("{signal}: the backup may lack the newest changes"),
-    }
-}
-
-/// Ignores a closed output during a stop, because Ctrl-C also ends the reader of a pipe.
-struct StoppingTerminal(CancellationToken);
-
-impl Reporter for StoppingTerminal {
-    fn info(&self, message: &str) -> Result<()> {
-        let printed = Terminal.info(message);
-        if self.0.is_cancelled() { Ok(()) } else { printed }
-    }
-
-    fn warn(&self, message: &str) {
-        Terminal.warn(message);
-    }
-
-    fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
-        Terminal.step(name, size_bytes)
     }
 }
 

@@ -55,11 +55,12 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
         None => error.into(),
     })?;
     if args.salvage {
-        let report = salvage(&disk, &args.file, args.overwrite, &Terminal)?;
+        let report = salvage(&disk, &args.file, args.overwrite, &Terminal::default())?;
         print_salvaged(&args.file, &report);
         return Ok(());
     }
-    let done = export(&disk, &args.file, args.overwrite, &Terminal).map_err(suggest_salvage)?;
+    let done =
+        export(&disk, &args.file, args.overwrite, &Terminal::default()).map_err(suggest_salvage)?;
     let path = args.file.display();
     let size = format_size(done.size_bytes);
     let hash = done.hash;

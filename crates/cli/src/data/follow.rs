@@ -92,7 +92,7 @@ async fn copy_changes(args: FollowArgs) -> Result<()> {
         (true, false) => Cutover::Guarded,
         (true, true) => Cutover::Unguarded,
     };
-    follow::run(source, &target?, cutover, &Terminal, &stop).await
+    follow::run(source, &target?, cutover, &Terminal::default(), &stop).await
 }
 
 /// Waits for the new cluster, and opens a session.

@@ -150,7 +150,7 @@ pub(crate) fn run(args: RestoreArgs) -> Result<()> {
         &cluster,
         &options,
         overrides,
-        &Terminal,
+        &Terminal::default(),
     )?;
     print_report(&args, &data_dir, &cluster, &outcome);
     Ok(())

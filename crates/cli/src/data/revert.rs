@@ -11,7 +11,6 @@ use kvraft_base::Revision;
 use kvraft_client::Client;
 use kvraft_input::Limit;
 use kvraft_migrate::{
-    Progress, Reporter,
     restore::{RestorePoint, parse_time},
     revert::{Backup, Options, Revert, Source},
 };
@@ -119,7 +118,8 @@ async fn revert(client: &Client, args: &RevertArgs, stop: &CancellationToken) ->
             client.get(bounds.0.clone()).await?;
             let revision = args.to.map(|revision| RestorePoint::Revision(Revision(revision)));
             let point = revision.or_else(|| args.at.map(RestorePoint::Time));
-            let open = || Backup::open_range(path, point, &bounds, &Cancellable(stop));
+            let terminal = Terminal { abort: stop.clone(), ..Terminal::default() };
+            let open = || Backup::open_range(path, point, &bounds, &terminal);
             backup = tokio::task::block_in_place(open)?;
             Source::Backup(&backup)
         }
@@ -173,23 +173,4 @@ async fn confirm(count: u64) -> Result<()> {
     let answer = answer.context("nothing was changed: the input ended; in a script, add --yes")?;
     ensure!(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()), "nothing was changed");
     Ok(())
-}
-
-/// Reports like [`Terminal`], and cancels the current step when the token is cancelled.
-struct Cancellable<'a>(&'a CancellationToken);
-
-impl Reporter for Cancellable<'_> {
-    fn info(&self, message: &str) -> Result<()> {
-        Terminal.info(message)
-    }
-
-    fn warn(&self, message: &str) {
-        Terminal.warn(message);
-    }
-
-    fn step(&self, name: &'static str, size_bytes: u64) -> Progress {
-        let mut progress = Terminal.step(name, size_bytes);
-        let stop = self.0.clone();
-        Box::new(move |bytes| progress(bytes) && !stop.is_cancelled())
-    }
 }

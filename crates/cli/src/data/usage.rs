@@ -79,7 +79,9 @@ pub(crate) async fn run(args: UsageArgs) -> Result<()> {
     options.has_history = !args.no_history;
     let mut advice = String::new();
     let usage = match &args.from {
-        Some(path) => tokio::task::block_in_place(|| measure_backup(path, &options, &Terminal))?,
+        Some(path) => {
+            tokio::task::block_in_place(|| measure_backup(path, &options, &Terminal::default()))?
+        }
         None => {
             let measure = async |client: &Client| {
                 let usage = measure_cluster(client, &options).await?;
