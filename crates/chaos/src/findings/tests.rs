@@ -319,13 +319,16 @@ fn coverage_states_why_a_mistake_was_not_judged() {
         ("stop", false, Some("--faults expire-lease --seeds 0..10")),
         ("expire 1; a renew 1; stop", true, Some("--until-judged")),
         ("expire 1; a renew 1; a put web/1 up 2; stop", true, None),
+        ("expire 1; a grant 2 2; a renew 1; a put web/1 up 2; stop", true, Some("--until-judged")),
     ] {
         let judgement = judge(&format!("{start}; {ending}"), &[]);
-        let coverage = &judgement.coverage[2];
+        let mut coverage = judgement.coverage[2].clone();
         assert_eq!((coverage.is_provoked, coverage.flag.as_deref()), (is_provoked, flag));
         assert_eq!(coverage.is_judged, flag.is_none());
         assert_eq!(judgement.is_pending, flag == Some("--until-judged"));
         assert_eq!(judgement.coverage[0].reason.as_deref(), Some("the program started no watch"));
+        coverage.suggest_longer_timeout();
+        assert_eq!(coverage.flag, flag.map(|it| it.replace("--until-judged", "--timeout TIME")));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader, Read as _, Write as _},
+    io::{BufRead as _, BufReader, Write as _},
     net::TcpStream,
     path::PathBuf,
     process::Command,
@@ -62,9 +62,7 @@ impl Chaos {
     }
 
     fn call(&self, path: &str, body: &str) -> String {
-        let mut response = String::new();
-        self.post(path, body).read_to_string(&mut response).unwrap();
-        response
+        std::io::read_to_string(self.post(path, body)).unwrap()
     }
 
     fn report(self) -> Value {
@@ -205,6 +203,16 @@ fn json_client_that_resumes_without_a_revision_is_reported() {
     let client = report["findings"][0]["client"].as_str().unwrap();
     assert!(client.ends_with(&format!("[{}]", std::process::id())), "{client}");
     assert_eq!(report["coverage"][0]["is_judged"], true);
+}
+
+#[test]
+fn fault_that_the_cluster_rejects_is_noted() {
+    let chaos = Chaos::start("request-faults-rejected", "set servers 1\non list 1 write");
+    chaos.call("kv/put", r#"{"key":"YQ=="}"#);
+    chaos.call("maintenance/alarm", r#"{"action":"ACTIVATE","memberID":1,"alarm":"NOSPACE"}"#);
+    chaos.call("kv/range", r#"{"key":"YQ==","range_end":"Yg=="}"#);
+    let notes = chaos.report()["notes"].to_string();
+    assert!(notes.contains("could not complete `on list 1 write`"), "{notes}");
 }
 
 #[test]
