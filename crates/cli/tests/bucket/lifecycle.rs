@@ -40,6 +40,16 @@ fn idle_backup_writes_nothing_and_a_stop_saves_everything() {
         backup.wait_for("restorable", 1);
         assert!(!backup.log().contains("another writer"), "{}", backup.log());
     }
+
+    // A cluster that is founded again has the same id, but not the saved history.
+    backup.stop();
+    site.server.kill();
+    fs::remove_dir_all(&site.server.data).unwrap();
+    nodes::found(std::slice::from_mut(&mut site.server), &[]);
+    site.server.put("first", "1");
+    for reason in ["another cluster", "is closed"] {
+        assert_fails(&site.run(&format!("backup --continuous {PREFIX}")), &[reason]);
+    }
 }
 
 #[test]

@@ -197,6 +197,9 @@ const GZIPPED: &str =
 #[test]
 fn compressed_snapshot_is_verified_and_restored_under_a_hold() {
     assert_succeeds(&run(&["backup", "--verify", GZIPPED]), &["verified; revision 17"]);
+    let script = r#"trap '' XFSZ; ulimit -f 1; exec "$0" backup --verify "$1""#;
+    let limited = Command::new("sh").args(["-c", script, KVRAFT, GZIPPED]).output().unwrap();
+    assert_fails(&limited, &["set TMPDIR"]);
     let mut node = nodes("restore-held", 1).remove(0);
     node.environment.push(("KVRAFT_HOLD_CLUSTER_VERSION".to_owned(), "7".to_owned()));
     let mut restore = Command::new(KVRAFT);

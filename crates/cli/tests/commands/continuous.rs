@@ -5,6 +5,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
 };
 
 use kvraft_backup::archive::{Archive, base_name};
@@ -18,11 +19,13 @@ use kvraft_client::{
     },
 };
 use kvraft_launcher::Guard;
+use kvraft_migrate::continuous::{self, Policy};
 use kvraft_server::RealDisk;
 
+use crate::doubles::{NoMessages, proxy_without};
 use crate::nodes::{
-    KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, cluster, combined, found, nodes,
-    run, spawn, text,
+    KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, cluster, found, nodes, run,
+    server_with_client, spawn, text,
 };
 
 struct Backup {
@@ -32,28 +35,22 @@ struct Backup {
 
 impl Backup {
     fn start(folder: &Path, server: &Node) -> Self {
-        Self::start_with(folder, server, &[])
+        Self::start_with(folder, &server.client, &[])
     }
 
-    fn start_with(folder: &Path, server: &Node, more: &[&str]) -> Self {
+    fn start_with(folder: &Path, endpoint: &str, more: &[&str]) -> Self {
         let mut command = Command::new(KVRAFT);
-        command.args(["backup", "--continuous", text(folder), "--endpoints", &server.client]);
+        command.args(["backup", "--continuous", text(folder), "--endpoints", endpoint]);
         let running = spawn(command.args(more), &folder.with_extension("backup-log"));
         Self { folder: folder.to_path_buf(), running }
     }
 
     fn wait(&mut self, server: &Node, until: impl Fn(&Archive) -> bool) {
         server.wait_for(|| {
-            if self.running.child.try_wait().unwrap().is_some() {
-                panic!("the backup exited: {}", self.log());
-            }
+            assert!(self.running.child.try_wait().unwrap().is_none(), "exited: {}", self.log());
             let disk = RealDisk::inspect(&self.folder).map_err(|error| error.to_string())?;
             let archive = Archive::open(&disk).unwrap();
-            if until(&archive) {
-                Ok(())
-            } else {
-                Err("the archive does not satisfy the condition yet".into())
-            }
+            if until(&archive) { Ok(()) } else { Err(self.log()) }
         });
     }
 
@@ -79,6 +76,16 @@ async fn state_at(client: &Client, revision: i64) -> (Vec<KeyValue>, u32) {
     (kvs, client.hash_kv(endpoint, revision).await.unwrap().hash)
 }
 
+fn delete(key: &'static str, end: &'static str) -> Request {
+    let request = DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv: false };
+    Request::RequestDeleteRange(request)
+}
+
+fn transaction<const N: usize>(requests: [Request; N]) -> TxnRequest {
+    let success = requests.map(|one| RequestOp { request: Some(one) }).to_vec();
+    TxnRequest { success, ..Default::default() }
+}
+
 /// Makes `count` random writes, and records the store's contents in `states` after each.
 async fn change(client: &Client, prng: &mut Prng, count: u32, states: &mut States) -> i64 {
     let mut last = 0;
@@ -94,15 +101,12 @@ async fn change(client: &Client, prng: &mut Prng, count: u32, states: &mut State
         let header = match prng.below(4) {
             0 => client.delete(key(prng)).await.unwrap().header,
             1 => {
-                let delete = DeleteRangeRequest {
-                    key: "k4".into(),
-                    range_end: "k7".into(),
-                    ..Default::default()
-                };
                 let put = PutRequest { key: "other".into(), ..put(prng) };
-                let requests = [Request::RequestDeleteRange(delete), Request::RequestPut(put)];
-                let success = requests.map(|one| RequestOp { request: Some(one) }).to_vec();
-                client.txn(TxnRequest { success, ..Default::default() }).await.unwrap().header
+                client
+                    .txn(transaction([delete("k4", "k7"), Request::RequestPut(put)]))
+                    .await
+                    .unwrap()
+                    .header
             }
             _ => client.put_with(put(prng)).await.unwrap().header,
         };
@@ -118,13 +122,13 @@ async fn compare(folder: &Path, target: &mut Node, revision: i64, states: &State
     let data = text(&target.data).to_owned();
     let output =
         run(&["restore", text(folder), "--revision", &revision.to_string(), "--data-dir", &data]);
-    let printed = combined(&output);
     let (kvs, hash) = &states[&revision];
-    assert!(printed.contains(&format!("revision {revision}, ")), "{printed}");
-    assert!(printed.contains(&format!("hash {hash} (HashKV)")), "{hash}: {printed}");
+    assert_succeeds(
+        &output,
+        &[&format!("revision {revision}, "), &format!("hash {hash} (HashKV)")],
+    );
     target.start(&[]);
-    target.wait(&["get", "x"], |_| true);
-    let client = Client::builder().endpoints([&target.client]).build().unwrap();
+    let client = target.connect();
     assert_eq!(&state_at(&client, revision).await.0, kvs, "revision {revision}");
     let lease = client.lease_time_to_live(1, false).await.unwrap();
     assert_eq!(lease.granted_ttl, 5000);
@@ -135,12 +139,9 @@ async fn compare(folder: &Path, target: &mut Node, revision: i64, states: &State
 /// and compaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn any_saved_revision_can_be_restored() {
-    let mut nodes = nodes("continuous", 2);
-    let (server, target) = nodes.split_at_mut(1);
-    found(server, &[]);
-    let server = &mut server[0];
-    server.put("first", "1");
-    let client = Client::builder().endpoints([&server.client]).build().unwrap();
+    let (mut server, client) = server_with_client("continuous");
+    let server = &mut server;
+    let mut target = nodes("continuous-target", 1);
     let folder = server.data.with_extension("backups");
     let mut prng = Prng::new(11);
     let mut states = States::new();
@@ -202,7 +203,7 @@ async fn any_saved_revision_can_be_restored() {
     // A restarted backup deletes expired full backups right away, because a full disk may prevent
     // it from saving a new one first.
     drop(backup);
-    let mut backup = Backup::start_with(&folder, server, &["--keep", "1ms"]);
+    let mut backup = Backup::start_with(&folder, &server.client, &["--keep", "1ms"]);
     backup.wait(server, |archive| archive.bases().len() == 1);
 }
 
@@ -226,9 +227,38 @@ fn deleted_files_are_replaced_and_sigterm_saves_the_last_write() {
     assert_succeeds(&run(&["backup", "--verify", text(&folder)]), &["revisions 2 to 3"]);
 }
 
+/// Both histories have the same cluster id, and lack the key before and after revision 3.
+#[tokio::test]
+async fn backup_that_ends_with_a_deletion_resumes_only_in_the_same_history() {
+    let (mut server, client) = server_with_client("continuous-history");
+    let folder = server.data.with_extension("backups");
+    let put = Request::RequestPut(PutRequest { key: "t".into(), ..Default::default() });
+    let nested = [put, delete("t", "")].map(|it| Request::RequestTxn(transaction([it])));
+    client.txn(transaction(nested)).await.unwrap();
+    Backup::start(&folder, &server).wait_for_revision(&server, 3);
+    for expected in ["resuming after revision 3", "the backup of another cluster"] {
+        let connect = |_: &[String]| anyhow::Ok(server.connect());
+        let policy = Policy { keep: TEST_TIME_MAX, base_every: TEST_TIME_MAX };
+        let run =
+            continuous::run(server.connect(), &connect, &folder, policy, Arc::new(NoMessages));
+        let message = format!("{:#}", run.await.unwrap_err());
+        assert!(message.contains(expected), "{message}");
+        server.kill();
+        fs::remove_dir_all(&server.data).unwrap();
+        found(std::slice::from_mut(&mut server), &[]);
+        (0..2).for_each(|_| server.put("first", "1"));
+    }
+}
+
 /// Changes to authentication and leases do not increase the revision, but must still be backed up.
 #[tokio::test(flavor = "multi_thread")]
 async fn authentication_and_leases_are_restored_without_key_changes() {
+    restore_metadata("", "1").await;
+    // Through etcd's API, they are saved only with the revision of the next poll.
+    restore_metadata("/kvraft.v1.Backup/Metadata", "2").await;
+}
+
+async fn restore_metadata(missing_call: &'static str, revision: &str) {
     let mut nodes = nodes("continuous-metadata", 2);
     found(&mut nodes[..1], &[]);
     let server = &nodes[0];
@@ -240,7 +270,8 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     let folder = server.data.with_extension("backups");
     let metrics = kvraft_ports::free_address().to_string();
     let flags = ["--user", "root:r", "--listen-metrics", &metrics];
-    let mut backup = Backup::start_with(&folder, server, &flags);
+    let mut backup =
+        Backup::start_with(&folder, &proxy_without(missing_call, &server.client), &flags);
     backup.wait_for_revision(server, 1);
     client.lease_revoke(1).await.unwrap();
     client.lease_grant_with(LeaseGrantRequest { id: 2, ttl: 5000 }).await.unwrap();
@@ -255,7 +286,8 @@ async fn authentication_and_leases_are_restored_without_key_changes() {
     }
     drop(backup);
 
-    let restore = ["restore", text(&folder), "--revision", "1", "--data-dir", text(&nodes[1].data)];
+    let restore =
+        ["restore", text(&folder), "--revision", revision, "--data-dir", text(&nodes[1].data)];
     assert!(run(&restore).status.success());
     nodes[1].start(&[]);
     nodes[1].wait(&["get", "x", "--user", "root:r"], |_| true);

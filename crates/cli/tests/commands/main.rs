@@ -15,10 +15,12 @@ mod continuous;
 mod coordination;
 mod damaged_logs;
 mod discovery;
+mod doubles;
 mod environment;
 #[path = "../support/evidence.rs"]
 mod evidence;
 mod findings;
+mod follow;
 mod hints;
 mod interfaces;
 mod lost_records;

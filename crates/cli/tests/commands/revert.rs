@@ -11,12 +11,13 @@ use kvraft_client::{
         DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
     },
 };
-use kvraft_migrate::revert::{Options, Outcome, Revert, Source};
+use kvraft_migrate::revert::{Backup, Options, Outcome, Revert, Source};
 use serde_json::Value;
 
+use crate::doubles::{NoMessages, STATUS, proxy_without};
 use crate::nodes::{
-    KVRAFT, Node, assert_fails, assert_succeeds, combined, server_with_client, stdout, success,
-    text,
+    KVRAFT, Node, assert_fails, assert_succeeds, combined, run, server_with_client, stdout,
+    success, text,
 };
 
 /// The value and the lease of each key under `k/`.
@@ -75,7 +76,7 @@ fn paste(command: &str) -> std::process::Output {
     shell.args(["-c", &command.replacen("kvraft revert", start, 1), KVRAFT]).output().unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn listed_commands_undo_the_deletions_of_unusual_keys() {
     let (node, client) = server_with_client("revert-list");
     let list = || node.execute(&["revert", "", "--prefix", "-wjson", "--command-timeout", "4m"]);
@@ -94,6 +95,16 @@ async fn listed_commands_undo_the_deletions_of_unusual_keys() {
     assert_eq!(output.status.code(), Some(2));
     let undone: Vec<_> = suggestions(&output).iter().map(|it| counts(&paste(it))).collect();
     assert_eq!(undone, [1, 1, 1, 1, 1, 2].map(|count| format!("restore={count}")));
+
+    // A deletion may extend beyond the range, but its revert may not. The proxy acts as etcd.
+    let etcd = proxy_without(STATUS, &node.client);
+    let timeout = "--command-timeout=4m";
+    for range in [["k/a", "k/c"], ["k/a", "--from-key"]] {
+        client.put("k/0", "outside").await.unwrap();
+        delete_all(&client).await;
+        let output = run(&["revert", range[0], range[1], "-wjson", timeout, "--endpoints", &etcd]);
+        assert!(counts(&paste(suggestions(&output).last().unwrap())).starts_with("restore=2"));
+    }
 
     client.compact(state(&client).await.1, false).await.unwrap();
     assert!(stdout(&revert(&node, "--yes")).starts_with("No key in this range was deleted"));
@@ -137,6 +148,12 @@ async fn binary_keys_return_from_the_history_and_from_a_backup() {
     assert_fails(&revert(&node, &format!("{from} --to 9999")), &["but not 9999"]);
     success(&revert(&node, &format!("{from} --to {revision}")));
     assert!(state(&client).await.0 == before);
+
+    let mut small = crate::nodes::nodes("revert-small", 1);
+    crate::nodes::found(&mut small, &["--set=limits.max-request-bytes=600KiB"]);
+    small[0].put("first", "1");
+    let output = revert(&small[0], &format!("{from} --to {revision} -wjson"));
+    assert_eq!(counts(&output), "restore=294 too_large=6");
 }
 
 #[tokio::test]
@@ -167,11 +184,13 @@ async fn newer_values_and_ended_leases_need_a_flag() {
 
 #[tokio::test]
 async fn concurrent_writes_are_kept_and_affect_no_other_key() {
-    let (_node, client) = server_with_client("revert-conflict");
+    let (node, client) = server_with_client("revert-conflict");
     for key in ["k/a", "k/b", "k/c", "k/d"] {
         client.put(key, "old").await.unwrap();
     }
-    let (_, revision) = state(&client).await;
+    let file = node.data.with_extension("db");
+    node.wait(&["backup", text(&file)], |_| true);
+    let backup = Backup::open(&file, None, &NoMessages).unwrap();
     delete_all(&client).await;
     for key in ["k/c", "k/e"] {
         client.put(key, "new").await.unwrap();
@@ -179,7 +198,7 @@ async fn concurrent_writes_are_kept_and_affect_no_other_key() {
     let mut options = Options::default();
     options.overwrite = true;
     options.delete_new = true;
-    let revert = Revert::new(&client, bounds(), Source::History(revision), options).await.unwrap();
+    let revert = Revert::new(&client, bounds(), Source::Backup(&backup), options).await.unwrap();
     for key in ["k/b", "k/c", "k/e"] {
         client.put(key, "concurrent").await.unwrap();
     }
@@ -190,10 +209,12 @@ async fn concurrent_writes_are_kept_and_affect_no_other_key() {
         outcomes.push(outcome);
         Ok(())
     };
+    revert.preview(&mut visit).await.unwrap();
     revert.apply(&mut visit).await.unwrap();
     let restore = Outcome::Restore;
     let conflict = Outcome::Conflict;
-    assert_eq!(outcomes, [restore, conflict, conflict, restore, conflict]);
+    assert_eq!(outcomes[..5], [restore, restore, Outcome::Overwrite, restore, Outcome::Delete]);
+    assert_eq!(outcomes[5..], [restore, conflict, conflict, restore, conflict]);
     let values: Vec<_> = state(&client).await.0.into_values().map(|(value, _)| value).collect();
     assert_eq!(values, ["old", "concurrent", "concurrent", "old", "concurrent"]);
 }

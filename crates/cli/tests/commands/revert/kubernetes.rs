@@ -186,6 +186,12 @@ async fn notes_name_what_does_not_return_with_an_object() {
         .create("persistentvolumes/v", json!({"spec": spec, "status": {"phase": "Released"}}))
         .await;
     assert!(success(&store.revert(&format!("{} --to {to}", paths[2]))).contains("Retain"));
+
+    let definition = "apiextensions.k8s.io/customresourcedefinitions/widgets.example.com";
+    store.create(definition, json!({})).await;
+    let to = store.delete(&[definition]).await;
+    let advised = suggestions(&store.revert(&format!("{definition} --to {to}")));
+    assert!(advised[0].contains(" /registry/example.com/widgets/ --prefix"), "{advised:?}");
 }
 
 #[tokio::test]
