@@ -145,14 +145,8 @@ pub(crate) fn restore_at(
     let mut overrides = Overrides::default();
     overrides.start_revision = start.map(Revision);
     overrides.version_hold = hold;
-    restore_with_overrides(
-        disk,
-        &EtcdFile::open(file)?,
-        &new_cluster(),
-        options,
-        overrides,
-        &mut |_| true,
-    )
+    let file = EtcdFile::open(file)?;
+    restore_with_overrides(disk, &file, &new_cluster(), options, overrides, &mut |_| true)
 }
 
 #[test]

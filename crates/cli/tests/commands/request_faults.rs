@@ -97,36 +97,27 @@ fn grpc_faults_lose_responses_expire_leases_and_compact() {
     assert_eq!(chaos.report()["verdict"], "clean");
 }
 
-#[test]
-fn stale_read_shows_the_last_revision_of_its_server() {
-    let chaos = Chaos::start("request-faults-stale", "on serializable-get 1 stale");
-    block_on(async {
-        let first = chaos.client(0);
-        let second = chaos.client(1);
-        second.put("a", "old").await.unwrap();
-        first.put("a", "new").await.unwrap();
+#[tokio::test]
+async fn only_serializable_reads_show_the_last_revision_of_their_server() {
+    for (effect, stale_count, detail) in [
+        ("stale", 1, "reads \"a\" at revision 2 instead of 3"),
+        ("stale 600s", 2, "serializable reads lag, starting with \"a\""),
+    ] {
+        let plan = format!("on serializable-get 1 {effect}");
+        let chaos = Chaos::start("request-faults-stale", &plan);
+        let lagging = chaos.client(1);
+        lagging.put("a", "old").await.unwrap();
+        chaos.client(0).put("a", "new").await.unwrap();
         let request = RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
-        let stale = second.range(request).await.unwrap();
-        assert_eq!((stale.header.unwrap().revision, &stale.kvs[0].value[..]), (2, &b"old"[..]));
-    });
-    let fault = chaos.report()["faults"][0]["text"].clone();
-    assert_eq!(fault, "on serializable-get 1 stale: reads \"a\" at revision 2 instead of 3");
-}
-
-#[test]
-fn stale_period_affects_all_serializable_reads_and_no_others() {
-    let chaos = Chaos::start("request-faults-lag", "on serializable-get 1 stale 600s");
-    block_on(async {
-        let first = chaos.client(0);
-        let second = chaos.client(1);
-        second.put("a", "old").await.unwrap();
-        first.put("a", "new").await.unwrap();
-        for (serializable, expected) in [(true, "old"), (true, "old"), (false, "new")] {
-            let request = RangeRequest { key: "a".into(), serializable, ..Default::default() };
-            assert_eq!(second.range(request).await.unwrap().kvs[0].value, expected);
+        for _ in 0..stale_count {
+            let stale = lagging.range(request.clone()).await.unwrap();
+            assert_eq!((stale.header.unwrap().revision, &stale.kvs[0].value[..]), (2, &b"old"[..]));
         }
-    });
-    assert_eq!(chaos.report()["coverage"][6]["is_judged"], true);
+        assert_eq!(lagging.get("a").await.unwrap().unwrap().value, "new");
+        let report = chaos.report();
+        assert_eq!(report["faults"][0]["text"], format!("{plan}: {detail}"));
+        assert_eq!(report["coverage"][6]["is_judged"], true);
+    }
 }
 
 #[test]
