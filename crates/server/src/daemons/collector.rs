@@ -141,7 +141,14 @@ impl Collector {
     /// # Errors
     /// [`CollectorError::File`].
     pub async fn failed(&mut self) -> Result<(), CollectorError> {
-        (&mut self.writing).await.expect("writing does not panic").map(drop)
+        let result = (&mut self.writing).await.expect("writing does not panic");
+        if let Err(CollectorError::File { path, error }) = &result {
+            // Awaiting a finished task again panics, so the next call gets a copy of the error.
+            let error = io::Error::new(error.kind(), error.to_string());
+            let copy = CollectorError::File { path: path.clone(), error };
+            self.writing = tokio::spawn(std::future::ready(Err(copy)));
+        }
+        result.map(drop)
     }
 
     /// Closes all connections, flushes the files, and returns the number of records.
