@@ -126,7 +126,7 @@ pub(crate) fn stopped(certainty: Certainty) -> Status {
     with_certainty(Status::unavailable("etcdserver: server stopped"), certainty)
 }
 
-/// The operation could not start before the request timed out.
+/// The operation has not started, but a later attempt may succeed.
 pub(crate) fn not_yet(refusal: Refusal) -> Status {
     with_certainty(Status::unavailable(format!("kvraft: {refusal}")), Certainty::Failed)
 }

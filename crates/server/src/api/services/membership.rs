@@ -135,6 +135,7 @@ pub(super) fn not_transferred(refusal: Refusal) -> Status {
         Refusal::NotLeader { .. } => not_leader(),
         Refusal::Transfer(TransferError::Failed(_)) => transfer_too_long(),
         Refusal::Transfer(TransferError::NotAVoter(_)) => bad_transferee(),
+        Refusal::Transfer(_) => errors::not_yet(refusal),
         other => Status::unavailable(format!("kvraft: {other}")),
     }
 }
