@@ -232,13 +232,13 @@ fn arrange(program: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
         } else if let Some(takes_next_word) = find(&flags, word) {
             moved.extend(words.next());
             if takes_next_word {
-                moved.extend(words.next());
+                // The value of `kvraft cluster --coord` is optional.
+                moved.extend(words.next_if(|next| !is_flag(next)));
             }
         } else {
             // Put an unknown subcommand ahead of the moved flags, so that clap's error names it and
             // not one of the flags.
-            let is_flag = word.as_encoded_bytes().starts_with(b"-");
-            if !is_flag {
+            if !is_flag(word) {
                 arranged.extend(words.next());
             }
             break;
@@ -251,6 +251,10 @@ fn arrange(program: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
     }
     arranged.extend(words);
     arranged
+}
+
+fn is_flag(word: &OsStr) -> bool {
+    word != "-" && word.as_encoded_bytes().starts_with(b"-")
 }
 
 /// The flags shared by all client commands.
@@ -296,6 +300,7 @@ mod tests {
             ("kvraft member --endpoints a:1 list", "kvraft member list --endpoints a:1"),
             ("kvraft -w json lock l -- put -w x", "kvraft lock -w json l -- put -w x"),
             ("kvraft get k -w json", "kvraft get k -w json"),
+            ("kvraft cluster --coord -n 5", "kvraft cluster --coord -n 5"),
             ("kvraft --bogus get k", "kvraft --bogus get k"),
             ("kvraft --endpoints a:1 endpoint health", "kvraft endpoint --endpoints a:1 health"),
             ("kvraft --endpoints a:1", "kvraft"),
