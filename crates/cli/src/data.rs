@@ -19,7 +19,8 @@ use crate::{common::progress, output::print};
 struct Terminal {
     /// Cancels the current step.
     abort: CancellationToken,
-    /// Marks an orderly stop, which ignores a closed output: Ctrl-C also ends the reader of a pipe.
+    /// Cancelled when a graceful shutdown begins. A closed output is then ignored, because Ctrl-C
+    /// also ends the process that reads the pipe.
     shutdown: CancellationToken,
 }
 

@@ -73,7 +73,7 @@ pub(crate) struct ClientArgs {
     /// Read the configuration from this file; flags take precedence
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Pipeline single-key puts and gets, with at most this many in flight; results are printed
+    /// Pipeline the plain puts and gets, with at most this many in flight; results are printed
     /// with the operation's number. Operations on the same key run in order
     #[arg(long, value_name = "COUNT")]
     ch_capacity: Option<NonZeroUsize>,

@@ -13,8 +13,7 @@ use kvraft_client::NewMember;
 use kvraft_launcher::Guard;
 
 use crate::nodes::{
-    KVRAFT, Node, assert_succeeds, block_on, cluster, found, nodes, run, spawn, stderr, stdout,
-    success,
+    KVRAFT, Node, block_on, cluster, found, nodes, run, spawn, stderr, stdout, success,
 };
 
 /// Starts three servers, and waits until `member list` on each shows all client addresses. Returns
@@ -216,5 +215,7 @@ fn who_uses_the_given_endpoints() {
     let lease = granted.split(' ').nth(1).unwrap();
     node.wait(&["put", "k", "v", "--lease", lease], |printed| printed == "OK\n");
     node.wait(&["lease", "revoke", lease], |_| true);
-    assert_succeeds(&node.execute(&["who", "k"]), &["its lease has ended"]);
+    let warned = node.execute(&["who", "k"]);
+    success(&warned);
+    assert!(stderr(&warned).contains("its lease has ended"), "{warned:?}");
 }

@@ -14,7 +14,7 @@ use kvraft_replica::{
 };
 use serde_json::Value;
 
-use crate::nodes::{KVRAFT, Node, assert_succeeds, found, nodes, run, text};
+use crate::nodes::{KVRAFT, Node, assert_succeeds, found, nodes, run, stderr, success, text};
 
 /// Flags that size the flight recorder. The test's load fills more than one of its 4 MiB segments,
 /// but not all 16 MiB.
@@ -199,7 +199,12 @@ fn assert_damage_is_reported(data: &Path) {
     let at = bytes.len() - 5;
     bytes[at] ^= 1;
     fs::write(last, bytes).unwrap();
-    assert_succeeds(&run(&["replay", text(data)]), &["at offset", "does not match"]);
+    let warned = run(&["replay", text(data)]);
+    success(&warned);
+    assert!(
+        stderr(&warned).contains("at offset") && stderr(&warned).contains("does not match"),
+        "{warned:?}"
+    );
 
     let nothing = run(&["replay", text(&data.join("journal"))]);
     let printed = String::from_utf8_lossy(&nothing.stderr);

@@ -8,7 +8,7 @@ use kvraft_client::{
     proto::authpb::{Permission, permission::Type},
 };
 
-use crate::nodes::{KVRAFT, Node, assert_succeeds, client_builder, cluster, nodes, success, text};
+use crate::nodes::{KVRAFT, Node, client_builder, cluster, nodes, stderr, success, text};
 
 /// A transcript of commands, prefixed with `$`, and the output of etcdctl 3.7 for each.
 const SESSION: &str = "\
@@ -125,7 +125,9 @@ fn passwords_are_read_and_not_shown() {
     let error = refusal(&node, &["get", "first"], "");
     assert!(error.contains("user name is empty") && error.contains("--user NAME"), "{error}");
     // `status` succeeds, because health checks only need to know that the server responds.
-    assert_succeeds(&node.execute(&["status"]), &["user name is empty"]);
+    let warned = node.execute(&["status"]);
+    success(&warned);
+    assert!(stderr(&warned).contains("user name is empty"), "{warned:?}");
     let error = refusal(&node, &["status", "--check"], "");
     assert!(error.contains("cannot check") && error.contains("--user NAME"), "{error}");
     let error = refusal(&node, &["backup", text(&node.data.with_extension("db"))], "");
