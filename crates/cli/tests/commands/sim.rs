@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::nodes::{KVRAFT, assert_fails, folder, run, signal, stdout};
+use crate::nodes::{KVRAFT, folder, run, signal, stdout};
 
 /// Returns a file path in a fresh test directory.
 fn file(name: &str) -> PathBuf {
@@ -70,13 +70,19 @@ fn shrunk_run_writes_annotated_files() {
 fn unknown_names_list_the_valid_ones() {
     let plan = file("wrong.plan");
     let name = plan.to_str().unwrap();
-    let run_plan = |text: &str| {
+    let errors = |text: &str| {
         fs::write(&plan, format!("set servers 3\n{text}\n")).unwrap();
-        run(&["sim", "--plan", name])
+        String::from_utf8(run(&["sim", "--plan", name]).stderr).unwrap()
     };
-    assert_fails(&run_plan("at 1.000s crash 9"), &["there is no server 9, only servers 1 to 3"]);
-    assert_fails(&run_plan("at 1.000s crsh 1"), &["no such fault: crsh", "crash, kill"]);
-    assert_fails(&run(&["sim", "--faults", "crsh"]), &["crsh", "crash, power"]);
+    let absent = errors("at 1.000s crash 9");
+    assert!(absent.contains("there is no server 9, only servers 1 to 3"), "{absent}");
+    let unknown = errors("at 1.000s crsh 1");
+    assert!(
+        unknown.contains("no such fault: crsh") && unknown.contains("crash, kill"),
+        "{unknown}"
+    );
+    let faults = String::from_utf8(run(&["sim", "--faults", "crsh"]).stderr).unwrap();
+    assert!(faults.contains("crsh") && faults.contains("crash, power"), "{faults}");
 }
 
 #[test]

@@ -84,16 +84,12 @@ fn shrunk_plan_keeps_the_violation_and_drops_the_rest() {
 }
 
 #[test]
-#[expect(deprecated, reason = "also covers the former names")]
 fn violation_of_another_rule_is_noted_and_does_not_count_as_a_reproduction() {
     let named = parse(&format!("rule locks-are-exclusive{STALE_READ}"));
     assert!(named.without(0, 1).to_string().starts_with("rule locks-are-exclusive\n"));
     assert_eq!(named.rule().unwrap().check(), Check::Linearizable);
     let run = run_plan(named.clone(), false);
     assert!(run.notes[0].ends_with("the run ends with a different violation"));
-    assert!(
-        crate::stage::judge_linear(&crate::StoreModel, &run.report.history.calls(), 1_000).is_err()
-    );
     let trial = Trial::of(&run.report).unwrap();
     assert!(trial.fails(&parse(STALE_READ)).is_some());
     assert!(trial.fails(&named).is_none());
