@@ -62,15 +62,12 @@ impl Actor for SmallDisks {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         let Signal::Tick = signal else { return };
         let before = std::mem::take(&mut self.lagging);
-        let leader = world.leader();
-        let Some(leader) = leader.and_then(|id| world.servers.lanes(id)).map(|it| it.node.status())
-        else {
-            return;
-        };
-        for peer in &leader.peers {
+        let Some(leader) = world.leader() else { return };
+        let Some(status) = world.servers.lanes(leader).map(|it| it.node.status()) else { return };
+        for peer in &status.peers {
             let Some(lanes) = world.servers.lanes(peer.id) else { continue };
             if !lacks_space(world, peer.id)
-                || has_quorum_without(world, peer.id)
+                || has_quorum_without(world, peer.id, leader)
                 || world.stage == Stage::Faults
                 || world.conditions().enlarged.contains(&peer.id)
             {
@@ -93,11 +90,13 @@ fn lacks_space(world: &World, id: MemberId) -> bool {
     world.servers.lanes(id).is_some_and(|it| it.table.lacks_space()) && may_be_low(world, id)
 }
 
-/// Whether the other voters that `id` knows form a quorum that can take over its data.
-fn has_quorum_without(world: &World, id: MemberId) -> bool {
+/// Whether the other voters that `id` knows form a quorum that can take over its data. A removal
+/// takes effect when the leader appends it, even if it cannot commit until `id` has space.
+fn has_quorum_without(world: &World, id: MemberId, leader: MemberId) -> bool {
     world.ledger.members_of(id).1.is_quorum(|other| {
         world.repairs.is_repaired(other)
             && world.ledger.committed_members().1.is_voter(other)
+            && world.ledger.members_of(leader).1.is_voter(other)
             && world.servers.lanes(other).is_some()
             && !lacks_space(world, other)
     })

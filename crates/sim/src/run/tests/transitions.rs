@@ -58,16 +58,23 @@ fn healthy_cluster_is_fast_and_comes_to_rest() {
 }
 
 #[test]
-fn operator_recovers_from_damage_and_from_a_full_disk_in_the_quorum() {
+fn operator_recovers_from_damage() {
     let alike = "seed 6\nset servers 2\nset first-phase 1s\ndamage-trials 12";
     let learner = "set servers 1\nset first-phase 2s\nat 1s change add-learner\ndamage-trials 12";
-    let full = "set first-phase 6s\nset disk-reserve 4194304\nalways small-disk 8000000 3
-                flood 0 600 100 16000\nat 0.8s transfer 1\nat 5s replace 2";
-    for (lines, counter) in
-        [(alike, "all members damaged"), (learner, "files put back"), (full, "enlarged-disk")]
-    {
+    for (lines, counter) in [(alike, "all members damaged"), (learner, "files put back")] {
         let (report, counts) = run(lines);
         report.assert_clean();
         assert!(counts.get(counter) > 0, "{counter} never occurred");
+    }
+}
+
+#[test]
+fn full_disk_is_enlarged_only_if_the_quorum_needs_it() {
+    let full = "set first-phase 6s\nset disk-reserve 4194304\nalways small-disk 8000000 3
+                flood 0 600 100 16000\nat 0.8s transfer 1";
+    for (change, expected) in [("", 0), ("at 5s replace 2", 1), ("at 5s change remove:2", 1)] {
+        let (report, counts) = run(&format!("{full}\n{change}"));
+        report.assert_clean();
+        assert_eq!(counts.get("enlarged-disk"), expected, "{change}");
     }
 }
