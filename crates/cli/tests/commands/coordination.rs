@@ -412,4 +412,5 @@ async fn closing_its_session_fences_a_client() {
     assert_eq!(new.get("key").await.unwrap().unwrap().value, "new");
     let again = new.close_session(session).await;
     assert!(matches!(again, Err(Error::SessionLost { .. })), "{again:?}");
+    assert_eq!(again.unwrap_err().to_string(), "the session was lost");
 }

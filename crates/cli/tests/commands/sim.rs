@@ -41,6 +41,22 @@ fn interrupted_sweep_reports_partial_results() {
     assert_eq!(sweep.wait().unwrap().code(), Some(130));
 }
 
+/// Each run would take minutes. Usually the first stops itself, and the monitor thread stops the
+/// second while it draws its plan. The assertions hold for both ways.
+#[test]
+fn seed_over_the_time_limit_fails_with_its_replay_command() {
+    for load in ["--clients 8 --ops-max 5000", "--clients 16 --ops-max 100000"] {
+        let options = format!("-n 7 {load} --seconds 600 --profile quiet");
+        let command = format!("sim --seeds 0..1 --seed-seconds-max 1 {options}");
+        let output = run(&command.split(' ').collect::<Vec<_>>());
+        let text = stdout(&output);
+        assert_eq!(output.status.code(), Some(100), "{text}");
+        assert!(text.starts_with("FAIL seed 0: run-ends: "), "{text}");
+        assert!(!text.contains("includes the fault"), "{text}");
+        assert!(text.contains(&format!("replay:   kvraft sim --seed 0 {options}\n")), "{text}");
+    }
+}
+
 #[test]
 fn there_is_nothing_to_shrink_in_a_clean_run() {
     let output = run(&["sim", "--seed", "42", "--profile", "quiet", "--shrink"]);

@@ -120,6 +120,16 @@ fn unseeded_source_is_reported_with_the_first_difference() {
     assert!(line.contains("from program-1") && line.contains("nonce"));
 }
 
+/// Waits for a minute of real time.
+#[test]
+#[should_panic = "because program-1 is in a busy loop, or blocks"]
+fn blocked_program_is_named() {
+    without_faults().shrink_runs(0).run(async |_| {
+        let (mut reader, _writer) = std::io::pipe()?;
+        Ok(reader.read_exact(&mut [0])?)
+    });
+}
+
 #[test]
 fn thread_outside_the_simulation_is_named() {
     let (_sender, receiver) = std::sync::mpsc::channel::<()>();

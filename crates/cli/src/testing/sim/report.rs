@@ -142,7 +142,7 @@ impl Summary<'_> {
         for (seed, text) in &totals.differing {
             println!("  seed {seed}; first event that differs between its runs:\n{text}");
         }
-        if totals.failures.is_empty() {
+        if totals.faults.values().all(|fault| fault.violations == 0) {
             return;
         }
         println!("\nseeds that broke a rule, out of all seeds whose plan includes the fault:");

@@ -185,7 +185,7 @@ fn mismatch(response: &Response) -> Status {
             Response::DeleteRange(_) => "delete range",
             Response::Txn(_) => "txn",
             Response::Compact(_) => "compaction",
-            _ => "not a KV request",
+            _ => "a request outside the KV service",
         }
     ))
 }
