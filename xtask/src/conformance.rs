@@ -101,6 +101,12 @@ impl ConformanceOptions {
     pub(crate) fn quick(binary: PathBuf) -> Self {
         Self { quick: true, binary: Some(binary), ..Self::default() }
     }
+
+    /// Selects the checks of `follow` and of backups, which a quick run omits.
+    pub(crate) fn migrations(binary: PathBuf) -> Self {
+        let names = vec!["kvraft follow:".to_owned(), "backups:".to_owned()];
+        Self { names, binary: Some(binary), keeps_going: true, ..Self::default() }
+    }
 }
 
 /// Runs every check with a build of the `quick` profile, including an upgrade from each release.

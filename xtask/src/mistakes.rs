@@ -76,6 +76,14 @@ pub(crate) struct MistakeOptions {
     server_program: Option<PathBuf>,
 }
 
+impl MistakeOptions {
+    /// Selects the Go programs, with one seed for each corrected version.
+    pub(crate) fn quick(binary: PathBuf) -> Self {
+        let filter = "in Go".to_owned();
+        Self { filter, seeds: 1, jobs: 5, binary: Some(binary), server_program: None }
+    }
+}
+
 struct Checker<'a> {
     root: &'a Path,
     options: &'a MistakeOptions,

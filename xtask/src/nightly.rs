@@ -20,7 +20,7 @@ use crate::run::{Step, build_debug, cargo, output, run, run_all_steps};
 use crate::site::recordings::{RecordingOptions, recordings};
 use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
-use crate::suites::all_suites;
+use crate::suites::{all_suites, bucket_suite};
 use crate::tools::need;
 
 const SEED_COUNT: u64 = 2700;
@@ -107,7 +107,5 @@ fn simulate_whole_servers(root: &Path, first: u64) -> Result<()> {
 }
 
 fn test_bucket(root: &Path, store: &str, seed: u64) -> Result<()> {
-    let mut test = cargo(root);
-    test.args(["test", "--workspace", "--test", "bucket"]).env("KVRAFT_TEST_STORE", store);
-    run(test.env("PROPTEST_RNG_SEED", seed.to_string()))
+    run(bucket_suite(root, store).env("PROPTEST_RNG_SEED", seed.to_string()))
 }

@@ -38,6 +38,13 @@ pub(crate) fn long_suites(root: &Path) -> Result<Command> {
     Ok(command)
 }
 
+/// Returns the command that runs the suite `bucket` against `minio` or `seaweedfs`.
+pub(crate) fn bucket_suite(root: &Path, store: &str) -> Command {
+    let mut command = default_suites(root);
+    command.args(["--test", BUCKET_SUITE]).env("KVRAFT_TEST_STORE", store);
+    command
+}
+
 /// These are not run by default, because they compile the simulator a second time.
 pub(crate) fn simulator_unit_tests(root: &Path) -> Command {
     let mut command = cargo(root);

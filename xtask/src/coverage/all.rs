@@ -14,14 +14,15 @@ use super::{CoverageOptions, functions, sweep_in_parallel};
 use crate::browser_tests::{self, browser_tests};
 use crate::chaos::chaos;
 use crate::conformance::{ConformanceOptions, QUICK_TOOLS, conformance};
+use crate::mistakes::{MistakeOptions, mistakes};
 use crate::packages::{self, packages};
 use crate::run::{Step, cargo, line, output, run, run_all_steps, target_folder};
 use crate::seed_demo::seed_demo;
-use crate::suites::{default_suites, long_suites, simulator_unit_tests};
+use crate::suites::{bucket_suite, default_suites, long_suites, simulator_unit_tests};
 use crate::tools::need;
 
 pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<()> {
-    need(&[QUICK_TOOLS, browser_tests::TOOLS, packages::TOOLS].concat())?;
+    need(&[QUICK_TOOLS, browser_tests::TOOLS, packages::TOOLS, &["minio"]].concat())?;
     let functions = functions::of_all_crates(&root.join("crates"))?;
     let target = target_folder(root)?;
     let profile = Profile::new(target.join("coverage/all"))?;
@@ -57,6 +58,12 @@ pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<(
         options.keeps_going = true;
         conformance(root, &options)
     }));
+    steps.push(Step::new("migrations", || {
+        conformance(root, &ConformanceOptions::migrations(kvraft.clone()))
+    }));
+    steps.push(Step::new("clients' mistakes", || {
+        mistakes(root, &MistakeOptions::quick(kvraft.clone()))
+    }));
     // An instrumented server can miss a time limit, so a failure must not discard the counters.
     let verdict = run_all_steps(steps);
 
@@ -71,12 +78,14 @@ pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<(
 }
 
 /// Omits doctests, which the wrapper does not compile.
-fn suites(root: &Path) -> Result<[Command; 3]> {
+fn suites(root: &Path) -> Result<[Command; 4]> {
     let mut default = default_suites(root);
     default.args(["--exclude=xtask", "--tests"]);
     let mut long = long_suites(root)?;
     long.arg("--exclude=xtask");
-    Ok([default, long, simulator_unit_tests(root)])
+    let mut bucket = bucket_suite(root, "minio");
+    bucket.arg("--exclude=xtask");
+    Ok([default, long, bucket, simulator_unit_tests(root)])
 }
 
 fn instrument<'a>(cargo: &'a mut Command, root: &Path, name_source: &Path) -> &'a mut Command {
