@@ -215,6 +215,13 @@ impl Node {
         self.admission.stalls.current()
     }
 
+    /// Whether this follower drops entries that would still fit on its low disk, because it assumes
+    /// that the quorum does not need it.
+    #[must_use]
+    pub fn is_replication_paused(&self) -> bool {
+        self.admission.disk.is_paused()
+    }
+
     /// Whether this server is stalled and its clients should move to another server. The node then
     /// rejects writes and linearizable reads, and the server must end all client streams.
     #[must_use]

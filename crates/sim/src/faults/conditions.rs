@@ -90,13 +90,16 @@ fn lacks_space(world: &World, id: MemberId) -> bool {
     world.servers.lanes(id).is_some_and(|it| it.table.lacks_space()) && may_be_low(world, id)
 }
 
-/// Whether the other voters that `id` knows form a quorum that can take over its data. A removal
-/// takes effect when the leader appends it, even if it cannot commit until `id` has space.
+/// Whether the other voters that `id` knows form a quorum that can take over its data.
 fn has_quorum_without(world: &World, id: MemberId, leader: MemberId) -> bool {
+    // A voter stops counting once the leader appends its removal, which may then wait for `id`.
+    // If `id` has only paused replication, it must resume without a larger disk.
+    let is_paused = world.servers.lanes(id).is_some_and(|it| it.node.is_replication_paused());
+    let (_, latest) = world.ledger.members_of(leader);
     world.ledger.members_of(id).1.is_quorum(|other| {
         world.repairs.is_repaired(other)
             && world.ledger.committed_members().1.is_voter(other)
-            && world.ledger.members_of(leader).1.is_voter(other)
+            && (is_paused || latest.is_voter(other))
             && world.servers.lanes(other).is_some()
             && !lacks_space(world, other)
     })

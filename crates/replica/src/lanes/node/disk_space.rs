@@ -212,6 +212,10 @@ impl DiskSpace {
             && !health.is_needed_for_quorum(cx)
     }
 
+    pub(super) fn is_paused(&self) -> bool {
+        self.mode == Mode::Paused
+    }
+
     pub(super) fn is_falling_behind(&self) -> bool {
         matches!(self.mode, Mode::Paused | Mode::Exhausted)
     }
