@@ -27,8 +27,7 @@ const LIST_PATH: &str = "testdata/unsimulated.txt";
 
 #[derive(clap::Args)]
 pub(crate) struct CoverageOptions {
-    /// List the functions of all crates that neither the tests, the seeds nor the quick
-    /// conformance suite run (Linux only)
+    /// List the functions of all crates that no check runs (needs Linux and minio)
     #[arg(long, conflicts_with = "seeds_max")]
     all: bool,
     /// Number of seeds

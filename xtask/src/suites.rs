@@ -8,7 +8,7 @@ use cargo_metadata::MetadataCommand;
 
 use crate::run::{cargo, run};
 
-/// Needs an S3 server, so `nightly` runs it separately.
+/// Needs an S3 server, so only `nightly` and `coverage --all` run it.
 const BUCKET_SUITE: &str = "bucket";
 
 pub(crate) fn test(root: &Path) -> Result<()> {

@@ -41,8 +41,8 @@ fn interrupted_sweep_reports_partial_results() {
     assert_eq!(sweep.wait().unwrap().code(), Some(130));
 }
 
-/// Each run would take minutes. Usually the first stops itself, and the monitor thread stops the
-/// second while it draws its plan. The assertions hold for both ways.
+/// Both loads far exceed the time limit. The smaller run usually detects the timeout itself, and the
+/// monitor thread usually stops the larger one. That depends on speed, so either report passes.
 #[test]
 fn seed_over_the_time_limit_fails_with_its_replay_command() {
     for load in ["--clients 8 --ops-max 5000", "--clients 16 --ops-max 100000"] {

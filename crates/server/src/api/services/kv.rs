@@ -185,7 +185,7 @@ fn mismatch(response: &Response) -> Status {
             Response::DeleteRange(_) => "delete range",
             Response::Txn(_) => "txn",
             Response::Compact(_) => "compaction",
-            _ => "a request outside the KV service",
+            _ => "non-KV request",
         }
     ))
 }
