@@ -39,3 +39,23 @@ fn describe(panic: &PanicHookInfo<'_>) {
     }
     log_unfiltered(Severity::Panic, &text);
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{env, process::Command, thread};
+
+    /// Runs itself in a child process, which panics.
+    #[test]
+    fn panic_is_logged_and_aborts_the_server() {
+        if env::var_os("KVRAFT_TEST_PANIC").is_some() {
+            super::end_process();
+            panic!("broken invariant");
+        }
+        let core_dump_folder = tempfile::tempdir().unwrap();
+        let mut child = Command::new(env::current_exe().unwrap());
+        child.args(["--exact", thread::current().name().unwrap()]).env("KVRAFT_TEST_PANIC", "1");
+        let output = child.current_dir(&core_dump_folder).output().unwrap();
+        assert_eq!(output.status.code(), None, "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("broken invariant"), "{output:?}");
+    }
+}

@@ -102,6 +102,8 @@ impl Scenario {
         assert_eq!(findings.len(), 1, "{findings:?}");
         let found = findings[0].missing.iter().map(|(who, count)| (who.as_str(), *count));
         assert_eq!(found.collect::<Vec<_>>(), missing);
+        let text = findings[0].to_string();
+        assert_eq!(text.matches(" missing from ").count(), missing.len(), "{text}");
     }
 
     /// Asserts that the rule is violated, and that missing records cannot explain it.

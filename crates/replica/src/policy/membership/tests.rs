@@ -3,7 +3,9 @@
 use kvraft_base::{MemberId, MemberInfo, Members, MembersDraft};
 use kvraft_raft::{Refusal, TransferError};
 
-use super::{MemberRejection::*, MemberRequest, MemberView, TransferStep};
+use super::{
+    MemberRejection::*, MemberRequest, MemberView, RETRY_INTERVAL, TransferStep, retry_delay,
+};
 
 /// Plans a request with voters 1 to `voters` and learner 9, and returns the rejection. The members
 /// in `unnamed` have never started, and those in `down` are unreachable.
@@ -103,4 +105,10 @@ fn transfer_to_the_current_leader_succeeds() {
     assert_eq!(after(led_by(None)), TransferStep::Retry);
     assert_eq!(after(led_by(Some(MemberId(3)))), TransferStep::Fail);
     assert_eq!(after(Refusal::Transfer(TransferError::Behind(to))), TransferStep::Retry);
+}
+
+#[test]
+fn retry_is_scheduled_only_before_the_deadline() {
+    assert_eq!(retry_delay(RETRY_INTERVAL * 2), Some(RETRY_INTERVAL));
+    assert_eq!(retry_delay(RETRY_INTERVAL), None);
 }

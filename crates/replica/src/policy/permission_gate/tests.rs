@@ -4,9 +4,9 @@ use kvraft_kv::{AuthRequest, Command, Origin, Request, Requester};
 
 use super::{local_state::may_restrict, *};
 
-const DISABLED: AuthStatus = AuthStatus { enabled: false, revision: 1 };
+pub(super) const DISABLED: AuthStatus = AuthStatus { enabled: false, revision: 1 };
 const UNCONFIRMED: Permissions = Permissions::Unknown(UnknownCause::Unconfirmed);
-const LEADERLESS: Observation = Observation {
+pub(super) const LEADERLESS: Observation = Observation {
     leader: Leader::None,
     is_disk_full: false,
     is_missing_entries: false,
@@ -14,7 +14,7 @@ const LEADERLESS: Observation = Observation {
     has_unapplied_restriction: false,
     auth: DISABLED,
 };
-const FOLLOWING: Observation = Observation { leader: Leader::Other, ..LEADERLESS };
+pub(super) const FOLLOWING: Observation = Observation { leader: Leader::Other, ..LEADERLESS };
 
 /// A gate with an election timeout of 100 ns and a request timeout of 120 ns.
 fn gate_after(observations: &[(u64, Observation)]) -> PermissionGate {

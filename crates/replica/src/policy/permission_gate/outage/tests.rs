@@ -2,21 +2,14 @@ use kvraft_base::MemberId;
 use kvraft_kv::AuthStatus;
 
 use super::{
-    super::{Admission, Leader, Observation},
+    super::{
+        Admission, Observation,
+        tests::{DISABLED, FOLLOWING, LEADERLESS},
+    },
     *,
 };
 
 const LEADER: MemberId = MemberId(2);
-const DISABLED: AuthStatus = AuthStatus { enabled: false, revision: 1 };
-const LEADERLESS: Observation = Observation {
-    leader: Leader::None,
-    is_disk_full: false,
-    is_missing_entries: false,
-    is_receiving_snapshot: false,
-    has_unapplied_restriction: false,
-    auth: DISABLED,
-};
-const FOLLOWING: Observation = Observation { leader: Leader::Other, ..LEADERLESS };
 
 /// A gate with an election timeout of 100 ns, whose server starts at time 0.
 fn started() -> PermissionGate {

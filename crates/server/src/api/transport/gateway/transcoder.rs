@@ -224,6 +224,8 @@ mod tests {
             }
             assert!(json == expected, "{path} in pieces of {piece_size}");
         }
+        let truncated = &encoded[..encoded.len() - 1];
+        assert!(Transcoder::new(kind, truncated.len()).push(truncated, &mut Vec::new()).is_err());
     }
 
     #[test]
