@@ -52,6 +52,8 @@ pub enum MemberRejection {
     NotEnoughStarted,
     /// Too few of the resulting voters are connected.
     Unhealthy,
+    /// The resulting quorum would need this voter, whose disk is nearly full.
+    NeedsLowDisk(MemberId),
     /// The leader rejected the change.
     Leader(Refusal),
 }
@@ -83,6 +85,8 @@ pub struct MemberView<'a> {
     pub info: &'a dyn Fn(MemberId) -> MemberInfo,
     /// Whether a member is this server or is connected to it.
     pub reaches: &'a dyn Fn(MemberId) -> bool,
+    /// The members whose disks are nearly full.
+    pub low_disks: &'a [MemberId],
     /// The URL scheme of peer addresses that have none.
     pub peer_scheme: &'static str,
     /// The cluster version that this server has applied.
@@ -161,6 +165,22 @@ impl MemberView<'_> {
             _ if (self.reaches)(id) && running < majority(others) => {
                 Err(MemberRejection::Unhealthy)
             }
+            _ => self.check_space_without(id),
+        }
+    }
+
+    /// Checks that the connected voters with disk space stay a majority without `id`. A voter with
+    /// a low disk may be too far behind to commit anything, even the removal. If the quorum needs a
+    /// low disk already, the removal is allowed, because it may be a part of the repair.
+    fn check_space_without(&self, id: MemberId) -> Result<(), MemberRejection> {
+        let voters = self.members.voters();
+        let can_write = |voter| (self.reaches)(voter) && !self.low_disks.contains(&voter);
+        let writable_count = voters.iter().filter(|voter| can_write(**voter)).count();
+        let loses_majority = can_write(id)
+            && writable_count >= majority(voters.len())
+            && writable_count - 1 < majority(voters.len() - 1);
+        match voters.iter().find(|voter| (self.reaches)(**voter) && !can_write(**voter)) {
+            Some(low) if loses_majority => Err(MemberRejection::NeedsLowDisk(*low)),
             _ => Ok(()),
         }
     }

@@ -123,6 +123,10 @@ impl ClusterHealth {
         self.of(peer).is_some() && !cx.unreachable.contains(&peer)
     }
 
+    pub(super) fn peers_with_low_disk(&self) -> impl Iterator<Item = MemberId> {
+        self.peers.keys().copied().filter(|peer| self.of(*peer) == Some(Health::DiskLow))
+    }
+
     fn healthy_voters(&self, cx: &Context) -> impl Iterator<Item = MemberId> {
         let is_healthy = |voter: &MemberId| self.of(*voter) == Some(Health::Healthy);
         self.peers.keys().copied().filter(|id| cx.raft.members().is_voter(*id)).filter(is_healthy)

@@ -27,8 +27,14 @@ fn rejection(
     };
     let members = &draft.finish().unwrap();
     let reaches = &|id: MemberId| !down.contains(&id.0);
-    let view =
-        MemberView { members, info: &info, reaches, peer_scheme: "http", cluster_version: 1 };
+    let view = MemberView {
+        members,
+        info: &info,
+        reaches,
+        low_disks: &[],
+        peer_scheme: "http",
+        cluster_version: 1,
+    };
     view.plan(request).err()
 }
 
@@ -38,7 +44,14 @@ fn large_ids_get_gaps_from_version_10() {
         let members = &Members::new([MemberId(id)]).unwrap();
         let info = &|_| MemberInfo::default();
         let reaches = &|_| true;
-        let view = MemberView { members, info, reaches, peer_scheme: "http", cluster_version };
+        let view = MemberView {
+            members,
+            info,
+            reaches,
+            low_disks: &[],
+            peer_scheme: "http",
+            cluster_version,
+        };
         view.plan(MemberRequest::AddLearner(Vec::new(), true)).unwrap().id().0 - id
     };
     assert_eq!([distance(3, 9), distance(3, 10)], [1, 1]);

@@ -184,8 +184,10 @@ impl Service {
         let info = &|id| self.view(members).info(id);
         let reaches = &|id| self.0.edge.reaches(id);
         let peer_scheme = self.0.schemes.peer;
-        let cluster_version = self.published_status().cluster_version;
-        MemberView { members, info, reaches, peer_scheme, cluster_version }.plan(request)
+        let status = self.published_status();
+        let low_disks = &status.low_disks;
+        let cluster_version = status.cluster_version;
+        MemberView { members, info, reaches, low_disks, peer_scheme, cluster_version }.plan(request)
     }
 
     /// Submits a change once.

@@ -79,6 +79,7 @@ struct Member {
     is_voter: bool,
     has_started: bool,
     is_connected: bool,
+    is_disk_low: bool,
 }
 
 fn addresses_of(id: MemberId) -> Vec<String> {
@@ -91,7 +92,9 @@ fn try_request(prng: &mut Prng) -> Result<(), String> {
     let draw = |id| {
         let has_started = prng.chance(3, 4);
         let is_connected = has_started && prng.chance(3, 4);
-        Member { id: MemberId(id), is_voter: id <= voter_count, has_started, is_connected }
+        let is_disk_low = has_started && prng.chance(1, 4);
+        let is_voter = id <= voter_count;
+        Member { id: MemberId(id), is_voter, has_started, is_connected, is_disk_low }
     };
     let cluster: Vec<_> = (1..=count).map(draw).collect();
     let id = MemberId(prng.between(1, count + 1));
@@ -116,7 +119,9 @@ fn try_request(prng: &mut Prng) -> Result<(), String> {
     };
     let reaches = &|id| cluster.iter().any(|it| it.id == id && it.is_connected);
     let members = &draft.finish().expect("the counts are within their limits");
-    let view = MemberView { members, info, reaches, peer_scheme: "http", cluster_version: 1 };
+    let low_disks = &Vec::from_iter(cluster.iter().filter(|it| it.is_disk_low).map(|it| it.id));
+    let view =
+        MemberView { members, info, reaches, low_disks, peer_scheme: "http", cluster_version: 1 };
     let found = view.plan(request.clone());
     let expected = decide(&cluster, request.clone());
     (found == expected).then_some(()).ok_or_else(|| {
@@ -146,10 +151,16 @@ fn decide(cluster: &[Member], request: MemberRequest) -> Result<Change, MemberRe
         MemberRequest::AddLearner(addresses, promote) => (addresses, false, promote),
         MemberRequest::Remove(id) => {
             let removed = find(id)?;
+            let can_write = |it: &&Member| it.is_connected && !it.is_disk_low;
+            let was_writable = most(&voters, can_write);
             voters.retain(|it| it.id != id);
             if removed.is_voter {
                 require(most(&voters, |it| it.has_started), NotEnoughStarted)?;
                 require(!removed.is_connected || most(&voters, |it| it.is_connected), Unhealthy)?;
+            }
+            if let Some(low) = voters.iter().find(|it| it.is_connected && it.is_disk_low) {
+                let rejection = MemberRejection::NeedsLowDisk(low.id);
+                require(!was_writable || most(&voters, can_write), rejection)?;
             }
             return Ok(Change::Remove { id });
         }
@@ -170,7 +181,13 @@ fn decide(cluster: &[Member], request: MemberRequest) -> Result<Change, MemberRe
     require(is_free(id, &peer_addresses), AddressTaken)?;
     // Without an exception, a cluster of one could never grow.
     let is_second = voters.len() == 1;
-    voters.push(Member { id, is_voter, has_started: is_second, is_connected: false });
+    voters.push(Member {
+        id,
+        is_voter,
+        has_started: is_second,
+        is_connected: false,
+        is_disk_low: false,
+    });
     require(!is_voter || most(&voters, |it| it.has_started), NotEnoughStarted)?;
     require(is_second || most(&voters, |it| it.is_connected), Unhealthy)?;
     let info = MemberInfo { peer_addresses, ..MemberInfo::default() };

@@ -72,7 +72,12 @@ fn operator_recovers_from_damage() {
 fn full_disk_is_enlarged_only_if_the_quorum_needs_it() {
     let full = "set first-phase 6s\nset disk-reserve 4194304\nalways small-disk 8000000 3
                 flood 0 600 100 16000\nat 0.8s transfer 1";
-    for (change, expected) in [("", 0), ("at 5s replace 2", 1), ("at 5s change remove:2", 1)] {
+    for (change, expected) in [
+        ("", 0),
+        ("at 5s replace 2", 1),
+        ("at 5s change remove:2", 1),
+        ("policy check-members\nat 5s change remove:2", 0),
+    ] {
         let (report, counts) = run(&format!("{full}\n{change}"));
         report.assert_clean();
         assert_eq!(counts.get("enlarged-disk"), expected, "{change}");
