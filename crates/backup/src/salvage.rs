@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{Disk, DiskFile, Entry, MemberId, Members, Position, Records, Revision, TableId};
-use kvraft_kv::{DamagedRecordName, Kv, Record, StateHeader, Versions};
+use kvraft_kv::{DamagedRecordName, Kv, Record, StateError, StateHeader};
 use kvraft_store::{Loss, SalvagedTable};
 
 use crate::{BackupError, BackupMembers, Progress, stopped::Changed, write_backup};
@@ -51,26 +51,20 @@ pub fn salvage(
 ) -> Result<SalvageReport, BackupError> {
     let found = kvraft_store::salvage(disk)?;
     let mut report = SalvageReport::default();
-    found.table.for_each_loss(&mut |loss| report.add(loss));
+    let mut damaged = BTreeSet::new();
+    found.table.for_each_loss(&mut |loss| {
+        match loss {
+            Loss::Row { table, .. } | Loss::Page { table: Some(table) } => {
+                damaged.insert(table);
+            }
+            Loss::Page { table: None } => damaged.extend(TableId::ALL),
+        }
+        report.add(loss);
+    });
     report.lost.sort_by_key(|lost| lost.name.revision);
-    let is_table_whole = report.lost.is_empty() && report.problems.is_empty();
-    let count = found.entries.len();
     let log_problem = |problem| format!("the newest writes may be missing from the log: {problem}");
     report.problems.extend(found.log_problem.map(log_problem));
-    let mut state = match replay(&found.table, &found.entries) {
-        Ok(state) if is_table_whole || count == 0 => state,
-        Ok(state) => {
-            report.problems.insert(format!(
-                "the last {count} log entries were applied without the lost data, so a \
-                 transaction that reads it may have changed other keys differently"
-            ));
-            state
-        }
-        Err(error) => {
-            report.problems.insert(format!("the last {count} log entries are left out: {error}"));
-            Changed::new(&found.table, Vec::new())
-        }
-    };
+    let mut state = replay(&found.table, &damaged, &found.entries, &mut report);
     let newest = report.find_saved_revisions(&state)?;
     if StateHeader::read(&state).ok().is_none_or(|header| header.revision < newest) {
         let header =
@@ -84,19 +78,48 @@ pub fn salvage(
     Ok(report)
 }
 
-/// Applies the entries that follow the table, in memory.
-fn replay<'a>(table: &'a SalvagedTable, entries: &[Entry]) -> Result<Changed<'a>, BackupError> {
+/// Applies the entries that follow the table in memory, up to the first one that fails.
+fn replay<'a>(
+    table: &'a SalvagedTable,
+    damaged: &BTreeSet<TableId>,
+    entries: &[Entry],
+    report: &mut SalvageReport,
+) -> Changed<'a> {
     if entries.is_empty() {
-        return Ok(Changed::new(table, Vec::new()));
+        return Changed::new(table, Vec::new());
     }
-    let mut kv = Kv::load(table, Versions::OF_BUILD)?;
-    for entry in entries {
-        kv.apply(table, entry)?;
+    let mut kv = match Kv::load_salvaged(table, damaged, entries) {
+        Ok(kv) => kv,
+        Err(error) => {
+            report.add_omitted_entries(entries.len(), &error);
+            return Changed::new(table, Vec::new());
+        }
+    };
+    for (applied_count, entry) in entries.iter().enumerate() {
+        if let Err(error) = kv.apply(table, entry) {
+            report.add_omitted_entries(entries.len() - applied_count, &error);
+            break;
+        }
     }
-    Ok(Changed::after(table, &kv))
+    if !damaged.is_empty() {
+        report.problems.insert(format!(
+            "the last {} log entries were applied without the lost data, so a write that depends \
+             on it may have had another result",
+            entries.len()
+        ));
+    }
+    if damaged.contains(&TableId::Sessions) {
+        let problem = "client sessions are missing, so a retried write may have been applied twice";
+        report.problems.insert(problem.to_owned());
+    }
+    Changed::after(table, &kv)
 }
 
 impl SalvageReport {
+    fn add_omitted_entries(&mut self, count: usize, error: &StateError) {
+        self.problems.insert(format!("the last {count} log entries are left out: {error}"));
+    }
+
     fn add(&mut self, loss: Loss) {
         let table = match loss {
             Loss::Row { table: TableId::Records, key, remains } => {
@@ -111,15 +134,15 @@ impl SalvageReport {
             Some(TableId::Records) => {
                 "the index of the records is damaged, so unlisted keys may be missing"
             }
-            Some(TableId::Leases) => "leases are missing; a restore keeps their keys forever",
+            Some(TableId::Leases) => "leases are missing; a restore may keep their keys forever",
             Some(TableId::Auth) => {
                 "users or roles are missing, and AUTHENTICATION MAY BE OFF after a restore"
             }
             Some(TableId::Meta) => {
                 "the compaction revision is missing, so old revisions may be incomplete"
             }
-            // A backup contains neither sessions nor the key index, so damage to them loses
-            // nothing.
+            // A backup contains neither sessions nor the key index, so their damage matters only to
+            // `replay`.
             Some(TableId::Sessions | TableId::Index) => return,
         };
         self.problems.insert(problem.to_owned());

@@ -17,4 +17,5 @@ mod quotas;
 pub(crate) mod read_cursor;
 pub(crate) mod record_hash;
 mod revocation;
+mod salvage;
 mod txn;

@@ -15,6 +15,7 @@ mod model;
 mod quotas;
 mod random;
 mod record_hash;
+mod salvage;
 mod scenarios;
 mod script;
 mod sessions;

@@ -3,6 +3,7 @@
 mod archive;
 mod etcd;
 mod recover;
+mod salvage;
 mod single_pass;
 
 use std::time::Duration;

@@ -4,14 +4,17 @@
 //! store. Any inconsistency is damage, because only atomic checkpoints write to the table. The one
 //! exception is compacted records that the table had not removed yet.
 
-use std::sync::Weak;
+use std::{collections::BTreeSet, sync::Weak};
 
-use kvraft_base::{Damage, DecodeError, META_MEMBERS, Members, Records, TableId};
+use kvraft_base::{Damage, DecodeError, Entry, META_MEMBERS, Members, Records, TableId};
 
 use crate::{
     api::limits::RequestLimits,
     index::{LoadedIndex, OnDamage, removed::CompactedRecords},
-    machine::kv::{Kv, Summary},
+    machine::{
+        kv::{Kv, Summary},
+        salvage::Placeholders,
+    },
     state::{alarms::Alarms, auth::Auth, leases::Leases, quotas::Quotas, sessions::Sessions},
     types::{
         damage::{lost, scan, undecodable},
@@ -27,7 +30,7 @@ impl Kv {
     /// [`StateError::Damage`] if rows are missing, unreadable or inconsistent.
     /// [`StateError::Unsupported`] if the state's cluster version is not in `versions`.
     pub fn load(records: &dyn Records, versions: Versions) -> Result<Self, StateError> {
-        Self::load_with(records, versions, OnDamage::Fail)
+        Self::load_with(records, versions, OnDamage::Fail, None)
     }
 
     /// Like [`Kv::load`], but accepts the damaged records whose keys intact data confirms. The
@@ -36,13 +39,28 @@ impl Kv {
     /// # Errors
     /// As [`Kv::load`].
     pub fn load_past_damage(records: &dyn Records, versions: Versions) -> Result<Self, StateError> {
-        Self::load_with(records, versions, OnDamage::Identify)
+        Self::load_with(records, versions, OnDamage::Identify, None)
+    }
+
+    /// Loads the intact rows for a salvage, which then applies `log`. The `damaged` tables may lack
+    /// any row. The state can differ from the replicated one, so it must not be served.
+    ///
+    /// # Errors
+    /// As [`Kv::load`], except for missing records, leases and sessions.
+    pub fn load_salvaged(
+        records: &dyn Records,
+        damaged: &BTreeSet<TableId>,
+        log: &[Entry],
+    ) -> Result<Self, StateError> {
+        let placeholders = Placeholders::for_log(log, damaged);
+        Self::load_with(records, Versions::OF_BUILD, OnDamage::Fail, Some(&placeholders))
     }
 
     fn load_with(
         records: &dyn Records,
         versions: Versions,
         on_damage: OnDamage,
+        placeholders: Option<&Placeholders>,
     ) -> Result<Self, StateError> {
         let Some(meta) = Meta::load(records, versions)? else {
             check_empty(records)?;
@@ -58,7 +76,7 @@ impl Kv {
         let mut leases = Leases::default();
         scan(records, TableId::Leases, &mut |key, value| leases.load(key, value))?;
         let lease_count = leases.totals().count;
-        let LoadedIndex { index, attached, removed } =
+        let LoadedIndex { index, mut attached, removed } =
             LoadedIndex::load(records, &meta, on_damage, lease_count, |id| leases.contains(id))?;
         let loaded = meta.applied;
         let removed = Vec::from_iter((!removed.is_empty()).then(|| CompactedRecords {
@@ -67,9 +85,14 @@ impl Kv {
             records: vec![removed],
             pins: Weak::new(),
         }));
+        if let Some(placeholders) = placeholders {
+            placeholders.reconcile_leases(&mut leases, &mut attached);
+        }
         leases.load_attached(attached)?;
-        let mut sessions = Sessions::default();
-        scan(records, TableId::Sessions, &mut |key, value| sessions.load(key, value))?;
+        let sessions = match placeholders {
+            Some(placeholders) => placeholders.load_sessions(records)?,
+            None => load_sessions(records)?,
+        };
         let summary = Summary::of(meta, &index, &sessions, &leases);
         let mut auth = Auth::default();
         scan(records, TableId::Auth, &mut |key, row| auth.load(key, row))?;
@@ -89,6 +112,12 @@ impl Kv {
             ..Self::with_versions(versions)
         })
     }
+}
+
+fn load_sessions(records: &dyn Records) -> Result<Sessions, Damage> {
+    let mut sessions = Sessions::default();
+    scan(records, TableId::Sessions, &mut |key, value| sessions.load(key, value))?;
+    Ok(sessions)
 }
 
 /// Checks that a table without state rows has no other rows either.

@@ -218,6 +218,13 @@ impl Leases {
         Ok(())
     }
 
+    /// Adds a lease with the maximum TTL for a salvage, unless it exists. Writes no row.
+    pub(crate) fn add_placeholder(&mut self, lease: LeaseId) {
+        if !self.contains(lease) {
+            self.insert(lease, LeaseTime::full(LEASE_TTL_S_MAX));
+        }
+    }
+
     /// Attaches keys to the leases that their newest records reference. Call after loading all
     /// leases.
     pub(crate) fn load_attached(

@@ -125,7 +125,7 @@ impl Totals {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Session {
     /// The user who opened the session. Empty if authentication was disabled then.
     owner: Bytes,
@@ -184,11 +184,27 @@ impl Sessions {
             results_size_bytes: 0,
         };
         session.write(index, client, overlay);
-        self.expiries.insert((session.expires_ms, client));
-        self.totals.add_session(client, &session);
-        let before = self.sessions.insert(client, session);
+        let before = self.insert(client, session);
         assert!(before.is_none(), "session ids are unique");
         Ok(client)
+    }
+
+    /// Adds a session that does not expire, for a salvage. Writes no row.
+    pub(crate) fn add_placeholder(&mut self, client: ClientId, owner: Bytes) {
+        let session =
+            Session { owner, ttl_ms: u64::MAX, expires_ms: u64::MAX, ..Session::default() };
+        self.insert(client, session);
+    }
+
+    fn insert(&mut self, client: ClientId, session: Session) -> Option<Session> {
+        self.expiries.insert((session.expires_ms, client));
+        self.totals.add_session(client, &session);
+        self.sessions.insert(client, session)
+    }
+
+    /// Whether the table has the row of this session.
+    pub(crate) fn is_stored(records: &dyn Records, client: ClientId) -> Result<bool, Damage> {
+        Ok(records.read(TableId::Sessions, &session_key(client))?.is_some())
     }
 
     pub(crate) fn close(
@@ -320,10 +336,7 @@ impl Sessions {
         let mut reader = Reader::new(Bytes::copy_from_slice(key));
         let client = ClientId(big_endian(&reader.take("session client", 8)?));
         if reader.remaining() == 0 {
-            let session = Session::decode(value)?;
-            self.expiries.insert((session.expires_ms, client));
-            self.totals.add_session(client, &session);
-            self.sessions.insert(client, session);
+            self.insert(client, Session::decode(value)?);
             return Ok(());
         }
         let op = OpId(big_endian(&reader.take("session op", 8)?));

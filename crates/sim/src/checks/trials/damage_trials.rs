@@ -8,6 +8,7 @@
 //! - a read returns the acknowledged value, or fails;
 //! - a sole voter serves or exits, because a learner can supply only records;
 //! - a refused start changes no file;
+//! - salvage saves every value in the readable log after the table;
 //! - starts that do not end in serving never reduce what salvage saves;
 //! - a value that no server returns stays salvageable, if it was;
 //! - once the files are back, every server serves every key.
@@ -156,6 +157,7 @@ impl Trial {
         out.counts.add(if sole_voter.is_some() { ALONE } else { ALIKE }, 1);
         let before = self.each_disk(files_of);
         let saved = self.salvaged_keys();
+        self.check_log_is_salvaged(&saved)?;
         if let Some(attested) = attested {
             self.losable = self.losable_keys(members, &attested, &saved);
         }
@@ -305,6 +307,19 @@ impl Trial {
             Some(key) => Err(format!("after a start, no server can salvage {}", plain(key)).into()),
             None => Ok(()),
         }
+    }
+
+    fn check_log_is_salvaged(&self, saved: &Keys) -> Tried {
+        for (id, machine) in &self.cluster.machines {
+            let Ok(found) = kvraft_store::salvage(&machine.disk) else { continue };
+            let log = found.entries.iter().flat_map(|entry| entry.payload.to_vec()).collect();
+            let logged = self.keys_in(&[("log".to_owned(), log)].into());
+            if let Some(key) = logged.iter().find(|key| !saved[id].contains(key)) {
+                let key = plain(key);
+                return Err(format!("server {id} cannot salvage {key}, which its log has").into());
+            }
+        }
+        Ok(())
     }
 
     fn check_salvage(&self, before: &Keys) -> Tried {

@@ -1,0 +1,135 @@
+//! Tests that damage to the table does not cost a salvage the writes in the log.
+
+use kvraft_backup::{EtcdFile, SalvageReport, salvage};
+use kvraft_base::{
+    ClientId, ClusterId, Disk as _, Entry, EntryKind, HardState, Index, LeaseId, MemberId, Members,
+    MemoryTable, OpId, SessionOp, TableOp, Term,
+};
+use kvraft_kv::{Command, Kv, Origin, PutRequest, Request, Versions};
+use kvraft_simdisk::SimDisk;
+use kvraft_store::{Identity, RestoreWriter};
+
+use crate::{append, etcd::restore_at};
+
+/// The row that contains this number is damaged.
+const MARK: u32 = 77_777_777;
+const LEASE: LeaseId = LeaseId(1);
+
+fn command(request: Request) -> Command {
+    Command::new(Origin::default(), 1, request)
+}
+
+fn put(key: &'static str, lease: LeaseId) -> Request {
+    Request::Put(PutRequest { key: key.into(), lease, ..PutRequest::default() })
+}
+
+/// Creates a directory whose table has applied `checkpointed` from index 2 on, and whose log holds
+/// only `logged`.
+fn create_directory(checkpointed: Vec<Request>, logged: Vec<Command>) -> SimDisk {
+    let entry = |(command, index): (Command, u64)| {
+        Entry::new(Term(1), Index(index), EntryKind::Command, command.encode())
+    };
+    let raise = Request::RaiseVersion { version: Versions::OF_BUILD.newest };
+    let mut kv = Kv::new();
+    let mut table = MemoryTable::default();
+    for entry in [raise].into_iter().chain(checkpointed).map(command).zip(1..).map(entry) {
+        kv.apply(&table, &entry).expect("the table is intact");
+    }
+    table.commit(kv.pending_checkpoint(usize::MAX).expect("entries were applied").checkpoint());
+
+    let disk = SimDisk::default();
+    let mut writer = RestoreWriter::begin(&disk).expect("the disk is new");
+    for ((table, key), value) in table.0 {
+        writer.add(TableOp::Put { table, key, value }).expect("the disk works");
+    }
+    let members = Members::new([MemberId(1)]).expect("one member");
+    let identity = Identity { cluster: ClusterId(7), member: MemberId(1), members, directory: 1 };
+    writer.finish(&identity, kv.applied()).expect("the disk works");
+    let commit = kv.applied().index;
+    let entries = logged.into_iter().zip(commit.0 + 1..).map(entry).collect();
+    append(&disk, 1, HardState { term: Term(1), vote: None, commit }, entries);
+    disk
+}
+
+fn damage_marked_row(disk: &SimDisk) {
+    let mut is_damaged = false;
+    for path in disk.paths() {
+        for (offset, bytes) in disk.contents(&path).windows(size_of_val(&MARK)).enumerate() {
+            if bytes == MARK.to_le_bytes() {
+                is_damaged |= disk.damage(&path, offset as u64, 1);
+            }
+        }
+    }
+    assert!(is_damaged, "no row has the mark");
+}
+
+/// Returns the key of each salvaged record, and checks that the backup can be restored.
+fn salvage_keys(disk: &SimDisk) -> (Vec<String>, SalvageReport) {
+    let file = SimDisk::default().create("backup").expect("the disk is new");
+    let report = salvage(disk, ("http", "http"), &*file, &mut |_| true).expect("it is readable");
+    restore_at(&SimDisk::default(), &*file, None, None).expect("the backup is valid");
+    let mut keys = Vec::new();
+    let read = EtcdFile::open(&*file).expect("the backup is valid").records(&mut |record, _| {
+        keys.push(record.key.escape_ascii().to_string());
+        Ok(())
+    });
+    read.expect("the backup is valid");
+    (keys, report)
+}
+
+fn has_problem(report: &SalvageReport, text: &str) -> bool {
+    report.problems.iter().any(|problem| problem.contains(text))
+}
+
+#[test]
+fn log_is_saved_if_an_outdated_value_has_a_revoked_lease() {
+    // The size gives the outdated value its own block, which stays intact.
+    let large = vec![1; 100_000].into();
+    let outdated =
+        PutRequest { key: "old".into(), value: large, lease: LEASE, ..Default::default() };
+    let value = MARK.to_le_bytes().to_vec().into();
+    let checkpointed = vec![
+        Request::GrantLease { lease: LEASE, ttl_s: 60 },
+        Request::Put(outdated),
+        Request::Put(PutRequest { key: "old".into(), value, ..PutRequest::default() }),
+        Request::RevokeLease { lease: LEASE },
+    ];
+    let update = PutRequest { key: "old".into(), ignore_lease: true, ..PutRequest::default() };
+    let logged = [put("new", LeaseId::NONE), put("rejected", LEASE), Request::Put(update)];
+    let disk = create_directory(checkpointed, logged.map(command).into());
+    damage_marked_row(&disk);
+    let (keys, report) = salvage_keys(&disk);
+    assert_eq!(keys, ["old", "new", "old"], "{report:?}");
+}
+
+#[test]
+fn put_with_a_lost_lease_is_saved() {
+    let grant = Request::GrantLease { lease: LEASE, ttl_s: MARK.into() };
+    let disk = create_directory(vec![grant], vec![command(put("new", LEASE))]);
+    damage_marked_row(&disk);
+    let (keys, report) = salvage_keys(&disk);
+    assert_eq!(keys, ["new"], "{report:?}");
+    assert!(has_problem(&report, "leases are missing"), "{report:?}");
+}
+
+#[test]
+fn put_of_a_lost_session_is_saved_once() {
+    let session = Some(SessionOp { client: ClientId(2), op: OpId(1), acked: OpId(0) });
+    let retried = Command { session, ..command(put("new", LeaseId::NONE)) };
+    let open = Request::OpenSession { ttl_ms: MARK.into() };
+    let disk = create_directory(vec![open], vec![retried.clone(), retried]);
+    damage_marked_row(&disk);
+    let (keys, report) = salvage_keys(&disk);
+    assert_eq!(keys, ["new"], "{report:?}");
+    assert!(has_problem(&report, "sessions are missing"), "{report:?}");
+}
+
+#[test]
+fn log_is_saved_up_to_an_entry_that_cannot_be_applied() {
+    let raise = Request::RaiseVersion { version: Versions::OF_BUILD.newest + 1 };
+    let logged = [put("before", LeaseId::NONE), raise, put("after", LeaseId::NONE)];
+    let disk = create_directory(Vec::new(), logged.map(command).into());
+    let (keys, report) = salvage_keys(&disk);
+    assert_eq!(keys, ["before"], "{report:?}");
+    assert!(has_problem(&report, "the last 2 log entries are left out"), "{report:?}");
+}

@@ -1,0 +1,107 @@
+//! Applies generated logs to tables that have lost rows, and compares them with the intact state.
+
+use std::collections::BTreeSet;
+
+use kvraft_base::{Entry, Prng, TableId};
+use proptest::prelude::*;
+
+use super::{
+    harness::{Machine, Memory, range_all, session},
+    random,
+};
+use crate::{Command, Kv, Query, Request, RequestError, Versions};
+
+const TABLES: [TableId; 3] = [TableId::Records, TableId::Leases, TableId::Sessions];
+
+/// A machine whose table has the first half of `requests`, and the entries of the second half.
+/// Unless `keeps_rejected` is set, it omits the requests that fail.
+fn run(requests: Vec<Request>, keeps_rejected: bool, prng: &mut Prng) -> (Machine, Vec<Entry>) {
+    let mut machine = Machine::at_version(Versions::OF_BUILD.newest);
+    for line in ["open 0", "open 0", "grant 1 60", "grant 2 60"] {
+        machine.run(line).result.unwrap();
+    }
+    let half = requests.len() as u64 / 2;
+    let mut checkpointed_count = 0;
+    for (number, request) in (0..).zip(requests) {
+        if number == half {
+            while machine.write_checkpoint(usize::MAX) {}
+            checkpointed_count = machine.log.len();
+        }
+        let session = match prng.chance(1, 2) {
+            true => session(prng.between(2, 3), number + 1, prng.between(0, number)),
+            false => None,
+        };
+        let mut next = machine.clone();
+        if next.request_as(session, request).result.is_ok() || keeps_rejected {
+            machine = next;
+        }
+    }
+    let log = machine.log[checkpointed_count..].to_vec();
+    (machine, log)
+}
+
+/// Removes a third of the rows of the `damaged` tables, and loads the rest.
+fn load_damaged(
+    machine: &Machine,
+    log: &[Entry],
+    damaged: &BTreeSet<TableId>,
+    prng: &mut Prng,
+) -> (Kv, Memory) {
+    let mut table = machine.memory.clone();
+    table.0.retain(|(id, _), _| !damaged.contains(id) || prng.chance(2, 3));
+    (Kv::load_salvaged(&table, damaged, log).unwrap(), table)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    #[test]
+    fn lost_leases_and_sessions_change_no_accepted_write(
+        requests in prop::collection::vec(random::request(), 2..60),
+        seed: u64,
+    ) {
+        let prng = &mut Prng::new(seed);
+        let (machine, log) = run(requests, false, prng);
+        let damaged = [TableId::Leases, TableId::Sessions].into();
+        let (mut kv, table) = load_damaged(&machine, &log, &damaged, prng);
+        for entry in &log {
+            kv.apply(&table, entry).unwrap();
+        }
+        let all = Query::Range(range_all());
+        prop_assert_eq!(kv.query(&table, &all).unwrap(), machine.query(&all));
+    }
+
+    /// An accepted put stays accepted. A rejected one stays rejected, unless the table that caused
+    /// the rejection is damaged.
+    #[test]
+    fn unconditional_put_keeps_its_outcome(
+        requests in prop::collection::vec(random::request(), 2..60),
+        damaged in prop::sample::subsequence(TABLES.to_vec(), 0..=3),
+        seed: u64,
+    ) {
+        let prng = &mut Prng::new(seed);
+        let (machine, log) = run(requests, true, prng);
+        let damaged = BTreeSet::from_iter(damaged);
+        let (mut kv, table) = load_damaged(&machine, &log, &damaged, prng);
+        let mut intact = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap();
+        for entry in &log {
+            let found = kv.apply(&table, entry).unwrap().unwrap().result;
+            let expected = intact.apply(&machine.memory, entry).unwrap().unwrap().result;
+            let is_undecidable = match expected {
+                Err(RequestError::SessionUnknown) => damaged.contains(&TableId::Sessions),
+                Err(RequestError::LeaseNotFound) => damaged.contains(&TableId::Leases),
+                _ => false,
+            };
+            let request = Command::decode(entry.payload.clone()).unwrap().request;
+            match request {
+                Request::Put(put) if !put.ignore_value && !put.ignore_lease && !is_undecidable => {
+                    prop_assert_eq!(found.err(), expected.err());
+                }
+                // A placeholder may have admitted a change of a lease, on which later puts depend.
+                Request::GrantLease { .. } | Request::RevokeLease { .. }
+                | Request::TendLeases { .. } | Request::CloseSession { .. } if is_undecidable => break,
+                _ => {}
+            }
+        }
+    }
+}
