@@ -2,16 +2,19 @@
 //!
 //! Invariant: the backup holds no byte that failed its checksum.
 
+mod replay;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::ControlFlow,
 };
 
 use bytes::Bytes;
-use kvraft_base::{Disk, DiskFile, Entry, MemberId, Members, Position, Records, Revision, TableId};
-use kvraft_kv::{DamagedRecordName, Kv, Record, StateError, StateHeader};
-use kvraft_store::{Loss, SalvagedTable};
+use kvraft_base::{Disk, DiskFile, MemberId, Members, Position, Records, Revision, TableId};
+use kvraft_kv::{DamagedRecordName, Record, StateHeader};
+use kvraft_store::Loss;
 
+use self::replay::Replay;
 use crate::{BackupError, BackupMembers, Progress, stopped::Changed, write_backup};
 
 /// A change to a key that is not in the backup.
@@ -51,21 +54,23 @@ pub fn salvage(
 ) -> Result<SalvageReport, BackupError> {
     let found = kvraft_store::salvage(disk)?;
     let mut report = SalvageReport::default();
-    let mut damaged = BTreeSet::new();
+    let mut damaged_tables = BTreeSet::new();
     found.table.for_each_loss(&mut |loss| {
         match loss {
             Loss::Row { table, .. } | Loss::Page { table: Some(table) } => {
-                damaged.insert(table);
+                damaged_tables.insert(table);
             }
-            Loss::Page { table: None } => damaged.extend(TableId::ALL),
+            Loss::Page { table: None } => damaged_tables.extend(TableId::ALL),
         }
         report.add(loss);
     });
     report.lost.sort_by_key(|lost| lost.name.revision);
     let log_problem = |problem| format!("the newest writes may be missing from the log: {problem}");
     report.problems.extend(found.log_problem.map(log_problem));
-    let mut state = replay(&found.table, &damaged, &found.entries, &mut report);
+    let mut replay = Replay::new(damaged_tables);
+    let mut state = replay.run(&found.table, &found.entries);
     let newest = report.find_saved_revisions(&state)?;
+    report.problems.extend(replay.into_problems(&report.lost));
     if StateHeader::read(&state).ok().is_none_or(|header| header.revision < newest) {
         let header =
             StateHeader { applied: Position::ZERO, revision: newest, compacted: Revision(-1) };
@@ -78,48 +83,7 @@ pub fn salvage(
     Ok(report)
 }
 
-/// Applies the entries that follow the table in memory, up to the first one that fails.
-fn replay<'a>(
-    table: &'a SalvagedTable,
-    damaged: &BTreeSet<TableId>,
-    entries: &[Entry],
-    report: &mut SalvageReport,
-) -> Changed<'a> {
-    if entries.is_empty() {
-        return Changed::new(table, Vec::new());
-    }
-    let mut kv = match Kv::load_salvaged(table, damaged, entries) {
-        Ok(kv) => kv,
-        Err(error) => {
-            report.add_omitted_entries(entries.len(), &error);
-            return Changed::new(table, Vec::new());
-        }
-    };
-    for (applied_count, entry) in entries.iter().enumerate() {
-        if let Err(error) = kv.apply(table, entry) {
-            report.add_omitted_entries(entries.len() - applied_count, &error);
-            break;
-        }
-    }
-    if !damaged.is_empty() {
-        report.problems.insert(format!(
-            "the last {} log entries were applied without the lost data, so a write that depends \
-             on it may have had another result",
-            entries.len()
-        ));
-    }
-    if damaged.contains(&TableId::Sessions) {
-        let problem = "client sessions are missing, so a retried write may have been applied twice";
-        report.problems.insert(problem.to_owned());
-    }
-    Changed::after(table, &kv)
-}
-
 impl SalvageReport {
-    fn add_omitted_entries(&mut self, count: usize, error: &StateError) {
-        self.problems.insert(format!("the last {count} log entries are left out: {error}"));
-    }
-
     fn add(&mut self, loss: Loss) {
         let table = match loss {
             Loss::Row { table: TableId::Records, key, remains } => {
@@ -142,7 +106,7 @@ impl SalvageReport {
                 "the compaction revision is missing, so old revisions may be incomplete"
             }
             // A backup contains neither sessions nor the key index, so their damage matters only to
-            // `replay`.
+            // the replay.
             Some(TableId::Sessions | TableId::Index) => return,
         };
         self.problems.insert(problem.to_owned());

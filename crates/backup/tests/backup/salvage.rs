@@ -1,11 +1,14 @@
-//! Tests that damage to the table does not cost a salvage the writes in the log.
+//! Tests that a salvage saves the writes in the log even if the table is damaged.
 
 use kvraft_backup::{EtcdFile, SalvageReport, salvage};
 use kvraft_base::{
     ClientId, ClusterId, Disk as _, Entry, EntryKind, HardState, Index, LeaseId, MemberId, Members,
-    MemoryTable, OpId, SessionOp, TableOp, Term,
+    MemoryTable, OpId, Revision, SessionOp, TableOp, Term,
 };
-use kvraft_kv::{Command, Kv, Origin, PutRequest, Request, Versions};
+use kvraft_kv::{
+    Command, Compare, CompareTarget, DeleteRangeRequest, Kv, Origin, PutRequest, Request,
+    RequestOp, TxnRequest, Versions,
+};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, RestoreWriter};
 
@@ -81,25 +84,68 @@ fn has_problem(report: &SalvageReport, text: &str) -> bool {
     report.problems.iter().any(|problem| problem.contains(text))
 }
 
-#[test]
-fn log_is_saved_if_an_outdated_value_has_a_revoked_lease() {
+fn keys_to_check(report: &SalvageReport) -> Vec<&str> {
+    let warnings = report.problems.iter().filter_map(|problem| problem.strip_prefix("check "));
+    warnings.filter_map(|warning| warning.split(':').next()).collect()
+}
+
+/// Attaches the key "old" to a lease, and detaches it with a marked put.
+fn attach_and_detach() -> Vec<Request> {
     // The size gives the outdated value its own block, which stays intact.
     let large = vec![1; 100_000].into();
     let outdated =
         PutRequest { key: "old".into(), value: large, lease: LEASE, ..Default::default() };
     let value = MARK.to_le_bytes().to_vec().into();
-    let checkpointed = vec![
+    vec![
         Request::GrantLease { lease: LEASE, ttl_s: 60 },
         Request::Put(outdated),
         Request::Put(PutRequest { key: "old".into(), value, ..PutRequest::default() }),
-        Request::RevokeLease { lease: LEASE },
-    ];
+    ]
+}
+
+#[test]
+fn key_that_an_outdated_lease_deletes_is_reported() {
+    let revoke = command(Request::RevokeLease { lease: LEASE });
+    let disk = create_directory(attach_and_detach(), vec![revoke]);
+    damage_marked_row(&disk);
+    assert_eq!(keys_to_check(&salvage_keys(&disk).1), ["old"]);
+}
+
+/// The deletion of a lost key creates no revision, so the comparison of an intact key fails.
+#[test]
+fn keys_of_a_transaction_after_shifted_revisions_are_reported() {
+    let value = MARK.to_le_bytes().to_vec().into();
+    let lost = Request::Put(PutRequest { key: "lost".into(), value, ..PutRequest::default() });
+    let delete = |key: &'static str, end: &'static str| DeleteRangeRequest {
+        key: key.into(),
+        range_end: end.into(),
+        prev_kv: false,
+    };
+    let target = CompareTarget::Mod(Revision(4));
+    let txn = TxnRequest {
+        compare: vec![Compare { key: "intact".into(), target, ..Compare::default() }],
+        success: vec![RequestOp::Put(PutRequest { key: "intact".into(), ..Default::default() })],
+        failure: vec![RequestOp::DeleteRange(delete("x", "y"))],
+    };
+    let logged =
+        [Request::DeleteRange(delete("lost", "")), put("intact", LeaseId::NONE), Request::Txn(txn)];
+    let disk = create_directory(vec![lost], logged.map(command).into());
+    assert!(salvage_keys(&disk).1.problems.is_empty());
+    damage_marked_row(&disk);
+    assert_eq!(keys_to_check(&salvage_keys(&disk).1), ["intact", "the keys from x to y"]);
+}
+
+#[test]
+fn log_is_saved_if_an_outdated_value_has_a_revoked_lease() {
+    let mut checkpointed = attach_and_detach();
+    checkpointed.push(Request::RevokeLease { lease: LEASE });
     let update = PutRequest { key: "old".into(), ignore_lease: true, ..PutRequest::default() };
     let logged = [put("new", LeaseId::NONE), put("rejected", LEASE), Request::Put(update)];
     let disk = create_directory(checkpointed, logged.map(command).into());
     damage_marked_row(&disk);
     let (keys, report) = salvage_keys(&disk);
     assert_eq!(keys, ["old", "new", "old"], "{report:?}");
+    assert_eq!(keys_to_check(&report), ["old", "rejected"]);
 }
 
 #[test]

@@ -2,7 +2,8 @@
 //!
 //! Loading reads the records that the index's runs do not cover, which is all of them in a small
 //! store. Any inconsistency is damage, because only atomic checkpoints write to the table. The one
-//! exception is compacted records that the table had not removed yet.
+//! exception is compacted records that the table had not removed yet. [`Kv::load_salvaged`] also
+//! accepts missing records, leases and sessions.
 
 use std::{collections::BTreeSet, sync::Weak};
 
@@ -42,25 +43,30 @@ impl Kv {
         Self::load_with(records, versions, OnDamage::Identify, None)
     }
 
-    /// Loads the intact rows for a salvage, which then applies `log`. The `damaged` tables may lack
-    /// any row. The state can differ from the replicated one, so it must not be served.
+    /// Loads the intact rows, with placeholders for the lost leases and sessions that `log` uses.
+    /// The caller then applies `log`. The state can differ from the replicated one, so it must not
+    /// be served.
     ///
     /// # Errors
     /// As [`Kv::load`], except for missing records, leases and sessions.
     pub fn load_salvaged(
         records: &dyn Records,
-        damaged: &BTreeSet<TableId>,
+        damaged_tables: &BTreeSet<TableId>,
         log: &[Entry],
     ) -> Result<Self, StateError> {
-        let placeholders = Placeholders::for_log(log, damaged);
-        Self::load_with(records, Versions::OF_BUILD, OnDamage::Fail, Some(&placeholders))
+        let placeholders = Placeholders { damaged_tables, log };
+        let mut kv =
+            Self::load_with(records, Versions::OF_BUILD, OnDamage::Fail, Some(&placeholders))?;
+        // The stored usage includes the lost records, so overwriting one would count twice.
+        kv.measure_quotas(records)?;
+        Ok(kv)
     }
 
     fn load_with(
         records: &dyn Records,
         versions: Versions,
         on_damage: OnDamage,
-        placeholders: Option<&Placeholders>,
+        placeholders: Option<&Placeholders<'_>>,
     ) -> Result<Self, StateError> {
         let Some(meta) = Meta::load(records, versions)? else {
             check_empty(records)?;
@@ -85,14 +91,14 @@ impl Kv {
             records: vec![removed],
             pins: Weak::new(),
         }));
-        if let Some(placeholders) = placeholders {
-            placeholders.reconcile_leases(&mut leases, &mut attached);
-        }
-        leases.load_attached(attached)?;
         let sessions = match placeholders {
             Some(placeholders) => placeholders.load_sessions(records)?,
             None => load_sessions(records)?,
         };
+        if let Some(placeholders) = placeholders {
+            placeholders.reconcile_leases(&mut leases, &mut attached, &sessions);
+        }
+        leases.load_attached(attached)?;
         let summary = Summary::of(meta, &index, &sessions, &leases);
         let mut auth = Auth::default();
         scan(records, TableId::Auth, &mut |key, row| auth.load(key, row))?;

@@ -36,6 +36,18 @@ impl Kv {
         self.quotas = quotas;
     }
 
+    /// Sets the usage of every quota to the size of its live records. Writes no row.
+    pub(super) fn measure_quotas(&mut self, records: &dyn Records) -> Result<(), Damage> {
+        for (prefix, quota) in self.quotas.clone().iter() {
+            let view = self.view_at(records, self.meta.revision);
+            let mut budget = WorkBudget::UNLIMITED;
+            let measured = QuotaChange::new(prefix.clone(), None).measure(&view, &mut budget)?;
+            let used_bytes = measured.expect("an unlimited budget is never exhausted");
+            self.quotas.replace(prefix, Some(Quota { used_bytes, ..quota }));
+        }
+        Ok(())
+    }
+
     /// Rejects the puts of one entry if together they would exceed a quota. Deletes in the same
     /// entry are not credited.
     pub(crate) fn check_quotas<'a>(

@@ -10,38 +10,74 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvraft_base::{ClientId, Damage, Entry, EntryKind, LeaseId, Records, TableId};
+use kvraft_base::{Damage, Entry, EntryKind, LeaseId, Records, TableId};
 
 use crate::{
     api::{
-        command::Command,
+        command::{Command, SessionOp},
         request::{Request, RequestOp, TxnRequest},
     },
     state::{leases::Leases, sessions::Sessions},
     types::damage::scan,
 };
 
-/// The leases and sessions that a log uses without creating them.
-#[derive(Default)]
-pub(super) struct Placeholders {
+/// The source of the placeholders: the leases and sessions that the log uses without creating them.
+pub(super) struct Placeholders<'a> {
     /// The tables that may have lost rows.
-    damaged: BTreeSet<TableId>,
-    leases: BTreeSet<LeaseId>,
-    /// The user of each session's first request.
-    session_owners: BTreeMap<ClientId, Bytes>,
+    pub(super) damaged_tables: &'a BTreeSet<TableId>,
+    pub(super) log: &'a [Entry],
 }
 
-impl Placeholders {
-    pub(super) fn for_log(log: &[Entry], damaged: &BTreeSet<TableId>) -> Self {
-        let mut placeholders = Self { damaged: damaged.clone(), ..Self::default() };
+impl Placeholders<'_> {
+    /// Loads the intact sessions, and adds placeholders for lost ones. The intact results of a lost
+    /// session still deduplicate retries.
+    pub(super) fn load_sessions(&self, records: &dyn Records) -> Result<Sessions, Damage> {
+        let mut sessions = Sessions::default();
+        if self.damaged_tables.contains(&TableId::Sessions) {
+            let mut seen = BTreeSet::new();
+            for command in self.commands() {
+                let Some(SessionOp { client, .. }) = command.session else { continue };
+                // A session's id is the index of the entry that opened it.
+                let precedes_log = client.0 < self.log[0].index.0;
+                let is_first_use = seen.insert(client);
+                if precedes_log && is_first_use && !Sessions::is_stored(records, client)? {
+                    sessions.add_placeholder(client, command.user);
+                }
+            }
+        }
+        scan(records, TableId::Sessions, &mut |key, row| {
+            // Loading a result fails if its session is lost and has no placeholder. The log does
+            // not use that session, so the error is ignored.
+            drop(sessions.load(key, row));
+            Ok(())
+        })?;
+        Ok(sessions)
+    }
+
+    /// Ensures that every lease in `attached` exists, by adding the lease or detaching the key.
+    pub(super) fn reconcile_leases(
+        &self,
+        leases: &mut Leases,
+        attached: &mut BTreeMap<Bytes, LeaseId>,
+        sessions: &Sessions,
+    ) {
+        if self.damaged_tables.contains(&TableId::Leases) {
+            for lease in attached.values().chain(&self.leases_used_without_grant(sessions)) {
+                leases.add_placeholder(*lease);
+            }
+        } else {
+            // If a key's newest record is lost, the one before may have a lease that has ended.
+            attached.retain(|_, lease| leases.contains(*lease));
+        }
+    }
+
+    fn leases_used_without_grant(&self, sessions: &Sessions) -> BTreeSet<LeaseId> {
         let mut granted = BTreeSet::from([LeaseId::NONE]);
-        let entries = log.iter().filter(|entry| entry.kind == EntryKind::Command);
-        for command in entries.flat_map(|entry| Command::decode(entry.payload.clone())) {
-            // A session's id is the index of the entry that opened it.
-            if let Some(session) = command.session
-                && session.client.0 < log[0].index.0
-            {
-                placeholders.session_owners.entry(session.client).or_insert(command.user);
+        let mut without_grant = BTreeSet::new();
+        for command in self.commands() {
+            // A retry is not executed, so a retried grant does not recreate its lease.
+            if command.session.is_some_and(|op| sessions.has_executed(op)) {
+                continue;
             }
             let mut used = Vec::new();
             match &command.request {
@@ -52,43 +88,14 @@ impl Placeholders {
                 Request::Txn(txn) => collect_leases(txn, &mut used),
                 _ => {}
             }
-            placeholders.leases.extend(used.iter().filter(|lease| !granted.contains(lease)));
+            without_grant.extend(used.iter().filter(|lease| !granted.contains(lease)));
         }
-        placeholders
+        without_grant
     }
 
-    /// Ensures that every lease in `attached` exists, by adding the lease or detaching the key.
-    pub(super) fn reconcile_leases(
-        &self,
-        leases: &mut Leases,
-        attached: &mut BTreeMap<Bytes, LeaseId>,
-    ) {
-        if self.damaged.contains(&TableId::Leases) {
-            for lease in attached.values().chain(&self.leases) {
-                leases.add_placeholder(*lease);
-            }
-        } else {
-            // If a key's newest record is lost, the one before may have a lease that has ended.
-            attached.retain(|_, lease| leases.contains(*lease));
-        }
-    }
-
-    /// Loads the sessions. A placeholder gets its intact results, which still deduplicate retries.
-    pub(super) fn load_sessions(&self, records: &dyn Records) -> Result<Sessions, Damage> {
-        let mut sessions = Sessions::default();
-        if self.damaged.contains(&TableId::Sessions) {
-            for (client, owner) in &self.session_owners {
-                if !Sessions::is_stored(records, *client)? {
-                    sessions.add_placeholder(*client, owner.clone());
-                }
-            }
-        }
-        scan(records, TableId::Sessions, &mut |key, row| {
-            // This fails for a result whose session is lost, and which the log does not need.
-            drop(sessions.load(key, row));
-            Ok(())
-        })?;
-        Ok(sessions)
+    fn commands(&self) -> impl Iterator<Item = Command> {
+        let entries = self.log.iter().filter(|entry| entry.kind == EntryKind::Command);
+        entries.flat_map(|entry| Command::decode(entry.payload.clone()))
     }
 }
 

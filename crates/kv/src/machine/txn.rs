@@ -474,6 +474,7 @@ impl<'a> RevisionWriter<'a> {
         }
         let kept = || before.as_ref().expect("validation found the key");
         let value = if put.ignore_value { kept().value.clone() } else { put.value.clone() };
+        // Not `kept().lease`: in a salvage, that record may reference a revoked lease.
         let lease = if put.ignore_lease { self.kv.leases.of_key(&put.key) } else { put.lease };
         let main = self.begin + 1;
         let Kv { index, overlay, leases, quotas, .. } = &mut *self.kv;

@@ -114,8 +114,6 @@ impl Quotas {
         while let Some((prefix, change)) = self.pending.pop_first() {
             let mut quota = self.by_prefix[&prefix];
             if change != 0 {
-                // Saturate at zero: if a salvage has lost a key's newest record, deleting the key
-                // subtracts the size of an older record, which may be larger than the usage.
                 quota.used_bytes = quota.used_bytes.saturating_add_signed(change);
                 self.store(index, &prefix, Some(quota), overlay);
             }
@@ -138,7 +136,7 @@ impl Quotas {
         overlay.put(index, TableId::Meta, key, row.finish());
     }
 
-    fn replace(&mut self, prefix: &[u8], quota: Option<Quota>) {
+    pub(crate) fn replace(&mut self, prefix: &[u8], quota: Option<Quota>) {
         let before = match quota {
             // The prefix is copied, because a slice would keep its log entry in memory.
             Some(quota) => self.by_prefix.insert(Bytes::copy_from_slice(prefix), quota),

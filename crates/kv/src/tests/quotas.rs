@@ -6,7 +6,7 @@ use kvraft_base::{Prng, Revision, TableId};
 use super::harness::{Machine, put, range_all, session};
 use crate::{
     Kv, QUOTA_COUNT_MAX, QUOTA_PREFIX_SIZE_BYTES_MAX, Request, RequestError, Response,
-    VERSION_STORAGE, Versions,
+    VERSION_STORAGE,
 };
 
 fn set(prefix: impl Into<Bytes>, size_bytes_max: impl Into<Option<u64>>) -> Request {
@@ -119,18 +119,17 @@ fn usage_equals_the_live_records_and_never_grows_beyond_the_limit() {
     assert!(rejected_count > 10, "{rejected_count}");
 }
 
-/// A salvage may replay the log on a table that has lost a key's newest record. Deleting that key
-/// then subtracts the size of an older record, which can exceed the stored usage.
 #[test]
-fn usage_stops_at_zero_if_the_newest_record_is_lost() {
+fn salvage_does_not_count_a_lost_record() {
     let mut machine = Machine::at_version(VERSION_STORAGE);
     machine.request(set("a/", 10_000)).result.unwrap();
-    machine.request(put("a/1", vec![0; 1_000])).result.unwrap();
     machine.request(put("a/1", "small")).result.unwrap();
+    machine.request(put("a/1", vec![0; 6_000])).result.unwrap();
     machine.memory.commit(machine.kv.pending_checkpoint(usize::MAX).unwrap().checkpoint());
     let newest = machine.memory.0.keys().rfind(|(table, _)| *table == TableId::Records);
     machine.memory.0.remove(&newest.unwrap().clone());
-    machine.kv = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap();
+    machine.kv = Kv::load_salvaged(&machine.memory, &[TableId::Records].into(), &[]).unwrap();
+    machine.request(put("a/1", vec![1; 6_000])).result.unwrap();
     machine.run("del a/1").result.unwrap();
     assert_eq!(machine.request(put("a/2", vec![0; 10_000])).result, exceeded("a/", 10_000));
     machine.request(put("a/2", vec![0; 9_900])).result.unwrap();

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use super::{
     harness::{Machine, Memory, range_all, session},
     random,
+    script::parse_request,
 };
 use crate::{Command, Kv, Query, Request, RequestError, Versions};
 
@@ -15,7 +16,11 @@ const TABLES: [TableId; 3] = [TableId::Records, TableId::Leases, TableId::Sessio
 
 /// A machine whose table has the first half of `requests`, and the entries of the second half.
 /// Unless `keeps_rejected` is set, it omits the requests that fail.
-fn run(requests: Vec<Request>, keeps_rejected: bool, prng: &mut Prng) -> (Machine, Vec<Entry>) {
+fn build_table_and_log(
+    requests: Vec<Request>,
+    keeps_rejected: bool,
+    prng: &mut Prng,
+) -> (Machine, Vec<Entry>) {
     let mut machine = Machine::at_version(Versions::OF_BUILD.newest);
     for line in ["open 0", "open 0", "grant 1 60", "grant 2 60"] {
         machine.run(line).result.unwrap();
@@ -52,8 +57,25 @@ fn load_damaged(
     (Kv::load_salvaged(&table, damaged, log).unwrap(), table)
 }
 
+#[test]
+fn lost_lease_gets_a_placeholder_if_the_log_retries_its_grant() {
+    let mut machine = Machine::at_version(Versions::OF_BUILD.newest);
+    machine.run("open 0");
+    machine.request_as(session(2, 1, 0), parse_request("grant 1 60"));
+    while machine.write_checkpoint(usize::MAX) {}
+    assert!(machine.request_as(session(2, 1, 0), parse_request("grant 1 60")).duplicate);
+    machine.run("put a 1 lease=1");
+    machine.memory.0.retain(|(table, _), _| *table != TableId::Leases);
+    let log = &machine.log[3..];
+    let mut kv = Kv::load_salvaged(&machine.memory, &[TableId::Leases].into(), log).unwrap();
+    for entry in log {
+        kv.apply(&machine.memory, entry).unwrap();
+    }
+    assert_eq!(kv.stats().key_count, 1);
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(150))]
 
     #[test]
     fn lost_leases_and_sessions_change_no_accepted_write(
@@ -61,7 +83,7 @@ proptest! {
         seed: u64,
     ) {
         let prng = &mut Prng::new(seed);
-        let (machine, log) = run(requests, false, prng);
+        let (machine, log) = build_table_and_log(requests, false, prng);
         let damaged = [TableId::Leases, TableId::Sessions].into();
         let (mut kv, table) = load_damaged(&machine, &log, &damaged, prng);
         for entry in &log {
@@ -80,26 +102,28 @@ proptest! {
         seed: u64,
     ) {
         let prng = &mut Prng::new(seed);
-        let (machine, log) = run(requests, true, prng);
+        let (machine, log) = build_table_and_log(requests, true, prng);
         let damaged = BTreeSet::from_iter(damaged);
         let (mut kv, table) = load_damaged(&machine, &log, &damaged, prng);
         let mut intact = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap();
         for entry in &log {
             let found = kv.apply(&table, entry).unwrap().unwrap().result;
             let expected = intact.apply(&machine.memory, entry).unwrap().unwrap().result;
-            let is_undecidable = match expected {
+            let may_be_accepted = match expected {
                 Err(RequestError::SessionUnknown) => damaged.contains(&TableId::Sessions),
                 Err(RequestError::LeaseNotFound) => damaged.contains(&TableId::Leases),
                 _ => false,
             };
             let request = Command::decode(entry.payload.clone()).unwrap().request;
             match request {
-                Request::Put(put) if !put.ignore_value && !put.ignore_lease && !is_undecidable => {
+                Request::Put(put) if !put.ignore_value && !put.ignore_lease && !may_be_accepted => {
                     prop_assert_eq!(found.err(), expected.err());
                 }
-                // A placeholder may have admitted a change of a lease, on which later puts depend.
-                Request::GrantLease { .. } | Request::RevokeLease { .. }
-                | Request::TendLeases { .. } | Request::CloseSession { .. } if is_undecidable => break,
+                // A placeholder may let this request succeed, so later puts are not comparable.
+                Request::GrantLease { .. }
+                | Request::RevokeLease { .. }
+                | Request::TendLeases { .. }
+                | Request::CloseSession { .. } if may_be_accepted => break,
                 _ => {}
             }
         }

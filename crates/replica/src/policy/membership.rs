@@ -53,7 +53,7 @@ pub enum MemberRejection {
     /// Too few of the resulting voters are connected.
     Unhealthy,
     /// The resulting quorum would need this voter, whose disk is nearly full.
-    NeedsLowDisk(MemberId),
+    QuorumLacksSpace(MemberId),
     /// The leader rejected the change.
     Leader(Refusal),
 }
@@ -86,7 +86,7 @@ pub struct MemberView<'a> {
     /// Whether a member is this server or is connected to it.
     pub reaches: &'a dyn Fn(MemberId) -> bool,
     /// The members whose disks are nearly full.
-    pub low_disks: &'a [MemberId],
+    pub members_with_low_disk: &'a [MemberId],
     /// The URL scheme of peer addresses that have none.
     pub peer_scheme: &'static str,
     /// The cluster version that this server has applied.
@@ -156,7 +156,7 @@ impl MemberView<'_> {
     }
 
     /// Checks that a majority of the remaining voters has started and, unless `id` itself is down,
-    /// is connected.
+    /// is connected. Also checks that the new quorum has disk space.
     fn check_remove(&self, id: MemberId) -> Result<(), MemberRejection> {
         let (others, started, running) = self.count_voters_except(id);
         match self.role(id)? {
@@ -170,17 +170,18 @@ impl MemberView<'_> {
     }
 
     /// Checks that the connected voters with disk space stay a majority without `id`. A voter with
-    /// a low disk may be too far behind to commit anything, even the removal. If the quorum needs a
-    /// low disk already, the removal is allowed, because it may be a part of the repair.
+    /// a low disk may be too far behind to commit anything, even the removal. If the quorum needs such
+    /// a voter already, the removal is allowed, because it may be a part of the repair.
     fn check_space_without(&self, id: MemberId) -> Result<(), MemberRejection> {
         let voters = self.members.voters();
-        let can_write = |voter| (self.reaches)(voter) && !self.low_disks.contains(&voter);
+        let can_write =
+            |voter| (self.reaches)(voter) && !self.members_with_low_disk.contains(&voter);
         let writable_count = voters.iter().filter(|voter| can_write(**voter)).count();
         let loses_majority = can_write(id)
             && writable_count >= majority(voters.len())
             && writable_count - 1 < majority(voters.len() - 1);
         match voters.iter().find(|voter| (self.reaches)(**voter) && !can_write(**voter)) {
-            Some(low) if loses_majority => Err(MemberRejection::NeedsLowDisk(*low)),
+            Some(low) if loses_majority => Err(MemberRejection::QuorumLacksSpace(*low)),
             _ => Ok(()),
         }
     }

@@ -87,7 +87,7 @@ pub(crate) struct ServerStatus {
     /// rejected.
     pub(crate) out_of_space: Vec<MemberId>,
     /// Members with a nearly full disk, even if the quorum does not need them.
-    pub(crate) low_disks: Vec<MemberId>,
+    pub(crate) members_with_low_disk: Vec<MemberId>,
     pub(crate) condition: Condition,
     /// Alarms raised through the API.
     pub(crate) raised_alarms: Vec<Alarm>,

@@ -185,9 +185,10 @@ impl Service {
         let reaches = &|id| self.0.edge.reaches(id);
         let peer_scheme = self.0.schemes.peer;
         let status = self.published_status();
-        let low_disks = &status.low_disks;
+        let members_with_low_disk = &status.members_with_low_disk;
         let cluster_version = status.cluster_version;
-        MemberView { members, info, reaches, low_disks, peer_scheme, cluster_version }.plan(request)
+        MemberView { members, info, reaches, members_with_low_disk, peer_scheme, cluster_version }
+            .plan(request)
     }
 
     /// Submits a change once.

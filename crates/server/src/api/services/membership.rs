@@ -102,7 +102,7 @@ pub(super) fn rejected(rejection: MemberRejection) -> Status {
             return precondition("re-configuration failed due to not enough started members");
         }
         MemberRejection::Unhealthy => return Status::unavailable("etcdserver: unhealthy cluster"),
-        MemberRejection::NeedsLowDisk(member) => {
+        MemberRejection::QuorumLacksSpace(member) => {
             return Status::failed_precondition(format!(
                 "kvraft: this removal would stop writes, because the new quorum needs member \
                  {member:x}, whose disk is nearly full; first free space there, or add a server"

@@ -119,9 +119,16 @@ fn try_request(prng: &mut Prng) -> Result<(), String> {
     };
     let reaches = &|id| cluster.iter().any(|it| it.id == id && it.is_connected);
     let members = &draft.finish().expect("the counts are within their limits");
-    let low_disks = &Vec::from_iter(cluster.iter().filter(|it| it.is_disk_low).map(|it| it.id));
-    let view =
-        MemberView { members, info, reaches, low_disks, peer_scheme: "http", cluster_version: 1 };
+    let members_with_low_disk =
+        &Vec::from_iter(cluster.iter().filter(|it| it.is_disk_low).map(|it| it.id));
+    let view = MemberView {
+        members,
+        info,
+        reaches,
+        members_with_low_disk,
+        peer_scheme: "http",
+        cluster_version: 1,
+    };
     let found = view.plan(request.clone());
     let expected = decide(&cluster, request.clone());
     (found == expected).then_some(()).ok_or_else(|| {
@@ -159,7 +166,7 @@ fn decide(cluster: &[Member], request: MemberRequest) -> Result<Change, MemberRe
                 require(!removed.is_connected || most(&voters, |it| it.is_connected), Unhealthy)?;
             }
             if let Some(low) = voters.iter().find(|it| it.is_connected && it.is_disk_low) {
-                let rejection = MemberRejection::NeedsLowDisk(low.id);
+                let rejection = MemberRejection::QuorumLacksSpace(low.id);
                 require(!was_writable || most(&voters, can_write), rejection)?;
             }
             return Ok(Change::Remove { id });

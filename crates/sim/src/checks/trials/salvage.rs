@@ -2,13 +2,15 @@
 //! a record segment. Salvage parses the table's file itself, so its result is compared with the
 //! normal reader's.
 //!
-//! Salvage must return no wrong row or entry, and must report a loss if a row is missing.
+//! Salvage must return no wrong row or entry, and must report a loss if a row is missing. It
+//! must also apply the accepted writes of the log to a table that has lost leases and sessions.
 //!
 //! Not covered: disks that still hold damaged files.
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
-use kvraft_base::{Damage, Disk as _, Index, Prng, Records, TableId};
+use kvraft_base::{Damage, Disk as _, Entry, Index, MemoryTable, Prng, Records, TableId};
+use kvraft_kv::Kv;
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table, salvage};
 
@@ -18,6 +20,7 @@ use crate::world::{Server, World, record_segments, segments};
 type Rows = BTreeSet<(TableId, Vec<u8>, Vec<u8>)>;
 
 pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tried {
+    try_placeholders(world.ledger.agreed(), &mut world.root.fork("placeholders"))?;
     let [reference, disk] = [(); 2].map(|()| server.copy_disk());
     [&reference, &disk].into_iter().for_each(SimDisk::mend);
     let table = Table::open(&reference, &Options::default())?;
@@ -50,6 +53,38 @@ pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tr
     let Some(path) = prng.pick(&record_segments(&disk)).cloned() else { return Ok(()) };
     let offset = prng.below(disk.peek_size(&path).unwrap_or(0).max(1));
     compare(&disk, &rows, disk.damage(&path, offset, 1))
+}
+
+/// Checkpoints a prefix of the log, removes leases and sessions from the table, and applies the rest.
+fn try_placeholders(log: &[Entry], prng: &mut Prng) -> Tried {
+    if log.first().is_none_or(|first| first.index != Index(1)) {
+        return Ok(());
+    }
+    let checkpointed_count = usize::try_from(prng.between(1, log.len() as u64))?;
+    let (checkpointed, logged) = log.split_at(checkpointed_count);
+    let empty = MemoryTable::default();
+    let mut intact = Kv::new();
+    for entry in checkpointed {
+        intact.apply(&empty, entry)?;
+    }
+    let mut table = MemoryTable::default();
+    table.commit(intact.pending_checkpoint(usize::MAX).ok_or("no checkpoint")?.checkpoint());
+    let damaged_tables = BTreeSet::from([TableId::Leases, TableId::Sessions]);
+    table.0.retain(|(id, _), _| !damaged_tables.contains(id) || prng.chance(1, 2));
+    let mut salvaged = Kv::load_salvaged(&table, &damaged_tables, logged)?;
+    for entry in logged {
+        let expected = intact.apply(&empty, entry)?;
+        let found = salvaged.apply(&table, entry)?;
+        // A salvage may execute a rejected or retried request, so later ones are not comparable.
+        if found != expected && expected.is_some_and(|it| it.result.is_err() || it.duplicate) {
+            break;
+        }
+        if salvaged.revision() != intact.revision() {
+            let index = entry.index;
+            return Err(format!("lost leases or sessions change the write at entry {index}").into());
+        }
+    }
+    Ok(())
 }
 
 fn compare(disk: &SimDisk, expected: &Rows, is_damaged: bool) -> Tried {

@@ -315,9 +315,15 @@ impl World {
         let info = &|id| if has_started(id) { own_info(id, 0) } else { MemberInfo::default() };
         let reaches = &|peer| peer == id || self.is_settled_link(id, peer, Duration::ZERO);
         let cluster_version = lanes.machine.kv().cluster_version();
-        let low_disks = &lanes.node.members_with_low_disk();
-        let view =
-            MemberView { members, info, reaches, low_disks, peer_scheme: "http", cluster_version };
+        let members_with_low_disk = &lanes.node.members_with_low_disk();
+        let view = MemberView {
+            members,
+            info,
+            reaches,
+            members_with_low_disk,
+            peer_scheme: "http",
+            cluster_version,
+        };
         let Err(rejection) = view.plan(request) else { return false };
         self.record_decision(id, Policy::CheckMembers, || plain(&rejection));
         true
