@@ -241,11 +241,11 @@ impl Node {
         self.admission.disk.is_low()
     }
 
-    /// The members, including this server, that report a nearly full disk.
+    /// The members, including this server, that report a stall or a nearly full disk.
     #[must_use]
-    pub fn members_with_low_disk(&self) -> Vec<MemberId> {
-        let own = self.is_disk_low().then_some(self.cx.me);
-        own.into_iter().chain(self.admission.health.peers_with_low_disk()).collect()
+    pub fn degraded_members(&self) -> Vec<MemberId> {
+        let own = (self.is_disk_low() || self.stall().is_some()).then_some(self.cx.me);
+        own.into_iter().chain(self.admission.health.degraded_peers()).collect()
     }
 
     /// The members, including this server, whose lack of space currently causes writes to be

@@ -52,8 +52,8 @@ pub enum MemberRejection {
     NotEnoughStarted,
     /// Too few of the resulting voters are connected.
     Unhealthy,
-    /// The resulting quorum would need this voter, whose disk is nearly full.
-    QuorumLacksSpace(MemberId),
+    /// The resulting quorum would need this voter, which is degraded.
+    NeedsDegradedVoter(MemberId),
     /// The leader rejected the change.
     Leader(Refusal),
 }
@@ -85,8 +85,8 @@ pub struct MemberView<'a> {
     pub info: &'a dyn Fn(MemberId) -> MemberInfo,
     /// Whether a member is this server or is connected to it.
     pub reaches: &'a dyn Fn(MemberId) -> bool,
-    /// The members whose disks are nearly full.
-    pub members_with_low_disk: &'a [MemberId],
+    /// The members that are stalled, or whose disks are nearly full.
+    pub degraded_members: &'a [MemberId],
     /// The URL scheme of peer addresses that have none.
     pub peer_scheme: &'static str,
     /// The cluster version that this server has applied.
@@ -156,7 +156,7 @@ impl MemberView<'_> {
     }
 
     /// Checks that a majority of the remaining voters has started and, unless `id` itself is down,
-    /// is connected. Also checks that the new quorum has disk space.
+    /// is connected. Also checks that the new quorum needs no degraded voter.
     fn check_remove(&self, id: MemberId) -> Result<(), MemberRejection> {
         let (others, started, running) = self.count_voters_except(id);
         match self.role(id)? {
@@ -165,23 +165,22 @@ impl MemberView<'_> {
             _ if (self.reaches)(id) && running < majority(others) => {
                 Err(MemberRejection::Unhealthy)
             }
-            _ => self.check_space_without(id),
+            _ => self.check_health_without(id),
         }
     }
 
-    /// Checks that the connected voters with disk space stay a majority without `id`. A voter with
-    /// a low disk may be too far behind to commit anything, even the removal. If the quorum needs such
-    /// a voter already, the removal is allowed, because it may be a part of the repair.
-    fn check_space_without(&self, id: MemberId) -> Result<(), MemberRejection> {
+    /// Checks that the healthy voters stay a majority without `id`. A degraded voter may be unable
+    /// to commit anything, even the removal. If the quorum needs such a voter already, the removal
+    /// is allowed, because it may be a part of the repair.
+    fn check_health_without(&self, id: MemberId) -> Result<(), MemberRejection> {
         let voters = self.members.voters();
-        let can_write =
-            |voter| (self.reaches)(voter) && !self.members_with_low_disk.contains(&voter);
+        let can_write = |voter| (self.reaches)(voter) && !self.degraded_members.contains(&voter);
         let writable_count = voters.iter().filter(|voter| can_write(**voter)).count();
         let loses_majority = can_write(id)
             && writable_count >= majority(voters.len())
             && writable_count - 1 < majority(voters.len() - 1);
         match voters.iter().find(|voter| (self.reaches)(**voter) && !can_write(**voter)) {
-            Some(low) if loses_majority => Err(MemberRejection::QuorumLacksSpace(*low)),
+            Some(degraded) if loses_majority => Err(MemberRejection::NeedsDegradedVoter(*degraded)),
             _ => Ok(()),
         }
     }

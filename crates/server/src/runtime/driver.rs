@@ -86,8 +86,8 @@ pub(crate) struct ServerStatus {
     /// Members that are out of space. While there are any, requests that write a value are
     /// rejected.
     pub(crate) out_of_space: Vec<MemberId>,
-    /// Members with a nearly full disk, even if the quorum does not need them.
-    pub(crate) members_with_low_disk: Vec<MemberId>,
+    /// Members that are stalled, or whose disks are nearly full.
+    pub(crate) degraded_members: Vec<MemberId>,
     pub(crate) condition: Condition,
     /// Alarms raised through the API.
     pub(crate) raised_alarms: Vec<Alarm>,

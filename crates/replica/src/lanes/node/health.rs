@@ -123,8 +123,8 @@ impl ClusterHealth {
         self.of(peer).is_some() && !cx.unreachable.contains(&peer)
     }
 
-    pub(super) fn peers_with_low_disk(&self) -> impl Iterator<Item = MemberId> {
-        self.peers.keys().copied().filter(|peer| self.of(*peer) == Some(Health::DiskLow))
+    pub(super) fn degraded_peers(&self) -> impl Iterator<Item = MemberId> {
+        self.peers.keys().copied().filter(|peer| self.of(*peer).is_some_and(Health::is_degraded))
     }
 
     fn healthy_voters(&self, cx: &Context) -> impl Iterator<Item = MemberId> {

@@ -31,7 +31,7 @@ fn rejection(
         members,
         info: &info,
         reaches,
-        members_with_low_disk: &[],
+        degraded_members: &[],
         peer_scheme: "http",
         cluster_version: 1,
     };
@@ -48,7 +48,7 @@ fn large_ids_get_gaps_from_version_10() {
             members,
             info,
             reaches,
-            members_with_low_disk: &[],
+            degraded_members: &[],
             peer_scheme: "http",
             cluster_version,
         };

@@ -185,9 +185,9 @@ impl Service {
         let reaches = &|id| self.0.edge.reaches(id);
         let peer_scheme = self.0.schemes.peer;
         let status = self.published_status();
-        let members_with_low_disk = &status.members_with_low_disk;
+        let degraded_members = &status.degraded_members;
         let cluster_version = status.cluster_version;
-        MemberView { members, info, reaches, members_with_low_disk, peer_scheme, cluster_version }
+        MemberView { members, info, reaches, degraded_members, peer_scheme, cluster_version }
             .plan(request)
     }
 

@@ -102,10 +102,11 @@ pub(super) fn rejected(rejection: MemberRejection) -> Status {
             return precondition("re-configuration failed due to not enough started members");
         }
         MemberRejection::Unhealthy => return Status::unavailable("etcdserver: unhealthy cluster"),
-        MemberRejection::QuorumLacksSpace(member) => {
+        MemberRejection::NeedsDegradedVoter(member) => {
             return Status::failed_precondition(format!(
                 "kvraft: this removal would stop writes, because the new quorum needs member \
-                 {member:x}, whose disk is nearly full; first free space there, or add a server"
+                 {member:x}, which is stalled or has a nearly full disk; repair it first, as \
+                 'kvraft status' advises"
             ));
         }
         MemberRejection::Leader(refusal) => refusal,

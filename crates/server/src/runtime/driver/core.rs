@@ -231,7 +231,7 @@ impl Core {
             operation_counts: self.machine.operation_counts(),
             cluster_version: kv.cluster_version(),
             out_of_space: self.node.members_refusing_growth(),
-            members_with_low_disk: self.node.members_with_low_disk(),
+            degraded_members: self.node.degraded_members(),
             condition: Condition {
                 stall: self.node.stall(),
                 is_stepping_aside: self.node.is_stepping_aside(),

@@ -79,7 +79,7 @@ struct Member {
     is_voter: bool,
     has_started: bool,
     is_connected: bool,
-    is_disk_low: bool,
+    is_degraded: bool,
 }
 
 fn addresses_of(id: MemberId) -> Vec<String> {
@@ -92,9 +92,9 @@ fn try_request(prng: &mut Prng) -> Result<(), String> {
     let draw = |id| {
         let has_started = prng.chance(3, 4);
         let is_connected = has_started && prng.chance(3, 4);
-        let is_disk_low = has_started && prng.chance(1, 4);
+        let is_degraded = has_started && prng.chance(1, 4);
         let is_voter = id <= voter_count;
-        Member { id: MemberId(id), is_voter, has_started, is_connected, is_disk_low }
+        Member { id: MemberId(id), is_voter, has_started, is_connected, is_degraded }
     };
     let cluster: Vec<_> = (1..=count).map(draw).collect();
     let id = MemberId(prng.between(1, count + 1));
@@ -119,13 +119,13 @@ fn try_request(prng: &mut Prng) -> Result<(), String> {
     };
     let reaches = &|id| cluster.iter().any(|it| it.id == id && it.is_connected);
     let members = &draft.finish().expect("the counts are within their limits");
-    let members_with_low_disk =
-        &Vec::from_iter(cluster.iter().filter(|it| it.is_disk_low).map(|it| it.id));
+    let degraded_members =
+        &Vec::from_iter(cluster.iter().filter(|it| it.is_degraded).map(|it| it.id));
     let view = MemberView {
         members,
         info,
         reaches,
-        members_with_low_disk,
+        degraded_members,
         peer_scheme: "http",
         cluster_version: 1,
     };
@@ -158,15 +158,15 @@ fn decide(cluster: &[Member], request: MemberRequest) -> Result<Change, MemberRe
         MemberRequest::AddLearner(addresses, promote) => (addresses, false, promote),
         MemberRequest::Remove(id) => {
             let removed = find(id)?;
-            let can_write = |it: &&Member| it.is_connected && !it.is_disk_low;
+            let can_write = |it: &&Member| it.is_connected && !it.is_degraded;
             let was_writable = most(&voters, can_write);
             voters.retain(|it| it.id != id);
             if removed.is_voter {
                 require(most(&voters, |it| it.has_started), NotEnoughStarted)?;
                 require(!removed.is_connected || most(&voters, |it| it.is_connected), Unhealthy)?;
             }
-            if let Some(low) = voters.iter().find(|it| it.is_connected && it.is_disk_low) {
-                let rejection = MemberRejection::QuorumLacksSpace(low.id);
+            if let Some(degraded) = voters.iter().find(|it| it.is_connected && it.is_degraded) {
+                let rejection = MemberRejection::NeedsDegradedVoter(degraded.id);
                 require(!was_writable || most(&voters, can_write), rejection)?;
             }
             return Ok(Change::Remove { id });
@@ -193,7 +193,7 @@ fn decide(cluster: &[Member], request: MemberRequest) -> Result<Change, MemberRe
         is_voter,
         has_started: is_second,
         is_connected: false,
-        is_disk_low: false,
+        is_degraded: false,
     });
     require(!is_voter || most(&voters, |it| it.has_started), NotEnoughStarted)?;
     require(is_second || most(&voters, |it| it.is_connected), Unhealthy)?;

@@ -315,12 +315,12 @@ impl World {
         let info = &|id| if has_started(id) { own_info(id, 0) } else { MemberInfo::default() };
         let reaches = &|peer| peer == id || self.is_settled_link(id, peer, Duration::ZERO);
         let cluster_version = lanes.machine.kv().cluster_version();
-        let members_with_low_disk = &lanes.node.members_with_low_disk();
+        let degraded_members = &lanes.node.degraded_members();
         let view = MemberView {
             members,
             info,
             reaches,
-            members_with_low_disk,
+            degraded_members,
             peer_scheme: "http",
             cluster_version,
         };
