@@ -41,7 +41,7 @@ impl Placeholders<'_> {
                 let precedes_log = client.0 < self.log[0].index.0;
                 let is_first_use = seen.insert(client);
                 if precedes_log && is_first_use && !Sessions::is_stored(records, client)? {
-                    sessions.add_placeholder(client, command.user);
+                    sessions.add_placeholder(client);
                 }
             }
         }

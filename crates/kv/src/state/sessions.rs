@@ -138,6 +138,9 @@ struct Session {
     results: BTreeMap<OpId, StoredResult>,
     /// The total size of `results`, including `RESULT_OVERHEAD_BYTES` for each.
     results_size_bytes: u64,
+    /// Whether this replaces a lost session in a salvage. Its owner is unknown, so any user matches.
+    #[serde(skip)]
+    is_placeholder: bool,
 }
 
 /// Whether an operation was already executed.
@@ -182,6 +185,7 @@ impl Sessions {
             acked: OpId::ZERO,
             results: BTreeMap::new(),
             results_size_bytes: 0,
+            is_placeholder: false,
         };
         session.write(index, client, overlay);
         let before = self.insert(client, session);
@@ -190,9 +194,13 @@ impl Sessions {
     }
 
     /// Adds a session that does not expire, for a salvage. Writes no row.
-    pub(crate) fn add_placeholder(&mut self, client: ClientId, owner: Bytes) {
-        let session =
-            Session { owner, ttl_ms: u64::MAX, expires_ms: u64::MAX, ..Session::default() };
+    pub(crate) fn add_placeholder(&mut self, client: ClientId) {
+        let session = Session {
+            is_placeholder: true,
+            ttl_ms: u64::MAX,
+            expires_ms: u64::MAX,
+            ..Session::default()
+        };
         self.insert(client, session);
     }
 
@@ -368,7 +376,7 @@ impl Session {
     /// is disabled. A session opened before authentication was enabled belongs to no user.
     fn is_open(&self, user: Option<&Bytes>, clock_ms: u64) -> bool {
         let is_owner = |user: &Bytes| !user.is_empty() && *user == self.owner;
-        clock_ms < self.expires_ms && user.is_none_or(is_owner)
+        clock_ms < self.expires_ms && (self.is_placeholder || user.is_none_or(is_owner))
     }
 
     /// The digest of the session, excluding its results.
@@ -426,6 +434,7 @@ impl Session {
             acked: OpId(reader.u64("session acked")?),
             results: BTreeMap::new(),
             results_size_bytes: 0,
+            is_placeholder: false,
         };
         if version == VERSION_OWNED {
             session.owner = reader.bytes("session owner")?;
