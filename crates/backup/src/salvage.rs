@@ -10,8 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Disk, DiskFile, MemberId, Members, Position, Records, Revision, TableId};
-use kvraft_kv::{DamagedRecordName, Record, StateHeader};
+use kvraft_base::{
+    Disk, DiskFile, MemberId, Members, MemoryTable, Position, Records, Revision, TableId,
+};
+use kvraft_kv::{Accounts, DamagedRecordName, Record, StateHeader, read_lease_row};
 use kvraft_store::Loss;
 
 use self::replay::Replay;
@@ -52,7 +54,8 @@ pub fn salvage(
     file: &dyn DiskFile,
     progress: &mut Progress<'_>,
 ) -> Result<SalvageReport, BackupError> {
-    let found = kvraft_store::salvage(disk)?;
+    let mut found = kvraft_store::salvage(disk)?;
+    found.table.drop_foreign_leaves(&is_valid_row);
     let mut report = SalvageReport::default();
     let mut damaged_tables = BTreeSet::new();
     found.table.for_each_loss(&mut |loss| {
@@ -81,6 +84,21 @@ pub fn salvage(
     let members = BackupMembers { members, peer_scheme: schemes.0, client_scheme: schemes.1 };
     report.size_bytes = write_backup(&state, &members, file, progress)?;
     Ok(report)
+}
+
+/// Whether a row has the format of its table. Without a value, it is a record in a segment.
+fn is_valid_row(table: TableId, key: &[u8], value: Option<&[u8]>) -> bool {
+    let Some(value) = value else { return DamagedRecordName::guess(key, &[]).revision.is_some() };
+    match table {
+        TableId::Records => Record::decode(key, value).is_ok(),
+        TableId::Leases => read_lease_row(key, value).is_ok(),
+        TableId::Auth => {
+            let row = ((table, Bytes::copy_from_slice(key)), Bytes::copy_from_slice(value));
+            Accounts::read(&MemoryTable([row].into())).is_ok()
+        }
+        // A salvage ignores unknown rows in these.
+        TableId::Meta | TableId::Sessions | TableId::Index => true,
+    }
 }
 
 impl SalvageReport {

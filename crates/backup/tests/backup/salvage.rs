@@ -179,3 +179,27 @@ fn log_is_saved_up_to_an_entry_that_cannot_be_applied() {
     assert_eq!(keys, ["before"], "{report:?}");
     assert!(has_problem(&report, "the last 2 log entries are left out"), "{report:?}");
 }
+
+/// A flipped bit in the list of tables can make one table point to the intact rows of another.
+#[test]
+fn backup_is_restorable_if_the_root_of_a_table_is_wrong() {
+    let disk = create_directory(
+        vec![Request::GrantLease { lease: LEASE, ttl_s: 60 }, put("old", LEASE)],
+        vec![command(put("new", LEASE))],
+    );
+    let table = disk.contents("table");
+    let mut damaged_count = 0;
+    for start in (0..table.len()).filter(|at| table[*at..].starts_with(b"leases")) {
+        // Page numbers are small, and follow a flag that is set.
+        for offset in (start..start + 1024).filter(|at| table[at - 1] == 1) {
+            for mask in [1, 2, 4, 8] {
+                disk.damage("table", offset as u64, mask);
+                let (_, report) = salvage_keys(&disk);
+                assert!(!has_problem(&report, "entries are left out"), "{report:?}");
+                damaged_count += u32::from(has_problem(&report, "the list of tables is damaged"));
+                disk.damage("table", offset as u64, mask);
+            }
+        }
+    }
+    assert!(damaged_count > 0);
+}

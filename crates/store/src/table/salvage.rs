@@ -48,6 +48,9 @@ pub enum Loss {
 /// A row's key and bytes, and whether they are intact.
 pub(super) type FoundRow = (Bytes, Bytes, bool);
 
+/// Returns whether a key and its value are valid in a table. A value in a segment is not passed.
+type RowCheck = dyn Fn(TableId, &[u8], Option<&[u8]>) -> bool;
+
 #[derive(Debug)]
 struct Leaf {
     page: PageNumber,
@@ -178,12 +181,32 @@ impl SalvagedTable {
             stack.extend(children.into_iter().flatten().rev().map(|child| (child, depth + 1)));
             leaves.extend(last.map(|last| Leaf { page, bound: is_intact.then_some(last) }));
         }
-        let mut next = None;
-        for leaf in leaves.iter_mut().rev() {
-            next = leaf.bound.take().or(next);
-            leaf.bound.clone_from(&next);
-        }
+        fill_bounds(&mut leaves);
         leaves
+    }
+
+    /// Drops the leaves whose first row cannot belong to their table. A damaged page can point to
+    /// an intact leaf of any other table, and only the caller knows the formats of the rows.
+    pub fn drop_foreign_leaves(&mut self, belongs: &RowCheck) {
+        if self.damaged_pages.is_empty() {
+            return;
+        }
+        for kind in RowTable::all() {
+            let Some(mut leaves) = self.leaves.remove(&kind.number()) else { continue };
+            leaves.retain_mut(|leaf| {
+                let (page, is_intact) = self.read_page(leaf.page);
+                if !is_intact {
+                    leaf.bound = None;
+                    return true;
+                }
+                pages::rows(&page).next().is_none_or(|(key, row)| match kind {
+                    RowTable::State(table) => belongs(table, key, Some(row)),
+                    RowTable::Blocks | RowTable::Segments => belongs(TableId::Records, key, None),
+                })
+            });
+            fill_bounds(&mut leaves);
+            self.leaves.insert(kind.number(), leaves);
+        }
     }
 
     fn read_page(&self, page: PageNumber) -> (Bytes, bool) {
@@ -229,6 +252,15 @@ impl SalvagedTable {
         for (table, (key, remains, _)) in rows.filter(|(_, (_, _, is_intact))| !is_intact) {
             report(Loss::Row { table, key, remains });
         }
+    }
+}
+
+/// Gives each leaf without a bound that of the next one.
+fn fill_bounds(leaves: &mut [Leaf]) {
+    let mut next = None;
+    for leaf in leaves.iter_mut().rev() {
+        next = leaf.bound.take().or(next);
+        leaf.bound.clone_from(&next);
     }
 }
 
