@@ -1,8 +1,8 @@
 //! Placeholders for the leases and sessions that a damaged table has lost.
 //!
 //! A salvage applies the log to the intact rows. Without placeholders, it would reject acknowledged
-//! writes that use a lost lease or session. Lost users and roles get none, because permission checks
-//! fail closed.
+//! writes that use a lost lease or session. Lost users and roles get none, because permission
+//! checks fail closed.
 //!
 //! Invariant: only a damaged table gets placeholders. A lease or session that an intact table lacks
 //! has ended, so requests that use it are rejected, as they were originally.

@@ -138,7 +138,7 @@ struct Session {
     results: BTreeMap<OpId, StoredResult>,
     /// The total size of `results`, including `RESULT_OVERHEAD_BYTES` for each.
     results_size_bytes: u64,
-    /// Whether this replaces a lost session in a salvage. Its owner is unknown, so any user matches.
+    /// Whether this replaces a lost session in a salvage. Any user then counts as its owner.
     #[serde(skip)]
     is_placeholder: bool,
 }

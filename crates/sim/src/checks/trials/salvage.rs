@@ -55,7 +55,7 @@ pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tr
     compare(&disk, &rows, disk.damage(&path, offset, 1))
 }
 
-/// Checkpoints a prefix of the log, removes leases and sessions from the table, and applies the rest.
+/// Checkpoints a prefix of the log, removes some leases and sessions, and applies the rest.
 fn try_placeholders(log: &[Entry], prng: &mut Prng) -> Tried {
     if log.first().is_none_or(|first| first.index != Index(1)) {
         return Ok(());
