@@ -110,7 +110,8 @@ fn append_help(command: &[&str], shared: &[SharedFlags], page: &mut String) {
 fn command_reference_matches_help() {
     let mut page = "# Commands\n\n\
         Generated from `kvraft --help`.\n\
-        Every command takes `-h` or `--help`, and all but `kvraft etcd` take `-V` or `--version`.\n\
+        Every command takes `-h` or `--help`, and `--version`. \
+        All but `kvraft etcd` also take `-V`.\n\
         The [connection flags](#connection-flags) and the [output flag](#output-flag) are listed \
         once, at the end.\n\
         Times and sizes have [units](configuration.md#units).\n\
