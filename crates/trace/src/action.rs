@@ -179,7 +179,12 @@ pub enum Action {
     SnapshotInstalled { server_id: u64, index: u64, term: u64 },
     /// `count` records were dropped here, because the tracing server did not accept them in time.
     RecordsLost { count: u64 },
+    /// Up to here, some of the node's records or causal links are not in this trace.
+    TraceIncomplete {},
 }
+
+/// The tag of [`Action::TraceIncomplete`].
+pub(crate) const INCOMPLETE_TAG: &str = "TraceIncomplete";
 
 /// An `AppendEntries` request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

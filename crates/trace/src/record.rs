@@ -1,6 +1,6 @@
 //! Trace records and trace logs.
 
-use std::sync::Arc;
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -53,11 +53,11 @@ pub struct LogError {
 #[derive(Serialize, Deserialize)]
 struct JsonRecord<'a> {
     #[serde(rename = "TracerIdentity", borrow)]
-    identity: std::borrow::Cow<'a, str>,
+    identity: Cow<'a, str>,
     #[serde(rename = "TraceID")]
     trace_id: u64,
     #[serde(rename = "Tag", borrow)]
-    tag: std::borrow::Cow<'a, str>,
+    tag: Cow<'a, str>,
     #[serde(rename = "Body", borrow)]
     body: &'a RawValue,
     #[serde(rename = "VectorClock")]
@@ -69,6 +69,12 @@ impl Record {
     #[must_use]
     pub fn own(&self) -> u64 {
         self.clock.get(&self.identity)
+    }
+
+    /// Whether the record only generates or receives a token.
+    #[must_use]
+    pub fn is_token(&self) -> bool {
+        matches!(self.tag.as_ref(), "GenerateTokenTrace" | "ReceiveTokenTrace")
     }
 
     /// Parses the action, or returns `None` if it is unknown.
@@ -124,21 +130,71 @@ pub(crate) fn one_line(body: &str) -> Box<str> {
 }
 
 impl Log {
-    /// Parses a trace, detecting the format: `trace_output.log` or `shiviz_output.log`.
+    /// Parses a trace, detecting the format: `trace_output.log` or `shiviz_output.log`. Of several
+    /// executions, it returns the last.
     ///
     /// # Errors
     /// [`LogError`], with line and column.
     pub fn read(bytes: &[u8]) -> Result<Self, LogError> {
-        let text =
-            std::str::from_utf8(bytes).map_err(|error| at_byte(bytes, error.valid_up_to()))?;
-        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        let mut log = match text.trim_start().starts_with('{') || text.trim().is_empty() {
-            true => Self::read_json_lines(text)?,
-            false => crate::shiviz::read(text)?,
+        Ok(Self::read_executions(bytes)?.pop().unwrap_or_default())
+    }
+
+    /// Like [`Log::read`], but returns all executions, which are at least one.
+    ///
+    /// # Errors
+    /// [`LogError`], with line and column.
+    pub fn read_executions(bytes: &[u8]) -> Result<Vec<Self>, LogError> {
+        let text = decode(bytes);
+        let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+        let mut logs = if text.trim_start().starts_with('{') || text.trim().is_empty() {
+            check_json_encoding(bytes)?;
+            vec![Self::read_json_lines(text)?]
+        } else {
+            crate::shiviz::read(text)?
         };
-        log.check_hosts()?;
-        log.intern_names();
-        Ok(log)
+        for log in &mut logs {
+            log.check_hosts()?;
+            log.intern_names();
+            log.sort_each_host();
+        }
+        Ok(logs)
+    }
+
+    /// Removes the [token records](Record::is_token). The other records keep their clocks, and so
+    /// their causal order.
+    pub fn omit_tokens(&mut self) {
+        let records = std::mem::take(&mut self.records);
+        let lines = std::mem::take(&mut self.lines);
+        for (record, line) in records.into_iter().zip(lines) {
+            if !record.is_token() {
+                self.push(record, line);
+            }
+        }
+    }
+
+    /// Sorts each host's records by number, because its threads may have written them in another
+    /// order. A host that repeats a number keeps its order, which shows where its clock went back.
+    fn sort_each_host(&mut self) {
+        let mut by_host = BTreeMap::<Identity, Vec<usize>>::new();
+        for (place, record) in self.records.iter().enumerate() {
+            by_host.entry(Arc::clone(&record.identity)).or_default().push(place);
+        }
+        for places in by_host.into_values() {
+            let numbers: Vec<u64> = places.iter().map(|place| self.records[*place].own()).collect();
+            if numbers.is_sorted() {
+                continue;
+            }
+            let sorted: BTreeMap<u64, usize> = numbers.into_iter().zip(places.clone()).collect();
+            if sorted.len() < places.len() || sorted.contains_key(&0) {
+                continue;
+            }
+            let copy = |place: usize| (self.records[place].clone(), self.lines[place]);
+            let copies: Vec<_> = sorted.into_values().map(copy).collect();
+            for (place, (record, line)) in places.into_iter().zip(copies) {
+                self.records[place] = record;
+                self.lines[place] = line;
+            }
+        }
     }
 
     fn check_hosts(&self) -> Result<(), LogError> {
@@ -201,6 +257,28 @@ impl Log {
             share(&mut record.tag);
             record.clock.for_each_name(&mut share);
         }
+    }
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, as PowerShell's `>` writes it. Invalid bytes
+/// are replaced, because GoVector copies any bytes of a message.
+fn decode(bytes: &[u8]) -> Cow<'_, str> {
+    let read_unit = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8_lossy(bytes),
+    };
+    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(read_unit).collect();
+    String::from_utf16_lossy(&units).into()
+}
+
+/// Rejects invalid UTF-8, unless the file is UTF-16 or merely ends within a character.
+fn check_json_encoding(bytes: &[u8]) -> Result<(), LogError> {
+    match std::str::from_utf8(bytes) {
+        Err(error) if error.error_len().is_some() && error.valid_up_to() > 0 => {
+            Err(at_byte(bytes, error.valid_up_to()))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -3,21 +3,26 @@
 //! ShiViz is strict and slow. Clocks must start at 1, have no gaps, and name only hosts that have
 //! events. It accepts only LF, and its parsing time is quadratic in the number of events. So the
 //! export consists of windows: consecutive slices of a causal order, each with at most
-//! [`WINDOW_EVENTS_MAX`] events and renumbered clocks.
+//! [`WINDOW_EVENTS_MAX`] events and renumbered clocks. The tracing server cannot wait for the end
+//! of a trace, and uses [`LiveLog`].
+
+mod live;
+mod read;
+mod renumber;
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
+pub use self::live::LiveLog;
+pub(crate) use self::read::read;
+use self::renumber::Renumberer;
 use crate::{
     clock::{Identity, VectorClock},
     history::{Cycle, History},
-    record::{Log, LogError, Record, one_line},
+    record::{Log, Record},
 };
 
 /// The first line of a log whose records start with the host, as in KVRaft (Go) and here.
 pub const HEADER: &str = r"(?<host>\S*) (?<clock>{.*})\n(?<event>.*)";
-
-/// The first line of a log whose records start with the event, which is ShiViz's default.
-const HEADER_EVENT_FIRST: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
 
 /// The maximum number of events per window. ShiViz needs half a second for this many, and minutes
 /// for ten times as many.
@@ -106,97 +111,22 @@ fn host_names(history: &History<'_>) -> Result<Vec<Identity>, WindowError> {
 
 /// Formats the records in `window` as a ShiViz log, renumbering each host's clock component from 1.
 fn write_window(history: &History<'_>, hosts: &[Identity], window: &[u32]) -> String {
-    // The rank of each host's first event in this window.
-    let mut first = BTreeMap::new();
-    for place in window {
-        let (host, rank) = history.place(*place);
-        first.entry(host).or_insert(rank);
-    }
+    let mut renumberer = Renumberer::new(usize::MAX);
+    let mut previous_clocks = BTreeMap::new();
+    let empty = VectorClock::new();
+    let name = |identity: &str| {
+        let host = history.host(identity).expect("new clocks name only hosts with records");
+        Arc::clone(&hosts[usize::from(host)])
+    };
     let mut text = format!("{HEADER}\n\n");
     for place in window {
-        let (own, _) = history.place(*place);
-        let clock = first.iter().filter_map(|(host, first)| {
-            let rank = history.known(*place, *host);
-            // Renumber so that the host's first event in this window, at rank `first`, has count 1.
-            let count = (rank + 1).saturating_sub(*first);
-            (count != 0).then(|| (Arc::clone(&hosts[usize::from(*host)]), count))
-        });
         let record = &history.log().records[*place as usize];
-        write_record(&mut text, &hosts[usize::from(own)], &clock.collect(), record);
+        let previous = previous_clocks.insert(&record.identity, &record.clock);
+        let clock = renumberer.renumber(record, previous.unwrap_or(&empty));
+        let clock = clock.iter().map(|(identity, count)| (name(identity), count));
+        write_record(&mut text, &name(&record.identity), &clock.collect(), record);
     }
     text
-}
-
-/// Reads a log in ShiViz's format, with the host's line first or last.
-pub(crate) fn read(text: &str) -> Result<Log, LogError> {
-    let mut lines = (1..)
-        .zip(text.split('\n'))
-        .map(|(number, line)| Line { number, text: line.strip_suffix('\r').unwrap_or(line) });
-    let mut lines: Vec<_> = lines.by_ref().collect();
-    let mut event_first = false;
-    if let Some(header) = lines.first().filter(|line| line.text.starts_with("(?<")) {
-        event_first = match header.text {
-            HEADER => false,
-            HEADER_EVENT_FIRST => true,
-            _ => {
-                let what = format!("unsupported header; expected {HEADER}");
-                return Err(LogError { line: header.number, column: 1, what });
-            }
-        };
-        lines.remove(0);
-    }
-    lines.retain(|line| !line.text.trim().is_empty());
-    let mut log = Log::default();
-    for pair in lines.chunks(2) {
-        match *pair {
-            [event, host] if event_first => log.push(read_record(host, event)?, event.number),
-            [host, event] => log.push(read_record(host, event)?, host.number),
-            _ => log.cut_short = true,
-        }
-    }
-    Ok(log)
-}
-
-#[derive(Clone, Copy)]
-struct Line<'a> {
-    number: u64,
-    text: &'a str,
-}
-
-fn read_record(host: Line<'_>, event: Line<'_>) -> Result<Record, LogError> {
-    let failed = |column: usize, what: &str| LogError {
-        line: host.number,
-        column: column as u64,
-        what: what.to_owned(),
-    };
-    let (identity, clock) = host.text.split_once(' ').ok_or_else(|| {
-        failed(
-            1,
-            "a record must start with a line that has its host and its clock, such as: a \
-             {\"a\":1}",
-        )
-    })?;
-    let clock: VectorClock = serde_json::from_str(clock).map_err(|error| {
-        let text = error.to_string();
-        let what = text.split(" at line ").next().unwrap_or(&text);
-        failed(identity.len() + 1 + error.column().max(1), what)
-    })?;
-    let (trace_id, tag, body) = read_event(event.text);
-    Ok(Record { identity: identity.into(), trace_id, tag, body, clock })
-}
-
-/// Parses KVRaft's event format, `id Tag {…}`. Any other text is kept unchanged.
-fn read_event(text: &str) -> (u64, Arc<str>, Box<str>) {
-    let mut parts = text.splitn(3, ' ');
-    let parts = (parts.next(), parts.next(), parts.next());
-    if let (Some(id), Some(tag), Some(body)) = parts
-        && let Ok(id) = id.parse()
-        && serde_json::from_str::<&serde_json::value::RawValue>(body).is_ok()
-    {
-        return (id, tag.into(), one_line(body.trim()));
-    }
-    let body = serde_json::json!({ "Text": text }).to_string();
-    (0, FOREIGN.into(), body.into())
 }
 
 /// The tag of an event in a foreign format. Its body holds the original text.
@@ -205,7 +135,7 @@ const FOREIGN: &str = "Event";
 fn foreign_text(body: &str) -> String {
     let read: Option<serde_json::Value> = serde_json::from_str(body).ok();
     let text = read.as_ref().and_then(|body| body.get("Text")?.as_str());
-    text.unwrap_or(body).to_owned()
+    text.unwrap_or(body).replace(['\n', '\r'], " ")
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ pub(super) const LOG_MATCHING: Rule = Rule {
          earlier entries",
     needs: &["AppendEntriesRequestSent"],
     unless: None,
+    needs_whole_trace: false,
     judge: |facts, findings| {
         let mut known = BTreeMap::<(u64, u64), (u32, &Command, u64)>::new();
         let mut reported = BTreeSet::new();
@@ -78,6 +79,7 @@ pub(super) const LEADER_COMPLETENESS: Rule = Rule {
     says: "a committed entry is in the log of every leader of a later term",
     needs: &["AppendEntriesRequestSent"],
     unless: None,
+    needs_whole_trace: false,
     judge: |facts, findings| {
         // `logs` maps a term to its leader's log and `until` to its commit index, as far as
         // requests reveal them. `committed` maps an index to (entry's term, committing leader's
@@ -121,6 +123,7 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
     needs: &["AppendEntriesRequestSent", "AppendEntriesResponseSent", "ServerStart"],
     // After a membership change, the trace does not show whose acknowledgements count.
     unless: Some("MembersChanged"),
+    needs_whole_trace: true,
     judge: |facts, findings| {
         let named = named(facts);
         let servers = members(facts, &named);
@@ -161,14 +164,29 @@ pub(super) const COMMIT_NEEDS_MAJORITY: Rule = Rule {
                 );
                 let missing = led.missing_responses(facts, place, request, &servers, &hold);
                 let may_hold = server_count < (hold.len() + untraced_count) * 2;
-                let doubt = (missing.is_empty() && may_hold).then_some(
-                    "servers with tracing disabled may have sent the missing acknowledgements",
-                );
+                let holder_count = holder_count(&holds, request.leader_commit);
+                let is_inherited = led.is_inherited(request) && holder_count * 2 > server_count;
+                let doubt = match missing.is_empty() {
+                    true if may_hold => Some(UNTRACED_SERVERS),
+                    true if is_inherited => Some(UNTRACED_HEARTBEAT),
+                    _ => None,
+                };
                 findings.push(Finding { missing, doubt, ..facts.finding(&[place], what) });
             }
         }
     },
 };
+
+const UNTRACED_SERVERS: &str =
+    "servers with tracing disabled may have sent the missing acknowledgements";
+const UNTRACED_HEARTBEAT: &str =
+    "it may have learned that index from an earlier leader's heartbeat, which is not recorded";
+
+/// The number of hosts that have acknowledged `index` anywhere in the trace.
+fn holder_count(holds: &BTreeMap<Host, BTreeMap<u64, u64>>, index: u64) -> usize {
+    let highest = holds.values().filter_map(|answers| answers.values().next_back());
+    highest.filter(|highest| **highest >= index).count()
+}
 
 /// The known state of a term that has a leader.
 struct LeaderTerm {
@@ -181,6 +199,12 @@ struct LeaderTerm {
 }
 
 impl LeaderTerm {
+    /// Whether the request's commit index is that of an entry from an earlier term.
+    fn is_inherited(&self, request: &AppendRequest) -> bool {
+        let mut later = self.log.range(request.leader_commit..);
+        later.next().is_some_and(|(_, term)| *term < request.term)
+    }
+
     /// For a commit without a recorded majority, returns the hosts whose lost records may contain
     /// the missing acknowledgements. Empty if even those would not make a majority.
     fn missing_responses(

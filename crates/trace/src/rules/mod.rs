@@ -9,7 +9,8 @@
 //!
 //! A killed process loses its last records, and the vector clocks of other nodes reveal the gap. If
 //! such a lost record could explain an apparent violation, the rule's verdict is unknown rather
-//! than broken.
+//! than broken. The same holds for a trace that is partial, as after a restart of the tracing
+//! server, if the rule only fails to find a record or a causal link.
 //!
 //! Limitation: there are no rules for leases, watches or snapshots.
 
@@ -38,8 +39,13 @@ pub struct Rule {
     pub needs: &'static [&'static str],
     /// The rule does not apply to traces that contain this action.
     pub unless: Option<&'static str>,
+    /// Whether the rule's findings rest on the absence of a record or a causal link.
+    needs_whole_trace: bool,
     judge: fn(&Facts<'_>, &mut Vec<Finding>),
 }
+
+const PARTIAL_TRACE: &str =
+    "the trace is partial, because the tracing server missed a part of the cluster's run";
 
 /// A possible violation of a rule, and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,8 +150,13 @@ impl Rule {
         }
         let mut findings = Vec::new();
         (self.judge)(facts, &mut findings);
-        let (broken, unknown): (Vec<_>, Vec<_>) =
-            findings.into_iter().partition(|it| it.missing.is_empty() && it.doubt.is_none());
+        let is_certain = |finding: &Finding| finding.missing.is_empty() && finding.doubt.is_none();
+        if self.needs_whole_trace && facts.is_partial() {
+            for finding in findings.iter_mut().filter(|finding| is_certain(finding)) {
+                finding.doubt = Some(PARTIAL_TRACE);
+            }
+        }
+        let (broken, unknown): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_certain);
         match (broken.is_empty(), unknown.is_empty()) {
             (false, _) => Verdict::Broken(broken),
             (true, false) => Verdict::Unknown(unknown),
@@ -188,6 +199,21 @@ impl<'a> Facts<'a> {
             }
             None => Ok(()),
         }
+    }
+
+    /// Whether events are known to be missing that the clocks cannot reveal. While no tracing
+    /// server runs, a restarted process issues no tokens, and a killed one leaves no record at all.
+    fn is_partial(&self) -> bool {
+        let is_marked = self.each().any(|(_, action)| matches!(action, Action::TraceIncomplete {}));
+        let mut records = (0..).zip(&self.log().records);
+        let starts_late =
+            records.any(|(place, record)| self.history.place(place).1 == 1 && record.own() > 1);
+        let prev_indexes = self.each().filter_map(|(_, action)| match action {
+            Action::AppendEntriesRequestSent(request) => Some(request.prev_log_index),
+            _ => None,
+        });
+        let has_older_entries = prev_indexes.min().is_some_and(|index| index > 0);
+        is_marked || starts_late || has_older_entries
     }
 
     fn log(&self) -> &'a Log {

@@ -20,6 +20,7 @@ pub(super) const RESULT_AFTER_COMMIT: Rule = Rule {
     says: "a client receives a result only after the operation is committed",
     needs: &["PutResultRecvd", "PutCommitted"],
     unless: None,
+    needs_whole_trace: true,
     judge: |facts, findings| {
         let mut committed = BTreeMap::<Id, Vec<u32>>::new();
         for (place, action) in facts.each() {
@@ -109,6 +110,7 @@ pub(super) const COMMITTED_ONCE: Rule = Rule {
     says: "a put takes effect once, however often it is retried",
     needs: &["PutCommitted"],
     unless: None,
+    needs_whole_trace: false,
     judge: |facts, findings| {
         let mut known = BTreeMap::<Id, (u32, Option<i64>)>::new();
         for (place, action) in facts.each() {
@@ -133,6 +135,7 @@ pub(super) const READ_OF_A_PUT: Rule = Rule {
     says: "a read returns only a value that an earlier put wrote to that key",
     needs: &["Put", "GetResultRecvd"],
     unless: None,
+    needs_whole_trace: true,
     judge: |facts, findings| {
         let mut puts = BTreeMap::<(&str, &str), Vec<u32>>::new();
         for (place, action) in facts.each() {

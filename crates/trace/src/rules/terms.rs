@@ -11,6 +11,7 @@ pub(super) const ONE_LEADER_PER_TERM: Rule = Rule {
     says: "each term has at most one leader",
     needs: &["AppendEntriesRequestSent"],
     unless: None,
+    needs_whole_trace: false,
     judge: |facts, findings| {
         let mut leaders = BTreeMap::new();
         for (place, action) in facts.each() {
@@ -44,23 +45,40 @@ fn own_term(action: &Action) -> Option<u64> {
     }
 }
 
-/// Terms only grow (Raft §5.1), across restarts too.
+/// Whether the action proves that its node has synced its term.
+fn has_durable_term(action: &Action) -> bool {
+    match action {
+        Action::AppendEntriesResponseSent(response) => response.success,
+        _ => leadership(action).is_some(),
+    }
+}
+
+/// Terms only grow (Raft §5.1). A restart loses a term only if it was not yet synced.
 pub(super) const TERM_MONOTONIC: Rule = Rule {
     name: "term-monotonic",
     says: "a server's term never decreases",
     needs: &["AppendEntriesRequestSent"],
     unless: None,
+    needs_whole_trace: false,
     judge: |facts, findings| {
         let mut terms = BTreeMap::new();
+        let mut durable_terms = BTreeMap::new();
         for (place, action) in facts.each() {
+            let host = facts.host(place);
+            if matches!(action, Action::ServerStart { .. }) {
+                terms.insert(host, durable_terms.get(&host).copied().unwrap_or((place, 0)));
+            }
             let Some(term) = own_term(action) else { continue };
-            let (last, known) = *terms.entry(facts.host(place)).or_insert((place, term));
+            if has_durable_term(action) {
+                durable_terms.insert(host, (place, term));
+            }
+            let (last, known) = *terms.entry(host).or_insert((place, term));
             if term < known {
                 let what =
                     format!("the term of {} decreased from {known} to {term}", facts.name(place));
                 findings.push(facts.finding(&[last, place], what));
             }
-            terms.insert(facts.host(place), (place, term));
+            terms.insert(host, (place, term));
         }
     },
 };
@@ -71,6 +89,7 @@ pub(super) const COMMIT_MONOTONIC: Rule = Rule {
     says: "a leader's commit index never decreases within its term",
     needs: &["AppendEntriesRequestSent"],
     unless: None,
+    needs_whole_trace: false,
     judge: |facts, findings| {
         let mut commits = BTreeMap::new();
         for (place, action) in facts.each() {
@@ -97,9 +116,11 @@ pub(super) const TOKEN_WAS_SENT: Rule = Rule {
     says: "every received token was generated earlier by its sender",
     needs: &["ReceiveTokenTrace"],
     unless: None,
+    needs_whole_trace: true,
     judge: |facts, findings| {
         let mut generated = BTreeMap::new();
         let mut reported = BTreeSet::new();
+        let restarted = restarted(facts);
         for (place, action) in facts.each() {
             match action {
                 Action::GenerateTokenTrace { token } => {
@@ -111,7 +132,7 @@ pub(super) const TOKEN_WAS_SENT: Rule = Rule {
                         && !is_from_outside(facts, token)
                         && reported.insert(token)
                     {
-                        findings.push(unknown_token(facts, place, token));
+                        findings.push(unknown_token(facts, place, token, &restarted));
                     }
                 }
                 _ => {}
@@ -120,7 +141,28 @@ pub(super) const TOKEN_WAS_SENT: Rule = Rule {
     },
 };
 
-fn unknown_token(facts: &Facts<'_>, place: u32, token: &str) -> Finding {
+/// The names under which several processes have started.
+fn restarted<'a>(facts: &'a Facts<'_>) -> BTreeSet<&'a str> {
+    let mut started = BTreeSet::new();
+    let mut restarted = BTreeSet::new();
+    for (place, action) in facts.each() {
+        let is_start = matches!(
+            action,
+            Action::ServerStart { .. } | Action::CoordStart {} | Action::KvslibStart { .. }
+        );
+        if is_start && !started.insert(facts.name(place)) {
+            restarted.insert(facts.name(place));
+        }
+    }
+    restarted
+}
+
+fn unknown_token(
+    facts: &Facts<'_>,
+    place: u32,
+    token: &str,
+    restarted: &BTreeSet<&str>,
+) -> Finding {
     let token = Token::from_base64(token);
     let sender = match &token {
         Ok(token) => &token.sender,
@@ -136,6 +178,9 @@ fn unknown_token(facts: &Facts<'_>, place: u32, token: &str) -> Finding {
         let before = number.saturating_sub(1);
         let is_missing = facts.history.missing_count(&token.sender, before, number) != 0;
         finding.missing.extend(is_missing.then(|| (token.sender.to_string(), 1)));
+        let may_be_reused = !is_missing && restarted.contains(&*token.sender);
+        finding.doubt = may_be_reused
+            .then_some("another process of that name may have generated it, and lost the record");
     }
     finding
 }

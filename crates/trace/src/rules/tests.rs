@@ -456,9 +456,51 @@ fn token_that_was_never_generated_is_found() {
     };
     names(1).assert_still_broken(terms::TOKEN_WAS_SENT);
     let mut scenario = names(2);
-    scenario.records.retain(|record| *record.identity != *"server1" || record.own() != 1);
+    scenario.records.retain(|record| *record.identity != *"server1" || record.own() != 4);
     scenario.assert_still_broken(terms::TOKEN_WAS_SENT);
     names(999).assert_unknown(terms::TOKEN_WAS_SENT, &[("server1", 1)]);
+}
+
+/// The acknowledgement had no token, as while the tracing server is down.
+#[test]
+fn partial_trace_makes_the_majority_unknown() {
+    let scenario = |prev: u64| {
+        let mut scenario = Scenario::new();
+        scenario.at(0, &Action::BecameLeader { server_id: 1, term: Some(1) });
+        let request = request(1, 1, (prev, 1), &[entry(prev + 1, 1, "v")]);
+        scenario.append(0, 1, &AppendRequest { leader_commit: prev + 1, ..request });
+        scenario
+    };
+    scenario(0).assert_still_broken(log::COMMIT_NEEDS_MAJORITY);
+    scenario(7).assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[]);
+    let mut marked = scenario(0);
+    marked.at(1, &Action::TraceIncomplete {});
+    marked.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[]);
+    let mut late = scenario(0);
+    late.records.remove(1);
+    late.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[]);
+}
+
+#[test]
+fn commit_index_from_an_unrecorded_heartbeat_is_unknown() {
+    let mut scenario = Scenario::new();
+    scenario.append(0, 1, &request(1, 1, (0, 0), &[entry(1, 1, "v")]));
+    let next = AppendRequest { leader_commit: 1, ..request(2, 3, (1, 1), &[]) };
+    scenario.at(2, &Action::AppendEntriesRequestSent(next));
+    scenario.assert_unknown(log::COMMIT_NEEDS_MAJORITY, &[]);
+}
+
+#[test]
+fn restart_may_lose_only_a_term_that_was_not_synced() {
+    let restart_in = |term: u64| {
+        let mut scenario = correct_trace();
+        scenario.at(1, &Action::BecameCandidate { server_id: 2, term: 2 });
+        scenario.at(1, &start(2, None));
+        scenario.at(1, &Action::BecameFollower { server_id: 2, term: Some(term), leader_id: None });
+        scenario
+    };
+    assert_eq!(restart_in(1).verdict(terms::TERM_MONOTONIC), Verdict::Held);
+    restart_in(0).assert_broken(terms::TERM_MONOTONIC, "decreased from 1 to 0");
 }
 
 /// The number of a node's records before its first one with this tag.

@@ -3,6 +3,8 @@
 use super::*;
 use crate::tracer::Tracer;
 
+const HEADER_EVENT_FIRST: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
+
 const GOLDEN: &str = "(?<host>\\S*) (?<clock>{.*})\\n(?<event>.*)
 
 coord {\"coord\":1}
@@ -125,4 +127,99 @@ fn cycles_and_unordered_clocks_are_rejected() {
     let text = format!("{HEADER}\n\na {{\"a\":1}}\nx\na {{\"a\":1}}\ny\n");
     let log = Log::read(text.as_bytes()).unwrap();
     assert_eq!(windows(&log, 10), Err(WindowError::Clocks { line: 5 }));
+}
+
+/// Describes each execution of a valid log as `host: message | …`.
+#[track_caller]
+fn executions(bytes: impl AsRef<[u8]>) -> Vec<String> {
+    let describe = |log: &Log| {
+        assert_eq!(crate::verify::verify(log), []);
+        let line = |record: &Record| format!("{}: {}", record.identity, foreign_text(&record.body));
+        log.records.iter().map(line).collect::<Vec<_>>().join(" | ")
+    };
+    Log::read_executions(bytes.as_ref()).unwrap().iter().map(describe).collect()
+}
+
+const A1: &str = r#"a {"a":1}"#;
+const A2: &str = r#"a {"a":2}"#;
+const B1: &str = r#"b {"a":1, "b":1}"#;
+
+#[test]
+fn message_may_have_any_number_of_lines() {
+    for (message, joined) in [
+        ("", ""),
+        ("one\ntwo\n\nthree\n", "one two three"),
+        ("state:\npeers {1 2}\nvalue {\"x\":\"y\"}", "state: peers {1 2} value {\"x\":\"y\"}"),
+        ("title\n=== part ===", "title === part ==="),
+    ] {
+        let expected = [format!("a: first | a: {joined} | b: last")];
+        for header in [HEADER, ""] {
+            let text = format!("{header}\n\n{A1}\nfirst\n{A2}\n{message}\n{B1}\nlast\n");
+            assert_eq!(executions(text), expected);
+        }
+        for header in [HEADER_EVENT_FIRST, ""] {
+            let text = format!("{header}\n\nfirst\n{A1}\n{message}\n{A2}\nlast\n{B1}\n");
+            assert_eq!(executions(text), expected);
+        }
+    }
+}
+
+#[test]
+fn swapped_records_are_sorted_and_keep_their_lines() {
+    let text = format!("{HEADER}\n\n{A2}\nsecond\n{B1}\nother\n{A1}\nfirst\n");
+    assert_eq!(executions(&text), ["a: first | b: other | a: second"]);
+    assert_eq!(Log::read(text.as_bytes()).unwrap().lines, [7, 5, 3]);
+}
+
+#[test]
+fn variants_of_a_log_have_the_same_records() {
+    let plain = format!("{HEADER}\n\n{A1}\nx\n{B1}\ny\n");
+    let timed = format!("1700000000 {A1}\nx\n1700000001 {B1}\ny\n");
+    let utf16 = format!("\u{feff}{plain}");
+    let variants: [Vec<u8>; 9] = [
+        format!("(?<timestamp>\\d+) {HEADER}\n\n\n{timed}").into(),
+        timed.into(),
+        format!("\u{feff}{}", plain.replace('\n', " \r\n").replace("x ", "x").replace("y ", "y"))
+            .into(),
+        plain.replace("{.*}", r"\{.*\}").into(),
+        plain.replace("x\n", &format!("x\n{HEADER}\n\n")).into(),
+        format!("a title\n{A1}\nx\n{B1}\ny").into(),
+        format!("\n\n{plain}").into(),
+        utf16.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        utf16.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+    ];
+    for variant in variants {
+        assert_eq!(executions(&variant), ["a: x | b: y"], "{}", variant.escape_ascii());
+    }
+    assert_eq!(executions(b"a {\"a\":1}\nx\xff\n"), ["a: x\u{fffd}"]);
+    assert_eq!(executions("17 node one {\"node one\":1}\nx\n"), ["node one: x"]);
+}
+
+#[test]
+fn executions_are_read_separately() {
+    let expected = ["a: 1 | b: 2", "a: 3 | b: 4"];
+    for padding in [" ", "1700000000  "] {
+        let label = format!("{padding}\n=== Execution #Mon Jan  2 15:04:05 UTC 2006  ===");
+        let a = format!("{label}\n{A1}\n1\n{label}\n{A1}\n3\n");
+        let b = format!("{label}\n{B1}\n2\n{label}\n{B1}\n4\n");
+        assert_eq!(executions(format!("{HEADER}\n\n{a}{b}")), expected);
+    }
+    let labelled = format!("=== one ===\n{A1}\n1\n{B1}\n2\n=== two ===\n{A1}\n3\n{B1}\n4\n");
+    assert_eq!(executions(format!("{HEADER}\n^=== (?<trace>.*) ===$\n{labelled}")), expected);
+    assert_eq!(executions(labelled), expected);
+}
+
+/// A reader can see any prefix of a file that is being written.
+#[test]
+fn log_that_is_cut_anywhere_is_valid() {
+    let mut log = ping_pong(2);
+    log.records[3].body = "\"größer\"".into();
+    let json = log.to_json_lines();
+    let first_size = json.find('\n').unwrap();
+    for (text, size_min) in [(write_log(&log), HEADER.len()), (json, first_size)] {
+        for size in size_min..text.len() {
+            let cut = Log::read(&text.as_bytes()[..size]).unwrap();
+            assert_eq!(crate::verify::verify(&cut), [], "{size}");
+        }
+    }
 }
