@@ -12,7 +12,9 @@
 //! - a record stays buffered until the tracing server acknowledges it, and is resent after a
 //!   reconnect, so a running node loses only the records that did not fit;
 //! - no token is issued until the tracing server has reported this node's clock, because earlier
-//!   records are renumbered at that point, and other nodes must not see the old numbers.
+//!   records are renumbered at that point, and other nodes must not see the old numbers;
+//! - a record's number is above every number of this name that the node has seen in a token. Such
+//!   a number belongs to an earlier process, which a restarted tracing server does not know.
 //!
 //! Records that are still buffered when the process is killed are lost.
 
@@ -21,7 +23,7 @@ mod outbox;
 mod sender;
 pub mod wire;
 
-pub use outbox::{BUFFER_SIZE_BYTES_MAX, Buffer, Outbox};
+pub use outbox::{BUFFER_SIZE_BYTES_MAX, Buffer, Outbox, skip_numbers};
 pub use sender::Sender;
 
 /// Formats a key or value for display. Long ones are truncated and marked as such.

@@ -24,6 +24,12 @@ pub struct Buffer {
     pub(crate) tracer: Tracer,
     /// Whether the tracing server has reported this node's clock.
     is_started: bool,
+    /// Whether another process has taken over this node's name.
+    is_replaced: bool,
+    /// Whether the tracing server was unreachable at any time.
+    was_unreachable: bool,
+    /// Whether a message was sent without a token, because `is_started` was false.
+    has_omitted_token: bool,
     /// The highest record number of this node's previous run that appears in a trace token from
     /// another node.
     known_by_others: u64,
@@ -38,6 +44,20 @@ pub const BUFFER_SIZE_BYTES_MAX: usize = 16 << 20;
 /// Memory overhead of a record, in addition to its text.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
+/// A process that cannot tell how many records its predecessor made continues at a multiple of
+/// this number.
+const NUMBER_STEP: u64 = 1_000_000_000;
+
+/// Returns the number after which a process continues, if an earlier process of its name has made
+/// at least `known` records. Other nodes may have seen more of them, and a reused number could make
+/// the clocks form a cycle.
+///
+/// Returns `None` if `known` is too large to be genuine.
+#[must_use]
+pub fn skip_numbers(known: u64) -> Option<u64> {
+    (known < 1 << 52).then(|| (known / NUMBER_STEP + 1) * NUMBER_STEP)
+}
+
 impl Outbox {
     /// Creates the outbox for the node `identity`, which must satisfy
     /// [`is_identity`](kvraft_trace::clock::is_identity).
@@ -46,6 +66,9 @@ impl Outbox {
         let buffer = Buffer {
             tracer: Tracer::new(identity),
             is_started: false,
+            is_replaced: false,
+            was_unreachable: false,
+            has_omitted_token: false,
             known_by_others: 0,
             waiting: VecDeque::new(),
             waiting_size_bytes: 0,
@@ -110,9 +133,10 @@ impl Buffer {
     }
 
     /// Creates a trace token for a message. Returns `None` until the tracing server has reported
-    /// this node's vector clock, and while the buffer is full.
+    /// this node's vector clock, while the buffer is full, and once another process has this name.
     pub fn token(&mut self, trace: u64) -> Option<Token> {
-        if !self.is_started {
+        self.has_omitted_token |= !self.is_started;
+        if !self.is_started || self.is_replaced {
             return None;
         }
         let mut made = None;
@@ -129,6 +153,8 @@ impl Buffer {
         let own = token.clock.get(self.tracer.identity());
         if !self.is_started {
             self.known_by_others = self.known_by_others.max(own);
+        } else if own > self.tracer.clock().get(self.tracer.identity()) {
+            self.continue_after(own);
         }
         if self.waiting_size_bytes >= BUFFER_SIZE_BYTES_MAX {
             // Merge the clock even though the record is dropped, to preserve causality.
@@ -162,7 +188,10 @@ impl Buffer {
         }
         self.is_started = true;
         let identity = Arc::clone(self.tracer.identity());
-        let base = clock.get(&identity).max(self.known_by_others);
+        let base = match (clock.get(&identity), self.known_by_others) {
+            (0, known @ 1..) => skip_numbers(known).unwrap_or_default(),
+            (reported, known) => reported.max(known),
+        };
         let mut last = clock.clone();
         last.merge(self.tracer.clock());
         last.set(&identity, base.saturating_add(self.tracer.clock().get(&identity)));
@@ -174,6 +203,35 @@ impl Buffer {
         // The merged clocks have more entries, so recompute the size.
         self.waiting_size_bytes = self.waiting.iter().map(size_bytes).sum();
         self.tracer = Tracer::resume(identity, last);
+        if self.was_unreachable && self.has_omitted_token {
+            self.mark_incomplete();
+        }
+    }
+
+    /// Notes a failure to reach the tracing server.
+    pub fn on_unreachable(&mut self) {
+        self.was_unreachable = true;
+    }
+
+    /// Stops issuing tokens, because their numbers now belong to another process of this name.
+    pub fn on_replaced(&mut self) {
+        self.is_replaced = true;
+    }
+
+    /// Continues after the records of an earlier process, of which another node has seen `known`.
+    fn continue_after(&mut self, known: u64) {
+        let Some(number) = skip_numbers(known) else { return };
+        let identity = Arc::clone(self.tracer.identity());
+        let mut clock = self.tracer.clock().clone();
+        clock.set(&identity, number);
+        self.tracer = Tracer::resume(identity, clock);
+        self.record(0, &Action::TraceIncomplete {});
+    }
+
+    /// Records that earlier messages had no tokens, even if the buffer is full.
+    fn mark_incomplete(&mut self) {
+        let record = self.tracer.record(0, &Action::TraceIncomplete {});
+        self.push(record);
     }
 
     /// Drops the records up to number `own`, which the tracing server has acknowledged.
@@ -190,6 +248,10 @@ impl Buffer {
             return;
         }
         let record = make(&mut self.tracer);
+        self.push(record);
+    }
+
+    fn push(&mut self, record: Record) {
         self.waiting_size_bytes += size_bytes(&record);
         self.waiting.push_back(record);
     }
@@ -197,4 +259,48 @@ impl Buffer {
 
 fn size_bytes(record: &Record) -> usize {
     RECORD_OVERHEAD_BYTES + record.body.len() + 32 * record.clock.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token_that_knows(number: u64) -> Token {
+        let clock = VectorClock::from_iter([("a".into(), number), ("b".into(), 1)]);
+        Token { sender: "b".into(), trace_id: 1, clock }
+    }
+
+    fn numbers(outbox: &Outbox) -> Vec<u64> {
+        outbox.buffer().waiting().map(Record::own).collect()
+    }
+
+    #[test]
+    fn numbers_of_an_earlier_process_are_skipped() {
+        let outbox = Outbox::new("a");
+        outbox.start(&VectorClock::new());
+        outbox.buffer().create_trace(1);
+        for number in [1, u64::MAX, 50, 60] {
+            outbox.buffer().receive(&token_that_knows(number));
+        }
+        assert_eq!(numbers(&outbox), [1, 2, 3, NUMBER_STEP + 1, NUMBER_STEP + 2, NUMBER_STEP + 3]);
+
+        let outbox = Outbox::new("a");
+        outbox.buffer().receive(&token_that_knows(50));
+        outbox.start(&VectorClock::new());
+        assert_eq!(numbers(&outbox), [NUMBER_STEP + 1]);
+    }
+
+    #[test]
+    fn messages_without_tokens_during_an_outage_mark_the_trace() {
+        for is_down in [false, true] {
+            let outbox = Outbox::new("a");
+            assert_eq!(outbox.token(1), None);
+            if is_down {
+                outbox.buffer().on_unreachable();
+            }
+            outbox.start(&VectorClock::new());
+            let action = outbox.buffer().waiting().next().and_then(Record::action);
+            assert_eq!(action, is_down.then_some(Action::TraceIncomplete {}));
+        }
+    }
 }

@@ -76,6 +76,7 @@ async fn send_records(
     {
         // Do not reconnect: if two processes took turns using one identity, their record numbers
         // would collide and both would lose records.
+        outbox.buffer().on_replaced();
         tracing::warn!(%address, "tracing stopped: another process uses the same tracing identity");
         return;
     }
@@ -93,6 +94,7 @@ async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops
     let mut is_logged = false;
     let mut response_timeout = RESPONSE_TIMEOUT_MIN;
     loop {
+        let next_attempt = Instant::now() + RETRY_INTERVAL;
         let Err(error) = match connect(outbox, address, tls, response_timeout).await {
             Ok(link) => {
                 is_logged = false;
@@ -103,6 +105,7 @@ async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops
         if error.to_string() == REPLACED {
             return;
         }
+        outbox.buffer().on_unreachable();
         if error.kind() == io::ErrorKind::TimedOut {
             response_timeout = (response_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
         }
@@ -110,7 +113,9 @@ async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops
             tracing::warn!(%address, %error, "cannot reach the tracing server; retrying");
         }
         drops.log(outbox);
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        // An idle node notices a restart of the tracing server only when it sends again. It then
+        // reconnects at once, because other nodes' records wait for its own.
+        tokio::time::sleep_until(next_attempt).await;
     }
 }
 

@@ -31,7 +31,7 @@ pub use config::{
     SettingGroup, UnitError, UnixUrl, derived_id, describe_listen, parse_listen_address,
     parse_size, parse_size_or_off, parse_time, read_settings,
 };
-pub use daemons::collector::{Collector, CollectorConfig, CollectorError};
+pub use daemons::collector::{Collector, CollectorConfig, CollectorError, CollectorOptions};
 pub use daemons::coord::{
     CoordConfig, CoordError, CoordServer, Joined, join_coordinator, join_coordinator_over,
 };

@@ -30,6 +30,9 @@ const PROBLEMS_SHOWN_MAX: usize = 20;
 pub(crate) struct TraceArgs {
     #[command(subcommand)]
     command: Command,
+    /// Of a log with several executions, read this one, counted from 1 [default: the last]
+    #[arg(long, global = true, value_name = "NUMBER", value_parser = positive_number)]
+    execution: Option<usize>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -60,8 +63,11 @@ struct ConvertArgs {
     output: Option<PathBuf>,
     /// Maximum number of events per ShiViz window
     #[arg(long, default_value_t = shiviz::WINDOW_EVENTS_MAX, value_name = "COUNT",
-          value_parser = window_size)]
+          value_parser = positive_number)]
     window: usize,
+    /// With --to shiviz, leave out the token records; the causal order stays the same
+    #[arg(long)]
+    omit_tokens: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -82,7 +88,7 @@ enum Format {
 ///
 /// Rules are evaluated over the happens-before relation. A rule does not apply if its actions do
 /// not occur in the trace. A killed process loses its last records; a rule that depends on one of
-/// those is reported as unknown.
+/// those, or on events from before a restart of the tracing server, is reported as unknown.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   kvraft trace check trace_output.log
@@ -109,14 +115,15 @@ struct VerifyArgs {
 }
 
 pub(crate) fn run(args: &TraceArgs) -> Result<ExitCode> {
+    let execution = args.execution;
     match &args.command {
-        Command::Convert(args) => convert(args),
-        Command::Check(args) => check(&args.file),
-        Command::Verify(args) => verify(args),
+        Command::Convert(args) => convert(args, read(&args.file, execution)?),
+        Command::Check(args) => check(&args.file, &read(&args.file, execution)?),
+        Command::Verify(args) => Ok(verify(args, &read(&args.file, execution)?)),
     }
 }
 
-fn window_size(text: &str) -> Result<usize, String> {
+fn positive_number(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(0) => Err("must be at least 1".to_owned()),
         Ok(size) => Ok(size),
@@ -124,21 +131,36 @@ fn window_size(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Reads a trace, and warns if it is truncated.
-fn read(path: &Path) -> Result<Log> {
+/// Reads one execution of a trace, and warns if it is truncated.
+fn read(path: &Path, execution: Option<usize>) -> Result<Log> {
     let name = path.display();
     let bytes = kvraft_input::Limit::TRACE
         .read_file(path)
         .with_context(|| format!("cannot read {name}"))?;
-    let log = Log::read(&bytes).with_context(|| format!("{name} is not a trace"))?;
+    let logs = Log::read_executions(&bytes).with_context(|| format!("{name} is not a trace"))?;
+    let count = logs.len();
+    if count > 1 && execution.is_none() {
+        eprintln!(
+            "note: {name} has {count} executions; reading the last (`--execution` selects another)"
+        );
+    }
+    let number = execution.unwrap_or(count);
+    let Some(log) = logs.into_iter().nth(number - 1) else {
+        bail!("{name} has no execution {number}: its last is {count}");
+    };
     if log.cut_short {
         eprintln!("note: the last line of {name} is truncated and was skipped");
     }
     Ok(log)
 }
 
-fn convert(args: &ConvertArgs) -> Result<ExitCode> {
-    let log = read(&args.file)?;
+fn convert(args: &ConvertArgs, mut log: Log) -> Result<ExitCode> {
+    if args.omit_tokens {
+        if args.to != Format::Shiviz {
+            bail!("`--omit-tokens` applies only to `--to shiviz`");
+        }
+        log.omit_tokens();
+    }
     let name = args.file.display().to_string();
     let as_run = || run_of_log(&log, &name).with_context(|| name.clone());
     let text = match args.to {
@@ -190,10 +212,9 @@ fn write_windows(path: Option<&Path>, windows: &[String]) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn check(path: &Path) -> Result<ExitCode> {
-    let log = read(path)?;
+fn check(path: &Path, log: &Log) -> Result<ExitCode> {
     let name = path.display().to_string();
-    let verdicts = rules::judge(&log).with_context(|| name)?;
+    let verdicts = rules::judge(log).with_context(|| name)?;
     let mut broken = 0;
     let mut unknown = 0;
     for (rule, verdict) in verdicts {
@@ -217,12 +238,11 @@ fn check(path: &Path) -> Result<ExitCode> {
     Ok(exit_code(broken != 0))
 }
 
-fn verify(args: &VerifyArgs) -> Result<ExitCode> {
-    let log = read(&args.file)?;
-    let problems = verify::verify(&log);
+fn verify(args: &VerifyArgs, log: &Log) -> ExitCode {
+    let problems = verify::verify(log);
     list(&problems, if args.all { usize::MAX } else { PROBLEMS_SHOWN_MAX });
     println!("{} records, {} clock problems", log.records.len(), problems.len());
-    Ok(exit_code(!problems.is_empty()))
+    exit_code(!problems.is_empty())
 }
 
 fn list(problems: &[impl std::fmt::Display], count_max: usize) {

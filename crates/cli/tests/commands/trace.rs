@@ -108,3 +108,29 @@ fn simulated_runs_write_traces() {
     let back = trace(&["convert", "--to", "json", shiviz.to_str().unwrap()]);
     assert_eq!(stdout(&back), fs::read_to_string(&file).unwrap());
 }
+
+#[test]
+fn omit_tokens_shortens_only_a_shiviz_log() {
+    let file = folder("trace-omit").join("shiviz_output.log");
+    let text = "a {\"a\":1}\n1 Put {}\na {\"a\":2}\n1 GenerateTokenTrace {}\n\
+                b {\"a\":2, \"b\":1}\n1 ReceiveTokenTrace {}\nb {\"a\":2, \"b\":2}\n1 PutRecvd {}\n";
+    fs::write(&file, text).unwrap();
+    let convert = |to| trace(&["convert", "--omit-tokens", "--to", to, file.to_str().unwrap()]);
+    let records = "\n\na {\"a\":1}\n1 Put {}\nb {\"a\":1, \"b\":1}\n1 PutRecvd {}\n";
+    assert!(success(&convert("shiviz")).ends_with(records));
+    assert_fails(&convert("json"), &["applies only to `--to shiviz`"]);
+}
+
+#[test]
+fn execution_selects_a_part_of_an_appended_log() {
+    let file = folder("trace-executions").join("a-Log.txt");
+    let execution = |text| format!(" \n=== Execution #{text}  ===\na {{\"a\":1}}\n{text}\n");
+    fs::write(&file, execution("first") + &execution("second")).unwrap();
+    let file = file.to_str().unwrap();
+    let last = trace(&["convert", "--to", "shiviz", file]);
+    assert!(stdout(&last).ends_with("\nsecond\n"), "{last:?}");
+    assert!(String::from_utf8_lossy(&last.stderr).contains("has 2 executions"), "{last:?}");
+    let first = trace(&["convert", "--to", "shiviz", "--execution", "1", file]);
+    assert!(success(&first).ends_with("\nfirst\n"));
+    assert_fails(&trace(&["verify", "--execution", "3", file]), &["has no execution 3"]);
+}

@@ -4,8 +4,11 @@
 //! - both files contain each of a node's records once, in the order of its own counter. Duplicates
 //!   are dropped. If other nodes reference lost records of a killed node, `RecordsLost`
 //!   placeholders fill the gap;
+//! - the JSON file has the nodes' own clocks. The ShiViz file has clocks of its own, which are
+//!   valid at all times, whichever processes were killed or restarted;
 //! - a restarted node resumes from its previous clock;
-//! - accepted records reach the files within a second, or immediately when the server stops;
+//! - accepted records reach the files within a second, or immediately when the server stops. In
+//!   the ShiViz file, a record whose causes have not arrived takes up to three seconds;
 //! - a node that sends invalid data is disconnected, without affecting the others.
 //!
 //! Limitations: nodes are not authenticated unless client certificates are required, so the server
@@ -58,6 +61,22 @@ impl Default for CollectorConfig {
             output_file: "trace_output.log".into(),
             shiviz_output_file: "shiviz_output.log".into(),
         }
+    }
+}
+
+/// Further settings of a tracing server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CollectorOptions {
+    omits_tokens: bool,
+}
+
+impl CollectorOptions {
+    /// Leaves the token records out of the ShiViz file. The other records keep their causal order,
+    /// and the JSON file stays complete. The default is `false`.
+    #[must_use]
+    pub fn omit_tokens(mut self, omits_tokens: bool) -> Self {
+        self.omits_tokens = omits_tokens;
+        self
     }
 }
 
@@ -117,6 +136,18 @@ impl Collector {
         tls: &TlsSettings,
         config: CollectorConfig,
     ) -> Result<Self, CollectorError> {
+        Self::start_with_options(tls, config, CollectorOptions::default()).await
+    }
+
+    /// Like [`Collector::start_over`], with further settings.
+    ///
+    /// # Errors
+    /// As [`Collector::start`].
+    pub async fn start_with_options(
+        tls: &TlsSettings,
+        config: CollectorConfig,
+        options: CollectorOptions,
+    ) -> Result<Self, CollectorError> {
         let address = config.listen;
         let port = ServicePort::bind("node", address, tls);
         let port = port.map_err(|error| CollectorError::Listen { address, error })?;
@@ -125,7 +156,8 @@ impl Collector {
         let (to_files, batches) = mpsc::channel(BATCHES_MAX);
         let local_address = port.address;
         let stop = CancellationToken::new();
-        let writing = tokio::spawn(write_records(json, shiviz, batches));
+        let live = shiviz::LiveLog::new(options.omits_tokens);
+        let writing = tokio::spawn(write_records(json, shiviz, live, batches));
         let accepting = tokio::spawn(accept(port, to_files, stop.clone()));
         Ok(Self { local_address, stop: stop.drop_guard(), accepting, writing })
     }
@@ -250,5 +282,7 @@ async fn read_hello(reader: &mut Reader<ReadHalf<Stream>>) -> io::Result<Option<
     }
 }
 
+#[cfg(test)]
+mod restart_tests;
 #[cfg(test)]
 mod tests;

@@ -164,7 +164,9 @@ async fn server_traces_satisfy_every_rule() {
 
     let log = read(&config.output_file);
     assert_eq!(log.records.len() as u64, count);
-    assert_eq!(log.records, read(&config.shiviz_output_file).records);
+    let shiviz_log = read(&config.shiviz_output_file);
+    assert_eq!(verify(&shiviz_log), []);
+    assert!(shiviz_log.records.len() >= log.records.len());
     // The client's records are kept separately, so merge them in.
     let text = log.to_json_lines() + &client.lines.join("\n") + "\n";
     let log = Log::read(text.as_bytes()).unwrap();
@@ -215,4 +217,10 @@ async fn servers_never_wait_for_the_tracing_server() {
     let text = lines.join("\n") + "\n";
     assert_eq!(verify(&Log::read(text.as_bytes()).unwrap()), []);
     assert!(second.contains("meanwhile"));
+    for name in ["first-shiviz.log", "second-shiviz.log"] {
+        assert_eq!(verify(&read(&directory.path().join(name))), [], "{name}");
+    }
+    let judged = rules::judge(&Log::read(second.as_bytes()).unwrap()).unwrap();
+    let is_broken = judged.iter().any(|(_, verdict)| matches!(verdict, Verdict::Broken(_)));
+    assert!(!is_broken, "{judged:?}");
 }

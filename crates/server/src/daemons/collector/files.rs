@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
-use kvraft_trace::shiviz;
+use kvraft_trace::shiviz::LiveLog;
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 
 use super::{CollectorError, nodes::Batch};
 
 /// Interval between flushes. Records are guaranteed to reach the files within a second, so this is
-/// half of that.
+/// half of that. It is also the length of a tick of [`LiveLog`].
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One output file. Its errors name the path.
@@ -31,6 +31,8 @@ impl Output {
         Ok(Self { path, file: BufWriter::new(file) })
     }
 
+    /// Writes whole records. The buffer is flushed only between calls, so the file of a killed
+    /// tracing server ends with a whole record.
     fn write(&mut self, text: &str) -> Result<(), CollectorError> {
         self.file.write_all(text.as_bytes()).map_err(|error| self.failed(error))
     }
@@ -48,6 +50,7 @@ impl Output {
 pub(super) async fn write_records(
     mut json: Output,
     mut shiviz: Output,
+    mut live: LiveLog,
     mut batches: mpsc::Receiver<Batch>,
 ) -> Result<u64, CollectorError> {
     let mut ticks = tokio::time::interval(FLUSH_INTERVAL);
@@ -57,21 +60,24 @@ pub(super) async fn write_records(
         let batch = tokio::select! {
             batch = batches.recv() => batch,
             _ = ticks.tick() => {
+                live.tick();
+                shiviz.write(&live.take_text())?;
                 json.flush()?;
                 shiviz.flush()?;
                 continue;
             }
         };
         let Some(batch) = batch else {
+            live.finish();
+            shiviz.write(&live.take_text())?;
             json.flush()?;
             shiviz.flush()?;
             return Ok(count);
         };
-        for record in &batch {
+        for record in batch {
             json.write(&(record.to_json() + "\n"))?;
-            let mut text = String::new();
-            shiviz::write_record(&mut text, &record.identity, &record.clock, record);
-            shiviz.write(&text)?;
+            live.push(record);
+            shiviz.write(&live.take_text())?;
             count += 1;
         }
     }

@@ -2,10 +2,13 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use kvraft_recorder::wire::{REPLACED, invalid_data};
+use kvraft_recorder::{
+    skip_numbers,
+    wire::{REPLACED, invalid_data},
+};
 use kvraft_trace::{
     action::Action,
-    clock::{CLOCK_NODES_MAX, Identity, VectorClock},
+    clock::{CLOCK_NODES_MAX, Identity, VectorClock, is_identity},
     record::Record,
     tracer::Tracer,
 };
@@ -17,6 +20,9 @@ pub(super) type Batch = Vec<Record>;
 #[derive(Debug, Default)]
 pub(super) struct Nodes {
     nodes: BTreeMap<Identity, Node>,
+    /// The highest sequence number of each name in any vector clock. It includes nodes that were
+    /// connected only to an earlier tracing server.
+    known_numbers: BTreeMap<Identity, u64>,
     session_last: u64,
 }
 
@@ -29,8 +35,6 @@ struct Node {
     /// The number of the node's open connections. Those that the tracing server closes at shutdown
     /// still count as open.
     connection_count: usize,
-    /// The node's highest sequence number that appears in another node's vector clock.
-    known_by_others: u64,
     /// The remaining budget for placeholder records on this connection, in bytes.
     budget: u64,
 }
@@ -59,11 +63,12 @@ impl Nodes {
         node.budget = PLACEHOLDER_BUDGET_BYTES;
         let mut clock = node.clock.clone();
         let own = clock.get(identity);
-        // Resume after the node's highest record number in other nodes' clocks. Skip at most
-        // `PLACEHOLDERS_MAX` numbers, since a killed node cannot have buffered more records.
-        let known = node.known_by_others.max(own);
-        let bound = if own == 0 { known } else { own.saturating_add(PLACEHOLDERS_MAX) };
-        clock.set(&identity.into(), known.min(bound));
+        // Resume after the node's highest record number in other nodes' clocks. Placeholders fill
+        // a short gap. Any other gap means that the node had records that this server never saw.
+        let known = self.known_numbers.get(identity).copied().unwrap_or_default().max(own);
+        let is_short_gap = own != 0 && known - own <= PLACEHOLDERS_MAX;
+        let last = if known == 0 || is_short_gap { Some(known) } else { skip_numbers(known) };
+        clock.set(&identity.into(), last.unwrap_or(own));
         Ok((self.session_last, clock))
     }
 
@@ -76,13 +81,13 @@ impl Nodes {
     }
 
     /// Returns placeholders for records that a killed node never sent, but that other nodes' vector
-    /// clocks refer to. ShiViz rejects a file with such missing records. Connected nodes get none,
-    /// because they keep their unsent records for the next tracing server.
+    /// clocks refer to. Connected nodes get none, because they keep their unsent records for the
+    /// next tracing server.
     pub(super) fn final_placeholders(&mut self) -> Batch {
         let mut batch = Vec::new();
         for (identity, node) in &mut self.nodes {
             let last = node.clock.get(identity);
-            let known = node.known_by_others;
+            let known = self.known_numbers.get(identity).copied().unwrap_or_default();
             let has_lost_records = last != 0 && last < known;
             if node.connection_count == 0 && has_lost_records && known < u64::MAX {
                 node.fill_gap(identity, known + 1, &mut batch);
@@ -127,14 +132,17 @@ impl Nodes {
             batch.push(record);
         }
         let own = node.clock.get(identity);
-        self.update_known_by_others(&batch);
+        self.update_known_numbers(&batch);
         Ok((batch, own))
     }
 
-    fn update_known_by_others(&mut self, batch: &[Record]) {
+    fn update_known_numbers(&mut self, batch: &[Record]) {
         for (identity, count) in batch.iter().flat_map(|record| record.clock.iter()) {
-            if let Some(node) = self.nodes.get_mut(identity) {
-                node.known_by_others = node.known_by_others.max(count);
+            let has_room = self.known_numbers.len() < CLOCK_NODES_MAX;
+            if let Some(known) = self.known_numbers.get_mut(identity) {
+                *known = count.max(*known);
+            } else if self.nodes.contains_key(identity) || (has_room && is_identity(identity)) {
+                self.known_numbers.insert(Arc::clone(identity), count);
             }
         }
     }

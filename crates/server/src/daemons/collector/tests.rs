@@ -200,3 +200,32 @@ async fn failed_write_is_reported_with_its_path_also_by_a_later_stop() {
     assert!(error.starts_with(&format!("cannot write {path}: Broken pipe")), "{error}");
     assert_eq!(collector.stop().await.unwrap_err().to_string(), error);
 }
+
+/// The records continue the clocks that an earlier tracing server saw, and name a node that never
+/// connects.
+#[tokio::test]
+async fn shiviz_log_of_a_running_cluster_is_valid_before_the_stop() {
+    let check = async |omits_tokens: bool| {
+        let (fixture, earlier) = Fixture::start().await;
+        earlier.stop().await.unwrap();
+        let options = CollectorOptions::default().omit_tokens(omits_tokens);
+        let tls = TlsSettings::default();
+        let started = Collector::start_with_options(&tls, fixture.config.clone(), options);
+        let collector = started.await.unwrap();
+        let mut server = Tracer::new("server1");
+        noops(&mut server, 7);
+        let (token, _) = Tracer::new("client1").generate_token(1);
+        let mut records = vec![server.receive_token(&token)];
+        records.extend(noops(&mut server, 1));
+        let (mut link, _) = Link::open(&collector, "server1").await;
+        link.send(&records).await;
+        let path = &fixture.config.shiviz_output_file;
+        let shiviz_log = || Log::read(&std::fs::read(path).unwrap()).unwrap();
+        until(async || shiviz_log().records.iter().any(|it| *it.tag == *"NoOpRequest")).await;
+        assert_eq!(verify(&shiviz_log()), []);
+        assert_eq!(shiviz_log().records.iter().any(Record::is_token), !omits_tokens);
+        collector.stop().await.unwrap();
+        assert_eq!(fixture.log().records, records);
+    };
+    tokio::join!(check(false), check(true));
+}
