@@ -28,8 +28,8 @@ pub struct Buffer {
     is_replaced: bool,
     /// Whether the tracing server was unreachable at any time.
     was_unreachable: bool,
-    /// Whether a message was sent without a token, because `is_started` was false.
-    has_omitted_token: bool,
+    /// Whether a message was sent or received while `is_started` was false.
+    has_early_messages: bool,
     /// The highest record number of this node's previous run that appears in a trace token from
     /// another node.
     known_by_others: u64,
@@ -68,7 +68,7 @@ impl Outbox {
             is_started: false,
             is_replaced: false,
             was_unreachable: false,
-            has_omitted_token: false,
+            has_early_messages: false,
             known_by_others: 0,
             waiting: VecDeque::new(),
             waiting_size_bytes: 0,
@@ -135,7 +135,7 @@ impl Buffer {
     /// Creates a trace token for a message. Returns `None` until the tracing server has reported
     /// this node's vector clock, while the buffer is full, and once another process has this name.
     pub fn token(&mut self, trace: u64) -> Option<Token> {
-        self.has_omitted_token |= !self.is_started;
+        self.has_early_messages |= !self.is_started;
         if !self.is_started || self.is_replaced {
             return None;
         }
@@ -153,6 +153,7 @@ impl Buffer {
         let own = token.clock.get(self.tracer.identity());
         if !self.is_started {
             self.known_by_others = self.known_by_others.max(own);
+            self.has_early_messages = true;
         } else if own > self.tracer.clock().get(self.tracer.identity()) {
             self.continue_after(own);
         }
@@ -203,7 +204,7 @@ impl Buffer {
         // The merged clocks have more entries, so recompute the size.
         self.waiting_size_bytes = self.waiting.iter().map(size_bytes).sum();
         self.tracer = Tracer::resume(identity, last);
-        if self.was_unreachable && self.has_omitted_token {
+        if self.was_unreachable && self.has_early_messages {
             self.mark_incomplete();
         }
     }
@@ -228,7 +229,7 @@ impl Buffer {
         self.record(0, &Action::TraceIncomplete {});
     }
 
-    /// Records that earlier messages had no tokens, even if the buffer is full.
+    /// Records that earlier messages may have no causal links, even if the buffer is full.
     fn mark_incomplete(&mut self) {
         let record = self.tracer.record(0, &Action::TraceIncomplete {});
         self.push(record);

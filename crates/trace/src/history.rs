@@ -5,7 +5,7 @@
 //! becomes the number of that host's records whose own count is at most `c`. This allows ordering a
 //! log that has gaps or starts in the middle. The module `verify` checks the clocks themselves.
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use crate::record::{Log, Record};
 
@@ -33,6 +33,7 @@ pub struct History<'a> {
     /// omitted.
     known: Vec<Vec<(Host, u64)>>,
     out_of_order: Option<u32>,
+    has_dropped_links: bool,
 }
 
 /// A cycle in the happens-before relation.
@@ -73,10 +74,50 @@ impl<'a> History<'a> {
             }
             places.push((host, own.len() as u64));
         }
-        let known = Vec::new();
-        let mut history = Self { log, hosts, numbers, places, by_host, lost, known, out_of_order };
+        let mut history = Self {
+            log,
+            hosts,
+            numbers,
+            places,
+            by_host,
+            lost,
+            known: Vec::new(),
+            out_of_order,
+            has_dropped_links: false,
+        };
         history.known = log.records.iter().map(|it| history.ranks(it)).collect();
         history
+    }
+
+    /// Like [`History::new`], but drops the links that form a cycle if restarts explain it.
+    ///
+    /// A process that restarts together with the tracing server can reuse record numbers. Another
+    /// node's link to a record of the old process then appears to name one of the new process. The
+    /// sign of this is a received token that no record has generated.
+    #[must_use]
+    pub fn across_restarts(log: &'a Log) -> Self {
+        let mut history = Self::new(log);
+        if history.out_of_order.is_some() || !has_token_of_unknown_origin(log) {
+            return history;
+        }
+        let (order, cycle) = history.sort();
+        history.has_dropped_links = cycle.is_some();
+        let mut taken = vec![0; history.hosts.len()];
+        for place in order {
+            let (own, rank) = history.place(place);
+            taken[usize::from(own)] = rank;
+            history.known[place as usize].retain_mut(|(host, known)| {
+                *known = taken[usize::from(*host)].min(*known);
+                *known > 0
+            });
+        }
+        history
+    }
+
+    /// Whether [`History::across_restarts`] has dropped any link.
+    #[must_use]
+    pub fn has_dropped_links(&self) -> bool {
+        self.has_dropped_links
     }
 
     fn ranks(&self, record: &Record) -> Vec<(Host, u64)> {
@@ -170,25 +211,44 @@ impl<'a> History<'a> {
     /// # Errors
     /// [`Cycle`] if no such order exists.
     pub fn causal_order(&self) -> Result<Vec<u32>, Cycle> {
+        let (order, cycle) = self.sort();
+        cycle.map_or(Ok(order), Err)
+    }
+
+    /// Sorts all records, and returns the first cycle. It breaks a cycle at its earliest record.
+    fn sort(&self) -> (Vec<u32>, Option<Cycle>) {
         let mut order = Order {
             history: self,
             taken: vec![0; self.hosts.len()],
             waiting: vec![BTreeMap::new(); self.hosts.len()],
+            blocked: BTreeSet::new(),
             ready: BinaryHeap::new(),
         };
         for own in &self.by_host {
             order.schedule(own[0]);
         }
         let mut sorted = Vec::with_capacity(self.places.len());
-        while let Some(std::cmp::Reverse(place)) = order.ready.pop() {
+        let mut cycle = None;
+        while sorted.len() < self.places.len() {
+            let ready = order.ready.pop().map(|std::cmp::Reverse(place)| place);
+            let place = ready.unwrap_or_else(|| order.unblock());
+            if ready.is_none() {
+                cycle = cycle.or(Some(Cycle { place }));
+            }
             sorted.push(place);
             order.take(place);
         }
-        match sorted.len() == self.places.len() {
-            true => Ok(sorted),
-            false => Err(Cycle { place: order.stuck() }),
-        }
+        (sorted, cycle)
     }
+}
+
+fn has_token_of_unknown_origin(log: &Log) -> bool {
+    let bodies = |tag: &'static str| {
+        let records = log.records.iter().filter(move |record| *record.tag == *tag);
+        records.map(|record| record.body.as_ref())
+    };
+    let generated: BTreeSet<&str> = bodies("GenerateTokenTrace").collect();
+    bodies("ReceiveTokenTrace").any(|token| !generated.contains(token))
 }
 
 /// The state of a topological sort. Each host's next record is either ready, or blocked on a
@@ -199,6 +259,8 @@ struct Order<'h, 'a> {
     taken: Vec<u64>,
     /// The blocked records, keyed by the host and rank of the predecessor that each waits for.
     waiting: Vec<BTreeMap<u64, Vec<u32>>>,
+    /// The records in `waiting` that have not been output.
+    blocked: BTreeSet<u32>,
     ready: BinaryHeap<std::cmp::Reverse<u32>>,
 }
 
@@ -214,6 +276,7 @@ impl Order<'_, '_> {
             None => self.ready.push(std::cmp::Reverse(place)),
             Some((host, rank)) => {
                 self.waiting[usize::from(*host)].entry(*rank).or_default().push(place);
+                self.blocked.insert(place);
             }
         }
     }
@@ -225,13 +288,14 @@ impl Order<'_, '_> {
             self.schedule(*next);
         }
         for waited in self.waiting[usize::from(host)].remove(&rank).unwrap_or_default() {
-            self.schedule(waited);
+            if self.blocked.remove(&waited) {
+                self.schedule(waited);
+            }
         }
     }
 
-    /// Returns a record that is still blocked.
-    fn stuck(&self) -> u32 {
-        let waiting = self.waiting.iter().flat_map(BTreeMap::values).flatten();
-        waiting.copied().min().expect("an unsorted record must be blocked")
+    /// Returns the earliest blocked record, which no longer waits.
+    fn unblock(&mut self) -> u32 {
+        self.blocked.pop_first().expect("an unsorted record must be blocked")
     }
 }

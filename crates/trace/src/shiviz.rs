@@ -54,7 +54,7 @@ pub fn write_log(log: &Log) -> String {
 /// [`WindowError`] if the clocks contain a cycle or cannot be ordered.
 pub fn windows(log: &Log, events_max: usize) -> Result<Vec<String>, WindowError> {
     assert!(events_max > 0, "the window size must be positive");
-    let history = History::new(log);
+    let history = History::across_restarts(log);
     let order = checked_order(&history)?;
     let hosts = host_names(&history)?;
     Ok(order.chunks(events_max).map(|window| write_window(&history, &hosts, window)).collect())

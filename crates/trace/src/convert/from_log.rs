@@ -24,7 +24,7 @@ use crate::{
 /// # Errors
 /// [`WindowError`] if the trace's clocks cannot be ordered.
 pub fn run_of_log(log: &Log, title: &str) -> Result<Run, WindowError> {
-    let history = History::new(log);
+    let history = History::across_restarts(log);
     let order = crate::shiviz::checked_order(&history)?;
     let mut run = Run::new(title, Clock::Logical);
     let nodes = add_nodes(&mut run, &history);

@@ -175,7 +175,7 @@ struct Facts<'a> {
 
 impl<'a> Facts<'a> {
     fn new(log: &'a Log) -> Result<Self, JudgeError> {
-        let history = History::new(log);
+        let history = History::across_restarts(log);
         let failed = |place: u32| JudgeError::Clocks { line: log.lines[place as usize] };
         if let Some(place) = history.out_of_order() {
             return Err(failed(place));
@@ -213,7 +213,7 @@ impl<'a> Facts<'a> {
             _ => None,
         });
         let has_older_entries = prev_indexes.min().is_some_and(|index| index > 0);
-        is_marked || starts_late || has_older_entries
+        is_marked || starts_late || has_older_entries || self.history.has_dropped_links()
     }
 
     fn log(&self) -> &'a Log {

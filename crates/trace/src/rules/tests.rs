@@ -675,6 +675,25 @@ fn unordered_clocks_are_rejected() {
     assert_eq!(judge(&log).unwrap_err(), JudgeError::Clocks { line });
 }
 
+/// Two servers restart with the tracing server, and each receives a token that knows the other's
+/// earlier process.
+#[test]
+fn cycle_from_reused_numbers_is_judged() {
+    let mut scenario = Scenario::new();
+    for (node, other) in [(0, "server2"), (1, "server1")] {
+        let clock = VectorClock::from_iter([(other.into(), 2)]);
+        scenario.receive(node, &Token { sender: other.into(), trace_id: 9, clock });
+    }
+    scenario.pass(0, 2);
+    let log = Log::from_records(scenario.records);
+    assert!(crate::verify::verify(&log)[0].to_string().contains("cycle"));
+    let verdicts = judge(&log).unwrap();
+    assert!(!verdicts.iter().any(|(_, verdict)| matches!(verdict, Verdict::Broken(_))));
+    assert_eq!(crate::convert::run_of_log(&log, "a trace").unwrap().check(), Ok(()));
+    let window = crate::shiviz::windows(&log, 100).unwrap().remove(0);
+    assert_eq!(crate::verify::verify(&Log::read(window.as_bytes()).unwrap()), []);
+}
+
 /// Any input is either rejected, or can be checked and rendered.
 #[test]
 fn damaged_traces_are_refused_or_judged() {

@@ -58,6 +58,7 @@ impl Nodes {
         }
         self.session_last += 1;
         let node = self.nodes.entry(identity.into()).or_default();
+        let is_first_session = node.session == 0;
         node.session = self.session_last;
         node.connection_count += 1;
         node.budget = PLACEHOLDER_BUDGET_BYTES;
@@ -67,7 +68,9 @@ impl Nodes {
         // a short gap. Any other gap means that the node had records that this server never saw.
         let known = self.known_numbers.get(identity).copied().unwrap_or_default().max(own);
         let is_short_gap = own != 0 && known - own <= PLACEHOLDERS_MAX;
-        let last = if known == 0 || is_short_gap { Some(known) } else { skip_numbers(known) };
+        // An earlier session may have issued tokens, even if none of its records arrived.
+        let is_new = known == 0 && is_first_session;
+        let last = if is_new || is_short_gap { Some(known) } else { skip_numbers(known) };
         clock.set(&identity.into(), last.unwrap_or(own));
         Ok((self.session_last, clock))
     }
@@ -196,10 +199,21 @@ mod tests {
         let foreign = Tracer::new("b").create_trace(2);
         nodes.append("a", session, vec![valid.clone(), foreign]).unwrap_err();
 
-        let (session, clock) = nodes.register("a").unwrap();
-        assert_eq!(clock.get("a"), 0);
+        let (session, _) = nodes.register("a").unwrap();
         let (batch, _) = nodes.append("a", session, vec![valid.clone()]).unwrap();
         assert_eq!(batch, [valid]);
+    }
+
+    #[test]
+    fn numbers_that_an_earlier_process_may_have_used_are_skipped() {
+        let mut nodes = Nodes::default();
+        let (session, clock) = nodes.register("a").unwrap();
+        assert!(clock.is_empty());
+        let (token, _) = Tracer::new("b").generate_token(1);
+        nodes.append("a", session, vec![Tracer::new("a").receive_token(&token)]).unwrap();
+        assert_eq!(Some(nodes.register("b").unwrap().1.get("b")), skip_numbers(1));
+        nodes.register("c").unwrap();
+        assert_eq!(Some(nodes.register("c").unwrap().1.get("c")), skip_numbers(0));
     }
 
     /// Missing records get placeholders only once their node has disconnected and cannot send them.

@@ -104,9 +104,16 @@ fn run(seed: u64) {
         match (prng.below(100), &mut server) {
             (0..2, Some(_)) => {
                 server.take().unwrap().end(prng.chance(1, 2), seed);
-                processes.iter_mut().for_each(|process| process.session = None);
+                for process in &mut processes {
+                    process.session = None;
+                    process.outbox.buffer().on_unreachable();
+                }
             }
-            (0..10, None) => server = Some(TracingServer::start(omits_tokens)),
+            (0..10, None) => {
+                server = Some(TracingServer::start(omits_tokens));
+                // A start takes longer than a message.
+                in_flight.clear();
+            }
             (10..14, server) => {
                 if let Some(server) = server.as_mut().filter(|_| process.session.is_some()) {
                     server.nodes.disconnect(process.name);
@@ -133,5 +140,5 @@ fn run(seed: u64) {
 
 #[test]
 fn files_stay_valid_across_kills_and_restarts() {
-    (0..60).for_each(run);
+    (0..100).for_each(run);
 }
