@@ -10,33 +10,28 @@ mod compare;
 mod exports;
 mod listing;
 mod render;
-#[cfg(test)]
-mod tests;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use cargo_metadata::MetadataCommand;
 
 use crate::run::{cargo, run};
 use compare::Listing;
-use exports::Workspace;
+use exports::{JSON_FLAGS, Workspace, rustdoc};
 
 /// The crates whose exports are promised.
-const PROMISED: [&str; 6] = [
+const PROMISED: [&str; 7] = [
     "kvraft_bootstrap",
     "kvraft_client",
     "kvraft_loadgen",
     "kvraft_migrate",
     "kvraft_server",
     "kvraft_sim",
+    "kvraft_test",
 ];
 
 const RELEASED: &str = "testdata/released/api/rust.txt";
-
-/// Hidden items are listed too, because programs can still use them.
-const JSON_FLAGS: &str = "-Z unstable-options --output-format json --document-hidden-items";
 
 /// Set while cargo runs this program in place of rustdoc.
 const WRAPPER_VARIABLE: &str = "KVRAFT_XTASK_IS_RUSTDOC";
@@ -114,10 +109,4 @@ pub(crate) fn act_as_rustdoc() -> Result<()> {
     let status =
         rustdoc().args(std::env::args_os().skip(1)).status().context("starting rustdoc")?;
     std::process::exit(status.code().unwrap_or(1))
-}
-
-fn rustdoc() -> Command {
-    let mut command = Command::new("rustdoc");
-    command.env("RUSTC_BOOTSTRAP", "1");
-    command
 }

@@ -2,11 +2,23 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 use rustdoc_types::{
     Crate, FORMAT_VERSION, GenericArg, GenericArgs, Id, Item, ItemEnum, ItemKind, Module, Type,
 };
+
+/// Hidden items are listed too, because programs can still use them.
+pub(super) const JSON_FLAGS: &str =
+    "-Z unstable-options --output-format json --document-hidden-items";
+
+/// A command for a rustdoc that accepts [`JSON_FLAGS`].
+pub(super) fn rustdoc() -> Command {
+    let mut command = Command::new("rustdoc");
+    command.env("RUSTC_BOOTSTRAP", "1");
+    command
+}
 
 /// An item, as the JSON file of one crate refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,12 +1,23 @@
 //! Runs rustdoc on versions of two small crates, of which `outer` re-exports from `inner`.
+//!
+//! rustdoc's JSON format changes with the compiler, so these tests need the one that CI uses.
+
+#[path = "../src/api/compare.rs"]
+mod compare;
+#[path = "../src/api/exports.rs"]
+mod exports;
+#[path = "../src/api/listing.rs"]
+mod listing;
+#[path = "../src/api/render.rs"]
+mod render;
 
 use std::fs;
 use std::process::Command;
 
-use super::compare::{Listing, breaks};
-use super::exports::Workspace;
-use super::{JSON_FLAGS, listing, rustdoc};
-use crate::run::output;
+use kvraft_harness::output;
+
+use self::compare::{Listing, breaks};
+use self::exports::{JSON_FLAGS, Workspace, rustdoc};
 
 const INNER: &str = "
     mod private {
@@ -39,25 +50,28 @@ fn list(edits: &[(&str, &str)], released: &Listing) -> Listing {
         let source = sources.iter_mut().find(|source| source.contains(old)).expect(old);
         *source = source.replacen(old, new, 1);
     }
-    let folder = tempfile::tempdir().unwrap();
+    let folder = tempfile::tempdir().expect("a temporary folder");
     let run = |mut command: Command, arguments: &str| {
         command.current_dir(&folder).args(["--edition=2024", "--crate-type=lib"]);
-        output(command.args(arguments.split(' '))).unwrap();
+        output(command.args(arguments.split(' '))).expect(arguments);
     };
-    fs::write(folder.path().join("inner.rs"), &sources[0]).unwrap();
-    fs::write(folder.path().join("outer.rs"), &sources[1]).unwrap();
+    fs::write(folder.path().join("inner.rs"), &sources[0]).expect("the folder is writable");
+    fs::write(folder.path().join("outer.rs"), &sources[1]).expect("the folder is writable");
     run(Command::new("rustc"), "inner.rs --emit=metadata");
     run(rustdoc(), &format!("inner.rs {JSON_FLAGS}"));
     run(rustdoc(), &format!("outer.rs --extern=inner=libinner.rmeta {JSON_FLAGS}"));
     let files = ["doc/inner.json", "doc/outer.json"].map(|file| folder.path().join(file));
-    listing::list(&Workspace::read(&files).unwrap(), &["outer"], released).unwrap()
+    let workspace = Workspace::read(&files).expect("the format is known");
+    listing::list(&workspace, &["outer"], released).expect("the exports are resolved")
 }
 
 /// The first line of each message that the edits cause.
 fn messages(edits: &[(&str, &str)]) -> Vec<String> {
-    let released = list(&[], &Listing::default()).to_string().parse().unwrap();
+    let text = list(&[], &Listing::default()).to_string();
+    let released: Listing = text.parse().expect("a listing can be read back");
+    assert!(released.fact_count() > 0);
     let breaks = breaks(&released, &list(edits, &released));
-    breaks.iter().map(|text| text.lines().next().unwrap().to_owned()).collect()
+    breaks.iter().map(|text| text.lines().next().unwrap_or_default().to_owned()).collect()
 }
 
 #[test]
