@@ -56,7 +56,7 @@ start() {
       --listen-client 127.0.0.1:263${n}0 --listen-peer 127.0.0.1:263${n}1 --flight-recorder off \
       --log-level error --set bcrypt-cost=4 --set limits.disk-reserve=1MiB \
       --set limits.journal-segment-size=128KiB --set limits.retained-entries=10 \
-      --set member-directory=true "$@" &
+      --set member-directory=true --set audit-log=audit/m$n.log "$@" &
     pids+=($!)
   done
   k get x
@@ -150,6 +150,7 @@ The servers adopted their ids and first keys from etcd. Their journals end with 
 The users are \`root:secret\`, and \`app:app\` and \`late:late\`, who may read and write \`app/\`.
 That prefix has a quota of 1 MiB. History before revision $compacted is compacted.
 The folder \`bucket\` holds the objects of a continuous backup in S3, with numbered manifests.
+The folder \`audit\` holds the servers' audit logs. The servers' files are bound to their member.
 A digest is the SHA-256 of Python's \`json.dumps(kvs, sort_keys=True)\` over etcdctl's JSON.
 
 | what | expected |
@@ -160,6 +161,7 @@ A digest is the SHA-256 of Python's \`json.dumps(kvs, sort_keys=True)\` over etc
 | cluster id and member ids | $(etcdctl member list -w json |
   field 'it["header"]["cluster_id"], sorted(member["ID"] for member in it["members"])') |
 | leases of \`app/leased\` and \`app/late\` | $lease $late_lease |
+| revision at which \`root\` put \`app/late\` | $(etcdctl get app/late -w json | field 'it["kvs"][0]["mod_revision"]') |
 | bytes used of the quota | $(curl -s 127.0.0.1:26310/metrics | awk '/^kvraft_prefix_used_bytes/ { print $2 }') |
 END
 kill -9 "${pids[@]}"

@@ -14,13 +14,14 @@ use crate::load::{Load, Writer, check};
 use crate::run::{Step, cargo, json_output, run, target_folder, wait_for};
 
 /// The released commits, oldest first. Every later build must support their data and peer protocol.
-const RELEASES: [&str; 6] = [
+const RELEASES: [&str; 7] = [
     "47c66c8ac7ee635c849ddb8995730cd08fdc1ef9",
     "3c798cb88fd5d3f26d1ccfbcecd8726d7d89094b",
     "9baac237ae77915797048f4e5c3092a4b60f3828",
     "db1d8c0e73f9b35a1553140c6d6bc37283607964",
     CHART_RELEASE,
     "237fd985a497384c53b8603fb24498f8f2843e11",
+    "1eba31442df628415d5d04b85f4215344ead9800",
 ];
 
 /// The commit of `tests/conformance/runbooks/testdata/released-chart.tgz`.

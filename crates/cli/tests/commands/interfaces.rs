@@ -1,5 +1,5 @@
-//! Checks that the released settings, etcd flags, routes, metrics, JSON keys and chart values still
-//! exist.
+//! Checks that the released settings, etcd flags, routes, metrics, JSON keys, audit fields and
+//! chart values still exist.
 //!
 //! `KVRAFT_PROGRAM` selects another build, so that a release's facts can be recorded from it.
 
@@ -23,6 +23,22 @@ use crate::{
 /// JSON objects whose keys depend on the run.
 const MAPS: [&str; 6] =
     [".broken", ".errors", ".faults", ".acknowledged_writes", ".crashes", ".leaders"];
+
+/// The audit log's fields whose values are promised too.
+const AUDIT_VALUES: [&str; 12] = [
+    ".event.action",
+    ".event.outcome",
+    ".event.type[]",
+    ".user.name",
+    ".user.target.name",
+    ".kvraft.auth",
+    ".kvraft.keys[].op",
+    ".kvraft.keys[].changed",
+    ".kvraft.alarm",
+    ".kvraft.alarm_action",
+    ".kvraft.permission",
+    ".kvraft.quota",
+];
 
 fn program() -> OsString {
     std::env::var_os("KVRAFT_PROGRAM").unwrap_or_else(|| KVRAFT.into())
@@ -134,7 +150,10 @@ fn settled(released: &Facts, mut observe: impl FnMut() -> Facts) -> Facts {
 
 /// Starts a cluster, and waits until each server serves reads.
 fn cluster(name: &str, count: usize) -> Vec<Node> {
-    let mut nodes = nodes(name, count);
+    start(nodes(name, count))
+}
+
+fn start(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes.iter_mut().for_each(|node| node.program = Program::Kvraft(program().into()));
     let settings = ["metrics=extensive", "log-format=json", "bcrypt-cost=4"];
     found(&mut nodes, &settings.map(|setting| ["--set", setting]).concat());
@@ -180,6 +199,68 @@ fn released_json_of_client_commands_keeps_its_keys() {
             }),
             _ => json_facts(&mut command),
         }
+    });
+}
+
+/// Adds the path of each field of an audit line, with its promised value or else its type.
+fn add_audit_fields(path: &str, value: &Value, facts: &mut Facts) {
+    match value {
+        Value::Array(items) => {
+            items.iter().for_each(|item| add_audit_fields(&format!("{path}[]"), item, facts));
+        }
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                add_audit_fields(&format!("{path}.{key}"), field, facts);
+            }
+        }
+        _ if AUDIT_VALUES.contains(&path) => drop(facts.insert(format!("{path} = {value}"))),
+        _ => add_keys(path, value, facts),
+    }
+}
+
+/// Returns the lines of the audit log so far, and empties it. The server writes lines in order, so
+/// they are complete once the line of a later request appears.
+fn take_audit_lines(node: &Node, path: &Path) -> String {
+    // In base64, the key is `read/end`.
+    request(node, r#"POST /v3/kv/range {"key":"cmVhZC9lbmQ="}"#);
+    let text = node.wait_for_text("read/end\"}]}}\n", || fs::read_to_string(path).unwrap());
+    fs::write(path, "").unwrap();
+    text.lines().filter(|line| !line.contains("read/end")).collect()
+}
+
+#[test]
+fn released_audit_log_keeps_its_fields() {
+    let spare = nodes("interfaces-audit-spare", 1).remove(0);
+    let mut nodes = nodes("interfaces-audit", 1);
+    let root = nodes[0].data.parent().unwrap().to_owned();
+    let path = root.join("audit.log");
+    nodes[0].flags.push(format!("--set=audit-log={}", path.display()));
+    nodes[0].flags.push("--set=audit-log-reads=read/".to_owned());
+    let mut node = start(nodes).remove(0);
+    let long = "a".repeat(2000);
+    let deletion = format!(r#"{{"request_delete_range":{{"key":"{long}","range_end":"{long}"}}}}"#);
+    let deletions = vec![deletion; 30].join(",");
+    assert_kept("audit.txt", |probe, _| {
+        let probe = probe.replace("PEER", &spare.peer).replace("CLIENT", &spare.client);
+        let probe = probe.replace("LONG_DELETIONS", &deletions);
+        match probe.split(' ').next().unwrap() {
+            "start" => {}
+            "stop" => node.take_process().unwrap().stop("TERM", TEST_TIME_MAX).unwrap(),
+            "POST" => drop(request(&node, &probe)),
+            _ => {
+                let mut command = kvraft(&root, &format!("{probe} --command-timeout 60s"));
+                command.env("KVRAFT_ENDPOINTS", &node.client).output().unwrap();
+            }
+        }
+        let lines = match &*probe {
+            "stop" => fs::read_to_string(&path).unwrap(),
+            _ => take_audit_lines(&node, &path),
+        };
+        let mut facts = Facts::new();
+        for line in serde_json::Deserializer::from_str(&lines).into_iter() {
+            add_audit_fields("", &line.unwrap(), &mut facts);
+        }
+        facts
     });
 }
 

@@ -17,12 +17,13 @@ use kvraft_client::{
     proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
 };
 use kvraft_launcher::Guard;
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpSocket;
 
 use self::objects::serve_objects;
 use crate::{
-    nodes::{KVRAFT, Node, first_members, nodes, run, spawn, success, text},
+    nodes::{KVRAFT, Node, TEST_TIME_MAX, first_members, nodes, run, spawn, stderr, success, text},
     reference::fetch_metrics,
 };
 
@@ -53,12 +54,16 @@ struct Release {
     is_adopted: bool,
     /// Whether the folder `bucket` holds the objects of a continuous backup in S3.
     has_bucket: bool,
+    /// Whether the servers' files are bound to their member.
+    is_bound: bool,
+    /// The revision at which `root` put `app/late`, if the folder `audit` holds the audit logs.
+    audited_revision: Option<i64>,
     /// The peer ports stored in the data directories. Servers started on those directories still
     /// dial these ports, so the test binds them to keep other programs from listening there.
     stored_peer_ports: [u16; 3],
 }
 
-const RELEASES: [Release; 5] = [
+const RELEASES: [Release; 6] = [
     Release {
         commit: "3c798cb8",
         folder: "released-2",
@@ -79,6 +84,8 @@ const RELEASES: [Release; 5] = [
         has_segments_and_index: false,
         is_adopted: false,
         has_bucket: false,
+        is_bound: false,
+        audited_revision: None,
         stored_peer_ports: [26_111, 26_121, 26_131],
     },
     Release {
@@ -101,6 +108,8 @@ const RELEASES: [Release; 5] = [
         has_segments_and_index: true,
         is_adopted: false,
         has_bucket: false,
+        is_bound: false,
+        audited_revision: None,
         stored_peer_ports: [26_311, 26_321, 26_331],
     },
     Release {
@@ -123,6 +132,8 @@ const RELEASES: [Release; 5] = [
         has_segments_and_index: true,
         is_adopted: true,
         has_bucket: false,
+        is_bound: false,
+        audited_revision: None,
         stored_peer_ports: [26_311, 26_321, 26_331],
     },
     Release {
@@ -145,6 +156,8 @@ const RELEASES: [Release; 5] = [
         has_segments_and_index: true,
         is_adopted: true,
         has_bucket: true,
+        is_bound: false,
+        audited_revision: None,
         stored_peer_ports: [26_311, 26_321, 26_331],
     },
     Release {
@@ -167,6 +180,32 @@ const RELEASES: [Release; 5] = [
         has_segments_and_index: true,
         is_adopted: true,
         has_bucket: true,
+        is_bound: false,
+        audited_revision: None,
+        stored_peer_ports: [26_311, 26_321, 26_331],
+    },
+    Release {
+        commit: "1eba3144",
+        folder: "1eba3144",
+        newest: (370, "77be766811848517f5cb18051ad0c18bfd0ab425c67bcbf6c93683bebec7b1b6"),
+        key_count: 55,
+        earlier: (368, "43116ceb6b60b38c08209590016b57fc0a9b4f23e931ea306ade106589af6e95"),
+        oldest_revision: 311,
+        hash_kv: 656_319_660,
+        cluster_id: 9_123_934_634_526_737_397,
+        member_ids: [
+            1_542_348_930_948_302_458,
+            7_167_318_510_191_711_407,
+            12_622_557_642_458_510_956,
+        ],
+        leases: &[(0x366c_a2d9_cd6b_d630, "app/leased"), (0x74be_9e7e_3aa7_55d1, "app/late")],
+        users: &["app", "late"],
+        quotas: &[("app/", 1 << 20, 70_895)],
+        has_segments_and_index: true,
+        is_adopted: true,
+        has_bucket: true,
+        is_bound: true,
+        audited_revision: Some(369),
         stored_peer_ports: [26_311, 26_321, 26_331],
     },
 ];
@@ -254,6 +293,51 @@ async fn bucket_restores_completely_and_to_an_earlier_revision() {
         let expected = ready_client(&nodes[0]).range(all_keys(revision)).await.unwrap().kvs;
         let range = ready_client(&nodes[1]).range(all_keys(0)).await.unwrap();
         assert_eq!((range.header.unwrap().revision, range.kvs), (revision, expected));
+    }
+}
+
+#[test]
+fn bound_file_of_another_member_is_refused() {
+    for release in RELEASES.iter().filter(|release| release.is_bound) {
+        let mut nodes = nodes(&format!("released-binding-{}", release.commit), 1);
+        let node = &mut nodes[0];
+        let released = unpack(release, node);
+        node.name = "m1".to_owned();
+        node.data = released.join("m1");
+        for file in ["table", "peers"] {
+            let own = released.join("m1/member").join(file);
+            let contents = fs::read(&own).unwrap();
+            fs::copy(released.join("m2/member").join(file), &own).unwrap();
+            node.start(&[]);
+            let status = node.take_process().unwrap().wait_for_end(TEST_TIME_MAX).unwrap();
+            assert!(!status.success());
+            assert!(node.log().contains(&format!("{file}: belongs to")), "{}", node.log());
+            fs::write(&own, contents).unwrap();
+        }
+    }
+}
+
+#[test]
+fn audit_logs_are_searched_and_continued() {
+    for release in &RELEASES {
+        let Some(revision) = release.audited_revision else { continue };
+        let mut nodes = nodes(&format!("released-audit-{}", release.commit), 1);
+        let node = &mut nodes[0];
+        let folder = unpack(release, node).join("audit");
+        let logs = ["m1.log", "m2.log", "m3.log"].map(|name| folder.join(name));
+        node.start(&[&format!("--set=audit-log={}", text(&logs[0]))]);
+        node.put("app/late", "newer");
+        node.take_process().unwrap().stop("TERM", TEST_TIME_MAX).unwrap();
+
+        let mut who = vec!["who", "app/late", "-w", "json", "--from"];
+        who.extend(logs.iter().map(|path| text(path)));
+        let output = run(&who);
+        assert!(!stderr(&output).contains("another format"), "{}", stderr(&output));
+        let changes: Vec<Value> = serde_json::from_str(&success(&output)).unwrap();
+        assert_eq!(changes[0]["revision"], revision);
+        assert_eq!(changes[0]["user"], "root");
+        // The new cluster's revisions are lower.
+        assert_eq!(changes[1]["revision"], 2);
     }
 }
 
