@@ -47,6 +47,8 @@ const STALL_SECONDS_MAX: u32 = 60;
 /// The stack size of a main thread on Linux.
 const MAIN_STACK_SIZE_BYTES: usize = 8 << 20;
 
+const UNSUPPORTED: &str = "this system cannot set the CPU affinity and a seccomp filter";
+
 // These are the standard library's locks, because `parking_lot` keeps state per thread, which the
 // simulated caller may be using.
 static KERNEL: OnceLock<Mutex<Kernel>> = OnceLock::new();
@@ -181,6 +183,13 @@ fn start_main(main: impl FnOnce() -> i32 + Send + 'static) -> io::Result<()> {
     builder.spawn(|| exit(Exit::Code(main()))).map(drop)
 }
 
+/// Checks that this system accepts the restrictions of [`run`]. qemu-user has no seccomp filters.
+pub(crate) fn check_support() -> Result<()> {
+    // The restrictions cannot be lifted, but they apply only to the thread that requests them.
+    let probe = thread::Builder::new().spawn(interpose::restrict_process)?;
+    probe.join().expect("the probe does not panic").context(UNSUPPORTED)
+}
+
 /// Runs `main` as the first simulated process, until it ends. `name` distinguishes this run from
 /// the others on the machine. A real process can call this only once.
 pub(crate) fn run(
@@ -189,7 +198,7 @@ pub(crate) fn run(
     trace: File,
     main: impl FnOnce() -> i32 + Send + 'static,
 ) -> Result<Exit> {
-    interpose::restrict_process().context("cannot set the CPU affinity and the seccomp filter")?;
+    interpose::restrict_process().context(UNSUPPORTED)?;
     let prng = Prng::new(seed);
     let mut processes = Processes::new(prng.fork("processes"), trace, name);
     // The standard library's handle is in use while its caller prints.

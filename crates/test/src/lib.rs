@@ -36,7 +36,7 @@ cfg_if::cfg_if! {
 
         pub use cluster::{Cluster, ProgramResult};
         pub use search::Failure;
-        pub use simulation::Simulation;
+        pub use simulation::{Simulation, is_supported};
     } else {
         // Only a use fails to compile. `compile_error!` would fail the whole workspace.
         /// Not available on this system.
@@ -46,5 +46,10 @@ cfg_if::cfg_if! {
         pub struct Cluster;
         /// The result of a program or check.
         pub type ProgramResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+        /// Whether this system can run a simulation.
+        #[must_use]
+        pub fn is_supported() -> bool {
+            false
+        }
     }
 }

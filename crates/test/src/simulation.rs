@@ -10,6 +10,7 @@ use tokio::runtime::Builder;
 
 use crate::{
     cluster::{Cluster, ProgramResult},
+    kernel,
     run::{RUN_VARIABLE, child},
     search::{Failure, Search},
     settings::{Program, Repetition, Settings, Test, Workload},
@@ -17,6 +18,13 @@ use crate::{
 
 thread_local! {
     static HAS_SIMULATED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this system can run a [`Simulation`]. An emulator such as qemu-user cannot.
+#[must_use]
+pub fn is_supported() -> bool {
+    // The process of a run must start no thread before its simulation.
+    env::var_os(RUN_VARIABLE).is_some() || kernel::check_support().is_ok()
 }
 
 /// A test of a program against a cluster, under the faults of many seeds.
@@ -271,6 +279,7 @@ impl Simulation {
 fn find_failure(mut settings: Settings) -> Result<Option<Failure>> {
     // A run's process would reach only the first simulation.
     ensure!(!HAS_SIMULATED.replace(true), "a test can run only one simulation; split this test");
+    kernel::check_support()?;
     settings.read_environment()?;
     Search { test: Test::current()?, settings }.find_failure()
 }

@@ -16,7 +16,10 @@ use super::{
 #[apply(simulated_test)]
 async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
     let directory = tempfile::tempdir().unwrap();
-    let server = run_with(&single_config(directory.path()), &[("memory-limit", "64MiB")]).await;
+    let mut config = single_config(directory.path());
+    // Under emulation, the deletion takes longer than the default.
+    config.request_timeout = Some(kvraft_wait::TEST_TIME_MAX);
+    let server = run_with(&config, &[("memory-limit", "64MiB")]).await;
     let kv = KvClient::new(connect(&server));
     let put_hundred = async |hundred: usize| {
         let keys = (0..100).map(|at| format!("{:05}{}", 100 * hundred + at, "k".repeat(995)));

@@ -403,7 +403,12 @@ async fn removed_server_exits_after_restart() {
     fleet.halt(gone).await;
     let leader = fleet.leader().await;
     let remove = MemberRemoveRequest { id: gone };
-    until(async || fleet.cluster(leader).member_remove(remove).await.is_ok()).await;
+    until(async || match fleet.cluster(leader).member_remove(remove).await {
+        Ok(_) => true,
+        // In real time, an earlier attempt can take effect after its timeout.
+        Err(status) => status.message() == "etcdserver: member not found",
+    })
+    .await;
     for _ in 0..2 {
         fleet.run(gone).await;
         fleet.until_removed(gone).await;

@@ -1,7 +1,8 @@
 //! Runs a test in virtual time, where its sleeps take no time and its timeouts are exact.
 
 /// Like `bounded_test`, in virtual time. `KVRAFT_TEST_SEEDS=0..100` tries more schedules. On a
-/// system that `kvraft-test` does not support, the test runs in real time.
+/// system that `kvraft-test` does not support, such as musl or qemu-user, the test runs in real
+/// time.
 macro_rules! simulated_test {
     ($(#[$attribute:meta])* async fn $name:ident() { $($body:tt)* }) => {
         std::cfg_select! {
@@ -15,6 +16,9 @@ macro_rules! simulated_test {
                 #[test]
                 fn $name() {
                     async fn test() { $($body)* }
+                    if !kvraft_test::is_supported() {
+                        return kvraft_wait::run_bounded(Box::pin(test()));
+                    }
                     kvraft_test::Simulation::new()
                         .seeds(0..1)
                         .repeat_only_failed_seeds()

@@ -6,6 +6,14 @@
 //! Safety: each function has the contract of its manual page. It accesses only the memory that
 //! libc's function would access, and uses a descriptor only during the call.
 
+#![allow(
+    unknown_lints,
+    invalid_runtime_symbol_definitions,
+    suspicious_runtime_symbol_definitions,
+    reason = "newer compilers compare a growing list of these functions with libc's declarations, \
+              which the variadic ones cannot match"
+)]
+
 use std::{
     ffi::{CStr, c_char, c_int, c_long, c_uint, c_void},
     fs::File,
@@ -41,7 +49,7 @@ macro_rules! replace {
         $(
             #[unsafe(no_mangle)]
             unsafe extern "C" fn $name($($argument: $kind),*) -> $result {
-                let simulate = || -> Option<$result> { $body };
+                let simulate = || -> Option<_> { $body };
                 if is_simulated() && let Some(result) = simulate() {
                     return result;
                 }
@@ -138,7 +146,7 @@ replace! {
         enter(|_, thread| PROCESS_ID_MIN + thread.pid.cast_signed())
     }
 
-    fn exit(code: c_int) -> () {
+    fn exit(code: c_int) -> ! {
         super::exit(Exit::Code(code))
     }
 
@@ -251,11 +259,11 @@ replace! {
         None
     }
 
-    fn write(fd: c_int, buffer: *const u8, size: usize) -> isize {
+    fn write(fd: c_int, buffer: *const c_void, size: usize) -> isize {
         if !matches!(fd, libc::STDOUT_FILENO | libc::STDERR_FILENO) || size == 0 {
             return None;
         }
-        let bytes = unsafe { slice::from_raw_parts(buffer, size) };
+        let bytes = unsafe { slice::from_raw_parts(buffer.cast(), size) };
         enter(|kernel, thread| kernel.processes.print(kernel.scheduler.now(), thread.pid, bytes));
         Some(size.cast_signed())
     }
@@ -381,8 +389,7 @@ fn fail<T: From<i8>>(errno: c_int) -> T {
 /// Ends the real process. `std::process::exit` would hang if a simulated process has called it.
 pub(crate) fn exit_real_process(code: i32) -> ! {
     // SAFETY: no other thread calls libc's `exit`, because those of the run reach its replacement.
-    unsafe { real::exit(code) };
-    unreachable!("the process has ended")
+    unsafe { real::exit(code) }
 }
 
 /// Selects the descriptors that are readable now.

@@ -16,6 +16,20 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::{connect, without_faults};
 
+/// If the probe failed on a working system, the server's tests would silently use real time.
+#[test]
+fn support_is_detected_without_restricting_the_caller() {
+    let restrictions = || {
+        let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
+        let names = ["Cpus_allowed", "NoNewPrivs", "Seccomp"];
+        let lines = status.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+        lines.collect::<String>()
+    };
+    let before = restrictions();
+    assert!(kvraft_test::is_supported());
+    assert_eq!(restrictions(), before);
+}
+
 #[test]
 fn sleeps_and_timeouts_take_exact_virtual_time() {
     without_faults().run_without_cluster(async || {

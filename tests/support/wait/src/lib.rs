@@ -4,6 +4,7 @@
 
 use std::{
     panic::Location,
+    pin::Pin,
     time::{Duration, Instant},
 };
 
@@ -24,6 +25,17 @@ macro_rules! bounded_test {
             tokio::time::timeout($crate::TEST_TIME_MAX, test).await.expect("the test timed out");
         }
     };
+}
+
+/// Runs `test` as [`bounded_test`] does, for a test that selects its runtime when it starts.
+///
+/// # Panics
+/// After [`TEST_TIME_MAX`].
+pub fn run_bounded(test: Pin<Box<dyn Future<Output = ()>>>) {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(2).enable_all().build().expect("the runtime starts");
+    let bounded = async { tokio::time::timeout(TEST_TIME_MAX, test).await };
+    runtime.block_on(bounded).expect("the test timed out");
 }
 
 /// Polls `attempt` until it returns a value.
