@@ -64,3 +64,29 @@ jobs:
           path: |
             target/tmp/**/*.log*
             target/conformance/*.log
+
+  # New users have the latest compiler. Its new warnings are not errors here.
+  latest-stable:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      RUSTUP_TOOLCHAIN: stable
+      CARGO_INCREMENTAL: "0"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: |
+          rustup toolchain install stable --profile minimal --no-self-update
+          sudo apt-get update -q
+          sudo apt-get install -q -y --no-install-recommends libssl-dev openssl pkg-config qemu-user
+      - run: cargo test --workspace --locked
+      - name: test the replaced functions of libc
+        run: cargo test --workspace --locked --test simulated kernel
+      - name: run a simulated test in real time, where the kernel is not supported
+        shell: bash
+        run: |
+          cargo test --workspace --locked --test servers stopping_leader_transfers_leadership |
+            tee /dev/stderr | grep 'ok. 1 passed'
+        env:
+          CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER: qemu-x86_64
