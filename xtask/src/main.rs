@@ -4,6 +4,7 @@ mod api;
 mod bench;
 mod break_raft;
 mod browser_tests;
+mod budget;
 mod bugs;
 mod certificate;
 mod chaos;
@@ -66,6 +67,8 @@ enum Job {
     },
     /// Run rustdoc's lints, and check that the Rust API keeps everything that was released
     Api(api::ApiOptions),
+    /// Check the number of compiled packages, and the development program's code size
+    Budget,
     /// Repeat the tests that run real servers, to find intermittent failures
     Repeat(repeat::RepeatOptions),
     /// Test the viewer in Chromium
@@ -217,6 +220,7 @@ fn main() -> Result<()> {
         Job::Test => suites::test(&root),
         Job::Nightly { seed } => nightly::nightly(&root, seed.map(u64::from)),
         Job::Api(options) => api::api(&root, &options),
+        Job::Budget => budget::check_budget(&root),
         Job::Repeat(options) => repeat::repeat(&root, &options),
         Job::BrowserTests { binary, arguments } => {
             let binary = binary.map_or_else(|| run::build_debug(&root), Ok)?;

@@ -66,7 +66,7 @@ fn installation(program: &str) -> String {
         "minio" => conda("minio-server"),
         "mkfs.ext4" => debian("e2fsprogs"),
         "mvn" => debian("maven"),
-        "objdump" | "strip" => debian("binutils"),
+        "objdump" | "size" | "strip" => debian("binutils"),
         "prlimit" | "unshare" => debian("util-linux"),
         "promtool" => debian("promtool (in Debian 12: prometheus)"),
         "psql" => debian("postgresql-client"),
