@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::api::{ApiOptions, api};
 use crate::browser_tests::{self, browser_tests};
+use crate::budget::check_budget;
 use crate::chaos::chaos;
 use crate::chart::check_chart;
 use crate::conformance::{self, ConformanceOptions, Go, conformance};
@@ -20,7 +21,7 @@ use crate::processes::Guard;
 use crate::run::{Step, build_debug, cargo, run, run_steps};
 use crate::scripts::lint_scripts;
 use crate::seed_demo::seed_demo;
-use crate::suites::{all_suites, default_suites, long_suites, simulator_unit_tests};
+use crate::suites::{all_suites, default_suites, long_suites, long_unit_tests};
 use crate::tools::need;
 
 /// The README's commands for new users.
@@ -30,7 +31,7 @@ const README_TEST: &str = "cargo test --workspace";
 /// Runs every check. Tests with real servers mostly wait, so [`background_checks`] run
 /// concurrently.
 pub(crate) fn ci(root: &Path) -> Result<()> {
-    let linters: &[&str] = &["actionlint", "git", "helm", "shellcheck"];
+    let linters: &[&str] = &["actionlint", "git", "helm", "shellcheck", "size"];
     need(&[linters, browser_tests::TOOLS, conformance::QUICK_TOOLS, packages::TOOLS].concat())?;
     run_steps(vec![
         Step::new("the README's commands", || readme(root)),
@@ -38,6 +39,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("format", || run(cargo(root).args(["fmt", "--all", "--check"]))),
         Step::new("workflows and shell scripts", || lint_scripts(root)),
         Step::new("the Helm chart", || check_chart(root)),
+        Step::new("the size of the build", || check_budget(root)),
     ])?;
     // Build now: later, cargo would block on the background build's lock.
     for mut suites in all_suites(root)? {
@@ -54,7 +56,7 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("browser tests", || browser_tests(root, &kvraft, &["--grep-invert", "@nightly"])),
         // These come last, because they may wait for the background build's lock.
         Step::new(README_TEST, || run(&mut default_suites(root))),
-        Step::new("unit tests of the simulator", || run(&mut simulator_unit_tests(root))),
+        Step::new("long unit tests", || run(&mut long_unit_tests(root))),
         conformance::first_program::step(root, &kvraft),
     ]);
     // Wait even if a foreground step failed. Killing the background process would orphan its builds

@@ -17,7 +17,7 @@ pub(crate) fn test(root: &Path) -> Result<()> {
 
 /// Returns the commands that together run every suite except `bucket`, each once.
 pub(crate) fn all_suites(root: &Path) -> Result<[Command; 3]> {
-    Ok([default_suites(root), long_suites(root)?, simulator_unit_tests(root)])
+    Ok([default_suites(root), long_suites(root)?, long_unit_tests(root)])
 }
 
 /// Returns the README's test command.
@@ -45,10 +45,12 @@ pub(crate) fn bucket_suite(root: &Path, store: &str) -> Command {
     command
 }
 
-/// These are not run by default, because they compile the simulator a second time.
-pub(crate) fn simulator_unit_tests(root: &Path) -> Command {
+/// Returns the command for the unit tests that are not run by default, because they compile a large
+/// crate a second time.
+pub(crate) fn long_unit_tests(root: &Path) -> Command {
     let mut command = cargo(root);
-    command.args(["test", "--package=kvraft-sim", "--lib", "--locked"]);
+    command.args(["test", "--lib", "--locked"]);
+    command.args(["--package=kvraft-kv", "--package=kvraft-server", "--package=kvraft-sim"]);
     command
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the state machine: scripted scenarios, a reference model, and corrupt input.
+//! Tests of the state machine: scripts, a reference model, and corrupt input.
 
 mod alarms;
 mod applying;
@@ -16,7 +16,6 @@ mod quotas;
 mod random;
 mod record_hash;
 mod salvage;
-mod scenarios;
 mod script;
 mod sessions;
 mod slices;

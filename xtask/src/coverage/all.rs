@@ -18,7 +18,7 @@ use crate::mistakes::{MistakeOptions, mistakes};
 use crate::packages::{self, packages};
 use crate::run::{Step, cargo, line, output, run, run_all_steps, target_folder};
 use crate::seed_demo::seed_demo;
-use crate::suites::{bucket_suite, default_suites, long_suites, simulator_unit_tests};
+use crate::suites::{bucket_suite, default_suites, long_suites, long_unit_tests};
 use crate::tools::need;
 
 pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<()> {
@@ -85,7 +85,7 @@ fn suites(root: &Path) -> Result<[Command; 4]> {
     long.arg("--exclude=xtask");
     let mut bucket = bucket_suite(root, "minio");
     bucket.arg("--exclude=xtask");
-    Ok([default, long, bucket, simulator_unit_tests(root)])
+    Ok([default, long, bucket, long_unit_tests(root)])
 }
 
 fn instrument<'a>(cargo: &'a mut Command, root: &Path, name_source: &Path) -> &'a mut Command {

@@ -23,7 +23,7 @@ use super::harness::{Machine, compact, session};
 use crate::{
     Answer, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest,
     PutResponse, Query, RangeRequest, RangeResponse, Request, RequestError, RequestOp, Response,
-    ResponseOp, SortOrder, SortTarget, Stats, TxnRequest, TxnResponse,
+    ResponseOp, SortOrder, Stats, TxnRequest, TxnResponse,
 };
 
 /// Runs a script on a fresh store. Each request is followed by its expected response, indented.
@@ -275,7 +275,7 @@ impl<'a> Words<'a> {
             match name {
                 "limit" => range.limit = value,
                 "rev" => range.revision = Revision(value),
-                "sort" => range.sort_target = SortTarget::ALL[usize::try_from(value).unwrap()],
+                "sort" => range.sort_target = i32::try_from(value).unwrap().try_into().unwrap(),
                 "asc" => range.sort_order = SortOrder::Ascend,
                 "desc" => range.sort_order = SortOrder::Descend,
                 "keys" => range.keys_only = true,

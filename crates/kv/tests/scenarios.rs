@@ -1,8 +1,18 @@
-//! etcd's semantics, with one edge case per test. `model` covers the common cases.
+//! etcd's semantics, with one edge case per test. The unit test `model` covers the common cases.
+
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
+
+#[expect(dead_code, reason = "the unit tests use the other helpers")]
+#[path = "../src/tests/harness.rs"]
+mod harness;
+#[path = "../src/tests/script.rs"]
+mod script;
 
 use expect_test::expect;
+// The two modules import these names from the crate's root.
+use kvraft_kv::*;
 
-use super::script::check;
+use self::script::check;
 
 /// A put checks the lease before the key. Inside a transaction, it does so from version 6 on.
 #[test]
