@@ -1,17 +1,17 @@
 //! The coordinator's state machine.
 //!
-//! The coordinator never chooses the leader. It relays the servers' reports, preferring the highest
-//! term.
+//! The coordinator suggests a candidate, but never appoints a leader. It learns the leader from the
+//! servers' reports, preferring the highest term.
 
+mod election;
 mod health;
+mod waiting;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::Instant;
 
+use self::{election::Round, waiting::Wait};
 use crate::message::{
     Hello, LeaderInfo, MemberEntry, Membership, Report, ToClient, ToCoordinator, ToServer,
 };
@@ -67,6 +67,8 @@ pub enum Event {
     ServerJoining(u64),
     /// A server has sent its first report since it connected.
     ServerJoined(u64),
+    /// The cluster lacks this to serve clients, as in "servers 4 and 5".
+    Waiting(String),
     /// The expected number of servers has joined. Emitted once.
     AllServersJoined,
     /// A server is considered dead.
@@ -77,8 +79,10 @@ pub enum Event {
     ClusterView(Vec<u64>),
     /// The leader has changed.
     NewLeader(u64),
-    /// A server was asked for the position of its last log entry, because the leader is dead.
+    /// A server was asked for the position of its last log entry, because no live leader is known.
     LogStateAsked(u64),
+    /// No server has a leader, and this one was sent a hint to start an election.
+    Nominated(u64),
     /// The leader is dead, and `server` was sent a hint to start an election.
     Hinted {
         /// The suggested candidate.
@@ -119,25 +123,25 @@ pub struct Coordinator {
     servers: BTreeMap<u64, Server>,
     /// The cluster, once a server with data has identified it or this coordinator has formed it.
     cluster: Option<Cluster>,
-    clients: BTreeMap<LinkId, String>,
+    /// The server of each open connection that has joined. A server can have several, because the
+    /// connections that it abandoned during a partition may arrive after its current one.
+    server_links: BTreeMap<LinkId, u64>,
+    clients: BTreeMap<LinkId, Client>,
     /// The term and id of the reported leader.
     leader: Option<(u64, u64)>,
     is_view_stale: bool,
     /// Whether [`Event::AllServersJoined`] has been emitted.
     have_all_joined: bool,
-    /// The request for each server's last log position, sent after the leader failed.
-    inquiry: Option<Inquiry>,
-    hinted_at: Option<Instant>,
+    /// The current attempt to have a leader elected.
+    round: Option<Round>,
+    /// What the cluster lacks to serve its first client.
+    wait: Option<Wait>,
 }
 
-/// A request to all live servers for the positions of their last log entries.
 #[derive(Clone, Debug)]
-struct Inquiry {
-    /// The term and id of the failed leader.
-    about: (u64, u64),
-    asked_at: Instant,
-    /// The servers that have not responded.
-    awaited: BTreeSet<u64>,
+struct Client {
+    name: String,
+    wants_progress: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,7 +155,7 @@ enum Cluster {
 
 #[derive(Clone, Debug)]
 struct Server {
-    /// The server's connection, or `None` while it is disconnected.
+    /// The connection that the server used last, or `None` while it is disconnected.
     link: Option<LinkId>,
     hello: Hello,
     report: Report,
@@ -174,12 +178,13 @@ impl Coordinator {
             gathering: BTreeMap::new(),
             servers: BTreeMap::new(),
             cluster: None,
+            server_links: BTreeMap::new(),
             clients: BTreeMap::new(),
             leader: None,
             is_view_stale: false,
             have_all_joined: false,
-            inquiry: None,
-            hinted_at: None,
+            round: None,
+            wait: None,
         }
     }
 
@@ -194,13 +199,15 @@ impl Coordinator {
                 self.on_log_state(link);
                 self.on_report(now, link, report, out);
             }
-            Input::Message(link, ToCoordinator::GetLeader { client }) => {
-                self.on_client(link, client, out);
+            Input::Message(link, ToCoordinator::GetLeader { client, wants_progress }) => {
+                self.on_client(link, Client { name: client, wants_progress }, out);
             }
             Input::Closed(link) => self.on_closed(now, link),
             Input::Tick => {}
         }
         self.check_health(now, out);
+        self.suggest_leader(now, out);
+        self.announce_wait(now, out);
     }
 
     /// The live servers, in order of id.
@@ -249,6 +256,7 @@ impl Coordinator {
         server.report = before.map(|server| server.report.clone()).unwrap_or_default();
         server.has_joined = before.is_some_and(|server| server.has_joined);
         self.servers.insert(id, server);
+        self.server_links.insert(link, id);
         out.push(Output::Server(link, ToServer::Joined {}));
     }
 
@@ -260,7 +268,8 @@ impl Coordinator {
             let why = format!(
                 "coordinator cannot accept this server: all {count} servers have joined; a server \
                  is added to the running cluster with kvraft server --join ENDPOINTS; for a new \
-                 cluster, restart the coordinator"
+                 cluster, stop all servers, delete their data directories and restart the \
+                 coordinator"
             );
             return refuse(link, &why, out);
         }
@@ -303,15 +312,16 @@ impl Coordinator {
             // The server must still create its data directory, so it counts as alive only once it
             // sends its first report.
             self.servers.insert(id, Server::new(link, hello, now));
+            self.server_links.insert(link, id);
         }
     }
 
     fn on_report(&mut self, now: Instant, link: LinkId, report: Report, out: &mut Vec<Output>) {
-        let found = self.servers.iter_mut().find(|(_, server)| server.link == Some(link));
-        let Some((id, server)) = found else {
+        let Some(&id) = self.server_links.get(&link) else {
             return out.push(Output::Close(link));
         };
-        let id = *id;
+        let server = self.servers.get_mut(&id).expect("a server is never forgotten");
+        server.link = Some(link);
         let term = report.term;
         let leads = report.leads;
         server.report = report;
@@ -344,18 +354,10 @@ impl Coordinator {
         }
     }
 
-    /// Records that a server has responded to the request for its last log position.
-    fn on_log_state(&mut self, link: LinkId) {
-        let Some(inquiry) = &mut self.inquiry else { return };
-        let from = self.servers.iter().find(|(_, server)| server.link == Some(link));
-        if let Some((id, _)) = from {
-            inquiry.awaited.remove(id);
-        }
-    }
-
     fn on_leader(&mut self, term: u64, id: u64, out: &mut Vec<Output>) {
         let before = self.leader.replace((term, id));
-        if before.is_some_and(|(_, before)| before == id) {
+        let was_vacant = self.round.take().is_some();
+        if before.is_some_and(|(_, before)| before == id) && !was_vacant {
             return;
         }
         out.push(Output::Event(Event::NewLeader(id)));
@@ -364,7 +366,7 @@ impl Coordinator {
 
     fn notify_clients(&self, leader: u64, out: &mut Vec<Output>) {
         for (link, client) in &self.clients {
-            let client = client.clone();
+            let client = client.name.clone();
             out.push(Output::Event(Event::LeaderTold { client, server: leader }));
             out.push(self.leader_message(*link, leader));
         }
@@ -372,18 +374,23 @@ impl Coordinator {
 
     /// Subscribes a client to leader changes. The client is notified once a leader is known, at
     /// each leader change, and when all servers have joined.
-    fn on_client(&mut self, link: LinkId, client: String, out: &mut Vec<Output>) {
+    fn on_client(&mut self, link: LinkId, client: Client, out: &mut Vec<Output>) {
         if self.clients.len() >= CLIENTS_MAX && !self.clients.contains_key(&link) {
             let why = "the coordinator has reached its limit of clients";
             out.push(Output::Client(link, ToClient::Refused(why.to_owned())));
             return out.push(Output::Close(link));
         }
-        out.push(Output::Event(Event::LeaderAsked(client.clone())));
-        self.clients.insert(link, client.clone());
+        out.push(Output::Event(Event::LeaderAsked(client.name.clone())));
         if let Some((_, id)) = self.leader {
-            out.push(Output::Event(Event::LeaderTold { client, server: id }));
+            out.push(Output::Event(Event::LeaderTold { client: client.name.clone(), server: id }));
             out.push(self.leader_message(link, id));
         }
+        if let Some(awaited) = self.announced_wait()
+            && client.wants_progress
+        {
+            out.push(Output::Client(link, ToClient::Waiting(awaited.to_owned())));
+        }
+        self.clients.insert(link, client);
     }
 
     fn leader_message(&self, link: LinkId, leader: u64) -> Output {
@@ -402,8 +409,11 @@ impl Coordinator {
     fn on_closed(&mut self, now: Instant, link: LinkId) {
         self.clients.remove(&link);
         self.gathering.retain(|_, (gathering, _)| *gathering != link);
-        for server in self.servers.values_mut().filter(|server| server.link == Some(link)) {
-            server.link = None;
+        self.server_links.remove(&link);
+        for (id, server) in self.servers.iter_mut().filter(|(_, server)| server.link == Some(link))
+        {
+            let other = self.server_links.iter().rfind(|(_, owner)| *owner == id);
+            server.link = other.map(|(other, _)| *other);
             // Start the reconnection grace period now. The server is not considered dead yet,
             // because it may reconnect immediately.
             server.last_contact = server.last_contact.max(now);

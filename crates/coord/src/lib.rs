@@ -7,8 +7,8 @@
 //! - consensus depends on only one decision of the coordinator: the initial member list, which a
 //!   new server uses as if it were configured. The cluster id is derived from that list, so a
 //!   server with a different list is in a different cluster;
-//! - an election hint is never binding: a server with a live leader ignores it, and voters with a
-//!   live leader reject the campaign;
+//! - an election hint is never binding: a server does not campaign while it has a live leader, and
+//!   voters with a live leader reject the campaign;
 //! - no input from servers or clients causes a panic or unbounded growth.
 //!
 //! It has no durable state. After a restart it learns the cluster from the servers, which

@@ -27,6 +27,9 @@ pub enum ToCoordinator {
     GetLeader {
         /// The client's name.
         client: String,
+        /// Whether the client understands [`ToClient::Waiting`].
+        #[serde(default, rename = "wants-progress", skip_serializing_if = "std::ops::Not::not")]
+        wants_progress: bool,
     },
 }
 
@@ -47,6 +50,15 @@ pub struct Hello {
     /// The interval between the server's status reports, in milliseconds; 0 if unspecified.
     #[serde(default)]
     pub report_interval_ms: u64,
+    /// The server's `leader-priority`, if it reports one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_priority: Option<u8>,
+    /// Whether the server leaves the choice of a leader to the coordinator.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub defers_to_coordinator: bool,
+    /// Whether the server understands [`ToServer::Waiting`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_progress: bool,
 }
 
 /// A server's status.
@@ -89,11 +101,13 @@ pub enum ToServer {
     Joined {},
     /// The server is rejected, for this reason.
     Refused(String),
-    /// Requests the server's last log position, because the leader is dead.
+    /// Names the servers that have yet to join, as in "servers 4 and 5".
+    Waiting(String),
+    /// Requests the server's last log position, because there is no live leader.
     GetLogState {},
-    /// A hint that the leader is dead. The server campaigns only if it has missed heartbeats, too.
+    /// A hint that the server should campaign. It does so once it has no live leader itself.
     LeaderLost {
-        /// The dead leader.
+        /// The dead leader, or 0 if no leader has failed.
         leader: u64,
     },
 }
@@ -139,6 +153,8 @@ pub enum ToClient {
     },
     /// The client is rejected, for this reason.
     Refused(String),
+    /// Names what the cluster lacks, as in "servers 4 and 5" or "a leader".
+    Waiting(String),
 }
 
 /// The current leader.

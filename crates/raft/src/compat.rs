@@ -107,6 +107,9 @@ impl Input {
             Self::LeaderSuspected => {
                 writer.u8(16);
             }
+            Self::LeaderUnreachable => {
+                writer.u8(17);
+            }
         }
     }
 
@@ -152,6 +155,7 @@ impl Input {
                 to: optional(reader, |reader| reader.u64("successor").map(MemberId))?,
             },
             16 => Self::LeaderSuspected,
+            17 => Self::LeaderUnreachable,
             other => {
                 return Err(DecodeError::Unknown { what: "input kind", value: u64::from(other) });
             }

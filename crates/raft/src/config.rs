@@ -58,6 +58,9 @@ pub struct Config {
     /// campaign first. Consensus treats all other values alike: it is the caller that transfers
     /// leadership to a voter with a higher priority.
     pub leader_priority: u8,
+    /// Whether this server leaves the choice of a leader to a coordinator. Without its hint, the
+    /// server then campaigns only at an election timeout, not when a connection opens or closes.
+    pub defers_to_coordinator: bool,
 }
 
 impl Config {
@@ -78,6 +81,7 @@ impl Config {
             uncommitted_bytes_max: 32 * 1024 * 1024,
             lease: None,
             leader_priority: LEADER_PRIORITY_DEFAULT,
+            defers_to_coordinator: false,
         }
     }
 

@@ -83,6 +83,10 @@ pub(crate) struct Core {
     pub(crate) voted_at: Option<Instant>,
     /// Until this time, failed [early campaigns](crate::early) are retried quickly.
     early_until: Instant,
+    /// Until this time, this server is the [coordinator's choice](crate::hint) for the next leader.
+    pub(crate) chosen_until: Instant,
+    /// Whether the coordinator has lost the leader, and no leader has sent a message since.
+    pub(crate) is_leader_unreachable: bool,
     /// The effects of the current batch of inputs. `Raft::finish` empties it.
     #[serde(skip)]
     pub(crate) outbox: Output,
@@ -130,6 +134,8 @@ impl Core {
             connected_at: BTreeMap::new(),
             voted_at: None,
             early_until: Instant::ZERO,
+            chosen_until: Instant::ZERO,
+            is_leader_unreachable: false,
             outbox: Output::default(),
             log: Log::new(start.released, base, start.tail),
         };
@@ -177,6 +183,8 @@ impl Core {
             connected_at: _,
             voted_at: _,
             early_until: _,
+            chosen_until: _,
+            is_leader_unreachable: _,
             outbox: _,
         } = self;
         log.replace_commands(*applied, replace);
@@ -305,6 +313,8 @@ impl Core {
     pub(crate) fn end_election(&mut self) {
         self.fail_over_until = Instant::ZERO;
         self.early_until = Instant::ZERO;
+        self.chosen_until = Instant::ZERO;
+        self.is_leader_unreachable = false;
         self.voted_at = None;
     }
 

@@ -4,7 +4,8 @@
 //! The timeout has two purposes, which other rules serve here:
 //!
 //! - It protects a working leader. So a voter applies the whole timeout on behalf of a peer that
-//!   has just connected: it rejects that peer while its own leader or candidate may be working.
+//!   has just connected: it rejects that peer while its own leader or candidate may be working,
+//!   unless the [coordinator](crate::hint) has lost that leader too.
 //! - Its random length prevents split votes, but both ends of a connection start at the same time.
 //!   So of two pre-candidates with equal logs, the one with the higher id withdraws.
 //!
@@ -39,10 +40,13 @@ impl Raft {
     }
 
     /// Makes a follower without a leader campaign before its timeout. Does nothing if it has
-    /// priority 0, is not fully eligible, or awaits the result of an election.
+    /// priority 0 or defers to the coordinator, unless the coordinator has chosen it. Also does
+    /// nothing if it is not fully eligible, or awaits the result of an election.
     pub(crate) fn campaign_early(&mut self) {
+        let core = &self.core;
+        let is_willing = core.config.leader_priority > 0 && core.campaigns_on_connections();
         let may_lead =
-            self.core.eligibility() == Eligibility::Always && self.core.config.leader_priority > 0;
+            core.eligibility() == Eligibility::Always && (is_willing || core.is_chosen());
         if !may_lead || self.leader().is_some() || self.awaits_election(self.core.id()) {
             return;
         }
@@ -64,12 +68,14 @@ impl Raft {
         let timeout = self.core.config.election_timeout;
         let connected_at = self.core.connected_at.get(&candidate);
         let is_new = connected_at.is_some_and(|at| self.core.now < *at + timeout);
-        is_new && (self.follows_other_than(candidate, timeout) || self.awaits_election(candidate))
+        let may_have_leader =
+            self.follows_other_than(candidate, timeout) && !self.core.is_leader_unreachable;
+        is_new && (may_have_leader || self.awaits_election(candidate))
     }
 
     /// Whether this server has recently voted for a reachable server other than `candidate`, and
     /// does not know the result yet.
-    fn awaits_election(&self, candidate: MemberId) -> bool {
+    pub(crate) fn awaits_election(&self, candidate: MemberId) -> bool {
         let core = &self.core;
         let Some((vote, voted_at)) = core.vote.zip(core.voted_at) else { return false };
         let is_recent = !core.disk_progress.hard_state_is_durable()
@@ -101,7 +107,7 @@ impl Raft {
     }
 
     /// Sends this server's request for a vote or a pre-vote again, unless `voter` has granted it.
-    fn repeat_vote_request(&mut self, voter: MemberId) {
+    pub(crate) fn repeat_vote_request(&mut self, voter: MemberId) {
         let (Role::PreCandidate(campaign) | Role::Candidate(campaign)) = &self.role else { return };
         if campaign.votes.get(&voter) == Some(&true) || !self.core.other_voters().contains(&voter) {
             return;

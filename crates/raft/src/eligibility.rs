@@ -89,6 +89,7 @@ impl Raft {
         match self.core.eligibility() {
             // The candidate of this term may still wait for this server's vote.
             _ if !self.core.disk_progress.hard_state_is_durable() => false,
+            Eligibility::Always if self.core.is_chosen() => true,
             // When its leader times out, a server with leader priority 0 waits for one more
             // election timeout, so that another voter can win.
             Eligibility::Always => is_leaderless || self.core.config.leader_priority > 0,

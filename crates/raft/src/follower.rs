@@ -62,6 +62,13 @@ impl Follower {
         self.deferred_until = None;
     }
 
+    /// The time at which a silent leader stops counting as live. `None` without a connected leader.
+    pub(crate) fn leader_live_until(&self, core: &Core) -> Option<Instant> {
+        let is_connected = self.leader.is_some_and(|leader| !core.down.contains(&leader));
+        let silence_max = core.config.heartbeat_interval * HEARTBEATS_MISSED_MAX;
+        is_connected.then(|| self.last_contact + silence_max)
+    }
+
     pub(crate) fn deadline(&self, core: &Core) -> Instant {
         self.deadline.min(self.reads.resend_at(core.config.heartbeat_interval))
     }
@@ -116,29 +123,11 @@ impl Raft {
         }
         // All followers notice a crash at once, so the jitter prevents a split vote.
         let jitter = self.core.draw_jitter();
-        if let Role::Follower(follower) = &self.role
+        if let Role::Follower(follower) = &mut self.role
             && follower.leader == Some(peer)
+            && self.core.campaigns_on_connections()
         {
-            self.begin_fail_over(jitter, self.core.config.election_timeout * 2);
-        }
-    }
-
-    /// Handles an external hint that the leader is dead. A server with a live leader ignores it. A
-    /// server that has missed heartbeats campaigns early. Further hints are then ignored for an
-    /// election timeout, which limits the vote requests that hints can cause.
-    pub(crate) fn on_leader_suspected(&mut self) {
-        if self.core.is_failing_over() || self.has_leader_other_than(self.core.id()) {
-            return;
-        }
-        let jitter = self.core.draw_jitter();
-        self.begin_fail_over(jitter, self.core.config.election_timeout);
-    }
-
-    /// Makes a follower campaign within `jitter`. For `duration`, failed campaigns are retried
-    /// quickly.
-    fn begin_fail_over(&mut self, jitter: Duration, duration: Duration) {
-        if let Role::Follower(follower) = &mut self.role {
-            self.core.fail_over_until = self.core.now + duration;
+            self.core.fail_over_until = self.core.now + self.core.config.election_timeout * 2;
             follower.deadline = follower.deadline.min(self.core.now + jitter);
         }
     }

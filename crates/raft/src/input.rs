@@ -101,6 +101,9 @@ pub enum Input {
         /// The successor. `None` selects the most up-to-date reachable voter.
         to: Option<MemberId>,
     },
-    /// An external hint that the leader is dead. It may be wrong.
+    /// A coordinator's hint that the leader is dead, and that this server should campaign. It may
+    /// be wrong.
     LeaderSuspected,
+    /// A coordinator has lost contact with the leader, and is about to choose a candidate.
+    LeaderUnreachable,
 }

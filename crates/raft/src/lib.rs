@@ -46,6 +46,7 @@ mod roles;
 mod core;
 mod early;
 mod eligibility;
+mod hint;
 mod lost_tail;
 
 mod candidate;

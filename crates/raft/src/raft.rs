@@ -47,6 +47,9 @@ impl Raft {
         let mut follower = Follower::new(None, now, timeout);
         if core.is_alone() {
             follower.deadline = now;
+        } else if core.config.defers_to_coordinator {
+            // The coordinator chooses the first leader only once the slowest server has started.
+            follower.deadline = follower.deadline + core.config.election_timeout;
         }
         Ok(Self { core, role: Role::Follower(follower) })
     }
@@ -162,6 +165,7 @@ impl Raft {
                 self.core.outbox.proposed.push((ticket, result));
             }
             Input::Transfer { ticket, to } => self.on_transfer(ticket, to),
+            Input::LeaderUnreachable => self.on_leader_unreachable(),
             Input::LeaderSuspected => self.on_leader_suspected(),
         }
     }

@@ -59,6 +59,9 @@ impl Raft {
                 // The vote requests are still unsent, and a later term would only delay them.
                 self.delay_election(self.core.config.heartbeat_interval);
             }
+            Role::PreCandidate(campaign) if campaign.deadline <= now && self.core.is_chosen() => {
+                self.repeat_pre_vote_requests();
+            }
             Role::PreCandidate(campaign) | Role::Candidate(campaign)
                 if campaign.deadline <= now =>
             {
@@ -119,7 +122,10 @@ impl Raft {
     pub(crate) fn become_pre_candidate(&mut self) {
         let eligibility = self.core.eligibility();
         assert!(eligibility != Eligibility::Never, "an ineligible server must not pre-vote");
-        let campaign = self.new_campaign();
+        let mut campaign = self.new_campaign();
+        if self.core.is_chosen() {
+            campaign.deadline = self.core.next_pre_vote_request();
+        }
         self.transition(Role::PreCandidate(campaign));
         self.core.event(Event::BecamePreCandidate { term: self.core.term });
         self.request_pre_votes();

@@ -18,6 +18,7 @@ mod memory_pressure;
 mod permission_gate;
 pub mod read_buffers;
 mod rejoin;
+mod replicated_reads;
 mod root_user;
 pub mod tokens;
 mod upkeep_pace;
@@ -33,5 +34,6 @@ pub use membership::{
 pub use memory_pressure::{MemoryGovernor, MemoryPressure, WriteAdmission};
 pub use permission_gate::{Admission, GateRound, Need, PermissionGate, Permissions, UnknownCause};
 pub use rejoin::{ReplaceRefusal, Replacement, share_address};
+pub use replicated_reads::replicated_read;
 pub use root_user::root_user_requests;
 pub use upkeep_pace::UpkeepPace;

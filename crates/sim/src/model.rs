@@ -70,13 +70,15 @@ pub(crate) struct Effect {
 }
 
 impl Effect {
-    /// Whether this entry is the one at which a put, deletion or transaction took effect.
+    /// Whether this entry is the one at which a put, a deletion or a transaction that may write
+    /// took effect.
     pub(crate) fn writes_keys(&self) -> bool {
         let is_write = matches!(
             self.result,
             Ok(Response::Put(_) | Response::DeleteRange(_) | Response::Txn(_))
         );
-        is_write && !self.is_duplicate
+        let is_read = matches!(&self.command.request, Request::Txn(txn) if txn.is_readonly());
+        is_write && !is_read && !self.is_duplicate
     }
 }
 

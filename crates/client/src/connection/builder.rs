@@ -9,15 +9,16 @@ use std::{
 };
 
 use kvraft_coord::ClusterIdentity;
-use kvraft_session::{ConfigError, Mode, RetryPolicy, Session};
+use kvraft_session::{ConfigError, EndpointId, Mode, RetryPolicy, Session};
 use kvraft_tls::{Connector, TlsError, TlsSettings};
 use kvraft_trace::clock::is_identity;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::watch};
 
 use crate::{
     connection::{
         client::Client,
         coordinator::{self, CoordinatorAddress},
+        joined::{Patience, Progress},
         login::User,
         tracer::Tracer,
         transport::{Server, needs_tls},
@@ -50,7 +51,8 @@ pub struct Builder {
     retry: RetryPolicy,
     session_ttl: Option<Duration>,
     has_only_session: bool,
-    waits_for_all: bool,
+    patience: Patience,
+    on_wait: Option<fn(&str)>,
     /// The address of the tracing server, and this client's name in the traces.
     tracing: Option<(String, String)>,
 }
@@ -117,7 +119,8 @@ impl Default for Builder {
             retry: RetryPolicy::default(),
             session_ttl: None,
             has_only_session: false,
-            waits_for_all: false,
+            patience: Patience::None,
+            on_wait: None,
             tracing: None,
         }
     }
@@ -158,8 +161,9 @@ impl Builder {
     ///
     /// [`Builder::connect`] queries the coordinator and waits up to the request timeout for a
     /// leader. The endpoints are fixed from then on. The client keeps receiving leader changes, and
-    /// sends its requests to a new leader if that leader is one of the endpoints. It does not use
-    /// an endpoint that leads to another cluster.
+    /// sends its requests to a new leader if that leader is one of the endpoints, including
+    /// pending requests that it may repeat. It does not use an endpoint that leads to another
+    /// cluster.
     pub fn coordinator(mut self, address: impl Into<String>) -> Self {
         self.coordinator = Some(address.into());
         self
@@ -240,7 +244,22 @@ impl Builder {
     /// joined, not just a majority. With a wrong address or CA it waits forever: limit it with
     /// `tokio::time::timeout`, and call [`Client::status`] on each endpoint to find the cause.
     pub fn wait_for_all(mut self) -> Self {
-        self.waits_for_all = true;
+        self.patience = Patience::AllServers;
+        self
+    }
+
+    /// Makes [`Builder::connect`] wait, without a timeout, until the [coordinator](Self::coordinator)
+    /// runs and knows a leader. A coordinator forms a new cluster only from all its servers, but
+    /// unlike [`Builder::wait_for_all`], this does not wait for a server that has failed since.
+    pub fn wait_for_coordinator(mut self) -> Self {
+        self.patience = self.patience.max(Patience::Coordinator);
+        self
+    }
+
+    /// Makes [`Builder::connect`] call `report` with what it waits for, such as "servers 4 and 5"
+    /// or "a leader". The text is for humans. A short wait is not reported.
+    pub fn on_wait(mut self, report: fn(&str)) -> Self {
+        self.on_wait = Some(report);
         self
     }
 
@@ -262,15 +281,16 @@ impl Builder {
     /// The errors of [`Builder::build`] and [`Client::wait_for_all`]. Also fails if no session is
     /// opened within the request timeout.
     pub async fn connect(mut self) -> Result<Client, ConnectError> {
-        let waits_for_all = self.waits_for_all;
+        let waits_for_all = self.patience == Patience::AllServers;
+        let mut progress = Progress::new(self.on_wait);
         let client = match self.coordinator.take() {
             Some(address) => self.connect_via(address).await?,
             None => self.build()?,
         };
         if waits_for_all {
-            client.wait_for_all().await?;
+            client.wait_for_all_reporting(&mut progress).await?;
         }
-        client.open_session(client.inner.now()).await?;
+        progress.during("a leader", client.open_session(client.inner.now())).await?;
         Ok(client)
     }
 
@@ -286,12 +306,12 @@ impl Builder {
             address: address.clone(),
             tls: self.tls.clone().unwrap_or_default(),
         };
-        let waits_for_all = self.waits_for_all;
+        let patience = self.patience;
+        let progress = Progress::new(self.on_wait);
         let timeout = self.request_timeout;
         let query =
-            coordinator::query(&coordinator, &name, tracer.as_ref(), waits_for_all, timeout);
-        // Waiting for all servers has no timeout.
-        let time_max = if waits_for_all { Duration::MAX } else { timeout };
+            coordinator::query(&coordinator, &name, tracer.as_ref(), patience, progress, timeout);
+        let time_max = if patience == Patience::None { timeout } else { Duration::MAX };
         let answer = tokio::time::timeout(time_max, query).await;
         let timed_out =
             || io::Error::new(io::ErrorKind::TimedOut, format!("no leader after {time_max:?}"));
@@ -301,6 +321,8 @@ impl Builder {
         self.endpoints = info.endpoints;
         let client = self.build_with(tracer)?;
         client.expect_cluster_of(&watch);
+        // The coordinator lists the leader first.
+        client.inner.reported_leader.get_or_init(|| watch::Sender::new(EndpointId(0)));
         let inner = Arc::downgrade(&client.inner);
         tokio::spawn(coordinator::follow(inner, coordinator, name, Some(watch), info.server));
         Ok(client)

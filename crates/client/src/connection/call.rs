@@ -363,7 +363,16 @@ impl Inner {
             code,
             cause,
         };
-        match tokio::time::timeout_at(deadline.into(), rpc(server.channel(), request)).await {
+        let response = tokio::time::timeout_at(deadline.into(), rpc(server.channel(), request));
+        let response = tokio::select! {
+            biased;
+            response = response => response,
+            () = self.leader_moved_from(attempt.endpoint), if operation.is_repeatable() => {
+                let cause = "the coordinator has reported a new leader".to_owned();
+                return Err(failed(Failure::Unknown, tonic::Code::Unavailable, cause));
+            }
+        };
+        match response {
             Ok(Ok(response)) => {
                 if let Some((tracer, _)) = tracer {
                     tracer.on_response(response.metadata());

@@ -1,7 +1,7 @@
 //! The client, its session, and queries about its servers.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -57,6 +57,8 @@ pub(crate) struct Inner {
     pub(crate) request_timeout: Duration,
     /// Set if tracing is enabled.
     pub(crate) tracer: Option<Tracer>,
+    /// The latest leader that the coordinator has reported. Set if the client has a coordinator.
+    pub(crate) reported_leader: OnceLock<tokio::sync::watch::Sender<EndpointId>>,
     /// Set if the client has credentials.
     pub(crate) login: Option<Login>,
 }
@@ -96,6 +98,7 @@ impl Client {
                 origin: Instant::now(),
                 request_timeout,
                 tracer,
+                reported_leader: OnceLock::new(),
                 login: user.map(Login::new),
             }),
         }

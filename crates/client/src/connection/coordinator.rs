@@ -3,21 +3,26 @@
 //! Invariant: the coordinator's response is only a hint for which server to try first. The servers
 //! are the authority on leadership.
 
-use std::{io, sync::Weak, time::Duration};
+use std::{future::pending, io, sync::Weak, time::Duration};
 
 use kvraft_coord::{
     ClusterIdentity, LINE_SIZE_BYTES_MAX, LeaderInfo, ToClient, ToCoordinator, decode, encode,
 };
 use kvraft_recorder::lines::{LineReader, connect, with_token, write_line};
+use kvraft_session::EndpointId;
 use kvraft_tls::{Stream, TlsSettings};
 use tokio::io::{WriteHalf, split};
 
 use crate::connection::{
     client::{Client, Inner},
+    joined::{Patience, Progress, WAIT_REPORT_DELAY},
     tracer::Tracer,
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time that a healthy server gets to complete its requests after a leader change.
+const HANDOVER_TIME: Duration = Duration::from_millis(100);
 
 /// The interval between connection attempts while a coordinator may be starting.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,6 +43,7 @@ pub struct LeaderWatch {
     _writer: WriteHalf<Stream>,
     token: Option<String>,
     identity: Option<ClusterIdentity>,
+    progress: Progress,
 }
 
 impl LeaderWatch {
@@ -60,11 +66,22 @@ impl LeaderWatch {
         client: &str,
         token: Option<String>,
     ) -> io::Result<Self> {
-        let (reader, mut writer) = split(connect(address, tls).await?);
-        let request = ToCoordinator::GetLeader { client: client.to_owned() };
+        let stream = connect(address, tls).await?;
+        Self::subscribe(stream, client, token, Progress::default()).await
+    }
+
+    async fn subscribe(
+        stream: Stream,
+        client: &str,
+        token: Option<String>,
+        progress: Progress,
+    ) -> io::Result<Self> {
+        let (reader, mut writer) = split(stream);
+        let wants_progress = progress.is_wanted();
+        let request = ToCoordinator::GetLeader { client: client.to_owned(), wants_progress };
         write_line(&mut writer, &with_token(token, &encode(&request))).await?;
         let reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
-        Ok(Self { reader, _writer: writer, token: None, identity: None })
+        Ok(Self { reader, _writer: writer, token: None, identity: None, progress })
     }
 
     /// Waits for the next update. The coordinator sends one as soon as there is a leader, on each
@@ -73,19 +90,18 @@ impl LeaderWatch {
     /// # Errors
     /// Fails if the coordinator disconnects or rejects the request.
     pub async fn news(&mut self) -> io::Result<LeaderInfo> {
-        match self.reader.read(decode::<ToClient>).await? {
-            Some(line) => {
-                self.token = line.token;
-                match line.content {
-                    ToClient::Leader { info, identity } => {
-                        self.identity = identity;
-                        Ok(info)
-                    }
-                    ToClient::Refused(why) => Err(io::Error::other(why)),
+        while let Some(line) = self.reader.read(decode::<ToClient>).await? {
+            self.token = line.token;
+            match line.content {
+                ToClient::Leader { info, identity } => {
+                    self.identity = identity;
+                    return Ok(info);
                 }
+                ToClient::Waiting(awaited) => self.progress.report(&awaited),
+                ToClient::Refused(why) => return Err(io::Error::other(why)),
             }
-            None => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "coordinator disconnected")),
         }
+        Err(io::Error::new(io::ErrorKind::UnexpectedEof, "coordinator disconnected"))
     }
 
     /// The cluster of the latest update, for [`Builder::expect_cluster`](crate::Builder). Returns
@@ -134,14 +150,15 @@ impl CoordinatorAddress {
     }
 }
 
-/// Waits until the coordinator reports a leader and, with `waits_for_all`, until all servers have
-/// joined. Such a client may be started together with the coordinator, so it retries a refused
+/// Waits until the coordinator reports a leader and, for [`Patience::AllServers`], until all servers
+/// have joined. Such a client may be started together with the coordinator, so it retries a refused
 /// connection for `start_time_max`. The returned watch stays open.
 pub(crate) async fn query(
     coordinator: &CoordinatorAddress,
     name: &str,
     tracer: Option<&Tracer>,
-    waits_for_all: bool,
+    patience: Patience,
+    mut progress: Progress,
     start_time_max: Duration,
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
     if let Some(tracer) = tracer {
@@ -149,19 +166,41 @@ pub(crate) async fn query(
         let _in_time = tokio::time::timeout(TOKEN_WAIT_MAX, tracer.wait_for_clock()).await;
         tracer.on_leader_request();
     }
-    let token = tracer.and_then(Tracer::token);
     let started = tokio::time::Instant::now();
-    let mut watch = loop {
-        let opened = coordinator.open(name, token.clone()).await;
-        let is_refused =
-            matches!(&opened, Err(it) if it.kind() == io::ErrorKind::ConnectionRefused);
-        let should_retry = is_refused && waits_for_all && started.elapsed() < start_time_max;
-        if !should_retry {
-            break opened?;
+    loop {
+        let attempt = async {
+            let stream = connect(&coordinator.address, &coordinator.tls).await?;
+            // The coordinator's reports replace this function's last one.
+            progress.forget();
+            let token = tracer.and_then(Tracer::token);
+            let watch = LeaderWatch::subscribe(stream, name, token, progress.clone()).await?;
+            wait_for_leader(watch, tracer, patience).await
+        };
+        let error = match attempt.await {
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        if !patience.retries(&error, started.elapsed() < start_time_max) {
+            return Err(error);
+        }
+        if started.elapsed() >= WAIT_REPORT_DELAY {
+            progress.report(&format!("the coordinator at {}", coordinator.address));
         }
         tokio::time::sleep(START_POLL_INTERVAL).await;
-    };
+    }
+}
+
+async fn wait_for_leader(
+    mut watch: LeaderWatch,
+    tracer: Option<&Tracer>,
+    patience: Patience,
+) -> io::Result<(LeaderInfo, LeaderWatch)> {
     let mut info = next_update(&mut watch, tracer).await?;
+    let waits_for_all = patience == Patience::AllServers;
+    if !waits_for_all {
+        // The client no longer depends on the missing servers.
+        watch.progress = Progress::default();
+    }
 
     // Wait for the other servers to register. After a timeout, use the endpoints known so far.
     let time_max = if waits_for_all { Duration::MAX } else { GATHER_TIME_MAX };
@@ -172,7 +211,7 @@ pub(crate) async fn query(
         io::Result::Ok(())
     };
     match tokio::time::timeout(time_max, gathered).await {
-        Ok(Ok(())) | Err(_) => Ok((info, watch)),
+        Ok(Ok(())) | Err(_) => Ok((info, LeaderWatch { progress: Progress::default(), ..watch })),
         Ok(Err(error)) => Err(error),
     }
 }
@@ -243,7 +282,21 @@ impl Client {
         let mut endpoints = self.endpoints();
         if let Some((endpoint, _)) = endpoints.find(|(_, name)| *name == info.client) {
             self.inner.session().prefer(endpoint);
+            if has_changed && let Some(reported) = self.inner.reported_leader.get() {
+                reported.send_replace(endpoint);
+            }
         }
+    }
+}
+
+impl Inner {
+    /// Completes shortly after the coordinator has reported a new leader other than `endpoint`. A
+    /// request to a leader that is frozen or cut off would otherwise wait for its timeout.
+    pub(crate) async fn leader_moved_from(&self, endpoint: EndpointId) {
+        let Some(reported) = self.reported_leader.get() else { return pending().await };
+        let mut reported = reported.subscribe();
+        while reported.changed().await.is_ok() && *reported.borrow() == endpoint {}
+        tokio::time::sleep(HANDOVER_TIME).await;
     }
 }
 
@@ -259,7 +312,7 @@ mod tests {
         let address = tracing_server.local_addr().unwrap().to_string();
         let client = Client::builder().endpoints(["a:1", "b:1"]).trace_to(address, "c").build();
         let client = client.unwrap();
-        client.inner.session().prefer(kvraft_session::EndpointId(1));
+        client.inner.session().prefer(EndpointId(1));
         let mut leader = 1;
         for all_joined in [false, true] {
             let client_address = "b:1".to_owned();

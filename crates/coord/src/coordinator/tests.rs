@@ -205,7 +205,7 @@ fn stored_identities_are_trusted() {
     assert!(matches!(out.last(), Some(Output::Close(LinkId(5)))), "{out:?}");
 }
 
-/// The leader counts as failed after three missed reports. Hints repeat until a new leader reports.
+/// The leader counts as failed after three missed reports. Rounds repeat until a new leader reports.
 #[test]
 fn longest_log_gets_the_hint_after_a_leader_failure() {
     let mut harness = Harness::with_leader();
@@ -232,8 +232,14 @@ fn longest_log_gets_the_hint_after_a_leader_failure() {
         "{out:?}"
     );
     assert_eq!(hints(&out), [LinkId(3)]);
-    assert_eq!(hints(&harness.advance(Duration::from_millis(1))), [], "hints are rate-limited");
-    assert_eq!(hints(&harness.advance(INTERVAL)), [LinkId(3)]);
+    for _ in 0..5 {
+        harness.now = harness.now + INTERVAL;
+        assert_eq!(harness.report(2, 1, false, (1, 8)), [], "one hint is enough");
+        assert_eq!(harness.report(3, 1, false, (1, 9)), []);
+    }
+    assert_eq!(events(&harness.advance(INTERVAL)).len(), 2, "the next round asks both again");
+    harness.log_state(2, 1, (1, 8));
+    assert_eq!(hints(&harness.log_state(3, 1, (1, 9))), [LinkId(3)]);
     let out = harness.report(3, 2, true, (2, 7));
     assert_eq!(events(&out), [&Event::NewLeader(3)]);
     harness.report(2, 2, false, (2, 7));
@@ -254,7 +260,7 @@ fn closed_connections_are_noticed_early() {
     let out = harness.advance(Duration::from_millis(21));
     assert!(events(&out).contains(&&Event::ServerFailed(1)), "{out:?}");
     assert_eq!(hints(&out), [], "the log states are requested first");
-    let out = harness.advance(Duration::from_millis(25));
+    let out = harness.advance(INTERVAL);
     assert_eq!(hints(&out), [LinkId(2)], "the inquiry times out; the lowest id wins a tie");
 }
 
@@ -294,7 +300,7 @@ fn only_voters_count() {
     harness.step(Input::Closed(LinkId(1)));
     let out = harness.advance(Duration::from_millis(21));
     assert!(!events(&out).contains(&&Event::QuorumUnavailable), "{out:?}");
-    assert_eq!(hints(&harness.advance(Duration::from_millis(25))), [LinkId(4)]);
+    assert_eq!(hints(&harness.advance(INTERVAL)), [LinkId(4)]);
     harness.step(Input::Closed(LinkId(2)));
     let out = harness.advance(Duration::from_millis(21));
     assert!(events(&out).contains(&&Event::QuorumUnavailable), "{out:?}");
@@ -303,7 +309,7 @@ fn only_voters_count() {
 #[test]
 fn clients_are_notified_of_each_new_leader() {
     let mut harness = Harness::new(3);
-    let ask = ToCoordinator::GetLeader { client: "client1".into() };
+    let ask = ToCoordinator::GetLeader { client: "client1".into(), wants_progress: false };
     let out = harness.step(Input::Message(LinkId(9), ask));
     assert_eq!(events(&out), [&Event::LeaderAsked("client1".into())]);
     (1..=3).for_each(|link| drop(harness.join(link, hello(link * 10))));
@@ -320,6 +326,71 @@ fn clients_are_notified_of_each_new_leader() {
     assert_eq!(notified(&harness.report(3, 2, true, (2, 3))).unwrap().server, 3);
     harness.step(Input::Closed(LinkId(9)));
     assert_eq!(notified(&harness.report(1, 3, true, (3, 4))), None);
+}
+
+fn member(id: u64) -> Hello {
+    Hello { member: Some(id), cluster: Some(7), ..hello(id * 10) }
+}
+
+#[test]
+fn first_leader_is_chosen_only_for_servers_that_defer() {
+    for defers_to_coordinator in [false, true] {
+        let mut harness = Harness::new(3);
+        let mut out = Vec::new();
+        for id in [3, 2, 1] {
+            harness.join(id, Hello { defers_to_coordinator, ..member(id) });
+            out.extend(harness.report(id, 0, false, (0, 0)));
+        }
+        (1..=3).for_each(|link| out.extend(harness.log_state(link, 0, (0, 0))));
+        let hint = Output::Server(LinkId(1), ToServer::LeaderLost { leader: 0 });
+        assert_eq!(out.last() == Some(&hint), defers_to_coordinator, "{out:?}");
+    }
+}
+
+#[test]
+fn priority_decides_between_equal_logs() {
+    let mut harness = Harness::with_leader();
+    harness.join(3, Hello { leader_priority: Some(2), ..member(3) });
+    harness.step(Input::Closed(LinkId(1)));
+    harness.advance(Duration::from_millis(21));
+    assert_eq!(hints(&harness.advance(INTERVAL)), [LinkId(3)]);
+}
+
+/// After a partition, a connection that the server has abandoned delivers its join and then closes.
+#[test]
+fn abandoned_connection_does_not_replace_the_current_one() {
+    let mut harness = Harness::with_leader();
+    harness.join(9, member(2));
+    harness.step(Input::Closed(LinkId(9)));
+    assert_eq!(harness.advance(Duration::from_millis(21)), []);
+    assert!(!harness.report(2, 1, false, (1, 1)).contains(&Output::Close(LinkId(2))));
+}
+
+/// Older servers and clients would reject the message, so it goes only to those that ask for it.
+#[test]
+fn missing_servers_are_named_after_a_delay() {
+    let mut harness = Harness::new(5);
+    let ask = |harness: &mut Harness, link, wants_progress| {
+        let request = ToCoordinator::GetLeader { client: "c".into(), wants_progress };
+        harness.step(Input::Message(LinkId(link), request))
+    };
+    ask(&mut harness, 8, false);
+    for id in 1..=3 {
+        harness.join(id, Hello { member: Some(id), wants_progress: id == 2, ..hello(id * 10) });
+    }
+    assert_eq!(harness.advance(INTERVAL), []);
+    let awaited = || "servers 4 and 5".to_owned();
+    let expected = [
+        Output::Event(Event::Waiting(awaited())),
+        Output::Server(LinkId(2), ToServer::Waiting(awaited())),
+    ];
+    assert_eq!(harness.advance(INTERVAL * 5), expected);
+    assert_eq!(harness.advance(INTERVAL * 5), []);
+    let out = ask(&mut harness, 9, true);
+    assert_eq!(out.last(), Some(&Output::Client(LinkId(9), ToClient::Waiting(awaited()))));
+    harness.join(4, Hello { member: Some(40), ..hello(40) });
+    let out = harness.advance(INTERVAL * 5);
+    assert_eq!(events(&out), [&Event::Waiting("1 more of the servers".into())]);
 }
 
 #[test]
@@ -342,7 +413,7 @@ fn damaged_lines_are_refused_or_answered() {
         encode(&ToCoordinator::Join(returning)),
         encode(&ToCoordinator::Report(report.clone())),
         encode(&ToCoordinator::LogState(report)),
-        encode(&ToCoordinator::GetLeader { client: "me".into() }),
+        encode(&ToCoordinator::GetLeader { client: "me".into(), wants_progress: true }),
     ];
     read_mutated(&lines, 5000, |bytes| {
         let Ok(message) = decode::<ToCoordinator>(&String::from_utf8_lossy(bytes)) else { return };

@@ -6,7 +6,7 @@ use super::*;
 fn lines_are_json() {
     let line = "{\"get-leader\":{\"client\":\"me\"}}\n";
     let message: ToCoordinator = decode(line).unwrap();
-    assert_eq!(message, ToCoordinator::GetLeader { client: "me".into() });
+    assert_eq!(message, ToCoordinator::GetLeader { client: "me".into(), wants_progress: false });
     assert_eq!(encode(&message), line);
 }
 

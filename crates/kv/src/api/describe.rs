@@ -79,7 +79,14 @@ fn describe_span(key: &[u8], range_end: &[u8]) -> String {
 }
 
 /// Comparisons, then both branches: `Txn(if mod(k)=3 then Put(k,v) else Get(k))`.
+/// A read that has entered the log as a transaction appears as that read: `Get(k)`.
 fn describe_txn(txn: &TxnRequest) -> String {
+    if let [RequestOp::Range(range)] = &txn.success[..]
+        && txn.compare.is_empty()
+        && txn.failure.is_empty()
+    {
+        return describe_range(range);
+    }
     let compares = list(&txn.compare, " and ", describe_compare);
     let success = list(&txn.success, "; ", describe_op);
     let failure = list(&txn.failure, "; ", describe_op);

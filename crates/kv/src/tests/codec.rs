@@ -308,6 +308,7 @@ fn commands_have_readable_descriptions() {
         put(b"\0\xff\n", [b'x'; 100]),
         parse_request(r"del a \0"),
         parse_request("txn if mod:k=3 then ( put k v ) ( txn if then ) else ( get k )"),
+        parse_request("txn if then ( get k13 )"),
         Request::Compact(CompactRequest { revision: Revision(5), physical: true }),
         parse_request("open 5000"),
         parse_request("close 7"),
@@ -325,6 +326,7 @@ fn commands_have_readable_descriptions() {
         Put(\x00\xff\n,xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx… 100 bytes)
         DeleteRange(a..)
         Txn(if mod(k)=3 then Put(k,v); Txn() else Get(k))
+        Get(k13)
         Compact(5)
         OpenSession(5000ms)
         CloseSession(7)

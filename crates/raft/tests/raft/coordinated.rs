@@ -46,7 +46,7 @@ struct Harness {
     prng: Prng,
     is_cut_off: bool,
     /// Hints in flight to servers.
-    hints: Vec<MemberId>,
+    hints: Vec<(MemberId, Input)>,
     /// Reports in flight to the coordinator.
     reports: Vec<(LinkId, Report)>,
 }
@@ -98,11 +98,11 @@ impl Harness {
         }
         self.step_coordinator(world, CoordInput::Tick);
         if lies && self.prng.chance(1, 2) {
-            self.hints.push(*self.prng.pick(&world.ids()).unwrap());
+            self.hints.push((*self.prng.pick(&world.ids()).unwrap(), Input::LeaderSuspected));
         }
         if self.prng.chance(2, 3) {
-            for id in std::mem::take(&mut self.hints) {
-                world.turn(id, vec![Input::LeaderSuspected]);
+            for (id, hint) in std::mem::take(&mut self.hints) {
+                world.turn(id, vec![hint]);
             }
         }
     }
@@ -132,10 +132,17 @@ impl Harness {
         let mut out = Vec::new();
         self.coordinator.step(world.now, input, &mut out);
         for output in out {
-            if let CoordOutput::Server(link, ToServer::LeaderLost { .. }) = output
-                && !self.is_cut_off
-            {
-                self.hints.push(MemberId(link.0));
+            let (link, hint) = match output {
+                CoordOutput::Server(link, ToServer::GetLogState {}) => {
+                    (link, Input::LeaderUnreachable)
+                }
+                CoordOutput::Server(link, ToServer::LeaderLost { .. }) => {
+                    (link, Input::LeaderSuspected)
+                }
+                _ => continue,
+            };
+            if !self.is_cut_off {
+                self.hints.push((MemberId(link.0), hint));
             }
         }
     }

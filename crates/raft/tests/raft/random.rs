@@ -159,7 +159,8 @@ pub(crate) fn step(world: &mut World, params: &RunConfig, prng: &mut Prng) {
             world.transfer(leader, prng.chance(3, 4).then_some(to));
         }
         // Send a false hint that the leader has failed, as a coordinator might.
-        79..84 => world.turn(id, vec![Input::LeaderSuspected]),
+        79..82 => world.turn(id, vec![Input::LeaderSuspected]),
+        82..84 => world.turn(id, vec![Input::LeaderUnreachable]),
         _ => {}
     }
 }

@@ -35,7 +35,8 @@
 //!
 //! Requests and output:
 //! - `elect ID`: starts any stopped servers, lets this server campaign, and delivers all responses;
-//! - `suspect ID`: gives the server an external hint that its leader has failed;
+//! - `unreachable ID`, `suspect ID`: the coordinator reports that it has lost the leader, and hints
+//!   that this server should campaign;
 //! - `propose ID [VALUE …]`, `batch ID [VALUE …]` (as one batch), `read ID`;
 //! - `change ID [voter|learner|auto|remove|promote|demote|update=ID …]`: requests all changes at
 //!   once. `auto` adds a learner that is promoted once it has caught up. Spare servers are created
@@ -172,6 +173,7 @@ impl Script {
             }
             "open" => self.world.turn(args.id(0)?, vec![Input::Connected { peer: args.id(1)? }]),
             "suspect" => self.world.turn(args.id(0)?, vec![Input::LeaderSuspected]),
+            "unreachable" => self.world.turn(args.id(0)?, vec![Input::LeaderUnreachable]),
             "due" => {
                 let id = args.id(0)?;
                 let wait = self.world.due(id).ok_or("the server is down")?.since(self.world.now);
@@ -328,6 +330,7 @@ impl Script {
             let drift_ppm_max = ppm.try_into()?;
             config.lease = Some(LeaseReads { drift_ppm_max, margin: Duration::ZERO });
         }
+        config.defers_to_coordinator = args.number("defer")?.is_some();
         let spare_count = args.number("spare")?.unwrap_or(0);
         self.world = World::with_spares(args.id(0)?.0, spare_count, 1, |own| {
             *own = Config { id: own.id, ..config.clone() };

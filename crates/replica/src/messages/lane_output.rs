@@ -162,8 +162,11 @@ pub enum NodeIn {
     Connected(MemberId),
     /// A peer's connection closed. May be repeated without a `Connected` in between.
     Disconnected(MemberId),
-    /// An external report that the leader has failed. It may be wrong.
+    /// A coordinator's hint that the leader has failed, and that this server should campaign. It
+    /// may be wrong.
     LeaderSuspected,
+    /// A coordinator has lost contact with the leader, and is about to choose a candidate.
+    LeaderUnreachable,
     /// Every write up to this one is durable.
     Durable(WriteId),
     /// The journal's response to a fetch.

@@ -114,6 +114,7 @@ impl Ports {
             incarnation,
             request_timeout: config.request_time_max(),
             election_timeout: config.election_timeout,
+            replicates_reads: options.0.replicate_reads,
             stopping: stopping.clone(),
             members: config.members.clone(),
             schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),

@@ -274,7 +274,7 @@ impl ConfigFile {
     /// # Errors
     /// [`ConfigError`], which names the file, the line and the key.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let (file, _) = Self::read_with_parser(path, |text| {
+        let (file, _) = Self::read_with_parser(path, false, |text| {
             Ok((Self::parse(text)?, ServerOptions::default()))
         })?;
         Ok(file)
@@ -285,11 +285,21 @@ impl ConfigFile {
     /// # Errors
     /// As [`Self::read`].
     pub fn read_with_options(path: &Path) -> Result<(Self, ServerOptions), ConfigError> {
-        Self::read_with_parser(path, options::parse_file)
+        Self::read_with_parser(path, false, options::parse_file)
+    }
+
+    /// Reads a file that several servers share, as `kvraft server --config-dir` does. It has no
+    /// `data-dir`, `listen-client` or `listen-peer`, so the caller must set those three fields.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn read_shared(path: &Path) -> Result<(Self, ServerOptions), ConfigError> {
+        Self::read_with_parser(path, true, options::parse_shared_file)
     }
 
     fn read_with_parser(
         path: &Path,
+        is_shared: bool,
         parse: fn(&str) -> Result<(Self, ServerOptions), toml::de::Error>,
     ) -> Result<(Self, ServerOptions), ConfigError> {
         let text = read_settings(path)
@@ -297,7 +307,7 @@ impl ConfigFile {
         let (mut file, mut options) = parse(&text).map_err(|error| ConfigError::Parse {
             path: path.to_path_buf(),
             hint: lookalike_hint(&text, &error).unwrap_or_else(|| hint(error.message()))
-                + &problems::summary(&text),
+                + &problems::summary(&text, is_shared),
             error: Box::new(error),
         })?;
         // Paths in the file are relative to its folder, not to the working directory.

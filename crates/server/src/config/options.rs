@@ -1,4 +1,4 @@
-//! The settings that are not fields of [`ServerConfig`](super::ServerConfig), which cannot gain a
+//! The settings that are not fields of [`ServerConfig`], which cannot gain a
 //! field without breaking the programs that construct it.
 //!
 //! Each option is declared once, at the end of this file. The configuration file, `--set`,
@@ -15,19 +15,20 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::Revision;
 use kvraft_replica::VersionHold;
-use serde::Deserialize;
+use serde::{Deserialize, de::Error as _};
 use toml::de::{DeTable, Deserializer};
 
 pub use self::value::OptionKind;
 use self::value::{RotationSize, Value};
 use super::{
-    ConfigError, ConfigFile, Fallback, Setting,
+    ConfigError, ConfigFile, Fallback, ServerConfig, Setting,
     file::suggest,
     memory::{MemoryLimit, NamedLimits},
+    problems::REQUIRED,
     units::text_of,
 };
 
-/// The server settings that [`ConfigFile`] and [`ServerConfig`](super::ServerConfig) lack, by their
+/// The server settings that [`ConfigFile`] and [`ServerConfig`] lack, by their
 /// keys in the configuration file.
 ///
 /// Pass them to [`Server::start_with_options`](crate::Server::start_with_options), or set the field
@@ -90,6 +91,10 @@ impl ServerOptions {
         ALL.iter().map(describe).collect()
     }
 
+    pub(crate) fn defers_to_coordinator(&self, config: &ServerConfig) -> bool {
+        self.0.coord_chooses_leader && config.coord.is_some()
+    }
+
     pub(crate) fn has_root_password(&self) -> bool {
         !self.0.root_password_file.is_empty() || !self.0.root_password_variable.is_empty()
     }
@@ -114,11 +119,34 @@ impl ServerOptions {
 
 /// Parses a configuration file that may contain options.
 pub(super) fn parse_file(text: &str) -> Result<(ConfigFile, ServerOptions), toml::de::Error> {
+    parse_with_placeholders(text, "")
+}
+
+/// Parses a file that several servers share. Its data directory and addresses are placeholders.
+pub(super) fn parse_shared_file(
+    text: &str,
+) -> Result<(ConfigFile, ServerOptions), toml::de::Error> {
+    let file: toml::Table = text.parse()?;
+    if let Some((key, _)) = REQUIRED.iter().find(|(key, _)| file.contains_key(*key)) {
+        return Err(toml::de::Error::custom(format!(
+            "`{key}` differs between servers, but they share this file: use the flag --{key}, or \
+             read the file with --config"
+        )));
+    }
+    let placeholders = REQUIRED.map(|(key, value)| format!("{key} = '{value}'\n"));
+    parse_with_placeholders(text, &placeholders.concat())
+}
+
+fn parse_with_placeholders(
+    text: &str,
+    placeholders: &str,
+) -> Result<(ConfigFile, ServerOptions), toml::de::Error> {
     // `DeTable` keeps the positions of the other keys, so that their errors name a line.
     let mut others = DeTable::parse(text)?;
     for key in keys() {
         others.get_mut().remove(key);
     }
+    others.get_mut().extend(DeTable::parse(placeholders)?.into_inner());
     let file = ConfigFile::deserialize(Deserializer::from(others)).map_err(|mut error| {
         error.set_input(Some(text));
         error
@@ -207,6 +235,20 @@ declare_options! {
         help: "keep the cluster version and the file formats from rising above this version, so \
                that an upgrade can be rolled back; 0 is no hold. Also set by \
                `KVRAFT_HOLD_CLUSTER_VERSION`",
+    }
+    coord_chooses_leader: bool {
+        key: "coord-chooses-leader",
+        default: "false",
+        etcd_flag: None,
+        help: "with `coord`: elect the coordinator's choice. The server then campaigns on its own \
+               only at an election timeout, and does not transfer leadership when it stops",
+    }
+    replicate_reads: bool {
+        key: "replicate-reads",
+        default: "false",
+        etcd_flag: None,
+        help: "append each linearizable get of one key to the Raft log, where `kvraft log` shows \
+               it; a get then takes as long as a put",
     }
     member_directory: bool {
         key: "member-directory",

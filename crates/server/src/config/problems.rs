@@ -5,13 +5,14 @@ use toml::{Table, Value};
 use super::{file::hint, options};
 
 /// The required keys, with placeholder values that let any other key be parsed on its own.
-const REQUIRED: [(&str, &str); 3] =
+pub(super) const REQUIRED: [(&str, &str); 3] =
     [("data-dir", "."), ("listen-client", "off"), ("listen-peer", "off")];
 
-/// Text to append to the parser's error. Empty unless the file has several problems.
-pub(super) fn summary(text: &str) -> String {
+/// Text to append to the parser's error. Empty unless the file has several problems. A file that
+/// servers share needs no required keys.
+pub(super) fn summary(text: &str, is_shared: bool) -> String {
     let Ok(file) = text.parse::<Table>() else { return String::new() };
-    let missing = REQUIRED.iter().filter(|(key, _)| !file.contains_key(*key));
+    let missing = REQUIRED.iter().filter(|(key, _)| !is_shared && !file.contains_key(*key));
     let mut problems: Vec<_> =
         missing.map(|(key, _)| format!("{key}: missing required key")).collect();
     for (key, value) in file {
@@ -50,7 +51,7 @@ mod tests {
     fn all_invalid_keys_are_listed() {
         let text = "datadir = 'd'\nlisten-client = '127.0.0.1:1'\nlisten-peer = '127.0.0.1:2'\n\
                     election-timeout = 'soon'\n[limits]\nquota = 'much'\nretained-entries = 5";
-        let found = summary(text);
+        let found = summary(text, false);
         for expected in [
             "4 problems",
             "- data-dir: missing required key",
@@ -60,6 +61,6 @@ mod tests {
         ] {
             assert!(found.contains(expected), "{expected}: {found}");
         }
-        assert_eq!(summary("data-dir = 'd'\nlisten-client = '127.0.0.1:1'"), "");
+        assert_eq!(summary("data-dir = 'd'\nlisten-client = '127.0.0.1:1'", false), "");
     }
 }

@@ -21,8 +21,8 @@ use std::{
 
 use kvraft_base::Instant;
 use kvraft_coord::{
-    Coordinator, Input, LINE_SIZE_BYTES_MAX, LinkId, Output, Settings, ToCoordinator, ToServer,
-    decode, encode,
+    Coordinator, Input, LINE_SIZE_BYTES_MAX, LinkId, Output, Settings, ToClient, ToCoordinator,
+    ToServer, decode, encode,
 };
 use kvraft_recorder::{
     Sender,
@@ -272,13 +272,17 @@ impl CoordTask {
     fn execute(&mut self, output: Output) {
         match output {
             Output::Server(link, message) => {
-                // `Welcome` and `Refused` go to servers that have not joined and are not tracing
-                // yet, so they carry no trace token.
-                let has_joined = !matches!(message, ToServer::Welcome(_) | ToServer::Refused(_));
-                self.send(link, self.attach_token(has_joined, &encode(&message)));
+                // These go to servers that have not joined and are not tracing yet, so they carry
+                // no trace token.
+                let is_new = matches!(
+                    message,
+                    ToServer::Welcome(_) | ToServer::Refused(_) | ToServer::Waiting(_)
+                );
+                self.send(link, self.attach_token(!is_new, &encode(&message)));
             }
             Output::Client(link, message) => {
-                let is_traced = self.tracing_clients.contains(&link);
+                let is_progress = matches!(message, ToClient::Waiting(_));
+                let is_traced = self.tracing_clients.contains(&link) && !is_progress;
                 self.send(link, self.attach_token(is_traced, &encode(&message)));
             }
             Output::Close(link) => drop(self.links.remove(&link)),

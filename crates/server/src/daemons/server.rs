@@ -71,12 +71,15 @@ pub struct Server {
     location: LocationMonitor,
     audit: Option<AuditWriter>,
     /// The timeout for the leadership transfer: one election timeout, since a new election would
-    /// not be faster, capped so that it does not delay shutdown for long.
-    transfer_timeout: Duration,
+    /// not be faster, capped so that it does not delay shutdown for long. `None` if the coordinator
+    /// chooses the successor.
+    transfer_timeout: Option<Duration>,
     stopping: DropGuard,
     serving: JoinHandle<()>,
     /// Background tasks that are aborted at shutdown.
     tasks: JoinSet<()>,
+    /// The task that reports to the coordinator, if there is one.
+    coordinator_link: JoinSet<()>,
     /// The task that sends trace records, if tracing is enabled.
     traces: Option<kvraft_recorder::Sender>,
 }
@@ -174,6 +177,8 @@ impl Server {
             ports.serve((&config, options), incarnation, tls.clients, &driver, &edge, &stopping);
         log_start(&config, client_address, budget);
         let tasks = start_tasks(&config, incarnation, client_address, &driver, &edge);
+        let link = CoordinatorLink::new(&config, options, &driver, &edge);
+        let transfer_timeout = config.election_timeout.min(TRANSFER_TIMEOUT_MAX);
         let traced = edge.tracer.as_deref().zip(config.tracing_server.clone());
         let traces = traced.map(|(tracer, at)| tracer.start_sender(at, config.outward_tls()));
         Ok(Self {
@@ -182,10 +187,11 @@ impl Server {
             edge,
             location,
             audit,
-            transfer_timeout: config.election_timeout.min(TRANSFER_TIMEOUT_MAX),
+            transfer_timeout: (!options.defers_to_coordinator(&config)).then_some(transfer_timeout),
             stopping: stopping.drop_guard(),
             serving,
             tasks,
+            coordinator_link: link.into_iter().map(CoordinatorLink::run).collect(),
             traces,
         })
     }
@@ -221,6 +227,8 @@ impl Server {
         if let Some(peers) = self.edge.peers.get() {
             peers.shutdown().await;
         }
+        // A leader's heartbeats would cancel the coordinator's hint, so they must end first.
+        self.coordinator_link.shutdown().await;
         let driver = Arc::clone(&self.driver);
         let stopped = tokio::task::spawn_blocking(move || {
             drop(self.location);
@@ -237,11 +245,12 @@ impl Server {
     /// Transfers leadership, so that the cluster does not wait for an election timeout. Best
     /// effort.
     async fn transfer_leadership(&self) {
+        let Some(timeout) = self.transfer_timeout else { return };
         if !self.is_leader() {
             return;
         }
         let transfer = self.driver.ask(|_| ClientRequest::Transfer { to: None });
-        match tokio::time::timeout(self.transfer_timeout, transfer).await {
+        match tokio::time::timeout(timeout, transfer).await {
             Ok(Some(Outcome::Transferred(Ok(leader)))) => {
                 tracing::info!(leader = %hex(leader), "transferred leadership");
             }
@@ -277,9 +286,6 @@ fn start_tasks(
     tasks.spawn(log_when_ready(Arc::clone(edge)));
     tasks.spawn(security_check::monitor(config.clone()));
     tasks.spawn(abandon_when_removed(Arc::clone(driver), Arc::clone(&edge.status_cache)));
-    if let Some(link) = CoordinatorLink::new(config, driver, edge) {
-        tasks.spawn(link.run());
-    }
     tasks
 }
 
@@ -435,7 +441,10 @@ fn open_options(
             retry_interval: config.election_timeout.max(Duration::from_secs(1)) / 2,
             ..IntegrityOptions::default()
         },
-        raft: config.raft(),
+        raft: kvraft_raft::Config {
+            defers_to_coordinator: options.defers_to_coordinator(config),
+            ..config.raft()
+        },
         store: Options { record_segment_size_bytes, rewrite_from_bytes, ..config.limits.store() },
         node: NodeOptions {
             // A request that waits for a leader has had no effect. Reject it before the request

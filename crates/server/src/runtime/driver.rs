@@ -447,7 +447,12 @@ impl Driver {
         self.core.send(CoreIn::Lane(LaneIn::Node(input)));
     }
 
-    /// Handles an external hint that the leader is dead.
+    /// Handles the coordinator's report that it has lost the leader.
+    pub(crate) fn on_leader_unreachable(&self) {
+        self.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::LeaderUnreachable)));
+    }
+
+    /// Handles the coordinator's hint that this server should campaign.
     pub(crate) fn on_leader_suspected(&self) {
         self.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::LeaderSuspected)));
     }

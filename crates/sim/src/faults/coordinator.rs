@@ -147,9 +147,13 @@ impl SimCoordinator {
         let all: Vec<_> = self.links.values().map(|(link, _)| *link).collect();
         let targets = match self.prng.pick(&all) {
             Some(&link) if self.prng.chance(1, 2) => vec![link],
-            _ => all,
+            _ => all.clone(),
         };
         let leader = self.prng.between(1, world.config.servers);
+        // As before a true hint, the voters are asked for their logs.
+        for link in all {
+            self.send_to_server(world, link, ToServer::GetLogState {});
+        }
         for link in targets {
             world.sometimes.lies += 1;
             self.send_to_server(world, link, ToServer::LeaderLost { leader });
@@ -176,8 +180,13 @@ impl SimCoordinator {
             let (link, _) = *self.links.entry(id).or_insert_with(|| {
                 let link = LinkId(self.link_next);
                 self.link_next += 1;
-                let hello =
-                    Hello { member: Some(id.0), cluster: Some(CLUSTER.0), ..Hello::default() };
+                let hello = Hello {
+                    member: Some(id.0),
+                    cluster: Some(CLUSTER.0),
+                    leader_priority: Some(world.config.leader_priority(id)),
+                    defers_to_coordinator: world.defers_to_coordinator(),
+                    ..Hello::default()
+                };
                 inputs.push(Input::Message(link, ToCoordinator::Join(hello)));
                 (link, server.incarnation)
             });
@@ -254,7 +263,10 @@ impl SimCoordinator {
                 world.on_deliver(id, incarnation, LaneIn::Node(NodeIn::LeaderSuspected));
                 world.report(&Hint::Handled(id));
             }
-            ToServer::GetLogState {} => it.send_log_state(world, id),
+            ToServer::GetLogState {} => {
+                world.on_deliver(id, incarnation, LaneIn::Node(NodeIn::LeaderUnreachable));
+                it.send_log_state(world, id);
+            }
             _ => {}
         });
     }
@@ -298,6 +310,10 @@ fn record(world: &mut World, event: &CoordEvent) {
         CoordEvent::Hinted { server, failed, .. } => {
             world.sometimes.hints += 1;
             ("CoordinatorHint", format!("server {server} receives a hint that {failed} has failed"))
+        }
+        CoordEvent::Nominated(id) => {
+            world.sometimes.hints += 1;
+            ("CoordinatorHint", format!("server {id} receives a hint that there is no leader"))
         }
         _ => return,
     };

@@ -10,6 +10,7 @@ use crate::time::{parse_time, seconds};
 
 pub(super) const FORMS: &[&str] = &[
     "policy announce|catch-up|pace-upkeep|check-members",
+    "policy replicate-reads|coord-chooses-leader",
     "policy retain-time TIME",
     "policy retain-revisions N",
 ];
@@ -21,6 +22,9 @@ pub(crate) enum Policy {
     CatchUp,
     PaceUpkeep,
     CheckMembers,
+    ReplicateReads,
+    /// Has an effect only in a run with a coordinator.
+    CoordChoosesLeader,
     Compact(Retention),
 }
 
@@ -28,7 +32,10 @@ impl Policy {
     const SWITCHES: [Self; 4] =
         [Self::Announce, Self::CatchUp, Self::PaceUpkeep, Self::CheckMembers];
 
-    /// Enables each policy in one of four runs.
+    /// The settings that servers have off by default.
+    const OPTIONS: [Self; 2] = [Self::ReplicateReads, Self::CoordChoosesLeader];
+
+    /// Enables each policy in one of four runs, and each option in one of eight.
     pub(crate) fn draw(seed: u64) -> Vec<Self> {
         let mut prng = Prng::new(seed).fork("policies");
         let time = Retention::Time(Duration::from_millis(prng.one_of(&[200, 1_000])));
@@ -40,6 +47,11 @@ impl Policy {
                 drawn.push(policy);
             }
         }
+        for option in Self::OPTIONS {
+            if prng.chance(1, 8) {
+                drawn.push(option);
+            }
+        }
         drawn
     }
 
@@ -49,6 +61,8 @@ impl Policy {
             Self::CatchUp => "catch-up",
             Self::PaceUpkeep => "pace-upkeep",
             Self::CheckMembers => "check-members",
+            Self::ReplicateReads => "replicate-reads",
+            Self::CoordChoosesLeader => "coord-chooses-leader",
             Self::Compact(Retention::Time(_)) => "retain-time",
             Self::Compact(Retention::Revisions(_)) => "retain-revisions",
         }
@@ -76,7 +90,9 @@ impl FromStr for Policy {
             [_, "retain-revisions", word] => {
                 word.parse().ok().map(Retention::Revisions).map(Self::Compact)
             }
-            [_, name] => Self::SWITCHES.into_iter().find(|it| it.name() == name),
+            [_, name] => {
+                Self::SWITCHES.into_iter().chain(Self::OPTIONS).find(|policy| policy.name() == name)
+            }
             _ => None,
         };
         policy.ok_or_else(|| with_expected("invalid policy", "", FORMS))

@@ -24,7 +24,10 @@ use kvraft_history::{
 use kvraft_kv::{
     Command, Event as WatchEvent, Query, RequestError, Requester, Response, SESSION_TTL_MS_MIN,
 };
-use kvraft_replica::{ClientRequest, Reply, policy::Admission};
+use kvraft_replica::{
+    ClientRequest, Reply,
+    policy::{Admission, replicated_read},
+};
 
 use self::{
     client::{Attempt, AttemptResult, Client, Step},
@@ -35,7 +38,7 @@ use crate::{
     checks::round_time,
     model::{Model, is_within},
     network::Endpoint,
-    plan::{ClientPlan, Fault},
+    plan::{ClientPlan, Fault, Policy},
     types::ClusterConfig,
     wording::plain,
     world::{Actor, Caller, NOTICE_MAX, Registration, Sender, Signal, Stage, TICK, World},
@@ -46,9 +49,11 @@ pub(crate) use leased_keys::validate_intent;
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| Some(Box::new(Clients::new(world))),
-    counters: &[ACKNOWLEDGED],
+    counters: &[ACKNOWLEDGED, REPLICATED_READ],
     ..Registration::EMPTY
 };
+
+const REPLICATED_READ: &str = "get sent through the log";
 
 /// The client id of everything but the plan's clients in a history.
 const OTHERS: u64 = 0;
@@ -449,11 +454,25 @@ fn respond(world: &mut World, id: MemberId, (client, attempt): (u64, u64), reply
     }
 }
 
-fn request_of(world: &World, attempt: &Attempt, ticket: Ticket, by: Requester) -> ClientRequest {
+fn request_of(
+    world: &mut World,
+    attempt: &Attempt,
+    ticket: Ticket,
+    by: Requester,
+) -> ClientRequest {
     if let WorkloadRequest::Do(operation) = &attempt.request
         && !operation.may_write()
     {
         let (query, linearizable) = operations::query(operation);
+        if let Query::Range(range) = &query
+            && linearizable
+            && world.has_policy(Policy::ReplicateReads)
+            && let Some(request) = replicated_read(range)
+        {
+            world.counts.add(REPLICATED_READ, 1);
+            let command = world.command(attempt.server, ticket, request, by);
+            return ClientRequest::Propose(command.encode());
+        }
         let query = Box::new(Query::OnBehalfOf { by, query: Box::new(query) });
         return ClientRequest::Query { query, linearizable };
     }

@@ -1,5 +1,6 @@
 //! Tests that run seeds and plans in the simulated world.
 
+mod coordinator;
 mod fairness;
 mod former_names;
 mod live;

@@ -7,7 +7,7 @@ use kvraft_proto::{
     METADATA_ACKED, METADATA_CLIENT, METADATA_OP, METADATA_TRACE,
     etcdserverpb::{self as pb, kv_server::Kv},
 };
-use kvraft_replica::policy::client_memory::Pool;
+use kvraft_replica::policy::{client_memory::Pool, replicated_read};
 use prost::Message;
 use tonic::{Status, codegen::BoxStream, metadata::MetadataMap};
 
@@ -37,10 +37,18 @@ impl Service {
         });
         let range = convert::range_request(range).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
-        let linearizable = !range.serializable;
-        let (answer, mut reservation) =
-            self.read_reserved(None, Query::Range(range), linearizable).await?;
-        expect_reply!(Answer::Range(mut response) = answer);
+        let replicated = if self.0.replicates_reads { replicated_read(&range) } else { None };
+        let (mut response, mut reservation) = match replicated {
+            // Boxing keeps the future of an ordinary read small.
+            Some(request) => Box::pin(self.read_through_log(request, range.key.len())).await?,
+            None => {
+                let linearizable = !range.serializable;
+                let (answer, reservation) =
+                    self.read_reserved(None, Query::Range(range), linearizable).await?;
+                expect_reply!(Answer::Range(response) = answer);
+                (response, reservation)
+            }
+        };
         let header = self.header(response.revision);
         if let Some(size_bytes) = response.deferred.as_ref().map(|pairs| pairs.sizes().encoded) {
             if traced.is_none() {

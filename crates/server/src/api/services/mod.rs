@@ -117,6 +117,8 @@ pub(crate) struct ServiceState {
     /// The longest that a client waits.
     pub(crate) request_timeout: Duration,
     pub(crate) election_timeout: Duration,
+    /// Whether gets enter the log; see [`kvraft_replica::policy::replicated_read`].
+    pub(crate) replicates_reads: bool,
     /// Cancelled at shutdown, which ends all streams.
     pub(crate) stopping: CancellationToken,
     /// The members in this server's configuration. They supply the names and addresses that the

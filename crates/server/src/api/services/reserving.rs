@@ -6,7 +6,9 @@
 
 use std::sync::Arc;
 
-use kvraft_kv::{Answer, Query, Request, Requester, Response, SessionOp};
+use kvraft_kv::{
+    Answer, Query, RangeResponse, Request, Requester, Response, ResponseOp, SessionOp,
+};
 use kvraft_replica::{
     Failure,
     policy::client_memory::{Pool, memory_of_answer, memory_of_response, result_bytes_max},
@@ -92,6 +94,40 @@ impl Service {
         Ok(Delivery::Large(Box::new(large)).respond(T::default()))
     }
 
+    /// Proposes a request, and reserves the memory of its response.
+    async fn propose_reserved(
+        &self,
+        request: Request,
+        size_bytes: usize,
+        session: Option<SessionOp>,
+    ) -> Result<(Response, Reservation), Status> {
+        let account = self.account();
+        let result_bytes = result_bytes_max(&request, session.is_some());
+        let reserving =
+            account.reserve(Pool::Results, result_bytes, Some(unreserved_bytes(size_bytes)));
+        let estimate = reserving.wait().await.ok_or_else(|| errors::failed(Failure::Busy))?;
+        let response = self.propose(request, size_bytes, session).await?;
+        // The batches of deferred pairs are never rejected, so this charge must bound the number of
+        // such responses.
+        let batch_bytes = if response.has_deferred() { 2 * SMALL_SIZE_BYTES } else { 0 };
+        let size_bytes = batch_bytes + memory_of_response(&response);
+        Ok((response, account.correct(estimate, Pool::Results, size_bytes)))
+    }
+
+    /// Proposes a transaction that consists of one read, and returns the response to that read.
+    pub(super) async fn read_through_log(
+        &self,
+        request: Request,
+        size_bytes: usize,
+    ) -> Result<(RangeResponse, Reservation), Status> {
+        let (response, reservation) = self.propose_reserved(request, size_bytes, None).await?;
+        let Response::Txn(mut txn) = response else { return Err(errors::unexpected_reply()) };
+        match txn.responses.pop() {
+            Some(ResponseOp::Range(range)) => Ok((range, reservation)),
+            _ => Err(errors::unexpected_reply()),
+        }
+    }
+
     /// Proposes a write to keys. Any deferred pairs move from its response to the [`Delivery`].
     pub(super) async fn write_reserved(
         &self,
@@ -99,20 +135,11 @@ impl Service {
         size_bytes: usize,
         session: Option<SessionOp>,
     ) -> Result<(Response, Delivery), Status> {
-        let account = self.account();
-        let result_bytes = result_bytes_max(&request, session.is_some());
-        let reserving =
-            account.reserve(Pool::Results, result_bytes, Some(unreserved_bytes(size_bytes)));
-        let estimate = reserving.wait().await.ok_or_else(|| errors::failed(Failure::Busy))?;
-        let mut response = self.propose(request, size_bytes, session).await?;
+        let (mut response, reservation) =
+            self.propose_reserved(request, size_bytes, session).await?;
         if !response.has_deferred() {
-            let reservation =
-                account.correct(estimate, Pool::Results, memory_of_response(&response));
             return Ok((response, Delivery::Whole(reservation)));
         }
-        // Its batches are never rejected, so this charge must bound the number of such responses.
-        let size_bytes = 2 * SMALL_SIZE_BYTES + memory_of_response(&response);
-        let reservation = account.correct(estimate, Pool::Results, size_bytes);
         let header = self.header(response.revision());
         let layout = match &mut response {
             Response::Put(put) => Layout::put(put, header),

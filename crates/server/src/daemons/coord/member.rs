@@ -27,7 +27,7 @@ use tokio::{
 
 use super::OptionalTracer;
 use crate::{
-    config::{MemberConfig, ServerConfig, derived_id},
+    config::{MemberConfig, ServerConfig, ServerOptions, derived_id},
     runtime::{driver::Driver, edge::ServerEdge},
 };
 
@@ -99,6 +99,7 @@ pub async fn join_coordinator_over(
         peer: peer.to_owned(),
         client: client.to_owned(),
         member: member.map(|id| id.0),
+        wants_progress: true,
         ..Hello::default()
     };
     let mut is_logged = false;
@@ -125,6 +126,7 @@ async fn try_join(
         match reader.read(decode).await?.ok_or_else(closed_error)?.content {
             ToServer::Welcome(membership) => return Ok(Ok(membership)),
             ToServer::Refused(why) => return Ok(Err(CoordError::Refused(why))),
+            ToServer::Waiting(awaited) => tracing::info!("waiting for {awaited}"),
             // A server without data ignores hints.
             _ => {}
         }
@@ -181,6 +183,7 @@ impl CoordinatorLink {
     /// Returns `None` if the server has no coordinator.
     pub(crate) fn new(
         config: &ServerConfig,
+        options: &ServerOptions,
         driver: &Arc<Driver>,
         edge: &Arc<ServerEdge>,
     ) -> Option<Self> {
@@ -194,6 +197,9 @@ impl CoordinatorLink {
             member: Some(config.member.0),
             cluster: Some(config.cluster.0),
             report_interval_ms: u64::try_from(report_interval.as_millis()).unwrap_or(u64::MAX),
+            leader_priority: Some(config.leader_priority),
+            defers_to_coordinator: options.defers_to_coordinator(config),
+            wants_progress: false,
         };
         Some(Self {
             address,
@@ -214,14 +220,20 @@ impl CoordinatorLink {
         }
         let mut is_logged = false;
         loop {
-            if let Err(error) = self.run_connection(&mut is_logged).await {
-                warn_once(&mut is_logged, &self.address, &error);
+            match self.join().await {
+                Ok((reader, writer)) => {
+                    is_logged = false;
+                    if let Err(error) = self.serve(reader, writer).await {
+                        tracing::info!(%error, "lost the connection to the coordinator");
+                    }
+                }
+                Err(error) => warn_once(&mut is_logged, &self.address, &error),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn run_connection(&self, is_logged: &mut bool) -> io::Result<()> {
+    async fn join(&self) -> io::Result<(LineReader, WriteHalf<Stream>)> {
         let (reader, mut writer) = split(connect(&self.address, &self.tls).await?);
         let mut reader = LineReader::new(reader, LINE_SIZE_BYTES_MAX);
         let server_id = self.hello.member.unwrap_or_default();
@@ -231,8 +243,11 @@ impl CoordinatorLink {
         let token =
             tokio::time::timeout(RESPONSE_TIMEOUT, wait_until_accepted(&mut reader)).await??;
         self.tracer.receive(token.as_deref());
-        *is_logged = false;
         tracing::info!(address = %self.address, "connected to the coordinator");
+        Ok((reader, writer))
+    }
+
+    async fn serve(&self, reader: LineReader, writer: WriteHalf<Stream>) -> io::Result<()> {
         let pending = Pending::default();
         tokio::select! {
             ended = self.send_reports(writer, &pending) => ended,
@@ -314,23 +329,28 @@ impl CoordinatorLink {
             match line.content {
                 ToServer::GetLogState {} => {
                     self.tracer.receive(line.token.as_deref());
+                    self.driver.on_leader_unreachable();
                     pending.log_state_requested.notify_one();
                 }
                 ToServer::LeaderLost { leader } => {
-                    tracing::debug!(leader, "the coordinator reports that the leader has failed");
                     // Rate-limit repeated hints.
                     if Instant::now() < next_hint_at {
                         continue;
                     }
                     next_hint_at = Instant::now() + HINT_INTERVAL;
                     self.tracer.receive(line.token.as_deref());
-                    self.tracer.record(&Action::ServerFailRecvd { failed_server_id: leader });
+                    if leader == 0 {
+                        tracing::info!("the coordinator chose this server as the leader");
+                    } else {
+                        tracing::info!(leader, "received leader failure notification");
+                        self.tracer.record(&Action::ServerFailRecvd { failed_server_id: leader });
+                    }
                     pending.failed.store(leader, Ordering::Relaxed);
                     self.driver.on_leader_suspected();
                 }
                 ToServer::Refused(why) => return Err(io::Error::other(why)),
                 // Ignore join responses: this server already has its ids from its data directory.
-                ToServer::Welcome(_) | ToServer::Joined {} => {}
+                ToServer::Welcome(_) | ToServer::Joined {} | ToServer::Waiting(_) => {}
             }
         }
         Err(closed_error())

@@ -38,6 +38,8 @@ pub(super) fn console_line(event: &Event) -> Option<String> {
             format!("Received join request of server {id}")
         }
         Event::ServerJoined(id) => format!("Server {id} joined"),
+        Event::Waiting(awaited) => format!("waiting for {awaited}"),
+        Event::Nominated(id) => format!("No leader: choosing server {id}"),
         Event::AllServersJoined => "Join process completed".to_owned(),
         Event::ServerFailed(id) => format!("server failure detected: {id}"),
         Event::ServerRecovered(id) => {
@@ -90,7 +92,11 @@ pub(super) fn trace_action(event: &Event) -> Option<Action> {
         Event::LeaderTold { client, server } => {
             Action::LeaderRes { client_id: client.clone(), server_id: *server }
         }
-        Event::ServerWaiting(_) | Event::ServerRecovered(_) | Event::Refused(_) => return None,
+        Event::ServerWaiting(_)
+        | Event::Waiting(_)
+        | Event::Nominated(_)
+        | Event::ServerRecovered(_)
+        | Event::Refused(_) => return None,
     })
 }
 

@@ -1,5 +1,6 @@
 //! Checks that a coordinator's hint, which may be false, never deposes a healthy leader. A server
-//! with a live leader must ignore it, and no server may go further than a pre-vote.
+//! may schedule a campaign only for the time at which its leader no longer counts as live, and no
+//! server may go further than a pre-vote.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,7 +22,7 @@ const HEARTBEATS_MISSED_MAX: u32 = 3;
 /// The time within which Raft learns of a new or lost connection.
 const LINK_NOTICED_MAX: Duration = Duration::from_millis(1);
 
-/// The part of a server's state that a hint must not change while its leader is alive.
+/// The part of a server's state that a hint can change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LeaderView {
     role: RoleName,
@@ -41,8 +42,10 @@ pub(crate) struct Hints {
     /// For each server, the sender, term and local arrival time of the last frame from a leader,
     /// regardless of how the server handled it.
     last_frames: BTreeMap<MemberId, (MemberId, Term, Instant)>,
-    /// The state of the server at which a hint arrives, and whether it has a live leader.
-    before: Option<(LeaderView, bool)>,
+    /// The state of the server at which a hint arrives.
+    before: Option<LeaderView>,
+    /// The local time until which that server's leader counts as live, if it has such a leader.
+    live_until: Option<Instant>,
 }
 
 impl Observer for Hints {
@@ -50,7 +53,8 @@ impl Observer for Hints {
         match (notice, notice.report()) {
             (Notice::FrameRead { to, bytes, .. }, _) => self.on_frame(world, *to, bytes, out),
             (_, Some(&Hint::Arriving(id))) => {
-                self.before = leader_view(world, id).zip(Some(self.has_live_leader(world, id)))
+                self.before = leader_view(world, id);
+                self.live_until = self.leader_live_until(world, id);
             }
             (_, Some(&Hint::Handled(id))) => self.check(world, id, out),
             _ => {}
@@ -75,19 +79,20 @@ impl Hints {
     }
 
     fn check(&mut self, world: &World, id: MemberId, out: &mut Findings) {
-        let (Some((before, has_leader)), Some(after)) =
-            (self.before.take(), leader_view(world, id))
-        else {
+        let (Some(before), Some(after)) = (self.before.take(), leader_view(world, id)) else {
             return;
         };
         if world.ledger.committed_members().1.voters().len() == 1 {
             return;
         }
-        out.sometimes.hints_ignored += u64::from(has_leader);
-        out.sometimes.hints_followed += u64::from(before != after);
+        out.sometimes.hints_ignored += u64::from(self.live_until.is_some());
+        out.sometimes.hints_followed += u64::from(self.live_until.is_none() && before != after);
         let is_elected = matches!(after.role, RoleName::Candidate | RoleName::Leader);
         let has_campaigned = after.term != before.term || (is_elected && after.role != before.role);
-        if has_campaigned || (has_leader && before != after) {
+        let is_early = self.live_until.is_some_and(|until| {
+            after.role != before.role || after.deadline < before.deadline.min(until)
+        });
+        if has_campaigned || is_early {
             let detail = format!(
                 "a coordinator hint changed server {id} from {} to {}",
                 plain(&before),
@@ -97,23 +102,20 @@ impl Hints {
         }
     }
 
-    /// Whether a server is the leader, or recently received a frame from its leader over an
-    /// established connection.
-    fn has_live_leader(&self, world: &World, id: MemberId) -> bool {
-        let Some(lanes) = world.servers.lanes(id) else { return false };
-        let status = lanes.node.raft().own_status();
-        let timeout = world.config.heartbeat_interval * HEARTBEATS_MISSED_MAX;
-        let is_heard = |leader| {
-            self.last_frames.get(&id).is_some_and(|(from, term, at)| {
-                (*from, *term) == (leader, status.term) && world.local_time(id).since(*at) < timeout
-            })
-        };
+    /// The local time until which a server's leader counts as live: the server is the leader, or
+    /// recently received a frame from it over an established connection.
+    fn leader_live_until(&self, world: &World, id: MemberId) -> Option<Instant> {
+        let status = world.servers.lanes(id)?.node.raft().own_status();
         match (status.role, status.leader) {
-            (RoleName::Leader, _) => true,
+            (RoleName::Leader, _) => Some(Instant(u64::MAX)),
             (RoleName::Follower, Some(leader)) => {
-                is_heard(leader) && world.is_settled_link(id, leader, LINK_NOTICED_MAX)
+                let (from, term, at) = *self.last_frames.get(&id)?;
+                let until = at + world.config.heartbeat_interval * HEARTBEATS_MISSED_MAX;
+                let is_heard =
+                    (from, term) == (leader, status.term) && world.local_time(id) < until;
+                (is_heard && world.is_settled_link(id, leader, LINK_NOTICED_MAX)).then_some(until)
             }
-            _ => false,
+            _ => None,
         }
     }
 }

@@ -65,8 +65,13 @@ pub(crate) fn own_info(id: MemberId, incarnation: u64) -> MemberInfo {
 }
 
 impl World {
-    fn has_policy(&self, policy: Policy) -> bool {
+    pub(crate) fn has_policy(&self, policy: Policy) -> bool {
         self.plan.policies.contains(&policy)
+    }
+
+    /// Whether the servers leave the choice of a leader to the coordinator.
+    pub(crate) fn defers_to_coordinator(&self) -> bool {
+        self.config.coordinator && self.has_policy(Policy::CoordChoosesLeader)
     }
 
     /// Whether a configuration change may result from a member announcing its name and addresses.

@@ -51,6 +51,7 @@ impl World {
         self.processes.sizes.apply(&mut options);
         // A client needs a round trip to acknowledge a response. The third delay is a margin.
         options.watch.stall_timeout = options.watch.stall_timeout.max(self.frame_delay_max() * 3);
+        options.raft.defers_to_coordinator = self.defers_to_coordinator();
         options.version_hold = self.version_hold(id).unwrap_or_default();
         options
     }
