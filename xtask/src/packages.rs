@@ -38,6 +38,7 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
         "man/man1/kvraft-member-add.1.gz",
         "man/man5/kvraft-server.toml.5.gz",
         "doc/kvraft/config/server.toml",
+        "doc/kvraft/samples/server.toml",
         "bash-completion/completions/kvraft",
         "doc/kvraft/docs/guides/operations.md",
         "doc/kvraft/docs/images/dashboard.png",

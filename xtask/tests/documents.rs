@@ -47,7 +47,7 @@ fn anchor(line: &str) -> String {
 #[test]
 fn a_link_needs_its_heading() {
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("README.md");
-    assert!(leads_somewhere(&readme, "#first-steps"));
+    assert!(leads_somewhere(&readme, "#run"));
     assert!(leads_somewhere(&readme, "docs/guides/replacing-etcd.md#with-etcds-flags"));
     for link in ["#no-such-heading", "docs/guides/operations.md#first-steps", "docs/nothing.md"] {
         assert!(!leads_somewhere(&readme, link), "{link}");

@@ -4,6 +4,7 @@
 //! its own flags, so a leading flag is moved after the subcommand.
 
 mod headings;
+mod hints;
 
 use std::{
     ffi::{OsStr, OsString},
@@ -13,7 +14,6 @@ use std::{
 use clap::{
     Arg, Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     builder::Resettable,
-    error::{ContextKind, ContextValue, ErrorKind},
 };
 
 use crate::{access, admin, common::connection::Common, daemons, data, keys, prompt, testing};
@@ -158,58 +158,7 @@ fn exit_with(error: clap::Error, words: &[OsString]) -> ! {
     }
     let program = without_environment(headings::group_commands(Arguments::command()));
     let plain = program.try_get_matches_from(words).err();
-    add_hint(plain.filter(|plain| plain.kind() == error.kind()).unwrap_or(error), words).exit()
-}
-
-/// Commands of etcdctl and other clients that kvraft does not have, and what to use instead.
-const FOREIGN_COMMANDS: [(&str, &str); 8] = [
-    (
-        "alarm",
-        "`kvraft status` shows alarms; NOSPACE for a full disk or quota clears automatically, and \
-         `etcdctl alarm disarm` clears the others",
-    ),
-    ("compaction", "use `kvraft compact`"),
-    ("defrag", "servers defragment automatically"),
-    ("endpoint", "`kvraft status` shows the state of all servers"),
-    ("make-mirror", "`kvraft follow` copies all changes to another cluster"),
-    ("set", "use `kvraft put KEY VALUE`"),
-    ("snapshot", "`kvraft backup` saves all data, and `kvraft restore` creates a cluster from it"),
-    (
-        "version",
-        "`kvraft --version` shows this program's version, and `kvraft status` the servers'",
-    ),
-];
-
-/// Replaces clap's spelling suggestion with specific advice if the command is another client's, or
-/// the flag is a key of the configuration file.
-fn add_hint(mut error: clap::Error, words: &[OsString]) -> clap::Error {
-    if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
-        && words.get(1).is_some_and(|first| first == word.as_str())
-        && let Some((_, advice)) = FOREIGN_COMMANDS.iter().find(|(name, _)| name == word)
-    {
-        error.remove(ContextKind::SuggestedSubcommand);
-        let advice = ContextValue::StyledStrs(vec![(*advice).into()]);
-        error.insert(ContextKind::Suggested, advice);
-    }
-    if error.kind() == ErrorKind::UnknownArgument
-        && words.get(1).is_some_and(|first| first == "server")
-        && let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
-        && let Some(key) = flag.strip_prefix("--").and_then(find_setting)
-    {
-        // The usage line also contains the suggested flag.
-        error.remove(ContextKind::Usage);
-        error.remove(ContextKind::SuggestedArg);
-        let advice = format!("use `--set {key}=VALUE`");
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
-    }
-    error
-}
-
-/// Returns the key of the setting `name`, as `--set` takes it.
-fn find_setting(name: &str) -> Option<String> {
-    let groups = kvraft_server::SettingGroup::all();
-    let group = groups.iter().find(|group| group.settings.iter().any(|it| it.key == name))?;
-    Some(group.table.map_or_else(|| name.to_owned(), |table| format!("{table}.{name}")))
+    hints::add(plain.filter(|plain| plain.kind() == error.kind()).unwrap_or(error), words).exit()
 }
 
 fn without_environment(command: clap::Command) -> clap::Command {
@@ -257,9 +206,9 @@ fn is_flag(word: &OsStr) -> bool {
     word != "-" && word.as_encoded_bytes().starts_with(b"-")
 }
 
-/// The flags shared by all client commands.
+/// The flags shared by all client commands, and the one shared by the coordinated processes.
 fn common_flags() -> clap::Command {
-    Common::augment_args(clap::Command::new("flags"))
+    Common::augment_args(clap::Command::new("flags")).arg(Arg::new("config_dir").long("config-dir"))
 }
 
 /// Returns whether the next word is this flag's value, or `None` if `word` is not one of `flags`.
@@ -278,7 +227,7 @@ fn find(flags: &clap::Command, word: &OsStr) -> Option<bool> {
             (flag, letters.next().is_some())
         }
     };
-    Some(flag.get_action().takes_values() && !has_inline_value)
+    Some(flag.get_action().takes_values() && !has_inline_value && !flag.is_require_equals_set())
 }
 
 #[cfg(test)]
@@ -299,6 +248,8 @@ mod tests {
             ("kvraft --endpoints a:1 member list", "kvraft member list --endpoints a:1"),
             ("kvraft member --endpoints a:1 list", "kvraft member list --endpoints a:1"),
             ("kvraft -w json lock l -- put -w x", "kvraft lock -w json l -- put -w x"),
+            ("kvraft --local get k", "kvraft get --local k"),
+            ("kvraft --config-dir d server 1", "kvraft server --config-dir d 1"),
             ("kvraft get k -w json", "kvraft get k -w json"),
             ("kvraft cluster --coord -n 5", "kvraft cluster --coord -n 5"),
             ("kvraft --bogus get k", "kvraft --bogus get k"),

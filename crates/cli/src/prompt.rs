@@ -5,12 +5,13 @@
 //!
 //! Invariants:
 //! - all writes of a prompt belong to one session, and are numbered from 1;
-//! - if standard input is not a terminal, it prints only results, continues after errors, and then
+//! - if standard input is not a terminal, it prints only results to standard output, continues after errors, and then
 //!   exits non-zero.
 
+mod connect;
 mod editor;
 mod pipelined;
-mod settings;
+pub(crate) mod settings;
 
 use std::{
     ffi::OsString, io::IsTerminal as _, num::NonZeroUsize, os::unix::ffi::OsStringExt as _,
@@ -23,8 +24,7 @@ use clap::{
     error::{ContextKind, ContextValue},
 };
 use futures::StreamExt as _;
-use kvraft_client::{Builder, Client, EndpointId, Error};
-use kvraft_server::LogFormat;
+use kvraft_client::{Client, EndpointId, Error};
 use tonic::Code;
 
 use self::{
@@ -35,9 +35,11 @@ use self::{
 use crate::{
     admin::status,
     common::{
-        connection::{Common, Connection, TRACING_NAME, parse_service},
+        config_file::ConfigArgs,
+        connection::{Common, Connection, parse_service},
         diagnosis::{STATUS_TIME_MAX, describe_rejection, explain, probe_endpoints},
         signals::ctrl_c,
+        units::parse_duration,
         usage::brief,
     },
     keys::kv::{
@@ -64,22 +66,31 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
   kvraft client --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383
   echo 'get color' | kvraft client
   kvraft client --config config/client.toml --ch-capacity 8 < script
+  kvraft client 1 --config-dir samples --interval 1s < samples/puts-and-gets.txt
   kvraft client --no-session               for a plain etcd")]
+#[command(group = clap::ArgGroup::new("traced")
+    .args(["config", "config_dir", "local", "tracing_server"])
+    .multiple(true))]
 pub(crate) struct ClientArgs {
+    /// This client's number: its name in traces is client followed by the number
+    #[arg(requires = "traced", conflicts_with = "tracing_identity")]
+    number: Option<u64>,
     /// Send writes without a session, for a plain etcd; writes with an unknown outcome are not
     /// retried
     #[arg(long)]
     no_session: bool,
-    /// Read the configuration from this file; flags take precedence
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    #[command(flatten)]
+    config: ConfigArgs,
     /// Pipeline the plain puts and gets, with at most this many in flight; results are printed
     /// with the operation's number. Operations on the same key run in order
     #[arg(long, value_name = "COUNT")]
     ch_capacity: Option<NonZeroUsize>,
-    /// Send no requests until all servers have joined
+    /// Send no requests until all servers have joined; only --command-timeout limits the wait
     #[arg(long)]
     wait_for_all: bool,
+    /// Pause for this long after each command, which leaves time to inject a fault
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    interval: Option<Duration>,
     /// Send this client's traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service, conflicts_with = "no_session")]
     tracing_server: Option<String>,
@@ -136,6 +147,7 @@ struct Prompt {
     editor: Editor,
     program: clap::Command,
     is_terminal: bool,
+    interval: Option<Duration>,
     failed_count: u64,
     /// The pipeline for puts and gets. `None` unless `ch-capacity` enables pipelining.
     pipelined: Option<Pipelined>,
@@ -145,24 +157,11 @@ struct Prompt {
 /// used to recognize commands that only work in a shell.
 pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> {
     let is_terminal = std::io::stdin().is_terminal();
-    let history = is_terminal
-        .then(|| args.history.or_else(|| Some(std::env::home_dir()?.join(".kvraft_history"))))
-        .flatten();
-    let settings = Settings::read(args.config.as_deref())?;
-    let connection = args.common.connection.or(settings.connection());
-    let builder = connection.long_timeout_builder()?;
-    let builder = if args.no_session { builder } else { builder.exactly_once() };
-    let builder = match args.tracing_server.or(settings.tracing_server) {
-        Some(address) if !args.no_session => {
-            // Enable logging, so that the user sees warnings about tracing failures.
-            kvraft_server::start_logs(LogFormat::Text, "warn")?;
-            let name = args.tracing_identity.or(settings.tracing_identity);
-            builder.trace_to(address, name.unwrap_or_else(|| TRACING_NAME.to_owned()))
-        }
-        _ => builder,
-    };
-    let waits_for_all = args.wait_for_all || settings.wait_for_all;
-    let client = connect(builder, connection.has_coordinator(), waits_for_all).await?;
+    let default_history = || Some(std::env::home_dir()?.join(".kvraft_history"));
+    let history = is_terminal.then(|| args.history.clone().or_else(default_history)).flatten();
+    let settings = Settings::read(&args.config)?;
+    let connection = args.common.connection.clone().or(settings.connection());
+    let client = connect::connect(&args, &settings, &connection).await?;
     let pipelined = match args.ch_capacity.or(settings.ch_capacity) {
         Some(capacity) => Some(Pipelined::start(&client, capacity, is_terminal).await?),
         None => None,
@@ -182,6 +181,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
         editor,
         program,
         is_terminal,
+        interval: args.interval,
         failed_count: 0,
         pipelined,
     };
@@ -200,20 +200,6 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
         bail!("{} commands failed", prompt.failed_count);
     }
     Ok(())
-}
-
-/// Builds the client. Waits for the cluster only with a coordinator or `waits_for_all`, since the
-/// prompt is useful even without a leader.
-async fn connect(builder: Builder, has_coordinator: bool, waits_for_all: bool) -> Result<Client> {
-    if has_coordinator {
-        let builder = if waits_for_all { builder.wait_for_all() } else { builder };
-        return Ok(builder.connect().await?);
-    }
-    let client = builder.build()?;
-    if waits_for_all {
-        client.wait_for_all().await?;
-    }
-    Ok(client)
 }
 
 impl Prompt {
@@ -249,6 +235,9 @@ impl Prompt {
                     let error = explain(error, &self.client, &self.connection).await;
                     eprintln!("error: {error:#}{advice}");
                 }
+            }
+            if let Some(interval) = self.interval {
+                tokio::time::sleep(interval).await;
             }
         }
     }
@@ -336,7 +325,7 @@ impl Prompt {
                                        applied"));
                 }
                 _ = ticks.tick() => {
-                    if self.is_terminal {
+                    if std::io::stderr().is_terminal() {
                         let endpoint = self.client.preferred();
                         let session = session_text(&self.client);
                         eprintln!("no response yet, trying {endpoint}, {session}");
@@ -432,6 +421,7 @@ fn describe_parse_error(error: &clap::Error, program: &clap::Command) -> String 
         return format!("{word} is not available at this prompt: run `kvraft {word}` in a shell");
     }
     let near = match error.get(ContextKind::SuggestedSubcommand) {
+        _ if word == "set" => "did you mean put? ".to_owned(),
         Some(ContextValue::Strings(near)) if !near.is_empty() => {
             format!("did you mean {}? ", near.join(" or "))
         }

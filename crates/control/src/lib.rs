@@ -2,7 +2,8 @@
 //!
 //! The cluster listens on a Unix socket that is named after its base port. On Linux the name is
 //! abstract, so it needs no cleanup; elsewhere it is a file in the temporary directory. A request is
-//! one fault in plan syntax, or empty for the status, and the response is JSON.
+//! one fault in plan syntax, or empty for the status, and the response is JSON. The request [`EXIT`]
+//! has no response: its connection closes when the cluster's process ends.
 //!
 //! Invariant: both ends reject a process of another user.
 
@@ -19,6 +20,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+/// The request that stops the cluster.
+pub const EXIT: &str = "exit";
+
 const MESSAGE_SIZE_BYTES_MAX: u64 = 64 * 1024;
 const EXCHANGE_TIME_MAX: Duration = Duration::from_secs(60);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,6 +36,12 @@ pub struct ClusterStatus {
     pub servers: Vec<ServerStatus>,
     /// The blocked links between servers, as (sender, receiver).
     pub blocked: Vec<(u64, u64)>,
+    /// The address at which the cluster's coordinator serves clients, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coordinator: Option<SocketAddr>,
+    /// The address of the servers' tracing server, if they have one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tracing_server: Option<String>,
     /// The fault that the request injected, with the servers' numbers; empty for a status request.
     pub message: String,
 }
@@ -66,6 +76,11 @@ pub fn is_linux() -> bool {
     cfg!(target_os = "linux") && env::var_os("KVRAFT_TEST_NOT_LINUX").is_none()
 }
 
+/// Whether a local cluster with this base port accepts requests.
+pub async fn is_running(base_port: u16) -> bool {
+    UnixStream::connect(socket_name(base_port)).await.is_ok()
+}
+
 /// Returns the state of the local cluster with this base port.
 ///
 /// # Errors
@@ -80,6 +95,24 @@ pub async fn status(base_port: u16) -> Result<ClusterStatus> {
 /// # Errors
 /// If this user runs no such cluster, or the cluster rejects the fault.
 pub async fn inject(base_port: u16, fault: &str) -> Result<ClusterStatus> {
+    ensure!(fault != EXIT, "{EXIT} is not a fault");
+    let response = exchange(base_port, fault).await?;
+    let response: Result<ClusterStatus, String> =
+        serde_json::from_str(&response).context("the cluster did not respond")?;
+    response.map_err(anyhow::Error::msg)
+}
+
+/// Stops the local cluster with this base port, and waits until its process has ended.
+///
+/// # Errors
+/// If this user runs no such cluster, or the cluster does not stop in time.
+pub async fn stop(base_port: u16) -> Result<()> {
+    let response = exchange(base_port, EXIT).await?;
+    ensure!(response.is_empty(), "the cluster runs an older release; stop it with Ctrl-C");
+    Ok(())
+}
+
+async fn exchange(base_port: u16, request: &str) -> Result<String> {
     let stream = UnixStream::connect(socket_name(base_port)).await.ok();
     let mut stream = stream.with_context(|| {
         format!(
@@ -88,12 +121,11 @@ pub async fn inject(base_port: u16, fault: &str) -> Result<ClusterStatus> {
     })?;
     ensure!(is_same_user(&stream), "another user runs the cluster with base port {base_port}");
     let exchange = async {
-        send(&mut stream, fault).await?;
-        let response = receive(&mut stream).await?;
-        anyhow::Ok(serde_json::from_str::<Result<ClusterStatus, String>>(&response)?)
+        send(&mut stream, request).await?;
+        receive(&mut stream).await
     };
     let response = timeout(EXCHANGE_TIME_MAX, exchange).await.context("timed out").flatten();
-    response.context("the cluster did not respond")?.map_err(anyhow::Error::msg)
+    response.context("the cluster did not respond")
 }
 
 /// Starts listening, and returns the future that passes each request to `handle`. The caller must
@@ -124,6 +156,11 @@ where
                     let handle = handle.clone();
                     requests.spawn(timeout(EXCHANGE_TIME_MAX, async move {
                         let request = receive(&mut stream).await?;
+                        if request == EXIT {
+                            // The kernel closes the connection when this process ends.
+                            std::mem::forget(stream.into_std()?);
+                            return handle(request).await.map(drop);
+                        }
                         let response = handle(request).await.map_err(|it| format!("{it:#}"));
                         send(&mut stream, &serde_json::to_string(&response)?).await
                     }));

@@ -97,6 +97,8 @@ fn cluster_command_is_advised_only_for_its_own_servers() {
             has_proxies: true,
             servers: vec![ServerStatus { number, client, state }],
             blocked: vec![(3, 1)],
+            coordinator: None,
+            tracing_server: None,
             message: String::new(),
         };
         Some(LocalCluster { base_port: 2379, status })

@@ -49,12 +49,23 @@ const BLOCKED_TIME_MAX: Duration = Duration::from_secs(15);
 /// The pause after a failed `accept`, such as for lack of file descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The coordinator's number in routes and links, which no server has.
+const COORDINATOR: MemberId = MemberId(u64::MAX);
+
 /// A proxy's listener, and the address that it forwards to.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) server: u64,
     pub(crate) listener: TcpListener,
     pub(crate) upstream: SocketAddr,
+}
+
+impl Route {
+    /// The route from the servers to a coordinator, for the `peers` of [`Links::start`]. A fault
+    /// that cuts named servers off from the others also cuts them off from the coordinator.
+    pub(crate) fn to_coordinator(listener: TcpListener, upstream: SocketAddr) -> Self {
+        Self { server: COORDINATOR.0, listener, upstream }
+    }
 }
 
 /// The server processes, which identify the source of a peer connection.
@@ -107,6 +118,7 @@ struct Shared {
 /// The link proxies of one cluster. Dropping them closes all connections.
 pub struct Links {
     servers: Vec<MemberId>,
+    has_coordinator: bool,
     shared: Arc<Shared>,
     _listeners: JoinSet<()>,
 }
@@ -155,7 +167,9 @@ impl Links {
     }
 
     pub(crate) fn start(peers: Vec<Route>, clients: Vec<Route>, processes: Processes) -> Self {
-        let servers = peers.iter().map(|route| MemberId(route.server)).collect();
+        let servers = peers.iter().map(|route| MemberId(route.server));
+        let servers = servers.filter(|server| *server != COORDINATOR).collect();
+        let has_coordinator = peers.iter().any(|route| route.server == COORDINATOR.0);
         let shared = Arc::new(Shared {
             rules: watch::Sender::default(),
             processes,
@@ -165,7 +179,7 @@ impl Links {
         let routes = routes.chain(clients.into_iter().map(|route| (route, false)));
         let listeners = routes.map(|(route, is_peer)| accept(route, is_peer, Arc::clone(&shared)));
         let listeners = listeners.collect();
-        Self { servers, shared, _listeners: listeners }
+        Self { servers, has_coordinator, shared, _listeners: listeners }
     }
 
     /// Applies a network fault or repair, and ignores other kinds of faults. `targets` is the
@@ -239,7 +253,14 @@ impl Links {
     }
 
     fn partition(&self, rules: &mut Rules, partition: &Partition) {
-        let cut = self.pairs().filter(|(from, to)| partition.blocks(*from, *to, &self.servers));
+        let mut pairs: Vec<_> = self.pairs().collect();
+        // A ring or a bridge leaves every server connected to some others.
+        if self.has_coordinator && !matches!(partition, Partition::Ring | Partition::Bridge(_)) {
+            let both_ways = |server: &MemberId| [(*server, COORDINATOR), (COORDINATOR, *server)];
+            pairs.extend(self.servers.iter().flat_map(both_ways));
+        }
+        let cut =
+            pairs.into_iter().filter(|(from, to)| partition.blocks(*from, *to, &self.servers));
         rules.blocked.extend(cut.map(peer_link));
     }
 

@@ -111,12 +111,14 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts proxies at the advertised addresses, if the servers listen on others.
+    /// Starts proxies at the advertised addresses, if the servers listen on others. `coordinator`
+    /// is the listener of one more proxy, and the coordinator's address for servers.
     ///
     /// # Errors
     /// If an address is in use.
     pub async fn new(
         servers: Vec<LocalServer>,
+        coordinator: Option<(TcpListener, SocketAddr)>,
         restarts: mpsc::Sender<RestartRequest>,
     ) -> Result<Self> {
         let mut peers = Vec::new();
@@ -127,6 +129,7 @@ impl LocalCluster {
         for server in servers.iter().filter(|server| server.client != server.listen_client) {
             clients.push(route(server.number, server.client, server.listen_client).await?);
         }
+        peers.extend(coordinator.map(|(listener, at)| Route::to_coordinator(listener, at)));
         let all = servers.clone();
         let pids = move || all.iter().filter_map(|it| Some((it.number, it.last_pid()?))).collect();
         let processes = Processes { pids: Box::new(pids), admits_others: true, table: &Procfs };
@@ -156,6 +159,8 @@ impl LocalCluster {
             has_proxies: self.links.is_some(),
             servers: self.servers.iter().map(status).collect(),
             blocked: self.links.as_ref().map(Links::blocked).unwrap_or_default(),
+            coordinator: None,
+            tracing_server: None,
             message,
         })
     }

@@ -1,11 +1,31 @@
 //! Reads configuration files. Flags take precedence over them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use serde::de::DeserializeOwned;
 
 use crate::common::tls_args::ServiceTls;
+
+/// The flags that select a command's configuration file.
+#[derive(clap::Args, Debug)]
+pub(crate) struct ConfigArgs {
+    /// Read the configuration from this file; flags take precedence
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Read it from this command's file in a folder that all processes share, such as `samples`:
+    /// `tracing_server.toml`, `coord.toml`, `server.toml` or `client.toml`
+    #[arg(long, value_name = "DIR", conflicts_with = "config")]
+    pub(crate) config_dir: Option<PathBuf>,
+}
+
+impl ConfigArgs {
+    /// The selected file. `name` is the command's file in a shared folder.
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
+        let shared = self.config_dir.as_ref().map(|folder| folder.join(name));
+        shared.or_else(|| self.config.clone())
+    }
+}
 
 /// Overwrites the listed fields of `$settings` with those of `$flags` that are `Some`.
 macro_rules! overlay {

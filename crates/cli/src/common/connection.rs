@@ -1,16 +1,25 @@
 //! Connection flags and address parsers shared by client commands.
 
-use std::{convert::Infallible, future::pending, io::IsTerminal as _, sync::Once, time::Duration};
+use std::{
+    convert::Infallible,
+    future::pending,
+    io::IsTerminal as _,
+    sync::{Once, OnceLock},
+    time::Duration,
+};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use kvraft_client::{Builder, Client, LeaderWatch, TlsSettings};
+use kvraft_control::ClusterStatus;
 
 use crate::{
     common::{
         diagnosis::{Probe, STATUS_TIME_MAX, explain, probe_endpoints},
+        local_cluster,
         tls_args::ClientTls,
         units::parse_duration,
         user_args::ClientUser,
+        waiting,
     },
     output::Output,
 };
@@ -54,6 +63,19 @@ pub(crate) struct Connection {
         help_heading = "Connection"
     )]
     coord: Option<String>,
+    /// Use the servers of the `kvraft cluster` that runs on this machine, instead of --endpoints
+    #[arg(
+        long,
+        value_name = "BASE_PORT",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "2379",
+        help_heading = "Connection"
+    )]
+    local: Option<u16>,
+    /// The state of that cluster, once it has been found.
+    #[arg(skip)]
+    local_status: OnceLock<ClusterStatus>,
     /// Timeout for establishing a connection [default: 1s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Connection")]
     dial_timeout: Option<Duration>,
@@ -75,7 +97,17 @@ impl Connection {
         user: ClientUser,
     ) -> Self {
         let tls = ClientTls::default();
-        Self { endpoints, coord, dial_timeout, command_timeout, tls, user }
+        let local_status = OnceLock::new();
+        Self {
+            endpoints,
+            coord,
+            local: None,
+            local_status,
+            dial_timeout,
+            command_timeout,
+            tls,
+            user,
+        }
     }
 
     /// Creates connection settings for a command's second cluster, such as the source of `kvraft
@@ -87,15 +119,43 @@ impl Connection {
     /// Fills unset values from `other`.
     pub(crate) fn or(self, other: Self) -> Self {
         let coord = self.coord().map(ToOwned::to_owned);
-        let coord = if self.endpoints.is_empty() { coord.or(other.coord) } else { coord };
-        let endpoints = if self.endpoints.is_empty() { other.endpoints } else { self.endpoints };
+        let has_servers = !self.endpoints.is_empty() || self.local.is_some();
+        let coord = if has_servers { coord } else { coord.or(other.coord) };
+        let endpoints = if has_servers { self.endpoints } else { other.endpoints };
         let dial_timeout = self.dial_timeout.or(other.dial_timeout);
         let command_timeout = self.command_timeout.or(other.command_timeout);
         let user = self.user.or(other.user);
-        Self { endpoints, coord, dial_timeout, command_timeout, tls: self.tls, user }
+        Self { endpoints, coord, dial_timeout, command_timeout, user, ..self }
+    }
+
+    /// With `--local`, the state of the local cluster. The first call waits for it to start.
+    fn find_local(&self, time_max: Duration) -> Result<Option<&ClusterStatus>> {
+        let Some(base_port) = self.local else { return Ok(None) };
+        ensure!(
+            !self.has_endpoints_flag() && self.coord().is_none(),
+            "--local replaces --endpoints and --coord: pass only one of them"
+        );
+        if let Some(status) = self.local_status.get() {
+            return Ok(Some(status));
+        }
+        let status = block_on(local_cluster::find(base_port, time_max))?;
+        Ok(Some(self.local_status.get_or_init(|| status)))
+    }
+
+    /// The tracing server of the local cluster, once a builder has found that.
+    pub(crate) fn local_tracing_server(&self) -> Option<String> {
+        self.local_status.get()?.tracing_server.clone()
+    }
+
+    /// The timeout that a flag or a file sets.
+    pub(crate) fn command_timeout(&self) -> Option<Duration> {
+        self.command_timeout
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
+        if let Some(status) = self.local_status.get() {
+            return local_cluster::endpoints(status);
+        }
         if self.endpoints.is_empty() {
             warn_of_etcdctl_endpoints();
             return vec![LOCAL.to_owned()];
@@ -106,6 +166,7 @@ impl Connection {
     fn builder(&self, command_timeout: Duration) -> Result<Builder> {
         let time_max = self.command_timeout.unwrap_or(command_timeout);
         let builder = self.builder_with_timeouts(time_max)?;
+        self.find_local(time_max)?;
         match self.coord() {
             Some(coord) => discover_endpoints(builder, coord, &self.tls, time_max),
             None => Ok(builder.endpoints(self.endpoints())),
@@ -165,20 +226,27 @@ impl Connection {
     /// Returns a builder for interactive use, whose timeout outlasts an election. With a
     /// coordinator, the caller must use the builder's `connect`, not `build`.
     pub(crate) fn long_timeout_builder(&self) -> Result<Builder> {
-        let builder =
-            self.builder_with_timeouts(self.command_timeout.unwrap_or(Duration::from_secs(60)))?;
-        Ok(match self.coord() {
+        let time_max = self.command_timeout.unwrap_or(Duration::from_secs(60));
+        let builder = self.builder_with_timeouts(time_max)?;
+        let local_coord = self.find_local(time_max)?.and_then(|status| status.coordinator);
+        let local_coord = local_coord.map(|address| address.to_string());
+        Ok(match self.coord().or(local_coord.as_deref()) {
             Some(coord) => builder.coordinator(coord),
             None => builder.endpoints(self.endpoints()),
         })
     }
 
     pub(crate) fn has_coordinator(&self) -> bool {
-        self.coord().is_some()
+        let local = self.local_status.get();
+        self.coord().is_some() || local.is_some_and(|status| status.coordinator.is_some())
     }
 
     /// Whether a flag or a file sets the endpoints, so that another command would not inherit them.
     pub(crate) fn has_explicit_endpoints(&self) -> bool {
+        self.local.is_some() || self.has_endpoints_flag()
+    }
+
+    fn has_endpoints_flag(&self) -> bool {
         !self.endpoints.is_empty() && !is_from("KVRAFT_ENDPOINTS", &self.endpoints.join(","))
     }
 
@@ -238,9 +306,7 @@ fn discover_endpoints(
         let mut watch = LeaderWatch::open_over(&tls, coord, &name, None).await?;
         watch.news().await.map(|info| (info.endpoints, watch))
     });
-    // Blocking is fine: the command has nothing else to do.
-    let wait = || tokio::runtime::Handle::current().block_on(ask);
-    let (endpoints, watch) = tokio::task::block_in_place(wait)
+    let (endpoints, watch) = block_on(waiting::during("the coordinator to report a leader", ask))
         .map_err(|_| {
             anyhow::anyhow!("the coordinator {coord} reported no leader within {time_max:?}")
         })?
@@ -250,6 +316,11 @@ fn discover_endpoints(
         Some(identity) => builder.expect_cluster(identity, endpoints),
         None => builder,
     })
+}
+
+/// Blocking is fine while a command connects: it has nothing else to do.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(future))
 }
 
 /// Parses `host:port`, stripping an optional `http://`.

@@ -14,6 +14,7 @@ mod children;
 mod directory;
 mod faults;
 mod page;
+mod requests;
 mod screen;
 mod services;
 mod watchers;
@@ -39,14 +40,13 @@ use self::{
     directory::{ClusterDirectory, SIZE_DEFAULT, ServerFiles},
     faults::FaultCommand,
     page::PageArgs,
+    requests::Responder,
     screen::Screen,
     services::{ServiceArgs, Services},
     watchers::Watchers,
 };
 use super::tuning::Tuning;
-use crate::common::{panics, signals::Stop};
-
-const BASE_PORT_DEFAULT: u16 = 2379;
+use crate::common::{local_cluster::BASE_PORT_DEFAULT, panics, signals::Stop};
 
 /// Run a whole cluster on this machine, each server in its own process
 ///
@@ -61,6 +61,7 @@ const BASE_PORT_DEFAULT: u16 = 2379;
   kvraft cluster -n 5 --data-dir ./data --base-port 3379
   kvraft cluster -n 3 --heartbeat-interval 3s --election-timeout 30s
   ETCDCTL_API=3 etcdctl --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383 put k v
+  kvraft put KEY VALUE --local
   kvraft cluster kill leader
   kvraft cluster -n 5 --proxy               then: kvraft cluster partition leader,follower")]
 #[command(args_conflicts_with_subcommands = true)]
@@ -83,6 +84,9 @@ pub(crate) struct ClusterArgs {
     /// Put proxies in front of all ports, so that `partition` and `disconnect` can cut links
     #[arg(long)]
     proxy: bool,
+    /// Print no instructions, and of the servers' logs only the errors
+    #[arg(long)]
+    quiet: bool,
     #[command(flatten)]
     page: PageArgs,
     #[command(flatten)]
@@ -130,7 +134,7 @@ impl Member {
 /// Runs until it is interrupted.
 pub(crate) async fn run(args: ClusterArgs) -> Result<ExitCode> {
     if let Some(fault) = &args.fault {
-        return faults::inject(args.base_port, fault).await.map(|()| ExitCode::SUCCESS);
+        return faults::run(args.base_port, fault).await.map(|()| ExitCode::SUCCESS);
     }
     // Install handlers first: an early Ctrl-C must not leave processes behind.
     let mut stop = Stop::listen();
@@ -169,7 +173,8 @@ async fn launch(
     let configure = |member| configure(member, &members, directory, args);
     let mut configs = members.iter().map(configure).collect::<Result<Vec<_>>>()?;
     super::root_password::warn_of_unused(&configs[0].1);
-    let services = Services::start(&args.services, &configs[0].0, screen).await?;
+    let has_proxies = members[0].behind_proxy.is_some();
+    let mut services = Services::start(&args.services, &configs[0].0, has_proxies, screen).await?;
     for (member, (config, options)) in members.iter().zip(&mut configs) {
         services.apply(config);
         // Written at each start, because ports may have changed.
@@ -178,7 +183,9 @@ async fn launch(
             format!("# Written by `kvraft cluster`.\n{}{}", options.to_toml(), config.to_toml());
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let served = serve(&members, args, directory, screen, stop).await;
+    let tracing_server = configs[0].0.tracing_server.clone();
+    let served =
+        serve(&members, args, &mut services, tracing_server, directory, screen, stop).await;
     served.and(services.stop(screen).await)
 }
 
@@ -234,6 +241,12 @@ fn configure(
         .collect();
     let mut file = ConfigFile::from(&config);
     let mut options = ServerOptions::default();
+    if args.services.coord.is_some() {
+        options.set("coord-chooses-leader", "true")?;
+    }
+    if args.quiet {
+        file.set("log-level=error")?;
+    }
     args.tuning.apply(&mut file, &mut options)?;
     Ok((file.resolve()?, options))
 }
@@ -242,23 +255,21 @@ fn configure(
 async fn serve(
     members: &[Member],
     args: &ClusterArgs,
+    services: &mut Services,
+    tracing_server: Option<String>,
     directory: &mut ClusterDirectory,
     screen: Screen,
     stop: &mut Stop,
 ) -> Result<()> {
     let (sender, restarts) = mpsc::channel(1);
     let servers = members.iter().map(Member::local_server).collect();
-    let cluster = Arc::new(LocalCluster::new(servers, sender).await?);
-    let shared = Arc::clone(&cluster);
-    let respond = move |fault: String| async move {
-        let status = shared.respond(&fault).await?;
-        if !status.message.is_empty() {
-            screen.print(&format!("injected: {}", status.message));
-        }
-        Ok(status)
-    };
+    let coordinator_proxy = services.take_coordinator_proxy();
+    let cluster = Arc::new(LocalCluster::new(servers, coordinator_proxy, sender).await?);
+    let coordinator = services.coordinator_for_clients();
+    let responder =
+        Responder { cluster: Arc::clone(&cluster), coordinator, tracing_server, screen };
     let mut control = JoinSet::new();
-    match kvraft_control::serve(args.base_port, respond) {
+    match kvraft_control::serve(args.base_port, |request| responder.respond(request)) {
         Ok(requests) => drop(control.spawn(requests)),
         Err(error) => screen.print(&format!("{error:#}")),
     }
@@ -266,7 +277,9 @@ async fn serve(
     let mut children = Children::new()?;
     let pids = members.iter().map(|member| children.start(member, directory.root(), screen));
     let pids = pids.collect::<Result<Vec<_>>>()?;
-    screen.print(&advice::text(members, &pids, args.base_port, directory));
+    if !args.quiet {
+        screen.print(&advice::text(members, &pids, args.base_port, directory));
+    }
     if directory.used {
         screen.print(&format!("continuing from {}", directory.root().display()));
     }
@@ -277,6 +290,8 @@ async fn serve(
     let watched =
         watch_members(members, directory, &mut children, restarts, watchers, screen, stop).await;
     control.shutdown().await;
+    // The coordinator would report the stopping servers as failed, and choose new leaders.
+    services.stop_coordinator().await;
     cluster.repair();
     stop_all(&mut children, screen, stop).await?;
     watched

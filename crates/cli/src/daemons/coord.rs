@@ -3,7 +3,6 @@
 
 use std::{
     net::SocketAddr,
-    path::PathBuf,
     process::ExitCode,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -13,7 +12,7 @@ use kvraft_client::TlsSettings;
 use kvraft_server::{CoordConfig, CoordServer, LogFormat, parse_listen_address};
 
 use crate::common::{
-    config_file::{self, overlay},
+    config_file::{self, ConfigArgs, overlay},
     connection::parse_service,
     panics,
     signals::Stop,
@@ -30,12 +29,12 @@ use crate::common::{
 #[command(after_help = "Examples:
   kvraft coord --servers 3
   kvraft coord --config config/coord.toml
+  kvraft coord --config-dir samples
   kvraft server --coord 127.0.0.1:23002      three times, in separate terminals
   kvraft put --coord 127.0.0.1:23009 KEY VALUE")]
 pub(crate) struct CoordArgs {
-    /// Read the configuration from this file
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    #[command(flatten)]
+    config: ConfigArgs,
     /// Number of servers in the cluster [default: 3]
     #[arg(short = 'n', long = "servers", alias = "num-servers", value_name = "COUNT")]
     num_servers: Option<usize>,
@@ -88,7 +87,8 @@ fn print_line(line: &str) {
 
 /// Merges the flags and the configuration file. Flags take precedence.
 fn resolve(args: CoordArgs) -> Result<(CoordConfig, TlsSettings)> {
-    let (mut config, tls) = config_file::read_secure::<CoordConfig>(args.config.as_deref())?;
+    let path = args.config.path("coord.toml");
+    let (mut config, tls) = config_file::read_secure::<CoordConfig>(path.as_deref())?;
     overlay!(config, args; num_servers, lost_msgs_thresh, listen_servers, listen_clients);
     overlay!(config, args; tracing_server, lie_interval_ms);
     config.validate().map_err(|error| anyhow!(error))?;

@@ -1,14 +1,16 @@
 //! `kvraft server`: runs one server in this process until a signal arrives.
 
+mod local_defaults;
+
 use std::{
     convert::Infallible,
-    net::{Ipv4Addr, SocketAddr, TcpListener},
-    path::PathBuf,
+    net::{Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use kvraft_base::id_text;
 use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members, parse_id, parse_member};
 use kvraft_server::{
@@ -21,7 +23,7 @@ use tokio::io::AsyncReadExt as _;
 use super::{restore, root_password, tuning::Tuning};
 use crate::{
     common::{
-        config_file::overlay,
+        config_file::{ConfigArgs, overlay},
         connection::{parse_client_address, parse_member_address, parse_service},
         panics,
         signals::Stop,
@@ -30,9 +32,6 @@ use crate::{
     },
     output,
 };
-
-/// Maximum number of port pairs to try.
-const PORT_PAIRS_MAX: u16 = 64;
 
 /// Run one server
 ///
@@ -44,6 +43,7 @@ const PORT_PAIRS_MAX: u16 = 64;
 #[derive(clap::Parser, Debug)]
 #[command(after_help = "Examples:
   kvraft server --config server.toml
+  kvraft server 1 --config-dir samples
   kvraft server --data-dir ./data --auto-compaction 8h
   kvraft server --member 1 --data-dir ./one --listen-client 10.0.0.1:2379 \\
       --listen-peer 10.0.0.1:2380 \\
@@ -55,10 +55,18 @@ const PORT_PAIRS_MAX: u16 = 64;
   kvraft server --heartbeat-interval 3s --election-timeout 30s --set limits.retained-entries=100
   kvraft server --data-dir ./data --print-config > server.toml
   kvraft server --config server.toml --check-config")]
+#[command(group = clap::ArgGroup::new("coordinated").args(["config_dir", "coord"]).multiple(true))]
 pub(crate) struct ServerArgs {
-    /// Read the configuration from this file
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    /// This server's number in a cluster that a coordinator forms on this machine. It selects the
+    /// member id, the ports, and the data directory kvraft-data-NUMBER
+    #[arg(
+        value_parser = clap::value_parser!(u16).range(1..=i64::from(local_defaults::PAIR_COUNT_MAX)),
+        requires = "coordinated",
+        conflicts_with_all = ["member", "config", "join"]
+    )]
+    number: Option<u16>,
+    #[command(flatten)]
+    config: ConfigArgs,
     /// This server's member id [default: 1, unless --name identifies the server]
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     member: Option<u64>,
@@ -99,9 +107,9 @@ pub(crate) struct ServerArgs {
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     join_peers: Vec<String>,
     /// Start with only the address of a coordinator, which sends the member list once all servers
-    /// have joined. Unless configured otherwise, this server uses the first free ports from 2379
-    /// up, and the data directory kvraft-data-PORT. With --join, this server only reports to the
-    /// coordinator
+    /// have joined. Unless configured otherwise, a new server uses the first free ports and the
+    /// data directory kvraft-data-PORT, and finds them again at a restart. With --join, this server
+    /// only reports to the coordinator
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -109,6 +117,9 @@ pub(crate) struct ServerArgs {
         conflicts_with = "initial_cluster"
     )]
     coord: Option<String>,
+    /// With a coordinator: the first port from which a new server selects its two [default: 2379]
+    #[arg(long, value_name = "PORT", requires = "coordinated", conflicts_with = "config")]
+    base_port: Option<u16>,
     /// With --join: remain a learner, which replicates all data but does not vote
     #[arg(long, requires = "join")]
     learner: bool,
@@ -162,7 +173,7 @@ pub(crate) struct ServerArgs {
 
 /// Runs until a signal arrives. Exits with 0 after a clean stop.
 pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
-    let reserved_ports = pick_free_ports(&mut args)?;
+    let reserved_ports = local_defaults::apply(&mut args, Path::new(""))?;
     let mut bootstrap = resolve(&args)?;
     if args.print_config {
         output::print(bootstrap.to_toml()?.as_bytes())?;
@@ -270,7 +281,9 @@ async fn extend_start_timeout() -> Infallible {
 /// Builds the startup configuration. Flags override the `--config` file, or the defaults if no file
 /// is given.
 pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
-    let (mut file, mut options) = match &args.config {
+    let config_path = args.config.path("server.toml");
+    let (mut file, mut options) = match &config_path {
+        Some(path) if args.config.config_dir.is_some() => ConfigFile::read_shared(path)?,
         Some(path) => ConfigFile::read_with_options(path)?,
         None => (default_settings(args), ServerOptions::default()),
     };
@@ -302,8 +315,8 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     root_password::apply_variables(&mut options)?;
     restore::check_options(&options)?;
     let flags = Flags {
-        uses_defaults: args.config.is_none(),
-        config_path: args.config.clone(),
+        uses_defaults: config_path.is_none(),
+        config_path,
         member: args.member,
         has_cluster: args.cluster_id.is_some() || args.initial_cluster_token.is_some(),
         is_from_etcd: args.is_from_etcd,
@@ -332,32 +345,6 @@ fn default_settings(args: &ServerArgs) -> ConfigFile {
         member.name = args.name.clone().unwrap_or_default();
     }
     file
-}
-
-/// Picks defaults for a server that only has a coordinator address: the first free pair of ports
-/// from 2379 up, and a data directory named after the client port, so that a restart finds its
-/// data. The returned listeners keep other starting servers from taking the ports until this one
-/// binds them.
-fn pick_free_ports(args: &mut ServerArgs) -> Result<Vec<TcpListener>> {
-    let mut reserved = Vec::new();
-    if args.coord.is_none() || args.config.is_some() || !args.join.is_empty() {
-        return Ok(reserved);
-    }
-    if args.listen_client.is_none() && args.listen_peer.is_none() {
-        let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let bind = |port| TcpListener::bind(address(port)).ok();
-        let mut ports = (0..PORT_PAIRS_MAX).map(|pair| 2379 + 2 * pair);
-        let found = ports.find_map(|port| Some((port, vec![bind(port)?, bind(port + 1)?])));
-        let (port, taken) = found.context("no free ports from 2379 up: set --listen-client")?;
-        reserved = taken;
-        args.listen_client = Some(address(port));
-        args.listen_peer = Some(address(port + 1));
-    }
-    if args.data_dir.is_none() {
-        let port = args.listen_client.map_or(2379, |address| address.port());
-        args.data_dir = Some(format!("kvraft-data-{port}").into());
-    }
-    Ok(reserved)
 }
 
 /// Parses addresses that are separated by commas. `parse` is used for all but Unix sockets.

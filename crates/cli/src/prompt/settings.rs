@@ -1,16 +1,17 @@
 //! The client's configuration file: `kvraft client --config config/client.toml`.
 
-use std::{
-    num::NonZeroUsize,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
 
 use anyhow::Result;
+use kvraft_client::Builder;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::common::{
-    config_file, connection::Connection, units::parse_duration, user_args::ClientUser,
+    config_file::{self, ConfigArgs},
+    connection::Connection,
+    units::parse_duration,
+    user_args::ClientUser,
+    waiting,
 };
 
 /// The file's keys, all optional.
@@ -32,6 +33,8 @@ pub(crate) struct Settings {
     pub(crate) ch_capacity: Option<NonZeroUsize>,
     /// Whether to wait for all servers to join before sending requests.
     pub(crate) wait_for_all: bool,
+    /// Whether to wait, without a timeout, until the coordinator runs and knows a leader.
+    pub(super) wait_for_coord: bool,
     /// The tracing server that receives this client's traces.
     pub(crate) tracing_server: Option<String>,
     /// This client's name in traces.
@@ -39,9 +42,20 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Reads the file, or returns the defaults if there is no path.
-    pub(crate) fn read(path: Option<&Path>) -> Result<Self> {
-        config_file::read(path)
+    /// Reads the file, or returns the defaults if the flags select none.
+    pub(crate) fn read(args: &ConfigArgs) -> Result<Self> {
+        config_file::read(args.path("client.toml").as_deref())
+    }
+
+    /// Makes `builder` wait as the file specifies, and report what it waits for.
+    pub(crate) fn apply_waiting(&self, mut builder: Builder) -> Builder {
+        if self.wait_for_coord {
+            builder = builder.wait_for_coordinator();
+        }
+        if self.wait_for_all {
+            builder = builder.wait_for_all();
+        }
+        builder.on_wait(waiting::report)
     }
 
     pub(crate) fn connection(&self) -> Connection {

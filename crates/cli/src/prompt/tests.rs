@@ -1,10 +1,11 @@
 //! Prompt tests that need neither a terminal nor a server.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use clap::Parser as _;
 
 use super::{Command, describe_parse_error, editor::Completions, settings::Settings};
+use crate::common::config_file::ConfigArgs;
 
 /// Tab completes commands, and options after their first character.
 #[test]
@@ -28,6 +29,10 @@ fn invalid_line_gets_a_one_line_error() {
     };
     assert_eq!(error("fetch k"), "unknown command \"fetch\": help lists the commands");
     assert_eq!(
+        error("set k v"),
+        "unknown command \"set\": did you mean put? help lists the commands"
+    );
+    assert_eq!(
         error("watch k"),
         "watch is not available at this prompt: run `kvraft watch` in a shell"
     );
@@ -46,7 +51,8 @@ fn invalid_line_gets_a_one_line_error() {
 #[test]
 fn shipped_file_parses_and_unknown_keys_are_rejected() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../config/client.toml");
-    let settings = Settings::read(Some(Path::new(file))).unwrap();
+    let args = ConfigArgs { config: Some(file.into()), config_dir: None };
+    let settings = Settings::read(&args).unwrap();
     assert_eq!(settings.connection().endpoints().len(), 3);
     assert_eq!((settings.ch_capacity, settings.wait_for_all), (None, false));
     let all = "ch-capacity = 1\nwait-for-all = true\ncommand-timeout = \"2s\"";

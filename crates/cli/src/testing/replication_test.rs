@@ -12,10 +12,12 @@ use kvraft_server::LogFormat;
 
 use crate::{
     common::{
+        config_file::ConfigArgs,
         connection::{Connection, TRACING_NAME, parse_service},
         suggestions::same_shell_flags,
     },
     output::print,
+    prompt::settings::Settings,
 };
 
 /// Check that a running cluster stores keys and returns them
@@ -23,9 +25,12 @@ use crate::{
 /// Writes the keys 1 to 10 and 1000, and leaves them in place. If one of them already has a
 /// different value than the test would write, nothing is changed.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Example:
+#[command(after_help = "Examples:
+  kvraft replication-test --config-dir samples
   kvraft replication-test --endpoints 127.0.0.1:2379,127.0.0.1:2381,127.0.0.1:2383")]
 pub(crate) struct ReplicationTestArgs {
+    #[command(flatten)]
+    config: ConfigArgs,
     /// Send this client's traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]
     tracing_server: Option<String>,
@@ -51,14 +56,17 @@ struct Test {
 
 /// Runs the test until it ends or a check fails.
 pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
-    let mut builder = args.connection.long_timeout_builder()?.exactly_once();
-    if let Some(address) = args.tracing_server {
+    let settings = Settings::read(&args.config)?;
+    let connection = args.connection.or(settings.connection());
+    let mut builder = settings.apply_waiting(connection.long_timeout_builder()?).exactly_once();
+    let configured = args.tracing_server.or(settings.tracing_server);
+    if let Some(address) = configured.or_else(|| connection.local_tracing_server()) {
         // Enable logging, so that the user sees warnings about tracing failures.
         kvraft_server::start_logs(LogFormat::Text, "warn")?;
         builder = builder.trace_to(address, args.tracing_identity);
     }
     let client = builder.connect().await?;
-    reject_foreign_data(&client, &same_shell_flags(&client, &args.connection)).await?;
+    reject_foreign_data(&client, &same_shell_flags(&client, &connection)).await?;
     client.delete(MISSING.to_string()).await?;
     let (pipeline, results) = client.pipeline(NonZeroUsize::MIN).await?;
     let mut test = Test { pipeline, results };

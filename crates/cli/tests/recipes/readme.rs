@@ -1,24 +1,24 @@
 //! Runs the README's recipes on free ports, and compares its samples with the real output.
 
-use std::{fs, path::Path};
+use std::fs;
 
 use kvraft_ports::free_ports;
 
 use crate::{
     nodes::{folder, run, success, text},
     shell::{code_blocks, repository_path, run_script, substitute},
+    system::entries_in,
 };
 
 /// A part of each shell block of the README, in order.
-const RECIPES: [&str; 8] =
-    [START, "cargo test", FIRST_STEPS, CHAOS, SIMULATION, SWEEP, FAILOVER, PARTITION];
+const RECIPES: [&str; 8] = [START, "cargo test", RUN, FAIL, SIMULATION, SWEEP, TRACE, CHAOS];
 const START: &str = "cargo run --";
-const FIRST_STEPS: &str = "kvraft put greeting";
-const CHAOS: &str = "kvraft chaos";
+const RUN: &str = "kvraft put greeting";
+const FAIL: &str = "kvraft cluster kill";
 const SIMULATION: &str = "--seed ";
 const SWEEP: &str = "--seeds ";
-const FAILOVER: &str = "kvraft cluster --coord";
-const PARTITION: &str = "kvraft cluster partition";
+const TRACE: &str = "kvraft cluster partition";
+const CHAOS: &str = "kvraft chaos";
 
 fn recipe(name: &str) -> String {
     let position = RECIPES.iter().position(|it| *it == name).unwrap();
@@ -30,25 +30,21 @@ fn sample(part: &str) -> String {
     code_blocks("README.md", "text").into_iter().find(|block| block.contains(part)).unwrap()
 }
 
-/// Returns the client addresses of a `kvraft cluster`.
-fn endpoints(base_port: u16, count: u16) -> String {
-    let addresses = (0..count).map(|at| format!("127.0.0.1:{}", base_port + 2 * at));
-    addresses.collect::<Vec<_>>().join(",")
-}
-
-/// Moves a recipe's tracing server, which `start` starts, to a free port. `flag` sets its address.
-fn with_free_tracing_port(recipe: &str, start: &str, flag: &str) -> String {
-    let address = kvraft_ports::free_address().to_string();
-    substitute(
-        recipe,
-        &[("127.0.0.1:23000", &address), (start, &format!("{start} {flag}{address}"))],
-    )
-}
-
-/// Checks the trace in `directory`, and returns it in ShiViz's format.
-fn checked_trace(directory: &Path) -> String {
-    success(&run(&["trace", "check", text(&directory.join("trace_output.log"))]));
-    fs::read_to_string(directory.join("shiviz_output.log")).unwrap()
+/// Moves a script's `kvraft cluster`, its services and its clients to the 12 ports from `port` up.
+pub(crate) fn on_ports(script: &str, port: u16) -> String {
+    let mut moved = String::new();
+    for line in script.lines() {
+        let mut line = line.replace("--local", &format!("--local={port}"));
+        for (flag, offset) in [("--coord", 10), ("--trace", 11)] {
+            line = line.replace(flag, &format!("{flag} 127.0.0.1:{}", port + offset));
+        }
+        if line.trim_start().starts_with("kvraft cluster") {
+            let end = line.find(['>', '&']).unwrap_or(line.len());
+            line.insert_str(end, &format!(" --base-port {port} "));
+        }
+        moved += &(line + "\n");
+    }
+    moved
 }
 
 #[test]
@@ -57,19 +53,25 @@ fn every_recipe_is_known_to_these_tests() {
     assert_eq!(blocks.len(), RECIPES.len(), "add a test for the new recipe");
     for (block, part) in blocks.iter().zip(RECIPES) {
         assert!(block.contains(part), "{part:?} is not in:\n{block}");
+        assert!(block.lines().count() <= 6, "a recipe has at most six commands:\n{block}");
+        for unwanted in ["sleep", "()", "127.0.0.1"] {
+            assert!(!block.contains(unwanted), "{unwanted:?} is in:\n{block}");
+        }
     }
 }
 
 #[test]
-fn first_steps_match_their_sample() {
-    let port = free_ports(6).unwrap();
-    let start = substitute(&recipe(START), &[(START, "kvraft")]);
-    let steps = substitute(&recipe(FIRST_STEPS), &[(&endpoints(2379, 3), &endpoints(port, 3))]);
-    let script = format!(
-        "{} --base-port {port} >cluster.log 2>&1 & cluster=$!\n{steps}kill $cluster\nwait $cluster",
-        start.trim_end()
-    );
-    assert_eq!(run_script(&folder("readme-first-steps"), &script), sample("hello"));
+fn run_and_fail_recipes_keep_the_value_through_a_second_term() {
+    let start = substitute(&recipe(START), &[(START, "kvraft"), ("\n", " >cluster.log 2>&1 &\n")]);
+    let script = format!("{start}{}{}wait $!", recipe(RUN), recipe(FAIL));
+    let output = run_script(&folder("readme-run"), &on_ports(&script, free_ports(12).unwrap()));
+    let failed = output.strip_prefix(&sample("hello")).unwrap_or_else(|| panic!("{output}"));
+    assert!(failed.starts_with("kill ") && failed.contains("\ngreeting\nhello\n"), "{output}");
+    let entries = entries_in(failed);
+    let put = entries.iter().position(|entry| entry.ends_with("Put(greeting,hello)")).unwrap();
+    for part in [&entries[..put], &entries[put..]] {
+        assert!(part.iter().any(|entry| entry.ends_with("No-Op")), "{output}");
+    }
 }
 
 /// The proof of the mistake depends on the timing of real processes, so this test requires only the
@@ -98,8 +100,8 @@ fn without_duration(line: &str) -> &str {
 #[test]
 fn simulation_sample_matches_output() {
     let printed = run_script(&folder("readme-simulation"), &recipe(SIMULATION));
-    let (_, totals) = printed.rsplit_once(" clients, ").unwrap();
-    let faults = totals.split(' ').next();
+    let (totals, _) = printed.rsplit_once(" faults: ").unwrap();
+    let faults = totals.rsplit(' ').next();
     let fault_count: u64 = faults.unwrap().parse().unwrap();
     assert!(fault_count <= 40, "{fault_count} faults make an unreadable page: choose another seed");
     let shown = sample("trace hash");
@@ -120,73 +122,41 @@ fn sweep_and_plan_are_clean() {
     assert!(root.join("run.html").exists());
 }
 
-#[test]
-fn failover_recipe_shows_the_coordinator_and_equal_logs() {
-    let port = free_ports(7).unwrap();
-    let coord = format!("127.0.0.1:{}", port + 6);
-    // The reads replace the pause, which a busy machine could outlast.
-    let reads = (0..3).map(|at| format!("kvraft get k --endpoints 127.0.0.1:{}", port + 2 * at));
-    let replacements = [
-        ("--base-port 4379", &*format!("--base-port {port}")),
-        ("127.0.0.1:23009", &coord),
-        ("cluster --coord", &format!("cluster --coord {coord}")),
-        ("sleep 1", &reads.collect::<Vec<_>>().join(" && ")),
-    ];
-    let script = substitute(&recipe(FAILOVER), &replacements);
-    let root = folder("readme-failover");
-    let output = run_script(&root, &with_free_tracing_port(&script, "--trace", ""));
-    assert!(output.contains("coord    | server failure detected"), "{output}");
-    let puts: Vec<_> = output.lines().filter(|line| line.contains(". Term=")).collect();
-    assert!(puts.last().is_some_and(|put| put.contains("Put(color,green)")), "{output}");
-    // A retried put has several entries.
-    assert_eq!(puts, puts[..puts.len() / 3].repeat(3), "{output}");
-    assert!(checked_trace(&root).matches("BecameLeader").count() >= 2);
-}
-
-#[test]
-fn separate_processes_of_the_guide_read_from_the_new_leader() {
-    let mut blocks = code_blocks("docs/guides/debugging.md", "sh").into_iter();
-    let recipe = blocks.find(|block| block.contains("kvraft coord")).unwrap();
-    let port = free_ports(8).unwrap();
-    let [servers, clients] = [port + 6, port + 7].map(|port| format!("127.0.0.1:{port}"));
-    let coord = format!("kvraft coord --listen-servers {servers} --listen-clients {clients}");
-    let replacements = [
-        ("127.0.0.1:23002", &*servers),
-        ("127.0.0.1:23009", &clients),
-        ("kvraft coord", &coord),
-        (":2310$n", &format!(":$(({port} + n - 1))")),
-        (":2320$n", &format!(":$(({port} + n + 2))")),
-    ];
-    let script = with_free_tracing_port(
-        &substitute(&recipe, &replacements),
-        "kvraft tracing-server",
-        "--listen ",
-    );
-    let root = folder("guide-failover");
-    let output = run_script(&root, &script);
-    assert!(output.contains("color\nblue\n"), "{output}");
-    assert!(checked_trace(&root.join("traced")).contains("BecameLeader"));
-}
-
+/// The timers are longer than the README's, so that a busy machine causes no further failure.
 #[cfg(target_os = "linux")]
 #[test]
-fn partition_recipe_commits_without_the_old_leader() {
-    let port = free_ports(10).unwrap();
-    let addresses = endpoints(port, 5);
-    let flag = format!("--base-port {port}");
-    let replacements = [(&*endpoints(3379, 5), &*addresses), ("--base-port 3379", &flag)];
-    let script = substitute(&recipe(PARTITION), &replacements);
-    let root = folder("readme-partition");
-    let output = run_script(&root, &with_free_tracing_port(&script, "--trace", ""));
-    assert!(output.contains("color\ngreen\n"), "{output}");
-    assert!(checked_trace(&root).matches("BecameLeader").count() >= 2);
+fn trace_recipe_shows_one_notification_that_elects_its_server() {
+    let slow = "--quiet --heartbeat-interval 1s --election-timeout 5m";
+    let script = substitute(&recipe(TRACE), &[("--quiet", slow)]) + "wait $!";
+    let root = folder("readme-trace");
+    let output = run_script(&root, &on_ports(&script, free_ports(12).unwrap()));
+    let (_, chosen) = output.split_once("notifying server ").unwrap_or_else(|| panic!("{output}"));
+    let chosen = &chosen[..1];
+    assert!(["2", "3", "4"].contains(&chosen), "{output}");
+    let shown = sample("notifying").replace(" 2\n", &format!(" {chosen}\n"));
+    let mut rest = output.as_str();
+    for part in shown.split("...\n") {
+        (_, rest) = rest.split_once(part).unwrap_or_else(|| panic!("{part}is not in:\n{output}"));
+    }
+    for (text, count) in [("notifying", 1), ("New leader", 2), ("failure detected", 2), ("OK\n", 2)]
+    {
+        assert_eq!(output.matches(text).count(), count, "{text}:\n{output}");
+    }
+    assert!(!output.contains("ERROR") && !output.contains("quorum unavailable"), "{output}");
+
+    success(&run(&["trace", "check", text(&root.join("trace_output.log"))]));
+    success(&run(&["trace", "verify", text(&root.join("shiviz_output.log"))]));
+    let log = fs::read_to_string(root.join("shiviz_output.log")).unwrap();
+    assert_eq!(log.matches("BecameLeader").count(), 2);
+    assert!(log.contains("PutCommitted") && log.contains("client2") && !log.contains("TokenTrace"));
 }
 
 #[test]
 fn every_mentioned_command_exists() {
     let readme = fs::read_to_string(repository_path("README.md")).unwrap();
-    let mentions = readme.split("`kvraft ").skip(1);
-    let commands: Vec<_> = mentions.filter_map(|after| after.split([' ', '`']).next()).collect();
+    let spans = readme.split('`').skip(1).step_by(2);
+    let mentions = spans.flat_map(|code| code.split("kvraft ").skip(1));
+    let commands: Vec<_> = mentions.filter_map(|after| after.split_whitespace().next()).collect();
     assert!(commands.len() > 10, "found only {commands:?} in README.md");
     for command in commands {
         let output = run(&["help", command]);

@@ -304,20 +304,3 @@ async fn retried_put_is_applied_once() {
     let found = client.get("k").await.unwrap().unwrap();
     assert_eq!((found.version, found.mod_revision), (1, committed));
 }
-
-/// `kvraft replication-test` prints the same output as the replication test of KVRaft (Go).
-#[apply(bounded_test)]
-async fn logs_are_replicated() {
-    let cluster = Cluster::all("replication", 3);
-    let endpoints = cluster.endpoints().join(",");
-    // Run twice, to check that leftovers of the first run do not interfere.
-    for _ in 0..2 {
-        let printed = run(&["replication-test", "--endpoints", &endpoints]);
-        let lines: Vec<&str> = printed.lines().collect();
-        assert_eq!(lines.len(), 23, "{printed}");
-        assert_eq!(lines[0], "Test 1 Put Passed with key=1, val=10 ");
-        assert_eq!(lines[10], "Test 1 Get Passed: expected value: 10, got 10 ");
-        assert_eq!(lines[20], "Test 1 Get Passed: expected value: , got  ");
-        assert_eq!(lines[22], "Test 1 Get Passed: expected value: 10000, got 10000 ");
-    }
-}

@@ -1,9 +1,15 @@
 //! The subcommands of `kvraft cluster`, which show a running cluster and inject faults into it.
 
-use anyhow::Result;
-use kvraft_control::{ServerState, ServerStatus};
+use std::time::Duration;
 
-use crate::common::tables::table;
+use anyhow::{Context as _, Result};
+use kvraft_client::{Client, Error};
+use kvraft_control::{ClusterStatus, ServerState, ServerStatus};
+
+use crate::common::{tables::table, waiting};
+
+/// How long `--wait` waits for one server.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(clap::Subcommand, Debug)]
 pub(super) enum FaultCommand {
@@ -12,12 +18,13 @@ pub(super) enum FaultCommand {
     /// Kill a server of the running cluster with SIGKILL
     Kill(Server),
     /// Start a server that is down
-    Restart(Server),
+    Restart(Repair),
     /// Freeze a server with SIGSTOP
     Pause(Server),
     /// Continue a paused server
-    Resume(Server),
-    /// Cut servers off from the other servers, but not from clients; needs --proxy
+    Resume(Repair),
+    /// Cut servers off from the other servers and the coordinator, but not from clients;
+    /// needs --proxy
     Partition {
         /// Comma-separated names, numbers, `leader` or `follower`, such as 1,5 or leader,follower
         servers: String,
@@ -26,11 +33,13 @@ pub(super) enum FaultCommand {
         one_way: bool,
     },
     /// End all partitions
-    Heal,
+    Heal(Wait),
     /// Cut a server off from the other servers and from clients; needs --proxy
     Disconnect(Server),
     /// Undo `disconnect`
-    Reconnect(Server),
+    Reconnect(Repair),
+    /// Stop the running cluster as Ctrl-C does, and wait until it has ended
+    Stop,
 }
 
 #[derive(clap::Args, Debug)]
@@ -39,20 +48,48 @@ pub(super) struct Server {
     server: String,
 }
 
-/// Injects the fault, and prints the state of the servers.
-pub(super) async fn inject(base_port: u16, command: &FaultCommand) -> Result<()> {
+#[derive(clap::Args, Debug)]
+pub(super) struct Repair {
+    /// A server's name or number, `leader`, `follower` or `all`
+    server: String,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct Wait {
+    /// Wait until the running servers that are not cut off have caught up with the leader
+    #[arg(long)]
+    wait: bool,
+}
+
+impl FaultCommand {
+    fn waits(&self) -> bool {
+        match self {
+            Self::Restart(repair) | Self::Resume(repair) | Self::Reconnect(repair) => {
+                repair.wait.wait
+            }
+            Self::Heal(Wait { wait }) => *wait,
+            _ => false,
+        }
+    }
+}
+
+/// Stops the cluster, or injects the fault and prints the state of the servers.
+pub(super) async fn run(base_port: u16, command: &FaultCommand) -> Result<()> {
     let fault = match command {
+        FaultCommand::Stop => return kvraft_control::stop(base_port).await,
         // An empty fault only requests the state.
         FaultCommand::Status => String::new(),
         FaultCommand::Kill(Server { server }) => format!("kill {server}"),
-        FaultCommand::Restart(Server { server }) => format!("restart {server}"),
+        FaultCommand::Restart(Repair { server, .. }) => format!("restart {server}"),
         FaultCommand::Pause(Server { server }) => format!("pause {server}"),
-        FaultCommand::Resume(Server { server }) => format!("resume {server}"),
+        FaultCommand::Resume(Repair { server, .. }) => format!("resume {server}"),
         FaultCommand::Partition { servers, one_way: false } => format!("partition split {servers}"),
         FaultCommand::Partition { servers, one_way: true } => format!("partition oneway {servers}"),
-        FaultCommand::Heal => "heal".to_owned(),
+        FaultCommand::Heal(_) => "heal".to_owned(),
         FaultCommand::Disconnect(Server { server }) => format!("disconnect {server}"),
-        FaultCommand::Reconnect(Server { server }) => format!("reconnect {server}"),
+        FaultCommand::Reconnect(Repair { server, .. }) => format!("reconnect {server}"),
     };
     let status = kvraft_control::inject(base_port, &fault).await?;
     let row = |server: &ServerStatus| {
@@ -71,5 +108,30 @@ pub(super) async fn inject(base_port: u16, command: &FaultCommand) -> Result<()>
         println!("{}", status.message);
     }
     print!("{}", table(header, status.servers.iter().map(row)));
+    if command.waits() {
+        wait_until_caught_up(&status).await?;
+    }
+    Ok(())
+}
+
+/// Reads a key from each server, which responds only once it has all committed entries.
+async fn wait_until_caught_up(status: &ClusterStatus) -> Result<()> {
+    for ServerStatus { number, client, state } in &status.servers {
+        let cut_count = status.blocked.iter().filter(|(from, _)| from == number).count();
+        let is_cut_off = cut_count > 0 && 2 * cut_count >= status.servers.len();
+        if *state != ServerState::Running || is_cut_off {
+            continue;
+        }
+        let builder = Client::builder().endpoints([client.to_string()]);
+        let client = builder.request_timeout(CATCH_UP_TIME_MAX).build()?;
+        // With authentication, only this request needs no login.
+        let auth = client.auth();
+        match waiting::during(&format!("server {number} to catch up"), auth.status()).await {
+            Ok(_) | Err(Error::Refused { .. }) => {}
+            Err(error) => {
+                return Err(error).with_context(|| format!("server {number} has not caught up"));
+            }
+        }
+    }
     Ok(())
 }

@@ -206,16 +206,3 @@ fn advertised_scheme_is_kept_if_it_differs_from_the_servers() {
         assert_eq!(server.config().own_addresses().1, "a:1");
     }
 }
-
-#[test]
-fn concurrent_servers_pick_different_ports_and_directories() {
-    let args = || ServerArgs::parse_from(["server", "--coord", "127.0.0.1:23002"]);
-    let mut one = args();
-    let mut other = args();
-    let reserved = [&mut one, &mut other].map(|args| pick_free_ports(args).unwrap());
-    assert_eq!(reserved[0].len(), 2);
-    assert_ne!(one.listen_client, other.listen_client);
-    assert_ne!(one.data_dir, other.data_dir);
-    let port = one.listen_client.unwrap().port();
-    assert_eq!(one.data_dir, Some(format!("kvraft-data-{port}").into()));
-}

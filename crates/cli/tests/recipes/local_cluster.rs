@@ -1,0 +1,133 @@
+//! Acceptance tests of `kvraft cluster`: partitions, reconnection, clean-up and logs.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use kvraft_ports::free_ports;
+
+use crate::{nodes::folder, readme::on_ports, shell::run_script, system::entries_in};
+
+/// Runs a script whose clusters have free ports, and returns its folder and its output.
+fn run(name: &str, script: &str) -> (PathBuf, String) {
+    let root = folder(name);
+    let script = on_ports(script, free_ports(12).unwrap());
+    let output = run_script(&root, &script);
+    (root, output)
+}
+
+fn read(root: &Path, file: &str) -> String {
+    fs::read_to_string(root.join(file)).unwrap()
+}
+
+/// Asserts that the files `1.log` to `COUNT.log` have the same entries, and returns them.
+fn common_log(root: &Path, count: u64) -> Vec<String> {
+    let logs = (1..=count).map(|number| entries_in(&read(root, &format!("{number}.log"))));
+    let mut logs: Vec<_> = logs.collect();
+    logs.dedup();
+    assert_eq!(logs.len(), 1, "{logs:#?}");
+    logs.remove(0)
+}
+
+/// Servers 2 and 3 miss a put, so server 4 has the longest log when 1 and 5 are cut off. The long
+/// election timeout leaves every election to the coordinator.
+#[test]
+fn coordinator_sees_a_partition_and_chooses_the_longest_log() {
+    let script = "
+        printed() { until grep -q \"$1\" cluster.log; do sleep 0.05; done; }
+        kvraft cluster -n 5 --proxy --coord --quiet --data-dir data \
+            --heartbeat-interval 1s --election-timeout 5m >cluster.log &
+        echo 'put color blue' | kvraft client --local --wait-for-all
+        kvraft cluster kill 2
+        kvraft cluster kill 3
+        printed 'View: 1, 4, 5,'
+        kvraft put color green --local
+        kvraft cluster partition 1,5
+        printed 'View: 4,'
+        kvraft cluster restart all
+        printed 'New leader: 4'
+        echo 'get color' | kvraft client --local >value
+        kvraft cluster heal --wait
+        kvraft cluster stop
+        wait $!
+        for n in 1 2 3 4 5; do kvraft log data/server-$n/data >$n.log; done";
+    let (root, _) = run("cluster-partition", script);
+    assert_eq!(read(&root, "value"), "color\ngreen\n");
+    let output = read(&root, "cluster.log");
+    let (_, partitioned) = output.split_once("injected: partition").unwrap();
+    let (partitioned, healed) = partitioned.split_once("New leader: 4\n").unwrap();
+    let lines = partitioned.lines().filter_map(|line| line.strip_prefix("coord    | "));
+    let lines: Vec<&str> = lines.collect();
+    for line in ["ServerClusterView: 2, 3, 4,", "Leader 1 failed: notifying server 4"] {
+        assert!(lines.contains(&line), "{output}");
+    }
+    assert_eq!(output.matches("notifying").count(), 1, "{output}");
+    assert_eq!(output.matches("New leader").count(), 2, "{output}");
+    assert!(healed.contains("ServerClusterView: 1, 2, 3, 4, 5,\n"), "{output}");
+    assert!(!healed.contains("failure") && !output.contains("ERROR"), "{output}");
+    assert!(common_log(&root, 5).contains(&"Term=2, Entry=No-Op".to_owned()));
+}
+
+#[test]
+fn reconnected_server_catches_up_and_all_exit_cleanly() {
+    let script = "
+        kvraft cluster -n 3 --proxy --data-dir data --heartbeat-interval 3s --election-timeout 5m \
+            >cluster.log &
+        echo 'put color blue' | kvraft client --local --wait-for-all
+        kvraft cluster disconnect follower
+        kvraft put color green --local
+        kvraft cluster reconnect all --wait
+        for n in 1 2 3; do kvraft log data/server-$n/data >$n.log; done
+        kvraft cluster stop
+        wait $!";
+    let (root, _) = run("cluster-reconnect", script);
+    assert!(common_log(&root, 3).iter().any(|entry| entry.ends_with("Put(color,green)")));
+    let output = read(&root, "cluster.log");
+    assert_eq!(output.matches(" stopped\n").count(), 3, "{output}");
+    for unwanted in ["ERROR", "panicked", "killing", "exited"] {
+        assert!(!output.contains(unwanted), "{output}");
+    }
+}
+
+#[test]
+fn two_clusters_run_side_by_side_and_leave_no_files() {
+    let root = folder("cluster-parallel");
+    let [one, other] = [(); 2].map(|()| free_ports(6).unwrap());
+    let script = format!(
+        "mkdir tmp
+        export TMPDIR=$PWD/tmp
+        for port in {one} {other}; do kvraft cluster --quiet --base-port $port >$port.log & done
+        for port in {one} {other}; do kvraft put port $port --local=$port; done
+        for port in {one} {other}; do kvraft get port --local=$port; done
+        ls tmp | wc -l
+        for port in {one} {other}; do kvraft cluster stop --base-port $port; done
+        ls tmp"
+    );
+    assert_eq!(run_script(&root, &script), format!("OK\nOK\nport\n{one}\nport\n{other}\n2\n"));
+}
+
+#[test]
+fn structured_logs_show_one_leader_per_term_and_the_logs_agree() {
+    let script = "
+        kvraft cluster -n 3 --data-dir data --log-format json >cluster.json &
+        for round in 1 2 3; do
+            echo \"put round $round\" | kvraft client --local --wait-for-all
+            kvraft cluster kill leader
+            kvraft cluster restart all --wait
+        done
+        kvraft cluster stop
+        for n in 1 2 3; do kvraft log data/server-$n/data | grep Put >$n.log; done";
+    let (root, _) = run("cluster-leaders", script);
+    let output = read(&root, "cluster.json");
+    let records = output.lines().map(|line| serde_json::from_str(line).unwrap());
+    let records: Vec<serde_json::Value> = records.collect();
+    assert!(records.iter().all(|record| record["server"].is_string()), "{output}");
+    let elections = records.iter().filter(|record| record["msg"] == "became leader");
+    let terms: Vec<&str> = elections.map(|record| record["term"].as_str().unwrap()).collect();
+    assert!(terms.len() >= 4, "{output}");
+    assert_eq!(terms.iter().collect::<BTreeSet<_>>().len(), terms.len(), "{output}");
+    let puts = [1, 2, 3].map(|number| read(&root, &format!("{number}.log")));
+    assert!(puts.iter().all(|log| *log == puts[0] && log.contains("Put(round,3)")), "{puts:#?}");
+}
