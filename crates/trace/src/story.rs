@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 use crate::run::{NodeId, Run};
 
 pub use lead_up::lead_up;
-pub use overview::overview;
+pub use overview::{fault_count, overview};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Topic {

@@ -366,10 +366,8 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
     if args.trace {
         print_lines(&report);
     }
-    if args.story {
-        story::print_story(&report);
-    }
-    print_summary(&report, took);
+    let fault_count = if args.story { story::print_story(&report) } else { None };
+    print_summary(&report, fault_count, took);
     story::print_failure(&origin.replay(), &report);
     if args.shrink {
         println!("nothing to shrink: the run broke no rule");
@@ -468,22 +466,35 @@ fn print_lines(report: &Report) {
     }
 }
 
-fn print_summary(report: &Report, took: Duration) {
-    let config = &report.scenario.config;
+/// Formats a count with its noun, as in `1 client` and `2 clients`.
+fn counted(count: impl ToString, noun: &str) -> String {
+    let count = count.to_string();
+    let plural = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{plural}")
+}
+
+/// `fault_count` is that of the story. Without one, only the plan is known, which also contains
+/// repairs and faults that had no effect.
+fn print_summary(report: &Report, fault_count: Option<usize>, took: Duration) {
+    let plan = &report.scenario.plan;
+    let faults = match (fault_count, plan.faults().len()) {
+        (Some(count), _) | (None, count @ 0) => counted(count, "fault"),
+        (None, 1) => "1 planned fault or repair".to_owned(),
+        (None, count) => format!("{count} planned faults and repairs"),
+    };
     println!(
-        "{} servers, {} clients, {} faults: {} operations ({} answered, {} failed, {} \
-         unknown), {} entries committed, {} leaders, {} events in {:.1} s of virtual time \
-         ({:.2} s)",
-        config.servers,
-        report.scenario.plan.clients().len(),
-        report.scenario.plan.faults().len(),
-        report.operation_count,
+        "{}, {}, {faults}: {} ({} answered, {} failed, {} unknown), {} {} committed, {}, {} in \
+         {:.1} s of virtual time ({:.2} s)",
+        counted(report.scenario.config.servers, "server"),
+        counted(plan.clients().len(), "client"),
+        counted(report.operation_count, "operation"),
         report.sometimes.answered,
         report.sometimes.failed,
         report.sometimes.unknown,
         report.entry_count,
-        report.leader_count,
-        report.event_count,
+        if report.entry_count == 1 { "entry" } else { "entries" },
+        counted(report.leader_count, "leader"),
+        counted(report.event_count, "event"),
         report.virtual_time.as_secs_f64(),
         took.as_secs_f64(),
     );

@@ -33,6 +33,16 @@ fn story_is_short_and_leaves_the_run_unchanged() {
 }
 
 #[test]
+fn summary_counts_the_faults_of_the_story() {
+    let args = "-n 3 --clients 1 --seed 10 --seconds 3 --only-faults crash,disconnect";
+    let text = sim(&format!("{args} --story"));
+    let kinds = text.lines().find_map(|line| line.strip_prefix("faults:")).unwrap();
+    let count: u64 = kinds.split(' ').filter_map(|word| word.parse::<u64>().ok()).sum();
+    assert!(text.contains(&format!("\n3 servers, 1 client, {count} faults: ")), "{text}");
+    assert!(sim(args).contains(" planned faults and repairs: "));
+}
+
+#[test]
 fn story_names_random_network_faults() {
     let text = sim("--seed 1 --ops-max 5 --only-faults loss,reorder --story");
     assert!(text.contains("\nnetwork:  loses ") && text.contains("reorders messages"), "{text}");

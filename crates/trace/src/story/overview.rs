@@ -43,6 +43,13 @@ pub fn overview(run: &Run) -> Vec<String> {
     lines
 }
 
+/// Returns the number of faults that [`overview`] counts, or `None` if the run is not recorded to
+/// its end.
+#[must_use]
+pub fn fault_count(run: &Run) -> Option<usize> {
+    run.truncated.is_none().then(|| steps_of(run).iter().filter(|step| step.is_fault()).count())
+}
+
 fn add_commits_to_leaders(steps: &mut [Step]) {
     let mut last_election = BTreeMap::new();
     let mut commits = BTreeMap::<_, RangeInclusive<u64>>::new();

@@ -14,7 +14,10 @@ use kvraft_sim::{
 };
 use kvraft_trace::run::Run;
 
-use super::plan_files::{self, Origin};
+use super::{
+    counted,
+    plan_files::{self, Origin},
+};
 
 /// The result of shrinking a failing run.
 pub(super) struct ShrunkRun {
@@ -50,11 +53,12 @@ fn describe(smallest: &Scenario, original: usize) -> String {
     let operations = plan.operation_count();
     let faults = plan.faults().len();
     format!(
-        "{operations} operations, {faults} faults and {} other lines (originally {original} in \
-         total), {} clients, {} servers",
-        plan.other_line_count(),
-        plan.clients().len(),
-        config.servers
+        "{}, {} and {} (originally {original} in total), {}, {}",
+        counted(operations, "operation"),
+        counted(faults, "fault"),
+        counted(plan.other_line_count(), "other line"),
+        counted(plan.clients().len(), "client"),
+        counted(config.servers, "server"),
     )
 }
 

@@ -8,11 +8,14 @@ use super::panics;
 /// The number of events that replace the steps of a run that is too long to record.
 const LAST_EVENT_COUNT: usize = 60;
 
-pub(super) fn print_story(report: &Report) {
-    for line in record_outline(report).iter().flat_map(story::overview) {
+/// Prints the story, and returns the number of faults in it if it covers the whole run.
+pub(super) fn print_story(report: &Report) -> Option<usize> {
+    let outline = record_outline(report);
+    for line in outline.iter().flat_map(story::overview) {
         println!("{line}");
     }
     print_network(report);
+    story::fault_count(&outline?)
 }
 
 /// Prints the network's random faults, which have no steps of their own.
