@@ -259,7 +259,9 @@ fn play(
         }
     };
     if !has_end {
-        outcome.notes.push(format!("{}: the server exited in turn {number}", named.name));
+        // A running server writes a turn's result after its inputs, so this implies no exit.
+        let what = format!("the recording ends before the result of turn {number}");
+        outcome.notes.push(format!("{}: {what}", named.name));
     }
     outcome.compared += played.compared;
     outcome.divergence = played.difference.map(|what| diverged(what.to_string()));

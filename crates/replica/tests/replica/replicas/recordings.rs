@@ -214,6 +214,21 @@ fn panic_is_reported_as_a_divergence() {
     assert!(divergence.what.contains("the journal resets only on request"), "{divergence:?}");
 }
 
+/// The file of a running server can end between a turn's inputs and its result.
+#[test]
+fn turn_without_a_result_is_not_reported_as_an_exit() {
+    let mut replica = member_of([ME]);
+    let image = Image::of(&mut replica.node, &replica.machine, u64::MAX).unwrap();
+    let mut written = TurnWriter::new(&mut replica.machine);
+    assert!(written.turn(Now::default(), &[], &[]));
+    let file = file_of(&header(), &[&image_block(&image), &records_block(written.bytes())]);
+    let expected = [
+        "file: the recording ends before the result of turn 1",
+        "file: the server was killed or is still running",
+    ];
+    assert_eq!(replay_files(vec![file]).notes, expected);
+}
+
 #[test]
 fn a_turn_that_differs_is_found() {
     let segment = Segment::read(&recorded().remove(0).into()).unwrap();
