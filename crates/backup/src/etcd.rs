@@ -1,5 +1,14 @@
 //! Reads the state of an etcd member from its database, WAL and `.snap` files, as etcd does at
-//! startup. `docs/internals/startup.md` lists where each release keeps each part.
+//! startup. `docs/internals/startup.md` lists what an adoption keeps.
+//!
+//! The ids, the term and the last index are in the WAL. Keys, leases, users and alarms are in the
+//! database. Up to etcd 3.5, the members and the v2 keys are in the v2 store: the newest intact
+//! `.snap` file that the WAL records, plus the committed entries after it. From 3.6 on, the members
+//! are in the database, except directly after a restore.
+//!
+//! etcd 3.4 does not save its consistent index for requests that change nothing, so its WAL more
+//! often appears to hold unsaved writes. A lease that keys reference but the database lacks never
+//! expires.
 
 mod digest;
 mod entry;

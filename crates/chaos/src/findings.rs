@@ -3,6 +3,21 @@
 //! Each detector finds the cases in which a client could have made its mistake, and judges each
 //! case by what that client could know and by the harm that followed. If a correct program explains
 //! the requests equally well, the case is not reported.
+//!
+//! The rules that keep correct programs from being reported:
+//! - Only time without a fault or a slow response counts against a client. Once it can know that
+//!   its lease is lost, it has `4 s + max(keep-alive interval, min(TTL, 8 s))` to restore its keys.
+//!   A candidate has that time to take over, and at least 6 s.
+//! - A client that exits, or closes its gRPC connection without reconnecting, need not recover.
+//! - A new key in the same directory replaces a lost registration.
+//! - A broken watch must be replaced within 6 s. A silent watch is never proven, and is reported
+//!   after 11 s on a server that is cut off.
+//! - A transaction that compares the written key's value, version or mod revision needs no fence.
+//! - A key is a counter if at least four puts add to the number that they read. Writers that repeat
+//!   their own value send heartbeats, and are reported only if the run fails.
+//!
+//! At most 20 lost locks, 50 lost leases, 50 overwrites per key pattern, 200 stale reads and 50
+//! watches per cut-off are checked.
 
 mod abandoned;
 pub(crate) mod campaigns;

@@ -9,6 +9,9 @@
 //! This runs in the client, so it has its user's permissions, needs no new request and works with
 //! etcd. But every value crosses the network, and beyond some 27,000 names a row can be a lower
 //! bound.
+//!
+//! With names of 25 bytes, a row lacks at most 0.01 % of the total. etcd before 3.4.25 and 3.5.8
+//! can end the history early, so deleted keys that are newer than all live keys may be missing.
 
 mod table;
 mod tally;

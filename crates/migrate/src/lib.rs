@@ -6,6 +6,19 @@
 //!
 //! [`follow::run`] must clean up when it ends, so it takes a cancellation token. All other futures
 //! can be dropped at any time.
+//!
+//! A refused operation leaves all files as they were, with these exceptions:
+//! - `LOCK` has the id of the process that locked the directory;
+//! - an export or recovery first completes an interrupted conversion of the data directory;
+//! - a restore that has begun to copy has deleted the files of an earlier, unfinished restore;
+//! - a continuous backup that cannot save its first base keeps the changes that it has saved;
+//! - in a bucket, a backup deletes the token of another writer, which replaces it, and closes a
+//!   prefix that holds another cluster with the same id.
+//!
+//! Backups, their verification and restores use buffers that together fit in 128 MiB. Their memory
+//! still grows with users, roles, leases and leased keys, with the changes of one revision, with a
+//! Bloom filter of up to 40 MiB, and with the files in `TMPDIR` if that is a tmpfs. Under a version
+//! hold below 8, the whole index is in memory. An export uses a server's default sizes.
 
 #![warn(missing_docs)]
 

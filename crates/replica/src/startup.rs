@@ -3,7 +3,7 @@
 //! Its inputs are the [`Settings`], the [`DiskState`] and the peers' [`Responses`]. The caller
 //! repeats three steps: query the peers as [`Startup::query`] asks, call [`Startup::decide`], and
 //! carry out the [`Outcome`]. It repeats them while the server runs, because a peer that
-//! responds late can show that the server must restart. `docs/internals/startup.md` has the table.
+//! responds late can show that the server must restart. `docs/internals/startup.md` has a summary.
 //!
 //! Invariants:
 //! - a member that may have voted never starts on another data directory;

@@ -1,4 +1,9 @@
 //! Compares the databases of etcd's members: by digest at one index, and otherwise by record.
+//!
+//! The comparison ignores what healthy members may store differently: compacted records, the TTLs
+//! of leases, and password hashes. Leases, users and roles are compared only between members with
+//! equal indexes. A member that is behind the chosen database's last compaction detects changed
+//! records in it, but not lost ones.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 

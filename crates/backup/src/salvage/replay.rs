@@ -2,6 +2,13 @@
 //!
 //! The log has requests, but not their results or revisions. If lost data changes one result, all
 //! later revisions can shift, so even a comparison of an intact key can have another result.
+//!
+//! The replay ends at the first entry that cannot be applied. Lost data has these effects:
+//! - a write that uses a lost lease or session is saved, even if the cluster rejected it;
+//! - without its session, a retried write can be applied twice;
+//! - a write is saved only if the remaining users and roles permit it;
+//! - without the table's revision or log position, no write is saved, unless the journal still has
+//!   its first entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,6 +9,18 @@
 //!
 //! Invariant: a verdict depends only on the two pinned states and on the revert's start time, so
 //! every pass assigns a key to the same stage.
+//!
+//! An object is blocked if
+//! - it has a `deletionTimestamp` at that revision;
+//! - its namespace, CRD, owner, volume, node or service account is gone or still being deleted;
+//! - no current object of its kind has its encryption key, or it is plain text among encrypted
+//!   ones;
+//! - it is a deleted volume with the reclaim policy `Delete`, or the claim of such a volume;
+//! - its owner has a new UID, its volume has another claim, or its CRD no longer lists its version;
+//! - it is a service whose cluster IP or node port is taken, or a job past its TTL.
+//!
+//! An unfinished pod or endpoint slice of a controller is managed, and so is a generated IP address
+//! or API service.
 
 mod encryption;
 mod kinds;

@@ -8,6 +8,16 @@
 //! Invariants:
 //! - a size never exceeds its default, and never shrinks as the limit grows;
 //! - nothing here rejects a committed entry, or changes its result.
+//!
+//! | share | sizes |
+//! |---|---|
+//! | 1/4 | the records of an index memtable; frames received from peers |
+//! | 1/8 | `unread-size`, `journal-segment-size`, each send queue to a peer |
+//! | 1/16 | `waiting-size` (at least 12 MiB), `log-window-size`, `overlay-size` |
+//! | 1/16 | unfinished reads, watch events, the flight recorder's and audit log's buffers |
+//! | 1/32 | `uncommitted-size`, `inflight-size`, `applying-size`, `table-cache-size` |
+//! | 1/64 | `checkpoint-size`, the count log, recent changes for backups and `kvraft who` |
+//! | 1/4,096 | the flow control window of an HTTP/2 stream (at least 64 KiB) |
 
 /// A use of memory whose size derives from the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

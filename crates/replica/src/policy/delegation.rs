@@ -12,6 +12,11 @@
 //!
 //! Frame format, little-endian: kind (1), request id (8), and the fields of [`AccessRequest`] or
 //! [`AccessResponse`]. Earlier builds drop these frames, and the follower then has to catch up.
+//!
+//! A follower lags while it receives a snapshot, or once a committed entry has stayed unapplied for
+//! a quarter of an election timeout. If it has caught up at least once since its start, it also
+//! asks for the leader's auth revision. Once it has applied that, it serves watches and
+//! serializable reads again. Writes and linearizable reads still wait until it has caught up.
 
 use bytes::Bytes;
 use kvraft_base::{DecodeError, LeaseId, Reader, Writer};

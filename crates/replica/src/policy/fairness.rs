@@ -19,6 +19,14 @@
 //! - the cost in flight exceeds the window, and the reserve for light requests, by at most one
 //!   request each;
 //! - the memory of queued requests is bounded.
+//!
+//! With a light client, the target latency is twice the unloaded latency plus 4 ms. Without one it
+//! is about 60 ms more, so a client that is active only every few seconds may wait that long. A
+//! write is overdue after a seventh of the request timeout, and the window is then at least 2 MiB.
+//!
+//! Writes, linearizable reads and local reads have separate queues. A queued request fails after
+//! the request timeout, or a write after three quarters of it. A cancelled request frees its share
+//! at once, although the server may still execute it.
 
 mod job;
 mod load;

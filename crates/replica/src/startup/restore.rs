@@ -15,6 +15,10 @@
 //!   again: it may have served revisions, and that directory's member may have voted;
 //! - a copy is discarded only after all members have acknowledged another attempt, so none of them
 //!   is about to start on it.
+//!
+//! If the backup is unreadable or a disk is full, that member exits, and tries again at its next
+//! start. A volume that is lost after a member has started must be replaced. If a quorum of the
+//! server's own cluster responds, it joins that cluster instead; for another cluster, it exits.
 
 mod report;
 mod waiting;

@@ -2,6 +2,9 @@
 //!
 //! A file system that is mounted with `discard` passes freed blocks to the device. Discarding a
 //! whole journal segment at once blocks all syncs for tens of milliseconds.
+//!
+//! A program that still has the file open, such as `cp`, sees it shrink for up to a second. A hard
+//! link keeps it whole. On a nearly full disk, the file is freed at once.
 
 use std::{
     fs::File,

@@ -2,6 +2,10 @@
 //!
 //! Invariant: a timeout covers one step, never the whole handshake, whose duration depends on the
 //! distance, on TLS, on the resolver and on whether the peer dials back.
+//!
+//! Connecting, the TLS handshake and the WebSocket handshake each have 2 s, doubling after a
+//! timeout up to 8 s. The greeting has five times that, because the receiver may first connect
+//! back. The lookup of a new name has 30 s.
 
 use std::{fmt, io, net::SocketAddr, time::Duration};
 

@@ -3,6 +3,10 @@
 //! A failed read of the table ends the process, and a start reads only a part of the table. So the
 //! process records the failed range in the file `table.unreadable`, and the next start reads that
 //! range first. Layout: magic, offset, size; CRC-32C of all preceding bytes.
+//!
+//! An unreadable sector of the journal is repaired like corruption, and a partly received snapshot
+//! is discarded. With an unreadable `identity`, or more than 256 such sectors in a journal segment,
+//! the server needs a new member id.
 
 use kvraft_base::{Disk, DiskError, DiskFile, Writer};
 

@@ -11,6 +11,13 @@
 //! Treating every invalid last batch as acknowledged would leave a bare quorum without a leader
 //! after a power loss, and a commit record would need a second sync. The cost of relying on zeroes
 //! is that journal files cannot be reused.
+//!
+//! The result of zeroes that pass for a torn write depends on the other members:
+//! - if every member that had the writes has the zeroes, the writes are lost;
+//! - if the leader has kept running, the member exits, and must be replaced;
+//! - if the next leader has the writes, it replicates them again;
+//! - if the member forms a quorum with members that never had the writes, the cluster continues
+//!   without them. A member that has committed them exits when it returns.
 
 use super::{
     Part, Scan,

@@ -1,6 +1,15 @@
 //! Imposes conditions on a cluster, and verifies that they took effect.
 //!
 //! Every mechanism works from outside the servers, so it affects kvraft and etcd alike.
+//!
+//! - `rtt` and `link`: proxies delay or limit the links between members. Above a round trip of 100
+//!   ms, the heartbeat interval is one round trip, and the election timeout is ten.
+//! - `sync`: `strace` delays `fsync` and `fdatasync`, and adds some CPU time to other calls.
+//! - `dns`: two mock name servers respond late, stop responding, or return `SERVFAIL`.
+//! - `pauses`: each follower is stopped for 3 s.
+//! - `cpu`: signals let each member run for only a part of each period, as under a CPU quota.
+//! - `files`: `prlimit` limits the open files, and that many idle clients connect to each member.
+//! - `full`: another file leaves 16 MiB of a 256 MiB disk, or long keys fill a disk or a quota.
 
 use std::{
     fs,

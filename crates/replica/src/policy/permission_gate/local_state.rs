@@ -1,4 +1,11 @@
 //! Finds evidence on a server itself that its applied state permits too much.
+//!
+//! The local state suffices if all of these hold:
+//! - the table is loaded, and the journal has lost no entries;
+//! - the state includes the entry that added this member, unless it is an initial one;
+//! - it includes every entry that this process knows to be committed;
+//! - no later entry of the log can restrict access. Only a crash before the next checkpoint leaves
+//!   such an entry, and an effective change to users or roles starts a checkpoint at once.
 
 use kvraft_base::{Entry, EntryKind, Index};
 use kvraft_kv::{AuthRequest, Command, Request, is_auth_change};

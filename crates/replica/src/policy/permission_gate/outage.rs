@@ -2,6 +2,18 @@
 //!
 //! Invariant: every deadline here counts from the start of the outage, never from the arrival of a
 //! request. A client that arrives late in an outage therefore learns of it at once.
+//!
+//! Without a leader:
+//! - new calls and streams with `hasleader` fail at once. Until its first leader, a server accepts
+//!   such streams for two election timeouts;
+//! - after 1 s, logins, lease lists, `Status` and the list of alarms use the local state, and
+//!   `/readyz` fails without waiting;
+//! - after two election timeouts, open streams with `hasleader` end;
+//! - after three election timeouts, the local state may supply the permissions.
+//!
+//! As in etcd, a request without `hasleader` waits for a leader until its timeout. While a
+//! follower's permissions are unknown, it delays calls for only half of that time, so that their
+//! clients can still use another server.
 
 use std::time::Duration;
 

@@ -1,4 +1,12 @@
 //! Controls the Go program `tests/conformance/outages`, and parses its records.
+//!
+//! Each probe starts an attempt at a fixed interval, even while earlier ones are pending. One
+//! attempt per second has a timeout of 5 s, and the others of 1 s. A success is
+//! - for a put, read or keep-alive, a response. Keep-alives during a partition do not count: etcd's
+//!   isolated leader confirms them until it steps down, while kvraft's leader needs a quorum;
+//! - for a watch, the event of an eager put;
+//! - for a lock, its handover between two sessions;
+//! - for an election, a won campaign and a read of the leader.
 
 use std::{
     fs::{self, File},
