@@ -118,11 +118,18 @@ fn alerts_use_existing_metrics() {
     let is_metric = |word: &&str| word.starts_with("etcd_") || word.starts_with("kvraft_");
     let metrics: BTreeSet<_> = words.filter(is_metric).collect();
     assert!(metrics.len() >= rules.len(), "{metrics:?}");
+    let is_listed = |text: &str, name: &str| {
+        text.contains(&format!("`{name}`")) || text.contains(&format!("`{name}{{"))
+    };
+    let (_, histograms) = reference.split_once("### Type histogram").unwrap();
+    let (histograms, _) = histograms.split_once("\n#").unwrap();
     for metric in metrics {
-        let row = match metric.strip_suffix("_bucket") {
-            Some(histogram) => format!("| `{histogram}` | histogram |"),
-            None => format!("| `{metric}` |"),
+        let exists = match metric.strip_suffix("_bucket") {
+            Some(name) => {
+                is_listed(histograms, name) || reference.contains(&format!("`{name}` | histogram"))
+            }
+            None => is_listed(&reference, metric),
         };
-        assert!(reference.contains(&row), "an alert uses the unknown metric {metric}");
+        assert!(exists, "an alert uses the unknown metric {metric}");
     }
 }

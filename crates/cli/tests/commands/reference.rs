@@ -11,126 +11,96 @@ use expect_test::expect_file;
 
 use crate::{
     nodes::{KVRAFT, cluster, folder, found, nodes, success},
-    shell::{code_blocks, repository_path, run_script},
+    shell::{repository_path, run_script},
 };
 
 fn assert_page(name: &str, text: &str) {
     expect_file![repository_path("docs/reference").join(name)].assert_eq(text);
 }
 
-/// Returns the help of a command as items: a flag with its description, or any other line.
-fn help_items(command: &[&str]) -> Vec<String> {
+fn help(command: &[&str]) -> String {
     // Clear the environment to get reproducible output: the help shows the values of environment
     // variables, and wraps at `COLUMNS`.
     let output = Command::new(KVRAFT).args(command).arg("--help").env_clear().output().unwrap();
-    let mut items: Vec<String> = Vec::new();
-    let mut is_in_here_document = false;
-    for line in success(&output).lines().map(str::trim_end) {
-        if line.ends_with("<<'END'") {
-            is_in_here_document = true;
-        } else if line.trim_start() == "END" {
-            is_in_here_document = false;
-        }
-        // The empty lines of an example's input have a meaning.
-        if line.is_empty() && !is_in_here_document {
-            continue;
-        }
-        match items.last_mut() {
-            Some(item) if is_flag(item) && line.starts_with("       ") => {
-                *item += &format!("\n{line}");
-            }
-            _ => items.push(line.to_owned()),
-        }
-    }
-    items
+    success(&output)
 }
 
-fn is_flag(item: &str) -> bool {
-    item.starts_with("  -") || item.starts_with("      --")
+/// The names and descriptions of the commands below a heading of the help.
+struct CommandGroup<'a> {
+    title: &'a str,
+    commands: Vec<(&'a str, &'a str)>,
 }
 
-/// Flags that many commands have, and that the reference therefore prints once.
-struct SharedFlags {
-    title: &'static str,
-    items: Vec<String>,
-}
-
-impl SharedFlags {
-    /// Takes them from the help of `kvraft put`.
-    fn all() -> [Self; 2] {
-        let put = help_items(&["put"]);
-        let section = put.iter().skip_while(|item| *item != "Connection:");
-        let connection = section.take_while(|item| *item == "Connection:" || is_flag(item));
-        let output = put.iter().filter(|item| item.starts_with("  -w, "));
-        [
-            Self { title: "Connection flags", items: connection.cloned().collect() },
-            Self { title: "Output flag", items: output.cloned().collect() },
-        ]
-    }
-
-    /// Removes these flags from a command's help, if it has all of them with the same descriptions.
-    /// Returns a link to their section.
-    fn remove_from(&self, items: &mut Vec<String>) -> Option<String> {
-        // The layout differs between commands.
-        let words = |items: &[String]| items.join(" ").split_whitespace().collect::<String>();
-        let start =
-            items.windows(self.items.len()).position(|it| words(it) == words(&self.items))?;
-        items.drain(start..start + self.items.len());
-        let name = self.title.to_lowercase();
-        Some(format!("the [{name}](#{})", name.replace(' ', "-")))
-    }
-}
-
-/// Appends the help of a command and of all its subcommands.
-fn append_help(command: &[&str], shared: &[SharedFlags], page: &mut String) {
-    let mut items = help_items(command);
-    let links: Vec<_> = shared.iter().filter_map(|flags| flags.remove_from(&mut items)).collect();
-    items.retain(|item| !item.starts_with("  -h, --help") && !item.starts_with("  -V, --version"));
-    if let Some(at) = items.iter().position(|item| item == "Options:")
-        && !items.get(at + 1).is_some_and(|next| is_flag(next))
-    {
-        items.remove(at);
-    }
-    let title = [&["kvraft"], command].concat().join(" ");
-    page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", items.join("\n")));
-    if !links.is_empty() {
-        page.push_str(&format!("\nAlso takes {}.\n", links.join(" and ")));
-    }
-    let is_heading = |item: &String| item == "Commands:" || item.ends_with(" commands:");
-    let groups = items.split(is_heading).skip(1);
-    for line in groups.flat_map(|group| group.iter().map_while(|item| item.strip_prefix("  "))) {
-        let name = line.split(' ').next().unwrap();
-        if !name.is_empty() && name != "help" {
-            append_help(&[command, &[name]].concat(), shared, page);
+fn command_groups(help: &str) -> Vec<CommandGroup<'_>> {
+    let lines: Vec<&str> = help.lines().map(str::trim_end).filter(|it| !it.is_empty()).collect();
+    let mut groups = Vec::new();
+    for (at, line) in lines.iter().enumerate() {
+        if *line == "Commands:" || line.ends_with(" commands:") {
+            let rows = lines[at + 1..].iter().copied().map_while(|row| row.strip_prefix("  "));
+            let pairs = rows.filter_map(|row| row.split_once(' '));
+            // A wrapped description continues on a line without a name.
+            let commands = pairs.filter(|(name, _)| !name.is_empty() && *name != "help").collect();
+            groups.push(CommandGroup { title: line.trim_end_matches(':'), commands });
         }
     }
+    groups
+}
+
+/// Returns a list item with the exit codes that end a command's help, or an empty string.
+fn exit_codes(command: &[&str]) -> String {
+    let help = help(command);
+    let Some((_, codes)) = help.split_once("\nExit codes: ") else { return String::new() };
+    let words: Vec<_> = codes.split_whitespace().collect();
+    format!("- `{}`: {}\n", command.join(" "), words.join(" "))
+}
+
+fn connection_flags() -> String {
+    let help = help(&["put"]);
+    let section = help.lines().skip_while(|line| *line != "Connection:").skip(1);
+    let lines = section.take_while(|line| line.is_empty() || line.starts_with(' '));
+    let names = lines.filter_map(|line| line.strip_prefix("      --")?.split([' ', '[']).next());
+    names.map(|name| format!("`--{name}`")).collect::<Vec<_>>().join(", ")
 }
 
 #[test]
 fn command_reference_matches_help() {
     let mut page = "# Commands\n\n\
         Generated from `kvraft --help`.\n\
-        Every command takes `-h` or `--help`, and `--version`. \
-        All but `kvraft etcd` also take `-V`.\n\
-        The [connection flags](#connection-flags) and the [output flag](#output-flag) are listed \
-        once, at the end.\n\
+        `kvraft COMMAND --help` and `man kvraft-COMMAND` have each command's flags and examples.\n\
         Times and sizes have [units](configuration.md#units).\n\
         If its output closes, as with `| head`, a command finishes and keeps its exit code.\n\
         Only `watch`, `lease`, `lock`, `elect`, `top`, `client`, `follow` and \
         `backup --continuous` stop there, with 0; `follow --finish` stops with 1.\n"
         .to_owned();
-    let shared = SharedFlags::all();
-    append_help(&[], &shared, &mut page);
-    for SharedFlags { title, items } in shared {
-        page.push_str(&format!("\n## {title}\n\n```text\n{}\n```\n", items.join("\n")));
+    let mut codes = String::new();
+    let overview = help(&[]);
+    for CommandGroup { title, commands } in command_groups(&overview) {
+        page += &format!("\n## {title}\n\n");
+        for (name, description) in commands {
+            page += &format!("- `{name}`: {}", description.trim());
+            codes += &exit_codes(&[name]);
+            let own_help = help(&[name]);
+            let mut subcommands = Vec::new();
+            for (subcommand, _) in command_groups(&own_help).into_iter().flat_map(|it| it.commands)
+            {
+                subcommands.push(format!("`{subcommand}`"));
+                codes += &exit_codes(&[name, subcommand]);
+            }
+            if !subcommands.is_empty() {
+                page += &format!(" ({})", subcommands.join(", "));
+            }
+            page.push('\n');
+        }
     }
+    let flags = connection_flags();
+    page += &format!("\n## Connection flags\n\nCommands that contact a cluster take {flags}.\n");
+    page += &format!("\n## Exit codes\n\n{codes}");
     assert_page("commands.md", &page);
 }
 
 #[test]
 fn transaction_example_runs() {
-    let blocks = code_blocks("docs/reference/commands.md", "text");
-    let help = blocks.iter().find(|block| block.contains("kvraft txn <<")).unwrap();
+    let help = help(&["txn"]);
     let (_, example) = help.split_once("Example:").unwrap();
     let example = example.replace("\n  ", "\n");
     let nodes = cluster("reference-txn", 1);
@@ -233,19 +203,35 @@ fn scrape_cluster() -> BTreeMap<String, Metric> {
 #[test]
 fn metric_reference_matches_server() {
     let mut page = "# Metrics\n\n\
-        Generated from `/metrics`.\n\
-        Names that start with `kvraft_` do not exist in etcd.\n\
-        `grpc_server_handling_seconds` requires `metrics = \"extensive\"`.\n\n\
-        | metric | type | [labels](#labels) | meaning |\n|---|---|---|---|\n"
+        Generated from `/metrics`, which also describes each of [etcd's metrics](#etcds-metrics).\n\
+        [Labels](#labels) are in braces.\n\n\
+        ## kvraft's own metrics\n\n\
+        | metric | type | meaning |\n|---|---|---|\n"
         .to_owned();
     let mut used = BTreeSet::new();
+    let mut etcd_metrics = BTreeMap::<String, Vec<String>>::new();
     for (name, Metric { help, kind, labels }) in scrape_cluster() {
-        let labels = labels.unwrap();
-        let cell = labels.iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(", ");
-        page.push_str(&format!("| `{name}` | {kind} | {cell} | {help} |\n"));
+        let labels = Vec::from_iter(labels.unwrap());
+        let cell = if labels.is_empty() {
+            format!("`{name}`")
+        } else {
+            format!("`{name}{{{}}}`", labels.join(","))
+        };
+        if name.starts_with("kvraft_") {
+            page.push_str(&format!("| {cell} | {kind} | {help} |\n"));
+        } else {
+            etcd_metrics.entry(kind).or_default().push(cell);
+        }
         used.extend(labels);
     }
     assert_eq!(used, LABELS.map(|(label, _)| label.to_owned()).into(), "update `LABELS`");
+    page.push_str(
+        "\n## etcd's metrics\n\n\
+         `grpc_server_handling_seconds` requires `metrics = \"extensive\"`.\n",
+    );
+    for (kind, cells) in etcd_metrics {
+        page.push_str(&format!("\n### Type {kind}\n\n{}\n", cells.join(",\n")));
+    }
     page.push_str(
         "\n## Continuous backups\n\n\
          `kvraft backup --continuous` serves these at `--listen-metrics`.\n\n\
