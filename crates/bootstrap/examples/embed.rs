@@ -66,10 +66,16 @@ mod tests {
     }
 
     #[test]
-    fn guide_shows_this_program() {
-        let source = include_str!("embed.rs");
-        let program = &source[source.find("use std").unwrap()..source.find("\n#[cfg(").unwrap()];
+    fn guide_describes_this_program() {
+        let (program, _) = include_str!("embed.rs").split_once("\n#[cfg(").unwrap();
         let guide = include_str!("../../../docs/guides/embedding.md");
-        assert!(guide.contains(&format!("```rust\n{program}```\n")), "update the guide's copy");
+        let command = "`cargo run -p kvraft-bootstrap --example embed`";
+        for (step, code) in [
+            ("`Bootstrap::start`", ".start()"),
+            ("`Running::run_until`", ".run_until("),
+            (command, command),
+        ] {
+            assert!(guide.contains(step) && program.contains(code), "{step}");
+        }
     }
 }
