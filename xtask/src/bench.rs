@@ -1,9 +1,11 @@
 //! Manual benchmarks: comparisons with etcd, leader failover and follower catch-up. The servers and
 //! the load generator share one machine.
 
+mod charts;
 mod kubernetes;
 mod loads;
 mod plot;
+mod results;
 mod setup;
 mod storage;
 
@@ -20,8 +22,10 @@ use crate::load::{Load, Writer, longest_pause};
 use crate::processes::Guard;
 use crate::run::{build_kvraft, output, signal, target_folder, wait_for};
 
+pub(crate) use charts::draw_charts;
 pub(crate) use kubernetes::{KubernetesOptions, bench_kubernetes};
 pub(crate) use loads::{BenchOptions, bench};
+pub(crate) use results::record_results;
 pub(crate) use storage::{StorageOptions, bench_storage};
 
 /// The Cargo profile of shipped binaries. Unlike a release, this build has no PGO.

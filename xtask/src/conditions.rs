@@ -1,11 +1,13 @@
 //! Builds and runs `tests/support/conditions`, which compares kvraft with etcd on slow disks, full
 //! disks and bad networks, and in outages.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
 
+use crate::bench::record_results;
 use crate::conformance::Go;
 use crate::run::{build_kvraft, cargo, run, target_folder};
 use crate::tools::need;
@@ -40,6 +42,9 @@ pub(crate) struct ConditionsOptions {
     /// Keep the logs of clean runs too
     #[arg(long)]
     keep_logs: bool,
+    /// Replace the published results of these rows in docs/benchmarks.tsv
+    #[arg(long)]
+    record: bool,
 }
 
 /// Runs the rows, and writes their tables and the logs of failed runs to `target/conditions`.
@@ -60,5 +65,12 @@ pub(crate) fn conditions(root: &Path, options: &ConditionsOptions) -> Result<()>
     command.arg("--prober").arg(prober).arg("--out").arg(target.join("conditions"));
     command.args(options.starts.then_some("--starts"));
     command.args(options.rounds.map(|count| format!("--rounds={count}")));
-    run(command.args(options.keep_logs.then_some("--keep-logs")).args(&options.rows))
+    let results = tempfile::NamedTempFile::new()?;
+    command.arg("--results").arg(results.path());
+    let outcome = run(command.args(options.keep_logs.then_some("--keep-logs")).args(&options.rows));
+    // Failed rows are recorded too, so that the results show every loss to etcd.
+    if options.record {
+        record_results(root, &fs::read_to_string(results.path())?)?;
+    }
+    outcome
 }

@@ -164,6 +164,8 @@ enum Job {
     Soak(soak::SoakOptions),
     /// Compare throughput, latency and resource use with etcd, for tests/conformance/bench
     Bench(BenchOptions),
+    /// Draw the charts of the benchmarks in docs/images from docs/benchmarks.tsv
+    Charts,
     /// Compare disk use, paging, compaction, memory and startup time of one server with etcd
     BenchStorage(StorageOptions),
     /// Compare latency and memory under Kubernetes' load with etcd, by store size
@@ -260,6 +262,7 @@ fn main() -> Result<()> {
         Job::CheckMemory(options) => memory::check_memory(&root, &options),
         Job::Soak(options) => soak::soak(&root, &options),
         Job::Bench(options) => bench::bench(&root, &options),
+        Job::Charts => bench::draw_charts(&root),
         Job::BenchStorage(options) => bench::bench_storage(&root, &options),
         Job::BenchKubernetes(options) => bench::bench_kubernetes(&root, &options),
         Job::FailOver { count, binary } => bench::fail_over(&root, usize::from(count), binary),

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::Report;
 use super::plot::{Panel, plot};
+use super::results::record_results;
 use super::setup::{Servers, Setup, SetupOptions, medians};
 use crate::conformance::Go;
 use crate::run::{json_output, output};
@@ -21,6 +22,17 @@ use crate::run::{json_output, output};
 const HEAD: &str = "\
 | load | operation | per second | p99, ms | server CPU, µs | memory, MiB | anonymous, MiB | written, bytes | core thread, µs |
 |---|---|--:|--:|--:|--:|--:|--:|--:|";
+
+/// The names of the [`Figures`] in the published results.
+const MEASURES: [&str; 7] = [
+    "per second",
+    "p99, ms",
+    "server CPU, µs",
+    "memory, MiB",
+    "anonymous, MiB",
+    "written, bytes",
+    "core thread, µs",
+];
 
 /// The load of `--plot`, and the length of its runs as a multiple of `--seconds`.
 const PLOTTED_LOAD: (&str, u64) = ("sustained-put", 10);
@@ -42,6 +54,9 @@ pub(crate) struct BenchOptions {
     /// Connect clients with TLS
     #[arg(long)]
     tls: bool,
+    /// Replace the published results of these loads in docs/benchmarks.tsv
+    #[arg(long, conflicts_with = "tls")]
+    record: bool,
     /// Write a plot of the runs of `sustained-put` to this SVG file
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
@@ -90,6 +105,9 @@ pub(crate) fn bench(root: &Path, options: &BenchOptions) -> Result<()> {
             std::fs::write(file, image).with_context(|| format!("writing {}", file.display()))?;
         }
         println!("{}", load.row(figures[0], figures[1]));
+        if options.record {
+            record_results(root, &load.result_lines(figures[0], figures[1]))?;
+        }
         if load.is_behind(figures[0], figures[1]) {
             behind.push(load.name);
         }
@@ -156,13 +174,26 @@ impl Load {
         format!("| `{name}` | {description} | {} | {} |", cells.join(" | "), rounded(core))
     }
 
+    /// Formats the figures as lines of the published results.
+    fn result_lines(&self, kvraft: Figures, etcd: Figures) -> String {
+        let plain = |figure: f64| rounded(figure).replace(',', "");
+        let ours = kvraft.map(plain);
+        let mut theirs = etcd.map(plain);
+        // etcd has no core thread.
+        theirs[MEASURES.len() - 1].clear();
+        let line = |at: usize| {
+            format!("loads\t{}\t{}\t{}\t{}\n", self.name, MEASURES[at], ours[at], theirs[at])
+        };
+        (0..MEASURES.len()).map(line).collect()
+    }
+
     fn is_behind(&self, [rate, p99, ..]: Figures, [etcd_rate, etcd_p99, ..]: Figures) -> bool {
         p99 > etcd_p99 || (rate < etcd_rate && !self.is_paced)
     }
 }
 
 /// Formats a figure with a decimal place if it is small, and with thousands separators.
-fn rounded(figure: f64) -> String {
+pub(super) fn rounded(figure: f64) -> String {
     if figure < 9.95 {
         return format!("{figure:.1}");
     }
@@ -230,6 +261,14 @@ mod tests {
         assert_eq!(is_behind(5., 5.), [false, false]);
         assert_eq!(is_behind(4., 5.), [true, false]);
         assert_eq!(is_behind(6., 6.), [true, true]);
+    }
+
+    #[test]
+    fn recorded_figures_are_plain_numbers() {
+        let loads = select(&listed(), &[]).unwrap();
+        let lines = loads[0].result_lines([1_234.0; 7], [2.0; 7]);
+        assert!(lines.starts_with("loads\tput\tper second\t1234\t2.0\n"), "{lines}");
+        assert!(lines.ends_with("loads\tput\tcore thread, µs\t1234\t\n"), "{lines}");
     }
 
     #[test]

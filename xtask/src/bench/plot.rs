@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-const SYSTEMS: [(&str, &str); 2] = [("kvraft", "#0969da"), ("etcd", "#bc4c00")];
+pub(super) const SYSTEMS: [(&str, &str); 2] = [("kvraft", "#0969da"), ("etcd", "#bc4c00")];
 
 /// The size of one chart, and the bounds of its plotting area.
 const WIDTH: f64 = 300.0;

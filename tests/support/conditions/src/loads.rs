@@ -52,6 +52,7 @@ async fn repeat(row: Row, options: &Options) -> Result<(Run, Result<(), String>)
         }
         runs.push(run.clone());
         if let Some(verdict) = verdict(&runs) {
+            options.record("conditions", &row.name(), &run.measurements())?;
             return Ok((run, verdict));
         }
     }

@@ -29,6 +29,7 @@ mod workload;
 
 use std::{
     fs,
+    io::Write as _,
     num::NonZeroUsize,
     path::{Path, PathBuf},
 };
@@ -49,6 +50,9 @@ enum System {
     Kvraft,
     Etcd,
 }
+
+/// The name of a measure, and the values of kvraft and etcd.
+type Measurement = (String, [String; 2]);
 
 #[derive(Parser)]
 enum Job {
@@ -83,6 +87,9 @@ struct Options {
     /// The directory for data, logs and the tables
     #[arg(long)]
     out: PathBuf,
+    /// Append the figures to this file, in the format of `docs/benchmarks.tsv`
+    #[arg(long)]
+    results: Option<PathBuf>,
     /// The number of rows or rounds that run at once
     #[arg(long)]
     jobs: NonZeroUsize,
@@ -102,6 +109,16 @@ struct Options {
 impl Options {
     fn selects(&self, name: &str) -> bool {
         self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter))
+    }
+
+    /// Appends the figures of one row to the file of results, if there is one.
+    fn record(&self, benchmark: &str, row: &str, measurements: &[Measurement]) -> Result<()> {
+        let Some(path) = &self.results else { return Ok(()) };
+        let mut file = fs::File::options().create(true).append(true).open(path)?;
+        for (measure, [kvraft, etcd]) in measurements {
+            writeln!(file, "{benchmark}\t{row}\t{measure}\t{kvraft}\t{etcd}")?;
+        }
+        Ok(())
     }
 
     /// Prints a table, and saves it in the output directory.

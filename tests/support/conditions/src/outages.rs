@@ -46,6 +46,7 @@ pub(crate) async fn run_table(outages: &[Outage], options: &Options) -> Result<V
         } else if !options.keep_logs {
             trials.remove_logs(options)?;
         }
+        options.record("outages", outage.label(), &tables::measurements(&rounds))?;
         rows.push((outage.label(), rounds));
     }
     fs::write(options.out.join("outage-cells.md"), tables::details(&rows))?;

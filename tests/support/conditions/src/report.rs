@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{starts::late_steps, workload::Tally};
+use crate::{Measurement, starts::late_steps, workload::Tally};
 
 /// The percentage points by which kvraft's share of successes may be below etcd's.
 const TOLERANCE_POINTS: usize = 5;
@@ -82,6 +82,20 @@ impl Run {
 
     pub(crate) fn is_clean(&self) -> bool {
         self.failure().is_none() && !self.is_below_etcd()
+    }
+
+    /// The published figures. The times of a start are published from several rounds instead.
+    pub(crate) fn measurements(&self) -> Vec<Measurement> {
+        let cells = [self.kvraft.cells(), self.etcd.cells()];
+        let values = |at: usize| cells.each_ref().map(|it| it[at].clone().unwrap_or_default());
+        let columns = [
+            (0, "successes, %"),
+            (1, "p99, ms"),
+            (2, "elections"),
+            (5, "lost writes"),
+            (6, "exits"),
+        ];
+        columns.into_iter().map(|(at, name)| (name.to_owned(), values(at))).collect()
     }
 
     /// Formats a line of the table. Each cell is `kvraft / etcd`.

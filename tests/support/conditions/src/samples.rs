@@ -64,8 +64,13 @@ impl Comparison {
 
     /// Formats the medians in seconds as `kvraft / etcd`, in bold if kvraft is behind.
     pub(crate) fn cell(&self, digit_count: usize) -> String {
-        let [kvraft, etcd] = [&self.kvraft, &self.etcd].map(|it| it.median().as_secs_f64());
-        self.mark(format!("{kvraft:.digit_count$} / {etcd:.digit_count$}"))
+        self.mark(self.medians(digit_count).join(" / "))
+    }
+
+    /// Formats the medians of kvraft and etcd in seconds.
+    pub(crate) fn medians(&self, digit_count: usize) -> [String; 2] {
+        let seconds = [&self.kvraft, &self.etcd].map(|it| it.median().as_secs_f64());
+        seconds.map(|median| format!("{median:.digit_count$}"))
     }
 
     /// Like [`Self::cell`], with the ranges.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use crate::{
-    Options,
+    Measurement, Options,
     cluster::WAIT_TIME_MAX,
     isolation::{Trials, run_rounds},
     readiness::attempt_interval,
@@ -47,6 +47,7 @@ pub(crate) async fn run_table(rows: &[Row], options: &Options) -> Result<Vec<Str
         };
         let cell = |step| compare(&runs, step).map_or_else(|| "–".into(), |it| it.detailed_cell());
         table += &format!("| `{}` | {} |\n", row.name, STEPS.map(|it| cell(it.1)).join(" | "));
+        options.record("starts", &row.name, &measurements(&runs))?;
         let late = late_steps(&runs);
         if late.is_empty() && !options.keep_logs {
             row.remove_logs(options)?;
@@ -58,6 +59,13 @@ pub(crate) async fn run_table(rows: &[Row], options: &Options) -> Result<Vec<Str
     }
     options.publish("starts.md", &table)?;
     Ok(failures)
+}
+
+fn measurements(runs: &[Run]) -> Vec<Measurement> {
+    let measure = |(name, step): (&str, Step)| {
+        compare(runs, step).map(|comparison| (format!("{name}, s"), comparison.medians(2)))
+    };
+    STEPS.into_iter().filter_map(measure).collect()
 }
 
 /// Names the steps that kvraft completes later than etcd, by more than the noise.

@@ -1,14 +1,35 @@
-//! Formats the results of the outages as Markdown.
+//! Formats the results of the outages as Markdown, and for `docs/benchmarks.tsv`.
 
 use super::{
     prober::{CONNECTED, EAGER, NEW, PROBES, series},
     verdict::{MEASURES, Measure, RECOVERY, RESPONSE, Rounds},
 };
+use crate::Measurement;
 
 /// An outage's label, and its results.
 type Row = (&'static str, Rounds);
 
-/// Formats the tables for `docs/benchmarks.md`.
+/// Lists the median times and the lost leases, and the outcomes that differ between the systems.
+pub(super) fn measurements(rounds: &Rounds) -> Vec<Measurement> {
+    let mut all = Vec::new();
+    for (ttl, counts) in rounds.lease_losses() {
+        all.push((format!("losses of a {ttl} s lease"), counts.map(|count| count.to_string())));
+    }
+    for (client, probe) in series() {
+        let digit_count = if client == EAGER { 2 } else { 1 };
+        for measure in MEASURES {
+            let medians = rounds.compare(client, probe, measure).medians(digit_count);
+            all.push((format!("{client} {probe}: {}, s", measure.name), medians));
+        }
+        let outcomes = rounds.outcomes(client, probe);
+        if outcomes[0] != outcomes[1] {
+            all.push((format!("{client} {probe}: outcome"), outcomes.map(str::to_owned)));
+        }
+    }
+    all
+}
+
+/// Formats the main tables.
 pub(super) fn summary(rows: &[Row], round_count: usize) -> String {
     format!(
         "Each cell is kvraft / etcd, and each time is the median of {round_count} rounds. \
