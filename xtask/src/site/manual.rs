@@ -1,6 +1,6 @@
 //! Renders the tree's Markdown files with mdBook, in the site's folder `manual`.
 //!
-//! The table in [`CONTENTS`] gives the chapters, and the other files follow them. Links to
+//! The lists in [`CONTENTS`] give the chapters, and the other files follow them. Links to
 //! anything but documents and images lead to [`sources`].
 
 use std::fs;
@@ -40,22 +40,21 @@ pub(super) fn build(root: &Path, out: &Path) -> Result<()> {
     run(mdbook.arg("build").arg(book.path()).arg("--dest-dir").arg(out.join("manual")))
 }
 
-/// Turns each row of the table of contents into a part of the book.
+/// Turns each section of the contents into a part of the book, and each list item into a chapter.
 fn summary(contents: &str) -> Result<String> {
-    let (_, table) = contents.split_once("| reader | pages |\n|---|---|\n").with_context(|| {
-        format!("{CONTENTS} has no table with the columns `reader` and `pages`")
-    })?;
     let mut summary = "# Summary\n\n[Overview](README.md)\n".to_owned();
-    for (reader, pages) in table.lines().map_while(|row| row.strip_prefix("| ")?.split_once(" | "))
-    {
-        summary.push_str(&format!("\n# {reader}\n\n"));
-        for link in pages.trim_end_matches(" |").split(", ").filter(|it| it.ends_with(".md)")) {
+    for line in contents.lines() {
+        if let Some(part) = line.strip_prefix("## ") {
+            summary.push_str(&format!("\n# {part}\n\n"));
+        } else if line.starts_with("- ") {
+            let parts = line.split_once(".md): ");
+            let (link, _) = parts.with_context(|| format!("{CONTENTS} has no page in: {line}"))?;
             // The summary is one folder above the contents.
             let link = link.replace("](", "](docs/").replace("docs/../", "");
-            summary.push_str(&format!("- {link}\n"));
+            summary.push_str(&format!("{link}.md)\n"));
         }
     }
-    Ok(summary + "\n# other\n\n")
+    Ok(summary + "\n# Other\n\n")
 }
 
 /// Publishes the source files that `document` links to, and returns its text with their addresses.
@@ -84,8 +83,8 @@ mod tests {
     fn contents_give_the_chapters() {
         let contents = std::fs::read_to_string(crate::run::workspace_root().join(super::CONTENTS));
         let summary = super::summary(&contents.unwrap()).unwrap();
-        assert!(summary.contains("# maintainer\n\n- [Architecture](docs/architecture.md)\n"));
+        assert!(summary.contains("# Internals\n\n- [Architecture](docs/architecture.md)\n"));
         assert!(summary.contains("- [Contributing](CONTRIBUTING.md)\n"));
-        assert!(!summary.contains("crates/client/examples"));
+        assert!(super::summary("- [Examples](../crates/client/examples): not a page").is_err());
     }
 }
