@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - all writes of a prompt belong to one session, and are numbered from 1;
-//! - if standard input is not a terminal, it prints only results to standard output, continues after errors, and then
-//!   exits non-zero.
+//! - if standard input is not a terminal, it prints only results to standard output, continues
+//!   after errors, and then exits non-zero.
 
 mod connect;
 mod editor;
@@ -72,7 +72,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
     .args(["config", "config_dir", "local", "tracing_server"])
     .multiple(true))]
 pub(crate) struct ClientArgs {
-    /// This client's number: its name in traces is client followed by the number
+    /// This client's number; client 1 appears in traces as `client1`
     #[arg(requires = "traced", conflicts_with = "tracing_identity")]
     number: Option<u64>,
     /// Send writes without a session, for a plain etcd; writes with an unknown outcome are not

@@ -2,7 +2,7 @@
 //!
 //! The cluster listens on a Unix socket that is named after its base port. On Linux the name is
 //! abstract, so it needs no cleanup; elsewhere it is a file in the temporary directory. A request is
-//! one fault in plan syntax, or empty for the status, and the response is JSON. The request [`EXIT`]
+//! one fault in plan syntax, or empty for the status, and the response is JSON. The request [`STOP_REQUEST`]
 //! has no response: its connection closes when the cluster's process ends.
 //!
 //! Invariant: both ends reject a process of another user.
@@ -21,7 +21,7 @@ use tokio::{
 };
 
 /// The request that stops the cluster.
-pub const EXIT: &str = "exit";
+pub const STOP_REQUEST: &str = "exit";
 
 const MESSAGE_SIZE_BYTES_MAX: u64 = 64 * 1024;
 const EXCHANGE_TIME_MAX: Duration = Duration::from_secs(60);
@@ -44,6 +44,14 @@ pub struct ClusterStatus {
     pub tracing_server: Option<String>,
     /// The fault that the request injected, with the servers' numbers; empty for a status request.
     pub message: String,
+}
+
+impl ClusterStatus {
+    /// The number of servers that do not receive the messages of `server`.
+    #[must_use]
+    pub fn blocked_link_count(&self, server: u64) -> usize {
+        self.blocked.iter().filter(|(from, _)| *from == server).count()
+    }
 }
 
 /// The state of one server of a local cluster.
@@ -95,7 +103,7 @@ pub async fn status(base_port: u16) -> Result<ClusterStatus> {
 /// # Errors
 /// If this user runs no such cluster, or the cluster rejects the fault.
 pub async fn inject(base_port: u16, fault: &str) -> Result<ClusterStatus> {
-    ensure!(fault != EXIT, "{EXIT} is not a fault");
+    ensure!(fault != STOP_REQUEST, "{STOP_REQUEST} is not a fault");
     let response = exchange(base_port, fault).await?;
     let response: Result<ClusterStatus, String> =
         serde_json::from_str(&response).context("the cluster did not respond")?;
@@ -107,7 +115,7 @@ pub async fn inject(base_port: u16, fault: &str) -> Result<ClusterStatus> {
 /// # Errors
 /// If this user runs no such cluster, or the cluster does not stop in time.
 pub async fn stop(base_port: u16) -> Result<()> {
-    let response = exchange(base_port, EXIT).await?;
+    let response = exchange(base_port, STOP_REQUEST).await?;
     ensure!(response.is_empty(), "the cluster runs an older release; stop it with Ctrl-C");
     Ok(())
 }
@@ -156,7 +164,7 @@ where
                     let handle = handle.clone();
                     requests.spawn(timeout(EXCHANGE_TIME_MAX, async move {
                         let request = receive(&mut stream).await?;
-                        if request == EXIT {
+                        if request == STOP_REQUEST {
                             // The kernel closes the connection when this process ends.
                             std::mem::forget(stream.into_std()?);
                             return handle(request).await.map(drop);

@@ -67,7 +67,7 @@ pub enum Event {
     ServerJoining(u64),
     /// A server has sent its first report since it connected.
     ServerJoined(u64),
-    /// The cluster lacks this to serve clients, as in "servers 4 and 5".
+    /// The cluster cannot serve yet. The text names what is missing, such as "servers 4 and 5".
     Waiting(String),
     /// The expected number of servers has joined. Emitted once.
     AllServersJoined,

@@ -21,6 +21,6 @@ mod message;
 pub use coordinator::{Coordinator, Event, Input, LinkId, Output, Settings};
 pub use identity::ClusterIdentity;
 pub use message::{
-    Hello, LINE_SIZE_BYTES_MAX, LeaderInfo, LogEnd, MemberEntry, Membership, Report, ToClient,
-    ToCoordinator, ToServer, decode, encode,
+    Hello, LINE_SIZE_BYTES_MAX, LeaderInfo, LogEnd, MemberEntry, Membership, NO_LEADER, Report,
+    ToClient, ToCoordinator, ToServer, decode, encode,
 };

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::ClusterIdentity;
 
+/// The leader in a [`ToServer::LeaderLost`] if no leader has failed.
+pub const NO_LEADER: u64 = 0;
+
 /// The maximum size of a line, including its newline.
 pub const LINE_SIZE_BYTES_MAX: usize = 64 << 10;
 
@@ -107,7 +110,7 @@ pub enum ToServer {
     GetLogState {},
     /// A hint that the server should campaign. It does so once it has no live leader itself.
     LeaderLost {
-        /// The dead leader, or 0 if no leader has failed.
+        /// The dead leader, or [`NO_LEADER`].
         leader: u64,
     },
 }

@@ -107,7 +107,7 @@ impl Input {
             Self::LeaderSuspected => {
                 writer.u8(16);
             }
-            Self::LeaderUnreachable => {
+            Self::CoordinatorLostLeader => {
                 writer.u8(17);
             }
         }
@@ -155,7 +155,7 @@ impl Input {
                 to: optional(reader, |reader| reader.u64("successor").map(MemberId))?,
             },
             16 => Self::LeaderSuspected,
-            17 => Self::LeaderUnreachable,
+            17 => Self::CoordinatorLostLeader,
             other => {
                 return Err(DecodeError::Unknown { what: "input kind", value: u64::from(other) });
             }

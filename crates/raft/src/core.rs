@@ -86,7 +86,7 @@ pub(crate) struct Core {
     /// Until this time, this server is the [coordinator's choice](crate::hint) for the next leader.
     pub(crate) chosen_until: Instant,
     /// Whether the coordinator has lost the leader, and no leader has sent a message since.
-    pub(crate) is_leader_unreachable: bool,
+    pub(crate) has_coordinator_lost_leader: bool,
     /// The effects of the current batch of inputs. `Raft::finish` empties it.
     #[serde(skip)]
     pub(crate) outbox: Output,
@@ -135,7 +135,7 @@ impl Core {
             voted_at: None,
             early_until: Instant::ZERO,
             chosen_until: Instant::ZERO,
-            is_leader_unreachable: false,
+            has_coordinator_lost_leader: false,
             outbox: Output::default(),
             log: Log::new(start.released, base, start.tail),
         };
@@ -184,7 +184,7 @@ impl Core {
             voted_at: _,
             early_until: _,
             chosen_until: _,
-            is_leader_unreachable: _,
+            has_coordinator_lost_leader: _,
             outbox: _,
         } = self;
         log.replace_commands(*applied, replace);
@@ -314,7 +314,7 @@ impl Core {
         self.fail_over_until = Instant::ZERO;
         self.early_until = Instant::ZERO;
         self.chosen_until = Instant::ZERO;
-        self.is_leader_unreachable = false;
+        self.has_coordinator_lost_leader = false;
         self.voted_at = None;
     }
 

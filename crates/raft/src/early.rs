@@ -69,7 +69,7 @@ impl Raft {
         let connected_at = self.core.connected_at.get(&candidate);
         let is_new = connected_at.is_some_and(|at| self.core.now < *at + timeout);
         let may_have_leader =
-            self.follows_other_than(candidate, timeout) && !self.core.is_leader_unreachable;
+            self.follows_other_than(candidate, timeout) && !self.core.has_coordinator_lost_leader;
         is_new && (may_have_leader || self.awaits_election(candidate))
     }
 

@@ -42,8 +42,8 @@ impl Core {
 }
 
 impl Raft {
-    pub(crate) fn on_leader_unreachable(&mut self) {
-        self.core.is_leader_unreachable = !matches!(self.role, Role::Leader(_));
+    pub(crate) fn on_coordinator_lost_leader(&mut self) {
+        self.core.has_coordinator_lost_leader = !matches!(self.role, Role::Leader(_));
     }
 
     /// Makes this server the chosen one for an election timeout. Further hints are ignored

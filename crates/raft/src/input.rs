@@ -105,5 +105,5 @@ pub enum Input {
     /// be wrong.
     LeaderSuspected,
     /// A coordinator has lost contact with the leader, and is about to choose a candidate.
-    LeaderUnreachable,
+    CoordinatorLostLeader,
 }

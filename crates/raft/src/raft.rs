@@ -165,7 +165,7 @@ impl Raft {
                 self.core.outbox.proposed.push((ticket, result));
             }
             Input::Transfer { ticket, to } => self.on_transfer(ticket, to),
-            Input::LeaderUnreachable => self.on_leader_unreachable(),
+            Input::CoordinatorLostLeader => self.on_coordinator_lost_leader(),
             Input::LeaderSuspected => self.on_leader_suspected(),
         }
     }

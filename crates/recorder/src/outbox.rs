@@ -55,7 +55,8 @@ const NUMBER_STEP: u64 = 1_000_000_000;
 /// Returns `None` if `known` is too large to be genuine.
 #[must_use]
 pub fn skip_numbers(known: u64) -> Option<u64> {
-    (known < 1 << 52).then(|| (known / NUMBER_STEP + 1) * NUMBER_STEP)
+    const RECORD_NUMBER_MAX: u64 = 1 << 52;
+    (known < RECORD_NUMBER_MAX).then(|| (known / NUMBER_STEP + 1) * NUMBER_STEP)
 }
 
 impl Outbox {

@@ -275,6 +275,7 @@ fn decode(bytes: &[u8]) -> Cow<'_, str> {
 /// Rejects invalid UTF-8, unless the file is UTF-16 or merely ends within a character.
 fn check_json_encoding(bytes: &[u8]) -> Result<(), LogError> {
     match std::str::from_utf8(bytes) {
+        // A UTF-16 byte order mark is invalid at offset 0.
         Err(error) if error.error_len().is_some() && error.valid_up_to() > 0 => {
             Err(at_byte(bytes, error.valid_up_to()))
         }

@@ -13,8 +13,8 @@ pub(crate) struct ConfigArgs {
     /// Read the configuration from this file; flags take precedence
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Read it from this command's file in a folder that all processes share, such as `samples`:
-    /// `tracing_server.toml`, `coord.toml`, `server.toml` or `client.toml`
+    /// Read the configuration from a folder that all processes share, such as `samples`. Each
+    /// command reads its own file: `tracing_server.toml`, `coord.toml`, `server.toml` or `client.toml`
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     pub(crate) config_dir: Option<PathBuf>,
 }

@@ -142,7 +142,7 @@ impl Connection {
         Ok(Some(self.local_status.get_or_init(|| status)))
     }
 
-    /// The tracing server of the local cluster, once a builder has found that.
+    /// The local cluster's tracing server. `None` until a builder has been created.
     pub(crate) fn local_tracing_server(&self) -> Option<String> {
         self.local_status.get()?.tracing_server.clone()
     }
@@ -166,6 +166,7 @@ impl Connection {
     fn builder(&self, command_timeout: Duration) -> Result<Builder> {
         let time_max = self.command_timeout.unwrap_or(command_timeout);
         let builder = self.builder_with_timeouts(time_max)?;
+        // This caches the status that `coord` and `endpoints` read.
         self.find_local(time_max)?;
         match self.coord() {
             Some(coord) => discover_endpoints(builder, coord, &self.tls, time_max),

@@ -34,8 +34,7 @@ pub(crate) async fn find(base_port: u16, time_max: Duration) -> Result<ClusterSt
 pub(crate) fn endpoints(status: &ClusterStatus) -> Vec<String> {
     let mut servers = status.servers.clone();
     servers.sort_by_key(|server| {
-        let cut_count = status.blocked.iter().filter(|(from, _)| *from == server.number).count();
-        (server.state != ServerState::Running, cut_count)
+        (server.state != ServerState::Running, status.blocked_link_count(server.number))
     });
     servers.iter().map(|server| server.client.to_string()).collect()
 }

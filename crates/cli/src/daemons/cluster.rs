@@ -84,7 +84,7 @@ pub(crate) struct ClusterArgs {
     /// Put proxies in front of all ports, so that `partition` and `disconnect` can cut links
     #[arg(long)]
     proxy: bool,
-    /// Print no instructions, and of the servers' logs only the errors
+    /// Omit the instructions, and log only the servers' errors
     #[arg(long)]
     quiet: bool,
     #[command(flatten)]
@@ -241,7 +241,8 @@ fn configure(
         .collect();
     let mut file = ConfigFile::from(&config);
     let mut options = ServerOptions::default();
-    if args.services.coord.is_some() {
+    // A proxy's cut closes connections, so the servers would elect before the coordinator acts.
+    if args.proxy && args.services.coord.is_some() {
         options.set("coord-chooses-leader", "true")?;
     }
     if args.quiet {

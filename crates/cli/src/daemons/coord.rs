@@ -23,8 +23,8 @@ use crate::common::{
 ///
 /// Servers started with --coord register here and receive the member list once all have joined. The
 /// coordinator then monitors their health and directs clients to the leader. When the leader fails,
-/// it notifies the server with the longest log. These are only hints: servers elect their own
-/// leader and keep working without a coordinator.
+/// it notifies the server with the most up-to-date log. These are only hints: servers keep working
+/// without a coordinator, and wait for its choice only with the setting coord-chooses-leader.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft coord --servers 3

@@ -117,7 +117,7 @@ pub(crate) struct ServerArgs {
         conflicts_with = "initial_cluster"
     )]
     coord: Option<String>,
-    /// With a coordinator: the first port from which a new server selects its two [default: 2379]
+    /// With a coordinator: the lowest port of a new server, which takes two [default: 2379]
     #[arg(long, value_name = "PORT", requires = "coordinated", conflicts_with = "config")]
     base_port: Option<u16>,
     /// With --join: remain a learner, which replicates all data but does not vote

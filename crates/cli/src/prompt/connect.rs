@@ -1,8 +1,9 @@
 //! Connects the prompt's client.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
-use kvraft_client::Client;
-use kvraft_server::LogFormat;
+use kvraft_client::{Builder, Client};
 
 use super::{ClientArgs, settings::Settings};
 use crate::common::connection::{Connection, TRACING_NAME};
@@ -14,33 +15,39 @@ pub(super) async fn connect(
     settings: &Settings,
     connection: &Connection,
 ) -> Result<Client> {
-    let mut builder = settings.apply_waiting(connection.long_timeout_builder()?);
+    let mut plain = settings.apply_waiting(connection.long_timeout_builder()?);
     if args.wait_for_all {
-        builder = builder.wait_for_all();
+        plain = plain.wait_for_all();
     }
+    let mut builder = plain.clone();
     if !args.no_session {
-        builder = builder.exactly_once();
-        let configured = args.tracing_server.clone().or_else(|| settings.tracing_server.clone());
-        if let Some(address) = configured.or_else(|| connection.local_tracing_server()) {
-            // Enable logging, so that the user sees warnings about tracing failures.
-            kvraft_server::start_logs(LogFormat::Text, "warn")?;
-            builder = builder.trace_to(address, tracing_name(args, settings));
-        }
+        let address = args.tracing_server.clone();
+        let name = tracing_name(args, settings);
+        builder = settings.apply_tracing(builder.exactly_once(), connection, address, name)?;
     }
     let waits_for_all = args.wait_for_all || settings.wait_for_all;
-    if !waits_for_all && !connection.has_coordinator() {
-        return Ok(builder.build()?);
-    }
     // The timeout of a file is meant for operations, so only the flag limits the wait.
-    let is_patient = waits_for_all || settings.wait_for_coord;
-    let time_max = if is_patient { args.common.connection.command_timeout() } else { None };
+    let is_unlimited = waits_for_all || settings.wait_for_coord;
+    let time_max = if is_unlimited { args.common.connection.command_timeout() } else { None };
+    if connection.has_coordinator() {
+        return connect_within(builder, time_max).await;
+    }
+    if waits_for_all {
+        // This opens no session, which etcd lacks and reads do not need.
+        connect_within(plain, time_max).await?;
+    }
+    Ok(builder.build()?)
+}
+
+async fn connect_within(builder: Builder, time_max: Option<Duration>) -> Result<Client> {
     let Some(time_max) = time_max else {
         return Ok(builder.connect().await?);
     };
     let in_time = tokio::time::timeout(time_max, builder.connect()).await.ok();
     let connected = in_time.with_context(|| {
         format!(
-            "not all servers joined within {time_max:?}: start them, or raise --command-timeout"
+            "the cluster was not ready within {time_max:?}: start all its processes, or raise \
+             --command-timeout"
         )
     })?;
     Ok(connected?)

@@ -4,6 +4,7 @@ use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use kvraft_client::Builder;
+use kvraft_server::LogFormat;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::common::{
@@ -56,6 +57,23 @@ impl Settings {
             builder = builder.wait_for_all();
         }
         builder.on_wait(waiting::report)
+    }
+
+    /// Makes `builder` trace as `name`, if the flag, the file or the local cluster names a server.
+    pub(crate) fn apply_tracing(
+        &self,
+        builder: Builder,
+        connection: &Connection,
+        flag: Option<String>,
+        name: String,
+    ) -> Result<Builder> {
+        let configured = flag.or_else(|| self.tracing_server.clone());
+        let Some(address) = configured.or_else(|| connection.local_tracing_server()) else {
+            return Ok(builder);
+        };
+        // Enable logging, so that the user sees warnings about tracing failures.
+        kvraft_server::start_logs(LogFormat::Text, "warn")?;
+        Ok(builder.trace_to(address, name))
     }
 
     pub(crate) fn connection(&self) -> Connection {

@@ -8,7 +8,6 @@ use std::{io::IsTerminal as _, num::NonZeroUsize};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kvraft_client::{Client, OpId, Outcome, Pipeline, Results};
-use kvraft_server::LogFormat;
 
 use crate::{
     common::{
@@ -58,13 +57,9 @@ struct Test {
 pub(crate) async fn run(args: ReplicationTestArgs) -> Result<()> {
     let settings = Settings::read(&args.config)?;
     let connection = args.connection.or(settings.connection());
-    let mut builder = settings.apply_waiting(connection.long_timeout_builder()?).exactly_once();
-    let configured = args.tracing_server.or(settings.tracing_server);
-    if let Some(address) = configured.or_else(|| connection.local_tracing_server()) {
-        // Enable logging, so that the user sees warnings about tracing failures.
-        kvraft_server::start_logs(LogFormat::Text, "warn")?;
-        builder = builder.trace_to(address, args.tracing_identity);
-    }
+    let builder = settings.apply_waiting(connection.long_timeout_builder()?).exactly_once();
+    let builder =
+        settings.apply_tracing(builder, &connection, args.tracing_server, args.tracing_identity)?;
     let client = builder.connect().await?;
     reject_foreign_data(&client, &same_shell_flags(&client, &connection)).await?;
     client.delete(MISSING.to_string()).await?;

@@ -30,7 +30,7 @@ const PROBLEMS_SHOWN_MAX: usize = 20;
 pub(crate) struct TraceArgs {
     #[command(subcommand)]
     command: Command,
-    /// Of a log with several executions, read this one, counted from 1 [default: the last]
+    /// The execution to read if the log has several, counted from 1 [default: the last]
     #[arg(long, global = true, value_name = "NUMBER", value_parser = positive_number)]
     execution: Option<usize>,
 }

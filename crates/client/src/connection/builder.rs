@@ -18,7 +18,7 @@ use crate::{
     connection::{
         client::Client,
         coordinator::{self, CoordinatorAddress},
-        joined::{Patience, Progress},
+        joined::{Progress, WaitFor},
         login::User,
         tracer::Tracer,
         transport::{Server, needs_tls},
@@ -51,7 +51,7 @@ pub struct Builder {
     retry: RetryPolicy,
     session_ttl: Option<Duration>,
     has_only_session: bool,
-    patience: Patience,
+    wait_for: WaitFor,
     on_wait: Option<fn(&str)>,
     /// The address of the tracing server, and this client's name in the traces.
     tracing: Option<(String, String)>,
@@ -119,7 +119,7 @@ impl Default for Builder {
             retry: RetryPolicy::default(),
             session_ttl: None,
             has_only_session: false,
-            patience: Patience::None,
+            wait_for: WaitFor::default(),
             on_wait: None,
             tracing: None,
         }
@@ -244,7 +244,7 @@ impl Builder {
     /// joined, not just a majority. With a wrong address or CA it waits forever: limit it with
     /// `tokio::time::timeout`, and call [`Client::status`] on each endpoint to find the cause.
     pub fn wait_for_all(mut self) -> Self {
-        self.patience = Patience::AllServers;
+        self.wait_for.all_servers = true;
         self
     }
 
@@ -252,7 +252,7 @@ impl Builder {
     /// runs and knows a leader. A coordinator forms a new cluster only from all its servers, but
     /// unlike [`Builder::wait_for_all`], this does not wait for a server that has failed since.
     pub fn wait_for_coordinator(mut self) -> Self {
-        self.patience = self.patience.max(Patience::Coordinator);
+        self.wait_for.coordinator = true;
         self
     }
 
@@ -281,7 +281,7 @@ impl Builder {
     /// The errors of [`Builder::build`] and [`Client::wait_for_all`]. Also fails if no session is
     /// opened within the request timeout.
     pub async fn connect(mut self) -> Result<Client, ConnectError> {
-        let waits_for_all = self.patience == Patience::AllServers;
+        let waits_for_all = self.wait_for.all_servers;
         let mut progress = Progress::new(self.on_wait);
         let client = match self.coordinator.take() {
             Some(address) => self.connect_via(address).await?,
@@ -306,12 +306,13 @@ impl Builder {
             address: address.clone(),
             tls: self.tls.clone().unwrap_or_default(),
         };
-        let patience = self.patience;
+        let wait_for = self.wait_for;
         let progress = Progress::new(self.on_wait);
         let timeout = self.request_timeout;
         let query =
-            coordinator::query(&coordinator, &name, tracer.as_ref(), patience, progress, timeout);
-        let time_max = if patience == Patience::None { timeout } else { Duration::MAX };
+            coordinator::query(&coordinator, &name, tracer.as_ref(), wait_for, progress, timeout);
+        let is_unlimited = wait_for.coordinator || wait_for.all_servers;
+        let time_max = if is_unlimited { Duration::MAX } else { timeout };
         let answer = tokio::time::timeout(time_max, query).await;
         let timed_out =
             || io::Error::new(io::ErrorKind::TimedOut, format!("no leader after {time_max:?}"));

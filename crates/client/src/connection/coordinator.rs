@@ -15,7 +15,7 @@ use tokio::io::{WriteHalf, split};
 
 use crate::connection::{
     client::{Client, Inner},
-    joined::{Patience, Progress, WAIT_REPORT_DELAY},
+    joined::{Progress, WAIT_REPORT_DELAY, WaitFor},
     tracer::Tracer,
 };
 
@@ -150,14 +150,14 @@ impl CoordinatorAddress {
     }
 }
 
-/// Waits until the coordinator reports a leader and, for [`Patience::AllServers`], until all servers
-/// have joined. Such a client may be started together with the coordinator, so it retries a refused
-/// connection for `start_time_max`. The returned watch stays open.
+/// Waits until the coordinator reports a leader and, if `wait_for` requires it, until all servers
+/// have joined. [`WaitFor::retries`] decides which connection errors are retried. The returned watch
+/// stays open.
 pub(crate) async fn query(
     coordinator: &CoordinatorAddress,
     name: &str,
     tracer: Option<&Tracer>,
-    patience: Patience,
+    wait_for: WaitFor,
     mut progress: Progress,
     start_time_max: Duration,
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
@@ -171,16 +171,16 @@ pub(crate) async fn query(
         let attempt = async {
             let stream = connect(&coordinator.address, &coordinator.tls).await?;
             // The coordinator's reports replace this function's last one.
-            progress.forget();
+            progress.reset();
             let token = tracer.and_then(Tracer::token);
             let watch = LeaderWatch::subscribe(stream, name, token, progress.clone()).await?;
-            wait_for_leader(watch, tracer, patience).await
+            wait_for_leader(watch, tracer, wait_for).await
         };
         let error = match attempt.await {
             Ok(found) => return Ok(found),
             Err(error) => error,
         };
-        if !patience.retries(&error, started.elapsed() < start_time_max) {
+        if !wait_for.retries(&error, started.elapsed() < start_time_max) {
             return Err(error);
         }
         if started.elapsed() >= WAIT_REPORT_DELAY {
@@ -193,10 +193,10 @@ pub(crate) async fn query(
 async fn wait_for_leader(
     mut watch: LeaderWatch,
     tracer: Option<&Tracer>,
-    patience: Patience,
+    wait_for: WaitFor,
 ) -> io::Result<(LeaderInfo, LeaderWatch)> {
     let mut info = next_update(&mut watch, tracer).await?;
-    let waits_for_all = patience == Patience::AllServers;
+    let waits_for_all = wait_for.all_servers;
     if !waits_for_all {
         // The client no longer depends on the missing servers.
         watch.progress = Progress::default();
@@ -295,6 +295,7 @@ impl Inner {
     pub(crate) async fn leader_moved_from(&self, endpoint: EndpointId) {
         let Some(reported) = self.reported_leader.get() else { return pending().await };
         let mut reported = reported.subscribe();
+        // Skip the reports that name this endpoint.
         while reported.changed().await.is_ok() && *reported.borrow() == endpoint {}
         tokio::time::sleep(HANDOVER_TIME).await;
     }

@@ -13,29 +13,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A shorter wait is not reported.
 pub(crate) const WAIT_REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// The condition for which a connecting client waits without a timeout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Patience {
-    None,
+/// The conditions for which a connecting client waits without a timeout.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WaitFor {
     /// The coordinator runs, and knows a leader.
-    Coordinator,
-    AllServers,
+    pub(crate) coordinator: bool,
+    pub(crate) all_servers: bool,
 }
 
-impl Patience {
+impl WaitFor {
     /// Whether the client connects to the coordinator again after `error`. `is_starting` holds
-    /// during the first request timeout.
+    /// during the first request timeout, since the coordinator may be started at the same time.
     pub(crate) fn retries(self, error: &io::Error, is_starting: bool) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, UnexpectedEof};
-        match self {
-            Self::None => false,
-            Self::Coordinator => {
-                matches!(
-                    error.kind(),
-                    ConnectionRefused | ConnectionReset | UnexpectedEof | BrokenPipe
-                )
-            }
-            Self::AllServers => error.kind() == ConnectionRefused && is_starting,
+        match error.kind() {
+            ConnectionRefused => self.coordinator || (self.all_servers && is_starting),
+            ConnectionReset | UnexpectedEof | BrokenPipe => self.coordinator,
+            _ => false,
         }
     }
 }
@@ -66,7 +60,7 @@ impl Progress {
     }
 
     /// Makes the next report appear even if it equals the last.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.last.clear();
     }
 

@@ -9,7 +9,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use kvraft_base::Instant;
 
 use super::{Coordinator, Event, LinkId, Output, Server, entry};
-use crate::message::ToServer;
+use crate::message::{NO_LEADER, ToServer};
 
 /// The report intervals after a hint until the next round. The chosen server may first have to miss
 /// three heartbeats.
@@ -75,7 +75,10 @@ impl Coordinator {
 
     fn has_expired(&self, now: Instant, round: &Round) -> bool {
         round.choice.is_some_and(|(id, hinted_at)| {
-            let duration = self.report_interval_of(id).saturating_mul(ROUND_INTERVALS);
+            // Release 0.3.0, which reports no priority, discards a hint that arrives too early.
+            let remembers_hint = self.servers[&id].hello.leader_priority.is_some();
+            let intervals = if remembers_hint { ROUND_INTERVALS } else { 1 };
+            let duration = self.report_interval_of(id).saturating_mul(intervals);
             !self.servers[&id].is_alive || now.since(hinted_at) >= duration
         })
     }
@@ -109,7 +112,7 @@ impl Coordinator {
         })?;
         let Vacancy::Failure { term, leader: failed } = vacancy else {
             out.push(Output::Event(Event::Nominated(server)));
-            out.push(Output::Server(link, ToServer::LeaderLost { leader: 0 }));
+            out.push(Output::Server(link, ToServer::LeaderLost { leader: NO_LEADER }));
             return Some(server);
         };
         // The servers may have elected a leader whose own report has not arrived yet.

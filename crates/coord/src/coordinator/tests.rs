@@ -20,7 +20,8 @@ fn settings(num_servers: usize) -> Settings {
 
 fn hello(port: u64) -> Hello {
     let address = |port| format!("127.0.0.1:{port}");
-    Hello { peer: address(port), client: address(port + 1), ..Hello::default() }
+    let leader_priority = Some(1);
+    Hello { peer: address(port), client: address(port + 1), leader_priority, ..Hello::default() }
 }
 
 impl Harness {
@@ -390,7 +391,7 @@ fn missing_servers_are_named_after_a_delay() {
     assert_eq!(out.last(), Some(&Output::Client(LinkId(9), ToClient::Waiting(awaited()))));
     harness.join(4, Hello { member: Some(40), ..hello(40) });
     let out = harness.advance(INTERVAL * 5);
-    assert_eq!(events(&out), [&Event::Waiting("1 more of the servers".into())]);
+    assert_eq!(events(&out), [&Event::Waiting("1 more server".into())]);
 }
 
 #[test]

@@ -54,8 +54,9 @@ impl Coordinator {
         let usual_ids = (1..).take(self.settings.num_servers);
         let missing: Vec<u64> = usual_ids.filter(|id| !present.contains(id)).collect();
         Some(match &missing[..] {
-            // Some server has another id, so those of the missing ones are unknown.
-            _ if missing.len() != count => format!("{count} more of the servers"),
+            // The ids are not 1 to `num_servers`, so the missing servers cannot be named.
+            _ if missing.len() != count && count == 1 => "1 more server".to_owned(),
+            _ if missing.len() != count => format!("{count} more servers"),
             [] => return None,
             [only] => format!("server {only}"),
             [others @ .., last] => {

@@ -134,7 +134,7 @@ impl Harness {
         for output in out {
             let (link, hint) = match output {
                 CoordOutput::Server(link, ToServer::GetLogState {}) => {
-                    (link, Input::LeaderUnreachable)
+                    (link, Input::CoordinatorLostLeader)
                 }
                 CoordOutput::Server(link, ToServer::LeaderLost { .. }) => {
                     (link, Input::LeaderSuspected)

@@ -160,7 +160,7 @@ pub(crate) fn step(world: &mut World, params: &RunConfig, prng: &mut Prng) {
         }
         // Send a false hint that the leader has failed, as a coordinator might.
         79..82 => world.turn(id, vec![Input::LeaderSuspected]),
-        82..84 => world.turn(id, vec![Input::LeaderUnreachable]),
+        82..84 => world.turn(id, vec![Input::CoordinatorLostLeader]),
         _ => {}
     }
 }

@@ -173,7 +173,7 @@ impl Script {
             }
             "open" => self.world.turn(args.id(0)?, vec![Input::Connected { peer: args.id(1)? }]),
             "suspect" => self.world.turn(args.id(0)?, vec![Input::LeaderSuspected]),
-            "unreachable" => self.world.turn(args.id(0)?, vec![Input::LeaderUnreachable]),
+            "unreachable" => self.world.turn(args.id(0)?, vec![Input::CoordinatorLostLeader]),
             "due" => {
                 let id = args.id(0)?;
                 let wait = self.world.due(id).ok_or("the server is down")?.since(self.world.now);

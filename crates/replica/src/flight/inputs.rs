@@ -67,7 +67,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         }
         NodeIn::InstallRefused(position) => position.encode(writer.u8(23)),
         NodeIn::LeaderSuspected => _ = writer.u8(24),
-        NodeIn::LeaderUnreachable => _ = writer.u8(34),
+        NodeIn::CoordinatorLostLeader => _ = writer.u8(34),
         NodeIn::Version { version, founding } => _ = writer.u8(26).u32(*version).u64(*founding),
         NodeIn::Remembered(directories) => {
             writer.u8(27).count(directories.len());
@@ -226,7 +226,7 @@ pub(super) fn decode_node(
         },
         23 => NodeIn::InstallRefused(Position::decode(reader)?),
         24 => NodeIn::LeaderSuspected,
-        34 => NodeIn::LeaderUnreachable,
+        34 => NodeIn::CoordinatorLostLeader,
         kind => decode_later(kind, reader, omissions)?,
     })
 }

@@ -102,7 +102,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         | NodeIn::ImportReady { .. }
         | NodeIn::InstallRefused(_)
         | NodeIn::LeaderSuspected
-        | NodeIn::LeaderUnreachable
+        | NodeIn::CoordinatorLostLeader
         | NodeIn::Version { .. }
         | NodeIn::Limits(_)
         | NodeIn::Diverged(_)

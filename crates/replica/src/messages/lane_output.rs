@@ -166,7 +166,7 @@ pub enum NodeIn {
     /// may be wrong.
     LeaderSuspected,
     /// A coordinator has lost contact with the leader, and is about to choose a candidate.
-    LeaderUnreachable,
+    CoordinatorLostLeader,
     /// Every write up to this one is durable.
     Durable(WriteId),
     /// The journal's response to a fetch.

@@ -448,8 +448,8 @@ impl Driver {
     }
 
     /// Handles the coordinator's report that it has lost the leader.
-    pub(crate) fn on_leader_unreachable(&self) {
-        self.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::LeaderUnreachable)));
+    pub(crate) fn on_coordinator_lost_leader(&self) {
+        self.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::CoordinatorLostLeader)));
     }
 
     /// Handles the coordinator's hint that this server should campaign.

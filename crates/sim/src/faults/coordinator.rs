@@ -264,7 +264,7 @@ impl SimCoordinator {
                 world.report(&Hint::Handled(id));
             }
             ToServer::GetLogState {} => {
-                world.on_deliver(id, incarnation, LaneIn::Node(NodeIn::LeaderUnreachable));
+                world.on_deliver(id, incarnation, LaneIn::Node(NodeIn::CoordinatorLostLeader));
                 it.send_log_state(world, id);
             }
             _ => {}

@@ -59,8 +59,8 @@ named_enum! {
     SyncedSurvives: "synced-survives",
     /// A server's data can be opened again after a crash.
     Recovery: "recovery",
-    /// A coordinator hint never deposes a healthy leader. A server with a live leader ignores it,
-    /// and no server goes further than a pre-vote.
+    /// A coordinator hint never deposes a healthy leader. A server campaigns only once its leader
+    /// no longer counts as live, and goes no further than a pre-vote.
     HintDeposesNobody: "hint-deposes-nobody",
     /// Connected followers keep up with the leader.
     LogsKeepSyncing: "logs-keep-syncing",

@@ -23,8 +23,12 @@ struct Failover {
 /// Runs a plan that applies `fault` to the leader at `at_ms`.
 fn fail_leader(seed: u64, lines: &str, at_ms: u64, fault: &str) -> Failover {
     let at = Duration::from_millis(at_ms);
-    let plan =
-        format!("seed {seed}{SETTINGS}\n{lines}\nat {:.3}s {fault} leader", at.as_secs_f64());
+    next_election(seed, &format!("{lines}\nat {:.3}s {fault} leader", at.as_secs_f64()), at)
+}
+
+/// Runs a plan, and describes the first election after `at`.
+fn next_election(seed: u64, lines: &str, at: Duration) -> Failover {
+    let plan = format!("seed {seed}{SETTINGS}\n{lines}");
     let (report, run) = record_scenario(plan.parse::<Scenario>().unwrap());
     assert_eq!(report.violation, None, "{plan}");
     let run = run.unwrap();
@@ -63,6 +67,24 @@ fn servers_that_defer_elect_the_choice_after_a_kill() {
     for step in 0..3 {
         let lines = "set servers 5\npolicy coord-chooses-leader";
         assert_first_hint_elects(&fail_leader(step, lines, 1001 + 37 * step, "kill"), 200);
+    }
+}
+
+#[test]
+fn servers_that_defer_elect_server_1_first() {
+    for seed in 0..3 {
+        let lines = "set servers 5\npolicy coord-chooses-leader";
+        let election = next_election(seed, lines, Duration::ZERO);
+        assert_eq!(election.leader, "server 1", "{election:?}");
+        assert!(election.duration < Duration::from_secs(1), "{election:?}");
+    }
+}
+
+#[test]
+fn servers_that_defer_elect_the_choice_after_a_disconnection() {
+    for step in 0..3 {
+        let lines = "set servers 5\npolicy coord-chooses-leader";
+        assert_first_hint_elects(&fail_leader(step, lines, 1001 + 37 * step, "disconnect"), 450);
     }
 }
 

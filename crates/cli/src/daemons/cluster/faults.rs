@@ -33,7 +33,7 @@ pub(super) enum FaultCommand {
         one_way: bool,
     },
     /// End all partitions
-    Heal(Wait),
+    Heal(WaitArgs),
     /// Cut a server off from the other servers and from clients; needs --proxy
     Disconnect(Server),
     /// Undo `disconnect`
@@ -53,11 +53,11 @@ pub(super) struct Repair {
     /// A server's name or number, `leader`, `follower` or `all`
     server: String,
     #[command(flatten)]
-    wait: Wait,
+    wait_args: WaitArgs,
 }
 
 #[derive(clap::Args, Debug)]
-pub(super) struct Wait {
+pub(super) struct WaitArgs {
     /// Wait until the running servers that are not cut off have caught up with the leader
     #[arg(long)]
     wait: bool,
@@ -67,9 +67,9 @@ impl FaultCommand {
     fn waits(&self) -> bool {
         match self {
             Self::Restart(repair) | Self::Resume(repair) | Self::Reconnect(repair) => {
-                repair.wait.wait
+                repair.wait_args.wait
             }
-            Self::Heal(Wait { wait }) => *wait,
+            Self::Heal(WaitArgs { wait }) => *wait,
             _ => false,
         }
     }
@@ -114,10 +114,11 @@ pub(super) async fn run(base_port: u16, command: &FaultCommand) -> Result<()> {
     Ok(())
 }
 
-/// Reads a key from each server, which responds only once it has all committed entries.
+/// Sends a linearizable request to each reachable server, which responds once it has caught up.
 async fn wait_until_caught_up(status: &ClusterStatus) -> Result<()> {
     for ServerStatus { number, client, state } in &status.servers {
-        let cut_count = status.blocked.iter().filter(|(from, _)| from == number).count();
+        let cut_count = status.blocked_link_count(*number);
+        // A server that is cut off from half of the servers cannot reach a quorum.
         let is_cut_off = cut_count > 0 && 2 * cut_count >= status.servers.len();
         if *state != ServerState::Running || is_cut_off {
             continue;
@@ -127,6 +128,7 @@ async fn wait_until_caught_up(status: &ClusterStatus) -> Result<()> {
         // With authentication, only this request needs no login.
         let auth = client.auth();
         match waiting::during(&format!("server {number} to catch up"), auth.status()).await {
+            // A server checks permissions only once it has caught up.
             Ok(_) | Err(Error::Refused { .. }) => {}
             Err(error) => {
                 return Err(error).with_context(|| format!("server {number} has not caught up"));

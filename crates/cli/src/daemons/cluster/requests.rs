@@ -21,9 +21,10 @@ pub(super) struct Responder {
 impl Responder {
     pub(super) async fn respond(self, request: String) -> Result<ClusterStatus> {
         let mut fault = request.as_str();
-        if request == kvraft_control::EXIT {
+        if request == kvraft_control::STOP_REQUEST {
             // The signal takes the same path as an operator's.
             kill_process(getpid(), Signal::TERM)?;
+            // An empty fault only requests the status.
             fault = "";
         }
         let status = self.cluster.respond(fault).await?;

@@ -1,9 +1,10 @@
 //! Selects the ports and the data directory of a server that gets its members from a coordinator.
 //!
 //! Such servers run in one folder, and may differ only in their number. A restarted server finds
-//! its directory among `kvraft-data-*` by the stored identity, and listens where it did before.
+//! its directory among `kvraft-data-NUMBER` by the stored identity, and listens where it did before.
 //!
-//! Invariant: a server never selects a directory whose identity is another member's.
+//! Invariant: a server never selects a directory whose identity is another member's, or one that
+//! an operator has named, such as the outdated copy `kvraft-data-2.bak`.
 
 use std::{
     fs::{self, File},
@@ -32,9 +33,8 @@ struct Place {
 /// Fills in the flags that were not given, with data directories in `folder`. The returned listeners
 /// keep other starting servers from taking the ports until this one binds them.
 pub(super) fn apply(args: &mut ServerArgs, folder: &Path) -> Result<Vec<TcpListener>> {
-    let has_only_coord =
-        args.coord.is_some() && args.config.config.is_none() && args.join.is_empty();
-    if !has_only_coord && args.config.config_dir.is_none() {
+    let has_only_coord = args.coord.is_some() && args.config.config.is_none();
+    if !args.join.is_empty() || !(has_only_coord || args.config.config_dir.is_some()) {
         return Ok(Vec::new());
     }
     args.member = args.number.map(u64::from).or(args.member);
@@ -113,11 +113,18 @@ fn find_stored(args: &ServerArgs, folder: &Path) -> Result<Option<(Place, Vec<Tc
 }
 
 fn directories_in(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder.join(".")).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let mut names: Vec<String> = names.filter(|name| name.starts_with(DIRECTORY_PREFIX)).collect();
-    names.sort();
-    names.into_iter().map(|name| folder.join(name)).collect()
+    // The start reports a folder that cannot be used.
+    let Ok(entries) = fs::read_dir(folder.join(".")) else { return Vec::new() };
+    let mut suffixes: Vec<u16> = entries.flatten().filter_map(|it| suffix_of(&it.path())).collect();
+    suffixes.sort_unstable();
+    suffixes.dedup();
+    suffixes.into_iter().map(|suffix| directory_of(folder, suffix)).collect()
+}
+
+/// The server's number or client port in the name of a directory.
+fn suffix_of(directory: &Path) -> Option<u16> {
+    let name = directory.file_name()?.to_str()?;
+    name.strip_prefix(DIRECTORY_PREFIX)?.parse().ok()
 }
 
 /// Returns where the server in `directory` listened, if it is the one that `args` describe.
@@ -134,9 +141,9 @@ fn stored_place(args: &ServerArgs, directory: PathBuf) -> Option<Place> {
     }
     // The identity has the advertised addresses, which may be a proxy's.
     let addresses = if args.advertise_client.is_some() || args.advertise_peer.is_some() {
-        let name = directory.file_name()?.to_str()?;
-        let port = name.strip_prefix(DIRECTORY_PREFIX)?.parse().ok();
-        pair_from(port.filter(|port| *port > PAIR_COUNT_MAX)?)?
+        // A smaller suffix is a server's number.
+        let port = suffix_of(&directory).filter(|suffix| *suffix > PAIR_COUNT_MAX)?;
+        pair_from(port)?
     } else {
         let first = |addresses: &[String]| without_scheme(addresses.first()?).parse().ok();
         [first(&info.client_addresses)?, first(&info.peer_addresses)?]

@@ -77,7 +77,7 @@ impl Node {
             NodeIn::Connected(peer) => self.on_connected(instant, peer, out),
             NodeIn::Disconnected(peer) => self.on_disconnected(instant, peer, out),
             NodeIn::LeaderSuspected => cx.raft.step(instant, Input::LeaderSuspected),
-            NodeIn::LeaderUnreachable => cx.raft.step(instant, Input::LeaderUnreachable),
+            NodeIn::CoordinatorLostLeader => cx.raft.step(instant, Input::CoordinatorLostLeader),
             NodeIn::Durable(write) => cx.raft.step(instant, Input::Durable { write }),
             NodeIn::Fetched { id, entries } => {
                 cx.raft.step(instant, Input::Fetched { id, entries });

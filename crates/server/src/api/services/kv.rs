@@ -2,7 +2,7 @@
 
 use futures::StreamExt as _;
 use kvraft_base::{ClientId, OpId};
-use kvraft_kv::{Answer, CompactRequest, Query, Request, Response, SessionOp};
+use kvraft_kv::{Alarm, AlarmKind, Answer, CompactRequest, Query, Request, Response, SessionOp};
 use kvraft_proto::{
     METADATA_ACKED, METADATA_CLIENT, METADATA_OP, METADATA_TRACE,
     etcdserverpb::{self as pb, kv_server::Kv},
@@ -37,7 +37,7 @@ impl Service {
         });
         let range = convert::range_request(range).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
-        let replicated = if self.0.replicates_reads { replicated_read(&range) } else { None };
+        let replicated = if self.replicates_reads() { replicated_read(&range) } else { None };
         let (mut response, mut reservation) = match replicated {
             // Boxing keeps the future of an ordinary read small.
             Some(request) => Box::pin(self.read_through_log(request, range.key.len())).await?,
@@ -64,6 +64,12 @@ impl Service {
         });
         let response = convert::range_response(response, header);
         Ok(with_token(Delivery::Whole(reservation).respond(response), token))
+    }
+
+    /// Whether gets enter the log. A `CORRUPT` alarm would reject them there, like any transaction.
+    fn replicates_reads(&self) -> bool {
+        let is_corrupt = |alarm: &Alarm| alarm.kind == AlarmKind::Corrupt;
+        self.0.replicates_reads && !self.published_status().raised_alarms.iter().any(is_corrupt)
     }
 
     pub(crate) async fn serve_put(

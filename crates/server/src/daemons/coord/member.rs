@@ -13,7 +13,8 @@ use std::{
 
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_coord::{
-    Hello, LINE_SIZE_BYTES_MAX, LogEnd, Membership, Report, ToCoordinator, ToServer, decode, encode,
+    Hello, LINE_SIZE_BYTES_MAX, LogEnd, Membership, NO_LEADER, Report, ToCoordinator, ToServer,
+    decode, encode,
 };
 use kvraft_raft::RoleName;
 use kvraft_recorder::lines::{LineReader, connect, with_token, write_line};
@@ -304,8 +305,8 @@ impl CoordinatorLink {
     fn trace_failover(&self, pending: &Pending, report: &Report) {
         let failed_server_id = pending.failed.load(Ordering::Relaxed);
         let has_new_leader = report.leader.is_some_and(|leader| leader != failed_server_id);
-        if failed_server_id != 0 && has_new_leader {
-            pending.failed.store(0, Ordering::Relaxed);
+        if failed_server_id != NO_LEADER && has_new_leader {
+            pending.failed.store(NO_LEADER, Ordering::Relaxed);
             self.tracer.record(&Action::ServerFailHandled { failed_server_id });
         }
     }
@@ -329,7 +330,7 @@ impl CoordinatorLink {
             match line.content {
                 ToServer::GetLogState {} => {
                     self.tracer.receive(line.token.as_deref());
-                    self.driver.on_leader_unreachable();
+                    self.driver.on_coordinator_lost_leader();
                     pending.log_state_requested.notify_one();
                 }
                 ToServer::LeaderLost { leader } => {
@@ -339,8 +340,8 @@ impl CoordinatorLink {
                     }
                     next_hint_at = Instant::now() + HINT_INTERVAL;
                     self.tracer.receive(line.token.as_deref());
-                    if leader == 0 {
-                        tracing::info!("the coordinator chose this server as the leader");
+                    if leader == NO_LEADER {
+                        tracing::info!("the coordinator nominated this server as a candidate");
                     } else {
                         tracing::info!(leader, "received leader failure notification");
                         self.tracer.record(&Action::ServerFailRecvd { failed_server_id: leader });

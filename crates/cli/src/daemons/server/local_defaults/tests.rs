@@ -110,3 +110,13 @@ fn two_directories_of_one_member_are_rejected() {
     let error = folder.select("1").unwrap_err().to_string();
     assert!(error.contains("select one with --data-dir"), "{error}");
 }
+
+/// A voter that started on an older copy would have forgotten its votes and acknowledgements.
+#[test]
+fn renamed_directory_is_not_selected() {
+    let folder = Folder::new();
+    folder.store(7, 2, 4);
+    let root = folder.root.path();
+    fs::rename(directory_of(root, 7), root.join("kvraft-data-2.bak")).unwrap();
+    assert_eq!(folder.place("2"), (2, folder.port(1)));
+}
