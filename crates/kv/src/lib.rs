@@ -100,7 +100,8 @@ pub use types::{
     span_set::SpanSet,
     version::{
         StateError, Unsupported, VERSION_AUTH, VERSION_DELETION_LIMITS, VERSION_GUARD_FOLDER,
-        VERSION_LEASES, VERSION_LIMITS, VERSION_MEMBER_DIRECTORY, VERSION_STORAGE, Versions,
+        VERSION_LEASES, VERSION_LIMITS, VERSION_MEMBER_DIRECTORY, VERSION_RESENDS, VERSION_STORAGE,
+        Versions,
     },
     work_budget::WorkBudget,
 };

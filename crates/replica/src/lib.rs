@@ -53,8 +53,8 @@ pub use lanes::{
 };
 pub use messages::{
     Attempt, ClientRequest, ComparisonIn, ConnectionKind, DamageStatus, DeletionLimit,
-    DiskIdentity, Failure, Fatal, ForwardRefusal, Frame, HashKind, Health, Host, Inboxes,
-    IntegrityEvent, JournalCheck, JournalIn, LaneId, LaneIn, LaneOutput, LeaseRequest, MachineIn,
-    NodeIn, NotSent, Now, Outcome, RepairIn, Reply, Round, SEQ_HELD, SnapshotChunk, StoredPart,
-    TableIn, route,
+    DiskIdentity, Failure, Fatal, ForwardRefusal, ForwardScope, Frame, HashKind, Health, Host,
+    Inboxes, IntegrityEvent, JournalCheck, JournalIn, LaneId, LaneIn, LaneOutput, LeaseRequest,
+    MachineIn, NodeIn, NotSent, Now, Outcome, RepairIn, Reply, Round, SEQ_HELD, SnapshotChunk,
+    StoredPart, TableIn, route,
 };

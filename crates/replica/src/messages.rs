@@ -10,8 +10,8 @@ mod router;
 pub use self::{
     fatal::Fatal,
     frame::{
-        Attempt, DeletionLimit, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round,
-        SEQ_HELD, SnapshotChunk,
+        Attempt, DeletionLimit, DiskIdentity, ForwardRefusal, ForwardScope, Frame, Health,
+        LeaseRequest, Round, SEQ_HELD, SnapshotChunk,
     },
     integrity::{
         ComparisonIn, DamageStatus, HashKind, IntegrityEvent, JournalCheck, RepairIn, StoredPart,

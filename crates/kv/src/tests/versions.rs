@@ -119,7 +119,7 @@ fn table_with_an_unsupported_version_is_rejected() {
     row.push(0);
     machine.memory.0.insert(place, row.into());
     let rejected = Kv::load(&machine.memory, Versions::OF_BUILD).unwrap_err();
-    let expected = "the cluster has version 77, but this build supports versions 1 to 11; \
+    let expected = "the cluster has version 77, but this build supports versions 1 to 12; \
          install a build that supports it";
     assert_eq!(rejected.to_string(), expected);
 }

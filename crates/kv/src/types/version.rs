@@ -17,6 +17,7 @@
 //! | 9 | a deletion may carry a limit on the disk space that it uses |
 //! | 10 | a server may keep its data in `member`; added members get ids that differ as doubles |
 //! | 11 | `member/snap` is a folder |
+//! | 12 | a forwarded command names its term, and may be resent |
 //!
 //! In version 1 a leader whose wall clock is ahead expires all sessions, and one whose clock is
 //! behind keeps them alive. From version 2 on, the time between two leaders does not count, so
@@ -41,7 +42,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this build supports.
-    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_GUARD_FOLDER };
+    pub const OF_BUILD: Self = Self { oldest: 1, newest: VERSION_RESENDS };
 
     /// Whether `version` is in the range.
     #[must_use]
@@ -125,3 +126,6 @@ pub const VERSION_MEMBER_DIRECTORY: u32 = 10;
 
 /// The first version in which `member/snap` is a folder, which older builds take for etcd's data.
 pub const VERSION_GUARD_FOLDER: u32 = 11;
+
+/// The first version in which a leader drops the duplicates of a forwarded command.
+pub const VERSION_RESENDS: u32 = 12;

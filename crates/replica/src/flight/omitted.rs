@@ -103,8 +103,8 @@ pub(super) fn map_proposal(command: &Bytes, map: &mut MapCommand<'_>) -> Option<
 pub(super) fn map_frame(frame: &Bytes, map: &mut MapCommand<'_>) -> Option<Bytes> {
     let mut messages = match Frame::decode(frame.clone()).ok()? {
         Frame::Raft(messages) => messages,
-        Frame::Forward { attempt, command } => {
-            return Some(Frame::Forward { attempt, command: map(&command)? }.encode());
+        Frame::Forward { attempt, scope, command } => {
+            return Some(Frame::Forward { attempt, scope, command: map(&command)? }.encode());
         }
         _ => return None,
     };

@@ -142,8 +142,8 @@ fn redact_frame(bytes: &Bytes, redaction: Redaction) -> Bytes {
             }
             Frame::Raft(messages).encode()
         }
-        Frame::Forward { attempt, command } => {
-            Frame::Forward { attempt, command: redaction.command(&command) }.encode()
+        Frame::Forward { attempt, scope, command } => {
+            Frame::Forward { attempt, scope, command: redaction.command(&command) }.encode()
         }
         // Chunks contain state rows. Received chunks are already zeroed, but undelivered ones are
         // recorded in full.

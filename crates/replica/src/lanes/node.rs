@@ -7,6 +7,8 @@
 //! part receives the shared [`Context`], and any other part that it needs, as arguments.
 
 mod admission;
+mod appended_attempts;
+mod applied_terms;
 mod checkpoints;
 mod clients;
 mod context;
@@ -25,6 +27,7 @@ mod options;
 mod outgoing_snapshots;
 mod pending;
 mod placement;
+mod resends;
 mod routing;
 mod snapshot_inbox;
 mod snapshot_outbox;

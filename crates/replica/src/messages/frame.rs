@@ -24,10 +24,12 @@ pub(crate) use codec::{
 pub enum Frame {
     /// Raft messages from one call of `Node::step`, in order.
     Raft(Vec<Message>),
-    /// A client's command, forwarded to the leader. Never retransmitted.
+    /// A client's command, forwarded to the leader.
     Forward {
         /// Identifies the attempt in the response.
         attempt: Attempt,
+        /// Set from cluster version 12. Without it, the frame is never retransmitted.
+        scope: Option<ForwardScope>,
         /// An encoded command.
         command: Bytes,
     },
@@ -131,6 +133,15 @@ pub struct Attempt {
     /// The attempt's sequence number within the incarnation. A rejected request may be forwarded
     /// again, and this number keeps a late response from being matched to the newer attempt.
     pub number: u64,
+}
+
+/// Lets the leader append a forwarded command at most once, however often it is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForwardScope {
+    /// The only term in which the attempt may be appended.
+    pub term: Term,
+    /// The lowest number of an attempt for which the sender still waits.
+    pub floor: u64,
 }
 
 /// A request for a lease's remaining time.

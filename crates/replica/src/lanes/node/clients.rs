@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - a request is reported as failed only if it is in no log and cannot reach one;
-//! - a request is forwarded again only after its last attempt was rejected or never sent;
+//! - a request gets a new attempt only if its last one [can have no effect](super::resends);
 //! - when the leader changes or is lost, all requests that depended on it are handled in the same
 //!   call of `step`.
 
@@ -11,20 +11,22 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::{Entry, Index, Instant, MemberId, Position, Ticket, limits};
-use kvraft_kv::{LeaseTime, Query, Redaction};
+use kvraft_kv::{LeaseTime, Query, Redaction, VERSION_RESENDS};
 use kvraft_raft::{CHANGES_MAX, Change, ChangeError, Input, Membership, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{
     admission::Admission,
+    appended_attempts::AppendedAttempts,
     context::Context,
     forwards::{Forwards, Kind, Remote, refusal_for_peer, refuse_forward},
     leases::LeaseTimers,
     pending::{ForwardedTo, LeaderRequest, OriginalRequest, ParkedRequest, PendingRequests, reply},
+    resends::Resends,
 };
 use crate::messages::{
-    Attempt, ConnectionKind, Failure, ForwardRefusal, Frame, LaneOutput, MachineIn, NotSent, Now,
-    Outcome, send,
+    Attempt, ConnectionKind, Failure, ForwardRefusal, ForwardScope, Frame, LaneOutput, MachineIn,
+    NotSent, Now, Outcome, send,
 };
 
 /// The retry interval for requests that are waiting because no leader is known.
@@ -45,8 +47,10 @@ pub(super) struct RequestPath<'a> {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Clients {
     pending: PendingRequests,
+    resends: Resends,
     /// Requests that peers forwarded to this server.
     forwards: Forwards,
+    appended_attempts: AppendedAttempts,
     /// The total number of forwarding attempts by this server.
     attempt_count: u64,
     /// An [image](super::image) stores this field separately.
@@ -58,7 +62,9 @@ impl Clients {
     pub(super) fn new() -> Self {
         Self {
             pending: PendingRequests::default(),
+            resends: Resends::default(),
             forwards: Forwards::new(),
+            appended_attempts: AppendedAttempts::default(),
             attempt_count: 0,
             parked_retry_at: Instant::ZERO,
         }
@@ -83,13 +89,20 @@ impl Clients {
 
     /// Removes client data. All fields are listed so that a new one cannot be overlooked.
     pub(super) fn redact(&mut self, redaction: Redaction) {
-        let Self { pending, forwards: _, attempt_count: _, parked_retry_at: _ } = self;
+        let Self {
+            pending,
+            resends: _,
+            forwards: _,
+            appended_attempts: _,
+            attempt_count: _,
+            parked_retry_at: _,
+        } = self;
         pending.redact(redaction);
     }
 
     pub(super) fn deadline(&self) -> Instant {
         let parked = if self.pending.has_parked() { self.parked_retry_at } else { Instant::NEVER };
-        parked.min(self.pending.lost_forward_deadline())
+        parked.min(self.pending.lost_forward_deadline()).min(self.resends.deadline())
     }
 
     pub(super) fn on_query(
@@ -169,7 +182,7 @@ impl Clients {
                 return path.leases.on_request(ticket, ask);
             }
             LeaderRequest::Lease(_) => {
-                return self.forward_to_leader(path.cx, ticket, original, out);
+                return self.forward_to_leader(path.cx, path.admission, ticket, original, out);
             }
             LeaderRequest::Command(_) if path.admission.rejects_as_stalled(path.cx) => {
                 return reply(ticket, Outcome::Failed(Failure::Stalled), out);
@@ -189,10 +202,12 @@ impl Clients {
                 let stamped =
                     path.cx.is_leading().then(|| kvraft_kv::set_time(command, now.wall_ms));
                 let payload = stamped.and_then(Result::ok).unwrap_or_else(|| command.clone());
+                // The retained request shares its memory with the entry.
+                let request = LeaderRequest::Command(payload.clone());
                 let Some(payload) = path.admission.prepare_proposal(path.cx, payload) else {
                     return reply(ticket, Outcome::Failed(Failure::Busy), out);
                 };
-                self.pending.on_propose(ticket, original);
+                self.pending.on_propose(ticket, OriginalRequest { request, ..original });
                 return path.leases.propose_command(path.cx, now.instant, ticket, payload);
             }
             LeaderRequest::Members(changes) => {
@@ -206,6 +221,7 @@ impl Clients {
     pub(super) fn on_propose_refused(
         &mut self,
         cx: &Context,
+        admission: &Admission,
         ticket: Ticket,
         refusal: Refusal,
         out: &mut Vec<LaneOutput>,
@@ -220,7 +236,7 @@ impl Clients {
             | Refusal::Transferring { .. }
             // A new leader has not committed an entry of its term yet, so a retry can succeed.
             | Refusal::TermNotCommitted => {
-                self.forward_to_leader(cx, ticket, original, out);
+                self.forward_to_leader(cx, admission, ticket, original, out);
             }
             Refusal::Busy => reply(ticket, Outcome::Failed(Failure::Busy), out),
             Refusal::TooLarge => reply(ticket, Outcome::Failed(Failure::TooLarge), out),
@@ -237,6 +253,7 @@ impl Clients {
     fn forward_to_leader(
         &mut self,
         cx: &Context,
+        admission: &Admission,
         ticket: Ticket,
         original: OriginalRequest,
         out: &mut Vec<LaneOutput>,
@@ -252,18 +269,26 @@ impl Clients {
         let number = self.attempt_count;
         let attempt = Attempt { incarnation: cx.incarnation, ticket, number };
         let kind = self.pending.select_connection(ticket, &original.request);
+        let is_scoped =
+            original.request.is_command() && admission.version.current() >= VERSION_RESENDS;
+        let to = ForwardedTo { leader, term, number, is_scoped };
+        let scope = is_scoped.then(|| self.resends.begin(&self.pending, ticket, to));
         let frame = match original.request.clone() {
-            LeaderRequest::Command(command) => Frame::Forward { attempt, command },
+            LeaderRequest::Command(command) => Frame::Forward { attempt, scope, command },
             LeaderRequest::Members(changes) => Frame::ForwardChange { attempt, changes },
             LeaderRequest::Lease(ask) => Frame::ForwardLease { attempt, ask },
         };
-        self.pending.on_forward(ticket, ForwardedTo { leader, term, number }, original);
+        self.pending.on_forward(ticket, to, original);
         send(leader, kind, &frame, out);
     }
 
     /// Ends the requests that have waited too long, and retries those that wait for a leader.
     pub(super) fn tick(&mut self, path: &mut RequestPath<'_>, now: Now, out: &mut Vec<LaneOutput>) {
         self.pending.end_lost_forwards(now.instant, out);
+        if self.resends.requeue_lost(&mut self.pending) {
+            self.retry_parked();
+        }
+        self.resends.resend(path.cx, &mut self.pending, now.instant, out);
         if !self.pending.has_parked() || now.instant < self.parked_retry_at {
             return;
         }
@@ -301,8 +326,13 @@ impl Clients {
         self.retry_parked();
     }
 
+    pub(super) fn on_connected(&mut self, now: Instant, peer: MemberId) {
+        self.resends.on_connected(now, peer);
+        self.retry_parked();
+    }
+
     /// Makes the next tick retry the requests that wait for a leader.
-    pub(super) fn retry_parked(&mut self) {
+    fn retry_parked(&mut self) {
         self.parked_retry_at = Instant::ZERO;
     }
 
@@ -318,8 +348,11 @@ impl Clients {
         let incarnation = path.cx.incarnation;
         let is_mine = |attempt: &Attempt| attempt.incarnation == incarnation;
         match frame {
-            Frame::Forward { attempt, command } => {
+            Frame::Forward { attempt, scope: None, command } => {
                 self.on_forward(path, now, Remote { from, attempt }, &command, out);
+            }
+            Frame::Forward { attempt, scope: Some(scope), command } => {
+                self.on_scoped_forward(path, now, Remote { from, attempt }, scope, &command, out);
             }
             Frame::ForwardChange { attempt, changes } => {
                 self.on_forward_change(path.cx, now, Remote { from, attempt }, changes);
@@ -344,6 +377,30 @@ impl Clients {
                 self.pending.on_forward_lost(ticket, from, number, until, out);
             }
             _ => {}
+        }
+    }
+
+    /// Proposes a forwarded command, unless it is for another term or is already in the log.
+    fn on_scoped_forward(
+        &mut self,
+        path: &mut RequestPath<'_>,
+        now: Now,
+        remote: Remote,
+        scope: ForwardScope,
+        command: &Bytes,
+        out: &mut Vec<LaneOutput>,
+    ) {
+        if !path.cx.is_leading() || path.cx.raft.hard_state().term != scope.term {
+            let leader = path.cx.raft.leader();
+            return refuse_forward(remote, ForwardRefusal::NotLeader { leader }, out);
+        }
+        if self.appended_attempts.is_duplicate(remote, scope) {
+            return;
+        }
+        let last = path.cx.raft.last().index;
+        self.on_forward(path, now, remote, command, out);
+        if path.cx.raft.last().index > last {
+            self.appended_attempts.on_appended(remote);
         }
     }
 
@@ -391,8 +448,8 @@ impl Clients {
         cx.raft.step(now.instant, Input::ChangeMembers { ticket, changes });
     }
 
-    /// Handles the leader's rejection of an attempt, which will never be appended. The request is
-    /// either retried or failed permanently.
+    /// Handles the leader's rejection of a frame. The request is either retried or failed
+    /// permanently.
     fn on_forward_refused(
         &mut self,
         path: &mut RequestPath<'_>,
@@ -402,6 +459,9 @@ impl Clients {
         reason: ForwardRefusal,
         out: &mut Vec<LaneOutput>,
     ) {
+        if !self.resends.on_copy_failed(now.instant, attempt.number) {
+            return;
+        }
         let ticket = attempt.ticket;
         let Some(original) = self.pending.take_forwarded(ticket, from, attempt.number) else {
             return; // Cancelled or abandoned in the meantime.
@@ -464,9 +524,10 @@ impl Clients {
         reply(attempt.ticket, outcome, out);
     }
 
-    /// Handles a forwarded request that was never sent and so cannot have had any effect.
+    /// Handles a frame with a forwarded request that was never sent.
     pub(super) fn on_undelivered(
         &mut self,
+        now: Instant,
         to: MemberId,
         frame: Bytes,
         why: NotSent,
@@ -475,6 +536,9 @@ impl Clients {
         let Some(attempt) = Frame::decode(frame).ok().and_then(|frame| frame.attempt()) else {
             return;
         };
+        if !self.resends.on_copy_failed(now, attempt.number) {
+            return;
+        }
         let ticket = attempt.ticket;
         let Some(original) = self.pending.take_forwarded(ticket, to, attempt.number) else {
             return;
@@ -510,10 +574,10 @@ impl Clients {
         }
     }
 
-    pub(super) fn on_committed(&mut self, entries: &[Entry], out: &mut Vec<LaneOutput>) {
+    pub(super) fn on_committed(&mut self, entries: &[Entry]) {
         let Some(last) = entries.last() else { return };
         self.forwards.on_committed(last.index);
-        self.pending.on_committed(entries, out);
+        self.pending.on_committed(entries);
     }
 
     /// Responds to the membership changes that `membership` completes.

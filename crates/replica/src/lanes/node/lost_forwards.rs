@@ -1,4 +1,5 @@
-//! Commands that were forwarded to a leader that has since been deposed or become unreachable.
+//! Commands that were forwarded to a leader that has since been deposed or become unreachable,
+//! before cluster version 12. From that version on, they are [resent](super::resends).
 //!
 //! The next leader may have these commands in its log. They are then committed, and their clients
 //! get normal responses. Waiting is worthwhile because etcd's clients do not retry writes and treat
@@ -11,20 +12,16 @@
 
 use std::collections::VecDeque;
 
-use kvraft_base::{Entry, Index, Instant, Term, Ticket};
+use kvraft_base::{Instant, Ticket};
 use serde::{Deserialize, Serialize};
 
-use super::pending::ForwardedTo;
+use super::{applied_terms::AppliedTerms, pending::ForwardedTo};
 
 /// Forwarded commands whose outcome can only be learned from the log.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LostForwards {
     /// The commands that are still waiting, oldest first.
     open: VecDeque<LostForward>,
-    /// The term of the newest committed entry. `began` is the index of that term's first entry.
-    term: Term,
-    began: Index,
-    applied: Index,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,34 +36,18 @@ impl LostForwards {
         self.open.push_back(LostForward { ticket, to, until });
     }
 
-    pub(crate) fn on_committed(&mut self, entries: &[Entry]) {
-        if let Some(last) = entries.last().filter(|last| self.term < last.term) {
-            let first = entries.iter().find(|entry| entry.term == last.term).unwrap_or(last);
-            self.term = last.term;
-            self.began = first.index;
-        }
-    }
-
-    /// The term of the newest committed entry.
-    pub(crate) fn committed_term(&self) -> Term {
-        self.term
-    }
-
-    pub(crate) fn on_applied(&mut self, index: Index) {
-        self.applied = index;
-    }
-
     pub(crate) fn deadline(&self) -> Instant {
         self.open.front().map_or(Instant::NEVER, |lost| lost.until)
     }
 
     /// Removes the oldest command if its deadline has passed or an entry of a later term has been
     /// applied.
-    pub(crate) fn take_finished(&mut self, now: Instant) -> Option<(Ticket, ForwardedTo)> {
-        let is_over = |lost: &mut LostForward| {
-            let is_overtaken = lost.to.term < self.term && self.began <= self.applied;
-            is_overtaken || lost.until <= now
-        };
+    pub(crate) fn take_finished(
+        &mut self,
+        now: Instant,
+        terms: &AppliedTerms,
+    ) -> Option<(Ticket, ForwardedTo)> {
+        let is_over = |lost: &mut LostForward| terms.is_complete(lost.to.term) || lost.until <= now;
         self.open.pop_front_if(is_over).map(|lost| (lost.ticket, lost.to))
     }
 }

@@ -4,8 +4,8 @@
 //! - every tracked request gets exactly one reply, from this module or from the machine;
 //! - a forwarded command is abandoned only when the log has determined its outcome or a timeout
 //!   expires;
-//! - a request is reported as failed only if it was never appended, or if a committed entry of
-//!   another term has overwritten it or one of its predecessors;
+//! - a request is retried or reported as failed only if it was never appended, or if a committed
+//!   entry of another term has overwritten it or one of its predecessors;
 //! - all collections are bounded by the server's limits on concurrent requests.
 
 use std::{
@@ -19,7 +19,7 @@ use kvraft_kv::{Query, Redaction};
 use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, Change, Membership};
 use serde::{Deserialize, Serialize};
 
-use super::lost_forwards::LostForwards;
+use super::{applied_terms::AppliedTerms, lost_forwards::LostForwards};
 use crate::messages::{
     ConnectionKind, Failure, LaneOutput, LeaseRequest, Outcome, Reply, changes_size_bytes,
 };
@@ -47,7 +47,7 @@ impl LeaderRequest {
         }
     }
 
-    fn is_command(&self) -> bool {
+    pub(crate) fn is_command(&self) -> bool {
         matches!(self, Self::Command(_))
     }
 
@@ -81,6 +81,8 @@ pub(crate) struct ForwardedTo {
     pub(crate) term: Term,
     /// The attempt's number.
     pub(crate) number: u64,
+    /// Whether the attempt may be [resent](super::resends).
+    pub(crate) is_scoped: bool,
 }
 
 /// The progress of a request that was proposed locally or forwarded to the leader.
@@ -89,7 +91,7 @@ enum Stage {
     /// Proposed to the local Raft instance, and not yet accepted or rejected.
     Proposed(OriginalRequest),
     /// A command that this server appended as leader.
-    Appended(Position),
+    Appended(Position, OriginalRequest),
     /// A membership change that this server appended as leader.
     ChangeAppended(Position),
     /// Forwarded to the leader, which responds only if it rejects or loses the request, or when a
@@ -110,6 +112,7 @@ pub(crate) struct PendingRequests {
     reads: BTreeMap<Ticket, (Instant, Box<Query>)>,
     /// Commands forwarded to a leader that has since been deposed or become unreachable.
     lost_forwards: LostForwards,
+    terms: AppliedTerms,
     /// The commands that were forwarded on the control connection and may still be queued there,
     /// with their sizes, oldest first.
     control_backlog: VecDeque<(Ticket, usize)>,
@@ -133,6 +136,7 @@ impl PendingRequests {
             appended: _,
             reads,
             lost_forwards: _,
+            terms: _,
             control_backlog: _,
             control_backlog_bytes: _,
         } = self;
@@ -144,10 +148,10 @@ impl PendingRequests {
         }
         for stage in sent.values_mut() {
             match stage {
-                Stage::Proposed(original) | Stage::Forwarded(_, original) => {
-                    original.request.redact(redaction)
-                }
-                Stage::Appended(_) | Stage::ChangeAppended(_) => {}
+                Stage::Proposed(original)
+                | Stage::Appended(_, original)
+                | Stage::Forwarded(_, original) => original.request.redact(redaction),
+                Stage::ChangeAppended(_) => {}
             }
         }
         reads.values_mut().for_each(|(_, query)| redaction.query(query));
@@ -229,15 +233,14 @@ impl PendingRequests {
     pub(crate) fn on_appended(&mut self, ticket: Ticket, position: Position) {
         // A cancelled request is no longer tracked.
         let Some(stage) = self.sent.get_mut(&ticket) else { return };
-        assert!(matches!(stage, Stage::Proposed(_)), "a request is appended at most once");
-        if matches!(
-            stage,
-            Stage::Proposed(OriginalRequest { request: LeaderRequest::Members(_), .. })
-        ) {
-            *stage = Stage::ChangeAppended(position);
-        } else {
-            *stage = Stage::Appended(position);
+        let Stage::Proposed(original) = stage else {
+            unreachable!("a request is appended at most once");
+        };
+        if original.request.is_command() {
+            *stage = Stage::Appended(position, original.clone());
             self.appended.insert((position.index, position.term), ticket);
+        } else {
+            *stage = Stage::ChangeAppended(position);
         }
     }
 
@@ -254,7 +257,7 @@ impl PendingRequests {
             Stage::ChangeAppended(position) => {
                 position.index <= membership.index && is_kept(*position)
             }
-            Stage::Proposed(_) | Stage::Appended(_) | Stage::Forwarded(..) => false,
+            Stage::Proposed(_) | Stage::Appended(..) | Stage::Forwarded(..) => false,
         };
         for (ticket, _) in self.sent.extract_if(.., |_, stage| over(stage)) {
             reply(ticket, Outcome::Changed(Ok(membership.clone())), out);
@@ -266,10 +269,24 @@ impl PendingRequests {
     pub(crate) fn take_proposed(&mut self, ticket: Ticket) -> Option<OriginalRequest> {
         match self.sent.remove(&ticket)? {
             Stage::Proposed(original) => Some(original),
-            Stage::Appended(_) | Stage::ChangeAppended(_) | Stage::Forwarded(..) => {
+            Stage::Appended(..) | Stage::ChangeAppended(_) | Stage::Forwarded(..) => {
                 unreachable!("only a proposed request can be taken back")
             }
         }
+    }
+
+    /// The request with this ticket, if `to` is its open attempt.
+    pub(crate) fn forwarded(&self, ticket: Ticket, to: ForwardedTo) -> Option<&LeaderRequest> {
+        match self.sent.get(&ticket)? {
+            Stage::Forwarded(current, original) if *current == to => Some(&original.request),
+            _ => None,
+        }
+    }
+
+    /// Whether the machine has replied to every request that has or can get a committed entry in
+    /// `term`.
+    pub(crate) fn has_applied_all_of(&self, term: Term) -> bool {
+        self.terms.is_complete(term)
     }
 
     /// Removes a forwarded request whose attempt had no effect and never will. Returns `None` if
@@ -300,21 +317,21 @@ impl PendingRequests {
 
     /// Records that the machine has applied up to `index` and replied to `tickets`.
     pub(crate) fn on_applied(&mut self, index: Index, tickets: &[Ticket]) {
-        self.lost_forwards.on_applied(index);
+        self.terms.on_applied(index);
         for ticket in tickets {
-            if let Some(Stage::Appended(position)) = self.sent.remove(ticket) {
+            if let Some(Stage::Appended(position, _)) = self.sent.remove(ticket) {
                 self.appended.remove(&(position.index, position.term));
             }
         }
     }
 
     /// Handles committed entries. A request that was appended at the same index in another term is
-    /// permanently overwritten, and fails. So does one of an earlier term at a later index, because
-    /// the terms in a log never decrease.
-    pub(crate) fn on_committed(&mut self, entries: &[Entry], out: &mut Vec<LaneOutput>) {
+    /// permanently overwritten, and waits for the next leader. So does one of an earlier term at a
+    /// later index, because the terms in a log never decrease.
+    pub(crate) fn on_committed(&mut self, entries: &[Entry]) {
         assert!(self.appended.len() <= self.sent.len(), "a finished request leaves no position");
-        let mut term = self.lost_forwards.committed_term();
-        self.lost_forwards.on_committed(entries);
+        let mut term = self.terms.committed_term();
+        self.terms.on_committed(entries);
         if self.appended.is_empty() {
             return;
         }
@@ -327,9 +344,11 @@ impl PendingRequests {
             let is_lost =
                 |&(index, term): &(Index, Term)| index == entry.index || term < entry.term;
             for (_, ticket) in self.appended.extract_if(others, |at, _| is_lost(at)) {
-                let stage = self.sent.remove(&ticket);
-                assert!(matches!(stage, Some(Stage::Appended(_))), "a request gets one reply");
-                reply(ticket, Outcome::Failed(Failure::LeaderChanged), out);
+                let Some(Stage::Appended(_, original)) = self.sent.remove(&ticket) else {
+                    unreachable!("only an appended request has a position");
+                };
+                let request = ParkedRequest::LeaderRequest(original.request);
+                self.parked.insert(ticket, (original.arrived, request));
             }
         }
     }
@@ -338,7 +357,7 @@ impl PendingRequests {
     /// unknown, and any forwarded command may be among them. No entry of an earlier term can follow.
     pub(crate) fn on_snapshot(&mut self, last: Position, out: &mut Vec<LaneOutput>) {
         self.abandon(out, |stage| match stage {
-            Stage::Appended(position) | Stage::ChangeAppended(position) => {
+            Stage::Appended(position, _) | Stage::ChangeAppended(position) => {
                 position.index <= last.index || position.term < last.term
             }
             Stage::Forwarded(..) => true,
@@ -356,7 +375,7 @@ impl PendingRequests {
         self.track_lost(until, |to| to.leader == peer);
         self.abandon(out, |stage| match stage {
             Stage::Forwarded(to, original) => to.leader == peer && !original.request.is_command(),
-            Stage::Proposed(_) | Stage::Appended(_) | Stage::ChangeAppended(_) => false,
+            Stage::Proposed(_) | Stage::Appended(..) | Stage::ChangeAppended(_) => false,
         });
     }
 
@@ -378,7 +397,7 @@ impl PendingRequests {
             // Abandon the change if this server no longer leads in the term in which it appended
             // it.
             Stage::ChangeAppended(position) => position.term != term || leader.is_none(),
-            Stage::Proposed(_) | Stage::Appended(_) => false,
+            Stage::Proposed(_) | Stage::Appended(..) => false,
         });
     }
 
@@ -388,6 +407,7 @@ impl PendingRequests {
         for (ticket, stage) in &self.sent {
             if let Stage::Forwarded(to, original) = stage
                 && original.request.is_command()
+                && !to.is_scoped
                 && is_lost(to)
             {
                 self.lost_forwards.add(*ticket, *to, until);
@@ -401,9 +421,8 @@ impl PendingRequests {
 
     /// Replies "unknown" to the lost commands whose outcome the log did not reveal.
     pub(crate) fn end_lost_forwards(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        while let Some((ticket, to)) = self.lost_forwards.take_finished(now) {
-            let is_same = |stage: &Stage| matches!(stage, Stage::Forwarded(now, _) if *now == to);
-            if self.sent.get(&ticket).is_some_and(is_same) {
+        while let Some((ticket, to)) = self.lost_forwards.take_finished(now, &self.terms) {
+            if self.forwarded(ticket, to).is_some() {
                 self.sent.remove(&ticket);
                 reply(ticket, Outcome::Unknown(Failure::LeaderChanged), out);
             }
@@ -413,7 +432,7 @@ impl PendingRequests {
     /// Replies "unknown" to all requests that match `lost`.
     fn abandon(&mut self, out: &mut Vec<LaneOutput>, lost: impl Fn(&Stage) -> bool) {
         for (ticket, stage) in self.sent.extract_if(.., |_, stage| lost(stage)) {
-            if let Stage::Appended(position) = stage {
+            if let Stage::Appended(position, _) = stage {
                 self.appended.remove(&(position.index, position.term));
             }
             reply(ticket, Outcome::Unknown(Failure::LeaderChanged), out);
@@ -431,7 +450,7 @@ impl PendingRequests {
         out: &mut Vec<LaneOutput>,
     ) {
         let Some(Stage::Forwarded(to, original)) = self.sent.get(&ticket) else { return };
-        if (to.leader, to.number) != (from, number) {
+        if (to.leader, to.number) != (from, number) || to.is_scoped {
             return;
         }
         if original.request.is_command() {
@@ -445,7 +464,7 @@ impl PendingRequests {
     /// Cancels a request. Returns whether it was pending here.
     pub(crate) fn cancel(&mut self, ticket: Ticket) -> bool {
         let stage = self.sent.remove(&ticket);
-        if let Some(Stage::Appended(position)) = &stage {
+        if let Some(Stage::Appended(position, _)) = &stage {
             self.appended.remove(&(position.index, position.term));
         }
         if stage.is_some() || self.reads.remove(&ticket).is_some() {

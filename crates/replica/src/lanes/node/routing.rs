@@ -72,7 +72,7 @@ impl Node {
             NodeIn::Cancel(ticket) => self.on_cancel(ticket, out),
             NodeIn::Frame { from, frame } => self.on_frame(now, from, frame, out),
             NodeIn::Undelivered { to, frame, reason } => {
-                clients.on_undelivered(to, frame, reason, out);
+                clients.on_undelivered(instant, to, frame, reason, out);
             }
             NodeIn::Connected(peer) => self.on_connected(instant, peer, out),
             NodeIn::Disconnected(peer) => self.on_disconnected(instant, peer, out),
@@ -206,7 +206,7 @@ impl Node {
 
     fn on_connected(&mut self, now: Instant, peer: MemberId, out: &mut Vec<LaneOutput>) {
         self.cx.unreachable.remove(&peer);
-        self.clients.retry_parked();
+        self.clients.on_connected(now, peer);
         self.snapshot_outbox.on_connected(now, peer);
         self.cx.raft.step(now, Input::Connected { peer });
         self.greetings.on_connected(&self.cx, now, peer, out);
@@ -330,7 +330,7 @@ impl Node {
         if !output.committed.is_empty() {
             let entries = std::mem::take(&mut output.committed);
             admission.disk.on_committed(&entries);
-            clients.on_committed(&entries, out);
+            clients.on_committed(&entries);
             out.push(LaneOutput::Machine(MachineIn::Committed(entries)));
         }
         for (ticket, result) in output.reads.drain(..) {
@@ -381,7 +381,7 @@ impl Node {
         match (Proposer::of(ticket), result) {
             (Proposer::Client(_), Ok(at)) => clients.pending_mut().on_appended(ticket, at),
             (Proposer::Client(_), Err(refusal)) => {
-                clients.on_propose_refused(cx, ticket, refusal, out);
+                clients.on_propose_refused(cx, admission, ticket, refusal, out);
             }
             (Proposer::Forwarded(_), result) => clients.on_forward_proposed(ticket, result, out),
             (Proposer::Limits, result) => admission.limits.on_proposed(result.ok()),

@@ -8,11 +8,11 @@ use kvraft_kv::{LeaseTime, RequestLimits, Versions};
 use kvraft_raft::{CHANGES_MAX, Change, Message};
 
 use super::{
-    Attempt, DeletionLimit, DiskIdentity, ForwardRefusal, Frame, Health, LeaseRequest, Round,
-    SnapshotChunk,
+    Attempt, DeletionLimit, DiskIdentity, ForwardRefusal, ForwardScope, Frame, Health,
+    LeaseRequest, Round, SnapshotChunk,
 };
 
-// Kinds of frames. The next free one is 21.
+// Kinds of frames. The next free one is 22.
 const KIND_RAFT: u8 = 1;
 const KIND_FORWARD: u8 = 2;
 const KIND_FORWARD_REFUSED: u8 = 3;
@@ -34,6 +34,7 @@ const KIND_INTEGRITY: u8 = 31;
 const KIND_PRIORITY: u8 = 18;
 const KIND_DELETION_LIMIT: u8 = 19;
 const KIND_NEEDED_FOR_QUORUM: u8 = 20;
+const KIND_FORWARD_SCOPED: u8 = 21;
 
 impl Frame {
     /// Encodes the frame for the transport.
@@ -48,9 +49,8 @@ impl Frame {
                     message.encode(&mut writer);
                 }
             }
-            Self::Forward { attempt, command } => {
-                attempt.encode(writer.u8(KIND_FORWARD));
-                writer.bytes(command);
+            Self::Forward { attempt, scope, command } => {
+                encode_forward(*attempt, *scope, command, &mut writer);
             }
             Self::ForwardChange { attempt, changes } => {
                 attempt.encode(writer.u8(KIND_FORWARD_CHANGE));
@@ -133,10 +133,7 @@ impl Frame {
         let mut reader = Reader::new(bytes);
         let frame = match reader.u8("frame kind")? {
             KIND_RAFT => Self::Raft(decode_messages(&mut reader)?),
-            KIND_FORWARD => Self::Forward {
-                attempt: Attempt::decode(&mut reader)?,
-                command: reader.bytes("command")?,
-            },
+            kind @ (KIND_FORWARD | KIND_FORWARD_SCOPED) => decode_forward(kind, &mut reader)?,
             KIND_FORWARD_REFUSED => Self::ForwardRefused {
                 attempt: Attempt::decode(&mut reader)?,
                 reason: ForwardRefusal::decode(&mut reader)?,
@@ -195,11 +192,12 @@ impl Frame {
         Ok(frame)
     }
 
-    /// Whether an encoded frame forwards a client request. Such frames are never retransmitted, so
+    /// Whether an encoded frame forwards a client request. No timer retransmits such a frame, so
     /// a failure to send one must be reported to the node ([`crate::NodeIn::Undelivered`]).
     #[must_use]
     pub fn is_forward(encoded: &[u8]) -> bool {
-        matches!(encoded.first(), Some(&(KIND_FORWARD | KIND_FORWARD_CHANGE | KIND_FORWARD_LEASE)))
+        let kinds = [KIND_FORWARD, KIND_FORWARD_SCOPED, KIND_FORWARD_CHANGE, KIND_FORWARD_LEASE];
+        encoded.first().is_some_and(|kind| kinds.contains(kind))
     }
 
     /// The leading bytes of an encoded frame that never contain client data. Digests hash only
@@ -290,6 +288,30 @@ impl Round {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self { incarnation: reader.u64("incarnation")?, number: reader.u64("round")? })
     }
+}
+
+fn encode_forward(
+    attempt: Attempt,
+    scope: Option<ForwardScope>,
+    command: &Bytes,
+    writer: &mut Writer,
+) {
+    writer.u8(if scope.is_some() { KIND_FORWARD_SCOPED } else { KIND_FORWARD });
+    attempt.encode(writer);
+    if let Some(scope) = scope {
+        writer.u64(scope.term.0).u64(scope.floor);
+    }
+    writer.bytes(command);
+}
+
+fn decode_forward(kind: u8, reader: &mut Reader) -> Result<Frame, DecodeError> {
+    let attempt = Attempt::decode(reader)?;
+    let mut scope = None;
+    if kind == KIND_FORWARD_SCOPED {
+        let term = Term(reader.u64("term")?);
+        scope = Some(ForwardScope { term, floor: reader.u64("floor")? });
+    }
+    Ok(Frame::Forward { attempt, scope, command: reader.bytes("command")? })
 }
 
 pub(crate) fn encode_changes(writer: &mut Writer, changes: &[Change]) {

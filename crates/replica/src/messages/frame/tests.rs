@@ -106,7 +106,12 @@ fn frames() -> Vec<Frame> {
     let bytes = Bytes::from_static(b"rows");
     let frames = [
         Frame::Raft(messages()),
-        Frame::Forward { attempt, command: Bytes::from_static(b"command") },
+        Frame::Forward { attempt, scope: None, command: Bytes::from_static(b"command") },
+        Frame::Forward {
+            attempt,
+            scope: Some(ForwardScope { term: Term(3), floor: 2 }),
+            command: Bytes::from_static(b"command"),
+        },
         Frame::ForwardChange { attempt, changes },
         Frame::ForwardLease { attempt, ask: LeaseRequest { lease: LeaseId(7), renew: true } },
         Frame::LeaseResponse { attempt, told: Some(LeaseTime { ttl_s: 60, left_ms: 59_000 }) },

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Ticket, limits::ENTRY_SIZE_BYTES_MAX};
-use kvraft_kv::{Command, Origin, Query, RangeRequest};
+use kvraft_kv::{Command, Origin, Query, RangeRequest, VERSION_RESENDS, Versions};
 use kvraft_raft::Change;
 use kvraft_replica::{
     Attempt, ClientRequest, Failure, ForwardRefusal, Frame, NodeIn, NodeOptions, NotSent,
@@ -19,6 +19,12 @@ fn attempts(group: &Group) -> Vec<(MemberId, Attempt)> {
         _ => None,
     };
     group.sent.iter().filter_map(attempt).collect()
+}
+
+/// A cluster whose version does not allow resends.
+fn earlier_cluster() -> Group {
+    let versions = Versions { oldest: 1, newest: VERSION_RESENDS - 1 };
+    Group::led_by_a_of(NodeOptions::default(), |_| {}, |_| (versions, versions.newest))
 }
 
 /// The forwarding server reports an overloaded leader as busy, not as a leader change.
@@ -58,7 +64,7 @@ fn server_with_a_stalled_disk_rejects_requests() {
 /// it appended. The outcome is unknown, unless the next leader decides it soon.
 #[test]
 fn deposed_leader_reports_lost_forwards() {
-    let mut group = Group::led_by_a();
+    let mut group = earlier_cluster();
     group.pass = Box::new(|sent| !sent.is_raft());
     let ticket = group.put_and_settle(B);
     assert!(group.reply(ticket).is_none());
@@ -72,21 +78,21 @@ fn deposed_leader_reports_lost_forwards() {
 
 /// The next leader's log ends before the last two writes.
 #[test]
-fn deposed_leader_fails_all_its_writes_once_a_later_term_commits() {
+fn deposed_leader_forwards_all_its_writes_once_a_later_term_commits() {
     let mut group = Group::led_by_a();
     group.isolate(A);
     let tickets = [A; 3].map(|id| group.put_and_settle(id));
     group.advance(SECOND * 3);
     group.heal();
     group.advance(SECOND);
-    assert_eq!(tickets.map(|it| group.failure(it)), [Some(Failure::LeaderChanged); 3]);
+    assert_eq!(tickets.map(|it| group.is_done(it)), [true; 3]);
 }
 
 /// A server that sees a new term abandons its forwarded commands, even if the old leader is still
 /// connected but silent.
 #[test]
 fn leader_change_ends_a_forward_as_unknown() {
-    let mut group = Group::led_by_a();
+    let mut group = earlier_cluster();
     group.pass = Box::new(|sent| sent.from != A);
     let ticket = group.put_and_settle(B);
     group.advance(SECOND * 3);
@@ -248,7 +254,8 @@ fn a_parked_request_ends_as_failed() {
 #[test]
 fn only_dropped_forwards_get_a_refusal() {
     let attempt = Attempt { incarnation: 1, ticket: Ticket(2), number: 3 };
-    let forward = Frame::Forward { attempt, command: Bytes::from_static(b"c") }.encode();
+    let forward =
+        Frame::Forward { attempt, scope: None, command: Bytes::from_static(b"c") }.encode();
     let change = Frame::ForwardChange { attempt, changes: vec![Change::Remove { id: A }] }.encode();
     for dropped in [&forward, &change] {
         let answer = Frame::answer_to_dropped(dropped).unwrap();

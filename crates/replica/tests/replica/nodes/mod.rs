@@ -7,6 +7,7 @@ mod greetings;
 mod leases;
 mod members;
 mod placement;
+mod resends;
 mod room;
 mod stalls;
 mod transfers;

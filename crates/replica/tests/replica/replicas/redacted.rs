@@ -90,7 +90,7 @@ fn follower() -> Vec<Vec<u8>> {
     recorded.turn(Vec::new());
     recorded.process.recorder.cut();
     let attempt = Attempt { incarnation: 9, ticket: Ticket(9), number: 9 };
-    let forward = Frame::Forward { attempt, command: command(9) }.encode();
+    let forward = Frame::Forward { attempt, scope: None, command: command(9) }.encode();
     let position = Position::new(Term(1), Index(90));
     let bytes = Bytes::from(VALUE);
     let chunk = SnapshotChunk { term: Term(1), position, seq: 0, bytes };
