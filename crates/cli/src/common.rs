@@ -1,6 +1,7 @@
 //! Flags, output formats and process plumbing that several commands share.
 
 pub(crate) mod cancel;
+pub(crate) mod client_settings;
 pub(crate) mod config_file;
 pub(crate) mod connection;
 pub(crate) mod diagnosis;

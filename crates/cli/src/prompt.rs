@@ -11,7 +11,6 @@
 mod connect;
 mod editor;
 mod pipelined;
-pub(crate) mod settings;
 
 use std::{
     ffi::OsString, io::IsTerminal as _, num::NonZeroUsize, os::unix::ffi::OsStringExt as _,
@@ -30,11 +29,11 @@ use tonic::Code;
 use self::{
     editor::{Editor, Line, Printer},
     pipelined::Pipelined,
-    settings::Settings,
 };
 use crate::{
     admin::status,
     common::{
+        client_settings::Settings,
         config_file::ConfigArgs,
         connection::{Common, Connection, parse_service},
         diagnosis::{STATUS_TIME_MAX, describe_rejection, explain, probe_endpoints},

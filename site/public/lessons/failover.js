@@ -79,6 +79,6 @@ export default {
   },
   sources: {
     "the coordinator": "source/crates/coord/src/coordinator.rs.html",
-    "handling a hint": "source/crates/raft/src/follower.rs.html#fn.on_leader_suspected",
+    "handling a hint": "source/crates/raft/src/hint.rs.html#fn.on_leader_suspected",
   },
 };

@@ -5,8 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use kvraft_client::{Builder, Client};
 
-use super::{ClientArgs, settings::Settings};
-use crate::common::connection::{Connection, TRACING_NAME};
+use super::ClientArgs;
+use crate::common::{
+    client_settings::Settings,
+    connection::{Connection, TRACING_NAME},
+};
 
 /// Builds the client. Waits for the cluster only with a coordinator or `wait-for-all`, since the
 /// prompt is useful even without a leader.

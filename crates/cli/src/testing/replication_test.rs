@@ -11,12 +11,12 @@ use kvraft_client::{Client, OpId, Outcome, Pipeline, Results};
 
 use crate::{
     common::{
+        client_settings::Settings,
         config_file::ConfigArgs,
         connection::{Connection, TRACING_NAME, parse_service},
         suggestions::same_shell_flags,
     },
     output::print,
-    prompt::settings::Settings,
 };
 
 /// Check that a running cluster stores keys and returns them

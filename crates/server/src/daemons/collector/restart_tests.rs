@@ -115,7 +115,9 @@ fn run(seed: u64) {
                 in_flight.clear();
             }
             (10..14, server) => {
-                if let Some(server) = server.as_mut().filter(|_| process.session.is_some()) {
+                if let Some(server) = server
+                    && process.session.is_some()
+                {
                     server.nodes.disconnect(process.name);
                 }
                 *process = Process::start(process.name);

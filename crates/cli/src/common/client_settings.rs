@@ -7,7 +7,7 @@ use kvraft_client::Builder;
 use kvraft_server::LogFormat;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use crate::common::{
+use super::{
     config_file::{self, ConfigArgs},
     connection::Connection,
     units::parse_duration,
@@ -25,7 +25,7 @@ pub(crate) struct Settings {
     #[serde(deserialize_with = "duration")]
     dial_timeout: Option<Duration>,
     #[serde(deserialize_with = "duration")]
-    pub(super) command_timeout: Option<Duration>,
+    pub(crate) command_timeout: Option<Duration>,
     /// The user to authenticate as.
     user: Option<String>,
     /// A file that contains the password. Without it, the client prompts for one.
@@ -35,7 +35,7 @@ pub(crate) struct Settings {
     /// Whether to wait for all servers to join before sending requests.
     pub(crate) wait_for_all: bool,
     /// Whether to wait, without a timeout, until the coordinator runs and knows a leader.
-    pub(super) wait_for_coord: bool,
+    pub(crate) wait_for_coord: bool,
     /// The tracing server that receives this client's traces.
     pub(crate) tracing_server: Option<String>,
     /// This client's name in traces.
