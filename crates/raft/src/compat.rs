@@ -110,6 +110,9 @@ impl Input {
             Self::CoordinatorLostLeader => {
                 writer.u8(17);
             }
+            Self::Silent { peer } => {
+                writer.u8(18).u64(peer.0);
+            }
         }
     }
 
@@ -156,6 +159,7 @@ impl Input {
             },
             16 => Self::LeaderSuspected,
             17 => Self::CoordinatorLostLeader,
+            18 => Self::Silent { peer: MemberId(reader.u64("peer")?) },
             other => {
                 return Err(DecodeError::Unknown { what: "input kind", value: u64::from(other) });
             }

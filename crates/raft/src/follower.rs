@@ -25,6 +25,8 @@ pub(crate) struct Follower {
     pub(crate) leader: Option<MemberId>,
     /// The time of the leader's last message.
     last_contact: Instant,
+    /// Whether the leader's connection was closed only for its silence since that message.
+    is_leader_silent: bool,
     /// The election timeout, drawn when this server became a follower.
     timeout: Duration,
     /// The time at which this server campaigns.
@@ -47,6 +49,7 @@ impl Follower {
         Self {
             leader,
             last_contact: now,
+            is_leader_silent: false,
             timeout,
             deadline: now + timeout,
             deferred_until: None,
@@ -58,6 +61,7 @@ impl Follower {
 
     pub(crate) fn record_contact(&mut self, now: Instant) {
         self.last_contact = now;
+        self.is_leader_silent = false;
         self.deadline = now + self.timeout;
         self.deferred_until = None;
     }
@@ -113,9 +117,10 @@ impl Raft {
         }
     }
 
-    /// Handles a closed peer connection. If the peer is the leader, it has probably crashed. If it
-    /// is the target of a transfer, the transfer fails.
-    pub(crate) fn on_disconnected(&mut self, peer: MemberId) {
+    /// Handles a closed peer connection. If the peer is the leader, it has probably crashed, unless
+    /// it `is_silent`: a paused leader keeps its whole election timeout. If the peer is the target
+    /// of a transfer, the transfer fails.
+    pub(crate) fn on_connection_lost(&mut self, peer: MemberId, is_silent: bool) {
         self.core.down.insert(peer);
         self.prune_peers();
         if self.core.transfer.as_ref().is_some_and(|transfer| transfer.to == peer) {
@@ -123,12 +128,17 @@ impl Raft {
         }
         // All followers notice a crash at once, so the jitter prevents a split vote.
         let jitter = self.core.draw_jitter();
-        if let Role::Follower(follower) = &mut self.role
-            && follower.leader == Some(peer)
-            && self.core.campaigns_on_connections()
-        {
-            self.core.fail_over_until = self.core.now + self.core.config.election_timeout * 2;
-            follower.deadline = follower.deadline.min(self.core.now + jitter);
+        let Role::Follower(follower) = &mut self.role else { return };
+        if follower.leader != Some(peer) {
+            return;
+        }
+        follower.is_leader_silent = is_silent;
+        if self.core.campaigns_on_connections() {
+            let timeout = self.core.config.election_timeout;
+            let expiry = if is_silent { follower.last_contact + timeout } else { Instant::ZERO };
+            let start = expiry.max(self.core.now);
+            self.core.fail_over_until = start + timeout * 2;
+            follower.deadline = follower.deadline.min(start + jitter);
         }
     }
 
@@ -153,13 +163,13 @@ impl Raft {
             || self.follows_other_than(candidate, silence_max)
     }
 
-    /// Whether this server follows a connected leader other than `candidate`, whose last message
-    /// arrived less than `silence_max` ago.
+    /// Whether this server follows a leader other than `candidate` that has not closed its
+    /// connection, and whose last message arrived less than `silence_max` ago.
     pub(crate) fn follows_other_than(&self, candidate: MemberId, silence_max: Duration) -> bool {
         let Role::Follower(follower) = &self.role else { return false };
         follower.leader.is_some_and(|leader| {
             leader != candidate
-                && !self.core.down.contains(&leader)
+                && (follower.is_leader_silent || !self.core.down.contains(&leader))
                 && self.core.now.since(follower.last_contact) < silence_max
         })
     }

@@ -84,6 +84,12 @@ pub enum Input {
         /// The peer.
         peer: MemberId,
     },
+    /// This server has closed its connection to a peer that stopped responding. Unlike
+    /// `Disconnected`, this does not suggest a crash.
+    Silent {
+        /// The peer.
+        peer: MemberId,
+    },
     /// A local request to change the membership. The next call of `Raft::finish` returns its result
     /// in `Output::proposed`. The change is complete when a non-joint configuration at or after the
     /// returned position is committed.

@@ -159,7 +159,8 @@ impl Raft {
                 }
             }
             Input::Connected { peer } => self.on_connected(peer),
-            Input::Disconnected { peer } => self.on_disconnected(peer),
+            Input::Disconnected { peer } => self.on_connection_lost(peer, false),
+            Input::Silent { peer } => self.on_connection_lost(peer, true),
             Input::ChangeMembers { ticket, changes } => {
                 let result = self.change_members(&changes);
                 self.core.outbox.proposed.push((ticket, result));

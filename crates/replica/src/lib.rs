@@ -46,7 +46,7 @@ pub use integrity::IntegrityOptions;
 pub use lanes::{
     journal::JournalLane,
     machine::{MachineLane, MachineOptions, ReadAhead, operation_counts::OperationCounts},
-    node::{Node, NodeOptions, Stall, ticket::first_client_ticket},
+    node::{Node, NodeOptions, Stall, Unavailability, ticket::first_client_ticket},
     open::{OpenOptions, Replica, ReplicaError, open},
     table::{Migration, SNAPSHOT_CHUNK_BYTES, TableLane},
     version_hold::VersionHold,

@@ -1,5 +1,6 @@
 //! The long-running programs: the server, the coordinator and the tracing server.
 
+mod acceptance;
 pub(crate) mod collector;
 pub(crate) mod coord;
 pub(crate) mod peer_events;

@@ -17,7 +17,8 @@ mod trials;
 
 use self::{
     api::{
-        delivery, history, lease_timers, leases, lock_queues, online_backups, responses, watches,
+        delivery, history, lease_timers, leases, lock_queues, online_backups, redirects, responses,
+        watches,
     },
     auth::{permissions, root_setup, tokens},
     consensus::{
@@ -67,6 +68,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     resources::COUNTERS,
     discards::COUNTERS,
     failures::COUNTERS,
+    redirects::COUNTERS,
     lock_queues::COUNTERS,
     tokens::COUNTERS,
     permissions::COUNTERS,
@@ -108,6 +110,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(queues::Queues::default()),
         always(space::SpaceRejections::default()),
         always(failures::Failures::default()),
+        always(redirects::Redirects::default()),
         always(health::Health),
         always(discards::Discards::default()),
         always(resources::Resources::default()),

@@ -218,9 +218,16 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     };
-    notify_systemd(NotifyState::Ready);
+    let accepted = running.server().wait_until_accepted(|reason| {
+        // A line break would start another notification.
+        let reason = reason.replace('\n', " ");
+        notify_systemd(NotifyState::Status(&format!(
+            "not ready: a peer handshake fails: {reason}"
+        )));
+    });
     let shutdown = async {
         tokio::select! {
+            never = notify_when_ready(accepted) => match never {},
             _ = stop.recv() => {}
             () = stdin_closed(), if args.stop_on_stdin_close => {}
         }
@@ -262,8 +269,23 @@ fn describe_member(config: &ServerConfig) -> String {
     format!("member {} of cluster {}", id_text(config.member.0), id_text(config.cluster.0))
 }
 
-/// Notifies systemd, if it started this process. A server is ready once it serves, even without a
-/// quorum. Otherwise systemd would stop the first server while it waits for the others.
+/// Reports readiness once the peers have `accepted` this server, so that a rolling restart stops at
+/// a broken member.
+async fn notify_when_ready(accepted: impl Future<Output = ()>) -> Infallible {
+    let extend = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        extend_start_timeout().await
+    };
+    tokio::select! {
+        () = accepted => {}
+        never = extend => match never {},
+    }
+    notify_systemd(NotifyState::Ready);
+    notify_systemd(NotifyState::Status(""));
+    std::future::pending().await
+}
+
+/// Notifies systemd, if it started this process.
 fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         log_unfiltered(Severity::Warning, &format!("cannot notify systemd: {error}"));

@@ -72,3 +72,29 @@ fn read_index_below_the_known_commit_is_ignored() {
     copy.thaw();
     assert_eq!(copy, raft, "the log has no payloads");
 }
+
+/// Returns how long a follower waits before it campaigns, if `loss` comes 100 ms after a heartbeat.
+fn campaign_delay_after(loss: Input) -> Duration {
+    let began = Instant::ZERO + Duration::from_secs(1);
+    let config = Config { election_timeout: Duration::from_secs(5), ..Config::new(ME) };
+    let mut raft = Raft::new(config, Start::fresh(members(&[1, 2, 3])), 7, began).unwrap();
+    let body = Body::Heartbeat { round: 1, commit: Index::ZERO };
+    raft.step(began, Input::Receive(Message { from: MemberId(2), to: ME, term: Term(1), body }));
+    let mut now = began + Duration::from_millis(100);
+    raft.step(now, loss);
+    loop {
+        raft.finish(now, &mut Output::default());
+        if raft.leader().is_none() {
+            return now.since(began);
+        }
+        now = now + Duration::from_millis(10);
+    }
+}
+
+#[test]
+fn silent_leader_keeps_its_election_timeout() {
+    let peer = MemberId(2);
+    assert!(campaign_delay_after(Input::Disconnected { peer }) < Duration::from_millis(500));
+    let delay = campaign_delay_after(Input::Silent { peer });
+    assert!((5000..5500).contains(&delay.as_millis()), "{delay:?}");
+}

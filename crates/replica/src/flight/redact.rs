@@ -89,6 +89,8 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         NodeIn::Cancel(_)
         | NodeIn::Connected(_)
         | NodeIn::Disconnected(_)
+        | NodeIn::Silent(_)
+        | NodeIn::Movable(_)
         | NodeIn::Durable(_)
         | NodeIn::Released(_)
         | NodeIn::ResetDone(_)

@@ -3,7 +3,8 @@
 //!
 //! Each server has one [`Arbiter`] per peer. The accepted process is the *holder*. For a claim by
 //! any other process, the transport probes the member's addresses in order: the listed ones, the
-//! holder's, and those that the claimant advertises. Start times play no part.
+//! holder's, those that the claimant advertises, and the source of its connection. Start times play
+//! no part.
 //!
 //! 1. Only the first process that responds can be accepted. Any other claimant is a duplicate.
 //! 2. It is accepted at once at the holder's address, or at a listed address that precedes it.
@@ -106,6 +107,12 @@ impl Arbiter {
     #[must_use]
     pub fn holder(&self) -> Option<u64> {
         self.holder
+    }
+
+    /// The address at which the holder has responded, if known.
+    #[must_use]
+    pub fn holder_address(&self) -> Option<&str> {
+        self.address.as_deref()
     }
 
     /// The addresses to probe for a claimant that advertises `advertised`, in order of precedence.

@@ -23,6 +23,7 @@ mod leases;
 mod limits;
 mod lost_forwards;
 mod members;
+mod movable;
 mod options;
 mod outgoing_snapshots;
 mod pending;
@@ -47,7 +48,7 @@ use self::{
     greetings::Greetings, leases::LeaseTimers, members::MembershipState, placement::Placement,
     snapshot_inbox::SnapshotInbox, snapshot_outbox::SnapshotOutbox,
 };
-pub use self::{options::NodeOptions, stall::Stall};
+pub use self::{health::Unavailability, options::NodeOptions, stall::Stall};
 
 /// Runs consensus with the peers.
 ///
@@ -225,11 +226,17 @@ impl Node {
         self.admission.disk.is_paused()
     }
 
-    /// Whether this server is stalled and its clients should move to another server. The node then
-    /// rejects writes and linearizable reads, and the server must end all client streams.
+    /// The reason why this server's clients should move to another server, if any.
+    #[must_use]
+    pub fn unavailability(&self) -> Option<Unavailability> {
+        self.admission.unavailability(&self.cx)
+    }
+
+    /// Whether this server is [unavailable](Self::unavailability) because of a stall. The node then
+    /// rejects the writes and linearizable reads of all clients.
     #[must_use]
     pub fn is_stepping_aside(&self) -> bool {
-        self.admission.health.is_stepping_aside(&self.cx, self.stall())
+        matches!(self.unavailability(), Some(Unavailability::Stalled(_)))
     }
 
     /// Whether this server's disk is nearly full.

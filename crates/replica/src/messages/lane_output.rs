@@ -143,6 +143,8 @@ pub enum NodeIn {
     },
     /// The client stopped waiting, so the outcome is no longer needed.
     Cancel(Ticket),
+    /// The request's client would retry on another server after [`Failure::CutOff`].
+    Movable(Ticket),
     /// From a peer's connection.
     Frame {
         /// The peer's id, as established when its connection was accepted.
@@ -158,10 +160,12 @@ pub enum NodeIn {
         frame: Bytes,
         reason: NotSent,
     },
-    /// A peer's connection came up.
+    /// A peer's connection came up, so frames on an earlier one may be lost. May be repeated.
     Connected(MemberId),
     /// A peer's connection closed. May be repeated without a `Connected` in between.
     Disconnected(MemberId),
+    /// Like `Disconnected`, but the cause is a timeout, so the peer may only be paused.
+    Silent(MemberId),
     /// A coordinator's hint that the leader has failed, and that this server should campaign. It
     /// may be wrong.
     LeaderSuspected,
@@ -450,6 +454,10 @@ pub enum Failure {
     /// This server is [stalled](crate::Stall), and another server leads.
     #[error("this server is stalled")]
     Stalled,
+    /// This server is [unavailable](crate::Unavailability) and reaches no leader, and the request
+    /// is [movable](NodeIn::Movable).
+    #[error("this server is cut off from the leader")]
+    CutOff,
     /// The query needs a damaged record, of which no copy has arrived yet.
     #[error("this server's copy of the requested data is damaged")]
     Damaged,

@@ -38,6 +38,10 @@ pub(crate) struct CallContext {
     /// Whether a linearizable read has succeeded since the call arrived. Its further reads are then
     /// linearizable without a read index.
     pub(crate) has_passed_barrier: bool,
+    /// If the client would retry on another server: the earliest time at which it may be sent there.
+    pub(crate) movable_from: Option<tokio::time::Instant>,
+    /// Whether a request that the call has submitted may have changed something.
+    pub(crate) may_have_effect: bool,
 }
 
 impl CallContext {
@@ -45,7 +49,15 @@ impl CallContext {
         let user = Bytes::new();
         let key = Bytes::new();
         let timeline = Timeline::new(Instant::now());
-        Self { account, user, key, timeline, has_passed_barrier: false }
+        Self {
+            account,
+            user,
+            key,
+            timeline,
+            has_passed_barrier: false,
+            movable_from: None,
+            may_have_effect: false,
+        }
     }
 
     /// Runs `work` in this context.
@@ -77,6 +89,11 @@ impl CallContext {
     /// Records the core's reply to the current call, which reflects the log up to `index`.
     pub(crate) fn on_reply(index: Index) {
         Self::with(|context| context.timeline.on_reply(index, Instant::now()));
+    }
+
+    /// The time from which the current call may be refused so that its client repeats it elsewhere.
+    pub(crate) fn movable_from() -> Option<tokio::time::Instant> {
+        Self::with(|context| context.movable_from.filter(|_| !context.may_have_effect))?
     }
 
     /// Records the verified user of the current call.

@@ -29,6 +29,7 @@ use futures::stream;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{Full, StreamBody};
 use kvraft_proto::{GRPC_PREFIX_SIZE, METADATA_IDENTITY};
+use tokio::time::Instant;
 use tonic::{
     Code, Status,
     body::Body,
@@ -53,8 +54,8 @@ use crate::{
         message::{self, BodyKind, ReservedBody},
         request_permit::RequestPermit,
         services::{
-            CallKind, RangeParts, Service, ServiceState, required_permission, timeout_of,
-            wants_identity,
+            CallKind, RangeParts, Service, ServiceState, is_movable, required_permission,
+            timeout_of, wants_identity,
         },
     },
     observe::{metrics::Call, slow_requests::Stage},
@@ -94,6 +95,17 @@ enum Payload {
 pub(super) fn box_in_place<F>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
     let place = Box::new_uninit();
     Box::into_pin(Box::write(place, create()))
+}
+
+/// The error for a call that this server cannot serve, but another may.
+async fn redirect(call: &CallContext) -> Status {
+    if call.may_have_effect {
+        return errors::interrupted();
+    }
+    if let Some(from) = call.movable_from {
+        tokio::time::sleep_until(from).await;
+    }
+    errors::use_another_server()
 }
 
 impl Dispatcher {
@@ -157,7 +169,11 @@ impl Dispatcher {
         let call = Call::begin(&self.state().edge.metrics, path, headers, timeout);
         let method = quick_method(path);
         let reads_keys = path.starts_with("/etcdserverpb.KV/");
-        let context = CallContext::new(Arc::clone(&self.account));
+        let mut context = CallContext::new(Arc::clone(&self.account));
+        // The client repeats only unary calls.
+        if call.is_unary() && is_movable(headers) {
+            context.movable_from = Some(Instant::now() + self.state().refusal_hold());
+        }
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.
         let serving = pin!(self.serve(request, call.has_one_request(), permit));
@@ -171,11 +187,16 @@ impl Dispatcher {
                 .await
                 .unwrap_or_else(|_| Err(errors::timed_out(Certainty::Unknown))),
         };
+        let code = reply.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        let context = tracked.end(code);
+        if let Some(context) = &context
+            && reply.as_ref().is_err_and(errors::is_use_another_server)
+        {
+            reply = Err(Box::pin(redirect(context)).await);
+        }
         if wants_identity {
             self.add_identity(&mut reply);
         }
-        let code = reply.as_ref().map_or_else(Status::code, |_| Code::Ok);
-        let context = tracked.end(code);
         if let Ok(Reply::Http(mut response)) = reply {
             // A large response keeps reading keys while it is sent, so its body needs the call's
             // context for scheduling those reads.
@@ -290,8 +311,12 @@ impl Dispatcher {
         permit: RequestPermit,
     ) -> Result<Reply, Status> {
         let Ok(mut response) = self.routes.clone().call(Request::from_parts(head, body)).await;
-        if let Some(status) = response.extensions().get().and_then(errors::from_tonic_error) {
+        let status = response.extensions().get::<Status>();
+        if let Some(status) = status.and_then(errors::from_tonic_error) {
             return Err(status);
+        }
+        if status.is_some_and(errors::is_use_another_server) {
+            return Err(errors::use_another_server());
         }
         if let Some(parts) = response.extensions_mut().remove::<RangeParts>() {
             response = parts.into_http(response);

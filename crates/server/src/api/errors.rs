@@ -15,6 +15,8 @@ use kvraft_replica::{Failure, Stall, policy::UnknownCause};
 use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
+const USE_ANOTHER_SERVER: &str = "there is no connection available";
+const STALLED: &str = "kvraft: this server is stalled";
 
 /// Whether an unsuccessful request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +60,7 @@ pub(crate) fn failed(failure: Failure) -> Status {
         Failure::StateMissing => Status::unavailable(
             "kvraft: this member has lost its state and is waiting for a snapshot from a peer",
         ),
-        Failure::Stalled => use_another_server(),
+        Failure::Stalled | Failure::CutOff => use_another_server(),
         Failure::Damaged => Status::unavailable(format!("kvraft: {failure}; try another server")),
     };
     with_certainty(status, Certainty::Failed)
@@ -158,7 +160,22 @@ pub(crate) fn leader_unknown() -> Status {
 /// client retry a write on another server. After any other error, the application would have to
 /// retry.
 pub(crate) fn use_another_server() -> Status {
-    with_certainty(Status::unavailable("there is no connection available"), Certainty::Failed)
+    with_certainty(Status::unavailable(USE_ANOTHER_SERVER), Certainty::Failed)
+}
+
+pub(crate) fn is_use_another_server(status: &Status) -> bool {
+    status.message() == USE_ANOTHER_SERVER
+}
+
+/// Whether the error asks the client to leave this server.
+pub(crate) fn is_redirect(status: &Status) -> bool {
+    is_use_another_server(status) || status.message().starts_with(STALLED)
+}
+
+/// Replaces [`use_another_server`] after an earlier step of the call may have taken effect.
+pub(crate) fn interrupted() -> Status {
+    let text = "kvraft: this server became unavailable during the request; use another endpoint";
+    with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 
 /// This server has no leader, and cannot check permissions without one.
@@ -172,7 +189,7 @@ pub(crate) fn permissions_unknown(cause: UnknownCause) -> Status {
 
 /// Ends a stream or waiting call on a stalled server. The code makes clients try another server.
 pub(crate) fn stalled(cause: Stall) -> Status {
-    let text = format!("kvraft: this server is stalled: {cause}; use another endpoint");
+    let text = format!("{STALLED}: {cause}; use another endpoint");
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 

@@ -34,7 +34,12 @@ use crate::{
     config::{ListenAddress, ServerConfig, ServerOptions, TlsMode},
     disk::pending_root::PendingRoot,
     net::listener::Port,
-    runtime::{client_memory::Account, driver::Driver, edge::ServerEdge, start_error::StartError},
+    runtime::{
+        client_memory::Account,
+        driver::{Condition, Driver},
+        edge::ServerEdge,
+        start_error::StartError,
+    },
 };
 
 /// The bound ports and the token keys, acquired before anything else starts.
@@ -130,7 +135,8 @@ impl Ports {
             let setup = service.clone().set_up_root(PendingRoot::of(&config.data_dir));
             spawn_until(stopping, setup);
         }
-        tokio::spawn(report_health(reporter, edge.gate.subscribe(), stopping.clone()));
+        let condition = edge.status_cache.condition();
+        tokio::spawn(report_health(reporter, edge.gate.subscribe(), condition, stopping.clone()));
         spawn_until(stopping, service.clone().confirm_permissions());
         spawn_until(stopping, service.clone().serve_delegated_checks());
         spawn_until(stopping, service.clone().log_rejections());
@@ -195,17 +201,19 @@ async fn monitor_memory(service: services::Service, connections: ConnectionPermi
 
 /// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a
 /// restart would not restore a leader. The service `etcdserverpb.KV` reports readiness: a leader is
-/// known, and so are the permissions.
+/// known, so are the permissions, and the server does not send its clients away.
 async fn report_health(
     mut reporter: HealthReporter,
     mut gate: watch::Receiver<PermissionGate>,
+    mut condition: watch::Receiver<Condition>,
     stopping: CancellationToken,
 ) {
     // The empty name is the server as a whole.
     reporter.set_service_status("", ServingStatus::Serving).await;
     let mut was_ready = false;
     loop {
-        let ready = gate.borrow_and_update().is_ready();
+        let is_available = condition.borrow_and_update().unavailability.is_none();
+        let ready = gate.borrow_and_update().is_ready() && is_available;
         if ready && !was_ready {
             // Programs that launch etcd wait for this exact message.
             tracing::info!("ready to serve client requests");
@@ -215,6 +223,7 @@ async fn report_health(
         reporter.set_service_status("etcdserverpb.KV", status).await;
         tokio::select! {
             changed = gate.changed() => if changed.is_err() { return },
+            changed = condition.changed() => if changed.is_err() { return },
             () = stopping.cancelled() => break,
         }
     }

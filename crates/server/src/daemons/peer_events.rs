@@ -31,10 +31,10 @@ impl PeerListener for PeerEvents {
     fn on_event(&self, event: PeerEvent) -> bool {
         match event {
             PeerEvent::Connected { peer } => {
-                self.driver.on_connection(peer, true);
+                self.driver.on_connected(peer);
                 self.tokens.on_peer();
             }
-            PeerEvent::Disconnected { peer } => self.driver.on_connection(peer, false),
+            PeerEvent::Disconnected { peer } => self.driver.on_disconnected(peer, false),
             PeerEvent::Superseded { peer, .. } => {
                 if let Some(edge) = self.edge.upgrade() {
                     edge.on_fatal(Fatal::Superseded { peer });
@@ -51,6 +51,14 @@ impl PeerListener for PeerEvents {
             }
         }
         true
+    }
+
+    fn on_silent(&self, peer: MemberId) {
+        self.driver.on_disconnected(peer, true);
+    }
+
+    fn on_bulk_reconnected(&self, peer: MemberId) {
+        self.driver.on_connected(peer);
     }
 
     fn on_batch_end(&self) {

@@ -208,6 +208,16 @@ impl Server {
         self.edge.status_cache.snapshot().raft.role == kvraft_raft::RoleName::Leader
     }
 
+    /// Waits while this server has no leader, and a peer responds but the handshake fails. Passes
+    /// each new reason to `report`. Peers that are down cause no wait, so the members of a stopped
+    /// cluster can start one at a time. The future also completes once this server has stopped.
+    pub fn wait_until_accepted<F: FnMut(&str)>(
+        &self,
+        report: F,
+    ) -> impl Future<Output = ()> + use<F> {
+        super::acceptance::wait_until_accepted(Arc::downgrade(&self.edge), report)
+    }
+
     pub(crate) fn edge(&self) -> &ServerEdge {
         &self.edge
     }

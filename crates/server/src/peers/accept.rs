@@ -1,10 +1,6 @@
 //! Incoming peer connections: accepts them, checks the greeting (`Hello`), and reads frames.
 
-use std::{
-    io::ErrorKind,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{io::ErrorKind, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
@@ -38,6 +34,7 @@ use super::{
     },
     identity::{record_rejected_caller, verify_caller},
     link::Peer,
+    pongs::Pongs,
     probe::ask_if_replaced,
     process::ProcessInfo,
     replace::{self, report_later_member},
@@ -45,7 +42,7 @@ use super::{
     timeout_without_progress, web_socket_config, web_socket_config_for,
 };
 use crate::{
-    net::listener::{self, Listener, Port, RejectionLog},
+    net::listener::{self, Listener, Port, RejectionLog, Remote},
     observe::logs::hex,
     os::open_files::{open_files_max, peer_handshakes_max},
 };
@@ -115,7 +112,7 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
                 let permit_wanted = Arc::clone(&permit_wanted);
                 connections.spawn(async move {
                     let accepted = tokio::select! {
-                        accepted = admit(&net, stream) => accepted,
+                        accepted = admit(&net, stream, address) => accepted,
                         () = evicted(&permit_wanted) => Err(AcceptError::Evicted),
                         () = net.stop.cancelled() => return,
                     };
@@ -166,7 +163,11 @@ struct Connection {
 
 /// Reads the greeting and responds to it. Each step gets the dialer's longest timeout, so that the
 /// dialer decides when to give up.
-async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, AcceptError> {
+async fn admit(
+    net: &Arc<Net>,
+    stream: listener::Socket,
+    source: Remote,
+) -> Result<Connection, AcceptError> {
     let (socket, hello) = read_hello(net.config.tls.as_deref(), stream, Some(net)).await?;
     // A greeting to member 0 is a query, which gets one response and opens no peer connection.
     let is_query = hello.to == MemberId::ZERO;
@@ -178,7 +179,7 @@ async fn admit(net: &Arc<Net>, stream: listener::Socket) -> Result<Connection, A
         let response = HelloResponse::Process(ProcessInfo::of(net));
         return respond_and_close(socket, &response, AcceptError::QueryServed).await;
     }
-    handshake(net, socket, hello).await
+    handshake(net, socket, hello, source).await
 }
 
 /// Reads the greeting. A running server passes `net`, and first sends its description on request.
@@ -249,6 +250,7 @@ async fn handshake(
     net: &Arc<Net>,
     mut socket: Socket,
     hello: Hello,
+    source: Remote,
 ) -> Result<Connection, AcceptError> {
     report_later_member(net, &hello);
     if is_abandoned(net, &hello) {
@@ -292,7 +294,7 @@ async fn handshake(
         let response = HelloResponse::Superseded { incarnation: 0 };
         return respond_and_close(socket, &response, AcceptError::QueryServed).await;
     }
-    if let Err(error) = admit_caller(net, &peer, &hello).await {
+    if let Err(error) = admit_caller(net, &peer, &hello, source).await {
         return reject_claim(socket, peer.id, error).await;
     }
     if !hello.addresses.is_empty() {
@@ -408,7 +410,7 @@ async fn serve(net: &Net, accepted: Connection) {
         time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
     }
     drop(socket);
-    peer.incoming_down(kind, connection);
+    peer.incoming_down(kind, connection, matches!(end, AcceptError::Unresponsive(_)));
     let id = peer.id;
     let lane = kind.name();
     if matches!(end, AcceptError::BadFrame { .. } | AcceptError::BadMessage { .. }) {
@@ -443,12 +445,12 @@ async fn read(
     let moved = socket.get_ref().moved();
     let mut number = 0;
     let mut batch_size_bytes = 0;
-    let mut pong_at = time::Instant::now() + net.config.ping_interval_on(kind);
+    let mut pongs = Pongs::new(&net.config);
     loop {
         let next = async {
             match kind {
                 ConnectionKind::Control => socket.next().await,
-                ConnectionKind::Bulk => read_with_pongs(net, socket, &mut pong_at).await,
+                ConnectionKind::Bulk => pongs.read(socket).await,
             }
         };
         let Ok(message) = timeout_without_progress(&moved, timeout, next).await else {
@@ -477,37 +479,6 @@ async fn read(
                 return AcceptError::BadFrame { number: number + 1, error };
             }
             Some(Err(error)) => return classify_read_error(number + 1, error),
-        }
-    }
-}
-
-/// Reads the next message of a bulk connection, and sends unsolicited pongs while bytes arrive. The
-/// dialer's pings may be queued behind megabytes on a slow link, and it would otherwise drop a
-/// connection that is making progress.
-async fn read_with_pongs(
-    net: &Net,
-    socket: &mut Socket,
-    pong_at: &mut time::Instant,
-) -> Option<Result<Message, tungstenite::Error>> {
-    let interval = net.config.ping_interval_on(ConnectionKind::Bulk);
-    let moved = socket.get_ref().moved();
-    loop {
-        let before = moved.load(Ordering::Relaxed);
-        let message = time::timeout_at(*pong_at, socket.next()).await;
-        let now = time::Instant::now();
-        let is_ping = matches!(message, Ok(Some(Ok(Message::Ping(_)))));
-        // The library responds to a ping, which makes an unsolicited pong unnecessary.
-        let is_due = !is_ping && *pong_at <= now;
-        if is_ping || is_due {
-            *pong_at = now + interval;
-        }
-        let has_progress = message.is_ok() || moved.load(Ordering::Relaxed) != before;
-        if is_due && has_progress {
-            // The next read reports a broken connection.
-            socket.send(Message::Pong(Bytes::new())).await.ok();
-        }
-        if let Ok(message) = message {
-            return message;
         }
     }
 }

@@ -14,16 +14,22 @@ use super::{
     frame::Hello,
     identity::{Description, describe},
     link::Peer,
+    source_address,
 };
+use crate::net::listener::Remote;
 
-/// Decides on the process that has sent `hello`.
-pub(super) async fn admit_caller(net: &Net, peer: &Peer, hello: &Hello) -> Result<(), ClaimError> {
-    let addresses = peer.addresses_to_probe(&hello.addresses);
+/// Decides on the process that has sent `hello` from `source`.
+pub(super) async fn admit_caller(
+    net: &Net,
+    peer: &Peer,
+    hello: &Hello,
+    source: Remote,
+) -> Result<(), ClaimError> {
     let probes = tokio::select! {
         biased;
         // This server's own dial may reach the process before the probes do.
         () = peer.held_by(hello.incarnation) => return Ok(()),
-        probes = probe_in_order(net, peer.id, addresses, STEP_TIMEOUT_MIN) => probes,
+        probes = probe_caller(net, peer, hello, source) => probes,
     };
     // A transport without an identity has probed nothing, so it cannot use the caller's.
     let identity = match &hello.identity {
@@ -38,6 +44,22 @@ pub(super) async fn admit_caller(net: &Net, peer: &Peer, hello: &Hello) -> Resul
         probes: &probes,
         is_holder_connected: peer.is_holder_connected(),
     })
+}
+
+/// Probes the member's addresses. If no process responds there, its name may be stale.
+async fn probe_caller(
+    net: &Net,
+    peer: &Peer,
+    hello: &Hello,
+    source: Remote,
+) -> Vec<(String, Occupant)> {
+    let addresses = peer.addresses_to_probe(&hello.addresses);
+    let mut probes = probe_in_order(net, peer.id, addresses, STEP_TIMEOUT_MIN).await;
+    if probes.iter().all(|(_, occupant)| *occupant == Occupant::Absent) {
+        let addresses = source_address::candidates(&hello.addresses, source);
+        probes.extend(probe_in_order(net, peer.id, addresses, STEP_TIMEOUT_MIN).await);
+    }
+    probes
 }
 
 /// Decides on the process that this server has reached at `address`.

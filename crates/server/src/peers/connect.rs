@@ -23,7 +23,7 @@ use super::{
     CLOSE_TIMEOUT, PeerTls,
     dial::{DialError, Socket},
     frame::{DESCRIBE_HEADER, Hello, HelloResponse, seal, unseal},
-    is_tls_response, web_socket_config,
+    is_tls_response, source_address, web_socket_config,
 };
 use crate::{config::UnixUrl, net::lookup::lookup};
 
@@ -179,7 +179,8 @@ async fn open(
             (Either::Right(stream.map_err(DialError::Connect)?), name, "localhost")
         }
         Err(_) => {
-            (Either::Left(connect_tcp(address, step_timeout).await?), address.to_owned(), address)
+            let (named, targets) = resolve(address).await?;
+            (Either::Left(connect_tcp(targets, step_timeout).await?), named.to_owned(), named)
         }
     };
     let stream = match tls {
@@ -203,12 +204,20 @@ async fn open(
     Ok((socket, response.headers().contains_key(DESCRIBE_HEADER)))
 }
 
+/// Returns the `HOST:PORT` of an address, and the socket addresses to connect to.
+async fn resolve(address: &str) -> Result<(&str, Vec<SocketAddr>), DialError> {
+    if let Some((named, target)) = source_address::split(address) {
+        return Ok((named, vec![target]));
+    }
+    let found = Step::Lookup.run(LOOKUP_TIMEOUT, lookup(address)).await?;
+    Ok((address, found.map_err(DialError::Connect)?))
+}
+
 /// Tries the addresses of a host in order. Each gets the whole `timeout`, so that a silent one does
 /// not hide the others.
-async fn connect_tcp(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
-    let found = Step::Lookup.run(LOOKUP_TIMEOUT, lookup(address)).await?;
+async fn connect_tcp(targets: Vec<SocketAddr>, timeout: Duration) -> Result<TcpStream, DialError> {
     let mut problem = DialError::Connect(io::Error::other("the name has no address"));
-    for address in found.map_err(DialError::Connect)? {
+    for address in targets {
         problem = match Step::Connect.run(timeout, connect_with_retries(address)).await {
             Ok(Ok(stream)) => {
                 stream.set_nodelay(true).map_err(DialError::Connect)?;

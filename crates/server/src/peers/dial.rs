@@ -1,26 +1,19 @@
-//! The outgoing side: maintains one connection to one peer, and writes the queue to it.
+//! The outgoing side: keeps one connection to one peer open.
 //!
 //! If another process runs as this member, this server retries briefly before it exits. That
 //! process may be about to exit itself, because it is shutting down or its data is outdated.
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
-use futures::StreamExt;
 use kvraft_base::{DecodeError, Index, Prng};
 use kvraft_replica::ClaimError;
 use kvraft_tls::Stream;
 use tokio::time;
-use tokio_tungstenite::{
-    WebSocketStream,
-    tungstenite::{self, Message},
-};
+use tokio_tungstenite::{WebSocketStream, tungstenite};
 
 use super::{
     Net, PeerEvent,
@@ -29,17 +22,13 @@ use super::{
     frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE},
     identity::check_callee,
     link::Peer,
+    outgoing,
     problem_log::ProblemLog,
     queue::Queue,
-    timeout_without_progress,
-    writer::Writer,
 };
 use crate::observe::logs::hex;
 
 pub(super) type Socket = WebSocketStream<Stream>;
-
-/// Minimum timeout for a stalled write, however short the silence timeout is.
-const WRITE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// The grace period in which a new peer may be unreachable without a warning, as a multiple of
 /// `silence_max`. This gives 5 s by default.
@@ -72,6 +61,8 @@ pub(super) enum DialError {
     Timeout(#[from] StepTimeout),
     #[error("peer was unresponsive for {0:?}")]
     Unresponsive(Duration),
+    #[error("closed because the control connection has failed")]
+    ControlFailed,
     #[error("closed by the peer")]
     Closed,
     #[error("the peer sent a frame in the wrong direction")]
@@ -97,9 +88,12 @@ pub(super) enum DialError {
 impl DialError {
     /// Whether this error may mean that the peer is down. A proxy in front of a stopped peer
     /// accepts connections, and then closes them.
-    fn peer_may_be_down(&self) -> bool {
+    pub(super) fn peer_may_be_down(&self) -> bool {
         match self {
-            Self::Tls(error) => error.kind() != std::io::ErrorKind::InvalidData,
+            // In TLS 1.3, the alert about a client's certificate arrives after the handshake.
+            Self::Tls(error) | Self::Socket(tungstenite::Error::Io(error)) => {
+                error.kind() != std::io::ErrorKind::InvalidData
+            }
             Self::NeedsTls => false,
             _ => !self.is_permanent(),
         }
@@ -123,7 +117,7 @@ impl DialError {
 pub(super) async fn dial(net: Arc<Net>, peer: Arc<Peer>, kind: ConnectionKind) {
     let _guard = CloseOnDrop(peer.queue(kind));
     peer.closed.run_until_cancelled(stay_connected(&net, &peer, kind)).await;
-    peer.outgoing_down(kind);
+    peer.outgoing_down(kind, false);
 }
 
 /// Closes a queue even if its task is aborted, because an open queue keeps the socket open.
@@ -153,7 +147,15 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         let addresses = peer.addresses();
         let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
         let mut has_more_addresses = false;
-        let problem = match handshake(net, peer, kind, address, step_timeout).await {
+        let opened = tokio::select! {
+            opened = handshake(net, peer, kind, address, step_timeout) => opened,
+            // The attempt may wait for seconds at an address that the peer has left.
+            () = peer.accepted_away_from(address) => {
+                attempt = 0;
+                continue;
+            }
+        };
+        let problem = match opened {
             Ok((socket, incarnation)) => {
                 tracing::info!(
                     peer = %hex(peer.id), lane = kind.name(), %address, incarnation,
@@ -162,13 +164,14 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 backoff.reset();
                 step_timeout = STEP_TIMEOUT_MIN;
                 problems.on_connected();
+                peer.contact.lock().on_connected();
                 claims = ExitClaims::default();
                 let end = tokio::select! {
-                    end = write_frames(net, peer, kind, socket) => end,
+                    end = outgoing::run(net, peer, kind, socket) => end,
                     () = aborted => DialError::Aborted,
                     () = peer.displaced(incarnation) => DialError::Displaced,
                 };
-                peer.outgoing_down(kind);
+                peer.outgoing_down(kind, matches!(end, DialError::Unresponsive(_)));
                 end
             }
             Err(problem) => {
@@ -178,17 +181,16 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 }
                 if matches!(problem, DialError::Timeout(_)) {
                     step_timeout = (step_timeout * 2).min(STEP_TIMEOUT_MAX);
-                    if kind == ConnectionKind::Control {
-                        // The peer is unreachable. A bulk connection that is left in TCP's backoff
-                        // would hold up entries after the control connection has returned.
-                        peer.aborted.notify_waiters();
-                    }
                 }
+                peer.contact.lock().on_failed(&addresses, address, &problem);
                 attempt += 1;
                 has_more_addresses = !attempt.is_multiple_of(addresses.len().max(1));
                 problem
             }
         };
+        if kind == ConnectionKind::Control {
+            peer.control_failed.notify_waiters();
+        }
         problems.log(peer.id, kind, address, &problem);
         claims.record(net, peer, address, &problem);
         // Try the next address immediately. After the last one, back off, unless the addresses
@@ -321,82 +323,6 @@ async fn handshake(
         | HelloResponse::Database(_) => {
             Err(DecodeError::Unknown { what: "answer", value: answer.encode()[0].into() }.into())
         }
-    }
-}
-
-/// Opens the queue, writes its frames and pings until the connection fails, and returns the reason.
-async fn write_frames(net: &Net, peer: &Peer, kind: ConnectionKind, socket: Socket) -> DialError {
-    let timeout = net.config.silence_timeout(kind);
-    let grace = net.config.ping_interval * 2;
-    let mut ticks = time::interval(net.config.ping_interval_on(kind));
-    ticks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
-    let moved = socket.get_ref().moved();
-    // The time of the oldest unanswered ping, and the bytes written before it.
-    let mut unanswered: Option<(Instant, u64)> = None;
-    // The number of bytes that the peer is known to have received.
-    let mut received = moved.load(Ordering::Relaxed);
-    let began = Instant::now();
-    let (sink, mut messages) = socket.split();
-    let writer = Writer::shared(sink);
-    peer.outgoing_up(kind, Arc::clone(&writer));
-    loop {
-        // Biased: check for input before the timeout, and send pings before a busy queue.
-        let written = tokio::select! {
-            biased;
-            message = messages.next() => match message {
-                Some(Ok(Message::Pong(pong))) => {
-                    if let Some((_, written)) = unanswered.take() {
-                        received = written;
-                    }
-                    if kind == ConnectionKind::Control {
-                        if let Some(took) = super::ping::round_trip(&pong, began.elapsed()) {
-                            peer.round_trips.observe(took);
-                            peer.recent_round_trips.observe(took);
-                        }
-                        peer.outgoing_alive(grace);
-                    }
-                    Ok(())
-                }
-                Some(Ok(Message::Ping(_))) => Ok(()),
-                Some(Ok(Message::Close(_))) | None => Err(DialError::Closed),
-                Some(Ok(_)) => Err(DialError::UnexpectedFrame),
-                Some(Err(error)) => Err(error.into()),
-            },
-            _ = ticks.tick() => match unanswered {
-                Some((sent, written))
-                    if net.config.ping_timeout(kind, written - received) <= sent.elapsed() =>
-                {
-                    Err(DialError::Unresponsive(timeout))
-                }
-                _ => {
-                    let mut writer = writer.lock().await;
-                    let written = moved.load(Ordering::Relaxed);
-                    unanswered.get_or_insert_with(|| (Instant::now(), written));
-                    let payload = super::ping::payload(began.elapsed());
-                    timed_write(timeout, &moved, writer.ping(payload)).await
-                }
-            },
-            () = peer.queue(kind).arrived() => {
-                let mut writer = writer.lock().await;
-                timed_write(timeout, &moved, writer.write_batch(peer, kind)).await
-            }
-        };
-        if let Err(end) = written {
-            return end;
-        }
-    }
-}
-
-/// Runs a write, and fails it if it stops making progress. This detects a peer that does not read.
-async fn timed_write(
-    timeout: Duration,
-    moved: &AtomicU64,
-    write: impl Future<Output = Result<(), tungstenite::Error>>,
-) -> Result<(), DialError> {
-    let limit = (timeout * 2).max(WRITE_TIMEOUT_MIN);
-    match timeout_without_progress(moved, limit, write).await {
-        Ok(written) => Ok(written?),
-        Err(_) => Err(DialError::Unresponsive(limit)),
     }
 }
 

@@ -24,7 +24,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Events, Net, PeerCounts, PeerEvent, frame::ConnectionKind, queue::Queue, writer::SharedWriter,
+    Events, Net, PeerCounts, PeerEvent, contact::Contact, frame::ConnectionKind, queue::Queue,
+    source_address, writer::SharedWriter,
 };
 use crate::observe::{
     logs::hex,
@@ -49,6 +50,9 @@ pub(super) struct Peer {
     pub(super) closed: CancellationToken,
     /// Notified to abort the outgoing connections.
     pub(super) aborted: Notify,
+    /// Notified when the outgoing control connection fails.
+    pub(super) control_failed: Notify,
+    pub(super) contact: Mutex<Contact>,
     /// Notified when the peer connects, to trigger an immediate dial.
     pub(super) redial: Notify,
     /// Traffic counters. This lock is last in the lock order, and is held only briefly.
@@ -89,6 +93,8 @@ pub(super) enum PeerStatus {
 struct State {
     /// The outgoing control connection is up.
     has_outgoing: bool,
+    /// An outgoing bulk connection has been up.
+    has_had_bulk: bool,
     /// The current incoming connection of each kind: its sequence number, and the cancellation
     /// token that closes it.
     incoming: [Option<(u64, CancellationToken)>; 2],
@@ -101,6 +107,17 @@ struct State {
 }
 
 impl State {
+    /// Returns whether the state has changed.
+    fn set_connected(&mut self, connected: bool) -> bool {
+        if self.connected == connected {
+            return false;
+        }
+        self.connected = connected;
+        self.has_delivered = false;
+        self.disconnected_at = (!connected).then(Instant::now);
+        true
+    }
+
     fn has_incoming(&self) -> bool {
         self.incoming.iter().any(Option::is_some)
     }
@@ -109,6 +126,10 @@ impl State {
     fn is_current(&self, kind: ConnectionKind, number: u64) -> bool {
         self.incoming[usize::from(kind.number())].as_ref().is_some_and(|it| it.0 == number)
     }
+}
+
+fn source_address_of(arbiter: &Arbiter) -> Option<&str> {
+    arbiter.holder_address().filter(|address| source_address::split(address).is_some())
 }
 
 impl Peer {
@@ -125,6 +146,8 @@ impl Peer {
             created_at: Instant::now(),
             closed: net.stop.child_token(),
             aborted: Notify::new(),
+            control_failed: Notify::new(),
+            contact: Mutex::default(),
             redial: Notify::new(),
             counts: Mutex::default(),
             // As etcd: up to 3 seconds.
@@ -137,7 +160,23 @@ impl Peer {
     pub(super) fn addresses(&self) -> Vec<String> {
         let Addresses { known, advertised } = self.addresses.lock().clone();
         let extra: Vec<_> = advertised.into_iter().filter(|it| !known.contains(it)).collect();
-        [known, extra].concat()
+        [self.source_address().into_iter().collect(), known, extra].concat()
+    }
+
+    /// The holder's address, if it was found only at the source of its connection.
+    fn source_address(&self) -> Option<String> {
+        source_address_of(&self.arbiter.borrow()).map(str::to_owned)
+    }
+
+    /// Waits until a process is newly accepted at a source address other than `address`.
+    pub(super) async fn accepted_away_from(&self, address: &str) {
+        let mut arbiter = self.arbiter.subscribe();
+        // `changed` cannot fail, because `self` holds the sender.
+        while arbiter.changed().await.is_ok() {
+            if source_address_of(&arbiter.borrow()).is_some_and(|source| source != address) {
+                return;
+            }
+        }
     }
 
     /// The addresses from the member list and the settings, without those that the peer advertises.
@@ -211,21 +250,23 @@ impl Peer {
     pub(super) fn outgoing_up(&self, kind: ConnectionKind, writer: SharedWriter) {
         self.counts.lock().connects += 1;
         self.queue(kind).open(writer);
+        let mut state = self.state.lock();
         if kind == ConnectionKind::Control {
-            let mut state = self.state.lock();
             state.has_outgoing = true;
-            self.set_connected(&mut state, true);
+            self.report_connected(&mut state);
+        } else if std::mem::replace(&mut state.has_had_bulk, true) && state.connected {
+            self.events.on_bulk_reconnected(self.id);
         }
     }
 
     /// Drops the frames that are queued for a closed outgoing connection.
-    pub(super) fn outgoing_down(&self, kind: ConnectionKind) {
+    pub(super) fn outgoing_down(&self, kind: ConnectionKind, is_silent: bool) {
         let dropped = self.queue(kind).close();
         self.counts.lock().frames_dropped += dropped;
         if kind == ConnectionKind::Control {
             let mut state = self.state.lock();
             state.has_outgoing = false;
-            self.set_connected(&mut state, false);
+            self.report_disconnected(&mut state, is_silent);
         }
     }
 
@@ -273,8 +314,8 @@ impl Peer {
         if has_new_holder && state.has_incoming() {
             let previous = std::mem::take(&mut state.incoming);
             previous.iter().flatten().for_each(|(_, token)| token.cancel());
-            self.set_connected(&mut state, false);
-            self.repeat_disconnected(&mut state);
+            self.report_disconnected(&mut state, false);
+            self.repeat_disconnected(&mut state, false);
         }
         drop(state);
         if let Some((address, Occupant::Process(_))) = claim.probes.last()
@@ -282,10 +323,15 @@ impl Peer {
             && !claim.listed.is_empty()
             && !claim.listed.contains(address)
         {
-            tracing::warn!(
-                peer = %hex(self.id), %address,
-                "peer runs at an unregistered address; register it with 'kvraft member update'"
-            );
+            let peer = hex(self.id);
+            if source_address::split(address).is_some() {
+                tracing::info!(%peer, %address, "peer's name is stale; using its source address");
+            } else {
+                tracing::warn!(
+                    %peer, %address,
+                    "peer runs at an unregistered address; register it with 'kvraft member update'"
+                );
+            }
         }
         result
     }
@@ -309,11 +355,10 @@ impl Peer {
         }
         if kind == ConnectionKind::Control {
             if previous.is_some() {
-                // The peer has redialled, so its previous connection must have failed.
-                self.set_connected(&mut state, false);
+                // The peer has redialled, so its previous connection must have timed out.
+                self.report_disconnected(&mut state, true);
             }
-            let has_outgoing = state.has_outgoing;
-            self.set_connected(&mut state, has_outgoing);
+            self.report_connected(&mut state);
         }
         drop(state);
         self.redial.notify_waiters();
@@ -321,22 +366,22 @@ impl Peer {
     }
 
     /// Unregisters a closed incoming connection, unless a newer one has replaced it.
-    pub(super) fn incoming_down(&self, kind: ConnectionKind, number: u64) {
+    pub(super) fn incoming_down(&self, kind: ConnectionKind, number: u64, is_silent: bool) {
         let mut state = self.state.lock();
         if !state.is_current(kind, number) {
             return;
         }
         state.incoming[usize::from(kind.number())] = None;
         if kind == ConnectionKind::Control {
-            self.set_connected(&mut state, false);
+            self.report_disconnected(&mut state, is_silent);
         }
-        self.repeat_disconnected(&mut state);
+        self.repeat_disconnected(&mut state, is_silent);
     }
 
     /// Reports a disconnection again, because a leader's late messages cancel Raft's fast failover.
-    fn repeat_disconnected(&self, state: &mut State) {
+    fn repeat_disconnected(&self, state: &mut State, is_silent: bool) {
         if state.disconnected_at.is_some() && std::mem::take(&mut state.has_delivered) {
-            self.events.on_event(PeerEvent::Disconnected { peer: self.id });
+            self.emit_disconnected(is_silent);
         }
     }
 
@@ -345,8 +390,7 @@ impl Peer {
     pub(super) fn outgoing_alive(&self, grace: Duration) {
         let mut state = self.state.lock();
         if state.disconnected_at.is_some_and(|at| at.elapsed() >= grace) {
-            let has_outgoing = state.has_outgoing;
-            self.set_connected(&mut state, has_outgoing);
+            self.report_connected(&mut state);
         }
     }
 
@@ -371,20 +415,25 @@ impl Peer {
         is_accepted
     }
 
-    /// Emits an event if the connection state changed. Holding the lock keeps events in order.
-    fn set_connected(&self, state: &mut State, connected: bool) {
-        if state.connected == connected {
-            return;
+    /// Emits `Connected` if this server can newly send. Holding the lock keeps events in order.
+    fn report_connected(&self, state: &mut State) {
+        if state.has_outgoing && state.set_connected(true) {
+            self.events.on_event(PeerEvent::Connected { peer: self.id });
         }
-        state.connected = connected;
-        state.has_delivered = false;
-        state.disconnected_at = (!connected).then(Instant::now);
-        let peer = self.id;
-        let event = match connected {
-            true => PeerEvent::Connected { peer },
-            false => PeerEvent::Disconnected { peer },
-        };
-        self.events.on_event(event);
+    }
+
+    fn report_disconnected(&self, state: &mut State, is_silent: bool) {
+        if state.set_connected(false) {
+            self.emit_disconnected(is_silent);
+        }
+    }
+
+    fn emit_disconnected(&self, is_silent: bool) {
+        if is_silent {
+            self.events.on_silent(self.id);
+        } else {
+            self.events.on_event(PeerEvent::Disconnected { peer: self.id });
+        }
     }
 
     pub(super) fn snapshot(&self) -> PeerCounts {

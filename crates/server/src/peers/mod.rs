@@ -13,6 +13,7 @@
 //!   anything else is closed, with a warning that names the peer;
 //! - a peer that exits is detected immediately, because its sockets close. A silent one is detected
 //!   after [`PeerConfig::silence_max`];
+//! - a bulk connection outlives its control connection only while it makes progress;
 //! - peers can be added and removed at runtime (see `roster`), without affecting other connections;
 //! - with [`PeerConfig::tls`], nothing is sent or accepted in plaintext.
 
@@ -48,21 +49,26 @@ use tokio_util::sync::CancellationToken;
 mod accept;
 mod claims;
 mod connect;
+mod contact;
 mod dial;
 mod frame;
 mod identity;
 mod link;
+mod outgoing;
 mod ping;
+mod pongs;
 mod probe;
 mod problem_log;
 mod process;
 mod queue;
 mod replace;
 mod roster;
+mod source_address;
 mod standby;
 mod transfer;
 mod writer;
 
+pub(crate) use contact::Reachability;
 pub use frame::{ConnectionKind, LeaseTerms};
 pub(crate) use identity::Description;
 pub(crate) use probe::{Responder, identify};
@@ -305,6 +311,16 @@ pub struct PeerCounts {
 pub(crate) trait PeerListener: Send + Sync + 'static {
     /// Handles an event, under the same rules as `events` in [`PeerNet::start`].
     fn on_event(&self, event: PeerEvent) -> bool;
+
+    /// Replaces [`PeerEvent::Disconnected`] if the connection has timed out, which does not suggest
+    /// that the peer has died.
+    fn on_silent(&self, peer: MemberId) {
+        self.on_event(PeerEvent::Disconnected { peer });
+    }
+
+    /// Called when a bulk connection has been replaced while the peer counts as connected. Frames
+    /// on the previous one may be lost.
+    fn on_bulk_reconnected(&self, _peer: MemberId) {}
 
     /// Called after each batch of frames, which may be empty. Unlike `on_event`, it
     /// holds none of this module's locks.

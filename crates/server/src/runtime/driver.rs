@@ -188,8 +188,8 @@ pub(crate) struct Pending<'a> {
 }
 
 impl Pending<'_> {
-    /// Waits for the reply. Returns `None` if the server is stopping.
-    pub(crate) async fn reply(mut self) -> Option<Reply> {
+    /// Waits for the reply. Returns `None` if the server is stopping. Cancel-safe.
+    pub(crate) async fn reply(&mut self) -> Option<Reply> {
         let reply = (&mut self.receiver).await.ok();
         if let Some(timer) = self.read_timer.take() {
             let is_answered = matches!(reply, Some(Reply { outcome: Outcome::Answered(_), .. }));
@@ -197,6 +197,13 @@ impl Pending<'_> {
         }
         self.ticket = None;
         reply
+    }
+
+    /// Reports that the client would retry the request on another server.
+    pub(crate) fn mark_movable(&self) {
+        if let Some(ticket) = self.ticket {
+            self.driver.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::Movable(ticket))));
+        }
     }
 }
 
@@ -371,7 +378,7 @@ impl Driver {
     /// Submits a small internal request and waits for its outcome. Returns `None` if it was not
     /// admitted, or if the server is stopping.
     pub(crate) async fn ask(&self, make: impl FnOnce(Ticket) -> ClientRequest) -> Option<Outcome> {
-        let pending = self.request_with_urgency(Urgency::Urgent, 0, make).ok()?;
+        let mut pending = self.request_with_urgency(Urgency::Urgent, 0, make).ok()?;
         Some(pending.reply().await?.outcome)
     }
 
@@ -438,12 +445,14 @@ impl Driver {
         self.core.step();
     }
 
-    /// Reports to the core that a peer's connection came up or went down.
-    pub(crate) fn on_connection(&self, peer: MemberId, is_up: bool) {
-        if !is_up {
-            self.update_read_buffers(|buffers| buffers.on_disconnected(peer));
-        }
-        let input = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
+    pub(crate) fn on_connected(&self, peer: MemberId) {
+        self.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::Connected(peer))));
+    }
+
+    /// Reports a closed connection to the core. `is_silent` means that it has timed out.
+    pub(crate) fn on_disconnected(&self, peer: MemberId, is_silent: bool) {
+        self.update_read_buffers(|buffers| buffers.on_disconnected(peer));
+        let input = if is_silent { NodeIn::Silent(peer) } else { NodeIn::Disconnected(peer) };
         self.core.send(CoreIn::Lane(LaneIn::Node(input)));
     }
 

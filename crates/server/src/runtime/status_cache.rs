@@ -3,15 +3,18 @@
 //! Invariant: any value read here may be stale. Decisions based on it must also be correct for a
 //! stale value.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    time::Duration,
+};
 
 use kvraft_base::{Index, Position};
 use kvraft_kv::RequestLimits;
 use kvraft_raft::{Membership, RoleName};
-use kvraft_replica::Stall;
+use kvraft_replica::{Stall, Unavailability};
 use kvraft_store::{Directories, Space};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use crate::runtime::driver::{Condition, ServerStatus};
 
@@ -24,6 +27,7 @@ pub(crate) struct StatusCache {
     /// A copy of the stall and low-disk flags in `snapshot`, for tasks that wait for them to
     /// change.
     condition: watch::Sender<Condition>,
+    unavailable_since: Mutex<Option<Instant>>,
     /// A copy of the Raft term that can be read without a lock, because every response header needs
     /// it.
     term: AtomicU64,
@@ -141,13 +145,16 @@ impl StatusCache {
         status.raft.role = RoleName::Follower;
         status.raft.leader = None;
         status.condition.stall = Some(Stall::Core);
-        status.condition.is_stepping_aside = true;
+        status.condition.unavailability = Some(Unavailability::Stalled(Stall::Core));
         self.set_condition(status.condition);
     }
 
     fn set_condition(&self, condition: Condition) {
         let before = *self.condition.borrow();
         if before != condition {
+            let mut since = self.unavailable_since.lock();
+            *since = condition.unavailability.map(|_| since.unwrap_or_else(Instant::now));
+            drop(since);
             self.condition.send_replace(condition);
             condition.log_change(before);
         }
@@ -160,11 +167,26 @@ impl StatusCache {
     /// Waits until this server is stalled and sends its clients to other servers, and returns the
     /// cause. Ignores stalls for which `is_relevant` returns false.
     pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {
-        let cause =
-            |it: &Condition| it.stall.filter(|stall| it.is_stepping_aside && is_relevant(*stall));
+        let cause = |it: &Condition| it.redirecting_stall().filter(|stall| is_relevant(*stall));
         let mut condition = self.condition.subscribe();
         let found = condition.wait_for(|it| cause(it).is_some()).await;
         found.ok().and_then(|it| cause(&it)).expect("the status cache outlives this call")
+    }
+
+    /// Waits until this server is [cut off](Unavailability::CutOff).
+    pub(crate) async fn cut_off(&self) {
+        let is_cut_off = |it: &Condition| it.unavailability == Some(Unavailability::CutOff);
+        // `wait_for` cannot fail, because `self` holds the sender.
+        drop(self.condition().wait_for(is_cut_off).await);
+    }
+
+    /// How long this server has been unavailable. Zero if it is available.
+    pub(crate) fn outage_duration(&self) -> Duration {
+        self.unavailable_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    pub(crate) fn condition(&self) -> watch::Receiver<Condition> {
+        self.condition.subscribe()
     }
 
     /// The newest published state.

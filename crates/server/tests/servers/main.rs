@@ -17,6 +17,7 @@ mod locks;
 mod membership;
 mod permissions;
 mod proxy;
+mod redirects;
 mod released;
 mod requests;
 mod slow_clients;

@@ -544,3 +544,24 @@ const CANCEL: u32 = 8;
 
 /// `grpc-status: 14`, Huffman-coded (RFC 7541 §5.2).
 const UNAVAILABLE: &[u8] = b"\x9a\xca\xc8\xb2\x12\x34\xda\x8f\x82\x0b\x5f";
+
+#[apply(simulated_test)]
+async fn replicated_reads_succeed_under_a_corruption_alarm() {
+    use kvraft_proto::etcdserverpb::{
+        AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let config = single_config(directory.path());
+    let server = run_with(&config, &[("replicate-reads", "true")]).await;
+    let mut kv = KvClient::new(connect(&server));
+    kv.put(put_request("k", "")).await.unwrap();
+    let alarm = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: config.member.0,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    MaintenanceClient::new(connect(&server)).alarm(alarm).await.unwrap();
+    kv.put(put_request("k", "")).await.unwrap_err();
+    assert_eq!(kv.range(range_request("k")).await.unwrap().into_inner().count, 1);
+    server.stop().await;
+}

@@ -108,5 +108,14 @@ async fn full_follower_steps_aside_without_an_alarm() {
     soon(async || kv.put(put.clone()).await.ok()).await;
     until(async || http_get(healthy, "/health").await.starts_with("HTTP/1.1 200")).await;
     until(async || http_get(full, "/health").await.contains("STALLED")).await;
+
+    let json_put = send_http(full, "POST /v3/kv/put", r#"{"key":"aw=="}"#).await;
+    assert_eq!(read_all(json_put).await, "", "the connection is closed without a response");
+    let grant = LeaseGrantRequest { ttl: 3600, id: 1 };
+    LeaseClient::new(channel(&configs[0])).lease_grant(grant).await.unwrap();
+    for _ in 0..10 {
+        let renewal = send_http(full, "POST /v3/lease/keepalive", r#"{"ID":1}"#).await;
+        assert!(read_all(renewal).await.contains(r#""TTL":"3600""#));
+    }
     stop_all(servers).await;
 }

@@ -6,5 +6,6 @@ pub(super) mod lease_timers;
 pub(super) mod leases;
 pub(super) mod lock_queues;
 pub(super) mod online_backups;
+pub(super) mod redirects;
 pub(super) mod responses;
 pub(super) mod watches;

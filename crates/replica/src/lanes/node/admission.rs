@@ -12,7 +12,7 @@ use super::{
     deletions::{Decision, DeletionLimits, own_limit},
     disk_space::DiskSpace,
     greetings::Greetings,
-    health::ClusterHealth,
+    health::{ClusterHealth, Unavailability},
     limits::LimitReports,
     options::NodeOptions,
     placement::Placement,
@@ -87,11 +87,15 @@ impl Admission {
             && cx.raft.members().is_quorum(|id| id == cx.me || greetings.is_connected(cx, id))
     }
 
+    pub(super) fn unavailability(&self, cx: &Context) -> Option<Unavailability> {
+        self.health.unavailability(cx, self.stalls.current())
+    }
+
     /// Whether to reject requests because this server is stalled and another server is the leader.
     /// They would only time out here.
     pub(super) fn rejects_as_stalled(&self, cx: &Context) -> bool {
-        let is_stalled =
-            cx.raft.disk_hangs() || self.health.is_stepping_aside(cx, self.stalls.current());
+        let is_stalled = cx.raft.disk_hangs()
+            || matches!(self.unavailability(cx), Some(Unavailability::Stalled(_)));
         is_stalled && cx.raft.knows_leader() && !cx.is_leading()
     }
 

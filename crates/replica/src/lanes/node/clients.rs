@@ -21,6 +21,7 @@ use super::{
     context::Context,
     forwards::{Forwards, Kind, Remote, refusal_for_peer, refuse_forward},
     leases::LeaseTimers,
+    movable::MovableRequests,
     pending::{ForwardedTo, LeaderRequest, OriginalRequest, ParkedRequest, PendingRequests, reply},
     resends::Resends,
 };
@@ -47,6 +48,7 @@ pub(super) struct RequestPath<'a> {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Clients {
     pending: PendingRequests,
+    movable: MovableRequests,
     resends: Resends,
     /// Requests that peers forwarded to this server.
     forwards: Forwards,
@@ -62,6 +64,7 @@ impl Clients {
     pub(super) fn new() -> Self {
         Self {
             pending: PendingRequests::default(),
+            movable: MovableRequests::default(),
             resends: Resends::default(),
             forwards: Forwards::new(),
             appended_attempts: AppendedAttempts::default(),
@@ -91,6 +94,7 @@ impl Clients {
     pub(super) fn redact(&mut self, redaction: Redaction) {
         let Self {
             pending,
+            movable: _,
             resends: _,
             forwards: _,
             appended_attempts: _,
@@ -289,6 +293,9 @@ impl Clients {
             self.retry_parked();
         }
         self.resends.resend(path.cx, &mut self.pending, now.instant, out);
+        if path.admission.health.is_cut_off() {
+            self.movable.reject(&mut self.pending, out);
+        }
         if !self.pending.has_parked() || now.instant < self.parked_retry_at {
             return;
         }
@@ -324,6 +331,10 @@ impl Clients {
             send(to, ConnectionKind::Control, &frame, out);
         }
         self.retry_parked();
+    }
+
+    pub(super) fn on_movable(&mut self, ticket: Ticket) {
+        self.movable.insert(&self.pending, ticket);
     }
 
     pub(super) fn on_connected(&mut self, now: Instant, peer: MemberId) {

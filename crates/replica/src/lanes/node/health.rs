@@ -1,5 +1,5 @@
-//! Decides whether a server that is stalled or short of disk space steps aside, by giving up
-//! leadership and rejecting client requests.
+//! Decides whether a server that is stalled, short of disk space or cut off steps aside, by giving
+//! up leadership and sending its clients to other members.
 //!
 //! The decision depends on the health of the other members. While any member is degraded, every
 //! member that knows of it broadcasts its own [`Health`] once a second. A healthy cluster sends
@@ -41,6 +41,26 @@ const LEADERLESS_TIMEOUT_UNITS: u32 = 3;
 /// election timeout, so attempts must not follow each other directly.
 const TRANSFER_RETRY_ELECTION_TIMEOUTS: u32 = 3;
 
+/// The reason why a server sends its clients to other members, and fails its readiness checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unavailability {
+    /// The server makes no progress, and is not needed as the leader.
+    Stalled(Stall),
+    /// The server has reached no leader for longer than an election takes. It cannot tell this from
+    /// a lost quorum, so it rejects only the requests that their clients would retry.
+    CutOff,
+}
+
+/// This server's contact with a leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum LeaderContact {
+    #[default]
+    Reachable,
+    /// An election or a reconnect may restore the contact until this time.
+    Awaited(Instant),
+    CutOff,
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ClusterHealth {
     /// The latest report of each peer, and when it expires.
@@ -52,6 +72,7 @@ pub(super) struct ClusterHealth {
     /// Whether this server has been degraded long enough for every live peer to have reported.
     are_reports_complete: bool,
     leaderless_since: Option<Instant>,
+    leader_contact: LeaderContact,
     /// The target of the last leadership transfer, and the earliest time for another attempt.
     last_transfer: Option<(MemberId, Instant)>,
     /// The configuration index of the leader's last [`Frame::NeededForQuorum`], and its expiry.
@@ -60,22 +81,49 @@ pub(super) struct ClusterHealth {
 
 impl ClusterHealth {
     pub(super) fn deadline(&self) -> Instant {
-        self.reported.map_or(Instant::NEVER, |(_, repeat_at)| repeat_at)
+        let report_at = self.reported.map_or(Instant::NEVER, |(_, repeat_at)| repeat_at);
+        match self.leader_contact {
+            LeaderContact::Awaited(until) => report_at.min(until),
+            LeaderContact::Reachable | LeaderContact::CutOff => report_at,
+        }
     }
 
     fn of(&self, peer: MemberId) -> Option<Health> {
         self.peers.get(&peer).map(|(health, _)| *health)
     }
 
-    pub(super) fn is_stepping_aside(&self, cx: &Context, stall: Option<Stall>) -> bool {
-        match stall {
-            None => false,
-            Some(_) if cx.is_leading() => false,
+    pub(super) fn unavailability(
+        &self,
+        cx: &Context,
+        stall: Option<Stall>,
+    ) -> Option<Unavailability> {
+        let steps_aside = |stall: &Stall| match stall {
+            _ if cx.is_leading() => false,
             // This server still applies entries, so it keeps serving unless another voter is
             // healthy.
-            Some(Stall::Table) => self.healthy_voters(cx).next().is_some(),
-            Some(_) => true,
-        }
+            Stall::Table => self.healthy_voters(cx).next().is_some(),
+            _ => true,
+        };
+        let cut_off = self.is_cut_off().then_some(Unavailability::CutOff);
+        stall.filter(steps_aside).map(Unavailability::Stalled).or(cut_off)
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.leader_contact == LeaderContact::CutOff
+    }
+
+    pub(super) fn observe_leader(&mut self, cx: &Context, now: Instant) {
+        let is_reachable = cx.raft.leader().is_some_and(|leader| !cx.unreachable.contains(&leader));
+        self.leader_contact = match self.leader_contact {
+            _ if is_reachable => LeaderContact::Reachable,
+            // The other members begin their election within half a timeout, and need far less
+            // than one for it.
+            LeaderContact::Reachable => {
+                LeaderContact::Awaited(now + timeout_unit(cx.raft.election_timeout()) * 3 / 2)
+            }
+            LeaderContact::Awaited(until) if now < until => LeaderContact::Awaited(until),
+            LeaderContact::Awaited(_) | LeaderContact::CutOff => LeaderContact::CutOff,
+        };
     }
 
     /// Whether the healthy voters are too few to commit without this server, in its own
@@ -148,6 +196,7 @@ impl ClusterHealth {
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) {
+        self.observe_leader(cx, now);
         let own = self.update_own_health(cx, stall, is_disk_low, now);
         self.report_health(cx, now, own, out);
         let gives_up_leadership = match own {

@@ -467,9 +467,17 @@ impl PendingRequests {
         if let Some(Stage::Appended(position, _)) = &stage {
             self.appended.remove(&(position.index, position.term));
         }
-        if stage.is_some() || self.reads.remove(&ticket).is_some() {
-            return true;
-        }
-        self.parked.remove(&ticket).is_some()
+        stage.is_some() || self.withdraw(ticket)
+    }
+
+    /// Removes a request if it is a read or waits for a leader. Returns whether it was.
+    pub(crate) fn withdraw(&mut self, ticket: Ticket) -> bool {
+        self.reads.remove(&ticket).is_some() || self.parked.remove(&ticket).is_some()
+    }
+
+    pub(crate) fn contains(&self, ticket: Ticket) -> bool {
+        self.sent.contains_key(&ticket)
+            || self.reads.contains_key(&ticket)
+            || self.parked.contains_key(&ticket)
     }
 }

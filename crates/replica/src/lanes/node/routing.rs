@@ -43,6 +43,8 @@ impl Node {
         self.cx.raft.finish(now.instant, &mut output);
         self.emit(now, &mut output, out);
         self.output = output;
+        // Raft's timers run last, and may have ended the leadership.
+        self.admission.health.observe_leader(&self.cx, now.instant);
         self.admission.deletions.clamp_barrier(&self.cx);
         self.snapshot_inbox.drop_unwanted(&self.cx, out);
         self.release_journal(now.instant, out);
@@ -70,12 +72,14 @@ impl Node {
         match input {
             NodeIn::Client { ticket, request } => self.on_client(now, ticket, request, out),
             NodeIn::Cancel(ticket) => self.on_cancel(ticket, out),
+            NodeIn::Movable(ticket) => clients.on_movable(ticket),
             NodeIn::Frame { from, frame } => self.on_frame(now, from, frame, out),
             NodeIn::Undelivered { to, frame, reason } => {
                 clients.on_undelivered(instant, to, frame, reason, out);
             }
             NodeIn::Connected(peer) => self.on_connected(instant, peer, out),
-            NodeIn::Disconnected(peer) => self.on_disconnected(instant, peer, out),
+            NodeIn::Disconnected(peer) => self.on_disconnected(instant, peer, false, out),
+            NodeIn::Silent(peer) => self.on_disconnected(instant, peer, true, out),
             NodeIn::LeaderSuspected => cx.raft.step(instant, Input::LeaderSuspected),
             NodeIn::CoordinatorLostLeader => cx.raft.step(instant, Input::CoordinatorLostLeader),
             NodeIn::Durable(write) => cx.raft.step(instant, Input::Durable { write }),
@@ -212,7 +216,13 @@ impl Node {
         self.greetings.on_connected(&self.cx, now, peer, out);
     }
 
-    fn on_disconnected(&mut self, now: Instant, peer: MemberId, out: &mut Vec<LaneOutput>) {
+    fn on_disconnected(
+        &mut self,
+        now: Instant,
+        peer: MemberId,
+        is_silent: bool,
+        out: &mut Vec<LaneOutput>,
+    ) {
         if self.cx.raft.knows(peer) {
             self.cx.unreachable.insert(peer);
         }
@@ -220,7 +230,8 @@ impl Node {
         self.admission.version.on_disconnected(peer);
         self.greetings.on_disconnected(peer);
         self.placement.on_disconnected(peer);
-        self.cx.raft.step(now, Input::Disconnected { peer });
+        let input = if is_silent { Input::Silent { peer } } else { Input::Disconnected { peer } };
+        self.cx.raft.step(now, input);
     }
 
     fn on_frame(&mut self, now: Now, from: MemberId, frame: Bytes, out: &mut Vec<LaneOutput>) {

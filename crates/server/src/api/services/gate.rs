@@ -113,6 +113,7 @@ impl Service {
     /// Waits until this server meets `need`, for at most the request timeout.
     pub(crate) async fn wait_for_gate(&self, need: Need) -> Result<AuthStatus, Status> {
         let deadline = self.0.driver.now() + self.0.request_timeout;
+        let is_movable = need == Need::CurrentState && CallContext::movable_from().is_some();
         let mut changes = self.gate().subscribe();
         loop {
             let gate = *changes.borrow_and_update();
@@ -126,6 +127,9 @@ impl Service {
                 _ = changes.changed() => {}
                 () = self.0.driver.sleep_until(until) => {}
                 _ = self.status_cache().stepping_aside(|stall| stall == Stall::Core) => {
+                    return Err(errors::use_another_server());
+                }
+                () = self.status_cache().cut_off(), if is_movable => {
                     return Err(errors::use_another_server());
                 }
                 () = self.0.stopping.cancelled() => return Err(errors::stopped(Certainty::Failed)),

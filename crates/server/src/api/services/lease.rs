@@ -165,7 +165,8 @@ impl Service {
             let pending =
                 self.0.driver.request_with_urgency(urgency, 0, |_| ClientRequest::Lease(ask));
             let deadline = Instant::now() + self.0.request_timeout;
-            match outcome_by(deadline, pending, Certainty::Failed).await? {
+            let certainty = if ask.renew { Certainty::Unknown } else { Certainty::Failed };
+            match outcome_by(deadline, pending, certainty).await? {
                 Outcome::Lease(time) => return Ok(time),
                 // The next attempt waits in the core until there is a leader.
                 Outcome::Unknown(Failure::LeaderChanged) if Instant::now() < until => {}

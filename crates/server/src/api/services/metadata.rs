@@ -1,15 +1,17 @@
-//! The metadata that applies to every method: `hasleader`, `grpc-timeout` and `kvraft-identity`.
+//! The metadata that applies to every method: `hasleader`, `grpc-timeout`, `kvraft-identity`, and
+//! the kind of client.
 
 use std::time::Duration;
 
 use kvraft_proto::METADATA_IDENTITY;
-use tonic::codegen::http::{HeaderMap, HeaderName};
+use tonic::codegen::http::{HeaderMap, HeaderName, header::USER_AGENT};
 
 use crate::api::message::find_header;
 
 // Static, so that the header names are not parsed on every call.
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+static API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 static IDENTITY: HeaderName = HeaderName::from_static(METADATA_IDENTITY);
 
 /// The margin added to a client's timeout on the server.
@@ -18,6 +20,18 @@ const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
 /// Whether the client requires this server to have a leader.
 pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     find_header(headers, &HAS_LEADER).is_some_and(|value| value == "true")
+}
+
+/// Whether the client repeats a call on another server after [`use_another_server`], many times.
+/// Only etcd's Go client does; the others give up too soon for an election. A call with `hasleader`
+/// expects "no leader" instead.
+///
+/// [`use_another_server`]: crate::api::errors::use_another_server
+pub(crate) fn is_movable(headers: &HeaderMap) -> bool {
+    let is_go = |agent: &str| agent.contains("grpc-go/");
+    find_header(headers, &API_VERSION).is_some()
+        && find_header(headers, &USER_AGENT).is_some_and(|agent| agent.to_str().is_ok_and(is_go))
+        && !needs_leader(headers)
 }
 
 /// Whether the client asks this server to identify its cluster.

@@ -41,6 +41,7 @@ mod snapshot;
 mod streams;
 mod watch;
 mod watch_frames;
+mod watch_move;
 mod watch_permissions;
 
 use std::{sync::Arc, time::Duration};
@@ -68,6 +69,7 @@ use kvraft_replica::{
     policy::{
         WriteAdmission,
         fairness::{Job, key_of_write},
+        request_hold,
     },
 };
 use tokio::time::Instant;
@@ -79,7 +81,7 @@ pub(crate) use self::{
     large_response::LargeResponse,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
     membership::Schemes,
-    metadata::{timeout_of, wants_identity},
+    metadata::{is_movable, timeout_of, wants_identity},
     permission::required_permission,
     range_stream::RangeParts,
     snapshot::SnapshotSlots,
@@ -133,6 +135,13 @@ pub(crate) struct ServiceState {
     /// The hash of root's password, if this server has started with it to enable authentication.
     pub(crate) root_hash: Option<Bytes>,
     pub(crate) tokens: Arc<Tokens>,
+}
+
+impl ServiceState {
+    /// The shortest time between the arrival of a request and an error that sends its client away.
+    pub(crate) fn refusal_hold(&self) -> Duration {
+        request_hold(self.request_timeout)
+    }
 }
 
 /// All services of one server; cheap to copy.

@@ -1,6 +1,6 @@
 //! Waits for the core's reply to a request, and extracts the variant that the request expects.
 
-use kvraft_replica::{Failure, Outcome};
+use kvraft_replica::{Failure, Outcome, Reply};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
@@ -27,18 +27,36 @@ pub(super) async fn outcome(
     pending: Result<Pending<'_>, Overloaded>,
     certainty: Certainty,
 ) -> Result<Outcome, Status> {
-    let Ok(pending) = pending else { return Ok(Outcome::Failed(Failure::Busy)) };
-    let reply = pending.reply().await.ok_or_else(|| errors::stopped(certainty))?;
+    let Ok(mut pending) = pending else { return Ok(Outcome::Failed(Failure::Busy)) };
+    let reply = wait_for_reply(&mut pending).await.ok_or_else(|| errors::stopped(certainty))?;
     CallContext::on_reply(reply.index);
     Ok(reply.outcome)
 }
 
-/// Like [`outcome`], with a deadline.
+async fn wait_for_reply(pending: &mut Pending<'_>) -> Option<Reply> {
+    // Most requests end before they become movable, and so cost the core no further input.
+    if let Some(from) = CallContext::movable_from() {
+        if let Ok(reply) = timeout_at(from, pending.reply()).await {
+            return reply;
+        }
+        pending.mark_movable();
+    }
+    pending.reply().await
+}
+
+/// Like [`outcome`], with a deadline. Also records whether the request may have had an effect.
 pub(super) async fn outcome_by(
     deadline: Instant,
     pending: Result<Pending<'_>, Overloaded>,
     certainty: Certainty,
 ) -> Result<Outcome, Status> {
     let outcome = timeout_at(deadline, outcome(pending, certainty)).await;
+    let is_rejected = matches!(
+        outcome,
+        Ok(Ok(Outcome::Failed(_) | Outcome::Done(Err(_)) | Outcome::Changed(Err(_))))
+    );
+    if certainty == Certainty::Unknown && !is_rejected {
+        CallContext::with(|call| call.may_have_effect = true);
+    }
     outcome.map_err(|_| errors::timed_out(certainty))?
 }

@@ -33,7 +33,7 @@ pub(super) fn ends_without_leader(path: &str) -> bool {
 pub(super) struct EndConditions {
     service: Service,
     needs_leader: bool,
-    /// Whether the stream reads this server's state, which a pending snapshot replaces.
+    /// Whether the stream reads this server's state. Otherwise only a blocked core can stall it.
     needs_state: bool,
     /// The client's deadline. gRPC clients end the stream themselves, but JSON clients do not.
     deadline: Option<Instant>,
@@ -57,7 +57,7 @@ impl Service {
 }
 
 impl EndConditions {
-    /// Keeps the stream open while this server waits for a snapshot.
+    /// Keeps the stream open while this server is stalled, but can still reach the leader.
     pub(super) fn without_state(self) -> Self {
         Self { needs_state: false, ..self }
     }
@@ -70,8 +70,10 @@ impl EndConditions {
         Box::pin(stream::unfold(Some((Box::pin(responses), self)), |state| async {
             let (mut responses, conditions) = state?;
             tokio::select! {
-                response = responses.next() => Some((response?, Some((responses, conditions)))),
+                // A stream that must end starts no request, which could take effect unreported.
+                biased;
                 status = conditions.reached() => Some((Err(status), None)),
+                response = responses.next() => Some((response?, Some((responses, conditions)))),
             }
         }))
     }
@@ -79,7 +81,7 @@ impl EndConditions {
     /// Waits until the stream must end, and returns the reason. Cancel-safe.
     pub(super) async fn reached(&self) -> Status {
         let Self { service, needs_leader, needs_state, deadline } = self;
-        let is_relevant = |stall| *needs_state || stall != Stall::Snapshot;
+        let is_relevant = |stall| *needs_state || stall == Stall::Core;
         tokio::select! {
             // Report a stall in preference to a lost leader, because etcd's clients do not retry
             // after "no leader".

@@ -27,7 +27,7 @@ use tonic::{
 use tonic_prost::ProstDecoder;
 
 use super::{
-    Service, errors, streams::unreadable, watch_frames::WatchFrames,
+    Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_move::WatchMove,
     watch_permissions::WatchPermissions,
 };
 use crate::{
@@ -85,6 +85,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     });
     let decoder = ProstDecoder::default();
     let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
+    let moving = WatchMove::new(&service, &head.headers);
     let end_conditions = service.end_conditions(&MetadataMap::from_headers(head.headers));
     let end_conditions = Box::pin(async move { end_conditions.reached().await });
     let watch = service.0.driver.watch();
@@ -92,8 +93,15 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     let permissions = WatchPermissions::default();
     let frames = WatchFrames::new(watch.large_events());
     let account = service.account();
-    let client =
-        Client { service, requests: Some(requests), watch, permissions, count, unchecked: None };
+    let client = Client {
+        service,
+        requests: Some(requests),
+        watch,
+        permissions,
+        count,
+        moving,
+        unchecked: None,
+    };
     // Boxed, since it is moved for every frame.
     let state = Box::new(FrameSource { client, account, end_conditions, frames });
     let frames = stream::unfold(Some(state), |state| async {
@@ -180,6 +188,7 @@ struct Client {
     watch: WatchStream,
     permissions: WatchPermissions,
     count: WatchStreamCount,
+    moving: WatchMove,
     /// A response that is held back for a permission check, because users or roles changed before
     /// it arrived.
     unchecked: Option<WatchResponse>,
@@ -204,6 +213,9 @@ impl Client {
             {
                 return Ok(message);
             }
+            if self.moving.is_ready() {
+                return Err(errors::use_another_server());
+            }
             let accepts_requests = self.watch.waiting_count() < UNREAD_COUNT_MAX;
             let requests = if accepts_requests { self.requests.as_mut() } else { None };
             let request = async {
@@ -223,6 +235,7 @@ impl Client {
                     Some(request) => self.handle(request).await.map_err(as_retryable)?,
                     None => self.requests = None,
                 },
+                () = self.moving.due() => self.moving.begin(&self.service, &self.watch),
             }
         }
     }
@@ -250,7 +263,9 @@ impl Client {
                     // which must not be stale.
                     self.service.barrier().await?;
                 }
-                self.watch.create(request, self.service.published_status().revision);
+                let revision = self.service.published_status().revision;
+                self.moving.on_create(&request, revision);
+                self.watch.create(request, revision);
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.watch.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
@@ -264,6 +279,7 @@ impl Client {
     /// Converts a response to protobuf. Returns `None` if the client may not see it.
     fn message_of(&mut self, mut response: WatchResponse) -> Option<WatchMessage> {
         let cancel_reason = self.permissions.on_response(&mut response)?;
+        self.moving.on_response(&response);
         self.count.on_response(response.created, response.canceled);
         let message = pb::WatchResponse {
             header: self.service.header(kvraft_base::Revision(response.revision)),

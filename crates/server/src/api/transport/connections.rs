@@ -191,22 +191,31 @@ async fn serve_http1<F: Future<Output = Response<Body>>>(
 ) -> Result<(), hyper::Error> {
     let gate = EofGate::default();
     let connection = gate.wrap(connection);
+    let closed = &CancellationToken::new();
     let service = service_fn(move |request: Request<Incoming>| {
         // Allow a half-close except for gateway calls (POST), which may run indefinitely.
         let guard = (request.method() != Method::POST).then(|| gate.hold());
         let response = handle(request.map(Body::new));
         async move {
             let _guard = guard;
-            Ok::<_, Infallible>(response.await)
+            let response = response.await;
+            if response.extensions().get::<gateway::CloseConnection>().is_some() {
+                closed.cancel();
+                return std::future::pending().await;
+            }
+            Ok::<_, Infallible>(response)
         }
     });
     let serving = http1_settings(TokioTimer::new());
     let mut serving = std::pin::pin!(serving.serve_connection(TokioIo::new(connection), service));
-    tokio::select! {
-        ended = &mut serving => return ended,
-        () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
-    }
-    serving.await
+    let until_shutdown = async {
+        tokio::select! {
+            ended = &mut serving => return ended,
+            () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
+        }
+        serving.await
+    };
+    closed.run_until_cancelled(until_shutdown).await.unwrap_or(Ok(()))
 }
 
 /// Timeout for reading request headers, as in etcd. It also acts as the idle timeout.

@@ -179,6 +179,10 @@ impl Call {
         matches!(kind, Some(UNARY | SERVER_STREAM))
     }
 
+    pub(crate) fn is_unary(&self) -> bool {
+        self.method.is_some_and(|method| self.metrics.calls.methods[method].kind == UNARY)
+    }
+
     /// Counts the call's status and latency. Only the first call of this method has an effect.
     fn end(&mut self, code: Code) {
         if let Some(method) = self.method.take() {

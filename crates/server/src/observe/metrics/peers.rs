@@ -84,7 +84,7 @@ impl PeerMetrics {
     pub(super) fn on_input(&self, input: &NodeIn) {
         match input {
             NodeIn::Connected(id) => self.0.lock().peer(*id).is_disconnected = false,
-            NodeIn::Disconnected(id) => {
+            NodeIn::Disconnected(id) | NodeIn::Silent(id) => {
                 let mut state = self.0.lock();
                 let peer = state.peer(*id);
                 peer.disconnects += u64::from(!peer.is_disconnected);

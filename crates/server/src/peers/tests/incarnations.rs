@@ -147,3 +147,28 @@ async fn full_inbox_delays_bulk_frames_and_drops_control_frames() {
     assert!(taken.try_recv().is_err());
     a.shutdown().await;
 }
+
+/// The resolver expands the name `127.2` to 127.0.0.2, where the peer does not listen.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peer_with_a_stale_name_is_reached_at_its_source_address() {
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let start_named = |me: MemberId, listener| {
+        let mut config = config(me, &[(A, a_at), (B, b_at)]);
+        config.peers.addresses.insert(B, vec![format!("127.2:{}", b_at.port())]);
+        // The grace period for a move is five times as long.
+        config.silence_max = Duration::from_millis(400);
+        config.backoff_max = Duration::from_millis(50);
+        let header = ResponseHeader { cluster_id: CLUSTER.0, ..ResponseHeader::default() };
+        config.peers.introduction.list.header = Some(header);
+        let (sender, events) = unbounded_channel();
+        let net = PeerNet::start_with(listener, config, Identified(me, sender)).unwrap();
+        Server { net: Arc::new(net), events }
+    };
+    let began = std::time::Instant::now();
+    let mut a = start_named(A, a);
+    let mut b = start_named(B, b);
+    a.connected(B).await;
+    b.connected(A).await;
+    assert!(began.elapsed() >= Duration::from_secs(2), "a copy must wait for the original");
+}

@@ -9,11 +9,14 @@ use tokio::{
     task::JoinSet,
 };
 
+/// The delay for each 16 KiB that the proxy relays.
+type Pause = Arc<Mutex<Duration>>;
+
 pub(super) struct Proxy {
     pub(super) address: SocketAddr,
     connections: Arc<Mutex<JoinSet<()>>>,
-    /// The delay for each 16 KiB that the proxy relays.
-    pause: Arc<Mutex<Duration>>,
+    /// The pause that new connections share.
+    current_pause: Arc<Mutex<Pause>>,
     _listening: JoinSet<()>,
 }
 
@@ -22,17 +25,18 @@ impl Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let connections = Arc::<Mutex<JoinSet<()>>>::default();
-        let pause = Arc::<Mutex<Duration>>::default();
+        let current_pause = Arc::<Mutex<Pause>>::default();
         let tasks = Arc::clone(&connections);
-        let shared_pause = Arc::clone(&pause);
+        let shared_pause = Arc::clone(&current_pause);
         let mut listening = JoinSet::new();
         listening.spawn(async move {
             loop {
                 let (source, _) = listener.accept().await.unwrap();
-                tasks.lock().spawn(relay(source, target, Arc::clone(&shared_pause)));
+                let pause = Arc::clone(&shared_pause.lock());
+                tasks.lock().spawn(relay(source, target, pause));
             }
         });
-        Self { address, connections, pause, _listening: listening }
+        Self { address, connections, current_pause, _listening: listening }
     }
 
     /// Cuts all connections that are up, wherever they are in a frame.
@@ -42,7 +46,13 @@ impl Proxy {
 
     /// Simulates a slow link from now on.
     pub(super) fn slow_down(&self, pause: Duration) {
-        *self.pause.lock() = pause;
+        *self.current_pause.lock().lock() = pause;
+    }
+
+    /// Freezes the connections that are up, and relays new ones, like a firewall that has failed over.
+    pub(super) fn forget_connections(&self) {
+        let old = std::mem::take(&mut *self.current_pause.lock());
+        *old.lock() = Duration::MAX;
     }
 
     /// Stops moving bytes, without closing anything.
@@ -51,7 +61,7 @@ impl Proxy {
     }
 }
 
-async fn relay(mut source: TcpStream, target: SocketAddr, pause: Arc<Mutex<Duration>>) {
+async fn relay(mut source: TcpStream, target: SocketAddr, pause: Pause) {
     let Ok(mut target) = TcpStream::connect(target).await else { return };
     let (source_in, source_out) = source.split();
     let (target_in, target_out) = target.split();

@@ -218,3 +218,20 @@ async fn shutdown_is_clean() {
     std::net::TcpListener::bind(a.net.local_address()).unwrap();
     assert_eq!(a.net.send(B, ConnectionKind::Control, Bytes::new()), Err(SendError::Closed));
 }
+
+/// The bulk connection's own timeout is ten times that of the control connection.
+#[kvraft_wait::apply(super::virtual_time::simulated_test)]
+async fn bulk_connection_is_replaced_with_a_dead_control_connection() {
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let proxy = Proxy::start(b_at).await;
+    let silence_max = Duration::from_secs(2);
+    let a = start(a, PeerConfig { silence_max, ..config(A, &[(B, proxy.address)]) });
+    let _b = start(b, config(B, &[(A, a_at)]));
+    super::until(async || a.net.counts()[&B].connects == 2).await;
+    proxy.forget_connections();
+    // This write blocks.
+    a.send_on(B, ConnectionKind::Bulk, &Bytes::from(vec![1; 8 << 20])).await;
+    let replaced = super::until(async || a.net.counts()[&B].connects >= 4);
+    tokio::time::timeout(silence_max * 5, replaced).await.unwrap();
+}

@@ -1,17 +1,30 @@
-//! This server's health as reported by the core: stalls and low disk space. Changes are logged.
+//! This server's health as reported by the core: stalls, a lost leader and low disk space.
+//! Changes are logged.
 
-use kvraft_replica::Stall;
+use kvraft_replica::{Stall, Unavailability};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) stall: Option<Stall>,
-    /// Whether this server directs its clients to other servers. Implies a stall.
-    pub(crate) is_stepping_aside: bool,
+    /// The reason why this server directs its clients to other servers.
+    pub(crate) unavailability: Option<Unavailability>,
     pub(crate) is_disk_low: bool,
 }
 
 impl Condition {
+    /// The stall because of which this server directs its clients to other servers.
+    pub(crate) fn redirecting_stall(self) -> Option<Stall> {
+        match self.unavailability? {
+            Unavailability::Stalled(stall) => Some(stall),
+            Unavailability::CutOff => None,
+        }
+    }
+
     pub(crate) fn log_change(self, before: Self) {
+        let cut_off = Some(Unavailability::CutOff);
+        if self.unavailability == cut_off && before.unavailability != cut_off {
+            tracing::info!("no leader is reachable; sending etcd's Go clients to other members");
+        }
         if self.is_disk_low && !before.is_disk_low {
             tracing::warn!(
                 "free disk space is below limits.disk-reserve after subtracting the space set \
@@ -21,12 +34,12 @@ impl Condition {
         } else if before.is_disk_low && !self.is_disk_low {
             tracing::info!("free disk space is sufficient again");
         }
-        if self.stall == before.stall && self.is_stepping_aside == before.is_stepping_aside {
+        if self.stall == before.stall && self.redirecting_stall() == before.redirecting_stall() {
             return;
         }
         match self.stall {
             None => tracing::info!("server is no longer stalled"),
-            Some(cause) if self.is_stepping_aside => tracing::warn!(
+            Some(cause) if self.redirecting_stall().is_some() => tracing::warn!(
                 %cause,
                 "server is stalled; closing streams and sending clients to other members"
             ),

@@ -234,7 +234,7 @@ impl Core {
             degraded_members: self.node.degraded_members(),
             condition: Condition {
                 stall: self.node.stall(),
-                is_stepping_aside: self.node.is_stepping_aside(),
+                unavailability: self.node.unavailability(),
                 is_disk_low: self.node.is_disk_low(),
             },
             raised_alarms: kv.alarms().collect(),

@@ -175,6 +175,7 @@ impl Failures {
             }
             Outcome::Failed(Failure::TooLarge) => is_refused(Refusal::TooLarge),
             Outcome::Failed(Failure::Stalled) => pending.needs_leader() && may_stall(world, id),
+            Outcome::Failed(Failure::CutOff) => pending.has_lost_leader(world, id, pending.since),
             Outcome::Failed(Failure::StateMissing) => world.servers[&id].may_lack_table(),
             Outcome::Failed(Failure::Damaged) => out.counts.add_if(
                 exemptions::UNREPAIRED_DISK,

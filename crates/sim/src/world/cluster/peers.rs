@@ -223,13 +223,18 @@ impl World {
 
     /// Notifies a process that its connection to a peer came up or went down.
     fn notify_link(&mut self, at: MemberId, peer: MemberId, is_up: bool, delay: Duration) {
+        let notice = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
+        self.send_link_notice(at, peer, notice, delay);
+    }
+
+    fn send_link_notice(&mut self, at: MemberId, peer: MemberId, notice: NodeIn, delay: Duration) {
         if !self.servers[&at].is_up() {
             return;
         }
+        let is_up = matches!(notice, NodeIn::Connected(_));
         if let Some(on) = self.links.on_notice(at, peer, is_up, self.now + delay) {
             self.record_link_fault(at, peer, on);
             self.network.close_connections(Endpoint::Server(at), Endpoint::Server(peer));
-            let notice = if is_up { NodeIn::Connected(peer) } else { NodeIn::Disconnected(peer) };
             self.deliver_to(at, on.since(self.now), LaneIn::Node(notice));
         }
     }
@@ -250,7 +255,9 @@ impl World {
     /// sometimes detects this after a long silence.
     pub(crate) fn on_links_stopped(&mut self) {
         if self.prng(Purpose::Silence).chance(1, 2) {
-            self.after(self.config.election_timeout, Self::on_silence);
+            // An operator may raise the election timeout above the connections' timeout.
+            let divisor = self.prng(Purpose::Silence).one_of(&[1, 1, 4]);
+            self.after(self.config.election_timeout / divisor, Self::on_silence);
         }
     }
 
@@ -260,7 +267,7 @@ impl World {
             if !self.network.is_open(ends.0, ends.1) && !self.network.is_open(ends.1, ends.0) {
                 for (at, peer) in [(one, other), (other, one)] {
                     self.sometimes.silences += u64::from(self.links.is_up(at, peer));
-                    self.notify_link(at, peer, false, LANE_DELAY);
+                    self.send_link_notice(at, peer, NodeIn::Silent(peer), LANE_DELAY);
                 }
             }
         }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use kvraft_base::{MemberId, Ticket};
 use kvraft_history::OpName;
 use kvraft_kv::{AuthStatus, Command, Origin, Query, Request, Requester};
-use kvraft_replica::{ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply};
+use kvraft_replica::{
+    ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply, policy::request_hold,
+};
 
 use super::scheduling::Sender;
 use crate::{
@@ -106,6 +108,19 @@ impl World {
         }
         self.publish(&Notice::Request { id, ticket, request: &request, operation });
         self.schedule_request(id, ticket, sender, request);
+        // Half of the requests stand for those of etcd's Go client.
+        if ticket.0.is_multiple_of(2) {
+            self.mark_movable_after_hold(id, ticket);
+        }
+    }
+
+    fn mark_movable_after_hold(&mut self, id: MemberId, ticket: Ticket) {
+        self.after(request_hold(self.config.request_time_max()), move |world| {
+            if world.is_pending(id, ticket) {
+                world.publish(&Notice::Movable(id, ticket));
+                world.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Movable(ticket)));
+            }
+        });
     }
 
     pub(crate) fn is_pending(&self, id: MemberId, ticket: Ticket) -> bool {

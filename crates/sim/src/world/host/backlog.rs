@@ -28,13 +28,14 @@ impl Source {
     /// Returns the source of `input`, or `None` if it comes from within the process.
     fn of(input: &LaneIn) -> Option<Self> {
         match input {
-            LaneIn::Node(NodeIn::Client { ticket, .. } | NodeIn::Cancel(ticket)) => {
-                Some(Self::Request(*ticket))
-            }
+            LaneIn::Node(
+                NodeIn::Client { ticket, .. } | NodeIn::Cancel(ticket) | NodeIn::Movable(ticket),
+            ) => Some(Self::Request(*ticket)),
             LaneIn::Node(
                 NodeIn::Frame { from: peer, .. }
                 | NodeIn::Connected(peer)
-                | NodeIn::Disconnected(peer),
+                | NodeIn::Disconnected(peer)
+                | NodeIn::Silent(peer),
             ) => Some(Self::Peer(*peer)),
             _ => None,
         }

@@ -40,6 +40,7 @@ use tonic::{
 
 use crate::api::{
     dispatch::Dispatcher,
+    errors,
     services::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
 };
 
@@ -87,9 +88,7 @@ pub(super) async fn serve(
     }
     if let Some(method) = paths::find(&path) {
         return match *request.method() {
-            Method::POST => call::call(dispatcher, &method, request)
-                .await
-                .unwrap_or_else(|status| error_response(&status)),
+            Method::POST => serve_call(dispatcher, &method, request).await,
             _ => error_response(&Status::unimplemented("Method Not Allowed")),
         };
     }
@@ -97,6 +96,33 @@ pub(super) async fn serve(
         return error_response(&Status::not_found("Not Found"));
     }
     probe(dispatcher, request).await
+}
+
+/// Marks a response that HTTP/1 replaces by closing the connection. Clients such as Patroni repeat
+/// an error on the same server, and change servers only after a broken connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CloseConnection;
+
+async fn serve_call(
+    dispatcher: &Dispatcher,
+    method: &paths::Method,
+    request: Request<Body>,
+) -> Response<Body> {
+    let held_until = tokio::time::Instant::now() + dispatcher.state().refusal_hold();
+    let result = call::call(dispatcher, method, request).await;
+    let response = result.unwrap_or_else(|status| with_redirect(error_response(&status), &status));
+    if response.extensions().get::<CloseConnection>().is_some() {
+        tokio::time::sleep_until(held_until).await;
+    }
+    response
+}
+
+/// Marks the response to `status` if the client should leave this server.
+fn with_redirect(mut response: Response<Body>, status: &Status) -> Response<Body> {
+    if errors::is_redirect(status) {
+        response.extensions_mut().insert(CloseConnection);
+    }
+    response
 }
 
 /// Returns the redirect target for a path that starts with `//`, as caused by an endpoint with a

@@ -1,0 +1,85 @@
+//! Ends a watch stream on a cut-off server, so that its client resumes it on another.
+//!
+//! The client resumes each watcher after the last revision that it has received. An idle watcher's
+//! revision may be compacted by now, so such a stream first gets a progress notification.
+
+use futures::future::BoxFuture;
+use kvraft_kv::{WatchRequest, WatchResponse};
+use kvraft_replica::policy::stream_hold;
+use tokio::time::{Instant, sleep_until};
+use tonic::codegen::http::HeaderMap;
+
+use super::{Service, metadata::is_movable};
+use crate::runtime::watch::WatchStream;
+
+/// The `watch_id` of a progress notification for a whole stream.
+const ALL_WATCHERS: i64 = -1;
+
+enum Stage {
+    /// The client might not resume the stream.
+    Stays,
+    /// The future completes when the stream must move.
+    Serving(BoxFuture<'static, ()>),
+    AwaitsProgress,
+    Ready,
+}
+
+pub(super) struct WatchMove {
+    stage: Stage,
+    /// No watcher of the stream resumes from an earlier revision.
+    revision_min: i64,
+}
+
+impl WatchMove {
+    pub(super) fn new(service: &Service, headers: &HeaderMap) -> Self {
+        let revision_min = i64::MAX;
+        if !is_movable(headers) {
+            return Self { stage: Stage::Stays, revision_min };
+        }
+        let outage = service.status_cache().outage_duration();
+        let held_until = Instant::now() + stream_hold(service.0.request_timeout, outage);
+        let service = service.clone();
+        let due = async move {
+            sleep_until(held_until).await;
+            service.status_cache().cut_off().await;
+        };
+        Self { stage: Stage::Serving(Box::pin(due)), revision_min }
+    }
+
+    /// Records a new watcher. `revision` is this server's current one.
+    pub(super) fn on_create(&mut self, request: &WatchRequest, revision: i64) {
+        let start = if request.start_revision > 0 { request.start_revision } else { revision };
+        self.revision_min = self.revision_min.min(start);
+    }
+
+    /// Waits until [`Self::begin`] must be called. Cancel-safe.
+    pub(super) async fn due(&mut self) {
+        match &mut self.stage {
+            Stage::Serving(due) => due.await,
+            Stage::Stays | Stage::AwaitsProgress | Stage::Ready => std::future::pending().await,
+        }
+    }
+
+    pub(super) fn begin(&mut self, service: &Service, watch: &WatchStream) {
+        let status = service.published_status();
+        // Some programs assume that every response has an event, so avoid a needless notification.
+        if self.revision_min >= status.compacted {
+            self.stage = Stage::Ready;
+            return;
+        }
+        watch.ask_progress(status.revision);
+        self.stage = Stage::AwaitsProgress;
+    }
+
+    pub(super) fn on_response(&mut self, response: &WatchResponse) {
+        let is_progress = response.watch_id == ALL_WATCHERS && !response.created;
+        if is_progress && matches!(self.stage, Stage::AwaitsProgress) {
+            self.stage = Stage::Ready;
+        }
+    }
+
+    /// Whether the stream can end without the loss of a watcher.
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(self.stage, Stage::Ready)
+    }
+}

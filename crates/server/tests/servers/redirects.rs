@@ -1,0 +1,135 @@
+//! Tests which clients a server without a leader sends to other members, and when.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use kvraft_proto::etcdserverpb::{
+    CompactionRequest, LeaseGrantRequest, RangeRequest, WatchResponse, kv_client::KvClient,
+    lease_client::LeaseClient, watch_client::WatchClient,
+};
+use kvraft_server::{Server, ServerConfig};
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Request, Streaming, transport::Channel};
+
+use super::{
+    apply, channel, put_request, range_request, run, simulated_test, start_cluster, stop_all,
+    watch_request,
+};
+
+const REDIRECT: &str = "there is no connection available";
+
+/// Connects with the user agent of etcd's Go client.
+fn go_channel(config: &ServerConfig) -> Channel {
+    let endpoint = Channel::from_shared(format!("http://{}", config.listen_client)).unwrap();
+    endpoint.user_agent("grpc-go/1.80.0").unwrap().connect_lazy()
+}
+
+fn go_request<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
+    request
+}
+
+/// Starts three servers, and writes the revisions 2 to 4 through the first.
+async fn start() -> (Vec<Server>, Vec<ServerConfig>, TempDir) {
+    let (servers, configs, directory) = start_cluster(3).await;
+    for _ in 0..3 {
+        KvClient::new(channel(&configs[0])).put(put_request("other", "")).await.unwrap();
+    }
+    (servers, configs, directory)
+}
+
+async fn watch(connection: Channel) -> Streaming<WatchResponse> {
+    let requests = stream::iter([watch_request("k", 0)]).chain(stream::pending());
+    let response = WatchClient::new(connection).watch(go_request(requests)).await;
+    let mut responses = response.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    responses
+}
+
+#[apply(simulated_test)]
+async fn only_go_clients_are_sent_away_and_their_requests_have_no_effect() {
+    let (mut servers, configs, _directory) = start().await;
+    stop_all(servers.split_off(1)).await;
+    sleep(Duration::from_secs(4)).await;
+
+    let mut go = KvClient::new(go_channel(&configs[0]));
+    let began = Instant::now();
+    let refusal = go.put(go_request(put_request("k", ""))).await.unwrap_err();
+    assert_eq!(refusal.message(), REDIRECT);
+    assert!(began.elapsed() * 100 > configs[0].request_time_max(), "the refusal is held");
+    assert_eq!(go.range(go_request(range_request("k"))).await.unwrap_err().message(), REDIRECT);
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    let grant = go_request(LeaseGrantRequest { ttl: 60, id: 0 });
+    assert_eq!(leases.lease_grant(grant).await.unwrap_err().message(), REDIRECT);
+
+    let serializable = RangeRequest { serializable: true, ..range_request("other") };
+    assert_eq!(go.range(go_request(serializable)).await.unwrap().into_inner().count, 1);
+    let mut with_leader = go_request(put_request("k", ""));
+    with_leader.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    assert_eq!(go.put(with_leader).await.unwrap_err().message(), "etcdserver: no leader");
+    let mut other = KvClient::new(channel(&configs[0]));
+    let failure = other.put(put_request("k", "")).await.unwrap_err();
+    assert_eq!(failure.message(), "etcdserver: no leader");
+
+    servers.push(run(&configs[1]).await);
+    assert_eq!(other.range(range_request("k")).await.unwrap().into_inner().count, 0);
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn only_the_watches_of_go_clients_end() {
+    let (mut servers, configs, _directory) = start().await;
+    let mut go = watch(go_channel(&configs[0])).await;
+    let mut other = watch(channel(&configs[0])).await;
+    stop_all(servers.split_off(1)).await;
+    assert_eq!(go.message().await.unwrap_err().message(), REDIRECT);
+    timeout(Duration::from_secs(3), other.message()).await.unwrap_err();
+    stop_all(servers).await;
+}
+
+/// Without the notification, the client would resume from a compacted revision.
+#[apply(simulated_test)]
+async fn idle_watch_gets_the_current_revision_before_it_ends() {
+    let (mut servers, configs, _directory) = start().await;
+    let mut responses = watch(go_channel(&configs[0])).await;
+    let mut kv = KvClient::new(channel(&configs[0]));
+    for _ in 0..3 {
+        kv.put(put_request("other", "")).await.unwrap();
+    }
+    kv.compact(CompactionRequest { revision: 7, physical: false }).await.unwrap();
+    stop_all(servers.split_off(1)).await;
+    let progress = responses.message().await.unwrap().unwrap();
+    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 7));
+    assert_eq!(responses.message().await.unwrap_err().message(), REDIRECT);
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn peers_that_are_down_do_not_delay_readiness() {
+    let directory = tempfile::tempdir().unwrap();
+    let configs = super::cluster_configs(directory.path(), 3);
+    let server = run(&configs[0]).await;
+    server.wait_until_accepted(|reason| panic!("{reason}")).await;
+    server.stop().await;
+}
+
+#[apply(simulated_test)]
+async fn server_that_its_peers_reject_is_not_ready() {
+    let (mut servers, mut configs, _directory) = start().await;
+    servers.remove(0).stop().await;
+    // Peers reject a server whose settings for lease reads differ.
+    configs[0].lease_reads = true;
+    let server = run(&configs[0]).await;
+    let mut reasons = Vec::new();
+    let accepted = server.wait_until_accepted(|reason| reasons.push(reason.to_owned()));
+    timeout(Duration::from_secs(5), accepted).await.unwrap_err();
+    assert!(reasons[0].contains("the settings must match"), "{reasons:?}");
+    server.stop().await;
+
+    configs[0].lease_reads = false;
+    servers.push(run(&configs[0]).await);
+    servers[2].wait_until_accepted(|_| {}).await;
+    stop_all(servers).await;
+}
