@@ -16,7 +16,6 @@ use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 const USE_ANOTHER_SERVER: &str = "there is no connection available";
-const STALLED: &str = "kvraft: this server is stalled";
 
 /// Whether an unsuccessful request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,11 +166,6 @@ pub(crate) fn is_use_another_server(status: &Status) -> bool {
     status.message() == USE_ANOTHER_SERVER
 }
 
-/// Whether the error asks the client to leave this server.
-pub(crate) fn is_redirect(status: &Status) -> bool {
-    is_use_another_server(status) || status.message().starts_with(STALLED)
-}
-
 /// Replaces [`use_another_server`] after an earlier step of the call may have taken effect.
 pub(crate) fn interrupted() -> Status {
     let text = "kvraft: this server became unavailable during the request; use another endpoint";
@@ -189,7 +183,7 @@ pub(crate) fn permissions_unknown(cause: UnknownCause) -> Status {
 
 /// Ends a stream or waiting call on a stalled server. The code makes clients try another server.
 pub(crate) fn stalled(cause: Stall) -> Status {
-    let text = format!("{STALLED}: {cause}; use another endpoint");
+    let text = format!("kvraft: this server is stalled: {cause}; use another endpoint");
     with_certainty(Status::unavailable(text), Certainty::Unknown)
 }
 

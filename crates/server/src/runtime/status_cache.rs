@@ -164,6 +164,10 @@ impl StatusCache {
         self.condition.borrow().stall
     }
 
+    pub(crate) fn is_stepping_aside(&self) -> bool {
+        self.condition.borrow().redirecting_stall().is_some()
+    }
+
     /// Waits until this server is stalled and sends its clients to other servers, and returns the
     /// cause. Ignores stalls for which `is_relevant` returns false.
     pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {

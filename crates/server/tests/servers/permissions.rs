@@ -61,7 +61,9 @@ async fn call(server: &Server, path: &str, body: &Value, token: &str) -> Value {
     let mut line = String::new();
     while line != "\r\n" {
         line.clear();
-        response.read_line(&mut line).await.unwrap();
+        if response.read_line(&mut line).await.unwrap() == 0 {
+            return json!({ "code": 14, "message": "a stalled server closed the connection" });
+        }
     }
     let mut text = String::new();
     if ["watch", "lease/keepalive", "maintenance/snapshot", "election/observe"].contains(&path) {

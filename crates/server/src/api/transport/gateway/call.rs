@@ -20,7 +20,6 @@ use super::{
     paths::Method,
     respond,
     responses::JsonResponses,
-    with_redirect,
 };
 use crate::{
     api::{
@@ -99,7 +98,7 @@ async fn respond_to_stream(responses: Result<JsonResponses, Status>) -> Response
         Err(status) => {
             let mut response = chunked(error_line(&status), None);
             *response.status_mut() = http_status(status.code());
-            with_redirect(response, &status)
+            response
         }
     };
     response.extensions_mut().insert(ReservedBody::Stream);

@@ -40,7 +40,6 @@ use tonic::{
 
 use crate::api::{
     dispatch::Dispatcher,
-    errors,
     services::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
 };
 
@@ -110,16 +109,10 @@ async fn serve_call(
 ) -> Response<Body> {
     let held_until = tokio::time::Instant::now() + dispatcher.state().refusal_hold();
     let result = call::call(dispatcher, method, request).await;
-    let response = result.unwrap_or_else(|status| with_redirect(error_response(&status), &status));
-    if response.extensions().get::<CloseConnection>().is_some() {
+    let mut response = result.unwrap_or_else(|status| error_response(&status));
+    let is_unavailable = response.status() == StatusCode::SERVICE_UNAVAILABLE;
+    if is_unavailable && dispatcher.state().edge.status_cache.is_stepping_aside() {
         tokio::time::sleep_until(held_until).await;
-    }
-    response
-}
-
-/// Marks the response to `status` if the client should leave this server.
-fn with_redirect(mut response: Response<Body>, status: &Status) -> Response<Body> {
-    if errors::is_redirect(status) {
         response.extensions_mut().insert(CloseConnection);
     }
     response
