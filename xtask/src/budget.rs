@@ -16,6 +16,8 @@ use crate::tools::need;
 const PROGRAM_PACKAGE_COUNT_MAX: u64 = 325;
 const TEST_PACKAGE_COUNT_MAX: u64 = 418;
 const CODE_SIZE_KIB_MAX: u64 = 84_600;
+/// For the build of `.ci/run`, which optimizes more crates.
+const CI_CODE_SIZE_KIB_MAX: u64 = 84_600;
 
 /// The platform for which the budgets were set.
 const TARGET: &str = "x86_64-unknown-linux-gnu";
@@ -37,6 +39,10 @@ pub(crate) fn check_budget(root: &Path) -> Result<()> {
     need(&["size"])?;
     let sections = output(Command::new("size").arg("-A").arg(build_debug(root)?))?;
     let compiler = output(Command::new("rustc").arg("-vV").current_dir(root))?;
+    let (size_kib_max, size_constant) = match std::env::var_os("CARGO_PROFILE_DEV_OPT_LEVEL") {
+        Some(_) => (CI_CODE_SIZE_KIB_MAX, "CI_CODE_SIZE_KIB_MAX"),
+        None => (CODE_SIZE_KIB_MAX, "CODE_SIZE_KIB_MAX"),
+    };
     check_figures(&[
         Figure {
             description: "packages of `cargo build`",
@@ -53,8 +59,8 @@ pub(crate) fn check_budget(root: &Path) -> Result<()> {
         Figure {
             description: "KiB of code in the development program",
             value: code_size_kib(&sections)?,
-            value_max: code_size_kib_max(&compiler),
-            constant: "CODE_SIZE_KIB_MAX",
+            value_max: budget_for_compiler(size_kib_max, &compiler),
+            constant: size_constant,
         },
     ])
 }
@@ -93,12 +99,12 @@ fn code_size_kib(sections: &str) -> Result<u64> {
 }
 
 /// The budget for the compiler that the output of `rustc -vV` describes.
-fn code_size_kib_max(compiler: &str) -> u64 {
+fn budget_for_compiler(budget: u64, compiler: &str) -> u64 {
     let release = concat!("\nrelease: ", env!("CARGO_PKG_RUST_VERSION"), ".");
     if compiler.contains(release) && compiler.contains(&format!("\nhost: {TARGET}\n")) {
-        return CODE_SIZE_KIB_MAX;
+        return budget;
     }
-    CODE_SIZE_KIB_MAX * (100 + OTHER_COMPILER_EXTRA_PERCENT) / 100
+    budget * (100 + OTHER_COMPILER_EXTRA_PERCENT) / 100
 }
 
 #[cfg(test)]
@@ -124,7 +130,10 @@ mod tests {
     #[test]
     fn only_other_compilers_and_architectures_get_extra_room() {
         let budget = |host: &str, release: &str| {
-            code_size_kib_max(&format!("rustc\nhost: {host}\nrelease: {release}.0\n"))
+            budget_for_compiler(
+                CODE_SIZE_KIB_MAX,
+                &format!("rustc\nhost: {host}\nrelease: {release}.0\n"),
+            )
         };
         let release = env!("CARGO_PKG_RUST_VERSION");
         assert_eq!(budget(TARGET, release), CODE_SIZE_KIB_MAX);
