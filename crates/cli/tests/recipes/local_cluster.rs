@@ -131,3 +131,17 @@ fn structured_logs_show_one_leader_per_term_and_the_logs_agree() {
     let puts = [1, 2, 3].map(|number| read(&root, &format!("{number}.log")));
     assert!(puts.iter().all(|log| *log == puts[0] && log.contains("Put(round,3)")), "{puts:#?}");
 }
+
+/// etcd has no sessions, and a script that only reads needs none.
+#[test]
+fn waiting_for_all_servers_opens_no_session() {
+    let script = "
+        kvraft cluster -n 1 --data-dir data >cluster.log &
+        echo 'get color' | kvraft client --local --wait-for-all
+        kvraft log data/server-1/data >1.log
+        kvraft cluster stop
+        wait $!";
+    let (root, _) = run("cluster-no-session", script);
+    let log = read(&root, "1.log");
+    assert!(log.contains("No-Op") && !log.contains("Session"), "{log}");
+}

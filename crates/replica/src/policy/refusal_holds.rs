@@ -6,13 +6,15 @@
 
 use std::time::Duration;
 
+use kvraft_base::Instant;
+
 /// etcd's Go client makes 100 attempts. Half of them must outlast the request timeout.
 const ATTEMPT_COUNT: u32 = 50;
 
-/// A stream is held for this fraction of the outage so far.
-const OUTAGE_DIVISOR: u32 = 4;
+/// A stream that opens this soon after another of its connection was ended is its replacement.
+const REOPEN_TIME_MAX: Duration = Duration::from_secs(2);
 
-const STREAM_HOLD_MAX: Duration = Duration::from_secs(1);
+const STREAM_HOLD_MAX: Duration = Duration::from_secs(60);
 
 /// The shortest time between the arrival of a request and its refusal.
 #[must_use]
@@ -20,9 +22,36 @@ pub fn request_hold(request_timeout: Duration) -> Duration {
     request_timeout / ATTEMPT_COUNT
 }
 
-/// The shortest life of a stream that opens `outage` after the server became unavailable. It grows,
-/// because each new stream can cost a login, while a client with other endpoints leaves early.
+/// The last stream of a client connection that the server has ended, to move it.
+#[derive(Clone, Copy, Debug)]
+pub struct MovedStream {
+    pub ended_at: Instant,
+    pub hold: Duration,
+}
+
+/// The shortest life of a stream that opens `now`. It doubles while a client keeps returning,
+/// because each new stream can cost a login.
 #[must_use]
-pub fn stream_hold(request_timeout: Duration, outage: Duration) -> Duration {
-    request_hold(request_timeout).max(outage / OUTAGE_DIVISOR).min(STREAM_HOLD_MAX)
+pub fn stream_hold(request_timeout: Duration, now: Instant, last: Option<MovedStream>) -> Duration {
+    match last {
+        Some(last) if now.since(last.ended_at) < REOPEN_TIME_MAX => {
+            (last.hold * 2).min(STREAM_HOLD_MAX)
+        }
+        _ => request_hold(request_timeout),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hold_grows_only_while_a_client_returns_at_once() {
+        let timeout = Duration::from_secs(5);
+        let last = Some(MovedStream { ended_at: Instant::ZERO, hold: Duration::from_secs(4) });
+        let hold_at =
+            |seconds| stream_hold(timeout, Instant::ZERO + Duration::from_secs(seconds), last);
+        assert_eq!(hold_at(1), Duration::from_secs(8));
+        assert_eq!(hold_at(3), Duration::from_millis(100));
+    }
 }

@@ -38,7 +38,7 @@ pub(crate) struct CallContext {
     /// Whether a linearizable read has succeeded since the call arrived. Its further reads are then
     /// linearizable without a read index.
     pub(crate) has_passed_barrier: bool,
-    /// If the client would retry on another server: the earliest time at which it may be sent there.
+    /// The earliest time at which the call may be refused. `None` if its client would not retry.
     pub(crate) movable_from: Option<tokio::time::Instant>,
     /// Whether a request that the call has submitted may have changed something.
     pub(crate) may_have_effect: bool,

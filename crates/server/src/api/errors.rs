@@ -166,6 +166,11 @@ pub(crate) fn is_use_another_server(status: &Status) -> bool {
     status.message() == USE_ANOTHER_SERVER
 }
 
+/// Whether the error states that the request has had no effect.
+pub(crate) fn has_failed(status: &Status) -> bool {
+    status.metadata().get(METADATA_OUTCOME).is_some_and(|outcome| outcome == "failed")
+}
+
 /// Replaces [`use_another_server`] after an earlier step of the call may have taken effect.
 pub(crate) fn interrupted() -> Status {
     let text = "kvraft: this server became unavailable during the request; use another endpoint";

@@ -119,7 +119,12 @@ pub(super) async fn accept(net: Arc<Net>, ports: Vec<Port>) {
                     drop(permit);
                     match accepted {
                         Ok(accepted) => serve(&net, accepted).await,
-                        Err(AcceptError::Tls(error)) => log.log_handshake_error(address, &error),
+                        Err(AcceptError::Tls(error)) => {
+                            if error.kind() == ErrorKind::InvalidData {
+                                *net.caller_failed_tls_at.lock() = Some(time::Instant::now());
+                            }
+                            log.log_handshake_error(address, &error);
+                        }
                         Err(AcceptError::QueryServed) => {
                             tracing::debug!(%address, "served a query on the peer port");
                         }

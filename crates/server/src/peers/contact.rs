@@ -1,10 +1,13 @@
 //! Tracks whether the peers that respond also accept this server.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use super::{PeerNet, dial::DialError};
+use super::{Net, PeerNet, dial::DialError};
 
-/// The results of the latest attempts to open a control connection to one peer.
+/// Exceeds the longest interval between a peer's attempts to connect.
+const CALLER_MEMORY: Duration = Duration::from_secs(3);
+
+/// The results of the latest attempts to open a connection to one peer.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
     /// Whether an attempt has shown that the peer accepts this server, rejects it, or is absent.
@@ -19,7 +22,13 @@ impl Contact {
     }
 
     /// Records a failed handshake at `address`, which is one of `addresses`.
-    pub(super) fn on_failed(&mut self, addresses: &[String], address: &str, problem: &DialError) {
+    pub(super) fn on_failed(
+        &mut self,
+        net: &Net,
+        addresses: &[String],
+        address: &str,
+        problem: &DialError,
+    ) {
         self.rejections.retain(|address, _| addresses.contains(address));
         match problem {
             DialError::Connect(_) | DialError::Timeout(_) | DialError::NoAddress => {
@@ -27,13 +36,20 @@ impl Contact {
                 self.is_known |= addresses.last().is_none_or(|last| last == address);
             }
             // The peer may have rejected this server, or a proxy may have found it stopped.
-            _ if problem.peer_may_be_down() => {}
+            _ if problem.peer_may_be_down() && !is_plaintext_peer(net, problem) => {}
             _ => {
                 self.rejections.insert(address.to_owned(), problem.to_string());
                 self.is_known = true;
             }
         }
     }
+}
+
+/// Whether a peer has probably ended the TLS handshake because it uses no TLS. Such a peer also
+/// connects to this server, unlike a stopped one behind a proxy.
+fn is_plaintext_peer(net: &Net, problem: &DialError) -> bool {
+    let failed_at = *net.caller_failed_tls_at.lock();
+    matches!(problem, DialError::Tls(_)) && failed_at.is_some_and(|at| at.elapsed() < CALLER_MEMORY)
 }
 
 /// A summary of the contact with all peers.

@@ -182,7 +182,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 if matches!(problem, DialError::Timeout(_)) {
                     step_timeout = (step_timeout * 2).min(STEP_TIMEOUT_MAX);
                 }
-                peer.contact.lock().on_failed(&addresses, address, &problem);
+                peer.contact.lock().on_failed(net, &addresses, address, &problem);
                 attempt += 1;
                 has_more_addresses = !attempt.is_multiple_of(addresses.len().max(1));
                 problem

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - `Connected` and `Disconnected` alternate, starting with `Connected`. The exception: if frames
 //!   arrive after `Disconnected`, it is repeated when an incoming connection closes, or a new
-//!   process replaces it;
+//!   process replaces it. `on_silent` may stand for `Disconnected`;
 //! - frames of one kind are delivered in send order, possibly with gaps. A new incoming connection
 //!   disables the older one of its kind before it delivers its first frame;
 //! - all connections belong to the [`Arbiter`]'s holder, and close when that changes.
@@ -50,7 +50,7 @@ pub(super) struct Peer {
     pub(super) closed: CancellationToken,
     /// Notified to abort the outgoing connections.
     pub(super) aborted: Notify,
-    /// Notified when the outgoing control connection fails.
+    /// Notified when the outgoing control connection, or an attempt to open it, fails.
     pub(super) control_failed: Notify,
     pub(super) contact: Mutex<Contact>,
     /// Notified when the peer connects, to trigger an immediate dial.
@@ -287,6 +287,11 @@ impl Peer {
         let mut arbiter = self.arbiter.subscribe();
         // `wait_for` cannot fail, because `self` holds the sender.
         drop(arbiter.wait_for(|it| it.holder() != Some(incarnation)).await);
+    }
+
+    /// Whether the outgoing control connection is up.
+    pub(super) fn has_control(&self) -> bool {
+        self.state.lock().has_outgoing
     }
 
     /// Whether a control connection is up, in either direction.

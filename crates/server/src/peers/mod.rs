@@ -383,6 +383,8 @@ struct Net {
     roster: RwLock<Roster>,
     /// Id and addresses of the last caller that was refused because of its cluster id.
     rejected_caller: Mutex<Option<(MemberId, Vec<String>)>>,
+    /// The last time at which a caller sent data that was not a valid TLS handshake.
+    caller_failed_tls_at: Mutex<Option<time::Instant>>,
     /// Set once no other process was found at this server's address.
     is_own_address_checked: AtomicBool,
     /// Notified when the peer port accepts a connection, which may come from a returning peer.
@@ -498,6 +500,7 @@ impl PeerNet {
             events: Arc::new(events),
             roster: RwLock::default(),
             rejected_caller: Mutex::default(),
+            caller_failed_tls_at: Mutex::default(),
             is_own_address_checked: AtomicBool::new(false),
             accepted: Notify::new(),
             stop: CancellationToken::new(),

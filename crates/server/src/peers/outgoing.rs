@@ -93,6 +93,10 @@ impl Outgoing<'_> {
                         }
                         answered_at = time::Instant::now();
                         self.on_pong(&pong);
+                        if is_suspect && peer.has_control() {
+                            is_suspect = false;
+                            control_failed.set(peer.control_failed.notified());
+                        }
                     }
                     Some(Ok(Message::Ping(_))) => {}
                     Some(Ok(Message::Close(_))) | None => return DialError::Closed,

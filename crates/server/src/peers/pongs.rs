@@ -15,7 +15,7 @@ use super::{ConnectionKind, PeerConfig, dial::Socket};
 pub(super) struct Pongs {
     /// Short enough for the timeout of a control connection, which applies once that has failed.
     busy_interval: Duration,
-    /// The interval on a connection that has carried no data for so long, to save wake-ups.
+    /// The interval once no data has arrived for one such interval, which saves wake-ups.
     idle_interval: Duration,
     busy_until: Instant,
     checked_at: Instant,
@@ -44,6 +44,10 @@ impl Pongs {
             let has_data = !is_ping && (message.is_ok() || moved.load(Ordering::Relaxed) != before);
             if has_data {
                 self.busy_until = now + self.idle_interval;
+            }
+            if is_ping {
+                // During the next read, the bytes of that pong would look like data.
+                socket.flush().await.ok();
             }
             if is_ping || due_at <= now {
                 self.checked_at = now;

@@ -3,10 +3,7 @@
 //! Invariant: any value read here may be stale. Decisions based on it must also be correct for a
 //! stale value.
 
-use std::{
-    sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
-    time::Duration,
-};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use kvraft_base::{Index, Position};
 use kvraft_kv::RequestLimits;
@@ -14,7 +11,7 @@ use kvraft_raft::{Membership, RoleName};
 use kvraft_replica::{Stall, Unavailability};
 use kvraft_store::{Directories, Space};
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 
 use crate::runtime::driver::{Condition, ServerStatus};
 
@@ -24,10 +21,8 @@ pub(crate) struct StatusCache {
     snapshot: Mutex<Option<ServerStatus>>,
     /// How many times the core has published its status. Changes only while `snapshot` is locked.
     publish_count: AtomicU64,
-    /// A copy of the stall and low-disk flags in `snapshot`, for tasks that wait for them to
-    /// change.
+    /// A copy of the condition in `snapshot`, for tasks that wait for it to change.
     condition: watch::Sender<Condition>,
-    unavailable_since: Mutex<Option<Instant>>,
     /// A copy of the Raft term that can be read without a lock, because every response header needs
     /// it.
     term: AtomicU64,
@@ -152,9 +147,6 @@ impl StatusCache {
     fn set_condition(&self, condition: Condition) {
         let before = *self.condition.borrow();
         if before != condition {
-            let mut since = self.unavailable_since.lock();
-            *since = condition.unavailability.map(|_| since.unwrap_or_else(Instant::now));
-            drop(since);
             self.condition.send_replace(condition);
             condition.log_change(before);
         }
@@ -178,15 +170,10 @@ impl StatusCache {
     }
 
     /// Waits until this server is [cut off](Unavailability::CutOff).
-    pub(crate) async fn cut_off(&self) {
+    pub(crate) async fn wait_until_cut_off(&self) {
         let is_cut_off = |it: &Condition| it.unavailability == Some(Unavailability::CutOff);
         // `wait_for` cannot fail, because `self` holds the sender.
         drop(self.condition().wait_for(is_cut_off).await);
-    }
-
-    /// How long this server has been unavailable. Zero if it is available.
-    pub(crate) fn outage_duration(&self) -> Duration {
-        self.unavailable_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(crate) fn condition(&self) -> watch::Receiver<Condition> {

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, RangeRequest, WatchResponse, kv_client::KvClient,
-    lease_client::LeaseClient, watch_client::WatchClient,
+    CompactionRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest, WatchResponse,
+    kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
 };
+use kvraft_proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
@@ -63,6 +64,14 @@ async fn only_go_clients_are_sent_away_and_their_requests_have_no_effect() {
     let mut leases = LeaseClient::new(go_channel(&configs[0]));
     let grant = go_request(LeaseGrantRequest { ttl: 60, id: 0 });
     assert_eq!(leases.lease_grant(grant).await.unwrap_err().message(), REDIRECT);
+
+    let time_to_live = go_request(LeaseTimeToLiveRequest { id: 1, keys: false });
+    let began = Instant::now();
+    assert_eq!(leases.lease_time_to_live(time_to_live).await.unwrap_err().message(), REDIRECT);
+    assert!(began.elapsed() < configs[0].request_time_max());
+    let lock = go_request(LockRequest { name: "lock".into(), lease: 1 });
+    let refusal = LockClient::new(go_channel(&configs[0])).lock(lock).await.unwrap_err();
+    assert_eq!(refusal.message(), REDIRECT);
 
     let serializable = RangeRequest { serializable: true, ..range_request("other") };
     assert_eq!(go.range(go_request(serializable)).await.unwrap().into_inner().count, 1);
@@ -131,5 +140,16 @@ async fn server_that_its_peers_reject_is_not_ready() {
     configs[0].lease_reads = false;
     servers.push(run(&configs[0]).await);
     servers[2].wait_until_accepted(|_| {}).await;
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn server_with_tls_among_peers_without_is_not_ready() {
+    let (mut servers, mut configs, _directory) = start().await;
+    servers.remove(0).stop().await;
+    configs[0].peer_tls.self_signed = true;
+    let server = run(&configs[0]).await;
+    timeout(Duration::from_secs(5), server.wait_until_accepted(|_| {})).await.unwrap_err();
+    servers.push(server);
     stop_all(servers).await;
 }

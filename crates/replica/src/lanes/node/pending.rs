@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - every tracked request gets exactly one reply, from this module or from the machine;
-//! - a forwarded command is abandoned only when the log has determined its outcome or a timeout
-//!   expires;
+//! - a forwarded command that [may be resent](super::resends) is abandoned only for a snapshot,
+//!   and any other also when its term has ended or a timeout expires;
 //! - a request is retried or reported as failed only if it was never appended, or if a committed
 //!   entry of another term has overwritten it or one of its predecessors;
 //! - all collections are bounded by the server's limits on concurrent requests.

@@ -11,6 +11,7 @@
 //!      nothing about the others, so it only causes a further copy.
 //!    - This server has applied an entry of a later term, and has not responded to the command.
 //!      Terms never decrease along the log, so it has applied all entries of the attempt's term.
+//!      The machine responds to each own command that it applies, so this one is not among them.
 //!
 //! The second proof needs every entry. An installed snapshot therefore ends all open attempts with
 //! an unknown outcome. Otherwise an attempt waits until its client cancels it.

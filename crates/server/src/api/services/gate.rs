@@ -129,7 +129,7 @@ impl Service {
                 _ = self.status_cache().stepping_aside(|stall| stall == Stall::Core) => {
                     return Err(errors::use_another_server());
                 }
-                () = self.status_cache().cut_off(), if is_movable => {
+                () = self.status_cache().wait_until_cut_off(), if is_movable => {
                     return Err(errors::use_another_server());
                 }
                 () = self.0.stopping.cancelled() => return Err(errors::stopped(Certainty::Failed)),

@@ -171,8 +171,10 @@ impl Service {
                 // The next attempt waits in the core until there is a leader.
                 Outcome::Unknown(Failure::LeaderChanged) if Instant::now() < until => {}
                 Outcome::Failed(failure) | Outcome::Unknown(failure) => {
-                    // `NoLeader` is reported only after a full request timeout, so do not retry it.
-                    if failure == Failure::NoLeader || until <= Instant::now() {
+                    // The core reports these only after the request has waited for a leader.
+                    if matches!(failure, Failure::NoLeader | Failure::CutOff)
+                        || until <= Instant::now()
+                    {
                         return Err(errors::failed(failure));
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;

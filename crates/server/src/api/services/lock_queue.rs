@@ -19,6 +19,7 @@ use crate::{
     api::{
         audit::{self, AuditedCall},
         auth::Caller,
+        call_context::CallContext,
     },
     observe::audit::Operation,
     runtime::watch::WatchStream,
@@ -81,8 +82,15 @@ pub(super) async fn enter<S: Store>(store: &S, call: QueueCall) -> Result<Runnin
     let mut running = RunningCall { store: store.clone(), call };
     let entering = async move { running.step().await.map(|_| running) };
     let entering = audit::scope(AuditedCall::current(), entering);
-    let entered = tokio::spawn(Caller::current().run(entering)).await;
-    entered.map_err(|_| errors::stopped(errors::Certainty::Unknown))?
+    let entering = Caller::current().run(entering);
+    let task = match CallContext::with(|call| call.clone()) {
+        Some(context) => tokio::spawn(context.scope(entering)),
+        None => tokio::spawn(entering),
+    };
+    let running = task.await.map_err(|_| errors::stopped(errors::Certainty::Unknown))??;
+    // The task has changed only its copy of the context.
+    CallContext::with(|call| call.may_have_effect = true);
+    Ok(running)
 }
 
 impl<S: Store> RunningCall<S> {

@@ -5,8 +5,7 @@
 
 use futures::future::BoxFuture;
 use kvraft_kv::{WatchRequest, WatchResponse};
-use kvraft_replica::policy::stream_hold;
-use tokio::time::{Instant, sleep_until};
+use kvraft_replica::policy::{MovedStream, stream_hold};
 use tonic::codegen::http::HeaderMap;
 
 use super::{Service, metadata::is_movable};
@@ -36,12 +35,15 @@ impl WatchMove {
         if !is_movable(headers) {
             return Self { stage: Stage::Stays, revision_min };
         }
-        let outage = service.status_cache().outage_duration();
-        let held_until = Instant::now() + stream_hold(service.0.request_timeout, outage);
         let service = service.clone();
+        let account = service.account();
+        let now = service.0.driver.now();
+        let hold = stream_hold(service.0.request_timeout, now, *account.moved_stream.lock());
         let due = async move {
-            sleep_until(held_until).await;
-            service.status_cache().cut_off().await;
+            service.0.driver.sleep_until(now + hold).await;
+            service.status_cache().wait_until_cut_off().await;
+            let ended_at = service.0.driver.now();
+            *account.moved_stream.lock() = Some(MovedStream { ended_at, hold });
         };
         Self { stage: Stage::Serving(Box::pin(due)), revision_min }
     }
@@ -63,7 +65,8 @@ impl WatchMove {
     pub(super) fn begin(&mut self, service: &Service, watch: &WatchStream) {
         let status = service.published_status();
         // Some programs assume that every response has an event, so avoid a needless notification.
-        if self.revision_min >= status.compacted {
+        // In a store that is compacted at all, the other members may have compacted further.
+        if status.compacted <= 0 || self.revision_min >= status.revision {
             self.stage = Stage::Ready;
             return;
         }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kvraft_replica::policy::MovedStream;
 use kvraft_replica::policy::client_memory::{
     Demand, Grant, JsonBudget, Place, Pool, Reserved, Traffic,
 };
@@ -63,6 +64,7 @@ pub(crate) struct Account {
     evicted_bytes: AtomicUsize,
     pub(crate) incoming: Direction,
     pub(crate) outgoing: Direction,
+    pub(crate) moved_stream: parking_lot::Mutex<Option<MovedStream>>,
 }
 
 /// One direction of a connection.
@@ -110,6 +112,7 @@ impl Account {
             evicted_bytes: AtomicUsize::new(0),
             incoming: Direction::default(),
             outgoing: Direction::default(),
+            moved_stream: parking_lot::Mutex::default(),
         });
         pools.accounts.lock().insert(connection, Arc::downgrade(&account));
         account

@@ -157,7 +157,7 @@ async fn admitted_read(dispatcher: &Dispatcher, serializable: bool) -> Result<()
         biased;
         result = reading => result.map(drop),
         () = service.leader_overdue(), if needs_leader => Err(errors::failed(Failure::NoLeader)),
-        () = dispatcher.state().edge.status_cache.cut_off(), if !serializable => {
+        () = dispatcher.state().edge.status_cache.wait_until_cut_off(), if !serializable => {
             Err(errors::failed(Failure::NoLeader))
         }
     }

@@ -40,6 +40,7 @@ use tonic::{
 
 use crate::api::{
     dispatch::Dispatcher,
+    errors,
     services::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
 };
 
@@ -109,9 +110,11 @@ async fn serve_call(
 ) -> Response<Body> {
     let held_until = tokio::time::Instant::now() + dispatcher.state().refusal_hold();
     let result = call::call(dispatcher, method, request).await;
+    // The client must learn if its write may have taken effect.
+    let is_repeatable = result.as_ref().err().is_none_or(errors::has_failed);
     let mut response = result.unwrap_or_else(|status| error_response(&status));
     let is_unavailable = response.status() == StatusCode::SERVICE_UNAVAILABLE;
-    if is_unavailable && dispatcher.state().edge.status_cache.is_stepping_aside() {
+    if is_unavailable && is_repeatable && dispatcher.state().edge.status_cache.is_stepping_aside() {
         tokio::time::sleep_until(held_until).await;
         response.extensions_mut().insert(CloseConnection);
     }
