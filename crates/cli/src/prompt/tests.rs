@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Parser as _;
 
-use super::{Command, describe_parse_error, editor::Completions, settings::Settings};
-use crate::common::config_file::ConfigArgs;
+use super::{Command, describe_parse_error, editor::Completions};
+use crate::common::{client_settings::Settings, config_file::ConfigArgs};
 
 /// Tab completes commands, and options after their first character.
 #[test]

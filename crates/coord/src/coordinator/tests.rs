@@ -333,6 +333,28 @@ fn member(id: u64) -> Hello {
     Hello { member: Some(id), cluster: Some(7), ..hello(id * 10) }
 }
 
+/// A server of release 0.3.0 reports no priority, and discards a hint that arrives too early.
+#[test]
+fn hint_is_repeated_soon_only_for_an_older_server() {
+    for (leader_priority, expected) in [(Some(1), 1), (None, 2)] {
+        let mut harness = Harness::new(3);
+        for link in 1..=3 {
+            harness.join(link, Hello { leader_priority, ..hello(link * 10) });
+        }
+        for link in 1..=3 {
+            harness.report(link, 1, link == 1, (1, 1));
+        }
+        let mut out = harness.step(Input::Closed(LinkId(1)));
+        for _ in 0..2 {
+            for link in 2..=3 {
+                out.extend(harness.log_state(link, 1, (1, 1)));
+            }
+            out.extend(harness.advance(harness.coordinator.report_interval_of(2)));
+        }
+        assert_eq!(hints(&out).len(), expected);
+    }
+}
+
 #[test]
 fn first_leader_is_chosen_only_for_servers_that_defer() {
     for defers_to_coordinator in [false, true] {

@@ -71,10 +71,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::Silent(peer) => _ = writer.u8(35).u64(peer.0),
         NodeIn::Movable(ticket) => _ = writer.u8(36).u64(ticket.0),
         NodeIn::Version { version, founding } => _ = writer.u8(26).u32(*version).u64(*founding),
-        NodeIn::Remembered(directories) => {
-            writer.u8(27).count(directories.len());
-            directories.iter().for_each(|(id, directory)| _ = writer.u64(id.0).u64(*directory));
-        }
+        NodeIn::Remembered(directories) => encode_directories(directories, writer.u8(27)),
         NodeIn::Limits(limits) => limits.encode(writer.u8(40)),
         NodeIn::Diverged(member) => _ = writer.u8(50).u64(member.0),
         NodeIn::Room(left) => _ = writer.u8(28).u64(*left),
@@ -91,6 +88,13 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::Installed { .. } => return false,
     }
     true
+}
+
+fn encode_directories(directories: &kvraft_store::Directories, writer: &mut Writer) {
+    writer.count(directories.len());
+    for (id, directory) in directories {
+        writer.u64(id.0).u64(*directory);
+    }
 }
 
 /// Appends an input without its large values. Returns false, and writes nothing, if it has none.

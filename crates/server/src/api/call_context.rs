@@ -93,7 +93,7 @@ impl CallContext {
 
     /// The time from which the current call may be refused so that its client repeats it elsewhere.
     pub(crate) fn movable_from() -> Option<tokio::time::Instant> {
-        Self::with(|context| context.movable_from.filter(|_| !context.may_have_effect))?
+        Self::with(|context| if context.may_have_effect { None } else { context.movable_from })?
     }
 
     /// Records the verified user of the current call.

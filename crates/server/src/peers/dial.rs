@@ -166,13 +166,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 problems.on_connected();
                 peer.contact.lock().on_connected();
                 claims = ExitClaims::default();
-                let end = tokio::select! {
-                    end = outgoing::run(net, peer, kind, socket) => end,
-                    () = aborted => DialError::Aborted,
-                    () = peer.displaced(incarnation) => DialError::Displaced,
-                };
-                peer.outgoing_down(kind, matches!(end, DialError::Unresponsive(_)));
-                end
+                use_connection(net, peer, kind, socket, incarnation, aborted).await
             }
             Err(problem) => {
                 if problem.is_permanent() {
@@ -212,6 +206,24 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
             _ = addresses_changed.changed() => backoff.reset(),
         }
     }
+}
+
+/// Writes to the process with this `incarnation` until the connection ends, and returns the reason.
+async fn use_connection(
+    net: &Net,
+    peer: &Peer,
+    kind: ConnectionKind,
+    socket: Socket,
+    incarnation: u64,
+    aborted: impl Future<Output = ()>,
+) -> DialError {
+    let end = tokio::select! {
+        end = outgoing::run(net, peer, kind, socket) => end,
+        () = aborted => DialError::Aborted,
+        () = peer.displaced(incarnation) => DialError::Displaced,
+    };
+    peer.outgoing_down(kind, matches!(end, DialError::Unresponsive(_)));
+    end
 }
 
 /// The times at which a peer first claimed that this server was superseded or removed, and so must

@@ -111,7 +111,7 @@ impl Outgoing<'_> {
                 }
                 _ = ticks.tick() => {
                     let moved = self.moved.load(Ordering::Relaxed);
-                    let (sent, written) = *unanswered.get_or_insert((Instant::now(), moved));
+                    let (sent, written) = *unanswered.get_or_insert_with(|| (Instant::now(), moved));
                     if sent.elapsed() >= net.config.ping_timeout(kind, written - received) {
                         return DialError::Unresponsive(net.config.silence_timeout(kind));
                     }

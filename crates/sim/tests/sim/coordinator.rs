@@ -29,9 +29,9 @@ fn fail_leader(seed: u64, lines: &str, at_ms: u64, fault: &str) -> Failover {
 /// Runs a plan, and describes the first election after `at`.
 fn next_election(seed: u64, lines: &str, at: Duration) -> Failover {
     let plan = format!("seed {seed}{SETTINGS}\n{lines}");
-    let (report, run) = record_scenario(plan.parse::<Scenario>().unwrap());
+    let (report, run) = record_scenario(plan.parse::<Scenario>().expect("the plan is valid"));
     assert_eq!(report.violation, None, "{plan}");
-    let run = run.unwrap();
+    let run = run.expect("the run is recorded");
     let mut hinted = Vec::new();
     for event in run.events.iter().filter(|event| Duration::from_nanos(event.at) >= at) {
         if event.kind == "CoordinatorHint" {
