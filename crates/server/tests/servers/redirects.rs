@@ -93,6 +93,8 @@ async fn only_the_watches_of_go_clients_end() {
     let mut go = watch(go_channel(&configs[0])).await;
     let mut other = watch(channel(&configs[0])).await;
     stop_all(servers.split_off(1)).await;
+    let progress = go.message().await.unwrap().unwrap();
+    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 4));
     assert_eq!(go.message().await.unwrap_err().message(), REDIRECT);
     timeout(Duration::from_secs(3), other.message()).await.unwrap_err();
     stop_all(servers).await;

@@ -1,7 +1,8 @@
 //! Ends a watch stream on a cut-off server, so that its client resumes it on another.
 //!
-//! The client resumes each watcher after the last revision that it has received. An idle watcher's
-//! revision may be compacted by now, so such a stream first gets a progress notification.
+//! The client resumes each watcher after the last revision that it has received. For an idle watcher,
+//! that revision may be compacted by now. One that has received nothing resumes at the revision of
+//! its creation, and would get an event from before it. So a progress notification comes first.
 
 use futures::future::BoxFuture;
 use kvraft_kv::{WatchRequest, WatchResponse};
@@ -64,9 +65,8 @@ impl WatchMove {
 
     pub(super) fn begin(&mut self, service: &Service, watch: &WatchStream) {
         let status = service.published_status();
-        // Some programs assume that every response has an event, so avoid a needless notification.
-        // In a store that is compacted at all, the other members may have compacted further.
-        if status.compacted <= 0 || self.revision_min >= status.revision {
+        // A stream that has just been resumed needs no further notification.
+        if self.revision_min > status.revision {
             self.stage = Stage::Ready;
             return;
         }
