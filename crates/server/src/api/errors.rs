@@ -171,7 +171,7 @@ pub(crate) fn has_failed(status: &Status) -> bool {
     status.metadata().get(METADATA_OUTCOME).is_some_and(|outcome| outcome == "failed")
 }
 
-/// Replaces [`use_another_server`] after an earlier step of the call may have taken effect.
+/// Replaces [`use_another_server`] if a part of the call may have taken effect.
 pub(crate) fn interrupted() -> Status {
     let text = "kvraft: this server became unavailable during the request; use another endpoint";
     with_certainty(Status::unavailable(text), Certainty::Unknown)

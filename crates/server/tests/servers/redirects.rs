@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest, WatchResponse,
-    kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
+    RangeRequest, WatchResponse, kv_client::KvClient, lease_client::LeaseClient,
+    watch_client::WatchClient,
 };
 use kvraft_proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use kvraft_server::{Server, ServerConfig};
@@ -69,6 +70,9 @@ async fn only_go_clients_are_sent_away_and_their_requests_have_no_effect() {
     let began = Instant::now();
     assert_eq!(leases.lease_time_to_live(time_to_live).await.unwrap_err().message(), REDIRECT);
     assert!(began.elapsed() < configs[0].request_time_max());
+    let renewal = stream::iter([LeaseKeepAliveRequest { id: 1 }]).chain(stream::pending());
+    let mut renewals = leases.lease_keep_alive(go_request(renewal)).await.unwrap().into_inner();
+    assert!(renewals.message().await.unwrap_err().message().contains("use another endpoint"));
     let lock = go_request(LockRequest { name: "lock".into(), lease: 1 });
     let refusal = LockClient::new(go_channel(&configs[0])).lock(lock).await.unwrap_err();
     assert_eq!(refusal.message(), REDIRECT);

@@ -53,7 +53,7 @@ impl Lease for Service {
         &self,
         request: GrpcRequest<tonic::Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> GrpcResult<BoxStream<pb::LeaseKeepAliveResponse>> {
-        let end_conditions = self.end_conditions(request.metadata()).without_state();
+        let end_conditions = self.keep_alive_conditions(request.metadata());
         let service = self.clone();
         let responses = responses(request.into_inner(), move |request| {
             let service = service.clone();

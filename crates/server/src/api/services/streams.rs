@@ -8,8 +8,11 @@ use tonic::{Code, Status, codegen::BoxStream, metadata::MetadataMap};
 use super::{
     Service,
     errors::{self, Certainty},
-    metadata::{needs_leader, timeout_of},
+    metadata::{is_movable, needs_leader, timeout_of},
 };
+
+/// A keep-alive stream is held longer than a request, because each new stream can cost a login.
+const KEEP_ALIVE_HOLD_FACTOR: u32 = 4;
 
 /// Converts an error from reading a client's stream. As in etcd, a disconnect counts as a
 /// cancellation, not as a server failure that would trigger alerts.
@@ -37,6 +40,8 @@ pub(super) struct EndConditions {
     needs_state: bool,
     /// The client's deadline. gRPC clients end the stream themselves, but JSON clients do not.
     deadline: Option<Instant>,
+    /// The time from which a cut-off server ends the stream, so that its client uses another.
+    movable_from: Option<Instant>,
 }
 
 impl Service {
@@ -47,7 +52,15 @@ impl Service {
             needs_leader: needs_leader(headers),
             needs_state: true,
             deadline: timeout_of(headers).map(|timeout| Instant::now() + timeout),
+            movable_from: None,
         }
+    }
+
+    /// The conditions of a keep-alive stream, which a stalled server can still pass to the leader.
+    pub(super) fn keep_alive_conditions(&self, metadata: &MetadataMap) -> EndConditions {
+        let hold = self.0.refusal_hold() * KEEP_ALIVE_HOLD_FACTOR;
+        let movable_from = is_movable(metadata.as_ref()).then(|| Instant::now() + hold);
+        EndConditions { needs_state: false, movable_from, ..self.end_conditions(metadata) }
     }
 
     /// Returns when this server is stalled and its clients must move to another one.
@@ -57,11 +70,6 @@ impl Service {
 }
 
 impl EndConditions {
-    /// Keeps the stream open while this server is stalled, but can still reach the leader.
-    pub(super) fn without_state(self) -> Self {
-        Self { needs_state: false, ..self }
-    }
-
     /// Ends `responses` with an error when a condition is met.
     pub(super) fn apply<T: Send + 'static>(
         self,
@@ -80,8 +88,12 @@ impl EndConditions {
 
     /// Waits until the stream must end, and returns the reason. Cancel-safe.
     pub(super) async fn reached(&self) -> Status {
-        let Self { service, needs_leader, needs_state, deadline } = self;
+        let Self { service, needs_leader, needs_state, deadline, movable_from } = self;
         let is_relevant = |stall| *needs_state || stall == Stall::Core;
+        let moved = movable_from.map(|from| async move {
+            sleep_until(from).await;
+            service.status_cache().wait_until_cut_off().await;
+        });
         tokio::select! {
             // Report a stall in preference to a lost leader, because etcd's clients do not retry
             // after "no leader".
@@ -89,6 +101,7 @@ impl EndConditions {
             () = service.0.stopping.cancelled() => errors::stopped(Certainty::Unknown),
             cause = service.status_cache().stepping_aside(is_relevant) => errors::stalled(cause),
             status = service.leader_lost(), if *needs_leader => status,
+            Some(()) = OptionFuture::from(moved) => errors::interrupted(),
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {
                 Status::deadline_exceeded("context deadline exceeded")
             }
