@@ -13,7 +13,8 @@ use crate::run::{build_kvraft, cargo, run, target_folder};
 use crate::tools::need;
 
 /// The programs that impose and verify conditions.
-pub(crate) const TOOLS: &[&str] = &["ip", "mount", "openssl", "prlimit", "strace", "unshare"];
+pub(crate) const TOOLS: &[&str] =
+    &["ip", "mount", "nsenter", "openssl", "prlimit", "strace", "unshare"];
 
 const JOB_COUNT_DEFAULT: u16 = 2;
 

@@ -67,7 +67,7 @@ fn installation(program: &str) -> String {
         "mkfs.ext4" => debian("e2fsprogs"),
         "mvn" => debian("maven"),
         "objdump" | "size" | "strip" => debian("binutils"),
-        "prlimit" | "unshare" => debian("util-linux"),
+        "nsenter" | "prlimit" | "unshare" => debian("util-linux"),
         "promtool" => debian("promtool (in Debian 12: prometheus)"),
         "psql" => debian("postgresql-client"),
         "python3" => debian("python3-venv"),

@@ -23,6 +23,8 @@ type series struct {
 
 type attempt struct {
 	series
+	// Endpoint is present for the clients that write through one member each.
+	Endpoint string `json:"endpoint,omitempty"`
 	// Microseconds since 1970, which the caller compares with the times of the outage.
 	Start int64 `json:"start_us"`
 	End   int64 `json:"end_us"`
@@ -36,27 +38,54 @@ type recorder struct {
 	mutex sync.Mutex
 	// The start of the latest successful attempt of each series.
 	successes map[series]time.Time
+	// The attempts that awaitPending waits for.
+	pending *sync.WaitGroup
+}
+
+// A probe records the attempts of one series.
+type probe struct {
+	series
+	records  *recorder
+	endpoint string
 }
 
 func newRecorder() *recorder {
-	return &recorder{successes: map[series]time.Time{}}
+	return &recorder{successes: map[series]time.Time{}, pending: &sync.WaitGroup{}}
 }
 
-// register returns the function that records the attempts of a series.
-func (r *recorder) register(client, probe string) func(start time.Time, err error) {
-	key := series{client, probe}
+func (r *recorder) register(client, name string) probe {
+	key := series{client, name}
 	r.recordSuccess(key, time.Time{})
-	return func(start time.Time, err error) {
-		record := attempt{series: key, Start: start.UnixMicro(), End: time.Now().UnixMicro()}
-		if err != nil {
-			record.Error = status.Convert(err).Message()
-			record.IsTimeout = errors.Is(err, context.DeadlineExceeded) || status.Code(err) == codes.DeadlineExceeded
-		}
-		r.print(map[string]any{"attempt": record})
-		if err == nil {
-			r.recordSuccess(key, start)
-		}
+	return probe{series: key, records: r}
+}
+
+func (p probe) record(start time.Time, err error) {
+	record := attempt{series: p.series, Endpoint: p.endpoint, Start: start.UnixMicro(), End: time.Now().UnixMicro()}
+	if err != nil {
+		record.Error = status.Convert(err).Message()
+		record.IsTimeout = errors.Is(err, context.DeadlineExceeded) || status.Code(err) == codes.DeadlineExceeded
 	}
+	p.records.print(map[string]any{"attempt": record})
+	if err == nil {
+		p.records.recordSuccess(p.series, start)
+	}
+}
+
+// start runs an attempt in the background.
+func (r *recorder) start(attempt func()) {
+	r.mutex.Lock()
+	defer r.mutex.Unlock()
+	r.pending.Go(attempt)
+}
+
+// awaitPending waits for the attempts that have started so far, so that no timeout is missing from
+// the records. The probes continue meanwhile.
+func (r *recorder) awaitPending() {
+	r.mutex.Lock()
+	pending := r.pending
+	r.pending = &sync.WaitGroup{}
+	r.mutex.Unlock()
+	pending.Wait()
 }
 
 func (r *recorder) recordSuccess(key series, start time.Time) {

@@ -17,10 +17,8 @@ const (
 	interval       = 200 * time.Millisecond
 	recipeInterval = 500 * time.Millisecond
 
-	// Most attempts end early, so that no backlog slows the recovery. One per second waits as long
-	// as etcdctl does, and so receives the errors that a server returns late.
-	shortTimeout = time.Second
-	longTimeout  = 5 * time.Second
+	// The timeout of each attempt. It equals that of etcdctl.
+	timeout = 5 * time.Second
 
 	// probeLeaseTTL outlasts the run, so that the probes do not depend on the renewal of a lease.
 	probeLeaseTTL = 600
@@ -64,11 +62,11 @@ func startProbes(records *recorder, name string, client *clientv3.Client, leases
 			return elect(ctx, concurrency.NewElection(first, key))
 		},
 	}
-	for probe, send := range requests {
-		go repeat(records.register(name, probe), interval, name+"/"+probe, send)
+	for kind, send := range requests {
+		go repeat(records.register(name, kind), interval, name+"/"+kind, send)
 	}
-	for probe, send := range recipes {
-		go repeat(records.register(name, probe), recipeInterval, name+"/"+probe, send)
+	for kind, send := range recipes {
+		go repeat(records.register(name, kind), recipeInterval, name+"/"+kind, send)
 	}
 	go watchTicks(context.Background(), records.register(name, "watch"), client)
 	go watchTicks(clientv3.WithRequireLeader(context.Background()), records.register(name, "hasleader watch"), client)
@@ -80,26 +78,33 @@ func errorOf[T any](_ T, err error) error {
 
 // repeat starts an attempt in every period, even while earlier ones are pending. A request that
 // the outage has swallowed therefore does not hide the recovery.
-func repeat(record func(time.Time, error), period time.Duration, prefix string, send request) {
+func repeat(probe probe, period time.Duration, prefix string, send request) {
 	ticks := time.Tick(period)
 	for number := 0; ; number++ {
-		timeout := shortTimeout
-		if number%int(time.Second/period) == 0 {
-			timeout = longTimeout
-		}
-		go func() {
+		probe.records.start(func() {
 			start := time.Now()
-			ctx, cancel := context.WithTimeout(context.Background(), timeout)
-			defer cancel()
-			err := send(ctx, fmt.Sprintf("%s/%d", prefix, number))
-			if err != nil && time.Since(start) >= timeout {
-				// Servers and recipes report an expired deadline with various errors.
-				err = context.DeadlineExceeded
-			}
-			record(start, err)
-		}()
+			probe.record(start, sendWithTimeout(send, fmt.Sprintf("%s/%d", prefix, number)))
+		})
 		<-ticks
 	}
+}
+
+// sendWithTimeout returns at the deadline even if send does not, as when a recipe deletes its key.
+func sendWithTimeout(send request, key string) error {
+	deadline := time.Now().Add(timeout)
+	ctx, cancel := context.WithDeadline(context.Background(), deadline)
+	defer cancel()
+	result := make(chan error, 1)
+	go func() { result <- send(ctx, key) }()
+	select {
+	case err := <-result:
+		// Servers and recipes report an expired deadline with various errors.
+		if err == nil || time.Now().Before(deadline) {
+			return err
+		}
+	case <-ctx.Done():
+	}
+	return context.DeadlineExceeded
 }
 
 // handOver acquires a lock, and releases it while another session requests it.

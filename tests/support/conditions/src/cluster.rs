@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest wait for a cluster to form, or for a member to catch up or to resume.
 pub(crate) const WAIT_TIME_MAX: Duration = Duration::from_secs(60);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The process id of each running member, by its number from 1. An id is removed before its process
 /// is reaped, so signals that are sent under the lock cannot reach another process.
@@ -106,7 +106,6 @@ impl Cluster {
         member.process()?.signal("TERM")?;
         while Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
-            // The proxies need the process id for as long as the member can connect to its peers.
             let mut pids = self.pids.lock();
             if member.reap().is_some() {
                 pids.remove(&(index as u64 + 1));

@@ -20,7 +20,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
-use kvraft_launcher::{Member, signal};
+use kvraft_launcher::{Guard, Log, Member, signal};
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -196,6 +196,22 @@ fn delay_syncs(member: &mut Member, ms: u64) {
     let inject = format!("--inject=fsync,fdatasync:delay_enter={ms}ms");
     let output = format!("--output={}", sync_trace(member).display());
     member.wrapper.extend(options.split(' ').map(str::to_owned).chain([inject, output]));
+}
+
+/// Blocks the syncs of a running member until the result is dropped. Meanwhile `strace` adds some
+/// CPU time to all its other calls.
+pub(crate) async fn hang_syncs(member: &Member) -> Result<Guard> {
+    let options = "-f -ttt --signal=none --trace=fsync,fdatasync";
+    let mut command = Command::new("strace");
+    command.args(options.split(' ')).arg("--inject=fsync,fdatasync:delay_enter=600s");
+    command.arg(format!("--attach={}", member.process()?.pid()));
+    let mut trace = Log::new(sync_trace(member));
+    let mut tracer = Guard::logged(&mut command, trace.open()?)?;
+    while !trace.read().contains("attached") {
+        ensure!(tracer.child.try_wait()?.is_none(), "strace cannot attach: {}", trace.read());
+        sleep(Duration::from_millis(5)).await;
+    }
+    Ok(tracer)
 }
 
 fn verify_peer_tls(member: &Member) -> Result<()> {

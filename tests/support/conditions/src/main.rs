@@ -4,7 +4,8 @@
 //! Each run of each system is a child process in new user, network and mount namespaces.
 //!
 //! Proxies, `strace`, signals and namespaces affect both systems alike, so etcd's results can serve
-//! as the threshold. The proxies terminate TCP, so packet loss and congestion control are untested.
+//! as the threshold. The proxies of slow links terminate TCP, so congestion control is untested.
+//! Partitions drop packets instead.
 //!
 //! Invariants:
 //! - a row whose condition or outage had no effect fails;

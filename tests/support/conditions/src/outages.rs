@@ -2,8 +2,11 @@
 //!
 //! Each round starts new clusters, so the rounds are independent samples.
 
+mod criteria;
 mod figures;
+mod network;
 mod prober;
+mod round;
 mod scenario;
 mod tables;
 mod verdict;
@@ -12,8 +15,11 @@ use std::fs;
 
 use anyhow::{Context as _, Result};
 
-pub(crate) use self::scenario::{OUTAGES, Outage, trial};
 use self::verdict::Rounds;
+pub(crate) use self::{
+    round::trial,
+    scenario::{OUTAGES, Outage},
+};
 use crate::{
     Options,
     isolation::{Trials, run_rounds},
@@ -46,7 +52,7 @@ pub(crate) async fn run_table(outages: &[Outage], options: &Options) -> Result<V
         } else if !options.keep_logs {
             trials.remove_logs(options)?;
         }
-        options.record("outages", outage.label(), &tables::measurements(&rounds))?;
+        options.record("outages", &outage.label(), &tables::measurements(&rounds))?;
         rows.push((outage.label(), rounds));
     }
     fs::write(options.out.join("outage-cells.md"), tables::details(&rows))?;

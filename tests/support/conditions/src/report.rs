@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Measurement, starts::late_steps, workload::Tally};
 
 /// The percentage points by which kvraft's share of successes may be below etcd's.
-const TOLERANCE_POINTS: usize = 5;
+pub(crate) const TOLERANCE_POINTS: usize = 5;
 
 pub(crate) const HEADER: &str = "\
 | condition | successes, % | p99, ms | elections | forms, s | catches up, s | lost writes | exits \

@@ -1,6 +1,6 @@
 //! Fills disks or quotas, and frees them as each system's guide describes.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{fs, io, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
@@ -177,6 +177,17 @@ fn fill_with_files(cluster: &Cluster, scope: Scope) -> Result<()> {
         fallocate(fs::File::create(path.join("other"))?, FallocateFlags::empty(), 0, size)?;
     }
     Ok(())
+}
+
+/// Fills a member's small disk to the last byte.
+pub(crate) fn exhaust(member: &Member) -> Result<()> {
+    let mut file = fs::File::create(volume(member).join("other"))?;
+    let mut zeros = io::Read::take(io::repeat(0), DISK_SIZE_BYTES);
+    match io::copy(&mut zeros, &mut file) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
+        Err(error) => Err(error.into()),
+        Ok(_) => bail!("{} is not on a small disk", member.name),
+    }
 }
 
 /// Writes keys until a put is rejected for lack of space, or a member exits.

@@ -3,12 +3,16 @@
 //! An attempt counts only if it started during or after the outage, because chance decides whether
 //! one is in flight at that moment. A client's own timeout is not a response.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::prober::{Attempt, CONNECTED, NEW, Record, series};
+use super::{
+    criteria,
+    network::SUBNET,
+    prober::{Attempt, CONNECTED, NEW, Record, series},
+};
 
 /// The outcome of a probe that received no error, and had no gap of [`WAIT_TIME_MIN`].
 const SERVED: &str = "served";
@@ -21,12 +25,20 @@ const WAIT_TIME_MIN: Duration = Duration::from_secs(1);
 /// The events of an outage, on the clock of the records.
 pub(super) struct Timeline {
     pub(super) begin: Duration,
+    /// The time at which a bad member died or reported its fault, if the [`criteria`] apply.
+    pub(super) report: Option<Duration>,
     /// The start of the new client.
     pub(super) connection: Duration,
-    /// The end of the partition or the start of the processes, if the clients depend on that.
+    /// The end of the fault or the start of the processes, if the clients depend on that.
     pub(super) repair: Option<Duration>,
     /// The end of the last action. Every probe must work again afterwards.
     pub(super) end: Duration,
+    /// The endpoint on which the connected client's streams begin.
+    pub(super) target: String,
+    /// The period in which the target must accept no put, as evidence of the outage.
+    pub(super) downtime: Range<Duration>,
+    /// Whether the target may confirm keep-alives without a quorum before the repair.
+    pub(super) has_stale_renewals: bool,
 }
 
 /// The experience of one probe on one client. Its *origin* is the beginning of the outage, or the
@@ -50,7 +62,11 @@ pub(crate) struct Figures {
     pub(super) cells: BTreeMap<String, BTreeMap<String, Cell>>,
     /// Whether each held lease was lost, by its TTL in seconds.
     pub(super) lease_losses: BTreeMap<u64, bool>,
-    /// The probes that never worked again, and the members that exited.
+    /// The connected client's puts and linearizable reads that started during the outage.
+    pub(super) request_count: usize,
+    /// The number of them that failed or timed out.
+    pub(super) failure_count: usize,
+    /// The probes that never worked again, the missed criteria, and the members that exited.
     pub(super) faults: Vec<String>,
 }
 
@@ -69,6 +85,11 @@ impl Figures {
         }
         ensure!(!figures.lease_losses.is_empty(), "the prober reported no lease");
         attempts.sort_by_key(|attempt| attempt.end_us);
+        verify_outage(&attempts, timeline)?;
+        figures.count_requests(&attempts, timeline);
+        if timeline.report.is_some() {
+            figures.faults.extend(criteria::check_leases(&figures.lease_losses));
+        }
         let horizon = attempts.last().map_or(timeline.end, |it| it.end().max(timeline.end));
         for (client, probe) in series() {
             let mut own = attempts.clone();
@@ -76,19 +97,40 @@ impl Figures {
             if !own.iter().any(|it| it.error.is_none() && it.start() >= timeline.end) {
                 figures.faults.push(format!("{probe} of the {client} client never works again"));
             }
-            if (client, probe) == (CONNECTED, "put") {
-                verify_outage(&own, timeline)?;
-            }
-            if let ("keep-alive", Some(repair)) = (probe, timeline.repair) {
+            if let ("keep-alive", Some(repair)) = (probe, timeline.repair)
+                && timeline.has_stale_renewals
+            {
                 // etcd's isolated leader renews leases until it steps down. That is no sign of a
                 // working cluster, and kvraft's leader waits for a majority on purpose.
                 own.retain(|attempt| attempt.error.is_some() || attempt.end() >= repair);
             }
             let origin = if client == NEW { timeline.connection } else { timeline.begin };
+            if let Some(report) = timeline.report {
+                let miss = if probe.ends_with("watch") {
+                    criteria::check_watch(
+                        Cell::new(&own, timeline, origin.max(report), horizon).gap,
+                    )
+                } else {
+                    criteria::check_requests(&own, report, &timeline.target)
+                };
+                figures
+                    .faults
+                    .extend(miss.map(|it| format!("{probe} of the {client} client {it}")));
+            }
             let cell = Cell::new(&own, timeline, origin, horizon);
             figures.cells.entry(client.to_owned()).or_default().insert(probe.to_owned(), cell);
         }
         Ok(figures)
+    }
+
+    fn count_requests(&mut self, attempts: &[&Attempt], timeline: &Timeline) {
+        for attempt in attempts.iter().filter(|attempt| attempt.client == CONNECTED) {
+            let is_counted = matches!(attempt.probe.as_str(), "put" | "linearizable read");
+            if is_counted && (timeline.begin..timeline.end).contains(&attempt.start()) {
+                self.request_count += 1;
+                self.failure_count += usize::from(attempt.error.is_some());
+            }
+        }
     }
 }
 
@@ -124,15 +166,16 @@ impl Cell {
 
 /// Reduces an error to a text that is equal in all rounds.
 fn describe(message: &str) -> &str {
-    if ["127.0.0.1", "EOF", "connection reset"].iter().any(|text| message.contains(text)) {
+    if [SUBNET, "EOF", "connection reset"].iter().any(|text| message.contains(text)) {
         return "connection lost";
     }
     message.trim_start_matches("etcdserver: ")
 }
 
-fn verify_outage(puts: &[&Attempt], timeline: &Timeline) -> Result<()> {
-    let Some(repair) = timeline.repair else { return Ok(()) };
-    let mut during = puts.iter().filter(|put| put.start() >= timeline.begin && put.end() < repair);
+fn verify_outage(attempts: &[&Attempt], timeline: &Timeline) -> Result<()> {
+    let Range { start, end } = timeline.downtime;
+    let puts = attempts.iter().filter(|it| it.endpoint.as_ref() == Some(&timeline.target));
+    let mut during = puts.filter(|put| put.start() >= start && put.end() < end);
     ensure!(during.all(|put| put.error.is_some()), "a put succeeded during the outage");
     Ok(())
 }
@@ -146,13 +189,23 @@ mod tests {
     }
 
     fn timeline(repair_ms: Option<u64>) -> Timeline {
-        Timeline { begin: ms(1000), connection: ms(5000), repair: repair_ms.map(ms), end: ms(8000) }
+        Timeline {
+            begin: ms(1000),
+            report: None,
+            connection: ms(5000),
+            repair: repair_ms.map(ms),
+            end: ms(8000),
+            target: "target".to_owned(),
+            downtime: ms(1000)..ms(8000),
+            has_stale_renewals: true,
+        }
     }
 
     fn attempt(start_ms: u64, end_ms: u64, error: Option<&str>) -> Attempt {
         Attempt {
             client: CONNECTED.to_owned(),
             probe: "put".to_owned(),
+            endpoint: None,
             start_us: 1000 * start_ms,
             end_us: 1000 * end_ms,
             error: error.map(str::to_owned),
@@ -196,12 +249,35 @@ mod tests {
     }
 
     #[test]
+    fn only_requests_that_start_during_the_outage_are_counted() {
+        let puts = [(900, Some("EOF")), (1000, Some("timeout")), (7900, None), (8000, None)];
+        let puts = puts.map(|(start_ms, error)| attempt(start_ms, 8100, error));
+        let mut figures = Figures::default();
+        figures.count_requests(&puts.each_ref(), &timeline(None));
+        assert_eq!([figures.failure_count, figures.request_count], [1, 2]);
+    }
+
+    #[test]
+    fn watch_must_resume_within_three_seconds_of_the_report() {
+        let is_late = |resume_ms: u64| {
+            let event = |ms| Attempt { probe: "watch".into(), ..attempt(ms, ms, None) };
+            let mut records = vec![Record::Lease { ttl_seconds: 5, is_lost: false }];
+            records.extend([resume_ms, 8000].map(event).map(Record::Attempt));
+            let timeline = Timeline { report: Some(ms(3000)), ..timeline(None) };
+            let faults = Figures::new(&records, &timeline).unwrap().faults;
+            faults.iter().any(|fault| fault.starts_with("watch of the connected client"))
+        };
+        assert_eq!([6000, 6001].map(is_late), [false, true]);
+    }
+
+    #[test]
     fn put_during_the_outage_is_invalid_and_silent_probes_are_faults() {
         let figures = |put| {
             let records = [Record::Attempt(put), Record::Lease { ttl_seconds: 5, is_lost: false }];
             Figures::new(&records, &timeline(Some(8000)))
         };
-        assert!(figures(attempt(2000, 2010, None)).is_err());
+        let endpoint = Some("target".to_owned());
+        assert!(figures(Attempt { endpoint, ..attempt(2000, 2010, None) }).is_err());
         assert_eq!(figures(attempt(8100, 8110, None)).unwrap().faults.len(), series().count() - 1);
     }
 }

@@ -1,9 +1,9 @@
 //! Controls the Go program `tests/conformance/outages`, and parses its records.
 //!
-//! Each probe starts an attempt at a fixed interval, even while earlier ones are pending. One
-//! attempt per second has a timeout of 5 s, and the others of 1 s. A success is
-//! - for a put, read or keep-alive, a response. Keep-alives during a partition do not count: etcd's
-//!   isolated leader confirms them until it steps down, while kvraft's leader needs a quorum;
+//! Each probe starts an attempt at a fixed interval, even while earlier ones are pending. Each
+//! attempt has a timeout of 5 s. A success is
+//! - for a put, read or keep-alive, a response. Keep-alives through a partitioned sole endpoint do
+//!   not count: etcd's leader confirms them until it steps down, while kvraft's needs a quorum;
 //! - for a watch, the event of an eager put;
 //! - for a lock, its handover between two sessions;
 //! - for an election, a won campaign and a read of the leader.
@@ -23,6 +23,7 @@ use tokio::{
     time::timeout,
 };
 
+use super::scenario::{Outage, Roles};
 use crate::cluster::{Cluster, WAIT_TIME_MAX};
 
 /// The client that is connected before the outage.
@@ -68,6 +69,8 @@ pub(super) enum Record {
 pub(super) struct Attempt {
     pub(super) client: String,
     pub(super) probe: String,
+    /// The member to which an attempt of [`EAGER`] was sent.
+    pub(super) endpoint: Option<String>,
     pub(super) start_us: u64,
     pub(super) end_us: u64,
     pub(super) error: Option<String>,
@@ -97,11 +100,12 @@ pub(super) struct Prober {
 }
 
 impl Prober {
-    /// Connects the first client to the members at `endpoints`, and waits until its probes work.
+    /// Connects the first client to the endpoints of `outage`, and waits until its probes work.
     pub(super) async fn start(
         program: &Path,
         cluster: &Cluster,
-        endpoints: &[usize],
+        outage: Outage,
+        roles: Roles,
     ) -> Result<Self> {
         let list = |indexes: &[usize]| {
             let addresses = indexes.iter().map(|index| cluster.members[*index].client.as_str());
@@ -109,7 +113,12 @@ impl Prober {
         };
         let records = cluster.directory.join("attempts.jsonl");
         let mut command = Command::new(program);
-        command.args(["-endpoints", &list(endpoints), "-members", &list(&cluster.indexes())]);
+        command.args(["-endpoints", &list(&outage.endpoints(roles))]);
+        command.args(["-members", &list(&cluster.indexes())]);
+        command.args(["-target", &list(&[outage.target(roles)])]);
+        // A watch on a bad member of etcd may never recover, and kvraft's must have done so.
+        let is_lasting = matches!(outage, Outage::BadMember(..));
+        command.args(["-recovery", if is_lasting { "3s" } else { "20s" }]);
         command.stdin(Stdio::piped()).stdout(File::create(&records)?).stderr(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn().context("cannot start the prober")?;
         let mut messages = BufReader::new(child.stderr.take().expect("stderr is piped"));

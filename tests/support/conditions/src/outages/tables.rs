@@ -7,11 +7,17 @@ use super::{
 use crate::Measurement;
 
 /// An outage's label, and its results.
-type Row = (&'static str, Rounds);
+type Row = (String, Rounds);
 
-/// Lists the median times and the lost leases, and the outcomes that differ between the systems.
+const FAILED_REQUESTS: &str = "failed requests, %";
+
+fn failed_requests(rounds: &Rounds) -> [String; 2] {
+    rounds.failure_percentages().map(|share| format!("{share:.1}"))
+}
+
+/// Lists the failed requests, lost leases and median times, and the outcomes that differ.
 pub(super) fn measurements(rounds: &Rounds) -> Vec<Measurement> {
-    let mut all = Vec::new();
+    let mut all = vec![(FAILED_REQUESTS.to_owned(), failed_requests(rounds))];
     for (ttl, counts) in rounds.lease_losses() {
         all.push((format!("losses of a {ttl} s lease"), counts.map(|count| count.to_string())));
     }
@@ -60,12 +66,13 @@ pub(super) fn details(rows: &[Row]) -> String {
 
 fn verdicts(rows: &[Row]) -> String {
     let ttls = rows.first().map(|(_, rounds)| rounds.lease_losses()).unwrap_or_default();
-    let mut names = vec!["eager puts work again, s".to_owned()];
+    let mut names = vec![FAILED_REQUESTS.to_owned(), "eager puts work again, s".to_owned()];
     names.extend(ttls.keys().map(|ttl| format!("losses of a {ttl} s lease")));
     let mut table = header(&["outage", "verdict"], &names);
     for (label, rounds) in rows {
         let verdict = if rounds.failures().is_empty() { "ok" } else { "FAILED" };
-        let mut cells = vec![rounds.compare(EAGER, "put", RECOVERY).cell(2)];
+        let mut cells = vec![failed_requests(rounds).join(" / ")];
+        cells.push(rounds.compare(EAGER, "put", RECOVERY).cell(2));
         let losses = rounds.lease_losses().into_values();
         cells.extend(losses.map(|[kvraft, etcd]| format!("{kvraft} / {etcd}")));
         table += &line(&[label, verdict, &cells.join(" | ")]);
@@ -76,7 +83,7 @@ fn verdicts(rows: &[Row]) -> String {
 fn times(rows: &[Row], measure: Measure) -> String {
     let mut table = header(&["outage", "client"], &PROBES.map(str::to_owned));
     for (label, rounds) in rows {
-        for (label, client) in [(*label, CONNECTED), ("", NEW)] {
+        for (label, client) in [(label.as_str(), CONNECTED), ("", NEW)] {
             let cells = PROBES.map(|probe| rounds.compare(client, probe, measure).cell(1));
             table += &line(&[label, client, &cells.join(" | ")]);
         }

@@ -6,7 +6,10 @@ use super::{
     figures::{Cell, Figures},
     prober::{attempt_interval, series},
 };
-use crate::samples::{Comparison, Samples};
+use crate::{
+    report::TOLERANCE_POINTS,
+    samples::{Comparison, Samples},
+};
 
 /// One of the times of a cell.
 #[derive(Clone, Copy)]
@@ -60,11 +63,24 @@ impl Rounds {
         counts
     }
 
+    /// The share of failed requests in all rounds on kvraft and on etcd, in percent.
+    pub(super) fn failure_percentages(&self) -> [f64; 2] {
+        self.systems().map(|rounds| {
+            let failure_count: usize = rounds.iter().map(|round| round.failure_count).sum();
+            let request_count: usize = rounds.iter().map(|round| round.request_count).sum();
+            100.0 * failure_count as f64 / request_count.max(1) as f64
+        })
+    }
+
     /// Describes every cause for which the row fails.
     pub(super) fn failures(&self) -> Vec<String> {
         let mut causes: Vec<_> = self.kvraft.iter().flat_map(|it| it.faults.clone()).collect();
         causes.sort();
         causes.dedup();
+        let [kvraft, etcd] = self.failure_percentages();
+        if kvraft > etcd + TOLERANCE_POINTS as f64 {
+            causes.push(format!("{kvraft:.1} % of the requests fail, against {etcd:.1} %"));
+        }
         let count = self.kvraft.len();
         for (ttl, [kvraft, etcd]) in self.lease_losses() {
             // If etcd loses the lease in some rounds, chance decides single rounds for both.
@@ -107,7 +123,8 @@ mod tests {
         let time = Duration::from_secs(1);
         let cell =
             Cell { outcome: String::new(), response_time: time, recovery_time: time, gap: time };
-        let mut figures = Figures { lease_losses: [(5, false)].into(), ..Figures::default() };
+        let mut figures =
+            Figures { lease_losses: [(5, false)].into(), request_count: 100, ..Figures::default() };
         for (client, probe) in series() {
             figures.cells.entry(client.into()).or_default().insert(probe.into(), cell.clone());
         }
@@ -115,11 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn late_time_or_fault_fails_the_row_only_in_kvraft() {
+    fn late_time_fault_or_failed_request_fails_the_row_only_in_kvraft() {
         fn cell(figures: &mut Figures) -> &mut Cell {
             figures.cells.get_mut("new").unwrap().get_mut("lock").unwrap()
         }
-        let changes: [fn(&mut Figures); 4] = [
+        let changes: [fn(&mut Figures); 5] = [
+            |it| it.failure_count = 6,
             |it| cell(it).response_time *= 2,
             |it| cell(it).recovery_time *= 2,
             |it| cell(it).gap *= 2,
