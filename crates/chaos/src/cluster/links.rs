@@ -160,12 +160,6 @@ impl Links {
         }
     }
 
-    /// Blocks the links between a server and its peers in both directions, until [`Self::repair`].
-    pub fn isolate_peer(&self, server: u64) {
-        let partition = Partition::Isolate(MemberId(server));
-        self.shared.rules.send_modify(|rules| self.partition(rules, &partition));
-    }
-
     pub(crate) fn start(peers: Vec<Route>, clients: Vec<Route>, processes: Processes) -> Self {
         let servers = peers.iter().map(|route| MemberId(route.server));
         let servers = servers.filter(|server| *server != COORDINATOR).collect();
