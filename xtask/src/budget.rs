@@ -17,7 +17,7 @@ const PROGRAM_PACKAGE_COUNT_MAX: u64 = 325;
 const TEST_PACKAGE_COUNT_MAX: u64 = 418;
 const CODE_SIZE_KIB_MAX: u64 = 84_600;
 /// For the build of `.ci/run`, which optimizes more crates.
-const CI_CODE_SIZE_KIB_MAX: u64 = 84_600;
+const CI_CODE_SIZE_KIB_MAX: u64 = 73_300;
 
 /// The platform for which the budgets were set.
 const TARGET: &str = "x86_64-unknown-linux-gnu";
