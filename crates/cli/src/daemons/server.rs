@@ -1,9 +1,9 @@
 //! `kvraft server`: runs one server in this process until a signal arrives.
 
 mod local_defaults;
+mod systemd;
 
 use std::{
-    convert::Infallible,
     net::{Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     process::ExitCode,
@@ -212,26 +212,20 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     };
     let running = tokio::select! {
         running = start => running?,
-        never = extend_start_timeout(), if awaits_members => match never {},
+        never = systemd::extend_start_timeout(), if awaits_members => match never {},
         _ = stop.recv() => {
             ensure!(awaits_members, "stopped while starting");
             return Ok(ExitCode::SUCCESS);
         }
     };
-    let accepted = running.server().wait_until_accepted(|reason| {
-        // A line break would start another notification.
-        let reason = reason.replace('\n', " ");
-        notify_systemd(NotifyState::Status(&format!(
-            "not ready: a peer handshake fails: {reason}"
-        )));
-    });
+    let readiness = systemd::notify_when_ready(running.server());
     let shutdown = async {
         tokio::select! {
-            never = notify_when_ready(accepted) => match never {},
+            never = readiness => match never {},
             _ = stop.recv() => {}
             () = stdin_closed(), if args.stop_on_stdin_close => {}
         }
-        notify_systemd(NotifyState::Stopping);
+        systemd::notify(NotifyState::Stopping);
     };
     running.run_until(shutdown).await?;
     Ok(ExitCode::SUCCESS)
@@ -267,37 +261,6 @@ fn check(bootstrap: &Bootstrap) -> Result<String> {
 
 fn describe_member(config: &ServerConfig) -> String {
     format!("member {} of cluster {}", id_text(config.member.0), id_text(config.cluster.0))
-}
-
-/// Reports readiness once the peers have `accepted` this server, so that a rolling restart stops at
-/// a broken member.
-async fn notify_when_ready(accepted: impl Future<Output = ()>) -> Infallible {
-    let extend = async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        extend_start_timeout().await
-    };
-    tokio::select! {
-        () = accepted => {}
-        never = extend => match never {},
-    }
-    notify_systemd(NotifyState::Ready);
-    notify_systemd(NotifyState::Status(""));
-    std::future::pending().await
-}
-
-/// Notifies systemd, if it started this process.
-fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
-        log_unfiltered(Severity::Warning, &format!("cannot notify systemd: {error}"));
-    }
-}
-
-/// Keeps systemd from ending a start that takes long, such as the adoption of a large database.
-async fn extend_start_timeout() -> Infallible {
-    loop {
-        notify_systemd(NotifyState::ExtendTimeoutUsec(60_000_000));
-        tokio::time::sleep(Duration::from_secs(10)).await;
-    }
 }
 
 /// Builds the startup configuration. Flags override the `--config` file, or the defaults if no file
