@@ -50,10 +50,11 @@ impl World {
         }
         self.counts.add(DEFERRED, 1);
         let left = (Instant::ZERO + self.config.faults_until).since(self.now);
-        let pause_max = left.min(self.config.election_timeout * PAUSE_ELECTION_TIMEOUTS);
+        // A saved live run has an earlier end of this phase, which must not change the draw.
+        let pause_max = self.config.election_timeout * PAUSE_ELECTION_TIMEOUTS;
         let pause = (self.stage == Stage::Faults
             && self.prng(Purpose::Response(id)).chance(1, SLOW_ONE_IN))
-        .then(|| self.prng(Purpose::Response(id)).duration(Duration::ZERO, pause_max));
+        .then(|| self.prng(Purpose::Response(id)).duration(Duration::ZERO, pause_max).min(left));
         let incarnation = self.servers[&id].incarnation;
         self.await_client(Sending {
             id,
