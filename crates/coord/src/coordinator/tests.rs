@@ -345,11 +345,12 @@ fn hint_is_repeated_soon_only_for_an_older_server() {
             harness.report(link, 1, link == 1, (1, 1));
         }
         let mut out = harness.step(Input::Closed(LinkId(1)));
-        for _ in 0..2 {
+        // The failure is detected after the first interval.
+        for _ in 0..3 {
             for link in 2..=3 {
                 out.extend(harness.log_state(link, 1, (1, 1)));
             }
-            out.extend(harness.advance(harness.coordinator.report_interval_of(2)));
+            out.extend(harness.advance(INTERVAL));
         }
         assert_eq!(hints(&out).len(), expected);
     }
