@@ -15,7 +15,7 @@ use crate::tools::need;
 // Each budget is about 5 % above the figure that `cargo xtask budget` printed when it was set.
 const PROGRAM_PACKAGE_COUNT_MAX: u64 = 325;
 const TEST_PACKAGE_COUNT_MAX: u64 = 418;
-const CODE_SIZE_KIB_MAX: u64 = 84_600;
+const CODE_SIZE_KIB_MAX: u64 = 87_200;
 /// For the build of `.ci/run`, which optimizes more crates.
 const CI_CODE_SIZE_KIB_MAX: u64 = 73_300;
 

@@ -118,7 +118,7 @@ fn simulation_sample_matches_output() {
 fn sweep_and_plan_are_clean() {
     let root = folder("readme-sweep");
     std::os::unix::fs::symlink(repository_path("testdata"), root.join("testdata")).unwrap();
-    run_script(&root, &substitute(&recipe(SWEEP), &[("0..20", "1..2")]));
+    run_script(&root, &substitute(&recipe(SWEEP), &[("0..4", "1..2")]));
     assert!(root.join("run.html").exists());
 }
 
