@@ -134,7 +134,7 @@ pub struct Coordinator {
     have_all_joined: bool,
     /// The current attempt to have a leader elected.
     round: Option<Round>,
-    /// What the cluster lacks to serve its first client.
+    /// The missing servers or leader, until the cluster can serve its first client.
     wait: Option<Wait>,
 }
 

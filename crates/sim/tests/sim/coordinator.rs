@@ -11,7 +11,7 @@ const SETTINGS: &str = "
     set election-timeout 1.000s
     set first-phase 4.000s";
 
-/// What happened between a fault and the next election.
+/// The events between a fault and the next election.
 #[derive(Debug)]
 struct Failover {
     duration: Duration,

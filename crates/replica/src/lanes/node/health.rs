@@ -46,8 +46,8 @@ const TRANSFER_RETRY_ELECTION_TIMEOUTS: u32 = 3;
 pub enum Unavailability {
     /// The server makes no progress, and is not needed as the leader.
     Stalled(Stall),
-    /// The server has reached no leader for longer than an election takes. It cannot tell this from
-    /// a lost quorum, so it rejects only the requests that their clients would retry.
+    /// The server has reached no leader for longer than an election takes. A lost quorum looks the
+    /// same, so it rejects only the requests that their clients would retry.
     CutOff,
 }
 
