@@ -12,10 +12,10 @@
 //!
 //! There is no caching or asynchronous IO, and only the scrubber uses direct IO.
 
+mod closing;
 mod concurrent;
 mod directory;
 pub(crate) mod etcd;
-mod gradual_free;
 pub(crate) mod guard;
 pub(crate) mod identity;
 pub(crate) mod layout;
@@ -304,11 +304,13 @@ pub(crate) struct RealFile {
     /// The name by which the file was opened, if it is in a data directory.
     entry: Option<Entry>,
     pause: WriteBackPause,
+    /// Whether the file's removal is durable, and no other handle reads it.
+    may_shrink: bool,
 }
 
 impl RealFile {
     fn new(file: File, path: PathBuf) -> Self {
-        Self { file, path, entry: None, pause: WriteBackPause::default() }
+        Self { file, path, entry: None, pause: WriteBackPause::default(), may_shrink: false }
     }
 
     /// Opens an existing file for reading and writing.
@@ -333,18 +335,9 @@ impl RealFile {
 }
 
 impl Drop for RealFile {
-    /// Closes a removed segment on a thread of its own. That frees its blocks, which takes
-    /// milliseconds, and its last user is often the thread that sends heartbeats or syncs the log.
     fn drop(&mut self) {
-        let is_segment = self.path.extension().is_some_and(|it| it == "rec" || it == "seg");
-        let is_large_and_removed = |it: fs::Metadata| it.nlink() == 0 && it.len() >= 1 << 20;
-        if is_segment
-            && self.file.metadata().is_ok_and(is_large_and_removed)
-            && let Ok(placeholder) = File::open("/dev/null")
-        {
-            let file = std::mem::replace(&mut self.file, placeholder);
-            // If the thread cannot start, the file is closed here.
-            drop(std::thread::Builder::new().name("kvraft-close".into()).spawn(move || drop(file)));
+        if self.path.extension().is_some_and(|it| it == "rec" || it == "seg") {
+            closing::close_if_removed(&mut self.file, self.may_shrink);
         }
     }
 }
@@ -372,10 +365,8 @@ impl DiskFile for RealFile {
         }
     }
 
-    fn close_gradually(self: Box<Self>) {
-        // After any error, dropping the file frees its space at once.
-        let shrink = move || drop(gradual_free::shrink(&self.file));
-        drop(std::thread::Builder::new().name("kvraft-close".into()).spawn(shrink));
+    fn close_gradually(mut self: Box<Self>) {
+        self.may_shrink = true;
     }
 
     fn evict(&self) {

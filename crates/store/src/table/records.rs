@@ -20,6 +20,7 @@
 //!
 //! [`TableId::Records`]: kvraft_base::TableId::Records
 
+mod appender;
 mod block;
 mod bulk;
 mod cache;
@@ -99,9 +100,9 @@ struct Segment {
 }
 
 impl Segment {
-    /// Counts a block that was appended.
-    fn add_block(&mut self, block: &block::Block, row_key: &Bytes) {
-        if self.last.is_empty() || *row_key < self.first {
+    /// Counts a block that was appended, and returns its index row.
+    fn add_block(&mut self, block: &block::Block, row_key: Bytes) -> RowChange {
+        if self.last.is_empty() || row_key < self.first {
             self.first = row_key.clone();
         }
         self.last = row_key.clone().max(self.last.clone());
@@ -109,6 +110,8 @@ impl Segment {
         self.written_bytes += block.size as u64;
         self.live_bytes += block.size as u64;
         self.live_count += block.record_count() as u64;
+        let row = block.encode(&row_key);
+        RowChange::put(RowTable::Blocks, row_key, row)
     }
 
     fn dead_bytes(&self) -> u64 {

@@ -21,6 +21,9 @@ use kvraft_base::{checksum, checksum_append};
 /// redb page.
 pub(super) const RECORD_COUNT_MAX: usize = 128;
 
+/// Copying a gap of this size costs about as much as another read.
+pub(super) const GAP_BYTES_MAX: u64 = 8 << 10;
+
 pub(in crate::table) fn record_checksum(key: &[u8], value: &[u8]) -> u32 {
     checksum_append(checksum(key), value)
 }
@@ -31,6 +34,20 @@ pub(super) struct Extent {
     pub(super) segment: u64,
     pub(super) offset: u64,
     pub(super) size: usize,
+}
+
+/// Splits `items` into groups that share one read of at most `size_max`, unless an item is larger.
+pub(super) fn joined_reads<T>(
+    mut items: &[T],
+    extent_of: fn(&T) -> Extent,
+    size_max: usize,
+) -> impl Iterator<Item = (Extent, &[T])> {
+    std::iter::from_fn(move || {
+        let (first, rest) = items.split_first()?;
+        let (whole, count) =
+            extent_of(first).join(rest.iter().map(extent_of), GAP_BYTES_MAX, size_max);
+        Some((whole, items.split_off(..=count)?))
+    })
 }
 
 impl Extent {
@@ -47,11 +64,27 @@ impl Extent {
         self.offset + self.size as u64
     }
 
-    /// Returns the extent that covers both, if `next` follows within `gap_bytes_max`.
-    pub(super) fn join(self, next: Self, gap_bytes_max: u64) -> Option<Self> {
-        let gap = next.offset.checked_sub(self.end())?;
-        let size = usize::try_from(next.end() - self.offset).ok()?;
-        (self.segment == next.segment && gap <= gap_bytes_max).then_some(Self { size, ..self })
+    /// Extends this extent over the first of `following`, as far as one read of `size_max` should
+    /// cover them. Also returns how many it covers.
+    pub(super) fn join(
+        mut self,
+        following: impl Iterator<Item = Self>,
+        gap_bytes_max: u64,
+        size_max: usize,
+    ) -> (Self, usize) {
+        let mut count = 0;
+        for next in following {
+            let is_near =
+                next.offset.checked_sub(self.end()).is_some_and(|gap| gap <= gap_bytes_max);
+            let size =
+                usize::try_from(next.end().saturating_sub(self.offset)).unwrap_or(usize::MAX);
+            if next.segment != self.segment || !is_near || size > size_max {
+                break;
+            }
+            self.size = size;
+            count += 1;
+        }
+        (self, count)
     }
 
     /// Returns the bytes of `part`, if `data`, which was read from this extent, has all of them.

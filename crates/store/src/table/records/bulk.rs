@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvraft_base::Damage;
 
 use super::{
-    block::{Block, Extent},
+    block::{Block, Extent, joined_reads},
     cache::Loaded,
     read::PLAIN,
 };
@@ -40,13 +40,15 @@ impl TableView {
                 Err(_) => {}
             }
         }
-        for adjacent in extents.chunk_by(|(_, one), (_, next)| is_near(one, next)) {
-            let first = adjacent[0].1;
-            let last = adjacent[adjacent.len() - 1].1;
-            let whole = first.join(last, u64::MAX).unwrap_or(first);
+        for (whole, adjacent) in joined_reads(&extents, |(_, extent)| *extent, usize::MAX) {
             let Ok(data) = self.read_extent(whole) else { continue };
+            // A slice keeps the gaps in memory, which no response accounts for.
+            let values_bytes: usize = adjacent.iter().map(|(_, extent)| extent.size).sum();
+            let is_sparse = whole.size - values_bytes > values_bytes / 4;
+            let detach =
+                |value: Bytes| if is_sparse { Bytes::copy_from_slice(&value) } else { value };
             for (at, extent) in adjacent {
-                values[*at] = whole.slice(&data, *extent);
+                values[*at] = whole.slice(&data, *extent).map(detach);
             }
         }
         values
@@ -64,18 +66,11 @@ impl TableView {
         {
             let shared_count = rest.iter().take_while(|key| &key[..] <= row_key.value()).count();
             keys = &rest[shared_count..];
-            if let Some(last) = extents.last_mut()
-                && let Some(joined) = last.join(extent, 0)
-                && joined.size <= PREFETCH_SIZE_BYTES_MAX
-            {
-                *last = joined;
-            } else {
-                extents.push(extent);
-            }
+            extents.push(extent);
         }
-        for Extent { segment, offset, size } in extents {
-            if let Some(file) = self.segment_file(segment) {
-                file.prefetch(offset, size);
+        for (whole, _) in joined_reads(&extents, |extent| *extent, PREFETCH_SIZE_BYTES_MAX) {
+            if let Some(file) = self.segment_file(whole.segment) {
+                file.prefetch(whole.offset, whole.size);
             }
         }
         // The keys after the last block are in the tail.
@@ -126,10 +121,4 @@ fn large_extent(block: &Block, key: &[u8]) -> Option<Extent> {
     let value = block.find(key).filter(|it| it.value.len() >= DIRECT_SIZE_BYTES_MIN)?.value;
     let offset = block.offset + value.start as u64;
     Some(Extent { segment: block.segment, offset, size: value.len() })
-}
-
-/// Whether one read should cover both extents. The gap stays in memory with them, so it is limited
-/// to a quarter of the second one.
-fn is_near(one: &Extent, next: &Extent) -> bool {
-    one.join(*next, next.size as u64 / 4).is_some()
 }

@@ -9,24 +9,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, DiskError, DiskFile};
+use kvraft_base::{Damage, DiskError};
 
 use super::{
     Segment, SegmentList, Sizes,
-    block::{Block, RECORD_COUNT_MAX},
+    appender::{Appender, Caching},
+    block::Block,
     files::{self, Files},
 };
 use crate::table::{
     Table, TableView,
     changes::{RowChange, RowTable},
 };
-
-/// Values are collected into writes of this size. A larger value is written without a copy.
-const BUFFER_BYTES: usize = 64 << 10;
-
-/// A large append is synced in pieces of this size. The journal shares the disk, and its syncs
-/// would otherwise wait until a whole checkpoint has been written.
-const SYNC_BYTES: u64 = 1 << 20;
 
 /// The content of one commit.
 #[derive(Debug, Default)]
@@ -42,46 +36,6 @@ pub(in crate::table) struct Plan {
 impl From<Vec<RowChange>> for Plan {
     fn from(changes: Vec<RowChange>) -> Self {
         Self { changes, ..Self::default() }
-    }
-}
-
-/// The segment that an edit is appending to.
-struct Output {
-    number: u64,
-    file: Arc<dyn DiskFile>,
-    /// The file offset at which the next value goes, counting the unwritten bytes in `buffer`.
-    end: u64,
-    buffer: Vec<u8>,
-    /// The value of `end` at the last sync.
-    synced_end: u64,
-}
-
-impl Output {
-    fn write(&mut self, value: &[u8]) -> Result<(), DiskError> {
-        // Write back in portions, so that the final sync does not occupy the disk for long.
-        if self.end - self.synced_end >= SYNC_BYTES {
-            self.flush()?;
-            self.file.write_back()?;
-            self.synced_end = self.end;
-        }
-        if self.buffer.len() + value.len() > BUFFER_BYTES {
-            self.flush()?;
-        }
-        if value.len() > BUFFER_BYTES {
-            self.file.write_at(self.end, value)?;
-        } else {
-            self.buffer.extend_from_slice(value);
-        }
-        self.end += value.len() as u64;
-        Ok(())
-    }
-
-    fn flush(&mut self) -> Result<(), DiskError> {
-        if !self.buffer.is_empty() {
-            self.file.write_at(self.end - self.buffer.len() as u64, &self.buffer)?;
-            self.buffer.clear();
-        }
-        Ok(())
     }
 }
 
@@ -103,8 +57,7 @@ pub(super) struct Edit<'a> {
     /// Whether an existing block's index row has changed, so that the commit must increase the
     /// epoch.
     is_new_epoch: bool,
-    output: Option<Output>,
-    block: Option<Block>,
+    output: Option<Appender>,
 }
 
 impl<'a> Edit<'a> {
@@ -128,7 +81,6 @@ impl<'a> Edit<'a> {
             thinned: BTreeMap::new(),
             is_new_epoch: false,
             output: None,
-            block: None,
         };
         match fill(&mut edit).and_then(|result| Ok((result, edit.sync()?))) {
             Ok((result, ())) => Ok((edit.into_plan(), result)),
@@ -142,42 +94,33 @@ impl<'a> Edit<'a> {
 
     /// Appends a record. Within a block, keys must ascend and no other block may lie between them.
     pub(super) fn append(&mut self, key: &[u8], value: &[u8], checksum: u32) -> Result<(), Damage> {
-        let is_full = |block: &Block| {
-            block.size + value.len() > self.sizes.block_bytes()
-                || block.record_count() == RECORD_COUNT_MAX
-        };
-        if self.block.as_ref().is_some_and(is_full) {
+        if self.output.as_ref().is_some_and(|output| output.is_block_full(value.len())) {
             self.end_block();
         }
-        if self.block.is_none() {
-            self.prepare_output()?;
-        }
-        let output = self
-            .output
-            .as_mut()
-            .expect("`prepare_output` opens a segment before a block is started");
-        let block = self.block.get_or_insert_with(|| Block::new(output.number, output.end));
-        block.push(key, value.len(), checksum);
-        Ok(output.write(value)?)
+        self.prepare_output()?;
+        let output = self.output.as_mut().expect("`prepare_output` opens a segment");
+        Ok(output.append(key, value, checksum)?)
     }
 
     /// Completes the current block, if there is one.
     pub(super) fn end_block(&mut self) {
-        let Some(block) = self.block.take() else { return };
-        let last = block.records().next_back().expect("a new block has a record");
-        let row_key = Bytes::copy_from_slice(last.key);
-        self.segment(block.segment).add_block(&block, &row_key);
+        let Some((row_key, block)) = self.output.as_mut().and_then(Appender::end_block) else {
+            return;
+        };
         if self.list.state.boundary < row_key {
             self.list.state.boundary = row_key.clone();
         }
-        let row = block.encode(&row_key);
-        self.changes.push(RowChange::put(RowTable::Blocks, row_key, row));
+        let change = self.segment(block.segment).add_block(&block, row_key);
+        self.changes.push(change);
     }
 
     /// Continues the target segment on a fresh sector, or starts a new one.
     fn prepare_output(&mut self) -> Result<(), DiskError> {
         let limit = self.sizes.segment_bytes;
-        if self.output.as_ref().is_some_and(|output| output.end < limit) {
+        // A block never spans two segments.
+        let continues =
+            |output: &Appender| !output.is_segment_full() || output.last_key().is_some();
+        if self.output.as_ref().is_some_and(continues) {
             return Ok(());
         }
         self.close_output()?;
@@ -203,15 +146,12 @@ impl<'a> Edit<'a> {
             }
         };
         self.target = Some(number);
-        let buffer = Vec::with_capacity(BUFFER_BYTES);
-        self.output = Some(Output { number, file, end, buffer, synced_end: end });
+        self.output = Some(Appender::new(self.sizes, Caching::Keep, number, file, end));
         Ok(())
     }
 
     fn close_output(&mut self) -> Result<(), DiskError> {
-        let Some(mut output) = self.output.take() else { return Ok(()) };
-        output.flush()?;
-        output.file.sync()
+        self.output.take().map_or(Ok(()), Appender::sync)
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {

@@ -199,9 +199,8 @@ impl TableView {
         self.read_range(extent, |file, offset, size| file.read_vec(offset, size))
     }
 
-    /// Reads `size` bytes from the start of `block`, bypassing the system's page cache.
-    pub(super) fn read_uncached(&self, block: &Block, size: usize) -> Result<Bytes, DiskError> {
-        let extent = Extent { size, ..block.extent() };
+    /// Like [`Self::read_extent`], but bypasses the system's page cache.
+    pub(super) fn read_uncached(&self, extent: Extent) -> Result<Bytes, DiskError> {
         self.read_range(extent, |file, offset, size| file.read_uncached(offset, size))
     }
 

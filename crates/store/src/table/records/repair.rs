@@ -7,7 +7,7 @@ use kvraft_base::{Damage, DiskFile};
 
 use super::{
     DamagedRecord,
-    block::{Block, Record, record_checksum},
+    block::{Block, Record, joined_reads, record_checksum},
     edit::Edit,
     read::{Unreadable, unless_severed},
     successor,
@@ -16,9 +16,6 @@ use crate::{
     error::TableError,
     table::{Table, TableView, salvage::FoundRow},
 };
-
-/// Blocks that are at most this far apart are verified with one read.
-const GAP_BYTES_MAX: u64 = 4096;
 
 /// The result of verifying a range of records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,21 +46,15 @@ impl TableView {
                 break;
             }
         }
-        let end = |block: &Block| block.offset + block.size as u64;
-        let is_adjacent = |left: &Block, right: &Block| {
-            let gap = right.offset.checked_sub(end(left));
-            left.segment == right.segment && gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
-        };
-        for run in blocks.chunk_by(is_adjacent) {
-            let from_start = |to: u64| usize::try_from(to - run[0].offset).unwrap_or(usize::MAX);
-            let size = run.last().map_or(0, |last| from_start(end(last)));
-            let whole = unless_severed(self.read_uncached(&run[0], size))?;
+        for (extent, run) in joined_reads(&blocks, Block::extent, size_bytes.saturating_mul(2)) {
+            let from_start = |to: u64| usize::try_from(to - extent.offset).unwrap_or(usize::MAX);
+            let whole = unless_severed(self.read_uncached(extent))?;
             for block in run {
                 let data = match &whole {
                     Ok(whole) => Ok(whole.slice(from_start(block.offset).min(whole.len())..)),
                     // The combined read failed, so read each block separately to find the
                     // unreadable ones.
-                    Err(_) => unless_severed(self.read_uncached(block, block.size))?,
+                    Err(_) => unless_severed(self.read_uncached(block.extent()))?,
                 };
                 let bytes = data.as_deref().unwrap_or_default();
                 let is_damaged = |it: &Record<'_>| first <= it.key && it.value_in(bytes).is_none();
@@ -144,7 +135,7 @@ fn repair_block(
     block: &Block,
     copies: &Copies<'_>,
 ) -> Result<usize, Damage> {
-    let data = unless_severed(edit.view.read_uncached(block, block.size))?;
+    let data = unless_severed(edit.view.read_uncached(block.extent()))?;
     let bytes = data.as_deref().unwrap_or_default();
     let copy_of = |record: &Record<'_>| {
         copies.get(record.key).copied().filter(|copy| {

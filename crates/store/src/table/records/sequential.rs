@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use kvraft_base::{Damage, DiskError};
 
-use super::block::{Block, Extent};
+use super::block::{Block, Extent, GAP_BYTES_MAX};
 use crate::table::TableView;
 
 /// Larger reads would leave the CPU's cache before they are verified.
@@ -15,9 +15,6 @@ const READ_SIZE_BYTES_MAX: usize = 256 << 10;
 
 /// A read covers at most this fraction of the bytes that the scan has passed, or else one block.
 const GROWTH_DIVISOR: usize = 8;
-
-/// Copying a gap of this size costs about as much as another read.
-const GAP_BYTES_MAX: u64 = 8 << 10;
 
 /// The gap that cleaning reads across. Its segments are old, and rarely in the page cache.
 const SPARSE_GAP_BYTES_MAX: u64 = 64 << 10;
@@ -71,21 +68,14 @@ impl<'a> SequentialReader<'a> {
     }
 
     /// Extends the block that holds `key` over the blocks that follow it in its file.
-    fn extend(&self, mut whole: Extent, key: &[u8]) -> Result<Extent, Damage> {
+    fn extend(&self, whole: Extent, key: &[u8]) -> Result<Extent, Damage> {
         let size_max = (self.passed_bytes / GROWTH_DIVISOR).min(READ_SIZE_BYTES_MAX);
         if size_max / 2 <= whole.size {
             return Ok(whole);
         }
-        let mut rows = self.view.extents(key)?;
-        // Skip the row of the block itself.
-        rows.next().transpose()?;
-        for row in rows {
-            let (_, next) = row?;
-            match whole.join(next, self.gap_bytes_max) {
-                Some(joined) if joined.size <= size_max => whole = joined,
-                _ => break,
-            }
-        }
-        Ok(whole)
+        // Skip the row of the block itself. The scan reports an unreadable row when it gets there.
+        let rows = self.view.extents(key)?.map_while(Result::ok).skip(1);
+        let following = rows.map(|(_, extent)| extent);
+        Ok(whole.join(following, self.gap_bytes_max, size_max).0)
     }
 }
