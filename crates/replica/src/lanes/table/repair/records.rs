@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvraft_base::{Damage, Index, Instant, MemberId, Records, TableId};
 use kvraft_kv::{Kv, StateError};
-use kvraft_store::{DamagedRecord, is_record_damage};
+use kvraft_store::{DamagedRecord, Verified, is_record_damage};
 
 use super::{Repair, Storage, repaired};
 use crate::{
@@ -109,8 +109,17 @@ impl Repair {
         let count = keys.len();
         let mut damaged = Vec::new();
         let mut removed_count = 0;
+        let mut last_block: Option<(Bytes, Verified)> = None;
         for key in keys {
-            if view.verify_records(&key, 1)?.damaged.iter().any(|record| record.key == key) {
+            // A block has up to 128 records, which usually follow each other here.
+            let covers_key = |(first, block): &(Bytes, Verified)| {
+                *first <= key && block.next.as_ref().is_none_or(|next| key < *next)
+            };
+            let (_, block) = match last_block.take().filter(covers_key) {
+                Some(verified) => last_block.insert(verified),
+                None => last_block.insert((key.clone(), view.verify_records(&key, 1)?)),
+            };
+            if block.damaged.binary_search_by(|record| record.key.cmp(&key)).is_ok() {
                 damaged.push(key);
             } else {
                 self.records.remove(&key);

@@ -18,7 +18,26 @@ impl Repair {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let slice_bytes = self.options.slice_size_bytes;
-        let (size_bytes, next) = match stage {
+        if let Stage::Journal(first) = stage {
+            let check = JournalCheck::Verify { first, size_bytes: slice_bytes as u64 };
+            out.push(LaneOutput::Journal(JournalIn::Check(check)));
+            return Ok(());
+        }
+        let (size_bytes, next) = self.verify_slice(storage, now, stage, slice_bytes, out)?;
+        self.on_verified(storage, now, size_bytes, Some(next), out);
+        Ok(())
+    }
+
+    /// Verifies a slice of the table. Returns its size, and the stage that follows it.
+    pub(super) fn verify_slice(
+        &mut self,
+        storage: &mut Storage,
+        now: Instant,
+        stage: Stage,
+        slice_bytes: usize,
+        out: &mut Vec<LaneOutput>,
+    ) -> Result<(u64, Stage), Fatal> {
+        Ok(match stage {
             Stage::Records(first) => {
                 let found = storage.table.reader().view()?.verify_records(&first, slice_bytes)?;
                 self.list_records(storage, now, found.damaged, out);
@@ -32,14 +51,8 @@ impl Repair {
                     (0, Stage::Journal(Index::ZERO))
                 }
             },
-            Stage::Journal(first) => {
-                let check = JournalCheck::Verify { first, size_bytes: slice_bytes as u64 };
-                out.push(LaneOutput::Journal(JournalIn::Check(check)));
-                return Ok(());
-            }
-        };
-        self.on_verified(storage, now, size_bytes, Some(next), out);
-        Ok(())
+            Stage::Journal(_) => unreachable!("the journal lane verifies the journal"),
+        })
     }
 
     pub(super) fn on_verified(

@@ -1,7 +1,7 @@
 //! Verifies the table of a start, before the journal releases a log that could rebuild it.
 //!
-//! The journal grows meanwhile. So unlike a scrub pass, this runs at full speed, and omits the
-//! records that are written after it began.
+//! It takes the scrubber's steps, but cannot be one of its passes: the journal grows meanwhile, so
+//! it must begin at once, run at full speed, and omit the journal and all newer records.
 //!
 //! Invariant: the journal lane learns of any damage before it learns that the verification is over.
 
@@ -11,23 +11,26 @@ use kvraft_kv::{StateHeader, record_key};
 use kvraft_store::BlockScan;
 
 use super::{Repair, Storage};
-use crate::messages::{Fatal, JournalCheck, JournalIn, LaneOutput};
+use crate::{
+    integrity::scrub::Stage,
+    messages::{Fatal, JournalCheck, JournalIn, LaneOutput},
+};
 
 /// The size of a step, in slices of the scrubber. A busy lane writes a checkpoint between steps.
 const SLICE_COUNT: usize = 32;
 
-/// The part of the table that is verified next.
 #[derive(Debug)]
-pub(super) enum Verification {
-    Records { first: Bytes, end: Bytes },
-    Blocks(BlockScan),
+pub(super) struct Verification {
+    stage: Stage,
+    /// The first record that was written after it began.
+    end: Bytes,
 }
 
 impl Repair {
     pub(super) fn begin_verification(&mut self, storage: &Storage) -> Result<(), Fatal> {
         let newest = StateHeader::read(&storage.table.reader().view()?)?.revision;
         let end = record_key(Revision(newest.0.saturating_add(1)), 0, false);
-        self.verification = Some(Verification::Records { first: Bytes::new(), end });
+        self.verification = Some(Verification { stage: Stage::Records(Bytes::new()), end });
         Ok(())
     }
 
@@ -43,27 +46,17 @@ impl Repair {
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
         let size_bytes = self.options.slice_size_bytes.saturating_mul(SLICE_COUNT);
-        self.verification = match self.verification.take() {
-            Some(Verification::Records { first, end }) => {
-                let found = storage.table.reader().view()?.verify_records(&first, size_bytes)?;
-                self.list_records(storage, now, found.damaged, out);
-                match found.next {
-                    Some(first) if first < end => Some(Verification::Records { first, end }),
-                    _ => Some(Verification::Blocks(BlockScan::default())),
-                }
+        let Some(Verification { stage, end }) = self.verification.take() else { return Ok(()) };
+        let stage = match self.verify_slice(storage, now, stage, size_bytes, out)?.1 {
+            Stage::Records(first) if first >= end => Stage::Blocks(BlockScan::default()),
+            Stage::Journal(_) => {
+                self.report_damage(out);
+                out.push(LaneOutput::Journal(JournalIn::Check(JournalCheck::TableVerified)));
+                return Ok(());
             }
-            Some(Verification::Blocks(mut scan)) => {
-                if storage.table.verify_blocks(&mut scan, size_bytes).is_some() {
-                    Some(Verification::Blocks(scan))
-                } else {
-                    self.resolve_blocks(storage, now, scan, out)?;
-                    self.report_damage(out);
-                    out.push(LaneOutput::Journal(JournalIn::Check(JournalCheck::TableVerified)));
-                    None
-                }
-            }
-            None => None,
+            stage => stage,
         };
+        self.verification = Some(Verification { stage, end });
         Ok(())
     }
 }
