@@ -27,6 +27,7 @@ mod force_new_cluster;
 mod protobuf;
 mod restore;
 mod salvage;
+mod start_revision;
 mod stopped;
 mod verify;
 mod write;
@@ -41,6 +42,7 @@ pub use restore::{
     restore_with_overrides,
 };
 pub use salvage::{LostChange, SalvageReport, salvage};
+pub use start_revision::{check_start_revision, raise_revision};
 pub use stopped::{Exported, export, stored_version};
 pub use verify::{verify, verify_with_progress, verify_without_hash};
 pub use write::{BackupMembers, member_url, stream_backup, write_backup};
@@ -142,11 +144,11 @@ pub enum BackupError {
         by: u64,
     },
     /// The requested first revision is already in use.
-    #[error("the start revision {start} is not above the backup's revision {revision}")]
+    #[error("the start revision {start} is not above the data's revision {revision}")]
     StartTooLow {
         /// The requested revision.
         start: i64,
-        /// The newest revision in the backup.
+        /// The newest revision in the backup or directory.
         revision: i64,
     },
     /// The caller cancelled the operation.

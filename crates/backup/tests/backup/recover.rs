@@ -1,9 +1,11 @@
 //! Tests forcing a new cluster from one of three servers, on a simulated disk.
 
-use kvraft_backup::{RecoverError, Survey, export, force_new_cluster, survey};
+use kvraft_backup::{
+    RecoverError, Survey, check_start_revision, export, force_new_cluster, raise_revision, survey,
+};
 use kvraft_base::{
     ClusterId, Damage, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo, Members,
-    Position, Prng, Term,
+    Position, Prng, Revision, Term,
 };
 use kvraft_raft::RoleName;
 use kvraft_simdisk::SimDisk;
@@ -97,6 +99,39 @@ fn conversion_is_atomic_under_power_loss() {
             "change {change}"
         );
         if !power_lost {
+            break;
+        }
+    }
+}
+
+#[test]
+fn raising_the_revision_keeps_all_keys_at_every_crash_point() {
+    let options = Options::default();
+    let mut prng = Prng::new(18);
+    assert!(check_start_revision(&survivor(), &options, Revision(10)).is_err());
+    assert!(check_start_revision(&survivor(), &options, Revision(11)).is_ok());
+    for change in 1.. {
+        let disk = survivor();
+        let forced = force_new_cluster(&disk, &options, NEW).expect("the disk works");
+        disk.set_crash_point(change);
+        let is_done = raise_revision(&disk, &options, Revision(500)).is_ok();
+        let has_lost_power = disk.has_lost_power();
+        let disk = crash(&disk, &mut prng);
+        let start = Revision(if is_done { 500 } else { 501 });
+        if !is_done {
+            let interrupted = run_server(&disk.copy(), ME, NEW).expect("the server starts");
+            assert_eq!(interrupted.machine.kv().stats().key_count, 9, "change {change}");
+            raise_revision(&disk, &options, start).expect("the disk works");
+        }
+        // A new member must not derive its state from the old entries.
+        let recovered = kvraft_store::open(&disk, &options, None).expect("it opens").recovered;
+        assert_eq!(recovered.released, forced.last);
+
+        let replica = run_server(&disk, ME, NEW).expect("the server starts");
+        let kv = replica.machine.kv();
+        assert_eq!((kv.revision(), kv.compacted(), kv.stats().key_count), (start, start, 9));
+        assert_eq!(replica.node.raft().status().role, RoleName::Leader);
+        if !has_lost_power {
             break;
         }
     }

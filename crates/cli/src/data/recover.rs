@@ -17,21 +17,28 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::join_all;
-use kvraft_backup::{Survey, force_new_cluster, survey};
-use kvraft_base::{ClusterId, MemberId};
+use kvraft_backup::{Survey, check_start_revision, force_new_cluster, raise_revision, survey};
+use kvraft_base::{ClusterId, MemberId, Revision};
 use kvraft_bootstrap::{data_dir::refuse_other_folder, new_cluster_id, parse_id};
 use kvraft_client::Client;
 use kvraft_server::{RealDisk, probe_peer};
 use kvraft_store::Options;
 
+use super::restore::parse_start;
 use crate::{common::tls_args::ClientTls, output::print};
+
+const HISTORY_LOSS: &str = "- the older revisions of all keys are deleted.\n";
+
+const REUSE_WARNING: &str = "warning: new writes reuse the revisions of any lost ones, so running \
+    watchers can miss changes without an error. Before you start the server, run this command again \
+    with --start-revision now, or restart all clients that watch or cache keys\n";
 
 /// Timeout for each server's response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Continue with one surviving server after a permanent loss of quorum
 ///
-/// Operates on the data directory of a stopped server. Keys, revisions and sessions are kept. The
+/// Operates on the data directory of a stopped server. Keys and sessions are kept. The
 /// server becomes the only member, under a new cluster id, so that servers of the old cluster are
 /// rejected. Afterwards, add servers with `kvraft server --join`.
 #[derive(clap::Args, Debug)]
@@ -39,13 +46,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
   - writes that only the other servers had are lost, even if they were acknowledged
   - this server's uncommitted entries may become committed
   - the other servers' data directories must never be started with this one again
+  - without --start-revision, running watchers can miss changes
 
 Choose the server whose last entry has the highest Term and, among equals, the highest Index:
 `kvraft log DIR | tail -n 1` shows the last entry of each. If a log is damaged, follow 'Damaged logs
 block the election' in docs/guides/operations.md instead.
 
 Examples:
-  kvraft recover --force-new-cluster --data-dir ./data/server-1/data
+  kvraft recover --force-new-cluster --data-dir ./data/server-1/data --start-revision now
   kvraft recover --force-new-cluster --data-dir ./data --endpoints 10.0.0.2:2379,10.0.0.3:2379")]
 pub(crate) struct RecoverArgs {
     /// Abandon the old cluster; this is the only recovery mode
@@ -61,6 +69,10 @@ pub(crate) struct RecoverArgs {
     /// The new cluster's id [default: random]
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     cluster_id: Option<u64>,
+    /// Continue at this revision, and mark all history as compacted, so that watchers start over.
+    /// `now` derives it from the clock, above the revisions that clients have seen
+    #[arg(long, value_name = "now|REVISION", value_parser = parse_start)]
+    start_revision: Option<Revision>,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -76,30 +88,55 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     let disk = RealDisk::open(directory)?;
     let options = Options::default();
     let found = survey(&disk, &options).with_context(named)?;
+    if let Some(start) = args.start_revision {
+        let checked = check_start_revision(&disk, &options, start);
+        checked.with_context(|| format!("cannot use --start-revision for {}", named()))?;
+    }
     // Skip recovery for a sole member only if its log is intact. Otherwise it needs recovery,
     // because it has no peer to repair the log from.
-    if found.is_alone() && found.is_whole() {
-        let text = format!("{} is already a single-member cluster.\n", directory.display());
-        print(format!("{text}{}", next_steps(&found)).as_bytes())?;
-        return Ok(ExitCode::SUCCESS);
+    let done = if found.is_alone() && found.is_whole() {
+        print(format!("{} is already a single-member cluster.\n", directory.display()).as_bytes())?;
+        if args.start_revision.is_some() {
+            print(format!("Raising its revision has one effect:\n{HISTORY_LOSS}").as_bytes())?;
+            confirm(&args)?;
+        }
+        found
+    } else {
+        form_cluster(&args, &disk, &found).await?
+    };
+    match args.start_revision {
+        Some(start) => {
+            let raised = raise_revision(&disk, &options, start);
+            raised.with_context(|| {
+                format!("{}: the revision was not raised; run this again", named())
+            })?;
+            print(format!("Its revision is {start}, and all history is compacted.\n").as_bytes())?;
+        }
+        None => eprint!("{REUSE_WARNING}"),
     }
+    print(next_steps(&done).as_bytes())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Makes the directory's server the only member of a new cluster, unless a quorum responds.
+async fn form_cluster(args: &RecoverArgs, disk: &RealDisk, found: &Survey) -> Result<Survey> {
+    let directory = &args.data_dir;
     let cluster = ClusterId(args.cluster_id.unwrap_or_else(new_cluster_id));
     ensure!(cluster != found.cluster, "--cluster-id {cluster:#x} is the old id: choose another");
-    let reachable = probe_members(&found, &args.endpoints, &args.tls).await?;
-    reject_if_quorum(&found, &reachable)?;
-    print(plan(directory, &found, &reachable).as_bytes())?;
-    if !args.yes && !confirm()? {
-        bail!("the cluster was not changed");
+    let reachable = probe_members(found, &args.endpoints, &args.tls).await?;
+    reject_if_quorum(found, &reachable)?;
+    print(plan(directory, found, &reachable).as_bytes())?;
+    if args.start_revision.is_some() {
+        print(HISTORY_LOSS.as_bytes())?;
     }
-    let done = force_new_cluster(&disk, &options, cluster).with_context(named)?;
-    let text = format!(
-        "{} is now a single-member cluster; its log ends at {}.\n{}",
-        directory.display(),
-        done.last,
-        next_steps(&done)
-    );
+    confirm(args)?;
+    let directory = directory.display();
+    let done = force_new_cluster(disk, &Options::default(), cluster);
+    let done = done.with_context(|| format!("data directory {directory}"))?;
+    let text =
+        format!("{directory} is now a single-member cluster; its log ends at {}.\n", done.last);
     print(text.as_bytes())?;
-    Ok(ExitCode::SUCCESS)
+    Ok(done)
 }
 
 /// The other members of the old cluster that respond.
@@ -262,8 +299,11 @@ fn names(found: &Survey, ids: impl Iterator<Item = MemberId>) -> String {
     ids.map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// Asks for confirmation at the terminal.
-fn confirm() -> Result<bool> {
+/// Asks for confirmation at the terminal, unless `--yes` has given it.
+fn confirm(args: &RecoverArgs) -> Result<()> {
+    if args.yes {
+        return Ok(());
+    }
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {
         bail!("the cluster was not changed: add --yes to confirm");
@@ -271,7 +311,8 @@ fn confirm() -> Result<bool> {
     print(b"\nType yes to continue: ")?;
     let mut answer = String::new();
     stdin.lock().read_line(&mut answer).context("reading the confirmation")?;
-    Ok(answer.trim() == "yes")
+    ensure!(answer.trim() == "yes", "the cluster was not changed");
+    Ok(())
 }
 
 fn next_steps(found: &Survey) -> String {

@@ -105,7 +105,7 @@ struct UnusedArgs {
     write_out: Option<String>,
 }
 
-fn parse_start(text: &str) -> Result<Revision, String> {
+pub(super) fn parse_start(text: &str) -> Result<Revision, String> {
     if text == "now" {
         let wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let revision = u64::try_from(wall_ms).ok().and_then(start_revision_at);

@@ -55,6 +55,16 @@ impl StateHeader {
         Ok(Meta::load(records, Versions::OF_BUILD)?.unwrap_or(Meta::FRESH).cluster_version)
     }
 
+    /// The rows that make `start` a table's revision, and compact all its history.
+    ///
+    /// # Errors
+    /// [`StateError`].
+    pub fn raised_rows(records: &dyn Records, start: Revision) -> Result<[TableOp; 2], StateError> {
+        let meta = Meta::load(records, Versions::OF_BUILD)?.unwrap_or(Meta::FRESH);
+        assert!(meta.revision < start.0, "the revision never decreases");
+        Ok(Meta { revision: start.0, compacted: start.0, ..meta }.ops())
+    }
+
     /// The founding id that [`Self::rows`] derives from `seed`.
     #[must_use]
     pub fn founding_id(seed: u64) -> u64 {

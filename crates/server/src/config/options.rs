@@ -271,6 +271,13 @@ declare_options! {
         help: "keep the data, and become the only member of a new cluster, unless a quorum \
                responds; acts again only after a start without it",
     }
+    force_new_cluster_raises_revision: bool {
+        key: "force-new-cluster-raises-revision",
+        default: "false",
+        etcd_flag: Some("force-new-cluster-raises-revision"),
+        help: "with `force-new-cluster`, also raise the revision and compact all history, so that \
+               watchers start over",
+    }
     rejoin_if_added: bool {
         key: "rejoin-if-added",
         default: "false",

@@ -13,8 +13,8 @@ use kvraft_base::{
     Revision, TableId, Term,
 };
 use kvraft_kv::{
-    Answer, AuthAnswer, AuthQuery, AuthRequest, ChangesRequest, Command, Cursor, Feed, KeyValue,
-    Kv, MetadataUpdate, Origin, Password, PutRequest, Query, RangeRequest, RemovalQueue, Request,
+    Answer, AuthAnswer, AuthQuery, AuthRequest, ChangesRequest, Command, Cursor, KeyValue, Kv,
+    MetadataUpdate, Origin, Password, PutRequest, Query, RangeRequest, RemovalQueue, Request,
     Requester, Versions, WorkBudget,
 };
 use kvraft_simdisk::SimDisk;
@@ -199,7 +199,7 @@ impl Backup {
         let first = self.sequencer.received().0 + 1;
         let from = Cursor::at(first);
         let with_prev = Default::default();
-        let wanted = ChangesRequest { feed: Feed::CatchUp, from, with_prev };
+        let wanted = ChangesRequest::of_history(from, with_prev);
         let found = cluster.kv.changes(&cluster.table, &wanted, &mut WorkBudget::of_bytes(1 << 30));
         let Some(found) = found.expect("no damage") else { return true };
         let Ok(page) = found.found else { return false };

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use kvraft_backup::{stored_version, survey};
+use kvraft_backup::{raise_revision, stored_version, survey};
 use kvraft_base::{ClusterId, DiskError};
 use kvraft_kv::VERSION_MEMBER_DIRECTORY;
-use kvraft_replica::startup::{DiskState, Provenance, StoredMembers};
+use kvraft_replica::startup::{DiskState, Provenance, StoredMembers, start_revision_at};
 use kvraft_store::Options;
 
 use super::Starter;
@@ -14,7 +14,7 @@ use crate::{
     daemons::server::read_identity,
     disk::{RealDisk, layout, old_data::read_provenance, refusal, staged_restore},
     observe::logs::hex,
-    os::{blocking::on_thread, random_u64},
+    os::{blocking::on_thread, random_u64, wall_ms},
     runtime::start_error::StartError,
 };
 
@@ -61,8 +61,13 @@ impl Starter {
         let settings = &self.startup.settings;
         let wants_member_directory = settings.member_directory;
         let is_forced = settings.force_new_cluster;
+        let raises_revision = is_forced && self.options.0.force_new_cluster_raises_revision;
         on_thread(move || {
             staged_restore::clean_up(&data_dir)?;
+            // The marker is set last, so a start after a crash raises the revision again.
+            if raises_revision && !layout::was_forced(&data_dir)? {
+                raise_forced_revision(&data_dir)?;
+            }
             if creates_member_directory && matches!(read_identity(&data_dir), Ok(None)) {
                 layout::create_member_directory(&data_dir)?;
             }
@@ -73,6 +78,24 @@ impl Starter {
         })
         .await
     }
+}
+
+/// Raises the revision above all that clients have seen, if the server is its cluster's only member.
+fn raise_forced_revision(data_dir: &Path) -> Result<(), DiskError> {
+    if !matches!(read_identity(data_dir), Ok(Some(_))) {
+        return Ok(());
+    }
+    let disk = RealDisk::open(data_dir)?;
+    let options = Options::default();
+    let found = survey(&disk, &options).map_err(|error| refusal(data_dir, &error))?;
+    if !found.is_alone() || !found.is_whole() {
+        return Ok(());
+    }
+    let wrong_clock = || refusal(data_dir, &"the clock is wrong, so the revision cannot be raised");
+    let start = start_revision_at(wall_ms()).ok_or_else(wrong_clock)?;
+    raise_revision(&disk, &options, start).map_err(|error| refusal(data_dir, &error))?;
+    tracing::warn!(revision = start.0, "raised the revision, and compacted all history");
+    Ok(())
 }
 
 fn read_members(data_dir: &Path) -> Result<StoredMembers, DiskError> {
@@ -101,7 +124,8 @@ pub(super) async fn force_new_cluster(config: &mut ServerConfig) -> Result<(), D
         last = %found.last,
         "forced a new cluster with this server as its only member; remove force-new-cluster, and \
          add the other servers with empty data directories. Without etcd's flags, later starts \
-         need --cluster-id {cluster:#x}"
+         need --cluster-id {cluster:#x}. Unless force-new-cluster-raises-revision is set, restart \
+         the clients that watch keys"
     );
     Ok(())
 }
