@@ -31,6 +31,7 @@ pub(crate) mod removed;
 pub(crate) mod runs;
 mod search;
 pub(crate) mod tombstones;
+mod unflushed;
 mod walk;
 
 use std::{collections::VecDeque, ops::Bound};
@@ -42,13 +43,13 @@ pub use self::handover::{IndexOptions, IndexRequest, IndexUpdate};
 pub(crate) use self::{
     batch::EntryBatch,
     handover::RequestKind,
+    history::History,
     load::{LoadedIndex, OnDamage},
     memtable::Memtable,
     walk::{Visit, Walk},
 };
 use self::{
     count_log::CountLog,
-    history::History,
     key_sizes::KeySizes,
     range_tombstone::RangeTombstone,
     runs::{BlockCache, Manifest, Run, RunEntry, RunReader, Target},
@@ -197,6 +198,8 @@ struct DiskIndex {
     flushed: Option<Memtable>,
     /// The last revision before those of the active memtable.
     frozen_upto: i64,
+    /// The last revision of the newest flush that entries have waited for.
+    awaited: i64,
     /// The newest compaction revision that has been sent to the indexer.
     purge_requested: i64,
     cache: BlockCache,

@@ -41,7 +41,7 @@ pub use api::{
     },
     changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
-        LostPart, PinnedRecord,
+        LostPart, RecordRef,
     },
     command::{Command, Origin, SessionOp, is_auth_change, is_lease_change, set_time},
     deferred::{DeferredPairs, DeferredSizes, PairBatch},
@@ -72,7 +72,7 @@ pub use machine::{
     applying::Progress,
     disk_demand::DiskDemand,
     kv::{Applied, Kv, Stats},
-    memory::{MemoryUse, deletion_bytes_within},
+    memory::{MemoryUse, deletion_bytes_within, deletion_memory},
     prefetch::Prefetch,
     read_cursor::{ANSWER_SIZE_BYTES_MAX, ReadCursor},
     record_hash::{HashPart, HashProgress, RecordHash},

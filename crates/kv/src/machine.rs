@@ -19,3 +19,4 @@ pub(crate) mod record_hash;
 mod revocation;
 mod salvage;
 mod txn;
+mod watched_history;

@@ -2,6 +2,7 @@
 //! and transactions share them.
 
 pub(crate) mod hash;
+pub(crate) mod keys_size;
 mod live_walk;
 pub(crate) mod options;
 pub(crate) mod pair_loader;

@@ -25,7 +25,9 @@ use self::{
         acknowledgements, commitment, confirmations, elections, flow_control, hints, placement,
         read_leases,
     },
-    limits::{admission, fair_shares, memory, queues, reserves, resources, retention, space},
+    limits::{
+        admission, fair_shares, memory, queues, reserves, resources, retention, space, unflushed,
+    },
     liveness::{failures, health, idle, outages, policies, progress, quiescence, syncing},
     membership::{configurations, copies, decisions, rejoin, versions},
     storage::{discards, durability, exits, grants, integrity, recounts, states},
@@ -77,6 +79,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     storage_trials::COUNTERS,
     damage_trials::COUNTERS,
     memory::COUNTERS,
+    unflushed::COUNTERS,
     admission::COUNTERS,
 ];
 
@@ -108,6 +111,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(integrity::Integrity::default()),
         always(flow_control::FlowControl::new(world)),
         always(queues::Queues::default()),
+        always(unflushed::UnflushedMemory::default()),
         always(space::SpaceRejections::default()),
         always(failures::Failures::default()),
         always(redirects::Redirects::default()),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvraft_base::Revision;
 
-use crate::types::{indexed_change::IndexedChange, record_pin::RecordPin, span_set::SpanSet};
+use crate::types::{indexed_change::IndexedChange, span_set::SpanSet};
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,11 +27,9 @@ impl Cursor {
 /// The consumer of a stream of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Feed {
-    /// Watchers that are up to date. They also receive changes that were compacted in the meantime,
-    /// as long as those are still available.
+    /// Watchers that are up to date.
     Live,
-    /// A watcher that is catching up from history. Its requests for compacted revisions are
-    /// rejected.
+    /// Watchers that are catching up from history.
     CatchUp,
 }
 
@@ -45,6 +43,20 @@ pub struct ChangesRequest {
     /// The keys whose previous value a watcher needs. Previous values of other keys are not read,
     /// because a large deletion could otherwise use unbounded memory.
     pub with_prev: Arc<SpanSet<Bytes>>,
+    /// Whether the request is for prompt watchers: those that have been up to date, and whose
+    /// clients still read. They also receive the changes that were compacted in the meantime.
+    pub is_prompt: bool,
+    /// The oldest revision that any prompt watcher needs, for
+    /// [`Kv::keep_changes_from`](crate::Kv::keep_changes_from).
+    pub keep_from: Option<i64>,
+}
+
+impl ChangesRequest {
+    /// A request for uncompacted history.
+    #[must_use]
+    pub fn of_history(from: Cursor, with_prev: Arc<SpanSet<Bytes>>) -> Self {
+        Self { feed: Feed::CatchUp, from, with_prev, is_prompt: false, keep_from: None }
+    }
 }
 
 /// One change to one key, as sent to watchers.
@@ -63,17 +75,12 @@ pub struct KeyChange {
     /// The part that is missing because its record is lost. Watchers that need it must fail.
     pub lost: Option<LostPart>,
     /// The record of `prev_kv`, which a large revision keeps in place of the value.
-    pub prev_record: Option<PinnedRecord>,
+    pub prev_record: Option<RecordRef>,
 }
 
-/// A reference to a record, which stays readable after a compaction.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PinnedRecord {
-    pub(crate) change: IndexedChange,
-    /// The store's compaction revision when the pin was issued.
-    pub(crate) compacted: i64,
-    pub(crate) pin: RecordPin,
-}
+/// A reference to a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecordRef(pub(crate) IndexedChange);
 
 /// The part of a [`KeyChange`] whose record is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -72,6 +72,7 @@ impl Redaction {
     pub fn query(self, query: &mut Query) {
         match query {
             Query::Range(range) | Query::RangePage(range) => self.range(range),
+            Query::KeysSize(delete) => self.span(&mut delete.key, &mut delete.range_end),
             Query::Txn(txn) => self.txn(txn),
             Query::Auth(query) => query.name_mut().into_iter().for_each(blank),
             Query::CheckAccess(Action::Watch(spans)) => {

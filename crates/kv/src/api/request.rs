@@ -372,6 +372,8 @@ pub enum Query {
     /// Read one page of a `RangeStream`. The scan stops at the limit, so the response's `count`
     /// covers only the keys visited.
     RangePage(RangeRequest),
+    /// The total size of a range's current keys. Only the server sends it, before a deletion.
+    KeysSize(DeleteRangeRequest),
     /// A transaction that only reads: see [`TxnRequest::is_readonly`].
     Txn(TxnRequest),
     /// Read deferred pairs of an earlier response.

@@ -120,6 +120,7 @@ impl Query {
             Self::Lease { lease } => _ = writer.u8(5).i64(lease.0),
             Self::Leases => _ = writer.u8(6),
             Self::Quotas => _ = writer.u8(30),
+            Self::KeysSize(delete) => delete.encode(writer.u8(31)),
             Self::Metadata { after } => _ = writer.u8(21).u64(after.0),
             Self::RangePage(range) => range.encode(writer.u8(7)),
             // Only the tag is encoded: a replayed recording never reads the table, so it does not
@@ -157,6 +158,7 @@ impl Query {
             5 => Self::Lease { lease: decode_lease(reader)? },
             6 => Self::Leases,
             30 => Self::Quotas,
+            31 => Self::KeysSize(DeleteRangeRequest::decode(reader)?),
             21 => Self::Metadata { after: Index(reader.u64("metadata cursor")?) },
             7 => Self::RangePage(RangeRequest::decode(reader)?),
             QUERY_PAIRS => Self::Pairs(PairBatch::default()),

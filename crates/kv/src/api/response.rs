@@ -257,6 +257,8 @@ impl TxnResponse {
 pub enum Answer {
     /// The pairs of a range.
     Range(RangeResponse),
+    /// The total size of a range's keys, in bytes.
+    KeysSize(u64),
     /// A read-only transaction.
     Txn(TxnResponse),
     /// A batch of deferred pairs, each encoded as an `mvccpb.KeyValue`.

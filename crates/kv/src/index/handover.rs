@@ -9,7 +9,7 @@
 //!
 //! Invariant: an update's runs end exactly where a memtable begins.
 
-use std::{collections::VecDeque, sync::Weak};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvraft_base::{Index as LogIndex, Position};
@@ -17,7 +17,11 @@ use kvraft_base::{Index as LogIndex, Position};
 use super::{DiskIndex, Index, Memtable, key_map::CHILD_COUNT_MAX};
 use crate::{
     index::runs::{BLOCK_SIZE_BYTES, BlockCache, Manifest, RunEntry},
-    types::{meta::Meta, record_pin::PinSource, version::VERSION_STORAGE},
+    types::{
+        meta::Meta,
+        record_pin::{PinCount, PinSource},
+        version::VERSION_STORAGE,
+    },
 };
 
 /// Scaling to fewer keys would save little memory, and cause more merges.
@@ -37,6 +41,8 @@ pub struct IndexOptions {
     /// The total size of a memtable's records at which the memtable is written to the disk. This
     /// limits how much a restart must read to rebuild the memtable.
     pub memtable_size_bytes_max: u64,
+    /// The memory of the memtables that await a flush, without the largest, at which entries wait.
+    pub unflushed_size_bytes_max: usize,
     /// The size of a run's blocks.
     pub block_size_bytes: usize,
     /// The least bytes of blocks that are written or deleted in one commit.
@@ -56,6 +62,7 @@ impl Default for IndexOptions {
         Self {
             memtable_count_max: 1 << 18,
             memtable_size_bytes_max: 256 << 20,
+            unflushed_size_bytes_max: 1 << 30,
             block_size_bytes: BLOCK_SIZE_BYTES,
             commit_size_bytes: 2 << 20,
             cache_size_bytes: 128 << 20,
@@ -116,8 +123,10 @@ pub(crate) enum RequestKind {
     Create { size_bytes: u64 },
     /// Indexes the records up to `revision`, once the entry `at` is checkpointed.
     Flush { at: LogIndex, revision: i64 },
+    /// Reports that entries wait for the flush up to `revision`.
+    Await { revision: i64 },
     /// Removes the records that the compaction at `revision` drops.
-    Purge { at: LogIndex, revision: i64, pins: Weak<()> },
+    Purge { at: LogIndex, revision: i64, pins: PinCount },
     /// Supplies the key and entry of a lost record, which a flush cannot read.
     Substitute { key: Bytes, entry: RunEntry },
     /// Confirms that the state machine has switched to update `number`. It carries the replaced
@@ -153,6 +162,7 @@ impl DiskIndex {
     pub(super) fn new(manifest: Manifest, options: &IndexOptions) -> Self {
         Self {
             frozen_upto: manifest.indexed,
+            awaited: manifest.indexed,
             purge_requested: manifest.purged,
             manifest,
             frozen: VecDeque::new(),

@@ -3,6 +3,8 @@
 //! Invariant: a history is non-empty and sorted by `(main, sub)`. A tombstone ends a generation and
 //! the next change starts another, as in etcd's `treeIndex`.
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -78,6 +80,20 @@ impl History {
 
     pub(crate) fn is_live(&self) -> bool {
         !self.last.rev.tombstone
+    }
+
+    /// The changes in `revisions` that have a previous value, each with that value's change.
+    pub(crate) fn predecessors(
+        &self,
+        revisions: &RangeInclusive<i64>,
+    ) -> impl Iterator<Item = (RevKey, IndexedChange)> {
+        let newest_first = std::iter::once(&self.last).chain(self.older().iter().rev());
+        let revs = newest_first.map(|change| change.rev);
+        let revs = revs.take_while(|rev| rev.main >= *revisions.start());
+        revs.filter(|rev| rev.main <= *revisions.end()).filter_map(|rev| {
+            let previous = self.upto(rev.main - 1)?;
+            (!previous.rev.tombstone).then_some((rev, *previous))
+        })
     }
 
     /// Drops the changes that no read at `revision` or later can see, and adds them to `removed`.

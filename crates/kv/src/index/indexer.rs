@@ -21,7 +21,6 @@ mod reclaim;
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::ControlFlow,
-    sync::Weak,
 };
 
 use bytes::Bytes;
@@ -36,7 +35,7 @@ use crate::{
     },
     types::{
         meta::Meta,
-        record_pin::PIN_TIME_MAX,
+        record_pin::{PIN_TIME_MAX, PinCount},
         rev_key::{RevKey, big_endian},
         version::{StateError, Versions},
         work_budget::WorkBudget,
@@ -77,6 +76,8 @@ pub struct Indexer {
     published: VecDeque<(u64, Vec<u64>)>,
     /// The last revision of the newest memtable that has been completely written to runs.
     boundary: i64,
+    /// The state machine applies no entry until the runs cover this revision.
+    awaited: i64,
     last_run_id: u64,
     dead: DeadEntries,
     /// Whether the previous step was part of a flush.
@@ -107,7 +108,7 @@ enum Stage {
 struct Compaction {
     at: Index,
     revision: i64,
-    pins: Weak<()>,
+    pins: PinCount,
     pins_expire: Instant,
 }
 
@@ -230,6 +231,7 @@ impl Indexer {
                 self.stage = Stage::Requested { size_bytes: size_bytes.saturating_mul(3) };
             }
             RequestKind::Flush { at, revision } => self.flushes.push_back((at, revision)),
+            RequestKind::Await { revision } => self.awaited = revision,
             RequestKind::Purge { at, revision, pins } => {
                 let pins_expire = now + PIN_TIME_MAX;
                 self.compactions.push_back(Compaction { at, revision, pins, pins_expire });
@@ -276,12 +278,15 @@ impl Indexer {
     /// Whether work arrives faster than it is done.
     #[must_use]
     pub fn is_behind(&self) -> bool {
-        self.backlog_factor() > 1 || self.compactions.len() > 1
+        self.backlog_factor() > 1 || self.compactions.len() > 1 || self.is_awaited()
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.boundary < self.awaited
     }
 
     /// The factor by which a step's work budget grows while the indexer is behind. Longer steps
-    /// delay checkpoints and thus slow down writes, which bounds the number of frozen memtables and
-    /// runs.
+    /// delay checkpoints and thus slow down writes, which bounds the number of runs.
     fn backlog_factor(&self) -> usize {
         let excess = self.manifest.runs.len().saturating_sub(RUN_COUNT_HIGH);
         (self.flushes.len().max(1).saturating_pow(2) + excess).min(BACKLOG_FACTOR_MAX)
@@ -315,9 +320,11 @@ impl Indexer {
     fn next_task(&self, context: IndexContext<'_>) -> Option<Task> {
         let is_flush_due = || {
             // If the disk has no spare space, flush only when a compaction is pending: its purge
-            // needs the flush, and frees more space than the flush uses.
+            // needs the flush, and frees more space than the flush uses. An entry that waits for
+            // the flush may precede such a compaction.
+            let is_needed = !self.compactions.is_empty() || self.is_awaited();
             self.flushes.front().is_some_and(|(at, _)| *at <= context.checkpointed)
-                && (!self.compactions.is_empty() || (context.room_bytes)(IndexWork::Flush) > 0)
+                && (is_needed || (context.room_bytes)(IndexWork::Flush) > 0)
         };
         match self.stage {
             Stage::Idle => return None,

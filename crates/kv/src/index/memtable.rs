@@ -13,7 +13,10 @@ use super::{Generation, IndexOptions, Totals};
 use crate::{
     index::{history::History, key_map::KeyMap},
     types::{
-        indexed_change::IndexedChange, rev_key::RevKey, span::Interval, work_budget::WorkBudget,
+        indexed_change::IndexedChange,
+        rev_key::RevKey,
+        span::{Bounds, Interval},
+        work_budget::WorkBudget,
     },
 };
 
@@ -105,33 +108,37 @@ impl Memtable {
     /// oldest first for each key. Only valid if this memtable holds all changes.
     ///
     /// Starts after `after` if it is given. If the budget runs out, returns the last key visited.
+    /// `inspect` receives each history before it changes.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
         after: Option<Box<[u8]>>,
         budget: &mut WorkBudget,
         removed: &mut Vec<RevKey>,
+        inspect: impl FnMut(&History),
     ) -> Option<Box<[u8]>> {
         let first = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let last = last_within_budget(self.keys.iter_from(first), budget);
         let end = last.as_deref().map_or(Bound::Unbounded, Bound::Included);
-        self.compact_within(first, end, revision, removed);
+        self.compact_within((first, end), revision, removed, inspect);
         last
     }
 
     pub(crate) fn compact_key(&mut self, key: &[u8], revision: i64, removed: &mut Vec<RevKey>) {
-        self.compact_within(Bound::Included(key), Bound::Included(key), revision, removed);
+        let bounds = (Bound::Included(key), Bound::Included(key));
+        self.compact_within(bounds, revision, removed, |_| ());
     }
 
     fn compact_within(
         &mut self,
-        first: Bound<&[u8]>,
-        end: Bound<&[u8]>,
+        bounds: Bounds<'_>,
         revision: i64,
         removed: &mut Vec<RevKey>,
+        mut inspect: impl FnMut(&History),
     ) {
         let Self { keys, totals, keys_size_bytes } = self;
-        keys.retain((first, end), |key, history| {
+        keys.retain(bounds, |key, history| {
+            inspect(history);
             let stays = history.compact(revision, totals, removed);
             if !stays {
                 *keys_size_bytes = keys_size_bytes.saturating_sub(key.len());

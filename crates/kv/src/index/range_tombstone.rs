@@ -41,9 +41,14 @@ impl RangeTombstone {
     /// Replaces `found`, the newest change of `key` up to `revision`, if this deletion follows it.
     /// Only the main revision of the resulting tombstone is known.
     pub(super) fn mask(&self, key: &[u8], revision: i64, found: Found) -> Found {
-        let is_between = found.change.rev.main < self.revision && self.revision <= revision;
-        if !is_between || !found.is_live() || !self.keys.interval().contains(key) {
+        let is_deleted = found.change.rev.main < self.revision && found.is_live();
+        if !is_deleted || !self.keys.interval().contains(key) {
             return found;
+        }
+        if revision < self.revision {
+            // The key's current lease does not apply, so a memtable cannot supply the whole head.
+            let generation = found.lease.and(found.generation);
+            return Found { generation, ..found };
         }
         let rev = RevKey { main: self.revision, sub: 0, tombstone: true };
         let change = IndexedChange { rev, size_bytes: 0, checksum: 0 };

@@ -9,16 +9,18 @@
 //! - each key's records are deleted oldest first. A crash therefore leaves a history without gaps,
 //!   from which [`Kv::load`](crate::Kv::load) or the [`Indexer`](crate::Indexer) recomputes the
 //!   remaining deletions;
-//! - a record stays while a response that was selected before its compaction is being sent, but for
-//!   at most [`PIN_TIME_MAX`];
+//! - a record stays while a response or a watcher has pinned it, but for at most [`PIN_TIME_MAX`];
 //! - deletions computed for a table are ignored once a snapshot has replaced that table.
 
-use std::{cmp::Reverse, collections::VecDeque, sync::Weak};
+use std::{cmp::Reverse, collections::VecDeque};
 
 use bytes::Bytes;
 use kvraft_base::{Index, Instant, Position};
 
-use crate::types::{record_pin::PIN_TIME_MAX, rev_key::RevKey};
+use crate::types::{
+    record_pin::{PIN_TIME_MAX, PinCount},
+    rev_key::RevKey,
+};
 
 /// The least number of records that are sorted at once.
 const SORT_COUNT_MIN: usize = if cfg!(test) { 4 } else { 1 << 16 };
@@ -33,8 +35,8 @@ pub struct CompactedRecords {
     /// The keys of the dropped records. They are stored in chunks because growing a single `Vec`
     /// would copy it.
     pub(crate) records: Vec<Vec<RevKey>>,
-    /// Counts the responses that may still read these records.
-    pub(crate) pins: Weak<()>,
+    /// Counts the readers that may still read these records.
+    pub(crate) pins: PinCount,
 }
 
 /// The records that one compaction has yet to delete.
@@ -45,7 +47,7 @@ struct Compaction {
     records: Vec<Reverse<RevKey>>,
     /// The records from this index on are the oldest, and are sorted newest first.
     sorted_from: usize,
-    pins: Weak<()>,
+    pins: PinCount,
     pins_expire: Instant,
 }
 
@@ -132,7 +134,7 @@ impl RemovalQueue {
     #[must_use]
     pub fn is_due(&self, now: Instant, checkpointed: Index) -> bool {
         self.compactions.front().is_some_and(|first| {
-            let is_pinned = first.pins.strong_count() > 0 && now < first.pins_expire;
+            let is_pinned = first.pins.is_pinned(now >= first.pins_expire);
             first.at <= checkpointed && !is_pinned
         })
     }
@@ -168,7 +170,7 @@ mod tests {
                 loaded: Position::default(),
                 at: Index::ZERO,
                 records: vec![revs.clone()],
-                pins: Weak::new(),
+                pins: PinCount::default(),
             };
             queue.add(Instant::ZERO, compacted);
             let removed = std::iter::from_fn(|| queue.next_key(Instant::ZERO, Index::ZERO));

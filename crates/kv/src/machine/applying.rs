@@ -22,7 +22,7 @@ use crate::{
         request_error::RequestError,
         response::{CompactResponse, Response, ResponseOp},
     },
-    index::removed::CompactedRecords,
+    index::{History, removed::CompactedRecords},
     machine::{
         deletion_limit::DeletionLimit,
         kv::{Applied, Kv, Summary},
@@ -322,7 +322,7 @@ impl Kv {
                 // With the index on the disk, only record the compaction revision. The `Indexer`
                 // finds the compacted records later.
                 Ok(compacting) if self.is_index_on_disk() => {
-                    self.meta.compacted = compacting.revision;
+                    self.set_compacted(compacting.revision);
                     Ok(Response::Compact(CompactResponse { revision }))
                 }
                 Ok(compacting) => return Work::Compact(compacting),
@@ -437,13 +437,20 @@ impl Compaction {
     fn advance(&mut self, kv: &mut Kv, at: Index, budget: &mut WorkBudget) -> Option<Response> {
         let after = self.after.take();
         let mut removed = Vec::new();
-        self.after = kv.index.active.compact(self.revision, after, budget, &mut removed);
+        let history = &mut kv.watched_history;
+        let watched = history.from.unwrap_or(i64::MAX)..=self.revision;
+        let keep_predecessors =
+            |changes: &History| history.predecessors.extend(changes.predecessors(&watched));
+        let memtable = &mut kv.index.active;
+        self.after =
+            memtable.compact(self.revision, after, budget, &mut removed, keep_predecessors);
         if !removed.is_empty() {
             self.removed.push(removed);
         }
         if self.after.is_some() {
             return None;
         }
+        kv.set_compacted(self.revision);
         if !self.removed.is_empty() {
             let records = std::mem::take(&mut self.removed);
             kv.removed.push(CompactedRecords {
@@ -453,7 +460,6 @@ impl Compaction {
                 pins: kv.pins.rotate(),
             });
         }
-        kv.meta.compacted = self.revision;
         Some(Response::Compact(CompactResponse { revision: kv.revision() }))
     }
 }

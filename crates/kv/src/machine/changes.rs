@@ -12,12 +12,13 @@ use kvraft_base::{Damage, Records, Revision, RowVisitor, TableId, Writer};
 
 use crate::{
     api::changes::{
-        ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
-        LostPart, PinnedRecord,
+        ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, KeyChange, LostPart,
+        RecordRef,
     },
     machine::kv::Kv,
     types::{
         damage::undecodable,
+        indexed_change::IndexedChange,
         key_value::{Fields, encode_deleted, encode_tombstone},
         rev_key::RevKey,
         span_set::SpanSet,
@@ -44,10 +45,8 @@ impl Kv {
         if revision < from.revision {
             return Ok(None);
         }
-        let queued = self.overlay.queued_from(from.revision, from.sub);
-        // Up-to-date watchers still receive compacted changes that have not left the overlay.
-        let may_read_compacted = wanted.feed == Feed::Live && queued.is_some();
-        if from.revision < self.meta.compacted && !may_read_compacted {
+        let compacted = if wanted.is_prompt { self.readable_from() } else { self.meta.compacted };
+        if from.revision < compacted {
             let found = Err(ChangesError::Compacted(Revision(self.meta.compacted)));
             return Ok(Some(ChangesResponse { wanted: wanted.clone(), found }));
         }
@@ -58,7 +57,9 @@ impl Kv {
                 return Ok(ControlFlow::Break(()));
             }
             budget.spend_put(row.len());
-            let change = self.change(records, &wanted.with_prev, (rev, row), budget)?;
+            // The previous value of a change at the compaction revision has been compacted.
+            let with_prev = (rev.main > compacted).then_some(&*wanted.with_prev);
+            let change = self.change(records, with_prev, (rev, row), budget)?;
             if let Some(prev_kv) = &change.prev_kv {
                 budget.spend_record(prev_kv.len());
             }
@@ -69,7 +70,7 @@ impl Kv {
             }
             Ok::<_, Damage>(ControlFlow::Continue(()))
         };
-        match queued {
+        match self.overlay.queued_from(from.revision, from.sub) {
             Some(rows) => {
                 for (rev, row) in rows {
                     if add(rev, row)?.is_break() {
@@ -112,32 +113,25 @@ impl Kv {
     fn change(
         &self,
         records: &dyn Records,
-        with_prev: &SpanSet<Bytes>,
+        with_prev: Option<&SpanSet<Bytes>>,
         (rev, row): (RevKey, Bytes),
         budget: &mut WorkBudget,
     ) -> Result<KeyChange, Damage> {
         let fields = Fields::decode(&row).map_err(|error| undecodable("record", &error))?;
         let key = row.slice_ref(fields.key);
         // Look up the previous value only if a watcher wants it, because few do and the lookup
-        // dominates the cost here. A change at or before the compaction revision gets no previous
-        // value, because that value has been compacted.
+        // dominates the cost here.
         let mut prev_kv = None;
         let mut prev_record = None;
-        let view = self.view_at(records, rev.main);
         let mut lost = self.lost.key_of(rev).map(|_| LostPart::Pair);
-        if rev.main > self.meta.compacted
-            && with_prev.contains(&key)
-            && let Some(before) = view.find(&key, rev.main - 1, budget)?
+        if with_prev.is_some_and(|keys| keys.contains(&key))
+            && let Some(before) = self.predecessor(records, &key, rev, budget)?
         {
-            match self.lost.key_of(before.change.rev) {
+            match self.lost.key_of(before.rev) {
                 Some(_) => lost = lost.or(Some(LostPart::Previous)),
-                None => prev_kv = self.overlay.read_record(records, before.change.rev)?,
+                None => prev_kv = self.overlay.read_record(records, before.rev)?,
             }
-            prev_record = prev_kv.is_some().then(|| PinnedRecord {
-                change: before.change,
-                compacted: view.compacted,
-                pin: view.pins.pin(),
-            });
+            prev_record = prev_kv.is_some().then_some(RecordRef(before));
         }
 
         // A tombstone stores only the key, but its event also has the revision.
@@ -150,6 +144,21 @@ impl Kv {
         };
         let is_delete = rev.tombstone;
         Ok(KeyChange { revision: rev.main, key, is_delete, kv, prev_kv, lost, prev_record })
+    }
+
+    /// The change that holds the value of `key` before the revision of `rev`, if there is one.
+    fn predecessor(
+        &self,
+        records: &dyn Records,
+        key: &[u8],
+        rev: RevKey,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<IndexedChange>, Damage> {
+        if let Some(compacted) = self.watched_history.predecessors.get(&rev) {
+            return Ok(Some(*compacted));
+        }
+        let found = self.view_at(records, rev.main).find(key, rev.main - 1, budget)?;
+        Ok(found.map(|found| found.change))
     }
 
     /// Visits the table's records from the row key `first` on. A lost record has only its key.

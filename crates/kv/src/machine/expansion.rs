@@ -3,6 +3,9 @@
 //! The index counts the keys for the response without visiting them. The expansion then writes the
 //! same records as an ordinary deletion, so each member may choose either way.
 //!
+//! Both ways exist because a transaction, a quota or a limit needs the keys before the next entry,
+//! while visiting them pauses all writes for about a second per million keys.
+//!
 //! Invariants, until the expansion ends:
 //! - no checkpoint starts, so a crash leaves no trace of the range tombstone;
 //! - watchers receive no change from the deletion's revision on, and hashes of records wait;
@@ -43,8 +46,8 @@ impl Kv {
         }
         let Some(range) = KeyRange::new(&delete.key, &delete.range_end) else { return Ok(None) };
         let keys = range.interval();
-        // The results of later entries depend on the keys of leases and on the usage of quotas.
-        if self.leases.has_key_in(&keys) || self.quotas.overlaps(&keys) {
+        // The results of later entries depend on the usage of quotas.
+        if self.quotas.overlaps(&keys) || !self.index.has_room_for_expansion() {
             return Ok(None);
         }
         // A count at the current revision takes logarithmic time.
@@ -61,6 +64,7 @@ impl Kv {
             return Ok(None);
         }
         self.meta.revision += 1;
+        self.leases.begin_range_deletion(range.clone());
         self.index.add_range_tombstone(range, deleted.unsigned_abs(), self.meta.revision, at);
         Ok(Some(DeleteRangeResponse { revision: self.revision(), deleted, ..Default::default() }))
     }
@@ -76,8 +80,12 @@ impl Kv {
         budget: &mut WorkBudget,
     ) -> Result<(), Damage> {
         let Some(revision) = self.index.expanding_revision() else { return Ok(()) };
-        let write = |key: &[u8]| self.overlay.expand_record(revision, key);
+        let write = |key: &[u8]| {
+            self.leases.remove_stored(key);
+            self.overlay.expand_record(revision, key)
+        };
         let Some(digest) = self.index.expand(records, budget, write)? else { return Ok(()) };
+        self.leases.finish_range_deletion();
         self.overlay.finish_expansion(revision, digest);
         // The digest is a sum, so the order of its terms does not matter.
         self.meta.changes_digest = self.meta.changes_digest.wrapping_add(digest);

@@ -18,6 +18,25 @@ impl Kv {
         self.index.manifest().is_some()
     }
 
+    /// The memory of the index's changes that await a flush. It is 0 for an index in memory.
+    #[must_use]
+    pub fn unflushed_size_bytes(&self) -> usize {
+        self.index.unflushed_size_bytes()
+    }
+
+    /// Whether too much memory awaits a flush. The caller must then call [`Kv::await_flush`], and
+    /// neither start nor continue an entry.
+    #[must_use]
+    pub fn is_flush_overdue(&self) -> bool {
+        // A flush may be unable to pass a lost record until a compaction has been applied.
+        self.index.is_flush_overdue() && self.lost.is_empty()
+    }
+
+    /// Makes the next flush urgent. It starts once its entries are checkpointed.
+    pub fn await_flush(&mut self) {
+        self.index.await_flush();
+    }
+
     /// Whether [`Kv::take_index_requests`] has anything to return.
     #[must_use]
     pub fn has_index_requests(&self) -> bool {

@@ -9,7 +9,7 @@ use crate::{
         request_error::RequestError, response::Response,
     },
     index::{self, Index, removed::CompactedRecords},
-    machine::{applying::EntryInProgress, lost::LostTracker},
+    machine::{applying::EntryInProgress, lost::LostTracker, watched_history::WatchedHistory},
     read::{options::ReadOptions, view::View},
     state::{
         alarms::Alarms,
@@ -58,6 +58,8 @@ pub struct Kv {
     pub(crate) removed: Vec<CompactedRecords>,
     #[serde(skip)]
     pub(crate) pins: PinSource,
+    #[serde(skip)]
+    pub(crate) watched_history: WatchedHistory,
     #[serde(skip)]
     pub(crate) read_options: ReadOptions,
     #[serde(skip)]
@@ -165,6 +167,7 @@ impl Kv {
             removed: Vec::new(),
             read_options: ReadOptions::default(),
             pins: PinSource::default(),
+            watched_history: WatchedHistory::default(),
             metadata_log: MetadataLog::default(),
             quotas: Quotas::default(),
             lost: LostTracker::default(),

@@ -5,7 +5,7 @@
 //! exception is compacted records that the table had not removed yet. [`Kv::load_salvaged`] also
 //! accepts missing records, leases and sessions.
 
-use std::{collections::BTreeSet, sync::Weak};
+use std::collections::BTreeSet;
 
 use kvraft_base::{Damage, DecodeError, Entry, META_MEMBERS, Members, Records, TableId};
 
@@ -20,6 +20,7 @@ use crate::{
     types::{
         damage::{lost, scan, undecodable},
         meta::Meta,
+        record_pin::PinCount,
         version::{StateError, VERSION_FIRST, Versions},
     },
 };
@@ -89,7 +90,7 @@ impl Kv {
             loaded,
             at: loaded.index,
             records: vec![removed],
-            pins: Weak::new(),
+            pins: PinCount::default(),
         }));
         let sessions = match placeholders {
             Some(placeholders) => placeholders.load_sessions(records)?,

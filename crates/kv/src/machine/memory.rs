@@ -14,7 +14,8 @@ const SHORT_KEY_BYTES: u64 = 3;
 
 /// The peak memory of deleting `count` keys in one entry. Each key is copied to the overlay, a
 /// memtable and a flush.
-fn deletion_memory(count: u64, keys_size_bytes: u64) -> u64 {
+#[must_use]
+pub fn deletion_memory(count: u64, keys_size_bytes: u64) -> u64 {
     count * 170 + keys_size_bytes * 3
 }
 

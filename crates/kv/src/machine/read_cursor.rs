@@ -26,6 +26,7 @@ use crate::{
     machine::kv::Kv,
     read::{
         hash::HashCursor,
+        keys_size::KeysSizeCursor,
         pair_loader::{self, InlineAllowance},
         range_cursor::{CompareCursor, RangeCursor},
         view::{ReadError, View},
@@ -72,6 +73,7 @@ enum Stage {
     /// The encoded pairs that a `Query::Pairs` has read so far.
     Pairs(Vec<Bytes>),
     Hash(HashCursor),
+    KeysSize(KeysSizeCursor),
     /// All ranges are done.
     Done,
 }
@@ -112,7 +114,7 @@ impl ReadCursor {
             | Query::Metadata { .. }
             | Query::Auth(_)
             | Query::CheckAccess(_) => true,
-            Query::Pairs(_) => false,
+            Query::Pairs(_) | Query::KeysSize(_) => false,
             Query::Txn(_) | Query::HashKv { .. } | Query::Hash | Query::OnBehalfOf { .. } => false,
         }
     }
@@ -124,7 +126,7 @@ impl ReadCursor {
         let stage_size_bytes = match &progress.stage {
             Stage::Range(range) => range.size_bytes(),
             Stage::Pairs(rows) => rows.iter().map(Bytes::len).sum(),
-            Stage::Compare(_) | Stage::Hash(_) | Stage::Done => 0,
+            Stage::Compare(_) | Stage::Hash(_) | Stage::KeysSize(_) | Stage::Done => 0,
         };
         stage_size_bytes + progress.done_size_bytes
     }
@@ -146,6 +148,7 @@ impl Query {
         let range_size = |range: &RangeRequest| range.key.len() + range.range_end.len();
         match self {
             Self::Range(range) | Self::RangePage(range) => range_size(range),
+            Self::KeysSize(delete) => delete.key.len() + delete.range_end.len(),
             Self::Txn(txn) => {
                 let compares = txn.compare.iter().map(|compare| {
                     let value = match &compare.target {
@@ -339,6 +342,14 @@ impl Kv {
                         return Ok(Some(hash.finish(&view)));
                     }
                 }
+                Stage::KeysSize(sizes) => {
+                    let Query::KeysSize(delete) = &*reading.query else {
+                        unreachable!("only `Query::KeysSize` measures keys");
+                    };
+                    if let Some(size_bytes) = sizes.advance(&view, delete, budget)? {
+                        return Ok(Some(Answer::KeysSize(size_bytes)));
+                    }
+                }
                 Stage::Done => return Ok(Some(progress.finish())),
             }
             // The budget is spent, so save the progress for the next slice.
@@ -380,6 +391,7 @@ impl Kv {
             }
             Query::Range(_)
             | Query::RangePage(_)
+            | Query::KeysSize(_)
             | Query::Pairs(_)
             | Query::Txn(_)
             | Query::HashKv { .. }
@@ -409,6 +421,7 @@ impl Kv {
             }
             Query::HashKv { revision } => Stage::Hash(HashCursor::of_revision(&view, *revision)?),
             Query::Pairs(batch) => Stage::Pairs(Vec::with_capacity(batch.pairs.len())),
+            Query::KeysSize(_) => Stage::KeysSize(KeysSizeCursor::default()),
             Query::Hash => Stage::Hash(HashCursor::of_all_records()),
             Query::Lease { .. }
             | Query::Leases
@@ -444,7 +457,7 @@ impl Progress {
     fn outlives(&self, compacted: i64) -> bool {
         match &self.stage {
             Stage::Range(range) => compacted <= range.at,
-            Stage::Compare(_) => compacted <= self.revision,
+            Stage::Compare(_) | Stage::KeysSize(_) => compacted <= self.revision,
             Stage::Hash(_) => compacted == self.compacted,
             Stage::Pairs(_) | Stage::Done => true,
         }

@@ -10,8 +10,10 @@
 //! Rows in [`TableId::Leases`]: the id as a big-endian `i64` → row version, TTL in seconds,
 //! remaining time in milliseconds.
 
+mod deleted_range;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_set},
     ops::Bound,
 };
 
@@ -19,10 +21,11 @@ use bytes::Bytes;
 use kvraft_base::{Damage, DecodeError, Index, LeaseId, Reader, TableId, Writer, mix};
 use serde::{Deserialize, Serialize};
 
+use self::deleted_range::DeletedRange;
 use crate::{
     api::request_error::RequestError,
     state::overlay::Overlay,
-    types::{codec::check_version, damage::lost, span::Interval},
+    types::{codec::check_version, damage::lost, span::KeyRange},
 };
 
 /// The maximum TTL of a lease, in seconds. Matches etcd's.
@@ -83,6 +86,9 @@ pub(crate) struct Leases {
     /// The total size of the keys in `attached`. A replay starts at 0.
     #[serde(skip)]
     keys_size_bytes: usize,
+    /// Hides the keys of a range tombstone in `leases` and `attached`.
+    #[serde(skip)]
+    deleted: Option<DeletedRange>,
     digest: u64,
 }
 
@@ -135,8 +141,8 @@ impl Leases {
 
     /// Removes a lease that has no keys left.
     pub(crate) fn remove(&mut self, index: Index, lease: LeaseId, overlay: &mut Overlay) {
+        assert!(self.keys(lease).next().is_none(), "the keys of a lease are deleted first");
         let Some(removed) = self.leases.remove(&lease) else { return };
-        assert!(removed.keys.is_empty(), "the keys of a lease are deleted first");
         self.digest = self.digest.wrapping_sub(digest(lease, removed.time));
         overlay.delete(index, TableId::Leases, row_key(lease));
     }
@@ -161,24 +167,39 @@ impl Leases {
 
     /// The keys that are attached to a lease, in order.
     pub(crate) fn keys(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
-        self.leases.get(&lease).into_iter().flat_map(|found| &found.keys)
+        self.keys_from(lease, &[])
+    }
+
+    fn keys_from<'a>(
+        &'a self,
+        lease: LeaseId,
+        from: &[u8],
+    ) -> impl Iterator<Item = &'a Bytes> + use<'a> {
+        let keys = self.leases.get(&lease).map(|found| &found.keys);
+        let stored = move |from: &[u8]| keys.map(|keys| keys_from(keys, from)).unwrap_or_default();
+        let recreated = self.deleted.as_ref().map(|deleted| deleted.keys_of(lease, from));
+        deleted_range::visible(self.deleted.as_ref(), from, stored, recreated.unwrap_or_default())
     }
 
     /// The lease that a key is attached to, or [`LeaseId::NONE`].
     pub(crate) fn of_key(&self, key: &[u8]) -> LeaseId {
-        self.attached.get(key).copied().unwrap_or(LeaseId::NONE)
+        let attached = match &self.deleted {
+            Some(deleted) if deleted.contains(key) => &deleted.attached,
+            _ => &self.attached,
+        };
+        attached.get(key).copied().unwrap_or(LeaseId::NONE)
     }
 
     /// The first key at or after `from` that is attached to `lease`.
     pub(crate) fn key_from(&self, lease: LeaseId, from: &[u8]) -> Option<&Bytes> {
-        let from = (Bound::Included(from), Bound::Unbounded);
-        self.leases.get(&lease)?.keys.range::<[u8], _>(from).next()
+        self.keys_from(lease, from).next()
     }
 
     /// The first key at or after `from` that is attached to any lease.
     pub(crate) fn attached_from(&self, from: &[u8]) -> Option<&Bytes> {
-        let from = (Bound::Included(from), Bound::Unbounded);
-        self.attached.range::<[u8], _>(from).next().map(|(key, _)| key)
+        let stored = |from: &[u8]| first_key_from(&self.attached, from).into_iter();
+        let recreated = self.deleted.as_ref().and_then(|it| first_key_from(&it.attached, from));
+        deleted_range::visible(self.deleted.as_ref(), from, stored, recreated.into_iter()).next()
     }
 
     /// Attaches a key to the lease that its newest record references, if any.
@@ -190,6 +211,9 @@ impl Leases {
         // Copy the key, so that it does not keep its request's buffer alive.
         let key = Bytes::copy_from_slice(key);
         let found = self.leases.get_mut(&lease).expect("the put's lease was validated");
+        if let Some(deleted) = self.deleted.as_mut().filter(|deleted| deleted.contains(&key)) {
+            return deleted.attach(key, lease);
+        }
         found.keys.insert(key.clone());
         self.keys_size_bytes += key.len();
         self.attached.insert(key, lease);
@@ -197,19 +221,35 @@ impl Leases {
 
     /// Detaches a key that is deleted or overwritten.
     pub(crate) fn detach(&mut self, key: &[u8]) {
-        if self.attached.is_empty() {
-            return;
-        }
-        if let Some(lease) = self.attached.remove(key) {
-            let found = self.leases.get_mut(&lease).expect("an attached key's lease exists");
-            found.keys.remove(key);
-            self.keys_size_bytes = self.keys_size_bytes.saturating_sub(key.len());
+        match &mut self.deleted {
+            Some(deleted) if deleted.contains(key) => deleted.detach(key),
+            _ => self.remove_stored(key),
         }
     }
 
-    /// Whether any of `keys` is attached to a lease.
-    pub(crate) fn has_key_in(&self, keys: &Interval<'_>) -> bool {
-        self.attached_from(&keys.first).is_some_and(|key| keys.contains(key))
+    /// Removes a key from `leases` and `attached`, even if it is hidden.
+    pub(crate) fn remove_stored(&mut self, key: &[u8]) {
+        if self.attached.is_empty() {
+            return;
+        }
+        let Some(lease) = self.attached.remove(key) else { return };
+        // The lease of a hidden key may have been revoked.
+        if let Some(found) = self.leases.get_mut(&lease) {
+            found.keys.remove(key);
+        }
+        self.keys_size_bytes = self.keys_size_bytes.saturating_sub(key.len());
+    }
+
+    /// Detaches all keys of a range tombstone at once. Its expansion must pass each of them to
+    /// [`Self::remove_stored`], and then call [`Self::finish_range_deletion`].
+    pub(crate) fn begin_range_deletion(&mut self, keys: KeyRange) {
+        self.deleted = Some(DeletedRange::new(keys));
+    }
+
+    pub(crate) fn finish_range_deletion(&mut self) {
+        for (key, lease) in self.deleted.take().into_iter().flat_map(|deleted| deleted.attached) {
+            self.attach(&key, lease);
+        }
     }
 
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
@@ -255,6 +295,15 @@ impl Leases {
     pub(crate) fn totals(&self) -> Totals {
         Totals { count: self.leases.len(), digest: self.digest }
     }
+}
+
+fn keys_from<'a>(keys: &'a BTreeSet<Bytes>, from: &[u8]) -> btree_set::Range<'a, Bytes> {
+    keys.range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
+}
+
+fn first_key_from<'a>(attached: &'a BTreeMap<Bytes, LeaseId>, from: &[u8]) -> Option<&'a Bytes> {
+    let from = (Bound::Included(from), Bound::Unbounded);
+    attached.range::<[u8], _>(from).next().map(|(key, _)| key)
 }
 
 fn digest(lease: LeaseId, time: LeaseTime) -> u64 {

@@ -29,6 +29,12 @@ impl PendingCheckpoint {
         self.last().meta.applied
     }
 
+    /// The store's revision after the last entry.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
+        self.last().meta.revision
+    }
+
     /// The cluster version after the last entry.
     #[must_use]
     pub fn cluster_version(&self) -> u32 {

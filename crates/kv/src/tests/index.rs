@@ -1,7 +1,9 @@
 //! The index on disk, with tiny runs. A state machine whose index stays in memory is the oracle.
 
 mod dead_entries;
+mod pinned;
 mod range_tombstones;
+mod unflushed;
 
 use std::{cell::Cell, collections::VecDeque, ops::Bound, sync::Arc};
 
@@ -18,9 +20,9 @@ use super::{
     script::parse_request,
 };
 use crate::{
-    Answer, ChangesRequest, Command, Cursor, Feed, IndexContext, IndexOptions, IndexUpdate,
-    IndexWork, Indexer, Kv, Origin, Prefetch, Progress, Query, RangeRequest, ReadCursor,
-    RemovalQueue, Request, SpanSet, VERSION_LIMITS, VERSION_STORAGE, Versions, WorkBudget,
+    Answer, ChangesRequest, Command, Cursor, IndexContext, IndexOptions, IndexUpdate, IndexWork,
+    Indexer, Kv, Origin, Prefetch, Progress, Query, RangeRequest, ReadCursor, RemovalQueue,
+    Request, SpanSet, VERSION_LIMITS, VERSION_STORAGE, Versions, WorkBudget,
 };
 
 /// A state machine with its table and indexer, and the oracle.
@@ -119,7 +121,7 @@ impl Pair {
         let mut with_prev = SpanSet::default();
         with_prev.insert(Some((Bound::Included(Bytes::new()), Bound::Unbounded)));
         let from = Cursor::at(revision.0);
-        let wanted = ChangesRequest { feed: Feed::CatchUp, from, with_prev: Arc::new(with_prev) };
+        let wanted = ChangesRequest::of_history(from, Arc::new(with_prev));
         let changes =
             |kv: &Kv, memory| kv.changes(memory, &wanted, &mut WorkBudget::UNLIMITED.clone());
         assert_eq!(changes(&self.kv, &self.memory), changes(&self.oracle.kv, &self.oracle.memory));

@@ -95,6 +95,7 @@ fn query(machine: &Machine, query: &Query) -> String {
         | Answer::Auth { .. }
         | Answer::Metadata(_)
         | Answer::Quotas(_)
+        | Answer::KeysSize(_)
         | Answer::Allowed { .. } => {
             unreachable!("scripts have no syntax for this query")
         }

@@ -1,6 +1,7 @@
 //! Watchers receive every matching change once and in order, however slowly they read and whatever
 //! is checkpointed or compacted in the meantime.
 
+mod compacted;
 mod damaged;
 mod fixture;
 mod growth;
@@ -14,7 +15,10 @@ use kvraft_base::{Instant, Revision, TableId};
 use proptest::prelude::*;
 
 use self::fixture::{Fixture, PAGE_SIZE_BYTES, Responses, watch_key};
-use super::{harness::Machine, random};
+use super::{
+    harness::{Machine, compact},
+    random,
+};
 use crate::{
     Event, Feed, KeyValue, RangeRequest, Request, WatchIn, WatchOptions, WatchRequest,
     WatchResponse, decode_events, types::rev_key::RevKey,
@@ -138,6 +142,9 @@ impl Run {
             };
             let expected: Vec<Event> = all.iter().filter(wants).cloned().collect();
             let received = client.received.clone();
+            // No client stalls for long, so a watcher that began up to date misses nothing.
+            let is_prompt = request.start_revision == 0;
+            assert!(!is_prompt || client.compacted.is_none(), "{client:?}");
             match client.compacted {
                 None => assert_eq!(received.len(), expected.len(), "{client:?}"),
                 Some(_) => assert!(received.len() <= expected.len(), "{client:?}"),
@@ -148,7 +155,8 @@ impl Run {
                 let is_known = received.prev_kv.is_some();
                 assert!(request.prev_kv || !is_known);
                 assert!(!is_known || received.prev_kv == expected.prev_kv);
-                let is_lost = expected.kv.mod_revision <= self.fixture.machine.kv.compacted();
+                let is_compacted = expected.kv.mod_revision <= self.fixture.machine.kv.compacted();
+                let is_lost = is_compacted && !is_prompt;
                 let is_wanted = request.prev_kv && expected.prev_kv.is_some();
                 assert!(is_known || !is_wanted || is_lost, "{received:?}");
             }
@@ -158,7 +166,9 @@ impl Run {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Request(Request),
+    /// The flag is false if the hub has no time to read the changes before the next step.
+    Request(Request, bool),
+    Compact,
     Watch(WatchRequest),
     Checkpoint(usize),
     Slow,
@@ -183,7 +193,8 @@ fn watch() -> impl Strategy<Value = WatchRequest> {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        10 => random::request().prop_map(Step::Request),
+        10 => (random::request(), prop::bool::ANY).prop_map(|(it, is_read)| Step::Request(it, is_read)),
+        2 => Just(Step::Compact),
         3 => watch().prop_map(Step::Watch),
         2 => (0..2000_usize).prop_map(Step::Checkpoint),
         1 => Just(Step::Slow),
@@ -205,13 +216,20 @@ fn run(steps: Vec<Step>, slice_size_bytes: usize) {
     let mut run = Run { fixture: Fixture::new(options), ..Run::default() };
     for step in steps {
         match step {
-            Step::Request(request) => {
+            Step::Request(request, is_read) => {
                 // A transaction may be rejected because of a compaction.
                 let is_done = run.fixture.machine.request(request.clone()).result.is_ok();
                 if is_done && !matches!(request, Request::Compact(_)) {
                     run.full.request(request);
                 }
-                run.step(Vec::new(), slice_size_bytes);
+                if is_read {
+                    run.step(Vec::new(), slice_size_bytes);
+                }
+            }
+            Step::Compact => {
+                let machine = &mut run.fixture.machine;
+                machine.request(compact(machine.kv.revision()));
+                while machine.write_checkpoint(usize::MAX) {}
             }
             Step::Watch(request) => run.watch(request, slice_size_bytes),
             Step::Checkpoint(size_bytes) => {

@@ -1,4 +1,4 @@
-//! Pins that delay the removal of compacted records while a response still needs them.
+//! Pins that delay the removal of compacted records while a response or a watcher needs them.
 
 use std::{
     sync::{Arc, Weak},
@@ -18,16 +18,34 @@ pub(crate) struct RecordPin {
 /// Issues `RecordPin`s. The next compaction deletes no records while one of these pins exists.
 /// Compactions delete in order, so all later ones wait as well.
 #[derive(Debug, Default)]
-pub(crate) struct PinSource(Arc<()>);
+pub(crate) struct PinSource {
+    expiring: Arc<()>,
+    lasting: Arc<()>,
+}
+
+/// Counts the pins that were issued before one compaction.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PinCount {
+    expiring: Weak<()>,
+    lasting: Weak<()>,
+}
 
 impl PinSource {
+    /// A pin that expires [`PIN_TIME_MAX`] after the compaction. Its holder must detect that a
+    /// record is missing.
     pub(crate) fn pin(&self) -> RecordPin {
-        RecordPin { _count: Arc::clone(&self.0) }
+        RecordPin { _count: Arc::clone(&self.expiring) }
     }
 
-    /// Returns a handle that counts the pins issued so far, and starts a new count.
-    pub(crate) fn rotate(&mut self) -> Weak<()> {
-        Arc::downgrade(&std::mem::take(&mut self.0))
+    /// A pin for a scan, which would skip a missing record. Its holder must drop it in time.
+    pub(crate) fn lasting_pin(&self) -> RecordPin {
+        RecordPin { _count: Arc::clone(&self.lasting) }
+    }
+
+    /// Returns the count of the pins issued so far, and starts a new one.
+    pub(crate) fn rotate(&mut self) -> PinCount {
+        let Self { expiring, lasting } = std::mem::take(self);
+        PinCount { expiring: Arc::downgrade(&expiring), lasting: Arc::downgrade(&lasting) }
     }
 }
 
@@ -35,5 +53,12 @@ impl PinSource {
 impl Clone for PinSource {
     fn clone(&self) -> Self {
         Self::default()
+    }
+}
+
+impl PinCount {
+    /// Whether the removal must wait. `has_expired` means that [`PIN_TIME_MAX`] has passed.
+    pub(crate) fn is_pinned(&self, has_expired: bool) -> bool {
+        self.lasting.strong_count() > 0 || (self.expiring.strong_count() > 0 && !has_expired)
     }
 }

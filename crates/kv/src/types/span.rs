@@ -30,7 +30,7 @@ impl Interval<'_> {
 }
 
 /// A non-empty interval that owns its bounds.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyRange {
     first: Box<[u8]>,
     end: Option<Box<[u8]>>,

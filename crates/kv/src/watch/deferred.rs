@@ -73,11 +73,12 @@ impl DeferredEvents {
         (piece.count() > 0).then_some(piece)
     }
 
-    /// The previous pairs that [`Self::encode`] needs, if any. The caller must keep `self` until
-    /// they are read, because dropping it unpins their records.
+    /// The previous pairs that [`Self::encode`] needs, if any. They stay readable until the response
+    /// is reported as sent, unless its client stalls.
     #[must_use]
     pub fn previous_pairs(&self) -> Option<PairBatch> {
-        let compacted = self.revision.compacted()?;
+        // Only a compaction from this revision on drops these records.
+        let compacted = self.revision.revision() - 1;
         let records = self.changes().filter_map(|change| change.previous);
         let pairs: Vec<_> = records.map(|record| PairRef::record(&record)).collect();
         (!pairs.is_empty()).then(|| PairBatch { pairs, compacted, ..PairBatch::default() })

@@ -3,8 +3,8 @@
 use kvraft_base::Instant;
 
 use super::{
-    WatchHub, WatchOut, WatcherId, messages::WATCH_ID_SIZE_BYTES, source::Revisions, stream::State,
-    visits,
+    WatchHub, WatchOut, WatcherId, matched::MatchedEvents, messages::WATCH_ID_SIZE_BYTES,
+    source::Revisions, stream::State, visits,
 };
 use crate::api::changes::Feed;
 
@@ -19,7 +19,7 @@ impl WatchHub {
         whole: Revisions,
         out: &mut Vec<WatchOut>,
     ) -> Vec<(WatcherId, i64)> {
-        let Self { streams, behind, waiting_size_bytes, options, large, .. } = self;
+        let Self { streams, behind, waiting_size_bytes, options, large, pinned, .. } = self;
         let mut postponed = Vec::new();
         let interests = match feed {
             Feed::Live => &self.live_interests,
@@ -82,6 +82,9 @@ impl WatchHub {
                     response.fragment = place < last;
                     *waiting_size_bytes += stream.add(&response);
                     out.push(WatchOut::Respond { stream: id, response });
+                }
+                if matches!(events, MatchedEvents::Deferred { .. }) {
+                    pinned.pin(id, first, stream.waiting_size_bytes, now + options.stall_timeout);
                 }
                 if is_large && let Some(buffer) = buffer {
                     large.hold(now, id, stream.waiting_size_bytes, buffer);

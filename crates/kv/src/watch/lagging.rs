@@ -33,6 +33,9 @@ pub(super) struct LaggingWatchers {
     id_last: CohortId,
     by_revision: BTreeMap<i64, CohortId>,
     by_watcher: BTreeMap<WatcherId, CohortId>,
+    /// The revisions of the cohorts that a [prompt](crate::ChangesRequest::is_prompt) watcher has
+    /// joined.
+    prompt_revisions: BTreeSet<i64>,
     /// The watchers that skip the current page of history, either because their stream was full,
     /// or because the revision that they need was already partially read when they were added.
     skipping: BTreeSet<WatcherId>,
@@ -49,7 +52,11 @@ impl LaggingWatchers {
     /// Adds a watcher that needs the revision `next`, or moves it there. With `skips_page`, the
     /// watcher receives nothing up to and including the next page that completes a revision.
     pub(super) fn insert(&mut self, watcher: WatcherId, next: i64, skips_page: bool) {
+        let is_prompt = self.is_prompt_watcher(watcher);
         self.remove(watcher);
+        if is_prompt {
+            self.mark_prompt(next);
+        }
         let id = *self.by_revision.entry(next).or_insert_with(|| {
             self.id_last.0 += 1;
             self.id_last
@@ -73,8 +80,27 @@ impl LaggingWatchers {
         if members.is_empty() {
             self.cohorts.remove(&id);
             self.by_revision.remove(&next);
+            self.prompt_revisions.remove(&next);
         }
         Some(next)
+    }
+
+    /// Records that the cohort at `next` has a prompt watcher.
+    pub(super) fn mark_prompt(&mut self, next: i64) {
+        self.prompt_revisions.insert(next);
+    }
+
+    pub(super) fn is_prompt(&self, next: i64) -> bool {
+        self.prompt_revisions.contains(&next)
+    }
+
+    pub(super) fn is_prompt_watcher(&self, watcher: WatcherId) -> bool {
+        self.by_watcher.get(&watcher).is_some_and(|id| self.is_prompt(self.cohorts[id].next))
+    }
+
+    /// The oldest revision that a prompt watcher needs.
+    pub(super) fn oldest_prompt(&self) -> Option<i64> {
+        self.prompt_revisions.first().copied()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -121,10 +147,18 @@ impl LaggingWatchers {
         }
 
         // Take the skipping watchers out during the merge, so that they keep their revisions.
-        let skipping = std::mem::take(&mut self.skipping).into_iter();
-        let skipped: Vec<_> = skipping.filter_map(|it| Some((it, self.remove(it)?))).collect();
+        let mut skipped = Vec::new();
+        for watcher in std::mem::take(&mut self.skipping) {
+            let is_prompt = self.is_prompt_watcher(watcher);
+            skipped.extend(self.remove(watcher).map(|next| (watcher, next, is_prompt)));
+        }
         self.merge(begin, end);
-        skipped.into_iter().for_each(|(watcher, next)| self.insert(watcher, next, false));
+        for (watcher, next, is_prompt) in skipped {
+            self.insert(watcher, next, false);
+            if is_prompt {
+                self.mark_prompt(next);
+            }
+        }
     }
 
     /// Merges the cohorts at `begin..=end` into one at `end`.
@@ -142,6 +176,9 @@ impl LaggingWatchers {
         }
         self.cohorts.insert(largest, Cohort { next: end, members: merged });
         self.by_revision.insert(end, largest);
+        if self.prompt_revisions.extract_if(begin..=end, |_| true).count() > 0 {
+            self.mark_prompt(end);
+        }
     }
 
     fn take_cohort(&mut self, id: CohortId) -> BTreeSet<WatcherId> {

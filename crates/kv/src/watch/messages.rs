@@ -183,7 +183,8 @@ pub struct WatchOptions {
     pub large_buffers_size_bytes_max: usize,
     /// The size above which a revision's events are [deferred](DeferredEvents).
     pub revision_size_bytes_max: usize,
-    /// How long a client may leave a large response unread before its stream can be evicted.
+    /// How long a client may read nothing before its stream can be evicted for the memory of a large
+    /// response, and no longer keeps compacted records.
     pub stall_timeout: Duration,
     /// The delay before the next batch of events is this duration times the number of responses in
     /// the previous batch. Notifying many streams costs about the same for one change as for ten,

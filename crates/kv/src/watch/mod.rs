@@ -8,6 +8,7 @@
 //! - a watcher receives every matching change exactly once, in order and in whole revisions;
 //! - a stream gets a progress notification for a revision only after all its watchers have received
 //!   their events up to that revision;
+//! - a watcher that has been up to date outlives a compaction, unless its client stalls;
 //! - if a client stops reading, its stream's queue stays bounded. Such a stream can delay only the
 //!   large responses of other streams, and only until it is evicted.
 //!
@@ -25,9 +26,11 @@ mod merge;
 mod messages;
 mod outbox;
 mod packed;
+mod pinned_streams;
 mod previous;
 mod progress;
 mod ranges;
+mod requests;
 mod source;
 mod stalled;
 mod stream;
@@ -47,6 +50,7 @@ use self::{
     interests::{Interest, Interests},
     lagging::LaggingWatchers,
     large::LargeBuffers,
+    pinned_streams::PinnedStreams,
     source::Source,
     stream::{State, Stream, Watcher},
 };
@@ -80,7 +84,7 @@ pub struct WatchHub {
     catch_up: Source,
     behind: LaggingWatchers,
     suspended_count: usize,
-    /// The earliest time of the next check for stalled streams. The check does not wake the hub.
+    /// The earliest time of the next check for stalled streams.
     stall_check_due: Instant,
     /// Streams with a pending progress request, by the revision at which it can be answered.
     progress_streams: BTreeSet<(i64, u64)>,
@@ -88,6 +92,9 @@ pub struct WatchHub {
     progress_due: BTreeSet<(Instant, u64)>,
     waiting_size_bytes: usize,
     large: LargeBuffers,
+    pinned: PinnedStreams,
+    /// The [`ChangesRequest::keep_from`] of the last request.
+    kept_from: Option<i64>,
     /// Evicted streams for which [`WatchIn::Close`] has not arrived yet.
     evicted: BTreeSet<u64>,
 }
@@ -160,7 +167,12 @@ impl WatchHub {
         let is_batching = self.live.requested.is_none() && self.watcher_count > 0;
         let live_due = if is_batching { self.live_due } else { Instant::NEVER };
         let progress_due = self.progress_due.first().map_or(Instant::NEVER, |(due, _)| *due);
-        live_due.min(progress_due).min(self.large.deadline())
+        // Until a stalled stream is suspended, its watchers keep compacted records.
+        let has_prompt = self.behind.oldest_prompt().is_some();
+        let stall_check_due = if has_prompt { self.stall_check_due } else { Instant::NEVER };
+        let deadlines =
+            [progress_due, stall_check_due, self.large.deadline(), self.pinned.deadline()];
+        deadlines.into_iter().fold(live_due, Instant::min)
     }
 
     /// Processes all pending inputs.
@@ -179,6 +191,7 @@ impl WatchHub {
                         self.waiting_size_bytes -= size_bytes;
                         self.large.on_sent(now, stream, size_bytes);
                         self.resume_watchers(stream);
+                        self.renew_pins(now, stream, size_bytes);
                     }
                 }
                 WatchIn::Close(stream) => self.close(stream),
@@ -189,6 +202,7 @@ impl WatchHub {
             self.evict(stream, EvictionCause::Stalled, out);
         }
         self.suspend_stalled_watchers(now);
+        self.pinned.release_stalled(now);
         self.notify_idle(now, out);
         self.notify_progress(out);
         self.request_changes(now, out);
@@ -329,15 +343,19 @@ impl WatchHub {
     }
 
     /// Makes a watcher catch up from history, starting at the revision `next`.
-    fn fall_behind(&mut self, id: WatcherId, next: i64) {
+    fn fall_behind(&mut self, id: WatcherId, next: i64, is_prompt: bool) {
         self.set_state(id, State::Behind);
         self.behind.insert(id, next, self.catch_up.is_partially_read(next));
+        if is_prompt {
+            self.behind.mark_prompt(next);
+        }
     }
 
     fn close(&mut self, id: u64) {
         self.evicted.remove(&id);
         let Some(stream) = self.streams.remove(&id) else { return };
         self.large.on_closed(id);
+        self.pinned.on_closed(id);
         if let Some(revision) = stream.progress_revision {
             self.progress_streams.remove(&(revision, id));
         }
@@ -380,7 +398,7 @@ impl WatchHub {
         let begin = source.next.revision;
         let mut page = match found {
             Ok(found) => found,
-            Err(ChangesError::Compacted(at)) => return self.on_compacted(wanted.feed, at.0, out),
+            Err(ChangesError::Compacted(at)) => return self.on_compacted(&wanted, at.0, out),
             Err(ChangesError::Damaged { newest }) => {
                 return self.on_damaged(&wanted, newest.0, out);
             }
@@ -409,7 +427,7 @@ impl WatchHub {
         let postponed = self.deliver(now, wanted.feed, (begin, end), whole, out);
         match wanted.feed {
             Feed::Live => {
-                postponed.into_iter().for_each(|(id, next)| self.fall_behind(id, next));
+                postponed.into_iter().for_each(|(id, next)| self.fall_behind(id, next, true));
                 let delay = self.options.batch_delay(out.len() - queued_before, change_count);
                 self.live_due = if has_more { now } else { now + delay };
             }
@@ -439,12 +457,21 @@ impl WatchHub {
 
     /// Cancels the watchers of a feed whose next revision has been compacted. A suspended watcher
     /// belongs to no feed, and is cancelled after it resumes.
-    fn on_compacted(&mut self, feed: Feed, compacted: i64, out: &mut Vec<WatchOut>) {
-        let compacted_watchers = match feed {
+    fn on_compacted(&mut self, wanted: &ChangesRequest, compacted: i64, out: &mut Vec<WatchOut>) {
+        let compacted_watchers = match wanted.feed {
             Feed::Live => self.live_watchers_before(compacted),
-            Feed::CatchUp => self.behind.needing(..compacted),
+            Feed::CatchUp => {
+                // Prompt watchers may still be served, unless this was their own request.
+                let mut watchers = self.behind.needing(..compacted);
+                watchers.retain(|id| !self.behind.is_prompt_watcher(*id));
+                if wanted.is_prompt && self.behind.is_prompt(wanted.from.revision) {
+                    let next = wanted.from.revision;
+                    watchers.extend(self.behind.needing(next..=next));
+                }
+                watchers
+            }
         };
-        *self.feed(feed).0 = Source::at(compacted);
+        *self.feed(wanted.feed).0 = Source::at(compacted);
         for (stream, watch_id) in compacted_watchers {
             self.remove((stream, watch_id));
             let canceled = WatchResponse {
@@ -455,48 +482,6 @@ impl WatchHub {
             };
             self.send(stream, canceled, out);
         }
-    }
-
-    /// Requests the next changes from the state machine, for both up-to-date and lagging watchers.
-    fn request_changes(&mut self, now: Instant, out: &mut Vec<WatchOut>) {
-        if self.watcher_count == 0 {
-            // The next watcher restarts the live feed.
-            self.live.release();
-            self.catch_up = Source::default();
-            return;
-        }
-        // Skip the batching delay if a progress request waits for the live feed. A request that
-        // waits for a lagging watcher is due at `i64::MAX`, and may stay pending indefinitely.
-        let is_awaited = self.progress_streams.first().is_some_and(|(due, _)| *due < i64::MAX);
-        let is_due = self.live_due <= now || is_awaited;
-        if is_due && self.live.requested != Some(self.live.next) {
-            self.request_page(Feed::Live, out);
-        }
-
-        // History is read one page at a time, and only for streams that can accept events.
-        if self.catch_up.requested.is_some() {
-            return;
-        }
-        if self.behind.is_empty() {
-            self.catch_up = Source::default();
-            return;
-        }
-        let Self { streams, waiting_size_bytes, options, large, .. } = self;
-        let is_ready =
-            |id| streams[&id].has_room(*waiting_size_bytes, options) && !large.is_blocked(id);
-        let read_upto = self.catch_up.next.revision;
-        let Some(next) = self.behind.next(read_upto, is_ready) else { return };
-        if self.catch_up.next.revision != next {
-            self.catch_up = Source::at(next);
-        }
-        self.request_page(Feed::CatchUp, out);
-    }
-
-    fn request_page(&mut self, feed: Feed, out: &mut Vec<WatchOut>) {
-        let (source, interests) = self.feed(feed);
-        source.requested = Some(source.next);
-        let wanted = ChangesRequest { feed, from: source.next, with_prev: interests.with_prev() };
-        out.push(WatchOut::ReadChanges(wanted));
     }
 
     fn send(&mut self, stream: u64, response: WatchResponse, out: &mut Vec<WatchOut>) {

@@ -3,12 +3,9 @@
 //! A deletion has no size limit, and its watchers must receive it in one message. Packing takes
 //! about 50 bytes per change, plus its key. [`DeferredEvents`](super::DeferredEvents) encodes the
 //! message while it is sent.
-//!
-//! Invariant: one pin protects the records of all previous values. Compactions remove records in
-//! order, so the oldest pin also covers the changes that were read later.
 
 use crate::{
-    api::changes::{KeyChange, PinnedRecord},
+    api::changes::KeyChange,
     types::{indexed_change::IndexedChange, key_value::Fields},
 };
 
@@ -18,8 +15,7 @@ const CHUNK_LENGTH: usize = if cfg!(test) { 4 } else { 512 };
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PackedRevision {
     chunks: Vec<Chunk>,
-    /// The first previous value's record, which holds the pin.
-    pinned: Option<PinnedRecord>,
+    revision: i64,
     memory_bytes: usize,
 }
 
@@ -54,10 +50,8 @@ impl PackedChange<'_> {
 
 impl PackedRevision {
     pub(super) fn add(&mut self, change: &KeyChange) {
-        if self.pinned.is_none() {
-            self.pinned.clone_from(&change.prev_record);
-        }
-        let previous = change.prev_record.as_ref().map(|record| record.change);
+        self.revision = change.revision;
+        let previous = change.prev_record.map(|record| record.0);
         self.push(PackedChange { kv: &change.kv, is_delete: change.is_delete, previous });
     }
 
@@ -76,7 +70,7 @@ impl PackedRevision {
 
     /// Copies the changes at `places`.
     pub(super) fn extract(&self, places: &[usize]) -> Self {
-        let mut part = Self { pinned: self.pinned.clone(), ..Self::default() };
+        let mut part = Self { revision: self.revision, ..Self::default() };
         for place in places {
             part.push(self.get(*place));
         }
@@ -95,9 +89,8 @@ impl PackedRevision {
         PackedChange { kv: &chunk.pairs[start..pair_end], is_delete, previous }
     }
 
-    /// The store's compaction revision when the first previous value was read, if there is one.
-    pub(super) fn compacted(&self) -> Option<i64> {
-        self.pinned.as_ref().map(|record| record.compacted)
+    pub(super) fn revision(&self) -> i64 {
+        self.revision
     }
 
     pub(super) fn memory_bytes(&self) -> usize {

@@ -101,7 +101,7 @@ impl Source {
         whole
     }
 
-    /// Frees the buffer and its pin. The feed must be replaced before it is read again.
+    /// Frees the buffer. The feed must be replaced before it is read again.
     pub(super) fn release(&mut self) {
         self.part = Revisions::default();
     }

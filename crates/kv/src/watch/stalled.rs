@@ -34,12 +34,26 @@ impl WatchHub {
             if now.since(full_since) < STALL_TIME {
                 continue;
             }
-            for watcher in self.behind.of_stream(id) {
-                let next = self.behind.remove(watcher).expect("the watcher is behind");
-                self.set_state(watcher, State::Suspended);
-                let stream = self.streams.get_mut(&id).expect("a watcher has a stream");
-                stream.suspended.insert(watcher.1, next);
+            self.suspend_watchers(id, full_since);
+        }
+    }
+
+    fn suspend_watchers(&mut self, id: u64, full_since: Instant) {
+        let mut oldest_prompt = i64::MAX;
+        for watcher in self.behind.of_stream(id) {
+            let is_prompt = self.behind.is_prompt_watcher(watcher);
+            let next = self.behind.remove(watcher).expect("the watcher is behind");
+            if is_prompt {
+                oldest_prompt = oldest_prompt.min(next);
             }
+            self.set_state(watcher, State::Suspended);
+            let stream = self.streams.get_mut(&id).expect("a watcher has a stream");
+            stream.suspended.insert(watcher.1, next);
+        }
+        // The client may only be decoding a large response, so it keeps its history for longer.
+        if oldest_prompt < i64::MAX {
+            let stalls_at = full_since + self.options.stall_timeout;
+            self.pinned.pin(id, oldest_prompt, self.streams[&id].waiting_size_bytes, stalls_at);
         }
     }
 
@@ -49,8 +63,20 @@ impl WatchHub {
         stream.full_since = None;
         if stream.has_room(self.waiting_size_bytes, &self.options) {
             for (watch_id, next) in std::mem::take(&mut stream.suspended) {
-                self.fall_behind((id, watch_id), next);
+                let is_prompt = self.pinned.oldest_of(id).is_some_and(|oldest| oldest <= next);
+                self.fall_behind((id, watch_id), next, is_prompt);
             }
+        }
+    }
+
+    /// Releases the revisions of the responses that were sent, except for suspended watchers.
+    pub(super) fn renew_pins(&mut self, now: Instant, id: u64, sent_bytes: usize) {
+        let Some(oldest) = self.pinned.oldest_of(id) else { return };
+        let stalls_at = now + self.options.stall_timeout;
+        self.pinned.on_sent(id, sent_bytes, stalls_at);
+        let stream = &self.streams[&id];
+        if !stream.suspended.is_empty() {
+            self.pinned.pin(id, oldest, stream.waiting_size_bytes, stalls_at);
         }
     }
 

@@ -14,6 +14,7 @@
 //! | 1/4 | the records of an index memtable; frames received from peers |
 //! | 1/8 | `unread-size`, `journal-segment-size`, each send queue to a peer |
 //! | 1/16 | `waiting-size` (at least 12 MiB), `log-window-size`, `overlay-size` |
+//! | 1/16 | the memtables that await a flush, except the largest |
 //! | 1/16 | unfinished reads, watch events, the flight recorder's and audit log's buffers |
 //! | 1/32 | `uncommitted-size`, `inflight-size`, `applying-size`, `table-cache-size` |
 //! | 1/64 | `checkpoint-size`, the count log, recent changes for backups and `kvraft who` |
@@ -29,8 +30,8 @@ pub enum MemoryShare {
     Batch,
     /// The entries at one stage of replication: uncommitted, in flight, or being applied.
     Stage,
-    /// The log window, the overlay, unfinished queries, one pool of watch events, or the flight
-    /// recorder's buffer.
+    /// The log window, the overlay, unflushed memtables, unfinished queries, one pool of watch
+    /// events, or the flight recorder's buffer.
     Backlog,
     /// Each pool of client requests.
     Requests,

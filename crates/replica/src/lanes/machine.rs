@@ -7,8 +7,8 @@ use std::{
 
 use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Ticket};
 use kvraft_kv::{
-    Applied, ChangesRequest, Feed, IndexOptions, Kv, Progress, Query, ReadCursor, ReadOptions,
-    Response, StateError, Versions, WorkBudget,
+    Applied, ChangesRequest, IndexOptions, Kv, Progress, Query, ReadCursor, ReadOptions, Response,
+    StateError, Versions, WorkBudget,
 };
 use kvraft_store::TableReader;
 use serde::{Deserialize, Serialize};
@@ -97,10 +97,6 @@ const CHECKPOINT_BYTES_PER_ENTRY: u64 = 2 << 10;
 /// A checkpoint of fewer entries would save little memory, and cost as many syncs.
 const CHECKPOINT_ENTRY_COUNT_MIN: u64 = 4096;
 
-/// The time that checkpoints wait for the next request of the live watch feed after an expansion.
-/// The feed stops without notice when its last watcher is cancelled.
-const LIVE_FEED_TIMEOUT: Duration = Duration::from_millis(250);
-
 /// Applies committed entries in order to the key-value state.
 ///
 /// Invariants:
@@ -117,8 +113,8 @@ pub struct MachineLane {
     table: TableReads,
     read_ahead: Option<Box<dyn ReadAhead>>,
     prefetching: Prefetching,
-    /// Committed entries not yet applied, because too many changes await a checkpoint or the last
-    /// call of `step` used up its work budget. The first may be partially applied.
+    /// Committed entries not yet applied, because too many changes await a checkpoint or a flush,
+    /// or the last call of `step` used up its work budget. The first may be partially applied.
     backlog: VecDeque<Entry>,
     /// Queries waiting for their read index.
     queries: BTreeMap<(Index, Ticket), Box<Query>>,
@@ -131,6 +127,11 @@ pub struct MachineLane {
     reading_since: Option<Instant>,
     /// Requests from `WatchHub` that are waiting for new key changes, one per watch feed.
     wanted: Vec<ChangesRequest>,
+    /// The oldest revision that a prompt watcher needs.
+    watched_from: Option<i64>,
+    /// The first revision that no checkpoint includes. Without watchers, the changes are kept from
+    /// here on, because a watcher's first request may still be on its way.
+    unsaved_from: i64,
     /// The checkpoint that the table is writing.
     pending_checkpoint_at: Option<Position>,
     /// The bytes by which the checkpoint in progress exceeds `checkpoint_size_bytes` because of a
@@ -141,10 +142,6 @@ pub struct MachineLane {
     /// When the next periodic checkpoint is due. Set while there are in-memory changes to
     /// checkpoint.
     checkpoint_due: Option<Instant>,
-    /// Set by an expansion, which delays the live watch feed, and extended while that feed reads
-    /// compacted changes. It can read them only from the overlay, so a checkpoint would cancel its
-    /// watchers.
-    checkpoint_deferred_until: Option<Instant>,
     cache_expiry_due: Instant,
     failed: bool,
     /// Whether rows read from the table while applying are retained for a recording.
@@ -174,6 +171,8 @@ impl MachineLane {
         let checkpointed_upto = kv.applied();
         Ok(Self {
             demand: DemandReport::new(kv.disk_demand()),
+            watched_from: None,
+            unsaved_from: kv.revision().0 + 1,
             me,
             incarnation,
             options,
@@ -191,7 +190,6 @@ impl MachineLane {
             checkpoint_excess_bytes: 0,
             checkpointed_upto,
             checkpoint_due: None,
-            checkpoint_deferred_until: None,
             cache_expiry_due: Instant::ZERO,
             failed: false,
             is_recorded: false,
@@ -248,13 +246,11 @@ impl MachineLane {
             return Instant::ZERO;
         }
         // Only one checkpoint is written at a time, and its completion arrives as an input.
-        let checkpoint = if self.pending_checkpoint_at.is_none() {
-            self.checkpoint_deferred_until.or(self.checkpoint_due)
-        } else {
-            None
-        };
+        let checkpoint =
+            if self.pending_checkpoint_at.is_none() { self.checkpoint_due } else { None };
         let comparison = self.comparison.as_ref().map(Comparison::deadline);
-        checkpoint.into_iter().chain(comparison).fold(self.suspended.deadline(), Instant::min)
+        let deadlines = [checkpoint, comparison, self.kv.pin_deadline()];
+        deadlines.into_iter().flatten().fold(self.suspended.deadline(), Instant::min)
     }
 
     /// Processes all inputs in `inbox` as one batch.
@@ -296,7 +292,11 @@ impl MachineLane {
             return Ok(());
         }
         let auth_before = self.kv.auth_status();
+        self.keep_watched_changes(now.instant);
         self.apply_backlog(now.instant, out)?;
+        if !self.backlog.is_empty() && self.kv.is_flush_overdue() {
+            self.await_flush();
+        }
         let auth = self.kv.auth_status();
         if auth.enabled && auth != auth_before {
             // The journal records a commit only with its next write. Without a checkpoint, a
@@ -319,8 +319,19 @@ impl MachineLane {
         self.compare_hashes(now.instant, out)?;
         self.reading_since = if self.readings.is_empty() { None } else { Some(now.instant) };
         self.checkpoint(now.instant, out);
+        self.keep_watched_changes(now.instant);
         self.expire_cached_records(now.instant);
         Ok(())
+    }
+
+    fn keep_watched_changes(&mut self, now: Instant) {
+        self.kv.keep_changes_from(self.watched_from.unwrap_or(self.unsaved_from), now);
+    }
+
+    /// Hurries the flush that the next entry waits for, and the checkpoint that the flush needs.
+    fn await_flush(&mut self) {
+        self.kv.await_flush();
+        self.checkpoint_due = Some(Instant::ZERO);
     }
 
     fn handle(
@@ -340,6 +351,7 @@ impl MachineLane {
             MachineIn::Changes(wanted) => {
                 self.wanted.retain(|other| other.feed != wanted.feed);
                 self.suspended.supersede(wanted.feed);
+                self.watched_from = wanted.keep_from;
                 self.wanted.push(wanted);
             }
             MachineIn::Checkpointed(position) => self.on_checkpointed(position),
@@ -410,7 +422,7 @@ impl MachineLane {
         self.checkpoint_excess_bytes = 0;
         self.checkpointed_upto = position;
         self.checkpoint_due = None;
-        self.checkpoint_deferred_until = None;
+        self.unsaved_from = self.kv.revision().0 + 1;
         self.backlog.clear();
         // Partial query results are from the old state, so each query starts over when it is next
         // served.
@@ -430,7 +442,8 @@ impl MachineLane {
         let size_bytes = self.kv.overlay_size_bytes().saturating_sub(self.checkpoint_excess_bytes);
         let has_room = size_bytes < self.options.overlay_size_bytes_max;
         let is_waiting = self.backlog.is_empty() || self.suspended.apply_at.is_some();
-        !is_waiting && ((has_room && self.is_prefetched()) || self.kv.is_applying())
+        let may_proceed = (has_room && self.is_prefetched()) || self.kv.is_applying();
+        !is_waiting && may_proceed && !self.kv.is_flush_overdue()
     }
 
     fn apply_backlog(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), StateError> {
@@ -475,7 +488,7 @@ impl MachineLane {
         }
         self.table.set_recording(false);
         // This runs even if the overlay is full, because checkpoints wait for it.
-        let has_expanded = self.expand_deletion(now)?;
+        let has_expanded = self.expand_deletion()?;
         self.report_demand(out)?;
         if !leases.is_empty() {
             out.push(LaneOutput::Node(NodeIn::Leases { all: false, leases }));
@@ -487,7 +500,7 @@ impl MachineLane {
         }
         let index = self.kv.applied().index;
         assert!(before <= index, "the applied index never decreases");
-        let is_continuing = self.kv.is_applying() && self.suspended.apply_at.is_none();
+        let is_continuing = self.kv.is_applying() && self.can_apply();
         if before < index || is_continuing || has_expanded {
             out.push(LaneOutput::Node(NodeIn::Applied { index, answered }));
         }
@@ -498,11 +511,10 @@ impl MachineLane {
     }
 
     /// Continues the expansion of a large deletion. Returns false if there is none.
-    fn expand_deletion(&mut self, now: Instant) -> Result<bool, Damage> {
+    fn expand_deletion(&mut self) -> Result<bool, Damage> {
         if !self.kv.is_expanding() {
             return Ok(false);
         }
-        self.checkpoint_deferred_until.get_or_insert(now);
         // A write needs several turns, so each of them expands only a part of a slice.
         let mut budget = WorkBudget::of_bytes(self.options.slice_size_bytes).take_part();
         self.kv.expand_deletion(&self.table, &mut budget)?;
@@ -604,12 +616,6 @@ impl MachineLane {
     fn send_changes(&mut self, now: Instant, out: &mut Vec<LaneOutput>) -> Result<(), Damage> {
         let mut budget = WorkBudget::of_bytes(self.reading_size_bytes);
         for wanted in std::mem::take(&mut self.wanted) {
-            if wanted.feed == Feed::Live
-                && let Some(until) = &mut self.checkpoint_deferred_until
-            {
-                let is_compacted = wanted.from.revision < self.kv.compacted().0;
-                *until = if is_compacted { now + LIVE_FEED_TIMEOUT } else { now };
-            }
             let mut part = budget.take_part();
             match self.kv.changes(&self.table, &wanted, &mut part) {
                 Ok(Some(changes)) => out.push(LaneOutput::Watch(changes)),
@@ -653,9 +659,7 @@ impl MachineLane {
     }
 
     fn checkpoint(&mut self, now: Instant, out: &mut Vec<LaneOutput>) {
-        self.checkpoint_deferred_until.take_if(|until| *until <= now);
-        let is_deferred = self.checkpoint_deferred_until.is_some() || self.kv.is_expanding();
-        if self.pending_checkpoint_at.is_some() || is_deferred {
+        if self.pending_checkpoint_at.is_some() || self.kv.is_expanding() {
             return;
         }
         if self.kv.applied() == self.checkpointed_upto {
@@ -670,6 +674,7 @@ impl MachineLane {
         self.checkpoint_due = None;
         if let Some(pending) = self.kv.pending_checkpoint(self.options.checkpoint_size_bytes) {
             self.pending_checkpoint_at = Some(pending.applied());
+            self.unsaved_from = pending.revision() + 1;
             let size_bytes_max = self.options.checkpoint_size_bytes;
             self.checkpoint_excess_bytes = pending.size_bytes().saturating_sub(size_bytes_max);
             let index = pending.applied().index;

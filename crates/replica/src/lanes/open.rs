@@ -88,6 +88,7 @@ impl OpenOptions {
             (&mut raft.apply_bytes_max, MemoryShare::Stage),
             (&mut raft.window_bytes_max, MemoryShare::Backlog),
             (&mut machine.overlay_size_bytes_max, MemoryShare::Backlog),
+            (&mut index.unflushed_size_bytes_max, MemoryShare::Backlog),
             (&mut reads.gathered_size_bytes_max, MemoryShare::Backlog),
             (&mut watch.streams_size_bytes_max, MemoryShare::Backlog),
             (&mut watch.large_buffers_size_bytes_max, MemoryShare::Backlog),

@@ -3,13 +3,20 @@
 //!
 //! The memory of a deletion depends on the number of its keys, and on their size. The server counts
 //! the keys before it proposes the deletion, and the state machine checks their size.
+//!
+//! That check visits the keys, and so pauses other writes. The server therefore measures the keys of
+//! a large plain deletion with a read, and sets no limit if they fit with a margin.
 
 use kvraft_kv::{
     DeleteRangeRequest, Query, RangeRequest, Request, RequestOp, TxnRequest, deletion_bytes_within,
+    deletion_memory,
 };
 
 /// The most ranges that are counted for one request. Only nested transactions usually have more.
 const RANGE_COUNT_MAX: usize = 256;
+
+/// The state machine checks fewer keys than this within one slice.
+const MEASURED_COUNT_MIN: u64 = 1024;
 
 /// A request that may delete more keys than fit into memory.
 #[derive(Debug)]
@@ -43,6 +50,23 @@ impl<'a> RangeDeletion<'a> {
             0
         });
         queries
+    }
+
+    /// The query that measures the keys, if its result can make [`Self::needs_limit`] false.
+    #[must_use]
+    pub fn size_query(&self, counts: &[u64]) -> Option<Query> {
+        let (Request::DeleteRange(delete), &[count]) = (self.request, counts) else { return None };
+        let is_useful =
+            !delete.prev_kv && count >= MEASURED_COUNT_MIN && !self.needs_limit(counts, 0);
+        is_useful.then(|| Query::KeysSize(delete.clone()))
+    }
+
+    /// Whether the deletion needs a limit, given the result of [`Self::size_query`]. A margin of a
+    /// quarter covers the keys that are put until the deletion is applied.
+    #[must_use]
+    pub fn needs_limit(&self, counts: &[u64], keys_size_bytes: u64) -> bool {
+        let count = counts.iter().sum();
+        deletion_memory(count, keys_size_bytes) > self.memory_bytes / 4 * 3
     }
 
     /// The [`Command::deletion_bytes_max`](kvraft_kv::Command::deletion_bytes_max), given the
@@ -116,6 +140,18 @@ mod tests {
         {
             assert_eq!(deletion.bytes_max(counts), deletion_bytes_within(MEMORY_BYTES, key_count));
         }
+    }
+
+    #[test]
+    fn large_plain_deletion_needs_no_limit_if_its_keys_fit_with_a_margin() {
+        let RequestOp::DeleteRange(plain) = delete("a", "b") else { unreachable!() };
+        let request = Request::DeleteRange(plain);
+        let deletion = RangeDeletion::new(&request, MEMORY_BYTES).unwrap();
+        let is_measured = |count| deletion.size_query(&[count]).is_some();
+        assert_eq!([1_000, 2_000, 5_000].map(is_measured), [false, true, false]);
+        assert!(deletion.size_query(&[]).is_none(), "the count is unknown");
+        let needs_limit = |key_size: u64| deletion.needs_limit(&[2_000], 2_000 * key_size);
+        assert_eq!([70, 80].map(needs_limit), [false, true]);
     }
 
     #[test]

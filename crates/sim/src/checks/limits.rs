@@ -8,3 +8,4 @@ pub(super) mod reserves;
 pub(super) mod resources;
 pub(super) mod retention;
 pub(super) mod space;
+pub(super) mod unflushed;

@@ -52,6 +52,10 @@ impl Model {
             Query::Leases => {
                 Answer::Leases { revision, leases: state.leases.keys().copied().collect() }
             }
+            Query::KeysSize(delete) => {
+                let pairs = self.keys.range(&delete.key, &delete.range_end, state.revision);
+                Answer::KeysSize(pairs.iter().map(|pair| pair.key.len() as u64).sum())
+            }
             Query::Quotas => Answer::Quotas(self.quotas(state)),
             Query::Auth(query) => Answer::Auth { revision, answer: state.accounts.answer(query)? },
             Query::CheckAccess(action) => {

@@ -281,7 +281,10 @@ impl ClusterConfig {
                 reads: ReadOptions::default(),
                 index: match self.index_run_changes {
                     0 => IndexOptions::default(),
-                    count => IndexOptions::tiny(count),
+                    count => IndexOptions {
+                        unflushed_size_bytes_max: self.overlay_size_bytes_max(),
+                        ..IndexOptions::tiny(count)
+                    },
                 },
             },
             integrity: self.integrity_options(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Prng, Revision};
-use kvraft_kv::{Query, RangeRequest};
+use kvraft_kv::{DeleteRangeRequest, Query, RangeRequest};
 use kvraft_replica::Outcome;
 
 use super::endpoints;
@@ -79,7 +79,10 @@ impl Audits {
         let leases = state.leases.keys().take(3).map(|lease| Query::Lease { lease: *lease });
         let hash = Query::HashKv { revision: Revision(0) };
         let edge = range(near(&mut self.prng, oldest));
-        leases.chain([Query::Leases, hash, edge, range(past), range(0)]).collect()
+        let keys = DeleteRangeRequest { key: all.clone(), range_end: all.clone(), prev_kv: false };
+        leases
+            .chain([Query::KeysSize(keys), Query::Leases, hash, edge, range(past), range(0)])
+            .collect()
     }
 }
 

@@ -119,7 +119,7 @@ pub(crate) enum Notice<'a> {
     /// A server's watch hub receives a client's input.
     WatchInput(&'a WatchIn),
     /// A server's watch hub responds on this stream.
-    WatchOutput(u64, &'a WatchResponse),
+    WatchOutput(MemberId, u64, &'a WatchResponse),
     /// A server's watch hub ends this stream.
     WatchEvicted(MemberId, u64, EvictionCause),
     Integrity(MemberId, &'a IntegrityEvent),

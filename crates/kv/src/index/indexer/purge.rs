@@ -9,8 +9,6 @@
 //!   tombstone that ended it;
 //! - after a crash, the purge starts over and finds the same records.
 
-use std::sync::Weak;
-
 use kvraft_base::{Damage, Index, Records};
 
 use super::{Compaction, IndexContext, IndexStep, Indexer};
@@ -20,7 +18,7 @@ use crate::{
         removed::CompactedRecords,
         runs::{Run, RunCursor, RunEntry, RunReader, Target, Wanted},
     },
-    types::{rev_key::RevKey, work_budget::WorkBudget},
+    types::{record_pin::PinCount, rev_key::RevKey, work_budget::WorkBudget},
 };
 
 /// A purge returns the records to remove in batches of `BATCH_FACTOR * memtable_count_max` (16 MiB
@@ -52,7 +50,7 @@ impl Indexer {
     /// purged in order, so all earlier ones must be ready as well.
     pub(super) fn next_purge(&self, context: IndexContext<'_>) -> Option<i64> {
         let is_due = |it: &&Compaction| {
-            let is_pinned = it.pins.strong_count() > 0 && context.now < it.pins_expire;
+            let is_pinned = it.pins.is_pinned(context.now >= it.pins_expire);
             it.at <= context.checkpointed && it.revision <= self.manifest.indexed && !is_pinned
         };
         self.compactions.iter().take_while(is_due).last().map(|it| it.revision)
@@ -84,7 +82,7 @@ impl Indexer {
                 loaded: self.loaded,
                 at: Index::ZERO,
                 records: vec![std::mem::take(&mut purge.batch)],
-                pins: Weak::new(),
+                pins: PinCount::default(),
             });
             // The next step of the purge waits until these records are removed.
             return Ok(());

@@ -108,9 +108,11 @@ impl AccessCheck<'_> {
             // Only the server sends this query. The client request that selected these pairs was
             // already authorized.
             Query::Pairs(_) => self.admin(),
-            Query::HashKv { .. } | Query::Hash | Query::Metadata { .. } | Query::Quotas => {
-                self.admin()
-            }
+            Query::HashKv { .. }
+            | Query::Hash
+            | Query::KeysSize(_)
+            | Query::Metadata { .. }
+            | Query::Quotas => self.admin(),
             Query::Lease { lease } => {
                 self.logged_in()?;
                 self.lease(Access::Read, *lease)

@@ -3,14 +3,14 @@
 use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use kvraft_base::{Entry, EntryKind, Revision, Term};
+use kvraft_base::{Entry, EntryKind, LeaseId, Revision, Term};
 use proptest::prelude::*;
 
 use super::{Pair, Probe, filled};
 use crate::{
-    ChangesRequest, Command, Cursor, DeleteRangeRequest, Feed, HashPart, HashProgress, Kv, Origin,
-    Progress, Query, RangeRequest, ReadCursor, RecordHash, Request, SpanSet, VERSION_STORAGE,
-    WorkBudget,
+    Answer, ChangesRequest, Command, Cursor, DeleteRangeRequest, HashPart, HashProgress, Kv,
+    Origin, Progress, PutRequest, Query, RangeRequest, ReadCursor, RecordHash, Request, SpanSet,
+    VERSION_STORAGE, WorkBudget,
     tests::{
         harness::{compact, delete_all, put, range_all},
         random,
@@ -31,6 +31,26 @@ enum Step {
     Crash,
 }
 
+fn grant(lease: i64) -> Request {
+    Request::GrantLease { lease: LeaseId(lease), ttl_s: 9 }
+}
+
+fn leased_put(key: String, lease: i64) -> Request {
+    Request::Put(PutRequest { key: key.into(), lease: LeaseId(lease), ..PutRequest::default() })
+}
+
+fn compare_leases(pair: &Pair) {
+    let (found, expected) = (&pair.kv.leases, &pair.oracle.kv.leases);
+    for key in ["", "a", "ab", "b", "bc", "c", "d", "dd"].map(str::as_bytes) {
+        assert_eq!(found.of_key(key), expected.of_key(key));
+        assert_eq!(found.attached_from(key), expected.attached_from(key));
+        for lease in (1..4).map(LeaseId) {
+            assert_eq!(found.key_from(lease, key), expected.key_from(lease, key));
+            assert!(found.keys(lease).eq(expected.keys(lease)));
+        }
+    }
+}
+
 fn step() -> impl Strategy<Value = Step> {
     let delete = ("[abc]{1,2}", "[bcde\\x00]").prop_map(|(key, end)| DeleteRangeRequest {
         key: key.into(),
@@ -41,6 +61,9 @@ fn step() -> impl Strategy<Value = Step> {
         .prop_map(|prefix| Request::SetQuota { prefix: prefix.into(), size_bytes_max: Some(60) });
     prop_oneof![
         80 => "[abcd]{1,2}".prop_map(|key| Step::Request(put(key, "v"))),
+        40 => ("[abcd]{1,2}", 1..4_i64).prop_map(|(key, lease)| Step::Request(leased_put(key, lease))),
+        6 => (1..4_i64).prop_map(|lease| Step::Request(grant(lease))),
+        4 => (1..4_i64).prop_map(|id| Step::Request(Request::RevokeLease { lease: LeaseId(id) })),
         40 => random::request().prop_map(Step::Request),
         16 => delete.prop_map(Request::DeleteRange).prop_map(Step::Request),
         1 => quota.prop_map(Step::Request),
@@ -59,7 +82,7 @@ fn compare_events(pair: &Pair, from: Revision) {
     let mut with_prev = SpanSet::default();
     with_prev.insert(Some((Bound::Included(Bytes::new()), Bound::Unbounded)));
     let from = Cursor::at(from.max(pair.kv.compacted()).0);
-    let wanted = ChangesRequest { feed: Feed::CatchUp, from, with_prev: Arc::new(with_prev) };
+    let wanted = ChangesRequest::of_history(from, Arc::new(with_prev));
     let page = |kv: &Kv, memory| {
         let response = kv.changes(memory, &wanted, &mut WorkBudget::UNLIMITED.clone()).unwrap();
         response.map(|response| response.found.unwrap())
@@ -91,6 +114,7 @@ fn run(steps: Vec<Step>) {
     for key in ["a", "ab", "b", "bb", "c", "cb", "d"] {
         pair.request(put(key, "v"));
     }
+    (1..4).for_each(|lease| pair.request(grant(lease)));
     pair.settle();
     for step in steps {
         let before = |back: i64| Revision((pair.kv.revision().0 - back).max(1));
@@ -105,6 +129,7 @@ fn run(steps: Vec<Step>) {
             Step::Crash => pair.crash(),
         }
         assert_eq!(pair.kv.stats().key_count, pair.oracle.kv.stats().key_count);
+        compare_leases(&pair);
         if !pair.kv.is_expanding() {
             pair.compare_state();
         }
@@ -114,6 +139,8 @@ fn run(steps: Vec<Step>) {
     let live = pair.oracle.range(range_all()).kvs;
     let keys_size_bytes: usize = live.iter().map(|kv| kv.key.len()).sum();
     assert_eq!(pair.kv.index.key_sizes.size_bytes, keys_size_bytes as u64);
+    let measured = pair.kv.query(&pair.memory, &Query::KeysSize(delete_all(false))).unwrap();
+    assert_eq!(measured, Ok(Answer::KeysSize(keys_size_bytes as u64)));
     pair.compare_tables();
 }
 
@@ -131,6 +158,8 @@ proptest! {
 #[test]
 fn large_deletion_takes_one_slice_and_few_reads() {
     let mut pair = filled(256, 2_000);
+    pair.request(grant(1));
+    pair.request(leased_put("k0007".to_owned(), 1));
     let command = Command::new(Origin::default(), 0, Request::DeleteRange(delete_all(false)));
     let index = pair.kv.applied().index.next();
     let entry = Entry::new(Term(1), index, EntryKind::Command, command.encode());

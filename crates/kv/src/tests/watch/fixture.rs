@@ -52,6 +52,8 @@ impl Fixture {
         for output in out {
             match output {
                 WatchOut::ReadChanges(request) => {
+                    let keep_from = request.keep_from.unwrap_or(i64::MAX);
+                    self.machine.kv.keep_changes_from(keep_from, Instant::ZERO);
                     self.requests.retain(|other| other.feed != request.feed);
                     self.requests.push(request);
                 }

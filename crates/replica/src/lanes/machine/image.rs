@@ -68,6 +68,8 @@ impl MachineLane {
         image.options.reads.inline_size_bytes_max = image.inline_size_bytes_max;
         image.kv.set_read_options(image.options.reads);
         Self {
+            watched_from: None,
+            unsaved_from: image.kv.revision().0 + 1,
             me: image.me,
             incarnation: image.incarnation,
             options: image.options,
@@ -85,7 +87,6 @@ impl MachineLane {
             checkpoint_excess_bytes: image.checkpoint_excess_bytes,
             checkpointed_upto: image.checkpointed_upto,
             checkpoint_due: image.checkpoint_due,
-            checkpoint_deferred_until: None,
             cache_expiry_due: Instant::ZERO,
             failed: image.failed,
             is_recorded: false,

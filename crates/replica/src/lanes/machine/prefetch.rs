@@ -4,6 +4,9 @@
 //! page cache, entries and queries wait until other threads have prefetched their rows. Waiting
 //! ends after several prefetches without a miss.
 //!
+//! Advice to the system cannot replace these threads: a lookup in the index learns each page that it
+//! needs only from the previous one.
+//!
 //! Invariants: at most one prefetch is running, and prefetching affects only latency.
 
 use kvraft_base::{Index, Ticket};

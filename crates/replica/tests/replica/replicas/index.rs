@@ -163,10 +163,6 @@ impl ReadAhead for SlowDisk {
         self.has_missed.swap(false, Relaxed)
     }
 
-    fn fetch(&mut self, _: &TableView, _: Vec<Bytes>) -> Result<(), Damage> {
-        Ok(())
-    }
-
     fn start(&mut self, _: TableReader, _: Prefetch) -> bool {
         self.started_count.fetch_add(1, Relaxed);
         true

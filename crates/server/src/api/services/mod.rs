@@ -327,7 +327,7 @@ impl Service {
         let governor = self.0.edge.memory.governor();
         if let Some(deletion) = governor.deletion_to_limit(&command.request) {
             let bytes_max = Box::pin(self.deletion_bytes_max(deletion, &command.user)).await?;
-            command.deletion_bytes_max = Some(bytes_max);
+            command.deletion_bytes_max = bytes_max;
         }
         // Under memory pressure, the write waits here, and is charged to the request queue
         // meanwhile.
@@ -457,7 +457,7 @@ fn cheapest_query() -> Query {
 /// Whether a query may read an unbounded number of records.
 fn is_long(query: &Query) -> bool {
     match query {
-        Query::Pairs(_) | Query::HashKv { .. } | Query::Hash => true,
+        Query::Pairs(_) | Query::KeysSize(_) | Query::HashKv { .. } | Query::Hash => true,
         Query::Range(range) | Query::RangePage(range) => is_long_range(range),
         Query::Txn(txn) => {
             txn.success.iter().chain(&txn.failure).any(

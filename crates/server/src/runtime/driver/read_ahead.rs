@@ -10,14 +10,12 @@ use std::{
     thread,
 };
 
-use bytes::Bytes;
-use kvraft_base::{Damage, Records as _, TableId};
 use kvraft_kv::Prefetch;
 use kvraft_replica::{LaneIn, MachineIn, ReadAhead};
 use kvraft_store::{TableReader, TableView};
 
 use super::{CoreIn, inbox::CoreInbox};
-use crate::{disk::page_cache, os::blocking::run_blocking};
+use crate::disk::page_cache;
 
 /// Bounds the concurrent disk reads. The calling thread counts as one.
 const THREAD_COUNT_MAX: usize = 16;
@@ -31,21 +29,6 @@ pub(super) struct ParallelReads(pub(super) Sender<(TableReader, Prefetch)>);
 impl ReadAhead for ParallelReads {
     fn is_wanted(&mut self) -> bool {
         page_cache::take_miss()
-    }
-
-    fn fetch(&mut self, table: &TableView, mut keys: Vec<Bytes>) -> Result<(), Damage> {
-        // Sort, so that adjacent keys, which share a page, go to the same thread.
-        keys.sort_unstable();
-        keys.dedup();
-        let keys_per_thread = part_size(keys.len());
-        // With work for only one thread, prefetching gains nothing.
-        if keys.len() <= keys_per_thread {
-            return Ok(());
-        }
-        // The calling thread must read a part too, because prefetching stays on only while it has
-        // page cache misses.
-        let parts = keys.chunks(keys_per_thread);
-        run_blocking(|| in_parallel(parts, |keys| read(table, keys))).into_iter().collect()
     }
 
     fn start(&mut self, table: TableReader, prefetch: Prefetch) -> bool {
@@ -102,14 +85,13 @@ pub(super) fn in_parallel<P: Copy + Send, R: Send>(
     })
 }
 
-/// Reads the records only to load them into the caches.
-fn read(table: &TableView, keys: &[Bytes]) -> Result<(), Damage> {
-    keys.iter().try_for_each(|key| table.read(TableId::Records, key).map(drop))
-}
-
 #[cfg(test)]
 mod tests {
-    use kvraft_base::{ClusterId, Disk as _, Entry, EntryKind, MemberId, Members, Revision, Term};
+    use bytes::Bytes;
+    use kvraft_base::{
+        ClusterId, Disk as _, Entry, EntryKind, MemberId, Members, Records as _, Revision, TableId,
+        Term,
+    };
     use kvraft_kv::{Command, Kv, Origin, PutRequest, Request, record_key};
     use kvraft_store::{Identity, Options, Table, format, open};
 
@@ -151,10 +133,9 @@ mod tests {
         let kv = fill(&disk);
         let reader = Table::open(&disk, &Options::default()).unwrap().reader();
         let view = reader.view().unwrap();
-        let mut keys: Vec<_> = (0..500).step_by(5).map(key).collect();
+        let keys: Vec<_> = (250..500).step_by(5).map(key).collect();
         let (sender, started) = std::sync::mpsc::channel();
         let mut reads = ParallelReads(sender);
-        reads.fetch(&view, keys[..50].to_vec()).unwrap();
         let mut prefetch = Prefetch::new(&kv);
         (250..500).step_by(5).for_each(|number| prefetch.add_entry(&kv, &put(&kv, number)));
         assert!(reads.start(reader, prefetch));
@@ -163,9 +144,6 @@ mod tests {
         for key in &keys {
             assert!(view.read(TableId::Records, key).unwrap().unwrap().ends_with(&[7; 1_000]));
         }
-        // This key is not cached, so reading it fails. It sorts last, so a spawned thread reads it,
-        // and `fetch` must return that thread's error.
-        keys.push(key(750));
-        assert!(reads.fetch(&view, keys).is_err());
+        assert!(view.read(TableId::Records, &key(750)).is_err(), "it was not prefetched");
     }
 }

@@ -4,9 +4,14 @@
 //! - a watcher receives every matching event once, in order and in whole revisions;
 //! - a progress notification follows all events that it covers;
 //! - a watcher is cancelled only on request, or if its next revision has been compacted;
+//! - a watcher that has received a live event outlives every compaction, with all previous values,
+//!   unless its client has stalled or its server's state was replaced;
 //! - a stream is ended only if its client has stopped reading, or its server has read damage.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use kvraft_base::{Instant, MemberId, Revision};
 use kvraft_kv::{
@@ -24,7 +29,8 @@ use crate::{
 const SHARED: &str = "watchers sharing a stream";
 const CANCELLED: &str = "watcher cancelled";
 const FRAGMENT: &str = "watch response fragmented";
-pub(crate) const COUNTERS: &[&str] = &[SHARED, CANCELLED, FRAGMENT];
+const OVERTAKEN: &str = "prompt watcher outlived a compaction";
+pub(crate) const COUNTERS: &[&str] = &[SHARED, CANCELLED, FRAGMENT, OVERTAKEN];
 
 /// The watch id of a progress notification for a whole stream.
 const ALL_WATCHERS: i64 = -1;
@@ -36,6 +42,8 @@ struct Watcher {
     next: i64,
     /// The events of a response whose last fragment has not been sent yet.
     fragments: Vec<WatchEvent>,
+    /// Whether it has no start revision, and has received an event.
+    is_live: bool,
 }
 
 #[derive(Debug, Default)]
@@ -48,6 +56,11 @@ struct Stream {
     unread_bytes: usize,
     /// The last time at which the client consumed responses, or had none to consume.
     read_at: Instant,
+    /// The longest time for which the client has left responses unread.
+    longest_pause: Duration,
+    opened_at: Option<Instant>,
+    /// Whether nothing has happened that permits the server to drop the stream's history.
+    is_prompt: bool,
 }
 
 #[derive(Debug, Default)]
@@ -57,13 +70,16 @@ impl Observer for Watches {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
             Notice::WatchInput(WatchIn::Create { stream, request, revision }) => {
-                self.0.entry(*stream).or_default().creating.push_back((request.clone(), *revision));
+                let it = self.0.entry(*stream).or_default();
+                it.opened_at.get_or_insert(world.now);
+                it.creating.push_back((request.clone(), *revision));
             }
             Notice::WatchInput(WatchIn::Cancel { stream, watch_id }) => {
                 self.0.entry(*stream).or_default().cancelling.insert(*watch_id);
             }
             Notice::WatchInput(WatchIn::Sent { stream, size_bytes }) => {
                 let it = self.0.entry(*stream).or_default();
+                it.record_pause(world.now);
                 it.unread_bytes = it.unread_bytes.saturating_sub(*size_bytes);
                 it.read_at = world.now;
             }
@@ -75,8 +91,10 @@ impl Observer for Watches {
                 out.fail(Check::WatchIsComplete, Rule::FAILURE_HAS_A_CAUSE.label(&detail));
             }
             // A server that is made to diverge sends wrong events.
-            Notice::WatchOutput(stream, response) if world.stage < Stage::Divergence => {
+            Notice::WatchOutput(id, stream, response) if world.stage < Stage::Divergence => {
                 let it = self.0.entry(stream).or_default();
+                it.record_pause(world.now);
+                it.is_prompt = it.has_been_prompt(world, id);
                 if it.unread_bytes == 0 {
                     it.read_at = world.now;
                 }
@@ -95,6 +113,20 @@ impl Stream {
         request.start_revision < 0
             || !is_within(&request.key, &request.key, &request.range_end)
             || (request.watch_id != 0 && self.watchers.contains_key(&request.watch_id))
+    }
+
+    fn record_pause(&mut self, now: Instant) {
+        if self.unread_bytes > 0 {
+            self.longest_pause = self.longest_pause.max(now.since(self.read_at));
+        }
+    }
+
+    fn has_been_prompt(&self, world: &World, id: MemberId) -> bool {
+        let causes = [Cause::Blocked, Cause::Snapshot, Cause::PartialSnapshot, Cause::Damage];
+        // The server's clock may be a tenth faster, and it learns of a read with a delay.
+        let pause_max = world.open_options(id, 0).watch.stall_timeout * 3 / 4;
+        self.longest_pause < pause_max
+            && self.opened_at.is_some_and(|since| !world.has_cause(id, &causes, since))
     }
 
     fn may_be_evicted(&self, world: &World, id: MemberId, cause: EvictionCause) -> bool {
@@ -135,7 +167,7 @@ impl Stream {
                 request.start_revision
             };
             let is_named_right = [0, response.watch_id].contains(&request.watch_id);
-            let watcher = Watcher { request, next, fragments: Vec::new() };
+            let watcher = Watcher { request, next, fragments: Vec::new(), is_live: false };
             if response.revision < revision.0
                 || !is_named_right
                 || self.watchers.insert(response.watch_id, watcher).is_some()
@@ -165,7 +197,7 @@ impl Stream {
             let watcher =
                 self.watchers.get_mut(&id).ok_or_else(|| format!("watcher {id} does not exist"))?;
             watcher.fragments.extend(events.iter().cloned());
-            let checked = watcher.on_events(model, response);
+            let checked = watcher.on_events(model, response, self.is_prompt, out);
             checked.map_err(|detail| {
                 format!("watcher {id} {detail}; it asked for {}", plain(&watcher.request))
             })
@@ -180,7 +212,11 @@ impl Stream {
     ) -> Result<(), String> {
         let id = response.watch_id;
         let compacted = response.compact_revision;
-        let next = self.watchers.remove(&id).map(|watcher| watcher.next);
+        let watcher = self.watchers.remove(&id);
+        if compacted != 0 && self.is_prompt && watcher.as_ref().is_some_and(|it| it.is_live) {
+            return Err(format!("{} cancels a watcher that keeps up", plain(&response)));
+        }
+        let next = watcher.map(|watcher| watcher.next);
         let is_justified = match compacted {
             0 => self.cancelling.remove(&id) && response.revision > 0,
             _ => next.is_some_and(|next| next < compacted) && compacted <= model.newest().compacted,
@@ -200,7 +236,13 @@ impl Stream {
 }
 
 impl Watcher {
-    fn on_events(&mut self, model: &Model, response: &WatchResponse) -> Result<(), String> {
+    fn on_events(
+        &mut self,
+        model: &Model,
+        response: &WatchResponse,
+        is_prompt: bool,
+        out: &mut Findings,
+    ) -> Result<(), String> {
         if response.fragment {
             return self
                 .request
@@ -213,9 +255,14 @@ impl Watcher {
         let upto = response.revision;
         let mut expected: Vec<_> =
             model.events(from, upto).filter(|it| is_watched(&self.request, it)).cloned().collect();
+        let is_protected = is_prompt && self.is_live;
+        self.is_live |= self.request.start_revision == 0 && !found.is_empty();
         for (at, event) in expected.iter_mut().enumerate() {
             // The previous value of a compacted revision may be gone.
-            let is_gone = event.kv.mod_revision.0 <= model.newest().compacted
+            let is_compacted = event.kv.mod_revision.0 <= model.newest().compacted;
+            out.counts.add(OVERTAKEN, u64::from(is_compacted && is_protected));
+            let is_gone = is_compacted
+                && !is_protected
                 && found.get(at).is_some_and(|it| it.prev_kv.is_none());
             if is_gone || !self.request.prev_kv {
                 event.prev_kv = None;

@@ -61,6 +61,7 @@ kinds! {
 kinds! {
     kind_of_query, QUERIES, Query:
     Query::Range(_), Query::RangePage(_), Query::Txn(_), Query::Pairs(_), Query::HashKv { .. },
+    Query::KeysSize(_),
     Query::Hash, Query::Lease { .. }, Query::Leases, Query::Quotas, Query::Metadata { .. },
     Query::Auth(AuthQuery::Status), Query::Auth(AuthQuery::Login { .. }),
     Query::Auth(AuthQuery::Users), Query::Auth(AuthQuery::User { .. }),

@@ -444,7 +444,7 @@ impl Host for StepHost<'_> {
         }
         let hash = stream ^ response.revision.cast_unsigned() << 20;
         self.world.trace_server(self.id, "watch", hash, || brief(&response));
-        self.world.publish(&Notice::WatchOutput(stream, &response));
+        self.world.publish(&Notice::WatchOutput(self.id, stream, &response));
         self.world.signal(Signal::Watch(self.id, stream, Some(response)));
     }
 

@@ -10,11 +10,10 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use kvraft_base::{Damage, Instant, MemberId, Records as _, TableId};
+use kvraft_base::{Instant, MemberId};
 use kvraft_kv::Prefetch;
 use kvraft_replica::{LaneIn, MachineIn, ReadAhead};
-use kvraft_store::{TableReader, TableView};
+use kvraft_store::TableReader;
 
 use crate::{
     plan::{FaultKind, Words},
@@ -82,10 +81,6 @@ struct Prefetcher {
 impl ReadAhead for Prefetcher {
     fn is_wanted(&mut self) -> bool {
         std::mem::take(&mut self.has_missed)
-    }
-
-    fn fetch(&mut self, table: &TableView, keys: Vec<Bytes>) -> Result<(), Damage> {
-        keys.iter().try_for_each(|key| table.read(TableId::Records, key).map(drop))
     }
 
     fn start(&mut self, table: TableReader, prefetch: Prefetch) -> bool {

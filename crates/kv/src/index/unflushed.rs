@@ -1,0 +1,53 @@
+//! Bounds the memory of the memtables that await a flush, by delaying entries.
+//!
+//! One deletion can make a memtable of any size, so the largest memtable is exempt: puts continue
+//! beside it, but a second large deletion stops after its first slices. The bound applies where
+//! entries are applied, so it also holds on a follower and in a replay of the log.
+//!
+//! Invariants:
+//! - an entry proceeds only while `unflushed - largest < unflushed_size_bytes_max`;
+//! - an entry waits only while a frozen memtable exists, whose flush needs no later entry.
+
+use super::{Index, Memtable, RequestKind};
+
+impl Index {
+    /// The memory of all memtables that await a flush, including the active one.
+    pub(crate) fn unflushed_size_bytes(&self) -> usize {
+        if self.disk.is_some() { self.memtables().map(Memtable::memory_bytes).sum() } else { 0 }
+    }
+
+    /// Whether entries must wait for a flush.
+    pub(crate) fn is_flush_overdue(&self) -> bool {
+        let Some(disk) = self.disk.as_ref().filter(|disk| !disk.frozen.is_empty()) else {
+            return false;
+        };
+        let exempt_bytes = match self.expanding_revision() {
+            // An expansion never waits, so its memtable may yet become the largest.
+            Some(revision) => {
+                let expanding = disk.frozen.iter().find(|(last, _)| *last == revision);
+                expanding.map(|(_, memtable)| memtable.memory_bytes())
+            }
+            None => self.memtables().map(Memtable::memory_bytes).max(),
+        };
+        let size_bytes = self.unflushed_size_bytes() - exempt_bytes.unwrap_or(0);
+        size_bytes >= self.options.unflushed_size_bytes_max
+    }
+
+    /// Whether the frozen memtables leave room for an expansion, which cannot wait once it has
+    /// begun.
+    pub(crate) fn has_room_for_expansion(&self) -> bool {
+        let frozen_bytes = self.unflushed_size_bytes().saturating_sub(self.active.memory_bytes());
+        frozen_bytes < self.options.unflushed_size_bytes_max
+    }
+
+    /// Asks the indexer to write the oldest frozen memtable at full speed.
+    pub(crate) fn await_flush(&mut self) {
+        if let Some(disk) = &mut self.disk
+            && let Some(&(revision, _)) = disk.frozen.front()
+            && disk.awaited < revision
+        {
+            disk.awaited = revision;
+            self.requests.push(RequestKind::Await { revision });
+        }
+    }
+}
