@@ -17,7 +17,7 @@ RUN if [ "$PGO" = 1 ]; then \
       && cargo run --locked --package xtask -- pgo \
       && install -D target/pgo/kvraft target/dist/kvraft; \
     else \
-      cargo build --profile dist --locked --package kvraft; \
+      cargo build --profile dist --locked --package kvraft --features post-quantum; \
     fi
 
 FROM debian:bookworm-slim

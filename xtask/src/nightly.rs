@@ -16,7 +16,7 @@ use crate::damage::{DamageOptions, damage};
 use crate::determinism::determinism;
 use crate::memory::{MemoryOptions, check_memory};
 use crate::repeat::{RepeatOptions, repeat};
-use crate::run::{Step, build_debug, cargo, output, run, run_all_steps};
+use crate::run::{PACKAGED_FEATURES, Step, build_debug, cargo, output, run, run_all_steps};
 use crate::site::recordings::{RecordingOptions, recordings};
 use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
@@ -59,6 +59,7 @@ pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
             let suites = Vec::new();
             repeat(root, &RepeatOptions { names, suites, rounds: ROUND_COUNT })
         }),
+        Step::new("TLS with the post-quantum key exchange", || test_post_quantum(root)),
         Step::new("backups in SeaweedFS", || test_bucket(root, "seaweedfs", seed)),
         Step::new("backups in MinIO, with versioning", || test_bucket(root, "minio", seed)),
         Step::new("simulation of new seeds", || {
@@ -104,6 +105,12 @@ fn simulate_whole_servers(root: &Path, first: u64) -> Result<()> {
     // The example starts from the workspace's versions of all libraries.
     std::fs::copy(root.join("Cargo.lock"), root.join("tests/conformance/rust/Cargo.lock"))?;
     run(cargo(root).args(["test", "--manifest-path", "tests/conformance/rust/Cargo.toml"]))
+}
+
+fn test_post_quantum(root: &Path) -> Result<()> {
+    let selection = ["--locked", "--package=kvraft-tls", PACKAGED_FEATURES];
+    run(cargo(root).arg("test").args(selection))?;
+    run(cargo(root).arg("clippy").args(selection).args(["--all-targets", "--", "--deny=warnings"]))
 }
 
 fn test_bucket(root: &Path, store: &str, seed: u64) -> Result<()> {

@@ -17,7 +17,7 @@ use std::{env, fs};
 use anyhow::{Result, ensure};
 
 use self::training::{RawProfile, train};
-use crate::run::{cargo, empty_folder, kvraft_path, output, run, target_folder};
+use crate::run::{PACKAGED_FEATURES, cargo, empty_folder, kvraft_path, output, run, target_folder};
 use crate::tools::find_llvm_tool;
 
 /// Shortens the instrumented build. LLVM inserts the counters before LTO, so they stay the same.
@@ -53,6 +53,7 @@ fn build(root: &Path, flags: &[&str], destination: &Path) -> Result<()> {
     let host = host.trim();
     let mut command = cargo(root);
     command.args(["build", "--locked", "--package", "kvraft", "--profile", "dist"]);
+    command.arg(PACKAGED_FEATURES);
     // With a target, the flags do not apply to build scripts and macros, so both builds share them.
     command.args(["--target", host]);
     let encoded = env::var("CARGO_ENCODED_RUSTFLAGS").ok();

@@ -122,9 +122,17 @@ pub(crate) fn empty_folder(folder: &Path) -> Result<()> {
 
 /// Builds `kvraft` with a profile and returns its path.
 pub(crate) fn build_kvraft(root: &Path, profile: &str) -> Result<PathBuf> {
-    run(cargo(root).args(["build", "--locked", "--package", "kvraft", "--profile", profile]))?;
+    let mut build = cargo(root);
+    build.args(["build", "--locked", "--package", "kvraft", "--profile", profile]);
+    if profile == "dist" {
+        build.arg(PACKAGED_FEATURES);
+    }
+    run(&mut build)?;
     kvraft_path(root, profile)
 }
+
+/// The features of the packages, which take too long to compile for a first build.
+pub(crate) const PACKAGED_FEATURES: &str = "--features=post-quantum";
 
 /// The path of `kvraft` in a profile's folder, whether or not it has been built.
 pub(crate) fn kvraft_path(root: &Path, folder: &str) -> Result<PathBuf> {

@@ -2,6 +2,7 @@
 //! with Go.
 
 mod https;
+mod key_exchange;
 mod revocation;
 
 use std::{fs, path::PathBuf};

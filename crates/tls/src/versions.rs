@@ -91,13 +91,18 @@ fn has_name(suite: &SupportedCipherSuite, wanted: &str) -> bool {
     name == wanted || (wanted.ends_with("POLY1305") && name == format!("{wanted}_SHA256"))
 }
 
-#[expect(
-    deprecated,
-    reason = "ring lacks post-quantum key exchange, but the providers that have it take minutes to \
-              build and need cmake on some systems"
-)]
+/// Only the post-quantum key exchange comes from `aws-lc-rs`, so builds differ in nothing else.
+#[expect(deprecated, reason = "aws-lc-rs takes minutes to build, so it is optional")]
 fn provider() -> CryptoProvider {
-    ring::default_provider()
+    let kx_groups = vec![
+        #[cfg(feature = "post-quantum")]
+        tokio_rustls::rustls::crypto::aws_lc_rs::kx_group::X25519MLKEM768,
+        // The hybrid key share includes this one, so an older server needs no extra round trip.
+        ring::kx_group::X25519,
+        ring::kx_group::SECP256R1,
+        ring::kx_group::SECP384R1,
+    ];
+    CryptoProvider { kx_groups, ..ring::default_provider() }
 }
 
 #[cfg(test)]
