@@ -14,13 +14,13 @@ mod values;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use kvraft_base::limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
 use kvraft_server::{OptionKind, ServerOptions, TlsSettings, UnixUrl};
 use kvraft_store::Identity;
 
 use self::{
-    flags::{Handling, SETTINGS, classify, is_known, is_switch, switch},
+    flags::{Handling, SETTINGS, accumulates, classify, is_known, is_switch, switch},
     values::{duration, list},
 };
 
@@ -49,6 +49,19 @@ pub struct Translated {
 struct Given {
     value: String,
     label: String,
+    /// Whether `value` joins several items of a YAML list with commas.
+    is_list: bool,
+}
+
+impl Given {
+    fn new(value: String, label: String) -> Self {
+        Self { value, label, is_list: false }
+    }
+
+    fn reject_list(&self) -> Result<()> {
+        ensure!(!self.is_list, "{} must be one value, not a list", self.label);
+        Ok(())
+    }
 }
 
 /// The given settings, keyed by etcd flag name.
@@ -110,7 +123,7 @@ fn variables(
         let Some(name) = variable.strip_prefix("ETCD_") else { continue };
         let name = name.to_lowercase().replace('_', "-");
         if is_known(&name) {
-            given.insert(name, Given { value, label: variable });
+            given.insert(name, Given::new(value, variable));
         } else if !variable.contains("_SERVICE_") && !variable.contains("_PORT") {
             unknown.push(variable);
         }
@@ -164,7 +177,13 @@ fn read_flags(
             problems.push(format!("etcd has no flag --{name}"));
             continue;
         }
-        given.insert(name.to_owned(), Given { value, label: format!("--{name}") });
+        let value = match given.get(name) {
+            Some(earlier) if accumulates(name) && !value.is_empty() => {
+                format!("{},{value}", earlier.value)
+            }
+            _ => value,
+        };
+        given.insert(name.to_owned(), Given::new(value, format!("--{name}")));
     }
     Ok(given)
 }
@@ -181,7 +200,14 @@ struct Translation {
 }
 
 impl Translation {
+    /// Takes a setting that has one value.
     fn take(&mut self, name: &str) -> Option<Given> {
+        let given = self.take_list(name)?;
+        self.record(given.reject_list())?;
+        Some(given)
+    }
+
+    fn take_list(&mut self, name: &str) -> Option<Given> {
         self.given.remove(name).filter(|given| !given.value.is_empty())
     }
 
@@ -235,7 +261,7 @@ impl Translation {
     }
 
     /// Keeps a server from founding a cluster beside etcd's data. Any other server only warns.
-    fn check_default_folder(&mut self, Given { value, label }: &Given) {
+    fn check_default_folder(&mut self, Given { value, label, .. }: &Given) {
         let data_dir = Path::new(value);
         let is_from_variable = label.starts_with("ETCD_");
         let Some(found) = default_folder::find(&self.name, data_dir, is_from_variable) else {
@@ -256,10 +282,10 @@ impl Translation {
 
     /// Keeps a server from founding a cluster while etcd's WAL shows that its volume is missing.
     fn refuse_lone_wal(&mut self) -> Result<()> {
-        let Some(Given { value, label }) = self.given.get("wal-dir") else { return Ok(()) };
+        let Some(Given { value, label, .. }) = self.given.get("wal-dir") else { return Ok(()) };
         let mut entries = std::fs::read_dir(value).into_iter().flatten().flatten();
         let has_wal = entries.any(|entry| entry.path().extension().is_some_and(|it| it == "wal"));
-        anyhow::ensure!(
+        ensure!(
             !has_wal || self.has("auto-rejoin"),
             "{label} {value} holds etcd's WAL, but the data directory has no readable data: mount \
              its volume. To create an empty cluster, empty that folder too"
@@ -270,7 +296,7 @@ impl Translation {
     fn cluster(&mut self) -> Result<()> {
         let named = self.take("initial-cluster-token").map(|token| token.value);
         let token = named.clone().unwrap_or_else(|| "etcd-cluster".to_owned());
-        let members = self.take("initial-cluster");
+        let members = self.take_list("initial-cluster");
         let state = self.take("initial-cluster-state");
         if let Some(identity) = self.identity.clone() {
             if state.is_some_and(|state| state.value == "existing") {
@@ -366,7 +392,7 @@ impl Translation {
 
     fn timing(&mut self) {
         for name in ["heartbeat-interval", "election-timeout"] {
-            if let Some(Given { value, label }) = self.take(name) {
+            if let Some(Given { value, label, .. }) = self.take(name) {
                 if value.parse::<u64>().is_err() {
                     let problem =
                         format!("{label} must be a number of milliseconds, not '{value}'");
@@ -391,7 +417,7 @@ impl Translation {
     }
 
     fn logging(&mut self) {
-        if let Some(Given { value, .. }) = self.take("log-level") {
+        if let Some(Given { value, .. }) = self.take_list("log-level") {
             let level = if ["dpanic", "panic", "fatal"].contains(&value.to_lowercase().as_str()) {
                 "error"
             } else {
@@ -399,8 +425,15 @@ impl Translation {
             };
             self.add("log-level", level);
         }
-        if let Some(Given { value, .. }) = self.take("log-format") {
-            self.add("log-format", if value == "json" { "json" } else { "text" });
+        if let Some(Given { value, label, .. }) = self.take("log-format") {
+            match value.as_str() {
+                "json" => self.add("log-format", "json"),
+                "console" | "text" => self.add("log-format", "text"),
+                _ => {
+                    let problem = format!("{label} must be 'json' or 'console', not '{value}'");
+                    self.out.problems.push(problem);
+                }
+            }
         }
     }
 
@@ -410,7 +443,7 @@ impl Translation {
         let Some(kept) = kept.filter(|kept| kept.value.parse::<u64>() != Ok(0)) else {
             return Ok(());
         };
-        let Given { value, label } = &kept;
+        let Given { value, label, .. } = &kept;
         let is_number = value.parse::<u64>().is_ok();
         let kept = match mode.as_ref().map_or("periodic", |mode| &mode.value) {
             "periodic" if is_number => format!("{value}h"),
@@ -439,7 +472,7 @@ impl Translation {
     }
 
     /// Drops Go's weak cipher suites from the list, if a supported one remains.
-    fn cipher_suites(&mut self, Given { value, label }: &Given) -> Vec<String> {
+    fn cipher_suites(&mut self, Given { value, label, .. }: &Given) -> Vec<String> {
         let all: Vec<_> = list(value).map(ToOwned::to_owned).collect();
         let is_supported = |name: &String| {
             let cipher_suites = vec![name.clone()];
@@ -460,13 +493,14 @@ impl Translation {
     /// Translates the value of a flag in [`SETTINGS`] to the value of kvraft's setting. Returns
     /// `None` if kvraft's default should apply.
     fn setting_value(&mut self, name: &str, given: Given) -> Result<Option<String>> {
-        let Given { value, label } = &given;
+        let Given { value, label, .. } = &given;
         Ok(Some(match name {
             "peer-cert-allowed-cn" | "host-whitelist" => {
                 format!("{:?}", list(value).collect::<Vec<_>>())
             }
             "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),
             "auth-token" => auth_token(&given, &mut self.out.notes)?,
+            _ if given.is_list => return given.reject_list().map(|()| None),
             "auth-token-ttl" | "max-request-bytes" | "max-txn-ops" if value == "0" => {
                 return Ok(None);
             }
@@ -498,7 +532,11 @@ impl Translation {
 
     /// Rejects a request limit above `ceiling`. For a server that already has data, lowers the
     /// limit to `ceiling` instead, so that the server can still start.
-    fn request_limit(&mut self, Given { value, label }: &Given, ceiling: usize) -> Result<String> {
+    fn request_limit(
+        &mut self,
+        Given { value, label, .. }: &Given,
+        ceiling: usize,
+    ) -> Result<String> {
         if !value.parse::<usize>().is_ok_and(|limit| limit > ceiling) {
             return Ok(value.clone());
         }
@@ -518,7 +556,8 @@ impl Translation {
     /// Translates the flags that [`ServerOptions`] declares.
     fn options(&mut self) {
         for option in ServerOptions::all() {
-            let Some(given) = option.etcd_flag.and_then(|flag| self.take(flag)) else { continue };
+            let take = if option.is_list { Self::take_list } else { Self::take };
+            let Some(given) = option.etcd_flag.and_then(|flag| take(self, flag)) else { continue };
             let value = match option.kind {
                 OptionKind::Time => option_time(given),
                 _ => Ok(given.value),
@@ -541,13 +580,13 @@ impl Translation {
             }
         }
         for (name, setting) in SETTINGS {
-            let Some(given) = self.take(name) else { continue };
+            let Some(given) = self.take_list(name) else { continue };
             let value = self.setting_value(name, given);
             if let Some(value) = self.record(value).flatten() {
                 self.add("set", format!("{setting}={value}"));
             }
         }
-        for (name, Given { value, label }) in std::mem::take(&mut self.given) {
+        for (name, Given { value, label, .. }) in std::mem::take(&mut self.given) {
             match classify(&name, &value) {
                 Handling::Redundant => {}
                 Handling::Ignored(why) => {
@@ -581,9 +620,9 @@ impl Translation {
 
 /// Converts a duration from Go's syntax. A negative one becomes 0, since etcd disables a feature
 /// for both. A positive one is rounded up, so that it does not become 0.
-fn option_time(Given { value, label }: Given) -> Result<String> {
+fn option_time(Given { value, label, .. }: Given) -> Result<String> {
     let magnitude = value.strip_prefix('-').filter(|rest| !rest.is_empty());
-    let time = duration(&Given { value: magnitude.unwrap_or(&value).to_owned(), label })?;
+    let time = duration(&Given::new(magnitude.unwrap_or(&value).to_owned(), label))?;
     Ok(format!("{}ms", if magnitude.is_some() { 0 } else { time.as_nanos().div_ceil(1_000_000) }))
 }
 
@@ -601,7 +640,7 @@ fn grouped_members(given: &Given) -> Result<Vec<(String, String)>> {
 
 /// Translates `--auth-token`: converts its `ttl` from Go's duration syntax, and drops the options
 /// that etcd ignores.
-fn auth_token(Given { value, label }: &Given, notes: &mut Vec<String>) -> Result<String> {
+fn auth_token(Given { value, label, .. }: &Given, notes: &mut Vec<String>) -> Result<String> {
     let mut options = value.split(',');
     let kind = options.next().unwrap_or_default();
     let mut kept = vec![kind.to_owned()];
@@ -609,7 +648,7 @@ fn auth_token(Given { value, label }: &Given, notes: &mut Vec<String>) -> Result
         match (kind, option.split_once('=')) {
             ("jwt", Some(("ttl" | "pub-key" | "priv-key", ""))) => {}
             ("jwt", Some(("ttl", ttl))) => {
-                let given = Given { value: ttl.to_owned(), label: format!("{label}: ttl") };
+                let given = Given::new(ttl.to_owned(), format!("{label}: ttl"));
                 kept.push(format!("ttl={}ms", duration(&given)?.as_millis()));
             }
             ("jwt", Some(("sign-method" | "pub-key" | "priv-key", _))) | (_, None) => {

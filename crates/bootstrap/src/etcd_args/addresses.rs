@@ -30,7 +30,7 @@ impl Translation {
     /// Takes and parses the setting `name`. Returns its listen URLs and its label for messages. An
     /// invalid list is recorded as a problem.
     fn take_listen_urls(&mut self, name: &str, tls: [&str; 2]) -> Option<(Vec<Url>, String)> {
-        let given = self.take(name)?;
+        let given = self.take_list(name)?;
         let parsed = parse_listen_urls(&given, tls, self.has_any(tls));
         Some((self.record(parsed)?, given.label))
     }
@@ -111,7 +111,7 @@ impl Translation {
     /// Translates the advertised URLs in `name` to `flag`. With `uses_own_scheme`, TCP addresses
     /// are passed without a scheme, so that the server's TLS settings decide it.
     fn advertise(&mut self, name: &str, flag: &str, uses_own_scheme: bool) {
-        let Some(given) = self.take(name) else { return };
+        let Some(given) = self.take_list(name) else { return };
         let Some(mut all) = self.record(urls(&given)) else { return };
         // Drop URLs with port 0: the server advertises the port that it actually binds.
         all.retain(|url| url.is_unix || !url.address.ends_with(":0"));

@@ -88,6 +88,7 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
                     let label = format!("{key}: {inner}");
                     let inner = inner.to_lowercase();
                     match flag_of(&lower, &inner) {
+                        Some(_) if has_section(&value) => out.problems.push(no_value(&label)),
                         Some(flag) => add(&mut settings, flag, label, &value),
                         None => out.notes.push(ignored(&label, hint_in_section(&inner))),
                     }
@@ -96,13 +97,20 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
             Value::Null if is_section || is_setting => {}
             _ if is_section => out.problems.push(format!("'{key}' must be a section, not a value")),
             _ if !is_setting || section.is_some() => out.notes.push(ignored(&key, section)),
-            Value::Object(_) => {
-                out.problems.push(format!("'{key}' must be a value, not a section"));
-            }
+            _ if has_section(&value) => out.problems.push(no_value(&key)),
             value => add(&mut settings, lower, key, &value),
         }
     }
     Ok(settings)
+}
+
+/// Whether a value is a mapping, or a list that contains one.
+fn has_section(value: &Value) -> bool {
+    value.is_object() || value.as_array().is_some_and(|items| items.iter().any(has_section))
+}
+
+fn no_value(key: &str) -> String {
+    format!("'{key}' must be a value, not a section")
 }
 
 fn ignored(key: &str, hint: Option<String>) -> String {
@@ -143,12 +151,13 @@ fn hint_in_section(key: &str) -> Option<String> {
 }
 
 fn add(settings: &mut Settings, flag: String, label: String, value: &Value) {
+    let is_list = value.as_array().is_some_and(|items| items.len() > 1);
     let mut value = text(value);
     // In etcd's file, durations are numbers of nanoseconds.
     if is_duration(&flag) && value.parse::<i128>().is_ok() {
         value.push_str("ns");
     }
-    settings.insert(flag, Given { value, label });
+    settings.insert(flag, Given { value, label, is_list });
 }
 
 /// Formats a YAML value as a flag value.

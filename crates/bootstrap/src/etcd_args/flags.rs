@@ -272,6 +272,11 @@ fn option_kind(name: &str) -> Option<OptionKind> {
     Some(ServerOptions::all().iter().find(|option| option.etcd_flag == Some(name))?.kind)
 }
 
+/// Whether a repetition of this flag adds to its list. For etcd's own flags, the last one counts.
+pub(super) fn accumulates(name: &str) -> bool {
+    ServerOptions::all().iter().any(|option| option.etcd_flag == Some(name) && option.is_list)
+}
+
 /// Whether kvraft reads this flag as a duration in Go's syntax.
 pub(super) fn is_duration(name: &str) -> bool {
     option_kind(name) == Some(OptionKind::Time)

@@ -18,7 +18,7 @@ pub(super) struct Url {
 }
 
 /// Parses a non-empty list of URLs, and removes duplicates.
-pub(super) fn urls(Given { value, label }: &Given) -> Result<Vec<Url>> {
+pub(super) fn urls(Given { value, label, .. }: &Given) -> Result<Vec<Url>> {
     let mut all = Vec::new();
     for text in list(value) {
         let url = url(label, text)?;
@@ -30,7 +30,7 @@ pub(super) fn urls(Given { value, label }: &Given) -> Result<Vec<Url>> {
 }
 
 /// Names and addresses of `NAME=URL,…`.
-pub(super) fn members(Given { value, label }: &Given) -> Result<Vec<(String, String)>> {
+pub(super) fn members(Given { value, label, .. }: &Given) -> Result<Vec<(String, String)>> {
     let member = |member: &str| match member.split_once('=') {
         Some((name, text)) => Ok((name.to_owned(), url(label, text)?.address)),
         None => bail!("{label} must be NAME=URL,…, not '{member}'"),
@@ -70,7 +70,7 @@ fn invalid_url(label: &str, text: &str) -> anyhow::Error {
 }
 
 /// Parses a duration such as `1h30m` or `1.5h`. An empty value is zero.
-pub(super) fn duration(Given { value, label }: &Given) -> Result<Duration> {
+pub(super) fn duration(Given { value, label, .. }: &Given) -> Result<Duration> {
     if value.is_empty() {
         return Ok(Duration::ZERO);
     }
@@ -84,8 +84,7 @@ mod tests {
 
     #[test]
     fn durations_are_parsed_as_in_go() {
-        let read =
-            |value: &str| duration(&Given { value: value.to_owned(), label: String::new() }).ok();
+        let read = |value: &str| duration(&Given::new(value.to_owned(), String::new())).ok();
         for (text, expected) in [
             ("1h30m0s", Some(5_400_000)),
             ("1.5h", Some(5_400_000)),

@@ -1,11 +1,11 @@
 //! Flags that `kvraft server` and `kvraft cluster` share.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Result, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use kvraft_server::{
-    ConfigFile, LogFormat, Retention, ServerOptions, parse_size_or_off, parse_time,
+    ConfigError, ConfigFile, LogFormat, Retention, ServerOptions, parse_size_or_off, parse_time,
 };
 
 use crate::common::{config_file::overlay, connection::parse_service};
@@ -55,11 +55,32 @@ impl Tuning {
             file.set_with_options(&format!("flight-recorder='{size_bytes}'"), options)?;
         }
         file.volatile_disk |= self.volatile_disk;
-        let errors = self.set.iter().filter_map(|set| file.set_with_options(set, options).err());
+        let mut lists = BTreeMap::new();
+        let errors =
+            self.set.iter().filter_map(|set| apply_override(set, file, options, &mut lists).err());
         let errors: Vec<_> = errors.map(|error| format!("--set: {error}")).collect();
         ensure!(errors.is_empty(), "{}", errors.join("\n"));
         Ok(())
     }
+}
+
+/// Applies one `--set`. It adds to a list that an earlier one has set, unless it is empty. `lists`
+/// holds those lists by key.
+fn apply_override(
+    set: &str,
+    file: &mut ConfigFile,
+    options: &mut ServerOptions,
+    lists: &mut BTreeMap<&'static str, String>,
+) -> Result<(), ConfigError> {
+    file.set_with_options(set, options)?;
+    let key = set.split('=').next().unwrap_or(set).trim();
+    let Some(option) = ServerOptions::all().iter().find(|it| it.is_list && it.key == key) else {
+        return Ok(());
+    };
+    let added = options.get(key).unwrap_or_default();
+    let list = lists.entry(option.key).or_default();
+    *list = if list.is_empty() || added.is_empty() { added } else { format!("{list},{added}") };
+    options.set(key, list)
 }
 
 fn log_format_parser() -> impl TypedValueParser<Value = LogFormat> {

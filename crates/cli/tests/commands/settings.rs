@@ -1,6 +1,7 @@
 //! The table of settings matches the parser, and flags and files accept the same units.
 
 mod documents;
+mod types;
 
 use std::fs;
 

@@ -308,7 +308,7 @@ impl ConfigFile {
             path: path.to_path_buf(),
             hint: lookalike_hint(&text, &error).unwrap_or_else(|| hint(error.message()))
                 + &problems::summary(&text, is_shared),
-            error: Box::new(error),
+            error: Box::new(problems::shorten(error, &text)),
         })?;
         // Paths in the file are relative to its folder, not to the working directory.
         if let Some(parent) = path.parent() {
@@ -380,18 +380,16 @@ impl ConfigFile {
         key_and_value: &str,
         options: &mut ServerOptions,
     ) -> Result<(), ConfigError> {
-        match key_and_value.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
-            Some((key, value)) if options::find(key).is_some() => {
-                let unquoted = parse_value(value).map(units::text_of);
-                options.set(key, unquoted.as_deref().unwrap_or(value))
-            }
-            Some((key, _)) => {
-                self.set(key_and_value)?;
-                options.0.named_limits.add(key);
-                Ok(())
-            }
-            None => self.set(key_and_value),
+        let Some((key, value)) = key_and_value.split_once('=') else {
+            return self.set(key_and_value);
+        };
+        let key = key.trim();
+        if let Some(option) = options::find(key) {
+            return options.set_override(option, value.trim());
         }
+        self.set(key_and_value)?;
+        options.0.named_limits.add(key);
+        Ok(())
     }
 
     /// Fills in the defaults and validates the result. `stored` is the data directory's identity.
@@ -527,7 +525,7 @@ pub(super) fn extend_hash(hash: u64, bytes: impl Iterator<Item = u8>) -> u64 {
 }
 
 /// Parses the value of an override. Returns `None` for text that is not TOML.
-fn parse_value(text: &str) -> Option<toml::Value> {
+pub(super) fn parse_value(text: &str) -> Option<toml::Value> {
     toml::from_str::<toml::Table>(&format!("value = {text}")).ok()?.remove("value")
 }
 

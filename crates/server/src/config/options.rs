@@ -6,6 +6,7 @@
 //!
 //! Invariant: a [`ServerOptions`] holds only valid values, because each type's parser checks them.
 
+mod audit;
 mod paths;
 #[cfg(test)]
 mod tests;
@@ -16,13 +17,17 @@ use std::{collections::BTreeMap, time::Duration};
 use kvraft_base::Revision;
 use kvraft_replica::VersionHold;
 use serde::{Deserialize, de::Error as _};
-use toml::de::{DeTable, Deserializer};
+use toml::de::{DeTable, DeValue, Deserializer};
 
+pub(crate) use self::audit::AuditTarget;
 pub use self::value::OptionKind;
-use self::value::{RotationSize, Value};
+use self::{
+    audit::{Prefixes, RotationSize},
+    value::Value,
+};
 use super::{
     ConfigError, ConfigFile, Fallback, ServerConfig, Setting,
-    file::suggest,
+    file::{parse_value, suggest},
     memory::{MemoryLimit, NamedLimits},
     problems::REQUIRED,
     units::text_of,
@@ -44,6 +49,8 @@ pub struct OptionInfo {
     pub key: &'static str,
     /// The type of the value.
     pub kind: OptionKind,
+    /// Whether the value is a list. Its text has commas between the items.
+    pub is_list: bool,
     /// The default, as [`ServerOptions::set`] accepts it.
     pub default: &'static str,
     /// The meaning, in Markdown.
@@ -76,6 +83,25 @@ impl ServerOptions {
         Ok(())
     }
 
+    /// Sets an option from an override, whose value is TOML or else text without quotes.
+    pub(super) fn set_override(
+        &mut self,
+        option: &OptionInfo,
+        text: &str,
+    ) -> Result<(), ConfigError> {
+        let Some(value) = parse_value(text) else { return self.set(option.key, text) };
+        value::check_type(&value, option.kind, option.is_list).map_err(|why| ConfigError::Set {
+            given: format!("{}={text}", option.key),
+            why,
+            hint: String::new(),
+        })?;
+        // Text that resembles a number stays as it was typed: 1.10 is not 1.1.
+        if option.kind == OptionKind::Text && !value.is_str() {
+            return self.set(option.key, text);
+        }
+        self.set(option.key, &text_of(value))
+    }
+
     /// Returns an option's value as [`Self::set`] accepts it, or `None` if the key is unknown.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<String> {
@@ -97,10 +123,6 @@ impl ServerOptions {
 
     pub(crate) fn has_root_password(&self) -> bool {
         !self.0.root_password_file.is_empty() || !self.0.root_password_variable.is_empty()
-    }
-
-    pub(crate) fn audits_to_stdout(&self) -> bool {
-        matches!(self.0.audit_log.as_str(), "stdout" | "-" | "/dev/stdout")
     }
 
     /// Formats the options as lines of a configuration file, which belong before its first table.
@@ -143,16 +165,32 @@ fn parse_with_placeholders(
 ) -> Result<(ConfigFile, ServerOptions), toml::de::Error> {
     // `DeTable` keeps the positions of the other keys, so that their errors name a line.
     let mut others = DeTable::parse(text)?;
+    let mut options = others.clone();
     for key in keys() {
         others.get_mut().remove(key);
     }
     others.get_mut().extend(DeTable::parse(placeholders)?.into_inner());
-    let file = ConfigFile::deserialize(Deserializer::from(others)).map_err(|mut error| {
+    let with_input = |mut error: toml::de::Error| {
         error.set_input(Some(text));
         error
-    })?;
+    };
+    let file = ConfigFile::deserialize(Deserializer::from(others)).map_err(with_input)?;
+    keep_typed_text(options.get_mut(), text);
+    let values = Values::deserialize(Deserializer::from(options)).map_err(with_input)?;
     let named_limits = NamedLimits::in_file(&text.parse()?);
-    Ok((file, ServerOptions(Values { named_limits, ..toml::from_str(text)? })))
+    Ok((file, ServerOptions(Values { named_limits, ..values })))
+}
+
+/// Turns a number for a text option into the text that was typed: 1.10 is not 1.1.
+fn keep_typed_text<'a>(table: &mut DeTable<'a>, text: &'a str) {
+    for option in ALL.iter().filter(|option| option.kind == OptionKind::Text) {
+        if let Some(value) = table.get_mut(option.key)
+            && matches!(value.get_ref(), DeValue::Integer(_) | DeValue::Float(_))
+            && let Some(typed) = text.get(value.span())
+        {
+            *value.get_mut() = DeValue::String(typed.into());
+        }
+    }
 }
 
 pub(super) fn find(key: &str) -> Option<&'static OptionInfo> {
@@ -197,6 +235,7 @@ macro_rules! declare_options {
         static ALL: &[OptionInfo] = &[$(OptionInfo {
             key: $key,
             kind: <$type as Value>::KIND,
+            is_list: <$type as Value>::IS_LIST,
             default: $default,
             help: $help,
             etcd_flag: $etcd_flag,
@@ -320,18 +359,19 @@ declare_options! {
         help: "the lowest first revision of the restored cluster, if the clocks cannot be trusted. \
                It must exceed all that clients have seen, so it is valid for one restore",
     }
-    audit_log: String {
+    audit_log: AuditTarget {
         key: "audit-log",
         default: "",
         etcd_flag: Some("audit-log"),
-        help: "a file, or `stdout`, that receives the [audit log](audit-log.md); empty disables it",
+        help: "a file, `stdout` or `stderr`, which receives the [audit log](audit-log.md); empty \
+               or `off` disables it",
     }
-    audit_log_reads: String {
+    audit_log_reads: Prefixes {
         key: "audit-log-reads",
         default: "",
         etcd_flag: Some("audit-log-reads"),
-        help: "also audit reads and watches under these prefixes, separated by commas; `*` is all \
-               keys",
+        help: "also audit reads and watches under these prefixes: a list, or text with commas; \
+               `*` is all keys. Repeated flags add up",
     }
     audit_log_strict: bool {
         key: "audit-log-strict",

@@ -5,13 +5,13 @@
 
 use std::path::{Path, absolute};
 
-use super::{ConfigError, ServerOptions};
+use super::{AuditTarget, ConfigError, ServerOptions};
 
 impl ServerOptions {
     /// Resolves relative paths against `folder`, which holds the configuration file.
     pub(in crate::config) fn resolve_paths(&mut self, folder: &Path) {
-        if !self.0.audit_log.is_empty() && !self.audits_to_stdout() {
-            self.0.audit_log = folder.join(&self.0.audit_log).display().to_string();
+        if let AuditTarget::Path(path) = &mut self.0.audit_log {
+            *path = folder.join(path.as_str()).display().to_string();
         }
         let values = &mut self.0;
         for (key, path) in [

@@ -8,7 +8,7 @@ use kvraft_base::{
 };
 use kvraft_kv::Versions;
 use kvraft_replica::{MemoryBudget, VersionHold, startup::START_REVISION_MAX};
-use serde::Deserializer;
+use serde::{Deserialize as _, Deserializer, de::Error as _};
 
 use crate::config::{memory::MemoryLimit, units};
 
@@ -29,6 +29,7 @@ pub enum OptionKind {
 /// The type of an option. `parse` accepts the text of every value that `to_toml` returns.
 pub(super) trait Value: Sized {
     const KIND: OptionKind;
+    const IS_LIST: bool = false;
 
     /// Parses and validates a value. The error quotes `text`, and lists the valid forms.
     fn parse(text: &str) -> Result<Self, String>;
@@ -38,7 +39,25 @@ pub(super) trait Value: Sized {
 
 /// For `#[serde(deserialize_with)]`.
 pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Value>(from: D) -> Result<T, D::Error> {
-    units::deserialize_text(from, T::parse)
+    let value = toml::Value::deserialize(from)?;
+    check_type(&value, T::KIND, T::IS_LIST).map_err(D::Error::custom)?;
+    T::parse(&units::text_of(value)).map_err(D::Error::custom)
+}
+
+/// Rejects a value that is no text. An option of another kind leaves that to its parser.
+pub(super) fn check_type(
+    value: &toml::Value,
+    kind: OptionKind,
+    is_list: bool,
+) -> Result<(), String> {
+    let found = match value {
+        _ if kind != OptionKind::Text => return Ok(()),
+        toml::Value::Boolean(_) => "a boolean",
+        toml::Value::Array(_) if !is_list => "a list",
+        toml::Value::Table(_) => "a table",
+        _ => return Ok(()),
+    };
+    Err(format!("expected text, but found {found}: use a text in quotes, or \"\" for none"))
 }
 
 impl Value for Duration {
@@ -147,25 +166,5 @@ impl Value for MemoryLimit {
 
     fn to_toml(&self) -> toml::Value {
         self.0.map_or_else(|| 0.into(), |size| format_exact_size(size).into())
-    }
-}
-
-/// The size at which a log is rotated, or 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RotationSize(pub(crate) u64);
-
-impl Value for RotationSize {
-    const KIND: OptionKind = OptionKind::Number;
-
-    /// Rejects a number that was probably meant as megabytes, which would keep only a few lines.
-    fn parse(text: &str) -> Result<Self, String> {
-        match u64::parse(text)? {
-            1..16_384 => Err(format!("{text:?} is below 16KiB: use a size such as 64MiB, or 0")),
-            size => Ok(Self(size)),
-        }
-    }
-
-    fn to_toml(&self) -> toml::Value {
-        format_exact_size(self.0).into()
     }
 }
