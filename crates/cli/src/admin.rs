@@ -8,3 +8,4 @@ pub(crate) mod quota;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod ui;
+pub(crate) mod who;

@@ -50,7 +50,7 @@ pub(crate) enum Command {
     Ui(admin::ui::UiArgs),
     Status(admin::status::StatusArgs),
     Top(admin::top::TopArgs),
-    Who(admin::top::WhoArgs),
+    Who(admin::who::WhoArgs),
     Usage(data::usage::UsageArgs),
     Quota(admin::quota::QuotaArgs),
     Member(admin::member::MemberArgs),

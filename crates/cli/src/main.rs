@@ -71,7 +71,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Ui(args) => block_on(done(admin::ui::run(args))),
         Command::Status(args) => block_on(admin::status::run(args)),
         Command::Top(args) => block_on(done(admin::top::top(args))),
-        Command::Who(args) => block_on(done(admin::top::who(args))),
+        Command::Who(args) => block_on(done(admin::who::who(args))),
         Command::Usage(args) => block_on(done(data::usage::run(args))),
         Command::Quota(args) => block_on(done(admin::quota::run(args))),
         Command::Member(args) => block_on(done(admin::member::run(args))),

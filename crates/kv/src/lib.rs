@@ -43,7 +43,9 @@ pub use api::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
         LostPart, RecordRef,
     },
-    command::{Command, Origin, SessionOp, is_auth_change, is_lease_change, set_time},
+    command::{
+        Command, Origin, SessionOp, is_auth_change, is_lease_change, is_lease_upkeep, set_time,
+    },
     deferred::{DeferredPairs, DeferredSizes, PairBatch},
     describe::describe,
     footprint::Footprint,

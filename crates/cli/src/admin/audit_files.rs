@@ -1,203 +1,311 @@
-//! Finds changes in audit logs, for `kvraft who --from`.
+//! Finds changes and reads in audit logs, for `kvraft who --from`.
 //!
 //! Memory does not depend on the size of the files. Each sign of lost lines causes a warning.
 
+mod event;
+mod history;
+mod lifetimes;
+mod line;
+#[cfg(test)]
+mod tests;
+
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
-    io::{self, BufRead, BufReader, ErrorKind, Read as _},
-    net::{IpAddr, SocketAddr},
+    io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read as _, Seek as _, Write as _},
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use kvraft_client::proto::kvraft::v1::{Change, ChangesRequest};
-use serde::Deserialize;
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use kvraft_client::proto::kvraft::v1::ChangesRequest;
+use tempfile::SpooledTempFile;
 
-/// Servers write at most 64 KiB per line.
-const LINE_SIZE_BYTES_MAX: u64 = 1 << 20;
+pub(super) use self::event::Event;
+use self::{
+    event::Action,
+    history::Leases,
+    lifetimes::Lifetimes,
+    line::{Key, Line, content_of, is_server_log, unescape},
+};
+use super::who::format_time;
+
+/// Servers write less than 64 KiB per line.
+const LINE_SIZE_BYTES_MAX: usize = 1 << 20;
+/// Reading ends after this much other input in a row, such as that of a device.
+const OTHER_SIZE_BYTES_MAX: usize = 256 << 20;
+/// The events that are kept beyond the wanted number: an old put may have a lease that ended
+/// recently, and the members' clocks differ.
+const SPARE_EVENT_COUNT: usize = 10_000;
+/// The ends of leases beyond this size wait in a temporary file.
+const LEASE_ENDS_MEMORY_BYTES: usize = 16 << 20;
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+const NOT_A_LOG: &str =
+    "not an audit log: expected one JSON object per line, in UTF-8, plain or gzipped";
 
-#[derive(Deserialize)]
-struct Line {
-    #[serde(rename = "@timestamp")]
-    time: String,
-    event: Event,
-    client: Option<Client>,
-    user: Option<User>,
-    #[serde(default)]
-    kvraft: Details,
-}
-
-#[derive(Deserialize)]
-struct Event {
-    action: Option<String>,
-    outcome: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct Client {
-    address: String,
-    port: Option<u16>,
-}
-
-#[derive(Deserialize)]
-struct User {
-    name: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Details {
-    revision: i64,
-    keys: Vec<Key>,
-    cut_keys: u64,
-    dropped_lines: u64,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Key {
-    op: String,
-    key: String,
-    range_end: String,
-    changed: bool,
-    key_cut_bytes: u64,
-    range_end_cut_bytes: u64,
-}
-
-#[derive(Default)]
 struct Search {
     wanted: ChangesRequest,
-    /// The newest changes, by revision and range. Files may overlap, and sessions repeat requests.
-    found: BTreeMap<(i64, Bytes, Bytes), Change>,
+    /// Whether reads are wanted, instead of changes.
+    wants_reads: bool,
+    /// The newest events. Files may overlap.
+    found: BTreeSet<Event>,
+    /// The lines that end a lease. They are read last, because the puts may be in a later file.
+    lease_ends: BufWriter<SpooledTempFile>,
+    lifetimes: Lifetimes,
     /// The counts for the current file, by description.
-    warnings: BTreeMap<&'static str, u64>,
-    /// Whether the current file has a previous line, other than that of a stop.
-    is_running: bool,
+    counts: BTreeMap<&'static str, u64>,
     has_audit_line: bool,
     has_other_line: bool,
 }
 
-/// Returns the newest changes to the wanted keys, newest first.
-pub(super) fn find_changes(paths: &[PathBuf], wanted: ChangesRequest) -> Result<Vec<Change>> {
-    let mut search = Search { wanted, ..Search::default() };
+/// Returns the newest changes or reads of the wanted keys, newest first. The path `-` is standard
+/// input.
+pub(super) fn find_events(
+    paths: &[PathBuf],
+    wanted: ChangesRequest,
+    wants_reads: bool,
+) -> Result<Vec<Event>> {
+    let mut search = Search::new(wanted, wants_reads);
     for path in paths {
         let read = open(path).and_then(|input| search.read(input));
         read.with_context(|| format!("cannot read {}", path.display()))?;
-        for (what, count) in std::mem::take(&mut search.warnings) {
+        for (what, count) in std::mem::take(&mut search.counts) {
             eprintln!("warning: {}: {what}: {count}", path.display());
         }
     }
-    ensure!(
-        search.has_audit_line || !search.has_other_line,
-        "not an audit log: expected one JSON object per line, in UTF-8, plain or gzipped"
-    );
-    Ok(search.found.into_values().rev().collect())
+    ensure!(search.has_audit_line || !search.has_other_line, NOT_A_LOG);
+    let (events, warnings) = search.finish()?;
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    Ok(events)
 }
 
 fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
-    let mut file = BufReader::new(File::open(path)?);
-    if file.fill_buf()?.starts_with(GZIP_MAGIC) {
-        return Ok(Box::new(BufReader::new(MultiGzDecoder::new(file))));
+    let mut input: Box<dyn BufRead> = match path.to_str() {
+        Some("-") => Box::new(io::stdin().lock()),
+        _ => Box::new(BufReader::new(File::open(path)?)),
+    };
+    if input.fill_buf()?.starts_with(GZIP_MAGIC) {
+        return Ok(Box::new(BufReader::new(MultiGzDecoder::new(input))));
     }
-    Ok(Box::new(file))
+    Ok(input)
 }
 
 impl Search {
+    fn new(wanted: ChangesRequest, wants_reads: bool) -> Self {
+        Self {
+            wanted,
+            wants_reads,
+            found: BTreeSet::new(),
+            lease_ends: BufWriter::new(SpooledTempFile::new(LEASE_ENDS_MEMORY_BYTES)),
+            lifetimes: Lifetimes::default(),
+            counts: BTreeMap::new(),
+            has_audit_line: false,
+            has_other_line: false,
+        }
+    }
+
     fn read(&mut self, mut input: impl BufRead) -> io::Result<()> {
-        self.is_running = false;
+        self.lifetimes.begin_file();
         let mut buffer = Vec::new();
-        loop {
+        // The beginnings of lines that the kubelet has split, for standard output and error.
+        let mut beginnings = [Vec::new(), Vec::new()];
+        let mut other_bytes = 0;
+        while other_bytes < OTHER_SIZE_BYTES_MAX {
             buffer.clear();
-            match input.by_ref().take(LINE_SIZE_BYTES_MAX).read_until(b'\n', &mut buffer) {
+            match input.by_ref().take(LINE_SIZE_BYTES_MAX as u64).read_until(b'\n', &mut buffer) {
                 Ok(0) => return Ok(()),
-                Ok(_) => {}
+                Ok(size_bytes) => other_bytes += size_bytes,
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                    self.warn("truncated gzip streams", 1);
+                    self.count("truncated gzip streams", 1);
                     return Ok(());
                 }
                 Err(error) => return Err(error),
             }
-            let line = buffer.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&buffer).trim_ascii();
-            if self.add_line(line).is_some() {
-                self.has_audit_line = true;
-            } else if !line.is_empty() {
-                self.has_other_line = true;
-                self.warn("skipped lines that are torn or of another format", 1);
+            let content = content_of(&buffer);
+            let text = &mut beginnings[usize::from(content.is_stderr)];
+            text.extend_from_slice(content.text);
+            if content.is_partial && text.len() < LINE_SIZE_BYTES_MAX {
+                continue;
             }
+            if self.add_text(text.trim_ascii())? {
+                other_bytes = 0;
+            }
+            text.clear();
         }
+        Err(io::Error::other(NOT_A_LOG))
     }
 
-    fn warn(&mut self, what: &'static str, count: u64) {
+    fn count(&mut self, what: &'static str, count: u64) {
         if count > 0 {
-            let total = self.warnings.entry(what).or_default();
+            let total = self.counts.entry(what).or_default();
             *total = total.saturating_add(count);
         }
     }
 
-    /// Returns `None` if the line is invalid.
-    fn add_line(&mut self, line: &[u8]) -> Option<()> {
-        let Line { time, event, client, user, kvraft } = serde_json::from_slice(line).ok()?;
-        let action = event.action.as_deref().unwrap_or_default();
-        if action == "Audit/SyncFailed" || (action == "Audit/Start" && self.is_running) {
-            self.warn("crashes or failed syncs, which may have lost lines", 1);
+    /// Returns whether a server has written the line.
+    fn add_text(&mut self, text: &[u8]) -> io::Result<bool> {
+        if let Ok(line) = serde_json::from_slice(text)
+            && self.add_line(&line).is_some()
+        {
+            self.has_audit_line = true;
+            if !self.wants_reads && lease_end(&line).is_some() {
+                self.lease_ends.write_all(text)?;
+                self.lease_ends.write_all(b"\n")?;
+            }
+            return Ok(true);
         }
-        self.is_running = action != "Audit/Stop";
-        self.warn("lines that the server has dropped", kvraft.dropped_lines);
-        self.warn("keys that the server has omitted from long lines", kvraft.cut_keys);
-        let user = user.and_then(|user| user.name).unwrap_or_default();
-        for entry in kvraft.keys.iter().filter(|it| it.op == "put" || it.op == "delete") {
+        self.has_other_line |= !text.is_empty();
+        if !text.is_empty() && !is_server_log(text) {
+            self.count("skipped lines that are torn or of another format", 1);
+        }
+        Ok(is_server_log(text))
+    }
+
+    /// Returns `None` if the line is invalid.
+    fn add_line(&mut self, line: &Line) -> Option<()> {
+        self.lifetimes.add(line, line.time_ms()?);
+        let action = &line.event.action;
+        self.count(
+            "failed syncs, which may have lost lines",
+            (action == "Audit/SyncFailed").into(),
+        );
+        self.count("lines that the server has dropped", line.kvraft.dropped_lines);
+        self.count("keys that the server has omitted from long lines", line.kvraft.cut_keys);
+        if action == "Maintenance/Snapshot" && self.wants_reads && line.event.outcome != "failure" {
+            let reveals = "values".to_owned();
+            let action = Action::Read { method: action.clone(), reveals, revision: 0 };
+            let all = Bytes::from_static(b"\0");
+            self.keep(Event { key: all.clone(), range_end: all, ..event_of(line, action)? });
+        }
+        for entry in &line.kvraft.keys {
+            let Some(action) = self.action_of(line, entry) else { continue };
             if entry.key_cut_bytes > 0 || entry.range_end_cut_bytes > 0 {
-                self.warn("long keys that the server has cut", 1);
+                self.count("long keys that the server has cut", 1);
             }
             let key = unescape(&entry.key)?;
             let range_end = unescape(&entry.range_end)?;
-            if !is_before_end(&key, &self.wanted.key, &self.wanted.range_end)
-                || !is_before_end(&self.wanted.key, &key, &range_end)
+            if is_before_end(&key, &self.wanted.key, &self.wanted.range_end)
+                && is_before_end(&self.wanted.key, &key, &range_end)
             {
-                continue;
-            }
-            if entry.changed {
-                let time = OffsetDateTime::parse(&time, &Rfc3339).ok()?;
-                self.add_change(Change {
-                    key,
-                    range_end,
-                    is_delete: entry.op == "delete",
-                    revision: kvraft.revision,
-                    time_ms: u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok()?,
-                    client: client.as_ref()?.describe(),
-                    user: String::from_utf8_lossy(&unescape(&user)?).into_owned(),
-                });
-            } else if event.outcome.as_deref() == Some("unknown") {
-                self.warn("matching writes that are not shown, as their outcome is unknown", 1);
+                self.keep(Event { key, range_end, ..event_of(line, action)? });
             }
         }
         Some(())
     }
 
-    fn add_change(&mut self, change: Change) {
-        let id = (change.revision, change.key.clone(), change.range_end.clone());
-        if self.found.get(&id).is_none_or(|known| change.time_ms < known.time_ms) {
-            self.found.insert(id, change);
+    /// Returns `None` for an operation of the other kind, or one that had no effect.
+    fn action_of(&self, line: &Line, entry: &Key) -> Option<Action> {
+        let may_have_changed = entry.changed || line.event.outcome == "unknown";
+        match entry.op.as_str() {
+            "read" if self.wants_reads && !entry.skipped && line.event.outcome == "success" => {
+                let method = line.event.action.clone();
+                Some(Action::Read {
+                    method,
+                    reveals: entry.reveals.clone(),
+                    revision: entry.revision,
+                })
+            }
+            _ if self.wants_reads || !may_have_changed => None,
+            "put" => Some(Action::Put { lease: (!entry.keeps_lease).then(|| entry.lease.clone()) }),
+            "delete" => Some(Action::Delete),
+            _ => None,
         }
-        if self.found.len() > self.wanted.limit as usize {
+    }
+
+    fn keep(&mut self, event: Event) {
+        self.found.insert(event);
+        if self.found.len() > self.wanted.limit as usize + SPARE_EVENT_COUNT {
             self.found.pop_first();
         }
     }
+
+    /// Adds the ends of the leases that the found puts name.
+    fn add_lease_ends(&mut self) -> io::Result<()> {
+        let lease_of = |event: &Event| match &event.action {
+            Action::Put { lease } => lease.clone(),
+            _ => None,
+        };
+        let leases: BTreeSet<String> = self.found.iter().filter_map(lease_of).collect();
+        self.lease_ends.rewind()?;
+        let mut ends = BTreeSet::new();
+        for text in BufReader::new(self.lease_ends.get_mut()).split(b'\n') {
+            let line: Line = serde_json::from_slice(&text?)?;
+            if leases.contains(&line.kvraft.lease) {
+                ends.extend(lease_end(&line).and_then(|action| event_of(&line, action)));
+            }
+            // A client may grant the same id again and again.
+            if ends.len() > 2 * self.found.len() {
+                ends.pop_first();
+            }
+        }
+        self.found.append(&mut ends);
+        Ok(())
+    }
+
+    /// Returns the rows, newest first, and the warnings about all files together.
+    fn finish(mut self) -> Result<(Vec<Event>, Vec<String>)> {
+        self.add_lease_ends().context("cannot use a temporary file")?;
+        let mut restored_ms = self.lifetimes.last_new_cluster_ms();
+        let mut events = Vec::new();
+        if self.wants_reads {
+            events.extend(self.found);
+        } else {
+            let histories = history::split(self.found, &self.lifetimes);
+            if let [_, .., last] = &histories[..] {
+                restored_ms = restored_ms.max(last.first().map(|event| event.time_ms));
+            }
+            let mut leases = Leases::default();
+            let ordered = histories.into_iter().flat_map(history::order);
+            events.extend(ordered.flat_map(|event| leases.apply(event)));
+        }
+        let limit = self.wanted.limit as usize;
+        let newest = events.into_iter().rev();
+        let (uncertain, mut rows): (Vec<_>, Vec<_>) = newest.partition(|it| it.is_uncertain);
+        rows.truncate(limit);
+        let uncertain = uncertain.iter().take(limit).map(Event::describe_uncertain);
+        let mut warnings = uncertain.collect::<Result<Vec<_>>>()?;
+        let crash_count = self.lifetimes.crash_count();
+        if crash_count > 0 {
+            warnings.push(format!("crashes or missing files, so lines may be lost: {crash_count}"));
+        }
+        if let Some(time_ms) = restored_ms.filter(|_| !self.wants_reads) {
+            warnings.push(format!(
+                "the logs span a restore, or another cluster: changes before {} may be undone",
+                format_time(time_ms)?
+            ));
+        }
+        Ok((rows, warnings))
+    }
 }
 
-impl Client {
-    fn describe(&self) -> String {
-        match (self.address.parse::<IpAddr>(), self.port) {
-            (Ok(ip), Some(port)) => SocketAddr::new(ip, port).to_string(),
-            (Err(_), Some(port)) => format!("{}:{port}", self.address),
-            (_, None) => self.address.clone(),
-        }
-    }
+/// Returns the action of a line that has ended a lease, or may have.
+fn lease_end(line: &Line) -> Option<Action> {
+    let is_expiry = match line.event.action.as_str() {
+        _ if line.event.outcome == "failure" || line.kvraft.lease.is_empty() => return None,
+        "Lease/Expire" => true,
+        "Lease/LeaseRevoke" => false,
+        _ => return None,
+    };
+    Some(Action::LeaseEnd { lease: line.kvraft.lease.clone(), is_expiry })
+}
+
+/// Returns an event without a key, or `None` if the line is invalid.
+fn event_of(line: &Line, action: Action) -> Option<Event> {
+    let name = |text| Some(String::from_utf8_lossy(&unescape(text)?).into_owned());
+    Some(Event {
+        time_ms: line.time_ms()?,
+        revision: line.kvraft.revision,
+        key: Bytes::new(),
+        range_end: Bytes::new(),
+        action,
+        is_uncertain: line.event.outcome == "unknown",
+        member: line.service.id.clone(),
+        cluster: line.labels.cluster_id.clone(),
+        client: line.client.as_ref().map(line::Client::describe).unwrap_or_default(),
+        user: name(&line.user.name)?,
+        certificate: name(line.certificate())?,
+    })
 }
 
 /// Whether a key is before the end of a range, by etcd's rules for `range_end`.
@@ -206,48 +314,5 @@ fn is_before_end(key: &[u8], begin: &[u8], end: &[u8]) -> bool {
         [] => key <= begin,
         [0] => true,
         end => key < end,
-    }
-}
-
-/// The inverse of [`kvraft_base::Escaped`].
-fn unescape(mut text: &str) -> Option<Bytes> {
-    let mut bytes = Vec::new();
-    while let Some((plain, escape)) = text.split_once('\\') {
-        let (byte, size) = match escape.get(..1)? {
-            "\\" => (b'\\', 1),
-            "n" => (b'\n', 1),
-            "r" => (b'\r', 1),
-            "t" => (b'\t', 1),
-            "x" => (u8::from_str_radix(escape.get(1..3)?, 16).ok()?, 3),
-            _ => return None,
-        };
-        bytes.extend_from_slice(plain.as_bytes());
-        bytes.push(byte);
-        text = &escape[size..];
-    }
-    bytes.extend_from_slice(text.as_bytes());
-    Some(bytes.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mutated_lines_never_panic() {
-        let line = concat!(
-            r#"{"@timestamp":"2027-01-02T03:04:05.678Z","event":{},"client":{"address":"::1"},"#,
-            r#""kvraft":{"keys":[{"op":"put","key":"\\xffü\\n","changed":true}]}}"#
-        );
-        let count = |bytes: &[u8]| {
-            let wanted = ChangesRequest { key: "\0".into(), range_end: "\0".into(), limit: 1 };
-            let mut search = Search { wanted, ..Search::default() };
-            search.read(bytes).unwrap();
-            search.found.len()
-        };
-        assert_eq!(count(line.as_bytes()), 1);
-        kvraft_fuzzing::read_mutated(&[line.as_bytes().to_vec()], 2000, |bytes| {
-            assert!(count(bytes) <= 1);
-        });
     }
 }

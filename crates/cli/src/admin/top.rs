@@ -1,34 +1,26 @@
-//! `kvraft top` and `kvraft who`: show which keys and clients cause the load, and who changed a
-//! key.
+//! `kvraft top`: shows which keys and clients cause the load.
 //!
-//! Both query all members, because each server only knows its own clients.
+//! It queries all members, because each server only knows its own clients.
 
 use std::{
-    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     io::IsTerminal as _,
-    path::PathBuf,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures::future::join_all;
-use kvraft_base::{Escaped, units::format_age};
 use kvraft_client::{
-    Client, EndpointId, Error, prefix_end,
-    proto::{
-        etcdserverpb::{RangeRequest, RangeResponse},
-        kvraft::v1::{Busy, Change, ChangesRequest, TopResponse},
-    },
+    Client, EndpointId, Error,
+    proto::kvraft::v1::{Busy, TopResponse},
 };
 use serde::Serialize;
 use serde_json::{Value, json};
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tonic::Code;
 
-use super::{audit_files::find_changes, queues::Queues};
+use super::queues::Queues;
 use crate::{
     common::{
         connection::Connection,
@@ -44,7 +36,7 @@ const CLEAR: &str = "\x1b[2J\x1b[H";
 
 /// The output format.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-enum Format {
+pub(super) enum Format {
     /// A human-readable table with a header
     Table,
     /// One line of JSON, printed once, with keys in base64
@@ -101,112 +93,9 @@ pub(crate) async fn top(args: TopArgs) -> Result<()> {
     }
 }
 
-/// Show who changed a key, newest first
-///
-/// Each server keeps its own clients' most recent changes in up to 4 MiB, until it stops. Keys
-/// deleted with their lease are not recorded, nor are etcd's locks and elections.
-#[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:
-  kvraft who config/limits
-  kvraft who config/ --prefix -n 50
-  kvraft who config/limits --from a/audit.log b/audit.log b/audit.log.1.gz")]
-pub(crate) struct WhoArgs {
-    /// The key
-    key: String,
-    /// All keys with this prefix
-    #[arg(long)]
-    prefix: bool,
-    /// Read these audit logs, which may be gzipped, instead of querying the servers
-    #[arg(long, value_name = "FILE", num_args = 1..)]
-    from: Vec<PathBuf>,
-    /// Number of changes to show
-    #[arg(short = 'n', long, default_value_t = 10)]
-    rows: u32,
-    /// Output format
-    #[arg(short = 'w', long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
-    write_out: Format,
-    #[command(flatten)]
-    connection: Connection,
-}
-
-pub(crate) async fn who(args: WhoArgs) -> Result<()> {
-    let key = args.key.into_bytes();
-    let range_end = if args.prefix { prefix_end(&key) } else { Default::default() };
-    let key = if key.is_empty() { b"\0".to_vec() } else { key };
-    let wanted = ChangesRequest { key: key.into(), range_end, limit: args.rows };
-    if !args.from.is_empty() {
-        let changes = find_changes(&args.from, wanted)?;
-        ensure!(
-            !changes.is_empty(),
-            "these audit logs have no such change; each member logs only its own clients"
-        );
-        return print_changes(&changes, args.write_out);
-    }
-    let client = all_members(&args.connection).await?;
-    let state = if args.prefix { None } else { read_metadata(&client, &wanted.key).await.ok() };
-    let responses = query_all(&client, |endpoint| client.changes(endpoint, wanted.clone())).await?;
-    let mut changes: Vec<Change> =
-        responses.into_iter().flat_map(|response| response.changes).collect();
-    changes.sort_by_key(|change| Reverse((change.revision, change.time_ms)));
-    changes.truncate(usize::try_from(args.rows)?);
-    if changes.is_empty() {
-        bail!(
-            "no server has recorded a change; old records are evicted, and etcd's locks and \
-             elections are not recorded"
-        );
-    }
-    print_changes(&changes, args.write_out)?;
-    if let Some(note) = state.and_then(|state| later_change(&state, &changes[0])) {
-        eprintln!("{note}");
-    }
-    Ok(())
-}
-
-fn print_changes(changes: &[Change], format: Format) -> Result<()> {
-    match format {
-        Format::Json => {
-            let changes: Result<Vec<_>> = changes.iter().map(change_as_json).collect();
-            print(&json_line(&changes?)?)
-        }
-        Format::Table => {
-            let header = ["when", "revision", "change", "key", "client", "user"];
-            print(table(header, changes.iter().map(row)).as_bytes())
-        }
-    }
-}
-
-/// Reads the key's metadata, without its value. The read is serializable, so it may be stale.
-async fn read_metadata(client: &Client, key: &Bytes) -> Result<RangeResponse, Error> {
-    let key = key.clone();
-    let range = RangeRequest { key, keys_only: true, serializable: true, ..Default::default() };
-    client.range(range).await
-}
-
-/// Returns a note if the key has changed since the newest recorded change.
-fn later_change(state: &RangeResponse, newest: &Change) -> Option<String> {
-    let revision = state.header.as_ref().map_or(0, |header| header.revision);
-    // The server that answered the read has not applied the newest change yet, so its state is
-    // stale.
-    if revision < newest.revision {
-        return None;
-    }
-    match state.kvs.first() {
-        None if !newest.is_delete => Some(
-            "The key has since been deleted: its lease has ended, or no server has a record of the \
-             deletion."
-                .to_owned(),
-        ),
-        Some(record) if newest.revision < record.mod_revision => Some(format!(
-            "The key was changed again in revision {}; no server has a record of that change.",
-            record.mod_revision
-        )),
-        _ => None,
-    }
-}
-
 /// Builds a client for all responding members. Prefers the given endpoints, since advertised
 /// addresses may be unreachable from here.
-async fn all_members(connection: &Connection) -> Result<Client> {
+pub(super) async fn all_members(connection: &Connection) -> Result<Client> {
     let (probes, discovery) = probe_cluster(&connection.client()?, connection, Duration::MAX).await;
     let mut known = BTreeSet::new();
     let mut endpoints = Vec::new();
@@ -225,15 +114,23 @@ async fn all_members(connection: &Connection) -> Result<Client> {
         }
     }
     let builder = connection.client_builder()?.endpoints(endpoints);
-    Ok(match discovery {
+    let client = match discovery {
         Some(discovery) => discovery.guard(builder).build()?,
         None => builder.build()?,
-    })
+    };
+    // The client logs in when a request is rejected. The audit log has no denial for this one.
+    if connection.user.is_given() {
+        drop(client.status(EndpointId(0)).await);
+    }
+    Ok(client)
 }
 
 /// Sends a request to every server, and reports those that fail. Fails if none succeeds. If they
 /// rejected the request, the reason is reported once instead of per server.
-async fn query_all<T, F>(client: &Client, query: impl Fn(EndpointId) -> F) -> Result<Vec<T>>
+pub(super) async fn query_all<T, F>(
+    client: &Client,
+    query: impl Fn(EndpointId) -> F,
+) -> Result<Vec<T>>
 where
     F: Future<Output = Result<T, Error>>,
 {
@@ -329,47 +226,6 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Describes the operation on the key, or on the range that starts at it.
-fn operation_text(Change { key, range_end, is_delete, .. }: &Change) -> String {
-    match &range_end[..] {
-        _ if !is_delete => "put".to_owned(),
-        b"" => "delete".to_owned(),
-        b"\0" => "delete all from".to_owned(),
-        end if end == prefix_end(key) => "delete prefix".to_owned(),
-        end => format!("delete range up to {}", Escaped(end)),
-    }
-}
-
-fn row(change: &Change) -> [String; 6] {
-    [
-        format!("{} ago", age(change.time_ms)),
-        change.revision.to_string(),
-        operation_text(change),
-        Escaped(&change.key).to_string(),
-        Escaped(change.client.as_bytes()).to_string(),
-        Escaped(change.user.as_bytes()).to_string(),
-    ]
-}
-
-fn change_as_json(change: &Change) -> Result<Value> {
-    let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(change.time_ms) * 1_000_000)?;
-    Ok(json!({
-        "time": time.format(&Rfc3339)?,
-        "revision": change.revision,
-        "isDelete": change.is_delete,
-        "key": STANDARD.encode(&change.key),
-        "rangeEnd": STANDARD.encode(&change.range_end),
-        "client": change.client,
-        "user": change.user,
-    }))
-}
-
-/// Formats the time since `time_ms` in the largest suitable unit.
-fn age(time_ms: u64) -> String {
-    let then = UNIX_EPOCH + Duration::from_millis(time_ms);
-    format_age(SystemTime::now().duration_since(then).unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -405,22 +261,5 @@ mod tests {
         let folders = folders.map(busy).into();
         let responses = [TopResponse { period_ms: 1000, folders, clients: Vec::new() }];
         assert_eq!(rates(&responses, 1, |response| &response.folders)[0].0, "large/");
-    }
-
-    /// `kvraft who` shows the extent of a range deletion, so that operators can see which keys it
-    /// removed.
-    #[test]
-    fn deleted_range_shows_its_end() {
-        for (end, expected) in [
-            ("", "delete"),
-            ("\0", "delete all from"),
-            ("k0", "delete prefix"),
-            ("l", "delete range up to l"),
-        ] {
-            let range_end = end.as_bytes().to_vec().into();
-            let change =
-                Change { key: "k/".into(), range_end, is_delete: true, ..Change::default() };
-            assert_eq!(operation_text(&change), expected);
-        }
     }
 }

@@ -148,6 +148,9 @@ fn read(path: &Path, execution: Option<usize>) -> Result<Log> {
     let Some(log) = logs.into_iter().nth(number - 1) else {
         bail!("{name} has no execution {number}: its last is {count}");
     };
+    if log.cut_short && log.records.is_empty() && count == 1 {
+        bail!("{name} is not a trace: it has no complete record");
+    }
     if log.cut_short {
         eprintln!("note: the last line of {name} is truncated and was skipped");
     }

@@ -1,5 +1,7 @@
 //! The audit log of real servers, as `jq` and `kvraft who --from` read it.
 
+mod questions;
+
 use std::{collections::BTreeMap, fs, io::Write as _, path::PathBuf, process::Command};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -94,6 +96,21 @@ fn standard_output_receives_the_log() {
 }
 
 #[test]
+fn blocked_log_goes_to_standard_error_at_shutdown() {
+    let mut nodes = nodes("audit-rescue", 1);
+    let path = nodes[0].data.with_extension("audit");
+    found(&mut nodes, &[&format!("--set=audit-log={}", text(&path))]);
+    let node = &mut nodes[0];
+    node.put("ready", "");
+    node.wait_for_text("ready", || fs::read_to_string(&path).unwrap());
+    fs::remove_file(&path).unwrap();
+    fs::create_dir(&path).unwrap();
+    node.put("late", "");
+    node.take_process().unwrap().stop("TERM", TEST_TIME_MAX).unwrap();
+    assert!(node.log().contains(r#""key":"late","changed":true"#), "{}", node.log());
+}
+
+#[test]
 fn wrong_settings_and_files_are_rejected() {
     let folder = folder("audit-settings");
     let other = folder.join("other");
@@ -110,6 +127,9 @@ fn wrong_settings_and_files_are_rejected() {
         );
     }
     assert_fails(&run(&["who", "k", "--from", text(&other)]), &["not an audit log"]);
+    assert_fails(&run(&["who", "k", "--from", "/dev/zero"]), &["not an audit log"]);
+    fs::write(&other, "junk").unwrap();
+    assert_fails(&run(&["trace", "check", text(&other)]), &["is not a trace"]);
 }
 
 #[test]

@@ -334,10 +334,10 @@ fn audit_logs_are_searched_and_continued() {
         let output = run(&who);
         assert!(!stderr(&output).contains("another format"), "{}", stderr(&output));
         let changes: Vec<Value> = serde_json::from_str(&success(&output)).unwrap();
-        assert_eq!(changes[0]["revision"], revision);
-        assert_eq!(changes[0]["user"], "root");
-        // The new cluster's revisions are lower.
-        assert_eq!(changes[1]["revision"], 2);
+        // The new cluster's change is the newest, although its revision is lower.
+        assert_eq!(changes[0]["revision"], 2);
+        assert_eq!(changes[1]["revision"], revision);
+        assert_eq!(changes[1]["user"], "root");
     }
 }
 

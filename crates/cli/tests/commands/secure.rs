@@ -17,14 +17,14 @@ fn start(arguments: &[&str], directory: &Path) -> Guard {
 }
 
 /// The files of a CA and of a certificate that it issued for 127.0.0.1.
-struct Files {
+pub(crate) struct Files {
     ca: String,
     cert: String,
     key: String,
 }
 
 impl Files {
-    fn write(directory: &Path) -> Self {
+    pub(crate) fn write(directory: &Path) -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -41,11 +41,11 @@ impl Files {
         Self { ca, cert, key: write("me.key", key.serialize_pem()) }
     }
 
-    fn server_flags(&self) -> [&str; 6] {
+    pub(crate) fn server_flags(&self) -> [&str; 6] {
         ["--cert-file", &self.cert, "--key-file", &self.key, "--trusted-ca-file", &self.ca]
     }
 
-    fn client_flags(&self) -> [&str; 6] {
+    pub(crate) fn client_flags(&self) -> [&str; 6] {
         ["--cacert", &self.ca, "--cert", &self.cert, "--key", &self.key]
     }
 }

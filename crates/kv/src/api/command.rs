@@ -241,6 +241,12 @@ pub fn is_lease_change(payload: &[u8]) -> bool {
     matches!(payload, [VERSION, KIND_GRANT_LEASE | KIND_REVOKE_LEASE, ..])
 }
 
+/// Whether an encoded command is a [`Request::TendLeases`]. Only its kind is read.
+#[must_use]
+pub fn is_lease_upkeep(payload: &[u8]) -> bool {
+    matches!(payload, [VERSION, KIND_TEND_LEASES, ..])
+}
+
 /// Whether an encoded command changes users, roles or authentication. Only its kind is read.
 #[must_use]
 pub fn is_auth_change(payload: &[u8]) -> bool {

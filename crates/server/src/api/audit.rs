@@ -10,7 +10,8 @@
 //! Invariants:
 //! - an audited call gets one line, before its first message or its error is sent. If it is
 //!   cancelled or times out earlier, its outcome is unknown;
-//! - any call that ends with a denial gets a line for that.
+//! - any call that ends with a denial gets a line for that, except a [probe](requests::is_probe)
+//!   without credentials.
 
 pub(super) mod requests;
 
@@ -24,8 +25,8 @@ use bytes::Bytes;
 use futures::{future::Either, stream};
 use http_body::Body as _;
 use http_body_util::StreamBody;
-use kvraft_kv::RequestError;
-use kvraft_proto::METADATA_OUTCOME;
+use kvraft_kv::{RequestError, WatchRequest};
+use kvraft_proto::{METADATA_OUTCOME, etcdserverpb as pb};
 use parking_lot::Mutex;
 use tonic::{
     Code, Status,
@@ -38,7 +39,7 @@ use crate::{
     api::errors,
     observe::{
         activity::Changed,
-        audit::{Admission, AuditLog, Operation, Outcome, Record},
+        audit::{Admission, AuditLog, KeyAccess, KeyLease, Operation, Outcome, Record, Revealed},
     },
 };
 
@@ -77,12 +78,14 @@ impl AuditedCall {
     }
 
     /// Begins the audit of one watcher of the current stream.
-    pub(super) fn begin_watcher(key: &Bytes, range_end: &Bytes) -> Result<Option<Self>, Status> {
+    pub(super) fn begin_watcher(request: &WatchRequest) -> Result<Option<Self>, Status> {
         let Some(stream) = Self::current() else { return Ok(None) };
         let stream = stream.0.lock();
-        let client = Arc::clone(&stream.record.client);
+        let client = stream.record.client.clone();
         let mut record = Record { action: "Watch/Watch".into(), client, ..Record::default() };
-        record.add_key(Operation::Read, key, range_end);
+        let read = Operation::Read(Revealed::Values);
+        let access = KeyAccess::new(read, &request.key, &request.range_end);
+        record.add(KeyAccess { revision: request.start_revision, ..access });
         Self::begin(&stream.log, record).map(Some)
     }
 
@@ -91,7 +94,8 @@ impl AuditedCall {
         let mut state = self.0.lock();
         let State { log, record, pending } = &mut *state;
         let outcome = error.map_or(Outcome::Success, |status| outcome_of(status, record));
-        if pending.is_some() || outcome == Outcome::Denied {
+        let is_probe = requests::is_probe(record) && error.is_some_and(lacks_user);
+        if pending.is_some() || (outcome == Outcome::Denied && !is_probe) {
             record.error = error.map(|status| status.message().to_owned());
             log.append(record, outcome, pending.take().unwrap_or(Admission::BestEffort));
         }
@@ -128,6 +132,16 @@ impl AuditedCall {
     }
 }
 
+impl State {
+    fn require_line(&mut self) -> Result<(), Status> {
+        match self.pending.unwrap_or_else(|| self.log.admit(false)) {
+            Admission::Rejected => return Err(errors::audit_blocked()),
+            admission => self.pending = Some(admission),
+        }
+        Ok(())
+    }
+}
+
 impl Drop for State {
     fn drop(&mut self) {
         if let Some(admission) = self.pending {
@@ -153,10 +167,44 @@ pub(super) fn note(update: impl FnOnce(&mut Record)) {
     CURRENT.try_with(|call| update(&mut call.0.lock().record)).ok();
 }
 
+/// Gives the current call a line, because of the content of its response. Fails if strict mode
+/// rejects the call.
+pub(super) fn require_line() -> Result<(), Status> {
+    CURRENT.try_with(|call| call.0.lock().require_line()).unwrap_or(Ok(()))
+}
+
+/// Logs the audited ones among the keys that the response lists. Fails as [`require_line`].
+pub(super) fn note_listed_keys(keys: &[Bytes]) -> Result<(), Status> {
+    let Some(call) = AuditedCall::current() else { return Ok(()) };
+    let state = &mut *call.0.lock();
+    let listed = |key| KeyAccess::new(Operation::Read(Revealed::Keys), key, &Bytes::new());
+    let audited = keys.iter().map(listed).filter(|access| state.log.is_audited_read(access));
+    state.record.keys.extend(audited);
+    if state.record.keys.is_empty() { Ok(()) } else { state.require_line() }
+}
+
+/// Whether the current transaction's line would mislead without [`note_branches`]: it has an
+/// audited read, or both branches could put a key with different leases.
+pub(super) fn needs_branches() -> bool {
+    let check = |call: &AuditedCall| {
+        let State { log, record, .. } = &*call.0.lock();
+        record.keys.iter().any(|it| it.lease != KeyLease::None || log.is_audited_read(it))
+    };
+    CURRENT.try_with(check).unwrap_or(false)
+}
+
+/// Marks the operations in the branches that a transaction has not run.
+pub(super) fn note_branches(txn: &pb::TxnRequest, response: &pb::TxnResponse) {
+    note(|record| {
+        record.keys.clear();
+        requests::describe_txn(txn, Some(response), record);
+    });
+}
+
 /// Marks the operations that made `changes`. Both are in the order of the request.
 pub(super) fn note_changes(changes: &[Changed]) {
     note(|record| {
-        let mut keys = record.keys.iter_mut();
+        let mut keys = record.keys.iter_mut().filter(|it| !it.is_skipped);
         for Changed { key, range_end, is_delete, .. } in changes {
             let operation = if *is_delete { Operation::Delete } else { Operation::Put };
             let found = keys.find(|it| {
@@ -169,11 +217,15 @@ pub(super) fn note_changes(changes: &[Changed]) {
     });
 }
 
+fn lacks_user(status: &Status) -> bool {
+    status.message() == errors::refused(RequestError::UserEmpty).message()
+}
+
 fn outcome_of(status: &Status, record: &Record) -> Outcome {
     // Compare messages, because the lock and election services replace the code.
     let is = |other: Status| other.message() == status.message();
     // A verified user gets this error for an empty name in an argument, which is no denial.
-    let lacks_login = is(errors::refused(RequestError::UserEmpty)) && record.user.is_none();
+    let lacks_login = lacks_user(status) && record.user.is_none();
     let is_denied = is(errors::permission_denied())
         || is(errors::invalid_token())
         || is(errors::auth_failed())

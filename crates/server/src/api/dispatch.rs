@@ -262,7 +262,10 @@ impl Dispatcher {
             }
             let body = match payload {
                 Payload::Kv(request, _) => return self.call_kv(request, head.headers).await,
-                Payload::Encoded(message) => Body::new(Full::new(message)),
+                Payload::Encoded(message) => {
+                    kv::reject_deep_txn(&head, &message)?;
+                    Body::new(Full::new(message))
+                }
                 Payload::Stream(body) => body,
             };
             Box::pin(self.call_tonic(head, body, permit)).await

@@ -7,13 +7,14 @@
 //!   The queue can therefore exceed its limit by one line per request in flight.
 
 mod destination;
+mod expiries;
 mod record;
 #[cfg(test)]
 mod tests;
 
 use std::{
     io,
-    sync::Arc,
+    sync::{Arc, mpsc},
     time::{Duration, Instant},
 };
 
@@ -22,10 +23,13 @@ use parking_lot::{Condvar, Mutex};
 use time::OffsetDateTime;
 
 use self::destination::Destination;
-pub(crate) use self::record::{KeyAccess, Operation, Outcome, Record};
+pub(crate) use self::{
+    expiries::ExpiryObserver,
+    record::{ClientFields, KeyAccess, KeyLease, Operation, Outcome, Record, Revealed},
+};
 use super::metrics::Registry;
 use crate::{
-    config::{ConfigError, ServerConfig, ServerOptions},
+    config::{AuditTarget, ConfigError, ServerConfig, ServerOptions},
     os::wall_ms,
 };
 
@@ -37,6 +41,16 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A destination that takes longer for one batch is blocked. A flush waits no longer.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The time that standard error gets to take the lines of a blocked log at shutdown.
+const RESCUE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The version of the Elastic Common Schema that the fields follow.
+const ECS_VERSION: &str = "8.17.0";
+/// The classification of the lines about the log itself.
+const OWN_EVENT: &str = r#""kind":"event","category":["process"]"#;
+/// Keeps the server's fields within the part of a line that is reserved for them.
+const NAME_LENGTH_MAX: usize = 255;
 
 /// How long a dropped line or a rejected request counts as recent, as in `KvraftAuditLogBlocked`.
 const RECENT_FAILURE_TIME: Duration = Duration::from_secs(600);
@@ -52,8 +66,10 @@ pub(crate) struct AuditLog {
 #[derive(Default)]
 struct Queue {
     lines: Vec<u8>,
-    /// The field that identifies this server.
-    service: String,
+    /// The lines that are being written.
+    batch: Option<Arc<Vec<u8>>>,
+    /// The fields that identify this server and its cluster.
+    origin: String,
     /// The start of each line of the millisecond `head_ms`.
     head: String,
     head_ms: u64,
@@ -84,10 +100,11 @@ pub(crate) struct AuditWriter(pub(crate) Arc<AuditLog>);
 /// Checks the audit settings, and changes nothing.
 pub(crate) fn check(options: &ServerOptions) -> Result<(), ConfigError> {
     let values = &options.0;
-    if !values.audit_log.is_empty() {
-        return destination::check(options).map_err(|error| unusable(options, &error));
+    if let AuditTarget::Path(path) = &values.audit_log {
+        return destination::check(path).map_err(|error| unusable(options, &error));
     }
-    if values.audit_log_strict || !values.audit_log_reads.is_empty() {
+    let has_prefixes = values.audit_log_reads.iter().next().is_some();
+    if values.audit_log == AuditTarget::Off && (values.audit_log_strict || has_prefixes) {
         let why = "audit-log-strict and audit-log-reads need it; name a file, or `stdout`";
         return Err(ConfigError::of("audit-log", &why));
     }
@@ -95,7 +112,8 @@ pub(crate) fn check(options: &ServerOptions) -> Result<(), ConfigError> {
 }
 
 fn unusable(options: &ServerOptions, error: &io::Error) -> ConfigError {
-    ConfigError::of("audit-log", &format!("cannot write to {}: {error}", options.0.audit_log))
+    let target = options.get("audit-log").unwrap_or_default();
+    ConfigError::of("audit-log", &format!("cannot write to {target}: {error}"))
 }
 
 impl AuditWriter {
@@ -107,21 +125,19 @@ impl AuditWriter {
         is_disk_low: impl Fn() -> bool + Send + 'static,
     ) -> Result<Option<Self>, ConfigError> {
         check(options)?;
-        if options.0.audit_log.is_empty() {
-            return Ok(None);
-        }
-        let destination = Destination::open(config, options, Box::new(is_disk_low));
+        let destination = match &options.0.audit_log {
+            AuditTarget::Off => return Ok(None),
+            AuditTarget::Stdout => Destination::stream(io::stdout()),
+            AuditTarget::Stderr => Destination::stream(io::stderr()),
+            AuditTarget::Path(path) => {
+                Destination::open(path, config, options, Box::new(is_disk_low))
+            }
+        };
         let destination = destination.map_err(|error| unusable(options, &error))?;
-        let service = serde_json::json!({
-            "id": format!("{:x}", config.member),
-            "node": { "name": config.own_info().name },
-        });
-        let mut queue = Queue { service: service.to_string(), ..Queue::default() };
-        queue.push(br#""event":{"action":"Audit/Start"}"#);
-        let prefixes = options.0.audit_log_reads.split(',').map(str::trim);
-        let prefixes = prefixes.filter(|prefix| !prefix.is_empty());
+        let mut queue = Queue { origin: origin_fields(config), ..Queue::default() };
+        queue.push_own_event("Audit/Start");
         let log = Arc::new(AuditLog {
-            read_prefixes: prefixes.map(|it| it.trim_end_matches('*').to_owned()).collect(),
+            read_prefixes: options.0.audit_log_reads.iter().map(str::to_owned).collect(),
             is_strict: options.0.audit_log_strict,
             queue_size_bytes_max: budget.cap(BUFFERS_SIZE_BYTES, MemoryShare::Backlog) / 2,
             queue: Mutex::new(queue),
@@ -134,11 +150,21 @@ impl AuditWriter {
     }
 }
 
+fn origin_fields(config: &ServerConfig) -> String {
+    let name: String = config.own_info().name.chars().take(NAME_LENGTH_MAX).collect();
+    let service = serde_json::json!({
+        "id": format!("{:x}", config.member),
+        "node": { "name": name },
+    });
+    let labels = serde_json::json!({ "cluster_id": format!("{:x}", config.cluster.0) });
+    format!(r#""ecs":{{"version":"{ECS_VERSION}"}},"service":{service},"labels":{labels}"#)
+}
+
 impl Drop for AuditWriter {
     fn drop(&mut self) {
         let mut queue = self.0.queue.lock();
         queue.report_gap();
-        queue.push(br#""event":{"action":"Audit/Stop"}"#);
+        queue.push_own_event("Audit/Stop");
         queue.is_closed = true;
         drop(queue);
         self.0.changed.notify_all();
@@ -155,8 +181,7 @@ impl AuditLog {
         let overlaps = |prefix: &[u8]| {
             key.starts_with(prefix) || (key < prefix && (end == b"\0" || end > prefix))
         };
-        access.operation == Operation::Read
-            && self.read_prefixes.iter().any(|prefix| overlaps(prefix.as_bytes()))
+        access.is_read() && self.read_prefixes.iter().any(|prefix| overlaps(prefix.as_bytes()))
     }
 
     /// `is_essential` marks a request that an operator needs to free space.
@@ -187,7 +212,7 @@ impl AuditLog {
     pub(crate) fn append(&self, record: &mut Record, outcome: Outcome, admission: Admission) {
         // A long line loses its last keys. Keep changes, then audited reads, then other writes.
         record.keys.sort_by_key(|it| {
-            (!it.is_changed, !self.is_audited_read(it), it.operation == Operation::Read)
+            (!it.is_changed, it.is_skipped, !self.is_audited_read(it), it.is_read())
         });
         let fields = record.encode(outcome);
         let mut queue = self.queue.lock();
@@ -204,21 +229,27 @@ impl AuditLog {
         self.changed.notify_all();
     }
 
-    /// Waits until the queued lines are written, with a timeout. Call it before the process exits.
+    /// Waits until the queued lines are written. After a timeout, they go to standard error
+    /// instead. Call it before the process exits.
     pub(crate) fn flush(&self) {
-        let is_busy = |queue: &mut Queue| !queue.lines.is_empty() || queue.writing_since.is_some();
+        let is_busy = |queue: &mut Queue| !queue.lines.is_empty() || queue.batch.is_some();
         let mut queue = self.queue.lock();
-        if self.changed.wait_while_for(&mut queue, is_busy, WRITE_TIME_MAX).timed_out() {
-            tracing::error!("audit log is blocked at shutdown; its queued lines are lost");
+        if !self.changed.wait_while_for(&mut queue, is_busy, WRITE_TIME_MAX).timed_out() {
+            return;
         }
+        let batch = queue.batch.take().unwrap_or_default();
+        let lines = std::mem::take(&mut queue.lines);
+        drop(queue);
+        tracing::error!("audit log is blocked at shutdown; writing its queue to standard error");
+        rescue(batch, lines);
     }
 
     /// Writes batches until the log is closed, and retries failed writes.
     fn run(&self, mut destination: Destination) {
-        let mut batch = Vec::new();
+        let mut buffer = Vec::new();
         let mut synced_at = Instant::now();
         loop {
-            let is_last = self.take_batch(&mut batch);
+            let (batch, is_last) = self.take_batch(buffer);
             let needs_sync = is_last || synced_at.elapsed() >= SYNC_INTERVAL;
             let mut rest = batch.as_slice();
             while let Err(error) = destination.write(&mut rest, needs_sync) {
@@ -237,8 +268,10 @@ impl AuditLog {
             }
             let mut queue = self.queue.lock();
             queue.writing_since = None;
+            queue.batch = None;
+            buffer = Arc::into_inner(batch).unwrap_or_default();
             if destination.take_sync_failure() {
-                queue.push(br#""event":{"action":"Audit/SyncFailed"}"#);
+                queue.push_own_event("Audit/SyncFailed");
             }
             if std::mem::take(&mut queue.is_failing) {
                 tracing::info!("audit log is writable again");
@@ -252,15 +285,31 @@ impl AuditLog {
         }
     }
 
-    /// Waits for lines or for the next sync, and replaces `batch`. Returns whether it is the last.
-    fn take_batch(&self, batch: &mut Vec<u8>) -> bool {
-        batch.clear();
+    /// Waits for lines or for the next sync, and exchanges them for `buffer`. Also returns whether
+    /// the batch is the last.
+    fn take_batch(&self, mut buffer: Vec<u8>) -> (Arc<Vec<u8>>, bool) {
+        buffer.clear();
         let mut queue = self.queue.lock();
         self.changed.wait_while_for(&mut queue, |queue| queue.lines.is_empty(), SYNC_INTERVAL);
         queue.report_gap();
-        std::mem::swap(&mut queue.lines, batch);
+        let batch = Arc::new(std::mem::replace(&mut queue.lines, buffer));
+        queue.batch = Some(Arc::clone(&batch));
         queue.writing_since = Some(Instant::now());
-        queue.is_closed
+        (batch, queue.is_closed)
+    }
+}
+
+/// Writes lines to standard error. That may be blocked too, so another thread does it.
+fn rescue(batch: Arc<Vec<u8>>, lines: Vec<u8>) {
+    let (sender, written) = mpsc::channel();
+    let write = move || {
+        let mut stream = Destination::stream(io::stderr())?;
+        stream.write(&mut batch.as_slice(), false)?;
+        stream.write(&mut lines.as_slice(), false)
+    };
+    if std::thread::Builder::new().spawn(move || sender.send(write())).is_ok() {
+        // There is no other place to report a failure.
+        drop(written.recv_timeout(RESCUE_TIME_MAX));
     }
 }
 
@@ -288,7 +337,7 @@ impl Queue {
         let now_ms = wall_ms();
         if now_ms != self.head_ms || self.head.is_empty() {
             let time = format_time(now_ms);
-            self.head = format!(r#"{{"@timestamp":"{time}","service":{},"#, self.service);
+            self.head = format!(r#"{{"@timestamp":"{time}",{},"#, self.origin);
             self.head_ms = now_ms;
         }
         self.lines.extend_from_slice(self.head.as_bytes());
@@ -296,11 +345,17 @@ impl Queue {
         self.lines.extend_from_slice(b"}\n");
     }
 
+    /// Adds a line about the log itself.
+    fn push_own_event(&mut self, action: &str) {
+        self.push(format!(r#""event":{{"action":"{action}",{OWN_EVENT}}}"#).as_bytes());
+    }
+
     /// Adds a line for the lines that were dropped since the last report, if any.
     fn report_gap(&mut self) {
         let Some((since_ms, count)) = self.gap.take() else { return };
         tracing::warn!(count, "dropped audit lines, because the destination was slow or failing");
-        let event = format!(r#"{{"action":"Audit/Gap","start":"{}"}}"#, format_time(since_ms));
+        let start = format_time(since_ms);
+        let event = format!(r#"{{"action":"Audit/Gap","start":"{start}",{OWN_EVENT}}}"#);
         self.push(format!(r#""event":{event},"kvraft":{{"dropped_lines":{count}}}"#).as_bytes());
     }
 }

@@ -60,6 +60,7 @@ use self::{
     read_ahead::{ParallelReads, run_prefetches},
 };
 use crate::{
+    observe::audit::ExpiryObserver,
     observe::metrics::{Metrics, ReadTimer, TurnObserver},
     os::blocking::on_thread,
     runtime::{
@@ -239,6 +240,10 @@ impl Driver {
         let mut core = Core {
             turns: TurnObserver::new(Arc::clone(&metrics), replica.machine.kv().applied().index),
             limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
+            expiries: ExpiryObserver::new(
+                replica.identity.member,
+                replica.node.raft().last().index,
+            ),
             node: replica.node,
             machine: replica.machine,
             node_inbox: Vec::new(),

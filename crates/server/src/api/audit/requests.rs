@@ -9,7 +9,9 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use kvraft_proto::{
-    etcdserverpb::{self as pb, alarm_request::AlarmAction, request_op::Request as Op},
+    etcdserverpb::{
+        self as pb, alarm_request::AlarmAction, request_op::Request as Op, response_op::Response,
+    },
     kvraft::v1::SetQuotaRequest,
     v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest},
     v3lockpb::{LockRequest, UnlockRequest},
@@ -17,11 +19,13 @@ use kvraft_proto::{
 use kvraft_replica::policy::lock_queue::leader_request;
 use prost::{DecodeError, Message as _};
 
-use crate::observe::audit::{Operation, Record};
+use crate::observe::audit::{KeyAccess, KeyLease, Operation, Record, Revealed};
+
+const READ_VALUES: Operation = Operation::Read(Revealed::Values);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
-    /// Logged only if it is denied, or reads under an audited prefix.
+    /// Logged only if it is denied, reads under an audited prefix, or its service requires a line.
     Unaudited,
     /// Logged, and needed to free space, so strict mode admits it.
     Essential,
@@ -63,6 +67,7 @@ impl Class {
             | "Activity/Top"
             | "Activity/Changes"
             | "Activity/Queues"
+            | "Backup/Metadata"
             | "Quotas/List"
             | "Session/Open"
             | "Session/Close"
@@ -71,6 +76,11 @@ impl Class {
             _ => Self::Audited,
         }
     }
+}
+
+/// Whether health checks and clients call this method without a login, to identify a server.
+pub(super) fn is_probe(record: &Record) -> bool {
+    matches!(&*record.action, "Maintenance/Status" | "Cluster/MemberList")
 }
 
 /// Removes the package from a gRPC path.
@@ -88,34 +98,67 @@ pub(crate) fn action_of(path: &str) -> Cow<'static, str> {
 }
 
 pub(crate) fn describe_range(range: &pb::RangeRequest, record: &mut Record) {
-    record.add_key(Operation::Read, &range.key, &range.range_end);
+    let revealed = match range {
+        pb::RangeRequest { count_only: true, .. } => Revealed::Count,
+        pb::RangeRequest { keys_only: true, .. } => Revealed::Keys,
+        _ => Revealed::Values,
+    };
+    let access = KeyAccess::new(Operation::Read(revealed), &range.key, &range.range_end);
+    record.add(KeyAccess { revision: range.revision, ..access });
 }
 
 pub(crate) fn describe_put(put: &pb::PutRequest, record: &mut Record) {
-    record.add_key(Operation::Put, &put.key, &Bytes::new());
+    let lease = match put.lease {
+        _ if put.ignore_lease => KeyLease::Kept,
+        0 => KeyLease::None,
+        id => KeyLease::Id(id),
+    };
+    record.add(KeyAccess { lease, ..KeyAccess::new(Operation::Put, &put.key, &Bytes::new()) });
     if put.prev_kv {
-        record.add_key(Operation::Read, &put.key, &Bytes::new());
+        record.add_key(READ_VALUES, &put.key, &Bytes::new());
     }
 }
 
 pub(crate) fn describe_delete(delete: &pb::DeleteRangeRequest, record: &mut Record) {
     record.add_key(Operation::Delete, &delete.key, &delete.range_end);
     if delete.prev_kv {
-        record.add_key(Operation::Read, &delete.key, &delete.range_end);
+        record.add_key(READ_VALUES, &delete.key, &delete.range_end);
     }
 }
 
-pub(crate) fn describe_txn(txn: &pb::TxnRequest, record: &mut Record) {
+/// With a `response`, marks the operations of the branches that did not run.
+pub(crate) fn describe_txn(
+    txn: &pb::TxnRequest,
+    response: Option<&pb::TxnResponse>,
+    record: &mut Record,
+) {
     // Repeated comparisons can reveal a value.
     for compare in &txn.compare {
-        record.add_key(Operation::Read, &compare.key, &compare.range_end);
+        record.add_key(Operation::Read(Revealed::Comparison), &compare.key, &compare.range_end);
     }
-    for operation in txn.success.iter().chain(&txn.failure) {
+    for (branch, is_success) in [(&txn.success, true), (&txn.failure, false)] {
+        let first = record.keys.len();
+        let taken = response.filter(|response| response.succeeded == is_success);
+        describe_branch(branch, taken.map_or(&[], |response| &response.responses), record);
+        if response.is_some() && taken.is_none() {
+            record.keys[first..].iter_mut().for_each(|access| access.is_skipped = true);
+        }
+    }
+}
+
+fn describe_branch(branch: &[pb::RequestOp], responses: &[pb::ResponseOp], record: &mut Record) {
+    for (position, operation) in branch.iter().enumerate() {
         match &operation.request {
             Some(Op::RequestRange(range)) => describe_range(range, record),
             Some(Op::RequestPut(put)) => describe_put(put, record),
             Some(Op::RequestDeleteRange(delete)) => describe_delete(delete, record),
-            Some(Op::RequestTxn(nested)) => describe_txn(nested, record),
+            Some(Op::RequestTxn(nested)) => {
+                let response = match responses.get(position).and_then(|it| it.response.as_ref()) {
+                    Some(Response::ResponseTxn(response)) => Some(response),
+                    _ => None,
+                };
+                describe_txn(nested, response, record);
+            }
             None => {}
         }
     }
@@ -139,7 +182,8 @@ pub(crate) fn describe_encoded(message: Bytes, record: &mut Record) -> Result<()
         }
         "Election/Proclaim" => {
             let leader = ProclaimRequest::decode(message)?.leader.unwrap_or_default();
-            record.add_key(Operation::Put, &leader.key, no_end);
+            let access = KeyAccess::new(Operation::Put, &leader.key, no_end);
+            record.add(KeyAccess { lease: KeyLease::Id(leader.lease), ..access });
         }
         "Election/Resign" => {
             let leader = ResignRequest::decode(message)?.leader.unwrap_or_default();
@@ -147,7 +191,7 @@ pub(crate) fn describe_encoded(message: Bytes, record: &mut Record) -> Result<()
         }
         "Election/Leader" | "Election/Observe" => {
             let range = leader_request(&LeaderRequest::decode(message)?.name);
-            record.add_key(Operation::Read, &range.key, &range.range_end);
+            record.add_key(READ_VALUES, &range.key, &range.range_end);
         }
         "Quotas/Set" => {
             let SetQuotaRequest { prefix, size_bytes_max } = SetQuotaRequest::decode(message)?;

@@ -8,7 +8,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
 };
 
@@ -20,6 +20,8 @@ use tonic::{
     body::Body,
     codegen::http::{HeaderMap, HeaderName, Response, header},
 };
+
+use crate::observe::audit::ClientFields;
 
 tokio::task_local! {
     static CALLER: Caller;
@@ -47,10 +49,25 @@ pub(crate) struct ClientIdentity {
     address: Arc<str>,
     /// Distinguishes connections, whose addresses are not unique on Unix sockets.
     connection: u64,
+    learned: Arc<Learned>,
+    /// Set for the gateway, whose clients a certificate does not authenticate.
+    ignores_certificate: bool,
+}
+
+/// The facts that become known after a connection is accepted.
+#[derive(Debug, Default)]
+struct Learned {
     /// Set when the TLS handshake has succeeded.
-    is_secure: Arc<AtomicBool>,
-    /// The common name in the certificate, once the handshake is done.
-    certificate: Arc<OnceLock<Arc<str>>>,
+    handshake: OnceLock<Handshake>,
+    audit_fields: OnceLock<ClientFields>,
+}
+
+#[derive(Debug)]
+struct Handshake {
+    /// The common name in the client's verified certificate.
+    common_name: Option<Arc<str>>,
+    /// Whether that name is a user's.
+    names_user: bool,
 }
 
 impl ClientIdentity {
@@ -64,26 +81,38 @@ impl ClientIdentity {
         self.connection
     }
 
-    pub(crate) fn set_secure(&self) {
-        self.is_secure.store(true, Ordering::Relaxed);
+    pub(crate) fn on_handshake(&self, common_name: Option<String>, names_user: bool) {
+        let common_name = common_name.map(Arc::from);
+        // A connection has one handshake.
+        drop(self.learned.handshake.set(Handshake { common_name, names_user }));
     }
 
     /// Returns a copy whose certificate does not authenticate a user.
     pub(crate) fn without_certificate(&self) -> Self {
-        Self { certificate: Arc::default(), ..self.clone() }
+        Self { ignores_certificate: true, ..self.clone() }
     }
 
     pub(crate) fn is_secure(&self) -> bool {
-        self.is_secure.load(Ordering::Relaxed)
+        self.learned.handshake.get().is_some()
     }
 
     pub(crate) fn address(&self) -> &Arc<str> {
         &self.address
     }
 
-    pub(crate) fn set_common_name(&self, name: String) {
-        // A connection has one handshake, so the name is set only once.
-        drop(self.certificate.set(name.into()));
+    /// Call this only for a request, which follows the handshake.
+    pub(crate) fn audit_fields(&self) -> ClientFields {
+        let encode = || {
+            let handshake = self.learned.handshake.get();
+            ClientFields::new(&self.address, handshake.and_then(|it| it.common_name.as_deref()))
+        };
+        self.learned.audit_fields.get_or_init(encode).clone()
+    }
+
+    fn certificate_user(&self) -> Option<Arc<str>> {
+        let handshake = self.learned.handshake.get()?;
+        let is_user = handshake.names_user && !self.ignores_certificate;
+        handshake.common_name.as_ref().filter(|_| is_user).cloned()
     }
 }
 
@@ -93,7 +122,7 @@ impl Caller {
         if let Some(token) = token(headers) {
             return Self::Token(token);
         }
-        client.certificate.get().cloned().map_or(Self::Anonymous, Self::Certificate)
+        client.certificate_user().map_or(Self::Anonymous, Self::Certificate)
     }
 
     pub(crate) fn current() -> Self {

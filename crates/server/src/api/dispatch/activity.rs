@@ -1,7 +1,5 @@
 //! Records requests for `kvraft top` and the audit log, and their changes for `kvraft who`.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use kvraft_proto::etcdserverpb::{self as pb, request_op::Request as Op, response_op::Response};
 use tonic::{Status, codegen::http::request::Parts};
@@ -36,15 +34,14 @@ impl Dispatcher {
     ) -> Result<Option<AuditedCall>, Status> {
         let Some(log) = self.state().edge.audit.get() else { return Ok(None) };
         let action = requests::action_of(head.uri.path());
-        let mut record =
-            Record { action, client: Arc::clone(self.client.address()), ..Record::default() };
+        let mut record = Record { action, client: self.client.audit_fields(), ..Record::default() };
         match payload {
             Payload::Kv(KvRequest::Range(it), _) => requests::describe_range(it, &mut record),
             Payload::Kv(KvRequest::Put(it), _) => requests::describe_put(it, &mut record),
             Payload::Kv(KvRequest::DeleteRange(it), _) => {
                 requests::describe_delete(it, &mut record)
             }
-            Payload::Kv(KvRequest::Txn(it), _) => requests::describe_txn(it, &mut record),
+            Payload::Kv(KvRequest::Txn(it), _) => requests::describe_txn(it, None, &mut record),
             // The dispatcher has already failed to decode this request.
             Payload::Encoded(_) if KvMethod::of(head.uri.path()).is_some() => {
                 record.is_malformed = true;

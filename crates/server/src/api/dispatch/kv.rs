@@ -9,12 +9,17 @@ use kvraft_proto::{
     etcdserverpb::{self as pb, kv_server::Kv as _},
 };
 use prost::Message;
-use tonic::{Extensions, Request, Status, codegen::http::HeaderMap, metadata::MetadataMap};
+use tonic::{
+    Extensions, Request, Status,
+    codegen::http::{HeaderMap, request::Parts},
+    metadata::MetadataMap,
+};
 
 use super::{Dispatcher, Reply, activity, box_in_place, txn_size};
 use crate::{
     api::{
-        message::{grpc_response, put_prefix},
+        audit,
+        message::{grpc_response, plain_content, put_prefix},
         services::LargeResponse,
     },
     os::blocking::convert,
@@ -93,7 +98,11 @@ impl Dispatcher {
             KvRequest::Txn(txn) => {
                 let possible = activity::PossibleChanges::of(&txn);
                 let mut changes = Vec::new();
+                let audited = audit::needs_branches().then(|| txn.clone());
                 let response = service.txn(wrap(txn, headers)).await?;
+                if let Some(txn) = audited {
+                    audit::note_branches(&txn, response.get_ref());
+                }
                 possible.resolve(response.get_ref(), &mut changes);
                 if !changes.is_empty() {
                     self.record_changes(response.get_ref().header, &changes);
@@ -102,6 +111,20 @@ impl Dispatcher {
             }
         }
     }
+}
+
+/// Explains why a deeply nested transaction cannot be decoded, which tonic reports as `INTERNAL`.
+pub(super) fn reject_deep_txn(head: &Parts, message: &Bytes) -> Result<(), Status> {
+    if KvMethod::of(head.uri.path()) == Some(KvMethod::Txn)
+        && let Some(content) = plain_content(message, &head.headers)
+        && let Err(error) = pb::TxnRequest::decode(content)
+        && error.to_string().ends_with("recursion limit reached")
+    {
+        return Err(Status::invalid_argument(
+            "transaction is nested too deeply: use at most 49 levels",
+        ));
+    }
+    Ok(())
 }
 
 fn wrap<T>(message: T, headers: HeaderMap) -> Request<T> {

@@ -77,6 +77,7 @@ impl Lease for Service {
         if keys && time.is_some() {
             let answer = self.query(Query::Lease { lease: LeaseId(id) }, true).await?;
             expect_reply!(Answer::Lease(answer) = answer);
+            audit::note_listed_keys(&answer.keys)?;
             response.keys = answer.keys;
         }
         response.header = self.current_header();

@@ -52,7 +52,7 @@ impl WatchPermissions {
         request: &mut WatchRequest,
     ) -> Result<(), Status> {
         let status = service.known_auth_status().await?;
-        let audited = AuditedCall::begin_watcher(&request.key, &request.range_end)?;
+        let audited = AuditedCall::begin_watcher(request)?;
         let finish_audit = |error: Option<&Status>| audited.iter().for_each(|it| it.finish(error));
         self.status.get_or_insert(status);
         if !status.enabled {

@@ -205,12 +205,7 @@ fn handshake(
         let accepted = tls.acceptor.accept_named(stream).await;
         let (stream, name) =
             accepted.inspect_err(|error| tls.rejections.log_handshake_error(address, error))?;
-        client.set_secure();
-        if tls.names_user
-            && let Some(name) = name
-        {
-            client.set_common_name(name);
-        }
+        client.on_handshake(name, tls.names_user);
         Ok(stream)
     })
 }

@@ -3,6 +3,7 @@
 use std::{
     fs::File,
     io::{self, BufWriter, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
     path::PathBuf,
     time::Duration,
 };
@@ -23,10 +24,13 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// Creates or truncates the file, and writes `header` to it.
+    /// Creates or truncates the file, and writes `header` to it. A new file is private, because
+    /// traces contain values.
     pub(super) fn create(path: PathBuf, header: &str) -> Result<Self, CollectorError> {
         let failed = |error| CollectorError::File { path: path.clone(), error };
-        let mut file = File::create(&path).map_err(failed)?;
+        let opened =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        let mut file = opened.map_err(failed)?;
         file.write_all(header.as_bytes()).map_err(failed)?;
         Ok(Self { path, file: BufWriter::new(file) })
     }

@@ -1,19 +1,17 @@
 //! The file or stream that receives the audit log.
 //!
 //! Invariants:
-//! - only its owner can read a file;
+//! - only its owner can read a file that this module creates. Another file keeps its mode;
+//! - a file that cannot be rotated continues to grow;
 //! - a file ends with a whole line, unless the process ends during a write;
 //! - while the disk of the data directory is low, a file on it grows by a bounded amount.
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions, Permissions},
+    fs::{self, DirBuilder, File, OpenOptions},
     io::{self, ErrorKind, Write as _},
     os::{
-        fd::AsFd as _,
-        unix::fs::{
-            DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _,
-            PermissionsExt as _,
-        },
+        fd::AsFd,
+        unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     },
     path::{Path, PathBuf, absolute},
     time::Duration,
@@ -46,6 +44,8 @@ pub(super) struct LogFile {
     is_synced: bool,
     has_sync_failed: bool,
     size_bytes_max: u64,
+    /// The file's size at the last rotation, if that failed.
+    unrotated_bytes: u64,
     rotated_count_max: u64,
     is_disk_low: Box<dyn Fn() -> bool + Send>,
     /// The bytes written since the disk became low.
@@ -55,11 +55,8 @@ pub(super) struct LogFile {
 
 /// Predicts whether the log can be opened. Rejects another kind of file, which rotation would
 /// eventually delete.
-pub(super) fn check(options: &ServerOptions) -> io::Result<()> {
-    if options.audits_to_stdout() {
-        return Ok(());
-    }
-    let path = absolute(&options.0.audit_log)?;
+pub(super) fn check(path: &str) -> io::Result<()> {
+    let path = absolute(path)?;
     if path.is_dir() {
         return Err(io::Error::other("it is a directory; name a file"));
     }
@@ -78,15 +75,17 @@ pub(super) fn check(options: &ServerOptions) -> io::Result<()> {
 }
 
 impl Destination {
+    pub(super) fn stream(stream: impl AsFd) -> io::Result<Self> {
+        Ok(Self::Stream(stream.as_fd().try_clone_to_owned()?.into()))
+    }
+
     pub(super) fn open(
+        path: &str,
         config: &ServerConfig,
         options: &ServerOptions,
         is_disk_low: Box<dyn Fn() -> bool + Send>,
     ) -> io::Result<Self> {
-        if options.audits_to_stdout() {
-            return Ok(Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()));
-        }
-        let path = absolute(&options.0.audit_log)?;
+        let path = absolute(path)?;
         if path.exists() && !path.is_file() {
             // Without read access, opening a named pipe would wait for its reader.
             return Ok(Self::Stream(OpenOptions::new().read(true).write(true).open(path)?));
@@ -99,13 +98,21 @@ impl Destination {
             size if shares_disk => total_size(&config.data_dir).cap(size, DiskShare::File),
             size => size,
         };
+        // Rotation must rename the file, and not a link to it.
+        let path = path.canonicalize()?;
+        let folder = path.parent().unwrap_or(&path);
+        if size_bytes_max != u64::MAX
+            && let Err(error) = accessat(CWD, folder, Access::WRITE_OK, AtFlags::EACCESS)
+        {
+            report_failed_rotation(&path, &error.into());
+        }
         Ok(Self::File(LogFile {
-            // Rotation must rename the file, and not a link to it.
-            path: path.canonicalize()?,
+            path,
             file: Some(file),
             is_synced: true,
             has_sync_failed: false,
             size_bytes_max,
+            unrotated_bytes: 0,
             rotated_count_max: match options.0.audit_log_files {
                 0 => u64::MAX,
                 count => count,
@@ -155,11 +162,19 @@ impl LogFile {
             std::thread::sleep(REOPEN_DELAY);
             return Ok(0);
         }
-        if metadata.len() >= self.size_bytes_max {
-            self.rotate()?;
+        if metadata.len() < self.unrotated_bytes {
+            self.unrotated_bytes = 0;
+        }
+        let size_bytes = metadata.len() - self.unrotated_bytes;
+        if size_bytes >= self.size_bytes_max {
+            self.close()?;
+            if let Err(error) = self.rotate() {
+                report_failed_rotation(&self.path, &error);
+                self.unrotated_bytes = metadata.len();
+            }
             return Ok(0);
         }
-        let mut room_bytes = self.size_bytes_max - metadata.len();
+        let mut room_bytes = self.size_bytes_max - size_bytes;
         let is_low = (self.is_disk_low)();
         if is_low {
             room_bytes =
@@ -177,8 +192,7 @@ impl LogFile {
 
     /// Renames `FILE` to `FILE.1`, and so on up to the first unused number. A repetition after a
     /// failure therefore deletes no further file.
-    fn rotate(&mut self) -> io::Result<()> {
-        self.close()?;
+    fn rotate(&self) -> io::Result<()> {
         let numbered = |number: u64| {
             let mut name = self.path.clone().into_os_string();
             name.push(format!(".{number}"));
@@ -208,17 +222,25 @@ impl LogFile {
     }
 }
 
-/// Opens or creates a file for appending, and restricts it to its owner.
+fn report_failed_rotation(path: &Path, error: &io::Error) {
+    tracing::warn!(
+        path = %path.display(),
+        %error,
+        "cannot rotate the audit log, so it grows without a limit; put it into a folder that this \
+         server may change, or set audit-log-size = 0 and use logrotate"
+    );
+}
+
+/// Opens a file for appending, or creates one that only its owner can read.
 fn open_private(path: &Path) -> io::Result<File> {
     let folder = path.parent().unwrap_or(path);
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut file =
         OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
     let metadata = file.metadata()?;
-    if metadata.mode() & 0o077 != 0 {
-        file.set_permissions(Permissions::from_mode(0o600))?;
+    if metadata.len() == 0 {
+        File::open(folder)?.sync_all()?;
     }
-    File::open(folder)?.sync_all()?;
     // End a line that a crash has torn, so that the next one is readable.
     let mut last = [0];
     if file.read_at(&mut last, metadata.len().saturating_sub(1))? > 0 && last != *b"\n" {

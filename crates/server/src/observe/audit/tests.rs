@@ -1,6 +1,6 @@
 use std::{
     fs,
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
     sync::atomic::{AtomicBool, Ordering},
 };
@@ -65,9 +65,23 @@ async fn rotation_keeps_the_newest_lines_in_private_files() {
     until(async || revisions("log").contains(&81)).await;
     let kept = ["log.2", "log.1", "log"].map(revisions).concat();
     assert_eq!(kept, Vec::from_iter(kept[0]..=81));
-    assert_eq!(revisions("log.1").len(), 14);
+    assert_eq!(revisions("log.1").len(), 13);
     let modes = fs::read_dir(&folder).unwrap().map(|it| it.unwrap().metadata().unwrap().mode());
     assert_eq!(Vec::from_iter(modes), [0o100_600; 3]);
+}
+
+#[apply(bounded_test)]
+async fn log_that_cannot_be_rotated_continues() {
+    let folder = tempfile::tempdir().unwrap();
+    // A file cannot replace a folder, even for root.
+    fs::create_dir(folder.path().join("log.1")).unwrap();
+    let settings = [("audit-log-size", "16KiB"), ("audit-log-files", "1")];
+    let writer = start(folder.path(), &settings, Arc::default());
+    (1..=50).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
+    until(async || numbers(folder.path(), "log", "revision") == Vec::from_iter(1..=50)).await;
+    fs::remove_dir(folder.path().join("log.1")).unwrap();
+    (51..=70).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
+    until(async || numbers(folder.path(), "log.1", "revision").contains(&50)).await;
 }
 
 #[apply(bounded_test)]
@@ -82,8 +96,9 @@ async fn log_continues_after_a_torn_line_a_rename_and_a_truncation() {
     expect(1).await;
     fs::rename(&path, folder.path().join("old")).unwrap();
     fs::write(&path, r#"{"@time"#).unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
     expect(2).await;
-    assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+    assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o640);
     fs::write(&path, "").unwrap();
     expect(3).await;
 }
@@ -94,19 +109,19 @@ async fn long_line_keeps_changes_and_audited_reads_and_reports_its_cuts() {
     let writer = start(folder.path(), &[("audit-log-reads", "a, s/")], Arc::default());
     let long = bytes::Bytes::from(vec![0xff; 5000]);
     let mut record = Record { user: Some((long.clone(), "token")), ..Record::default() };
-    (0..98).for_each(|_| record.add_key(Operation::Read, &long, &long));
-    record.add_key(Operation::Read, &"r".into(), &"t".into());
+    (0..98).for_each(|_| record.add_key(Operation::Read(Revealed::Values), &long, &long));
+    record.add_key(Operation::Read(Revealed::Values), &"r".into(), &"t".into());
     record.add_key(Operation::Put, &"p".into(), &"".into());
     record.add_key(Operation::Delete, &"d".into(), &"".into());
     record.keys[99].is_changed = true;
     writer.0.append(&mut record, Outcome::Success, Admission::BestEffort);
-    until(async || numbers(folder.path(), "log", "cut_keys") == [93]).await;
+    until(async || numbers(folder.path(), "log", "cut_keys") == [95]).await;
     let text = fs::read_to_string(folder.path().join("log")).unwrap();
-    assert!(text.len() < 64 << 10);
+    assert!(text.len() < 48 << 10);
     let line: Value = serde_json::from_str(text.lines().next_back().unwrap()).unwrap();
     assert_eq!(line["kvraft"]["keys"][0]["key"], "p");
     assert_eq!(line["kvraft"]["keys"][1]["key"], "r");
     assert_eq!(line["kvraft"]["keys"][2]["key"], "d");
-    assert_eq!(line["kvraft"]["keys"][6]["key_cut_bytes"], 5000 - 1024);
+    assert_eq!(line["kvraft"]["keys"][5]["key_cut_bytes"], 5000 - 1024);
     assert_eq!(line["user"]["name_cut_bytes"], 5000 - 1024);
 }

@@ -27,7 +27,10 @@ use super::{
     limits_observer::LimitsObserver,
 };
 use crate::{
-    observe::metrics::{ApplyStep, TurnObserver},
+    observe::{
+        audit::ExpiryObserver,
+        metrics::{ApplyStep, TurnObserver},
+    },
     runtime::{edge::ServerEdge, flight::Flight, watch},
 };
 
@@ -64,6 +67,7 @@ pub(super) struct Core {
     pub(super) _alive: Sender<()>,
     pub(super) limits: LimitsObserver,
     pub(super) turns: TurnObserver,
+    pub(super) expiries: ExpiryObserver,
 }
 
 impl Core {
@@ -186,12 +190,22 @@ impl Core {
     /// frames.
     fn route_outputs(&mut self) {
         self.turns.on_outputs(&self.outputs, || self.node.status());
+        self.audit_expiries();
         move_election_first(&mut self.outputs);
         let mut outputs = std::mem::take(&mut self.outputs);
         outputs.drain(..).for_each(|output| route(output, self));
         self.outputs = outputs;
         if std::mem::take(&mut self.has_unflushed_frames) {
             self.edge.flush_peers();
+        }
+    }
+
+    fn audit_expiries(&self) {
+        let Some(log) = self.edge.audit.get() else { return };
+        for output in &self.outputs {
+            if let LaneOutput::Machine(MachineIn::Committed(entries)) = output {
+                self.expiries.on_committed(log, entries, self.node.raft().leader());
+            }
         }
     }
 

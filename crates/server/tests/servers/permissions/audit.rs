@@ -85,7 +85,9 @@ async fn every_call_is_logged_with_its_user_keys_and_outcome() {
             ["token", "denied", "failed"].contains(&found) || (found == "name" && user.is_none());
         let is_unaudited = UNAUDITED.split(' ').any(|it| it == path)
             || (["kv/txn", "maintenance/alarm"].contains(&path) && body == json!({}));
-        assert_eq!(lines.len(), usize::from(is_denied || !is_unaudited), "{context}");
+        let is_probe = ["maintenance/status", "cluster/member/list"].contains(&path);
+        let has_line = !is_unaudited || (is_denied && !(is_probe && found == "name"));
+        assert_eq!(lines.len(), usize::from(has_line), "{context}");
         let Some(line) = lines.first() else { continue };
         assert_eq!(line["event"]["outcome"] == "success", found == "ok", "{context}");
         assert_eq!(line["event"]["type"] == json!(["denied"]), is_denied, "{context}");
@@ -183,5 +185,63 @@ async fn malformed_reads_are_logged() {
         assert!(client.unary(request, path, codec).await.is_err());
         read_until(&log, &format!(r#""action":"{action}""#)).await;
     }
+    server.stop().await;
+}
+
+#[apply(bounded_test)]
+async fn reads_state_what_they_reveal() {
+    let (server, log, _directory) = start_audited("s", false).await;
+    let call = async |path, body| call_ok(&server, path, encoded(body), "").await;
+    call("lease/grant", json!({ "ID": 171, "TTL": 600 })).await;
+    call("lease/timetolive", json!({ "ID": 171, "keys": true })).await;
+    for key in ["@s", "@other"] {
+        call("kv/put", json!({ "key": key, "lease": 171 })).await;
+    }
+    call("kv/range", json!({ "key": "@s", "revision": 2 })).await;
+    call("kv/range", json!({ "key": "@s", "keys_only": true })).await;
+    call("kv/range", json!({ "key": "@s", "count_only": true })).await;
+    call("lease/timetolive", json!({ "ID": 171, "keys": true })).await;
+    let compare = json!({ "key": "@s", "target": "VERSION", "version": 1 });
+    let read = json!({ "requestRange": { "key": "@s" } });
+    call("kv/txn", json!({ "compare": [compare], "failure": [read] })).await;
+    call("watch", json!({ "create_request": { "key": "@s", "start_revision": 3 } })).await;
+    let lines = parse(&read_until(&log, "Watch/Watch").await);
+    let read = |reveals| json!({ "op": "read", "key": "s", "reveals": reveals });
+    let read_with = |name: &str, value: Value| {
+        let mut access = read("values");
+        access[name] = value;
+        access
+    };
+    let expected = [
+        json!([{ "op": "put", "key": "s", "lease": "ab", "changed": true }]),
+        json!([{ "op": "put", "key": "other", "lease": "ab", "changed": true }]),
+        json!([read_with("revision", 2.into())]),
+        json!([read("keys")]),
+        json!([read("count")]),
+        json!([read("keys")]),
+        json!([read("comparison"), read_with("skipped", true.into())]),
+        json!([read_with("revision", 3.into())]),
+    ];
+    assert!(lines[2..].iter().map(|line| &line["kvraft"]["keys"]).eq(&expected), "{lines:#?}");
+    for line in &lines {
+        assert!(line["ecs"]["version"].is_string() && line["event"]["category"][0].is_string());
+        assert_eq!(line["event"]["kind"], "event");
+    }
+    assert_eq!(lines[1]["client"]["ip"], "127.0.0.1");
+    server.stop().await;
+}
+
+#[apply(bounded_test)]
+async fn transaction_that_is_nested_too_deeply_is_an_invalid_argument() {
+    use kvraft_proto::etcdserverpb::{RequestOp, TxnRequest, kv_client::KvClient, request_op};
+    let (server, log, _directory) = start_audited("", false).await;
+    let nest = |txn, _| {
+        let request = Some(request_op::Request::RequestTxn(txn));
+        TxnRequest { success: vec![RequestOp { request }], ..TxnRequest::default() }
+    };
+    let mut client = KvClient::new(connect(&server));
+    let status = client.txn((0..60).fold(TxnRequest::default(), nest)).await.unwrap_err();
+    assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+    read_until(&log, "nested too deeply").await;
     server.stop().await;
 }
