@@ -129,6 +129,7 @@ pub fn force_new_cluster(
     options: &Options,
     cluster: ClusterId,
 ) -> Result<Survey, RecoverError> {
+    discard_damaged_table(disk, options)?;
     let opened = open(disk, options)?;
     let found = survey_opened(&opened)?;
     let (hard_state, entries) = single_member_log(&opened, &found)?;
@@ -146,6 +147,29 @@ pub fn force_new_cluster(
         has_lost_end: false,
         ..found
     })
+}
+
+/// Discards a damaged table if the log can rebuild it, as a server would. Call this before the log
+/// is shortened, because it may hold the last intact copy of a record.
+pub(crate) fn discard_damaged_table(
+    disk: &dyn Disk,
+    options: &Options,
+) -> Result<(), RecoverError> {
+    let mut opened = open(disk, options)?;
+    let is_whole = survey_opened(&opened)?.is_whole();
+    if is_whole
+        && opened.journal.can_rebuild_table().map_err(OpenError::from)?
+        && let Err(damage) = opened.table.verify_all()
+    {
+        drop(opened);
+        kvraft_store::inspect_damaged(disk, &writable(options), None, damage)?.start()?;
+    }
+    Ok(())
+}
+
+/// A journal that may have lost its end is opened read-only.
+pub(crate) fn writable(options: &Options) -> Options {
+    Options { accepts_lost_end: false, ..options.clone() }
 }
 
 /// Opens a directory for use outside its cluster. Fails if its state is missing.

@@ -1,9 +1,9 @@
 //! Raises the revision of a stopped cluster of one, and marks all its history as compacted.
 //!
 //! After a recovery, new writes would reuse the revisions of the lost ones, and a watcher would skip
-//! them. Above all revisions that clients have seen, it gets the error "compacted" instead.
+//! them. If the new revision exceeds all that clients have seen, the watcher gets "compacted".
 //!
-//! No entry can express this change, so the log must not lead to the state any more:
+//! No log entry describes this change, so no member may rebuild the state from the log:
 //! 1. A checkpoint writes all entries to the table.
 //! 2. The journal is emptied, so that a new member receives a snapshot.
 //! 3. A commit raises the revision.
@@ -16,7 +16,7 @@ use kvraft_store::{OpenError, Opened, Options};
 
 use crate::{
     BackupError,
-    force_new_cluster::{open, survey_opened},
+    force_new_cluster::{discard_damaged_table, open, survey_opened, writable},
 };
 
 /// Checks that [`raise_revision`] can follow a recovery, without changing the data.
@@ -43,9 +43,8 @@ pub fn raise_revision(
     options: &Options,
     start: Revision,
 ) -> Result<(), BackupError> {
-    // A journal that may have lost its end is opened read-only.
-    let options = Options { accepts_lost_end: false, ..options.clone() };
-    let mut opened = kvraft_store::open(disk, &options, None)?;
+    discard_damaged_table(disk, options)?;
+    let mut opened = kvraft_store::open(disk, &writable(options), None)?;
     let found = survey_opened(&opened)?;
     assert!(found.is_alone() && found.is_whole(), "no other member has this state");
     let kv = final_state(&opened, start)?;

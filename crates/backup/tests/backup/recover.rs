@@ -7,6 +7,7 @@ use kvraft_base::{
     ClusterId, Damage, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo, Members,
     Position, Prng, Revision, Term,
 };
+use kvraft_kv::{Kv, Versions};
 use kvraft_raft::RoleName;
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, OpenError, Options};
@@ -135,6 +136,32 @@ fn raising_the_revision_keeps_all_keys_at_every_crash_point() {
             break;
         }
     }
+}
+
+#[test]
+fn whole_log_replaces_a_damaged_record_before_it_is_shortened() {
+    let options = Options::default();
+    let disk = survivor();
+    let mut opened = kvraft_store::open(&disk, &options, None).expect("it opens");
+    let table = opened.table.reader().view().expect("it is readable");
+    let mut kv = Kv::load(&table, Versions::OF_BUILD).expect("it is empty");
+    for entry in &opened.recovered.tail[..5] {
+        kv.apply(&table, entry).expect("a put applies");
+    }
+    let pending = kv.pending_checkpoint(usize::MAX).expect("entries were applied");
+    let committed = opened.table.commit_with(&pending.without_records(), || pending.records());
+    committed.expect("the disk works");
+    drop((table, opened));
+    let segment = disk.paths().into_iter().find(|path| path.starts_with("records/"));
+    assert!(disk.damage(&segment.expect("values are in a segment"), 3, 1));
+
+    force_new_cluster(&disk, &options, NEW).expect("the disk works");
+    raise_revision(&disk, &options, Revision(500)).expect("the disk works");
+    let opened = kvraft_store::open(&disk, &options, None).expect("it opens");
+    opened.table.verify_all().expect("the table was rebuilt");
+    drop(opened);
+    let replica = run_server(&disk, ME, NEW).expect("the server starts");
+    assert_eq!(replica.machine.kv().stats().key_count, 9);
 }
 
 /// Lost entries are detected, and the server still leads with the truncated log.

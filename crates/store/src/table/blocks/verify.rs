@@ -53,6 +53,28 @@ impl Table {
         Some((stretch.end - stretch.start) * BLOCK_BYTES as u64)
     }
 
+    /// Verifies the whole table, and returns the first damage.
+    ///
+    /// # Errors
+    /// [`Damage`], also for a read error.
+    pub fn verify_all(&self) -> Result<(), Damage> {
+        let damaged =
+            |what: &str| Damage::Lost { what: what.into(), detail: "wrong checksum".into() };
+        if !self.has_intact_blocks() {
+            return Err(damaged("table"));
+        }
+        let view = self.reader().view()?;
+        let mut next = Some(bytes::Bytes::new());
+        while let Some(first) = next {
+            let verified = view.verify_records(&first, 1 << 20)?;
+            if let Some(record) = verified.damaged.first() {
+                return Err(damaged(&record.path));
+            }
+            next = verified.next;
+        }
+        Ok(())
+    }
+
     /// Whether every block that is in use passes its checksum. Reads the whole file.
     pub(crate) fn has_intact_blocks(&self) -> bool {
         const STEP_BYTES: usize = 1 << 20;
