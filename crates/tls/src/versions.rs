@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr, sync::Arc};
 
 use tokio_rustls::rustls::{
     SupportedCipherSuite, SupportedProtocolVersion,
-    crypto::{CryptoProvider, ring},
+    crypto::{CryptoProvider, SupportedKxGroup, ring},
     version::{TLS12, TLS13},
 };
 
@@ -94,15 +94,12 @@ fn has_name(suite: &SupportedCipherSuite, wanted: &str) -> bool {
 /// Only the post-quantum key exchange comes from `aws-lc-rs`, so builds differ in nothing else.
 #[expect(deprecated, reason = "aws-lc-rs takes minutes to build, so it is optional")]
 fn provider() -> CryptoProvider {
-    let kx_groups = vec![
+    let classical = ring::default_provider();
+    let hybrid: &[&dyn SupportedKxGroup] = &[
         #[cfg(feature = "post-quantum")]
         tokio_rustls::rustls::crypto::aws_lc_rs::kx_group::X25519MLKEM768,
-        // The hybrid key share includes this one, so an older server needs no extra round trip.
-        ring::kx_group::X25519,
-        ring::kx_group::SECP256R1,
-        ring::kx_group::SECP384R1,
     ];
-    CryptoProvider { kx_groups, ..ring::default_provider() }
+    CryptoProvider { kx_groups: [hybrid, &classical.kx_groups].concat(), ..classical }
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ async fn negotiate(is_enabled: impl Fn(NamedGroup) -> bool) -> NamedGroup {
 #[tokio::test]
 async fn post_quantum_group_is_preferred_if_it_is_built_in() {
     let is_built_in = cfg!(feature = "post-quantum");
-    let expected = if is_built_in { NamedGroup::X25519MLKEM768 } else { NamedGroup::X25519 };
+    let expected = if is_built_in { NamedGroup::X25519MLKEM768 } else { NamedGroup::secp384r1 };
     assert_eq!(negotiate(|_| true).await, expected);
 }
 
