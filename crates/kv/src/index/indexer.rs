@@ -330,7 +330,8 @@ impl Indexer {
             Stage::Idle => return None,
             Stage::Requested { size_bytes } => {
                 let has_room = size_bytes <= (context.room_bytes)(IndexWork::Optional);
-                return has_room.then_some(Task::Permit);
+                // Pinned removals would delay the first flush, for which entries may then wait.
+                return (has_room && !context.is_removing).then_some(Task::Permit);
             }
             Stage::Permitted => {
                 return (!context.is_removing && is_flush_due()).then_some(Task::Create);

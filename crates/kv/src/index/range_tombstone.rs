@@ -46,7 +46,8 @@ impl RangeTombstone {
             return found;
         }
         if revision < self.revision {
-            // The key's current lease does not apply, so a memtable cannot supply the whole head.
+            // The deletion has detached the key's lease. A change from a memtable has no `lease`, so
+            // clear its `generation`, which would select the current one.
             let generation = found.lease.and(found.generation);
             return Found { generation, ..found };
         }

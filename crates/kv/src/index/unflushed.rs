@@ -41,7 +41,7 @@ impl Index {
     }
 
     /// Asks the indexer to write the oldest frozen memtable at full speed.
-    pub(crate) fn await_flush(&mut self) {
+    pub(crate) fn expedite_flush(&mut self) {
         if let Some(disk) = &mut self.disk
             && let Some(&(revision, _)) = disk.frozen.front()
             && disk.awaited < revision

@@ -3,8 +3,8 @@
 //! The index counts the keys for the response without visiting them. The expansion then writes the
 //! same records as an ordinary deletion, so each member may choose either way.
 //!
-//! Both ways exist because a transaction, a quota or a limit needs the keys before the next entry,
-//! while visiting them pauses all writes for about a second per million keys.
+//! An ordinary deletion pauses all writes for about a second per million keys. It remains because
+//! transactions, quotas and limits need the keys before the next entry.
 //!
 //! Invariants, until the expansion ends:
 //! - no checkpoint starts, so a crash leaves no trace of the range tombstone;

@@ -24,17 +24,19 @@ impl Kv {
         self.index.unflushed_size_bytes()
     }
 
-    /// Whether too much memory awaits a flush. The caller must then call [`Kv::await_flush`], and
+    /// Whether too much memory awaits a flush. The caller must then call [`Kv::expedite_flush`], and
     /// neither start nor continue an entry.
     #[must_use]
     pub fn is_flush_overdue(&self) -> bool {
         // A flush may be unable to pass a lost record until a compaction has been applied.
-        self.index.is_flush_overdue() && self.lost.is_empty()
+        let may_be_blocked =
+            || self.index.manifest().is_some_and(|it| self.lost.has_any_after(it.indexed));
+        self.index.is_flush_overdue() && !may_be_blocked()
     }
 
     /// Makes the next flush urgent. It starts once its entries are checkpointed.
-    pub fn await_flush(&mut self) {
-        self.index.await_flush();
+    pub fn expedite_flush(&mut self) {
+        self.index.expedite_flush();
     }
 
     /// Whether [`Kv::take_index_requests`] has anything to return.

@@ -54,6 +54,11 @@ impl LostTracker {
         self.changes.is_empty()
     }
 
+    /// Whether a record after `revision` is lost.
+    pub(crate) fn has_any_after(&self, revision: i64) -> bool {
+        self.changes.last_key_value().is_some_and(|(rev, _)| rev.main > revision)
+    }
+
     fn report(&self) -> LostRecords {
         let describe = |lost: &LostChange| LostRecord {
             key: lost.key.clone(),

@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// Twice the changes at which an index moves to the disk. They take about 20 MiB.
+/// The most predecessors that are kept (about 20 MiB): twice the changes of a full in-memory index.
 const PREDECESSOR_COUNT_MAX: usize = 1 << 18;
 
 #[derive(Debug, Default)]

@@ -37,7 +37,8 @@ impl PinSource {
         RecordPin { _count: Arc::clone(&self.expiring) }
     }
 
-    /// A pin for a scan, which would skip a missing record. Its holder must drop it in time.
+    /// A pin that never expires, because a scan cannot detect a missing record. Drop it within
+    /// [`PIN_TIME_MAX`].
     pub(crate) fn lasting_pin(&self) -> RecordPin {
         RecordPin { _count: Arc::clone(&self.lasting) }
     }

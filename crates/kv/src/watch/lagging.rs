@@ -176,7 +176,8 @@ impl LaggingWatchers {
         }
         self.cohorts.insert(largest, Cohort { next: end, members: merged });
         self.by_revision.insert(end, largest);
-        if self.prompt_revisions.extract_if(begin..=end, |_| true).count() > 0 {
+        let removed_count = self.prompt_revisions.extract_if(begin..=end, |_| true).count();
+        if removed_count > 0 {
             self.mark_prompt(end);
         }
     }

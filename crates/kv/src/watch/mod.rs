@@ -8,7 +8,7 @@
 //! - a watcher receives every matching change exactly once, in order and in whole revisions;
 //! - a stream gets a progress notification for a revision only after all its watchers have received
 //!   their events up to that revision;
-//! - a watcher that has been up to date outlives a compaction, unless its client stalls;
+//! - a watcher that has been up to date survives a compaction, unless its client stalls or the pin expires;
 //! - if a client stops reading, its stream's queue stays bounded. Such a stream can delay only the
 //!   large responses of other streams, and only until it is evicted.
 //!

@@ -52,7 +52,8 @@ impl WatchHub {
         self.live.release();
         self.catch_up = Source::default();
         let keep_from = self.keep_from();
-        if std::mem::replace(&mut self.kept_from, keep_from) != keep_from {
+        if self.kept_from != keep_from {
+            self.kept_from = keep_from;
             out.push(WatchOut::ReadChanges(ChangesRequest {
                 feed: Feed::Live,
                 // No change ever follows this position.
@@ -64,20 +65,23 @@ impl WatchHub {
         }
     }
 
-    /// The oldest revision that a prompt watcher needs.
+    /// The oldest revision that a prompt watcher needs, or that is being read. The earlier pages of
+    /// a revision refer to its records.
     fn keep_from(&self) -> Option<i64> {
         let live = (self.watcher_count > 0).then_some(self.live.next.revision);
-        [live, self.behind.oldest_prompt(), self.pinned.oldest()].into_iter().flatten().min()
+        let reading = self.catch_up.requested.map(|from| from.revision);
+        let prompt = self.behind.oldest_prompt();
+        [live, reading, prompt, self.pinned.oldest()].into_iter().flatten().min()
     }
 
     fn request_page(&mut self, feed: Feed, out: &mut Vec<WatchOut>) {
-        let keep_from = self.keep_from();
-        self.kept_from = keep_from;
         let is_prompt = feed == Feed::Live || self.behind.is_prompt(self.catch_up.next.revision);
         let (source, interests) = self.feed(feed);
         let from = source.next;
         source.requested = Some(from);
         let with_prev = interests.with_prev();
+        let keep_from = self.keep_from();
+        self.kept_from = keep_from;
         out.push(WatchOut::ReadChanges(ChangesRequest {
             feed,
             from,

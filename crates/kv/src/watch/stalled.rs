@@ -2,8 +2,8 @@
 //!
 //! The hub visits lagging watchers when it schedules and delivers a page of history, even if their
 //! stream is full. A client with many stalled watchers would thus take CPU time from all others. A
-//! suspended watcher costs nothing: it keeps only its next revision, and resumes like a new watcher
-//! that starts there.
+//! suspended watcher costs no CPU time: it keeps only its next revision. A prompt one also pins its
+//! history until `stall_timeout` has passed.
 //!
 //! Invariant: a stream with suspended watchers has queued responses, so the hub learns when its
 //! client reads again.

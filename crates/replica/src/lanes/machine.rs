@@ -128,10 +128,10 @@ pub struct MachineLane {
     /// Requests from `WatchHub` that are waiting for new key changes, one per watch feed.
     wanted: Vec<ChangesRequest>,
     /// The oldest revision that a prompt watcher needs.
-    watched_from: Option<i64>,
+    keep_from: Option<i64>,
     /// The first revision that no checkpoint includes. Without watchers, the changes are kept from
     /// here on, because a watcher's first request may still be on its way.
-    unsaved_from: i64,
+    uncheckpointed_from: i64,
     /// The checkpoint that the table is writing.
     pending_checkpoint_at: Option<Position>,
     /// The bytes by which the checkpoint in progress exceeds `checkpoint_size_bytes` because of a
@@ -171,8 +171,8 @@ impl MachineLane {
         let checkpointed_upto = kv.applied();
         Ok(Self {
             demand: DemandReport::new(kv.disk_demand()),
-            watched_from: None,
-            unsaved_from: kv.revision().0 + 1,
+            keep_from: None,
+            uncheckpointed_from: kv.revision().0 + 1,
             me,
             incarnation,
             options,
@@ -295,7 +295,7 @@ impl MachineLane {
         self.keep_watched_changes(now.instant);
         self.apply_backlog(now.instant, out)?;
         if !self.backlog.is_empty() && self.kv.is_flush_overdue() {
-            self.await_flush();
+            self.expedite_flush();
         }
         let auth = self.kv.auth_status();
         if auth.enabled && auth != auth_before {
@@ -325,12 +325,12 @@ impl MachineLane {
     }
 
     fn keep_watched_changes(&mut self, now: Instant) {
-        self.kv.keep_changes_from(self.watched_from.unwrap_or(self.unsaved_from), now);
+        self.kv.keep_changes_from(self.keep_from.unwrap_or(self.uncheckpointed_from), now);
     }
 
     /// Hurries the flush that the next entry waits for, and the checkpoint that the flush needs.
-    fn await_flush(&mut self) {
-        self.kv.await_flush();
+    fn expedite_flush(&mut self) {
+        self.kv.expedite_flush();
         self.checkpoint_due = Some(Instant::ZERO);
     }
 
@@ -351,7 +351,7 @@ impl MachineLane {
             MachineIn::Changes(wanted) => {
                 self.wanted.retain(|other| other.feed != wanted.feed);
                 self.suspended.supersede(wanted.feed);
-                self.watched_from = wanted.keep_from;
+                self.keep_from = wanted.keep_from;
                 self.wanted.push(wanted);
             }
             MachineIn::Checkpointed(position) => self.on_checkpointed(position),
@@ -422,7 +422,7 @@ impl MachineLane {
         self.checkpoint_excess_bytes = 0;
         self.checkpointed_upto = position;
         self.checkpoint_due = None;
-        self.unsaved_from = self.kv.revision().0 + 1;
+        self.uncheckpointed_from = self.kv.revision().0 + 1;
         self.backlog.clear();
         // Partial query results are from the old state, so each query starts over when it is next
         // served.
@@ -674,7 +674,7 @@ impl MachineLane {
         self.checkpoint_due = None;
         if let Some(pending) = self.kv.pending_checkpoint(self.options.checkpoint_size_bytes) {
             self.pending_checkpoint_at = Some(pending.applied());
-            self.unsaved_from = pending.revision() + 1;
+            self.uncheckpointed_from = pending.revision() + 1;
             let size_bytes_max = self.options.checkpoint_size_bytes;
             self.checkpoint_excess_bytes = pending.size_bytes().saturating_sub(size_bytes_max);
             let index = pending.applied().index;

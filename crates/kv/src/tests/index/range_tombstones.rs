@@ -40,7 +40,8 @@ fn leased_put(key: String, lease: i64) -> Request {
 }
 
 fn compare_leases(pair: &Pair) {
-    let (found, expected) = (&pair.kv.leases, &pair.oracle.kv.leases);
+    let found = &pair.kv.leases;
+    let expected = &pair.oracle.kv.leases;
     for key in ["", "a", "ab", "b", "bc", "c", "d", "dd"].map(str::as_bytes) {
         assert_eq!(found.of_key(key), expected.of_key(key));
         assert_eq!(found.attached_from(key), expected.attached_from(key));

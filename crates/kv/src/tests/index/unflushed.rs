@@ -47,7 +47,7 @@ fn second_deletion_waits_for_the_flush_even_after_a_restart_on_a_low_disk() {
         pair.room_bytes = 0;
         pair.settle();
         assert!(pair.kv.is_flush_overdue());
-        pair.kv.await_flush();
+        pair.kv.expedite_flush();
         pair.settle();
         assert!(!pair.kv.is_flush_overdue());
     }

@@ -68,8 +68,8 @@ impl MachineLane {
         image.options.reads.inline_size_bytes_max = image.inline_size_bytes_max;
         image.kv.set_read_options(image.options.reads);
         Self {
-            watched_from: None,
-            unsaved_from: image.kv.revision().0 + 1,
+            keep_from: None,
+            uncheckpointed_from: image.kv.revision().0 + 1,
             me: image.me,
             incarnation: image.incarnation,
             options: image.options,

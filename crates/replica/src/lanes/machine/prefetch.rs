@@ -4,8 +4,7 @@
 //! page cache, entries and queries wait until other threads have prefetched their rows. Waiting
 //! ends after several prefetches without a miss.
 //!
-//! Advice to the system cannot replace these threads: a lookup in the index learns each page that it
-//! needs only from the previous one.
+//! Kernel read-ahead cannot replace these threads: in an index lookup, each page determines the next.
 //!
 //! Invariants: at most one prefetch is running, and prefetching affects only latency.
 

@@ -11,7 +11,7 @@ use kvraft_store::TableReader;
 
 use super::MachineLane;
 
-/// Brings rows into the table's cache. This crate has no threads, so the server supplies them.
+/// Brings rows into the table's cache. The server implements it, because this crate starts no threads.
 pub trait ReadAhead: fmt::Debug + Send {
     /// Whether a read has needed the disk since the last call. It is called often and must be
     /// cheap.

@@ -5,14 +5,12 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
 };
 
-use bytes::Bytes;
-use kvraft_base::Damage;
 use kvraft_kv::{
     CompactRequest, DeleteRangeRequest, IndexOptions, Prefetch, PutRequest, Query, RangeRequest,
     Request,
 };
 use kvraft_replica::{ClientRequest, MachineIn, Outcome, ReadAhead, TableIn};
-use kvraft_store::{TableReader, TableView};
+use kvraft_store::TableReader;
 
 use crate::harness::{A, B, C, ReplicaGroup as Group};
 

@@ -40,7 +40,7 @@ pub(super) struct Appender {
     written_end: u64,
     buffer: Vec<u8>,
     /// The value of `written_end` at the last write-back.
-    synced_end: u64,
+    written_back_end: u64,
     /// The records since the last complete block.
     block: Block,
 }
@@ -56,7 +56,7 @@ impl Appender {
     ) -> Self {
         let buffer = Vec::with_capacity(WRITE_BYTES);
         let block = Block::new(number, offset);
-        Self { sizes, caching, file, written_end: offset, buffer, synced_end: offset, block }
+        Self { sizes, caching, file, written_end: offset, buffer, written_back_end: offset, block }
     }
 
     pub(super) fn number(&self) -> u64 {
@@ -117,17 +117,17 @@ impl Appender {
     }
 
     fn write_back(&mut self) -> Result<(), DiskError> {
-        let unsynced_bytes = self.written_end - self.synced_end;
+        let dirty_bytes = self.written_end - self.written_back_end;
         let is_due = match self.caching {
-            Caching::Keep => unsynced_bytes >= PORTION_BYTES,
+            Caching::Keep => dirty_bytes >= PORTION_BYTES,
             // A full segment is about to be synced anyway.
-            Caching::Evict => unsynced_bytes >= UNCACHED_BACKLOG_BYTES && !self.is_segment_full(),
+            Caching::Evict => dirty_bytes >= UNCACHED_BACKLOG_BYTES && !self.is_segment_full(),
         };
         if is_due {
             self.file.write_back()?;
-            self.synced_end = self.written_end;
+            self.written_back_end = self.written_end;
         }
-        if self.caching == Caching::Evict && unsynced_bytes.is_multiple_of(PORTION_BYTES) {
+        if self.caching == Caching::Evict && dirty_bytes.is_multiple_of(PORTION_BYTES) {
             self.file.evict();
         }
         Ok(())

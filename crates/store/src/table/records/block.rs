@@ -64,8 +64,8 @@ impl Extent {
         self.offset + self.size as u64
     }
 
-    /// Extends this extent over the first of `following`, as far as one read of `size_max` should
-    /// cover them. Also returns how many it covers.
+    /// Joins the nearby extents at the start of `following`, up to `size_max` bytes. Also returns
+    /// their count.
     pub(super) fn join(
         mut self,
         following: impl Iterator<Item = Self>,

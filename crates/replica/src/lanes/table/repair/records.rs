@@ -115,10 +115,10 @@ impl Repair {
             let covers_key = |(first, block): &(Bytes, Verified)| {
                 *first <= key && block.next.as_ref().is_none_or(|next| key < *next)
             };
-            let (_, block) = match last_block.take().filter(covers_key) {
-                Some(verified) => last_block.insert(verified),
-                None => last_block.insert((key.clone(), view.verify_records(&key, 1)?)),
-            };
+            if !last_block.as_ref().is_some_and(covers_key) {
+                last_block = Some((key.clone(), view.verify_records(&key, 1)?));
+            }
+            let (_, block) = last_block.as_ref().expect("the key's block was just verified");
             if block.damaged.binary_search_by(|record| record.key.cmp(&key)).is_ok() {
                 damaged.push(key);
             } else {
