@@ -14,9 +14,9 @@ mod values;
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use kvraft_base::limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
-use kvraft_server::{OptionKind, ServerOptions, TlsSettings, UnixUrl};
+use kvraft_server::{OptionKind, ServerOptions, TlsSettings, UnixUrl, parse_size_or_off};
 use kvraft_store::Identity;
 
 use self::{
@@ -58,9 +58,8 @@ impl Given {
         Self { value, label, is_list: false }
     }
 
-    fn reject_list(&self) -> Result<()> {
-        ensure!(!self.is_list, "{} must be one value, not a list", self.label);
-        Ok(())
+    fn list_error(&self) -> anyhow::Error {
+        anyhow!("{} must be one value, not a list", self.label)
     }
 }
 
@@ -203,8 +202,7 @@ impl Translation {
     /// Takes a setting that has one value.
     fn take(&mut self, name: &str) -> Option<Given> {
         let given = self.take_list(name)?;
-        self.record(given.reject_list())?;
-        Some(given)
+        self.record(if given.is_list { Err(given.list_error()) } else { Ok(given) })
     }
 
     fn take_list(&mut self, name: &str) -> Option<Given> {
@@ -409,9 +407,11 @@ impl Translation {
     fn corruption_check(&mut self) -> Result<()> {
         let old = self.take("experimental-corrupt-check-time");
         let Some(given) = self.take("corrupt-check-time").or(old) else { return Ok(()) };
-        let time = duration(&given)?.as_millis();
-        if time > 0 {
-            self.add("set", format!("corrupt-check-interval={time}ms"));
+        let time = duration(&given)?;
+        if time.as_millis() > 0 {
+            self.add("set", format!("corrupt-check-interval={}ms", time.as_millis()));
+        } else if !time.is_zero() {
+            self.out.notes.push(format!("{} is below 1 ms: using the default", given.label));
         }
         Ok(())
     }
@@ -441,6 +441,9 @@ impl Translation {
         let mode = self.take("auto-compaction-mode");
         let kept = self.take("auto-compaction-retention");
         let Some(kept) = kept.filter(|kept| kept.value.parse::<u64>() != Ok(0)) else {
+            if let Some(mode) = mode.filter(|it| !["periodic", "revision"].contains(&&*it.value)) {
+                self.out.notes.push(format!("{} is not 'periodic' or 'revision'", mode.label));
+            }
             return Ok(());
         };
         let Given { value, label, .. } = &kept;
@@ -500,7 +503,7 @@ impl Translation {
             }
             "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),
             "auth-token" => auth_token(&given, &mut self.out.notes)?,
-            _ if given.is_list => return given.reject_list().map(|()| None),
+            _ if given.is_list => return Err(given.list_error()),
             "auth-token-ttl" | "max-request-bytes" | "max-txn-ops" if value == "0" => {
                 return Ok(None);
             }
@@ -518,6 +521,13 @@ impl Translation {
                 return Ok(None);
             }
             "quota-backend-bytes" if value.starts_with('-') => "off".to_owned(),
+            "quota-backend-bytes" => {
+                // The value may also be spelt as in TOML.
+                let text = value.parse::<toml::Value>().map_or(value.clone(), |it| it.to_string());
+                parse_size_or_off(text.trim_matches('"'))
+                    .map_err(|error| anyhow!("{label}: {error}"))?;
+                given.value
+            }
             "warning-unary-request-duration" => match duration(&given)? {
                 Duration::ZERO => return Ok(None),
                 time => format!("{}ms", time.as_millis().max(1)),

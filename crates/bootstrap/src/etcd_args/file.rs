@@ -88,7 +88,7 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
                     let label = format!("{key}: {inner}");
                     let inner = inner.to_lowercase();
                     match flag_of(&lower, &inner) {
-                        Some(_) if has_section(&value) => out.problems.push(no_value(&label)),
+                        Some(_) if has_section(&value) => out.problems.push(section_error(&label)),
                         Some(flag) => add(&mut settings, flag, label, &value),
                         None => out.notes.push(ignored(&label, hint_in_section(&inner))),
                     }
@@ -97,7 +97,7 @@ fn settings(mut file: impl std::io::Read, out: &mut Translated) -> Result<Settin
             Value::Null if is_section || is_setting => {}
             _ if is_section => out.problems.push(format!("'{key}' must be a section, not a value")),
             _ if !is_setting || section.is_some() => out.notes.push(ignored(&key, section)),
-            _ if has_section(&value) => out.problems.push(no_value(&key)),
+            _ if has_section(&value) => out.problems.push(section_error(&key)),
             value => add(&mut settings, lower, key, &value),
         }
     }
@@ -109,7 +109,7 @@ fn has_section(value: &Value) -> bool {
     value.is_object() || value.as_array().is_some_and(|items| items.iter().any(has_section))
 }
 
-fn no_value(key: &str) -> String {
+fn section_error(key: &str) -> String {
     format!("'{key}' must be a value, not a section")
 }
 

@@ -233,7 +233,7 @@ pub(super) enum Handling {
 /// Classifies a flag with the given value.
 pub(super) fn classify(name: &str, value: &str) -> Handling {
     let is_redundant = |(flag, values): &(&str, &[&str])| *flag == name && values.contains(&value);
-    let is_usual = (value == "false") != ALWAYS_ON.contains(&name);
+    let is_usual = value == if ALWAYS_ON.contains(&name) { "true" } else { "false" };
     if value.is_empty() || is_usual || REDUNDANT_VALUES.iter().any(is_redundant) {
         return Handling::Redundant;
     }

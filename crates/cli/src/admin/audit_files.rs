@@ -31,7 +31,7 @@ use self::{
 };
 use super::who::format_time;
 
-/// Servers write less than 64 KiB per line.
+/// Servers write less than 48 KiB per line, and older releases less than 64 KiB.
 const LINE_SIZE_BYTES_MAX: usize = 1 << 20;
 /// Reading ends after this much other input in a row, such as that of a device.
 const OTHER_SIZE_BYTES_MAX: usize = 256 << 20;
@@ -52,6 +52,7 @@ struct Search {
     found: BTreeSet<Event>,
     /// The lines that end a lease. They are read last, because the puts may be in a later file.
     lease_ends: BufWriter<SpooledTempFile>,
+    may_miss_lease_ends: bool,
     lifetimes: Lifetimes,
     /// The counts for the current file, by description.
     counts: BTreeMap<&'static str, u64>,
@@ -98,6 +99,7 @@ impl Search {
             wants_reads,
             found: BTreeSet::new(),
             lease_ends: BufWriter::new(SpooledTempFile::new(LEASE_ENDS_MEMORY_BYTES)),
+            may_miss_lease_ends: false,
             lifetimes: Lifetimes::default(),
             counts: BTreeMap::new(),
             has_audit_line: false,
@@ -215,8 +217,14 @@ impl Search {
 
     fn keep(&mut self, event: Event) {
         self.found.insert(event);
-        if self.found.len() > self.wanted.limit as usize + SPARE_EVENT_COUNT {
-            self.found.pop_first();
+        if self.found.len() <= self.wanted.limit as usize + SPARE_EVENT_COUNT {
+            return;
+        }
+        // For a single key, a later change has replaced the dropped one.
+        if let Some(Event { action: Action::Put { lease: Some(lease) }, .. }) =
+            self.found.pop_first()
+        {
+            self.may_miss_lease_ends |= !lease.is_empty() && !self.wanted.range_end.is_empty();
         }
     }
 
@@ -235,8 +243,9 @@ impl Search {
                 ends.extend(lease_end(&line).and_then(|action| event_of(&line, action)));
             }
             // A client may grant the same id again and again.
-            if ends.len() > 2 * self.found.len() {
-                ends.pop_first();
+            if ends.len() > self.found.len() + SPARE_EVENT_COUNT {
+                ends.pop_last();
+                self.may_miss_lease_ends = true;
             }
         }
         self.found.append(&mut ends);
@@ -246,7 +255,7 @@ impl Search {
     /// Returns the rows, newest first, and the warnings about all files together.
     fn finish(mut self) -> Result<(Vec<Event>, Vec<String>)> {
         self.add_lease_ends().context("cannot use a temporary file")?;
-        let mut restored_ms = self.lifetimes.last_new_cluster_ms();
+        let mut restored_ms = self.lifetimes.last_restore_ms();
         let mut events = Vec::new();
         if self.wants_reads {
             events.extend(self.found);
@@ -265,6 +274,9 @@ impl Search {
         rows.truncate(limit);
         let uncertain = uncertain.iter().take(limit).map(Event::describe_uncertain);
         let mut warnings = uncertain.collect::<Result<Vec<_>>>()?;
+        if self.may_miss_lease_ends {
+            warnings.push("too many changes to show the end of every lease: name one key".into());
+        }
         let crash_count = self.lifetimes.crash_count();
         if crash_count > 0 {
             warnings.push(format!("crashes or missing files, so lines may be lost: {crash_count}"));
@@ -300,7 +312,7 @@ fn event_of(line: &Line, action: Action) -> Option<Event> {
         range_end: Bytes::new(),
         action,
         is_uncertain: line.event.outcome == "unknown",
-        member: line.service.id.clone(),
+        server: line.server().to_owned(),
         cluster: line.labels.cluster_id.clone(),
         client: line.client.as_ref().map(line::Client::describe).unwrap_or_default(),
         user: name(&line.user.name)?,

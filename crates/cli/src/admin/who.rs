@@ -29,7 +29,7 @@ use crate::{
     output::{json_line, print},
 };
 
-/// Show who changed a key, newest first
+/// Show who changed or read a key, newest first
 ///
 /// Each server keeps its own clients' most recent changes in up to 4 MiB, until it stops. Keys
 /// deleted with their lease are not recorded, nor are etcd's locks and elections.

@@ -54,7 +54,7 @@ block the election' in docs/guides/operations.md instead.
 
 Examples:
   kvraft recover --force-new-cluster --data-dir ./data/server-1/data --start-revision now
-  kvraft recover --force-new-cluster --data-dir ./data --endpoints 10.0.0.2:2379,10.0.0.3:2379")]
+  kvraft recover --force-new-cluster --data-dir ./data --start-revision now --endpoints b:2379,c:2379")]
 pub(crate) struct RecoverArgs {
     /// Abandon the old cluster; this is the only recovery mode
     #[arg(long, required = true)]
@@ -97,7 +97,7 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
     let done = if found.is_alone() && found.is_whole() {
         print(format!("{} is already a single-member cluster.\n", directory.display()).as_bytes())?;
         if args.start_revision.is_some() {
-            print(format!("Raising its revision has one effect:\n{HISTORY_LOSS}").as_bytes())?;
+            print(format!("If you raise its revision:\n{HISTORY_LOSS}").as_bytes())?;
             confirm(&args)?;
         }
         found

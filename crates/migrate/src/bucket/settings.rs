@@ -113,7 +113,7 @@ pub(super) fn client(bucket: &str, variables: &BTreeMap<String, String>) -> Resu
         }
     }
     // This fails only if the process already has a provider, which is then used.
-    #[expect(deprecated, reason = "all of kvraft uses ring, which lacks post-quantum algorithms")]
+    #[expect(deprecated, reason = "S3 requests use ring, which lacks post-quantum algorithms")]
     drop(tokio_rustls::rustls::crypto::ring::default_provider().install_default());
     let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     let built = builder.with_bucket_name(bucket).with_retry(retry).build();

@@ -167,13 +167,12 @@ pub(super) fn note(update: impl FnOnce(&mut Record)) {
     CURRENT.try_with(|call| update(&mut call.0.lock().record)).ok();
 }
 
-/// Gives the current call a line, because of the content of its response. Fails if strict mode
-/// rejects the call.
+/// Audits the current call, because its response reveals data. Fails if strict mode rejects it.
 pub(super) fn require_line() -> Result<(), Status> {
     CURRENT.try_with(|call| call.0.lock().require_line()).unwrap_or(Ok(()))
 }
 
-/// Logs the audited ones among the keys that the response lists. Fails as [`require_line`].
+/// Logs the response's keys that are under an audited prefix. Fails if strict mode rejects the call.
 pub(super) fn note_listed_keys(keys: &[Bytes]) -> Result<(), Status> {
     let Some(call) = AuditedCall::current() else { return Ok(()) };
     let state = &mut *call.0.lock();

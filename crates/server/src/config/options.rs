@@ -371,7 +371,7 @@ declare_options! {
         default: "",
         etcd_flag: Some("audit-log-reads"),
         help: "also audit reads and watches under these prefixes: a list, or text with commas; \
-               `*` is all keys. Repeated flags add up",
+               `*` is all keys. Repeated flags accumulate",
     }
     audit_log_strict: bool {
         key: "audit-log-strict",

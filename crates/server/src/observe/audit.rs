@@ -43,7 +43,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const WRITE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The time that standard error gets to take the lines of a blocked log at shutdown.
-const RESCUE_TIME_MAX: Duration = Duration::from_secs(1);
+const STDERR_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The version of the Elastic Common Schema that the fields follow.
 const ECS_VERSION: &str = "8.17.0";
@@ -241,7 +241,7 @@ impl AuditLog {
         let lines = std::mem::take(&mut queue.lines);
         drop(queue);
         tracing::error!("audit log is blocked at shutdown; writing its queue to standard error");
-        rescue(batch, lines);
+        write_to_stderr(batch, lines);
     }
 
     /// Writes batches until the log is closed, and retries failed writes.
@@ -300,7 +300,7 @@ impl AuditLog {
 }
 
 /// Writes lines to standard error. That may be blocked too, so another thread does it.
-fn rescue(batch: Arc<Vec<u8>>, lines: Vec<u8>) {
+fn write_to_stderr(batch: Arc<Vec<u8>>, lines: Vec<u8>) {
     let (sender, written) = mpsc::channel();
     let write = move || {
         let mut stream = Destination::stream(io::stderr())?;
@@ -309,7 +309,7 @@ fn rescue(batch: Arc<Vec<u8>>, lines: Vec<u8>) {
     };
     if std::thread::Builder::new().spawn(move || sender.send(write())).is_ok() {
         // There is no other place to report a failure.
-        drop(written.recv_timeout(RESCUE_TIME_MAX));
+        drop(written.recv_timeout(STDERR_TIME_MAX));
     }
 }
 

@@ -240,10 +240,7 @@ impl Driver {
         let mut core = Core {
             turns: TurnObserver::new(Arc::clone(&metrics), replica.machine.kv().applied().index),
             limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
-            expiries: ExpiryObserver::new(
-                replica.identity.member,
-                replica.node.raft().last().index,
-            ),
+            expiries: ExpiryObserver::default(),
             node: replica.node,
             machine: replica.machine,
             node_inbox: Vec::new(),

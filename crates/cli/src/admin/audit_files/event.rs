@@ -19,7 +19,7 @@ pub(in crate::admin) struct Event {
     pub(super) action: Action,
     /// Whether the request's outcome is unknown.
     pub(super) is_uncertain: bool,
-    pub(super) member: String,
+    pub(super) server: String,
     pub(super) cluster: String,
     pub(super) client: String,
     pub(super) user: String,

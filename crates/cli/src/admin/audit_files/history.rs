@@ -47,7 +47,7 @@ fn is_new_history(highest: &Event, next: &Event, lifetimes: &Lifetimes) -> bool 
     is_write
         && (1..=highest.revision).contains(&next.revision)
         && (next.time_ms - highest.time_ms > REORDERING_MS_MAX
-            || lifetimes.has_started(&next.member, highest.time_ms, next.time_ms))
+            || lifetimes.has_started(&next.server, highest.time_ms, next.time_ms))
 }
 
 /// Sorts one history by revision, and removes the repetitions of a client's retries. An event

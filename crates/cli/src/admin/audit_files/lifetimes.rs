@@ -11,24 +11,29 @@ const COUNT_MAX: usize = 100_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Mark {
     Start,
-    /// The member's first line in a file, which shows that it ran.
+    /// The server's first line in a file, which shows that it ran.
     Running,
     Stop,
 }
 
 #[derive(Default)]
 pub(super) struct Lifetimes {
-    /// By member and time.
+    /// By server and time.
     marks: BTreeSet<(String, u64, Mark)>,
-    /// The members that have a line in the current file.
+    /// The servers that have a line in the current file.
     seen: BTreeSet<String>,
     /// The time of each cluster's first line.
     clusters: BTreeMap<String, u64>,
+    /// Each server's highest revision in the current file, and the time of a later start.
+    writes: BTreeMap<String, (i64, Option<u64>)>,
+    /// The last start after which a server reused revisions.
+    restored_ms: Option<u64>,
 }
 
 impl Lifetimes {
     pub(super) fn begin_file(&mut self) {
         self.seen.clear();
+        self.writes.clear();
     }
 
     pub(super) fn add(&mut self, line: &Line, time_ms: u64) {
@@ -39,15 +44,35 @@ impl Lifetimes {
         if !cluster.is_empty() && self.clusters.get(cluster).is_none_or(|first| time_ms < *first) {
             self.clusters.insert(cluster.clone(), time_ms);
         }
-        let member = &line.service.id;
+        let server = line.server();
+        self.track_revisions(line, time_ms);
         let mark = match line.event.action.as_str() {
             "Audit/Start" => Mark::Start,
             "Audit/Stop" => Mark::Stop,
-            _ if self.seen.contains(member) => return,
+            _ if self.seen.contains(server) => return,
             _ => Mark::Running,
         };
-        self.seen.insert(member.clone());
-        self.marks.insert((member.clone(), time_ms, mark));
+        self.seen.insert(server.to_owned());
+        self.marks.insert((server.to_owned(), time_ms, mark));
+    }
+
+    /// A second restore of one backup keeps the cluster's id, so only its revisions reveal it.
+    fn track_revisions(&mut self, line: &Line, time_ms: u64) {
+        let is_start = line.event.action == "Audit/Start";
+        if !is_start && !line.kvraft.keys.iter().any(|key| key.changed) {
+            return;
+        }
+        let (highest, started_ms) = self.writes.entry(line.server().to_owned()).or_default();
+        let revision = line.kvraft.revision;
+        if is_start {
+            *started_ms = Some(time_ms);
+        } else if started_ms.is_some() && revision <= *highest {
+            self.restored_ms = self.restored_ms.max(started_ms.take());
+            *highest = revision;
+        } else {
+            *started_ms = None;
+            *highest = revision.max(*highest);
+        }
     }
 
     /// The number of starts that follow no stop.
@@ -59,15 +84,16 @@ impl Lifetimes {
         pairs.filter(is_crash).count()
     }
 
-    /// Whether `member` started after `from_ms`, and no later than `to_ms`.
-    pub(super) fn has_started(&self, member: &str, from_ms: u64, to_ms: u64) -> bool {
-        let later = self.marks.range((member.to_owned(), from_ms + 1, Mark::Start)..);
-        let mut within = later.take_while(|(id, time_ms, _)| id == member && *time_ms <= to_ms);
+    /// Whether `server` started after `from_ms`, and no later than `to_ms`.
+    pub(super) fn has_started(&self, server: &str, from_ms: u64, to_ms: u64) -> bool {
+        let later = self.marks.range((server.to_owned(), from_ms + 1, Mark::Start)..);
+        let mut within = later.take_while(|(id, time_ms, _)| id == server && *time_ms <= to_ms);
         within.any(|(.., mark)| *mark == Mark::Start)
     }
 
-    /// The time at which the newest of several clusters first appears.
-    pub(super) fn last_new_cluster_ms(&self) -> Option<u64> {
-        self.clusters.values().copied().max().filter(|_| self.clusters.len() > 1)
+    /// The time of the last restore, or at which the newest of several clusters first appears.
+    pub(super) fn last_restore_ms(&self) -> Option<u64> {
+        let newest = self.clusters.values().copied().max().filter(|_| self.clusters.len() > 1);
+        newest.max(self.restored_ms)
     }
 }

@@ -13,7 +13,7 @@ pub(super) struct Line {
     time: String,
     pub(super) event: EventFields,
     #[serde(default)]
-    pub(super) service: Service,
+    service: Service,
     #[serde(default)]
     pub(super) labels: Labels,
     pub(super) client: Option<Client>,
@@ -34,8 +34,15 @@ pub(super) struct EventFields {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Service {
-    pub(super) id: String,
+struct Service {
+    id: String,
+    node: Node,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Node {
+    name: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -87,6 +94,12 @@ impl Line {
     pub(super) fn time_ms(&self) -> Option<u64> {
         let time = OffsetDateTime::parse(&self.time, &Rfc3339).ok()?;
         u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok()
+    }
+
+    /// Identifies the server. Its name outlasts its id, which changes when it rejoins.
+    pub(super) fn server(&self) -> &str {
+        let Service { id, node } = &self.service;
+        if node.name.is_empty() { id } else { &node.name }
     }
 
     /// The common name in the client's certificate, or an empty text.

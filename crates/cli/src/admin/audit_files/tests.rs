@@ -65,6 +65,15 @@ fn changes_after_a_restore_come_first() {
 }
 
 #[test]
+fn restore_with_the_same_id_is_found_through_other_keys() {
+    let other = write(5, A, 2, json!({ "op": "put", "key": "other" }));
+    let mut search =
+        Search::new(ChangesRequest { key: "k".into(), limit: 1, ..Default::default() }, false);
+    search.read(format!("{}\n{}\n{other}", put(1, A, 2), start(4, A)).as_bytes()).unwrap();
+    assert!(search.finish().unwrap().1.concat().contains("before 2027-01-02T03:00:04Z"));
+}
+
+#[test]
 fn upgrade_from_lines_without_a_cluster_is_no_restore() {
     let stop = line(2, ("", "a"), "Audit/Stop", &json!({}));
     let (rows, warnings) = search(&[&[put(1, ("", "a"), 2), stop, start(3, A), put(4, A, 3)]]);
@@ -82,7 +91,7 @@ fn end_of_a_lease_deletes_only_the_keys_that_still_have_it() {
         write(4, A, 5, json!({ "op": "delete", "key": "x", "range_end": "y" })),
     ]);
     for (action, revision, start) in [
-        ("Lease/Expire", 0, "- delete: lease 7 expired"),
+        ("Lease/Expire", 6, "6 delete: lease 7 expired"),
         ("Lease/LeaseRevoke", 6, "6 delete: lease 7 revoked"),
     ] {
         let end = line(5, B, action, &json!({ "lease": "7", "revision": revision }));

@@ -53,7 +53,7 @@ impl Site {
             let output =
                 run_with_input(&[&arguments[..], &["--from", "-"]].concat(), log.as_bytes());
             let table = String::from_utf8_lossy(&output.stdout).into_owned();
-            let mut rows = table.lines().skip(1);
+            let mut rows = table.lines().filter(|line| line.starts_with('│')).skip(1);
             let is_next = |text: &&str| rows.next().is_some_and(|row| row.contains(text));
             expected.iter().all(is_next).then(|| stderr(&output)).ok_or(table + &log)
         })
@@ -80,7 +80,7 @@ fn log_shows_who_read_a_key_and_why_it_is_gone() {
         let lease = site.grant_lease("600");
         site.run(&format!("put revoked v --lease {lease}"));
         site.run(&format!("lease revoke {lease}"));
-        site.expect("revoked", &[" revoked  revoked", "put"]);
+        site.expect("revoked", &[" revoked ┆ revoked", "put"]);
         site.expect("revoked", &[CERTIFICATE]);
 
         // The put may come too late on a busy machine.
@@ -90,7 +90,7 @@ fn log_shows_who_read_a_key_and_why_it_is_gone() {
             let output = site.node.execute(&[&put[..], &site.files.client_flags()].concat());
             output.status.success().then_some(()).ok_or_else(|| stderr(&output))
         });
-        let warnings = site.expect("expired", &[" expired  expired", "put"]);
+        let warnings = site.expect("expired", &[" expired ┆ expired", "put"]);
         assert!(!warnings.contains("restore") && !warnings.contains("crashes"), "{warnings}");
     }
 }
@@ -105,10 +105,11 @@ fn changes_after_a_restore_are_the_newest() {
     site.run("put k 3");
     site.node.take_process().unwrap().stop("TERM", TEST_TIME_MAX).unwrap();
     fs::remove_dir_all(&site.node.data).unwrap();
-    let Node { name, peer, data, .. } = &site.node;
+    let node = &site.node;
     let mut restore = Command::new(KVRAFT);
-    restore.args(["restore", text(&backup), "--data-dir", text(data), "--name", name]);
-    success(&restore.arg(format!("--initial-cluster={name}={peer}")).output().unwrap());
+    restore.args(["restore", text(&backup), "--data-dir", text(&node.data), "--name", &node.name]);
+    restore.arg(format!("--initial-cluster={}={}", node.name, node.peer));
+    success(&restore.output().unwrap());
     site.node.start(&[]);
     site.run("del k");
     let warnings = site.expect("k", &["delete", "put", "put", "put"]);
@@ -133,7 +134,7 @@ fn own_commands_cause_no_denial_and_an_idle_backup_no_lines() {
     let mut backup = Command::new(KVRAFT);
     backup.args(["backup", "--continuous", text(&backups), "--endpoints", &node.client]);
     let _backup = spawn(backup.args(login), &node.data.with_extension("out"));
-    node.wait_for_text("Watch/Watch", || fs::read_to_string(&path).unwrap());
+    node.wait_for_text("Maintenance/Snapshot", || fs::read_to_string(&path).unwrap());
     block_on(async {
         let client = client_builder(&node.client).user("root", "r").build().unwrap();
         let full = client.backup_metadata(0).await.unwrap();

@@ -26,6 +26,10 @@ fn print(folder: &Path, command: [&str; 2], file: &str) -> (Option<Value>, Strin
     (printed, combined(&output))
 }
 
+fn names(error: &str, key: &str) -> bool {
+    error.contains(key) || error.contains(&key.replace('-', " "))
+}
+
 /// Whether `printed` is what a reader of `given` expects.
 fn is_obvious(given: &Value, printed: &Value, is_list: bool) -> bool {
     match (given, printed) {
@@ -56,11 +60,15 @@ fn toml_values_of_every_type_mean_what_was_typed() {
             let file = format!("{}{key} = {sample}\n", Vec::from_iter(lines).concat());
             let (printed, output) = print(&folder, ["server", "--config"], &file);
             let is_right = match &printed {
-                None => output.contains(setting.key),
-                Some(printed) => key
-                    .split('.')
-                    .try_fold(printed, |table, part| table.get(part))
-                    .is_some_and(|found| is_obvious(&sample.parse().unwrap(), found, is_list)),
+                None => names(&output, setting.key),
+                Some(printed) => {
+                    let given: Value = sample.parse().unwrap();
+                    match key.split('.').try_fold(printed, |table, part| table.get(part)) {
+                        Some(found) => is_obvious(&given, found, is_list),
+                        // A setting that only the first start uses is not printed.
+                        None => given.same_type(&setting.value.parse().unwrap()),
+                    }
+                }
             };
             if !is_right {
                 let shown =
@@ -104,7 +112,7 @@ fn yaml_values_of_every_type_mean_what_was_typed() {
             let (line, key) = yaml_line(&flag, sample);
             let (printed, output) = print(&folder, ["etcd", "--config-file"], &line);
             let is_right = match (&printed, sample) {
-                (None, _) => output.contains(key),
+                (None, _) => names(&output, key),
                 // A setting without effect causes a warning, unless its value is the default.
                 _ if printed == defaults => sample == "true" || output.contains(key),
                 // Like etcd, its own settings take a boolean as text.
@@ -136,7 +144,13 @@ fn flags_keep_their_text_and_only_lists_add_up() {
     ] {
         assert_succeeds(&print_config(line), &[expected]);
     }
-    for set in ["audit-log=false", "audit-log=no", "audit-log-reads=[a/,b/]", "restore-from={}"] {
+    for set in [
+        "audit-log=false",
+        "audit-log=no",
+        "audit-log-reads=[a/,b/]",
+        "restore-from={}",
+        "audit-log-reads=['a'],b",
+    ] {
         assert_fails(&print_config(&format!("server --set {set}")), &[set]);
     }
 }

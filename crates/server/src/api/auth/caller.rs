@@ -49,14 +49,14 @@ pub(crate) struct ClientIdentity {
     address: Arc<str>,
     /// Distinguishes connections, whose addresses are not unique on Unix sockets.
     connection: u64,
-    learned: Arc<Learned>,
+    facts: Arc<ConnectionFacts>,
     /// Set for the gateway, whose clients a certificate does not authenticate.
     ignores_certificate: bool,
 }
 
 /// The facts that become known after a connection is accepted.
 #[derive(Debug, Default)]
-struct Learned {
+struct ConnectionFacts {
     /// Set when the TLS handshake has succeeded.
     handshake: OnceLock<Handshake>,
     audit_fields: OnceLock<ClientFields>,
@@ -84,7 +84,7 @@ impl ClientIdentity {
     pub(crate) fn on_handshake(&self, common_name: Option<String>, names_user: bool) {
         let common_name = common_name.map(Arc::from);
         // A connection has one handshake.
-        drop(self.learned.handshake.set(Handshake { common_name, names_user }));
+        drop(self.facts.handshake.set(Handshake { common_name, names_user }));
     }
 
     /// Returns a copy whose certificate does not authenticate a user.
@@ -93,7 +93,7 @@ impl ClientIdentity {
     }
 
     pub(crate) fn is_secure(&self) -> bool {
-        self.learned.handshake.get().is_some()
+        self.facts.handshake.get().is_some()
     }
 
     pub(crate) fn address(&self) -> &Arc<str> {
@@ -103,14 +103,14 @@ impl ClientIdentity {
     /// Call this only for a request, which follows the handshake.
     pub(crate) fn audit_fields(&self) -> ClientFields {
         let encode = || {
-            let handshake = self.learned.handshake.get();
+            let handshake = self.facts.handshake.get();
             ClientFields::new(&self.address, handshake.and_then(|it| it.common_name.as_deref()))
         };
-        self.learned.audit_fields.get_or_init(encode).clone()
+        self.facts.audit_fields.get_or_init(encode).clone()
     }
 
     fn certificate_user(&self) -> Option<Arc<str>> {
-        let handshake = self.learned.handshake.get()?;
+        let handshake = self.facts.handshake.get()?;
         let is_user = handshake.names_user && !self.ignores_certificate;
         handshake.common_name.as_ref().filter(|_| is_user).cloned()
     }

@@ -56,23 +56,21 @@ impl Value for Prefixes {
     const KIND: OptionKind = OptionKind::Text;
     const IS_LIST: bool = true;
 
-    /// Also accepts a TOML list. A shell removes the quotes in one, so other text in brackets is
-    /// rejected: it would match no key.
+    /// Also accepts a TOML list. Rejects the remains of one, such as those that a shell leaves,
+    /// because they would match no key.
     fn parse(text: &str) -> Result<Self, String> {
-        let trimmed = text.trim();
-        if !(trimmed.starts_with('[') && trimmed.ends_with(']')) {
-            return Ok(Self(text.to_owned()));
-        }
-        let list = trimmed.parse::<toml::Value>().ok();
-        match list.and_then(|list| list.try_into::<Vec<String>>().ok()) {
-            Some(items) if items.iter().all(|item| !item.trim().is_empty()) => {
-                Self::parse(&items.join(","))
-            }
-            _ => Err(format!(
+        let list = text.trim().parse::<toml::Value>().ok();
+        let items = list.and_then(|list| list.try_into::<Vec<String>>().ok());
+        let has_empty_item = items.iter().flatten().any(|item| item.trim().is_empty());
+        let joined = items.map_or_else(|| text.to_owned(), |items| items.join(","));
+        let is_remains = |item: &str| item.starts_with(['"', '\'']) || item.ends_with(']');
+        if has_empty_item || joined.split(',').map(str::trim).any(is_remains) {
+            return Err(format!(
                 "{text} is not a list of prefixes: write a/,b/ or [\"a/\", \"b/\"], or * for all \
                  keys. A prefix that ends with ] needs a final *"
-            )),
+            ));
         }
+        Ok(Self(joined))
     }
 
     fn to_toml(&self) -> toml::Value {

@@ -44,7 +44,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Value>(from: D) -> Resul
     T::parse(&units::text_of(value)).map_err(D::Error::custom)
 }
 
-/// Rejects a value that is no text. An option of another kind leaves that to its parser.
+/// Rejects a boolean, list or table for a text option. Other options rely on their parsers.
 pub(super) fn check_type(
     value: &toml::Value,
     kind: OptionKind,
@@ -57,7 +57,7 @@ pub(super) fn check_type(
         toml::Value::Table(_) => "a table",
         _ => return Ok(()),
     };
-    Err(format!("expected text, but found {found}: use a text in quotes, or \"\" for none"))
+    Err(format!("expected text, but found {found}: use a quoted string, or \"\" for none"))
 }
 
 impl Value for Duration {

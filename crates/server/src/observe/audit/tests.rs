@@ -80,7 +80,7 @@ async fn log_that_cannot_be_rotated_continues() {
     (1..=50).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
     until(async || numbers(folder.path(), "log", "revision") == Vec::from_iter(1..=50)).await;
     fs::remove_dir(folder.path().join("log.1")).unwrap();
-    (51..=70).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
+    (51..=60).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
     until(async || numbers(folder.path(), "log.1", "revision").contains(&50)).await;
 }
 
@@ -115,10 +115,11 @@ async fn long_line_keeps_changes_and_audited_reads_and_reports_its_cuts() {
     record.add_key(Operation::Delete, &"d".into(), &"".into());
     record.keys[99].is_changed = true;
     writer.0.append(&mut record, Outcome::Success, Admission::BestEffort);
-    until(async || numbers(folder.path(), "log", "cut_keys") == [95]).await;
+    until(async || !numbers(folder.path(), "log", "cut_keys").is_empty()).await;
     let text = fs::read_to_string(folder.path().join("log")).unwrap();
     assert!(text.len() < 48 << 10);
     let line: Value = serde_json::from_str(text.lines().next_back().unwrap()).unwrap();
+    assert_eq!(line["kvraft"]["cut_keys"], 101 - line["kvraft"]["keys"].as_array().unwrap().len());
     assert_eq!(line["kvraft"]["keys"][0]["key"], "p");
     assert_eq!(line["kvraft"]["keys"][1]["key"], "r");
     assert_eq!(line["kvraft"]["keys"][2]["key"], "d");

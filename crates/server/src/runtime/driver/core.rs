@@ -190,22 +190,15 @@ impl Core {
     /// frames.
     fn route_outputs(&mut self) {
         self.turns.on_outputs(&self.outputs, || self.node.status());
-        self.audit_expiries();
+        if let Some(log) = self.edge.audit.get() {
+            self.expiries.on_outputs(log, &self.outputs, self.machine.kv());
+        }
         move_election_first(&mut self.outputs);
         let mut outputs = std::mem::take(&mut self.outputs);
         outputs.drain(..).for_each(|output| route(output, self));
         self.outputs = outputs;
         if std::mem::take(&mut self.has_unflushed_frames) {
             self.edge.flush_peers();
-        }
-    }
-
-    fn audit_expiries(&self) {
-        let Some(log) = self.edge.audit.get() else { return };
-        for output in &self.outputs {
-            if let LaneOutput::Machine(MachineIn::Committed(entries)) = output {
-                self.expiries.on_committed(log, entries, self.node.raft().leader());
-            }
         }
     }
 
