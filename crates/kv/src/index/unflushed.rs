@@ -10,14 +10,18 @@
 
 use super::{Index, Memtable, RequestKind};
 
+/// Until a deletion is flushed, it takes about this multiple of its memtable's memory.
+const DELETION_FACTOR: usize = 4;
+
 impl Index {
     /// The memory of all memtables that await a flush, including the active one.
     pub(crate) fn unflushed_size_bytes(&self) -> usize {
         if self.disk.is_some() { self.memtables().map(Memtable::memory_bytes).sum() } else { 0 }
     }
 
-    /// Whether entries must wait for a flush.
-    pub(crate) fn is_flush_overdue(&self) -> bool {
+    /// Whether entries must wait for a flush. An entry that `is_unfinished` after a slice is usually
+    /// a large deletion, so it waits sooner beside another one.
+    pub(crate) fn is_flush_overdue(&self, is_unfinished: bool) -> bool {
         let Some(disk) = self.disk.as_ref().filter(|disk| !disk.frozen.is_empty()) else {
             return false;
         };
@@ -29,8 +33,12 @@ impl Index {
             }
             None => self.memtables().map(Memtable::memory_bytes).max(),
         };
-        let size_bytes = self.unflushed_size_bytes() - exempt_bytes.unwrap_or(0);
-        size_bytes >= self.options.unflushed_size_bytes_max
+        let exempt_bytes = exempt_bytes.unwrap_or(0);
+        let size_bytes = self.unflushed_size_bytes() - exempt_bytes;
+        let size_bytes_max = self.options.unflushed_size_bytes_max;
+        let has_deletion = self.expanding_revision().is_some() || exempt_bytes >= size_bytes_max;
+        let factor = if is_unfinished && has_deletion { DELETION_FACTOR } else { 1 };
+        size_bytes * factor >= size_bytes_max
     }
 
     /// Whether the frozen memtables leave room for an expansion, which cannot wait once it has

@@ -31,7 +31,7 @@ impl Kv {
         // A flush may be unable to pass a lost record until a compaction has been applied.
         let may_be_blocked =
             || self.index.manifest().is_some_and(|it| self.lost.has_any_after(it.indexed));
-        self.index.is_flush_overdue() && !may_be_blocked()
+        self.index.is_flush_overdue(self.is_applying()) && !may_be_blocked()
     }
 
     /// Makes the next flush urgent. It starts once its entries are checkpointed.
