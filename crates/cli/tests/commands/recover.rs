@@ -147,3 +147,24 @@ fn a_voter_that_was_added_keeps_its_id() {
     assert_eq!(list.lines().count(), 3, "{list}");
     nodes[2].put("k", "v");
 }
+
+#[test]
+fn flag_and_setting_raise_the_revision_once() {
+    let mut nodes = nodes("recover-raise", 1);
+    found(&mut nodes, &[]);
+    let node = &mut nodes[0];
+    node.put("k", "v");
+    node.kill();
+    assert_succeeds(&recover(node, &["--yes", "--start-revision", "500"]), &["revision is 500"]);
+    node.start(&[]);
+    assert_eq!(count(node), (500, 1));
+
+    let forced = ["--set=force-new-cluster=true", "--set=force-new-cluster-raises-revision=true"];
+    node.kill();
+    node.start(&forced);
+    let raised = count(node);
+    assert!(raised.0 > 500 && raised.1 == 1, "{raised:?}");
+    node.kill();
+    node.start(&forced);
+    assert_eq!(count(node), raised);
+}
