@@ -523,7 +523,8 @@ impl Translation {
             "quota-backend-bytes" if value.starts_with('-') => "off".to_owned(),
             "quota-backend-bytes" => {
                 // The value may also be spelt as in TOML.
-                let text = value.parse::<toml::Value>().map_or(value.clone(), |it| it.to_string());
+                let parsed = value.parse::<toml::Value>();
+                let text = parsed.map_or_else(|_| value.clone(), |it| it.to_string());
                 parse_size_or_off(text.trim_matches('"'))
                     .map_err(|error| anyhow!("{label}: {error}"))?;
                 given.value

@@ -108,7 +108,7 @@ fn print_events(events: &[Event], are_reads: bool, format: Format) -> Result<()>
         Format::Table => {
             let rows: Result<Vec<_>> = events.iter().map(Event::row).collect();
             let header = ["when", "revision", kind, "key", "client", "user"];
-            print(table(header, rows?.into_iter()).as_bytes())
+            print(table(header, rows?).as_bytes())
         }
     }
 }

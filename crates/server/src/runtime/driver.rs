@@ -240,7 +240,7 @@ impl Driver {
         let mut core = Core {
             turns: TurnObserver::new(Arc::clone(&metrics), replica.machine.kv().applied().index),
             limits: LimitsObserver::new(request_memory.clone(), replica.node.configured_limits()),
-            expiries: ExpiryObserver::default(),
+            expiries: ExpiryObserver::new(replica.identity.member, &replica.node),
             node: replica.node,
             machine: replica.machine,
             node_inbox: Vec::new(),

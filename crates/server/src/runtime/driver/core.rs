@@ -191,7 +191,8 @@ impl Core {
     fn route_outputs(&mut self) {
         self.turns.on_outputs(&self.outputs, || self.node.status());
         if let Some(log) = self.edge.audit.get() {
-            self.expiries.on_outputs(log, &self.outputs, self.machine.kv());
+            self.expiries.on_outputs(&self.outputs, self.node.raft().leader());
+            self.expiries.log_applied(log, self.machine.kv());
         }
         move_election_first(&mut self.outputs);
         let mut outputs = std::mem::take(&mut self.outputs);
