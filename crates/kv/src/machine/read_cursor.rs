@@ -139,6 +139,13 @@ impl ReadCursor {
             _ => None,
         }
     }
+
+    fn check_size(&self) -> Result<(), RequestError> {
+        if self.size_bytes() > ANSWER_SIZE_BYTES_MAX {
+            return Err(RequestError::AnswerTooLarge);
+        }
+        Ok(())
+    }
 }
 
 impl Query {
@@ -354,9 +361,7 @@ impl Kv {
             }
             // The budget is spent, so save the progress for the next slice.
             reading.progress = Some(progress);
-            if reading.size_bytes() > ANSWER_SIZE_BYTES_MAX {
-                return Err(RequestError::AnswerTooLarge.into());
-            }
+            reading.check_size()?;
             return Ok(None);
         }
     }
