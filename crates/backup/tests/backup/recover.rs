@@ -152,8 +152,9 @@ fn whole_log_replaces_a_damaged_record_before_it_is_shortened() {
     let committed = opened.table.commit_with(&pending.without_records(), || pending.records());
     committed.expect("the disk works");
     drop((table, opened));
-    let segment = disk.paths().into_iter().find(|path| path.starts_with("records/"));
-    assert!(disk.damage(&segment.expect("values are in a segment"), 3, 1));
+    // The record of `k3` begins with its key, as a protobuf field.
+    let offset = disk.contents("table").windows(4).position(|bytes| bytes == b"\n\x02k3");
+    assert!(disk.damage("table", offset.expect("the table has the record") as u64, 1));
 
     force_new_cluster(&disk, &options, NEW).expect("the disk works");
     raise_revision(&disk, &options, Revision(500)).expect("the disk works");
