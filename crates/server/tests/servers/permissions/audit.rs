@@ -86,7 +86,9 @@ async fn every_call_is_logged_with_its_user_keys_and_outcome() {
         let is_unaudited = UNAUDITED.split(' ').any(|it| it == path)
             || (["kv/txn", "maintenance/alarm"].contains(&path) && body == json!({}));
         let is_probe = ["maintenance/status", "cluster/member/list"].contains(&path);
-        let lists_keys = path == "lease/timetolive" && body["keys"] == true && found == "ok";
+        // Lease 99 does not exist.
+        let requests_keys = path == "lease/timetolive" && body["keys"] == true && body["ID"] != 99;
+        let lists_keys = requests_keys && found == "ok";
         let has_line = !is_unaudited || lists_keys || (is_denied && !(is_probe && found == "name"));
         assert_eq!(lines.len(), usize::from(has_line), "{context}");
         let Some(line) = lines.first() else { continue };
