@@ -281,7 +281,9 @@ impl Search {
         if crash_count > 0 {
             warnings.push(format!("crashes or missing files, so lines may be lost: {crash_count}"));
         }
-        if let Some(time_ms) = restored_ms.filter(|_| !self.wants_reads) {
+        if let Some(time_ms) = restored_ms
+            && !self.wants_reads
+        {
             warnings.push(format!(
                 "the logs span a restore, or another cluster: changes before {} may be undone",
                 format_time(time_ms)?

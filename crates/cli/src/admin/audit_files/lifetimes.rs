@@ -93,7 +93,8 @@ impl Lifetimes {
 
     /// The time of the last restore, or at which the newest of several clusters first appears.
     pub(super) fn last_restore_ms(&self) -> Option<u64> {
-        let newest = self.clusters.values().copied().max().filter(|_| self.clusters.len() > 1);
+        let newest =
+            if self.clusters.len() > 1 { self.clusters.values().copied().max() } else { None };
         newest.max(self.restored_ms)
     }
 }

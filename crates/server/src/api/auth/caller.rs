@@ -112,7 +112,7 @@ impl ClientIdentity {
     fn certificate_user(&self) -> Option<Arc<str>> {
         let handshake = self.facts.handshake.get()?;
         let is_user = handshake.names_user && !self.ignores_certificate;
-        handshake.common_name.as_ref().filter(|_| is_user).cloned()
+        if is_user { handshake.common_name.clone() } else { None }
     }
 }
 
