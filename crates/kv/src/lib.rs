@@ -41,7 +41,7 @@ pub use api::{
     },
     changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
-        LostPart, RecordRef,
+        LostPart, PinnedRecord,
     },
     command::{
         Command, Origin, SessionOp, is_auth_change, is_lease_change, is_lease_upkeep, set_time,

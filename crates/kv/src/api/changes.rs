@@ -75,12 +75,12 @@ pub struct KeyChange {
     /// The part that is missing because its record is lost. Watchers that need it must fail.
     pub lost: Option<LostPart>,
     /// The record of `prev_kv`, which a large revision keeps in place of the value.
-    pub prev_record: Option<RecordRef>,
+    pub prev_record: Option<PinnedRecord>,
 }
 
 /// A reference to a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordRef(pub(crate) IndexedChange);
+pub struct PinnedRecord(pub(crate) IndexedChange);
 
 /// The part of a [`KeyChange`] whose record is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use kvraft_base::{Damage, Records, Revision, RowVisitor, TableId, Writer};
 use crate::{
     api::changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, KeyChange, LostPart,
-        RecordRef,
+        PinnedRecord,
     },
     machine::kv::Kv,
     types::{
@@ -131,7 +131,7 @@ impl Kv {
                 Some(_) => lost = lost.or(Some(LostPart::Previous)),
                 None => prev_kv = self.overlay.read_record(records, before.rev)?,
             }
-            prev_record = prev_kv.is_some().then_some(RecordRef(before));
+            prev_record = prev_kv.is_some().then_some(PinnedRecord(before));
         }
 
         // A tombstone stores only the key, but its event also has the revision.
