@@ -160,6 +160,10 @@ impl StatusCache {
         self.condition.borrow().redirecting_stall().is_some()
     }
 
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.condition.borrow().unavailability == Some(Unavailability::CutOff)
+    }
+
     /// Waits until this server is stalled and sends its clients to other servers, and returns the
     /// cause. Ignores stalls for which `is_relevant` returns false.
     pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {

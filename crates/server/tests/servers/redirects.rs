@@ -98,7 +98,7 @@ async fn only_the_watches_of_go_clients_end() {
     let mut other = watch(channel(&configs[0])).await;
     stop_all(servers.split_off(1)).await;
     let progress = go.message().await.unwrap().unwrap();
-    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 4));
+    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (0, 4));
     assert_eq!(go.message().await.unwrap_err().message(), REDIRECT);
     timeout(Duration::from_secs(3), other.message()).await.unwrap_err();
     stop_all(servers).await;
@@ -116,7 +116,30 @@ async fn idle_watch_gets_the_current_revision_before_it_ends() {
     kv.compact(CompactionRequest { revision: 7, physical: false }).await.unwrap();
     stop_all(servers.split_off(1)).await;
     let progress = responses.message().await.unwrap().unwrap();
-    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (-1, 7));
+    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (0, 7));
+    assert_eq!(responses.message().await.unwrap_err().message(), REDIRECT);
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn watcher_that_starts_in_the_future_gets_no_revision_and_holds_up_no_other() {
+    let (mut servers, configs, _directory) = start().await;
+    let starts = [0, 5, 2, 100];
+    let requests = stream::iter(starts.map(|start| watch_request("k", start)));
+    let requests = go_request(requests.chain(stream::pending()));
+    let response = WatchClient::new(go_channel(&configs[0])).watch(requests).await;
+    let mut responses = response.unwrap().into_inner();
+    for _ in starts {
+        assert!(responses.message().await.unwrap().unwrap().created);
+    }
+    stop_all(servers.split_off(1)).await;
+    let mut notified = Vec::new();
+    for _ in 0..2 {
+        let progress = responses.message().await.unwrap().unwrap();
+        notified.push((progress.watch_id, progress.header.unwrap().revision, progress.canceled));
+    }
+    notified.sort_unstable();
+    assert_eq!(notified, [(0, 4, false), (2, 4, false)]);
     assert_eq!(responses.message().await.unwrap_err().message(), REDIRECT);
     stop_all(servers).await;
 }

@@ -109,6 +109,9 @@ async fn full_follower_steps_aside_without_an_alarm() {
     until(async || http_get(healthy, "/health").await.starts_with("HTTP/1.1 200")).await;
     until(async || http_get(full, "/health").await.contains("STALLED")).await;
 
+    let creations = stream::iter([watch_request("k", 0)]).chain(stream::pending());
+    let watch = WatchClient::new(channel(&configs[2])).watch(creations).await;
+    assert!(end_of(watch.unwrap().into_inner()).await.message().contains(cause));
     let json_put = send_http(full, "POST /v3/kv/put", r#"{"key":"aw=="}"#).await;
     assert_eq!(read_all(json_put).await, "", "the connection is closed without a response");
     let grant = LeaseGrantRequest { ttl: 3600, id: 1 };

@@ -71,10 +71,10 @@ impl Service {
         if gate.admit_for(need, self.0.driver.now()) == Admission::Serve {
             return Ok(());
         }
-        // Without a leader, a stream opens at once, so that its `EndConditions` can end it. Each of
-        // its messages still waits for the gate.
+        // Without a leader or during a stall, a stream opens at once, so that its `EndConditions`
+        // can end it. Each of its messages still waits for the gate.
         let is_stream = kind == CallKind::Events;
-        if is_stream && !gate.has_leader() {
+        if is_stream && (!gate.has_leader() || self.status_cache().is_stepping_aside()) {
             return Ok(());
         }
         let reservation = self.0.driver.request_memory().hold(size_bytes);
@@ -113,7 +113,9 @@ impl Service {
     /// Waits until this server meets `need`, for at most the request timeout.
     pub(crate) async fn wait_for_gate(&self, need: Need) -> Result<AuthStatus, Status> {
         let deadline = self.0.driver.now() + self.0.request_timeout;
-        let is_movable = need == Need::CurrentState && CallContext::movable_from().is_some();
+        let is_movable = CallContext::movable_from().is_some();
+        // A cut-off server soon relies on its local permissions.
+        let moves_if_cut_off = is_movable && need == Need::CurrentState;
         let mut changes = self.gate().subscribe();
         loop {
             let gate = *changes.borrow_and_update();
@@ -126,10 +128,10 @@ impl Service {
             tokio::select! {
                 _ = changes.changed() => {}
                 () = self.0.driver.sleep_until(until) => {}
-                _ = self.status_cache().stepping_aside(|stall| stall == Stall::Core) => {
+                _ = self.status_cache().stepping_aside(|stall| is_movable || stall == Stall::Core) => {
                     return Err(errors::use_another_server());
                 }
-                () = self.status_cache().wait_until_cut_off(), if is_movable => {
+                () = self.status_cache().wait_until_cut_off(), if moves_if_cut_off => {
                     return Err(errors::use_another_server());
                 }
                 () = self.0.stopping.cancelled() => return Err(errors::stopped(Certainty::Failed)),

@@ -216,7 +216,8 @@ impl Client {
             if self.moving.is_ready() {
                 return Err(errors::use_another_server());
             }
-            let accepts_requests = self.watch.waiting_count() < UNREAD_COUNT_MAX;
+            let accepts_requests =
+                self.watch.waiting_count() < UNREAD_COUNT_MAX && !self.moving.has_begun();
             let requests = if accepts_requests { self.requests.as_mut() } else { None };
             let request = async {
                 match requests {
@@ -264,7 +265,7 @@ impl Client {
                     self.service.barrier().await?;
                 }
                 let revision = self.service.published_status().revision;
-                self.moving.on_create(&request, revision);
+                self.moving.on_create(&request);
                 self.watch.create(request, revision);
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.watch.cancel(cancel.watch_id),
@@ -278,8 +279,10 @@ impl Client {
 
     /// Converts a response to protobuf. Returns `None` if the client may not see it.
     fn message_of(&mut self, mut response: WatchResponse) -> Option<WatchMessage> {
+        if !self.moving.on_response(&mut response) {
+            return None;
+        }
         let cancel_reason = self.permissions.on_response(&mut response)?;
-        self.moving.on_response(&response);
         self.count.on_response(response.created, response.canceled);
         let message = pb::WatchResponse {
             header: self.service.header(kvraft_base::Revision(response.revision)),
