@@ -7,8 +7,9 @@ use kvraft_base::{
     ClusterId, Damage, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo, Members,
     Position, Prng, Revision, Term,
 };
-use kvraft_kv::{Kv, Versions};
+use kvraft_kv::{Answer, Kv, Query, RangeRequest, Versions};
 use kvraft_raft::RoleName;
+use kvraft_replica::{Now, OpenOptions};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, OpenError, Options};
 
@@ -138,20 +139,79 @@ fn raising_the_revision_keeps_all_keys_at_every_crash_point() {
     }
 }
 
-#[test]
-fn whole_log_replaces_a_damaged_record_before_it_is_shortened() {
-    let options = Options::default();
+/// The survivor, with this many entries in its table.
+fn checkpointed_survivor(entry_count: usize) -> SimDisk {
     let disk = survivor();
-    let mut opened = kvraft_store::open(&disk, &options, None).expect("it opens");
+    let mut opened = kvraft_store::open(&disk, &Options::default(), None).expect("it opens");
     let table = opened.table.reader().view().expect("it is readable");
     let mut kv = Kv::load(&table, Versions::OF_BUILD).expect("it is empty");
-    for entry in &opened.recovered.tail[..5] {
+    for entry in &opened.recovered.tail[..entry_count] {
         kv.apply(&table, entry).expect("a put applies");
     }
     let pending = kv.pending_checkpoint(usize::MAX).expect("entries were applied");
     let committed = opened.table.commit_with(&pending.without_records(), || pending.records());
     committed.expect("the disk works");
-    drop((table, opened));
+    disk
+}
+
+/// Flips a bit of the table: in a record, or in any other byte that is not zero.
+fn damage_table(disk: &SimDisk, prng: &mut Prng) {
+    let contents = disk.contents("table");
+    let is_in_record = prng.chance(1, 2);
+    let is_target = |offset: &usize| match is_in_record {
+        true => contents[*offset..].starts_with(b"\n\x02k"),
+        false => contents[*offset] != 0,
+    };
+    let offsets: Vec<_> = (0..contents.len()).filter(is_target).collect();
+    let offset = *prng.pick(&offsets).expect("the table has records") as u64;
+    assert!(disk.damage("table", offset + prng.below(4), 1 << prng.below(8)));
+}
+
+/// The keys that a new process reads from the disk.
+fn stored_keys(disk: &SimDisk) -> Vec<String> {
+    let opened = kvraft_store::open(disk, &Options::default(), None).expect("it opens");
+    let table = opened.table.reader().view().expect("it is readable");
+    let kv = Kv::load(&table, Versions::OF_BUILD).expect("the table is intact");
+    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+    let answer = kv.query(&table, &Query::Range(all)).expect("the records are intact");
+    let Ok(Answer::Range(range)) = answer else { panic!("{answer:?}") };
+    range.kvs.iter().map(|pair| String::from_utf8_lossy(&pair.key).into_owned()).collect()
+}
+
+#[test]
+fn recovery_keeps_all_keys_of_a_whole_log_despite_damage_and_power_loss() {
+    let options = Options::default();
+    let recover = |disk: &SimDisk, start| {
+        if !survey(disk, &options).is_ok_and(|found| found.is_alone()) {
+            force_new_cluster(disk, &options, NEW).map_err(|error| error.to_string())?;
+        }
+        raise_revision(disk, &options, Revision(start)).map_err(|error| error.to_string())
+    };
+    for seed in 0..40 {
+        let mut prng = Prng::new(seed);
+        let disk = checkpointed_survivor(prng.one_of(&[1, 3, 5]));
+        damage_table(&disk, &mut prng);
+        disk.set_crash_point(prng.between(1, 150));
+        let first_attempt = recover(&disk, 500);
+        let disk = crash(&disk, &mut prng);
+        disk.clear_crash_point();
+        if first_attempt.is_err() && recover(&disk, 501).is_err() {
+            // A table that cannot be opened is refused. A server's start replaces it.
+            let cluster = kvraft_store::read_identity(&disk).expect("it is intact").cluster;
+            let started =
+                kvraft_replica::open(&disk, OpenOptions::new(ME, cluster), Now::default());
+            drop(started.expect("the log replaces the table"));
+            assert_eq!(recover(&disk, 502), Ok(()), "seed {seed}");
+        }
+        let expected = ["k1", "k10", "k2", "k3", "k4", "k5", "k6", "k7", "k8"];
+        assert_eq!(stored_keys(&disk), expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn whole_log_replaces_a_damaged_record_before_it_is_shortened() {
+    let options = Options::default();
+    let disk = checkpointed_survivor(5);
     // The record of `k3` begins with its key, as a protobuf field.
     let offset = disk.contents("table").windows(4).position(|bytes| bytes == b"\n\x02k3");
     assert!(disk.damage("table", offset.expect("the table has the record") as u64, 1));
