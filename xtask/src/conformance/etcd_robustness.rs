@@ -17,13 +17,26 @@ use crate::run::Step;
 
 const PACKAGE: &str = "./robustness";
 
+const DISCARD_PROXY_ERRORS: &str = "case <-ep.proxy.Ready():
+    go func(server proxy.Server) {
+        for {
+            select {
+            case <-server.Error():
+            case <-server.Done():
+                return
+            }
+        }
+    }(ep.proxy)";
+
 /// Patches to the test code: file, old text, new text.
-const CHANGES: [(&str, &str, &str); 2] = [
+const CHANGES: [(&str, &str, &str); 3] = [
     // The tests cannot read kvraft's log, so reconstruct the committed requests from client
     // reports.
     ("main_test.go", "report.PersistedRequestsCluster(lg, c)", "changesTold(clientReports)"),
     // Disable the failpoints inside etcd's own code.
     ("scenarios/scenarios.go", "WithGoFailEnabled(true)", "WithGoFailEnabled(false)"),
+    // A peer's proxy stops accepting after 16 unread errors, which a slow start can cause.
+    ("../framework/e2e/etcd_process.go", "case <-ep.proxy.Ready():", DISCARD_PROXY_ERRORS),
 ];
 
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
