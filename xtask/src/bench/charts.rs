@@ -24,8 +24,8 @@ struct Chart {
     /// The name of each row in the results, and its label.
     rows: &'static [(&'static str, &'static str)],
     panels: &'static [Panel],
-    /// Otherwise, each pair of bars has its own scale.
-    has_one_scale: bool,
+    /// Whether the bars of a panel share a scale. Otherwise, each pair of bars has its own scale.
+    has_panel_scales: bool,
     note: &'static str,
 }
 
@@ -57,7 +57,7 @@ const LOADS: Chart = Chart {
         Panel { measure: "p99, ms", title: "p99 latency, ms", subtitle: "less is better" },
         Panel { measure: "anonymous, MiB", title: "Memory, MiB", subtitle: "less is better" },
     ],
-    has_one_scale: false,
+    has_panel_scales: false,
     note: "Each pair of bars has its own scale.",
 };
 
@@ -66,14 +66,28 @@ const OUTAGES: Chart = Chart {
     benchmark: "outages",
     rows: &[
         ("killed leader", "killed leader"),
-        ("frozen leader", "frozen leader"),
+        ("killed follower", "killed follower"),
         ("partitioned leader", "partitioned leader"),
         ("partitioned follower", "partitioned follower"),
+        ("leader's disk full", "leader's disk full"),
+        ("follower's disk full", "follower's disk full"),
+        ("leader's disk hangs", "leader's disk hangs"),
+        ("follower's disk hangs", "follower's disk hangs"),
+        ("frozen leader", "frozen leader"),
+        ("vanished leader", "vanished leader"),
+        ("partitioned leader, one endpoint", "partitioned leader, one endpoint"),
+        ("partitioned follower, one endpoint", "partitioned follower, one endpoint"),
+        ("follower's disk hangs, one endpoint", "follower's disk hangs, one endpoint"),
         ("lost quorum", "lost quorum"),
         ("full restart", "full restart"),
         ("rolling restart", "rolling restart"),
     ],
     panels: &[
+        Panel {
+            measure: "failed requests, %",
+            title: "Failed requests, %",
+            subtitle: "of the default client",
+        },
         Panel {
             measure: "connected put: recovery, s",
             title: "Default client",
@@ -82,11 +96,11 @@ const OUTAGES: Chart = Chart {
         Panel {
             measure: "eager put: recovery, s",
             title: "Eager client",
-            subtitle: "the same, if it reconnects every 20 ms",
+            subtitle: "the same, without back-off",
         },
     ],
-    has_one_scale: true,
-    note: "All bars have the same scale. Less is better.",
+    has_panel_scales: true,
+    note: "Each column has its own scale. Less is better.",
 };
 
 /// Replaces the charts in `docs/images`.
@@ -107,7 +121,6 @@ impl Chart {
              <rect width='100%' height='100%' fill='white'/>\n"
         );
         self.draw_head(&mut svg)?;
-        let scale_min = if self.has_one_scale { self.largest_value(figures)? } else { 0.0 };
         for (number, (row, label)) in self.rows.iter().enumerate() {
             let top = HEAD_HEIGHT + ROW_HEIGHT * number;
             writeln!(svg, "<g transform='translate(0 {top})'>")?;
@@ -115,6 +128,8 @@ impl Chart {
             writeln!(svg, "<text x='10' y='19' font-size='13'>{label}</text>")?;
             for (column, panel) in self.panels.iter().enumerate() {
                 let figure = self.find(figures, row, panel.measure)?;
+                let scale_min =
+                    if self.has_panel_scales { self.largest_value(figures, panel)? } else { 0.0 };
                 self.draw_pair(&mut svg, column, figure, scale_min)?;
             }
             svg.push_str("</g>\n");
@@ -128,13 +143,11 @@ impl Chart {
         figure.with_context(|| format!("{} lacks \"{measure}\" of {row}", results::PATH))
     }
 
-    fn largest_value(&self, figures: &[Figure]) -> Result<f64> {
+    fn largest_value(&self, figures: &[Figure], panel: &Panel) -> Result<f64> {
         let mut largest = 0.0;
         for (row, _) in self.rows {
-            for panel in self.panels {
-                let values = self.find(figures, row, panel.measure)?.numbers()?;
-                largest = values.into_iter().fold(largest, f64::max);
-            }
+            let values = self.find(figures, row, panel.measure)?.numbers()?;
+            largest = values.into_iter().fold(largest, f64::max);
         }
         Ok(largest)
     }
