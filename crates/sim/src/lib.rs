@@ -60,8 +60,8 @@ pub use plan::{
     PlannedOperation, Profile, RunConfig, Target, TimedFault,
 };
 pub use run::{
-    Ending, Live, PlanRun, Report, Scenario, record_outline, record_scenario, run_plan,
-    run_scenario,
+    Ending, Live, PlanRun, Report, Scenario, record_outline, record_past_violation,
+    record_scenario, run_plan, run_scenario,
 };
 pub use search::{Trial, first_difference, run, run_bounded, sweep};
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};

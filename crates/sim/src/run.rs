@@ -2,6 +2,7 @@
 
 mod failure;
 mod live;
+mod play_on;
 mod registry;
 mod report;
 mod scenario;
@@ -11,6 +12,7 @@ mod tests;
 
 pub(crate) use failure::{Failure, Horizon};
 pub use live::{Ending, Live};
+pub use play_on::record_past_violation;
 pub(crate) use registry::{counter_names, registrations, validate_line};
 pub(crate) use report::{EVENTS_BETWEEN_POLLS, run_counted};
 pub use report::{PlanRun, Report, record_outline, record_scenario, run_plan, run_scenario};

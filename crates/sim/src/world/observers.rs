@@ -193,6 +193,7 @@ impl Findings {
 pub(super) struct Observers {
     all: Vec<(TypeId, RefCell<Box<dyn Observer>>)>,
     findings: RefCell<Findings>,
+    is_muted: bool,
 }
 
 impl World {
@@ -214,7 +215,15 @@ impl World {
         })
     }
 
+    /// Withholds all further notices. The checks stay registered, because actors read their state.
+    pub(crate) fn mute_observers(&mut self) {
+        self.observers.is_muted = true;
+    }
+
     pub(crate) fn publish(&self, notice: &Notice<'_>) {
+        if self.observers.is_muted {
+            return;
+        }
         let out = &mut *self.observers.findings.borrow_mut();
         for (_, observer) in &self.observers.all {
             observer.borrow_mut().observe(self, notice, out);

@@ -21,7 +21,8 @@ use std::{
 use clap::Parser;
 use cpu_time::ProcessTime;
 use kvraft_sim::{
-    Check, Choices, Report, Scenario, Shrink as _, Sometimes, page, record_scenario,
+    Check, Choices, Report, Scenario, Shrink as _, Sometimes, page, record_past_violation,
+    record_scenario,
     sweep::{Executor, Minimized, Sweep, SweepOptions, Totals, minimize},
 };
 use serde_json::{Value, json};
@@ -45,6 +46,9 @@ struct Arguments {
     /// Run this plan instead of searching, and write its page to the --out directory
     #[arg(long, value_name = "FILE", requires = "out")]
     plan: Option<PathBuf>,
+    /// Continue the plan's first phase after a violation, to show what its clients observe
+    #[arg(long, requires = "plan")]
+    play_on: bool,
     /// The first seed
     #[arg(long, default_value_t = 0)]
     from: u64,
@@ -198,7 +202,7 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
     // failure.
     std::panic::set_hook(Box::new(|it| PANIC_LOCATION.set(it.location().map(ToString::to_string))));
     if let (Some(plan), Some(folder)) = (&arguments.plan, &arguments.out) {
-        return replay(plan, folder);
+        return replay(plan, folder, arguments.play_on);
     }
     let goal = arguments.check;
     let options = SweepOptions {
@@ -232,7 +236,7 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
     let smallest = shrunk.as_ref().map(|shrunk| &shrunk.scenario);
     let whole = found.map(|report| &report.scenario);
     if let (Some(folder), Some(run)) = (&arguments.out, smallest.or(whole)) {
-        write(folder, run)?;
+        write(folder, run, false)?;
     }
     let mut others = totals.violations.clone();
     others.retain(|name, _| !name.parse().is_ok_and(|check| goal.is_met_by(check)));
@@ -258,11 +262,11 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
 }
 
 /// Simulates the run in the file `plan`, and writes its HTML report to `folder`.
-fn replay(plan: &Path, folder: &Path) -> Result<Value, String> {
+fn replay(plan: &Path, folder: &Path, plays_on: bool) -> Result<Value, String> {
     let wrong = |error: &dyn std::fmt::Display| format!("{}: {error}", plan.display());
     let text = std::fs::read_to_string(plan).map_err(|error| wrong(&error))?;
     let scenario: Scenario = text.parse().map_err(|error| wrong(&error))?;
-    let check = write(folder, &scenario)?;
+    let check = write(folder, &scenario, plays_on)?;
     Ok(json!({ "check": check }))
 }
 
@@ -279,18 +283,19 @@ fn shrink(arguments: &Arguments, report: &Report) -> Option<Minimized> {
     })
 }
 
-/// Writes a simulator run to `folder` as `run.plan` and `run.html`. Returns the name of the check
-/// that the run violates, if any.
-fn write(folder: &Path, run: &Scenario) -> Result<Option<&'static str>, String> {
+/// Writes a simulator run to `folder` as `run.plan` and `run.html`. Returns the name of the first
+/// check that the run violates, if any.
+fn write(folder: &Path, run: &Scenario, plays_on: bool) -> Result<Option<String>, String> {
     let wrong = |error: std::io::Error| format!("cannot write into {}: {error}", folder.display());
     std::fs::create_dir_all(folder).map_err(wrong)?;
     let plan = folder.join("run.plan");
     std::fs::write(&plan, run.to_string()).map_err(wrong)?;
-    let (report, recorded) = record_scenario(run.clone());
+    let recorded =
+        if plays_on { record_past_violation(run) } else { record_scenario(run.clone()).1 };
     let mut recorded = recorded.ok_or(
         "the simulated cluster could not be set up, so there is no run to write to run.html",
     )?;
     recorded.command = format!("kvraft sim --plan {}", plan.display());
     std::fs::write(folder.join("run.html"), page(&[&recorded])).map_err(wrong)?;
-    Ok(report.violation.map(|violation| violation.check.name()))
+    Ok(recorded.violations.first().map(|violation| violation.check.to_string()))
 }

@@ -14,7 +14,7 @@ use crate::{
 impl Recording {
     /// Converts a violation to the form that the viewer shows. The run's client operations must
     /// already be recorded.
-    pub(super) fn broken(&self, world: &World, violation: &Violation) -> Broken {
+    pub(crate) fn broken(&self, world: &World, violation: &Violation) -> Broken {
         let mut broken = Broken::new(world.now.0, violation.check.name(), &*violation.detail);
         let mut names = world.blamed();
         let is_about_order = matches!(
