@@ -12,7 +12,7 @@ const CLIENT_COUNT: u64 = 3;
 const PAUSE_MS: (u64, u64) = (150, 450);
 
 /// Plan settings with realistic election timeouts, and messages slow enough to see on the page.
-const SETTINGS: &str = "set first-phase 600.000s
+pub(crate) const SETTINGS: &str = "set first-phase 600.000s
 set election-timeout 1.000s
 set heartbeat 0.100s
 set network-delay 0.004s

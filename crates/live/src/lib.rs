@@ -4,6 +4,7 @@
 //! WebAssembly worker. The hosts only move messages and supply the time.
 
 mod calm;
+mod exercise;
 mod link;
 mod session;
 mod targets;

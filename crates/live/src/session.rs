@@ -8,7 +8,7 @@ use kvraft_sim::{Ending, Fault, Live, Run};
 use kvraft_trace::{convert::log_of_run, shiviz};
 use serde_json::{Value, json};
 
-use crate::targets::absent_server;
+use crate::{exercise::Exercise, targets::absent_server};
 
 /// Maximum number of events to simulate between two checks for commands.
 const TURN_EVENT_COUNT_MAX: u64 = 2_000;
@@ -21,6 +21,8 @@ const HEAD_START: Duration = Duration::from_secs(3);
 
 pub struct Session {
     live: Live,
+    /// Set once the page has replaced the run with an exercise.
+    exercise: Option<Exercise>,
     /// The shell command that the page shows as the origin of the run.
     origin: String,
     /// Virtual seconds per second.
@@ -55,7 +57,7 @@ impl Session {
         if auto_start {
             live.run_until(HEAD_START, u64::MAX);
         }
-        Self { live, origin, speed: 1.0, running: None, auto_start }
+        Self { live, exercise: None, origin, speed: 1.0, running: None, auto_start }
     }
 
     #[must_use]
@@ -148,28 +150,47 @@ impl Session {
             }
             "fault" => {
                 let text = command["text"].as_str().ok_or("the command needs a fault in `text`")?;
-                let fault = text.parse::<Fault>()?;
-                if let Some(absent) = absent_server(&self.live.scenario(), &fault) {
-                    return Err(absent);
-                }
-                self.live.inject(fault)?;
-                // Show the fault immediately. It follows all events of the current instant.
-                let injected_at = self.live.now();
-                while self.live.now() == injected_at && self.live.ending().is_none() {
-                    self.live.step();
-                }
-                // The injection replays the run. Catching up on that time would skip the effects.
-                self.auto_start = self.running.take().is_some();
+                self.inject(text.parse()?)?;
+            }
+            "exercise" => {
+                self.running = None;
+                let exercise = Exercise::new(&self.live.scenario());
+                self.live = exercise.start()?;
+                self.exercise = Some(exercise);
+            }
+            "put" => {
+                self.running = None;
+                let server = command["server"].as_u64().ok_or("`server` must be a number")?;
+                let exercise = self.exercise.as_mut().ok_or("only an exercise accepts puts")?;
+                self.live = exercise.put(&self.live, server)?;
             }
             "back" => {
                 self.running = None;
-                self.live.go_back(time()?)?;
+                match &mut self.exercise {
+                    Some(exercise) => self.live = exercise.replay(&self.live, time()?)?,
+                    None => self.live.go_back(time()?)?,
+                }
             }
             "plan" => return Ok(Format::Plan),
             "shiviz" => return Ok(Format::ShiViz),
             other => return Err(format!("unknown command: {other}")),
         }
         Ok(Format::Recording)
+    }
+
+    fn inject(&mut self, fault: Fault) -> Result<(), String> {
+        if let Some(absent) = absent_server(&self.live.scenario(), &fault) {
+            return Err(absent);
+        }
+        self.live.inject(fault)?;
+        // Show the fault immediately. It follows all events of the current instant.
+        let injected_at = self.live.now();
+        while self.live.now() == injected_at && self.live.ending().is_none() {
+            self.live.step();
+        }
+        // The injection replays the run. Catching up on that time would skip the effects.
+        self.auto_start = self.running.take().is_some();
+        Ok(())
     }
 }
 
