@@ -122,7 +122,7 @@ export class App {
     stage.history.end = Math.max(now, 1);
     stage.found = find(stage.history, view.query);
     stage.minimap.key = null;
-    const isNewLayout = stage.painter.layout.lanes.length !== run.nodes.length - view.hidden.size;
+    const isNewLayout = stage.painter.layout?.lanes.length !== run.nodes.length - view.hidden.size;
     this.#describe();
     if (isNewLayout) this.resize();
     else stage.painter.layout = layout(run, view.hidden, stage.scroll.clientHeight);

@@ -96,6 +96,28 @@ export class RunEvent {
     return events.filter((it) => it.matches(kind, pattern));
   }
 
+  /**
+   * Returns the later events that are at most `span` nanoseconds after this one.
+   * @param {number} span
+   */
+  following(span) {
+    const length = this.history.eventAt(this.time + span) - this.index;
+    return Array.from({ length }, (_, at) => new RunEvent(this.history, this.index + 1 + at));
+  }
+
+  /**
+   * Returns the last event of the run up to a time.
+   * @param {number} time
+   */
+  at(time) {
+    return new RunEvent(this.history, Math.max(this.history.eventAt(time), 0));
+  }
+
+  /** Returns the event before this one, or the first event. */
+  previous() {
+    return new RunEvent(this.history, Math.max(this.index - 1, 0));
+  }
+
   /** Returns the last event of the run. */
   end() {
     return new RunEvent(this.history, this.history.run.count - 1);
@@ -140,7 +162,7 @@ export class RunEvent {
   /** @type {(from: string, to: string) => boolean} */
   isCut(from, to) {
     // A recording may end its partitions at the time of its last event.
-    const time = Math.min(this.time, this.end().time - 1);
+    const time = Math.min(this.time, this.history.end - 1);
     return blockedLinks(this.history, time)(this.#number(from), this.#number(to));
   }
 
@@ -159,6 +181,11 @@ export class RunEvent {
       (it) => it.matches("Arrival", { node }) && it.sendEvent().kind === kind,
       `the arrival of ${kind}`,
     ).sendEvent();
+  }
+
+  /** Whether the message that this event sends has arrived by the end of the run. */
+  isDelivered() {
+    return this.history.arrival[this.index] >= 0;
   }
 
   /** Returns the arrival of the message that this event sends, or throws. */

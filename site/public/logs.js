@@ -17,7 +17,7 @@ const MEANINGS = {
 };
 
 /** @param {string} recorded The text of an entry in a recording. */
-function describe(recorded) {
+export function describeEntry(recorded) {
   const [, key, value] = /^Put\(([\w/]{1,8}),([^)]*)\)/.exec(recorded) ?? [];
   if (key) {
     return {
@@ -34,7 +34,7 @@ function drawEntry(event, server, index) {
   const { commit, durable, first } = event.state(server);
   const entry = event.entry(index, server);
   if (!entry) return make("td", {}, index < first ? make("small", {}, "in snapshot") : "");
-  const { kind, text } = describe(entry.text);
+  const { kind, text } = describeEntry(entry.text);
   const storage = index <= durable ? "on-disk" : "in-memory";
   const status = index <= commit ? "committed" : storage;
   const style = `--hue: ${TERM_HUES[entry.term % TERM_HUES.length]}`;

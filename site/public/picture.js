@@ -7,7 +7,7 @@ import { svg } from "viewer/cluster.js";
 /** @typedef {import("./types").Step} Step */
 
 const WIDTH = 470;
-const SERVER_RADIUS = 39;
+export const SERVER_RADIUS = 39;
 /** The box that contains the centres of the servers. */
 const RING = { left: 62, right: WIDTH - 62, top: 46, bottom: 306 };
 const HEIGHT = RING.bottom + SERVER_RADIUS + 24;
@@ -38,7 +38,7 @@ const line = (from, to, style) =>
  * Places the servers clockwise from the top.
  * @param {string[]} names
  */
-function placeServers(names) {
+export function placeServers(names) {
   const angles = names.map((_, index) => (2 * Math.PI * index) / names.length);
   const reach = Math.max(0.5, ...angles.map(Math.sin));
   const depth = Math.max(1, ...angles.map((angle) => 1 - Math.cos(angle)));
@@ -181,7 +181,7 @@ export function drawPicture(step) {
   const legend = drawLegend(drawing, {
     cut: "cut link",
     "one-way": "cut in one direction",
-    culprit: "the check fails here",
+    culprit: "a check fails here",
   });
   return make("figure", { id: "picture" }, drawing, legend);
 }

@@ -2,10 +2,8 @@
 
 import { byId, make } from "viewer/base.js";
 import { read } from "viewer/link.js";
-import { drawExercise } from "./exercise.js";
 import { navigation, showFailure } from "./frame.js";
 import { IS_STATIC_SITE } from "./host.js";
-import { LESSONS } from "./lessons.js";
 import { SimulatorSocket } from "./socket.js";
 
 /** Enough for over a thousand faults. */
@@ -76,17 +74,7 @@ async function start(fragment) {
   (await viewer).restore(read(parameters.has("loading") ? "" : fragment));
 }
 
-/** Keeps the question on the screen, if the address names a lesson's exercise. */
-function addExercise() {
-  const name = new URLSearchParams(location.search).get("exercise");
-  const lesson = LESSONS.find((it) => it.name === name);
-  if (!lesson) return;
-  const back = make("a", { href: `tour.html?lesson=${name}&step=last` }, "Back to the lesson");
-  document.querySelector("header")?.after(drawExercise(lesson.exercise, back));
-}
-
 document.querySelector("header")?.prepend(navigation());
-addExercise();
 // The viewer's own changes of the address cause no event.
 addEventListener("hashchange", ({ newURL }) => {
   history.replaceState(null, "", newURL);

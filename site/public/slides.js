@@ -2,7 +2,6 @@
 
 import { make } from "viewer/base.js";
 import { RunEvent } from "./events.js";
-import { drawExercise } from "./exercise.js";
 import { LESSONS } from "./lessons.js";
 import { drawLogs } from "./logs.js";
 import { drawPatch } from "./patch.js";
@@ -34,21 +33,14 @@ async function slidesOfRun(run, findSteps) {
 export async function lessonDeck(name) {
   const place = LESSONS.findIndex((lesson) => lesson.name === name);
   if (place < 0) throw new Error(`there is no lesson named ${JSON.stringify(name)}`);
-  const { title, runs, exercise, sources } = LESSONS[place];
-  const following = LESSONS[place + 1];
+  const { title, runs, sources } = LESSONS[place];
   const parts = await Promise.all(Object.entries(runs).map((run) => slidesOfRun(...run)));
-  const href = `simulator.html?exercise=${name}#servers=${exercise.servers}`;
-  const action = exercise.command
-    ? make("pre", {}, exercise.command)
-    : make("a", { class: "action", href }, "Open the simulator");
   return {
     position: `Lesson ${place + 1} of ${LESSONS.length}`,
     title,
     sources,
-    slides: [...parts.flat(), { scene: [card(drawExercise(exercise, action))] }],
-    exit: following
-      ? { text: "Next lesson", href: `tour.html?lesson=${following.name}` }
-      : { text: "Break Raft", href: "break.html" },
+    slides: parts.flat(),
+    exit: { text: "Try it", href: `exercise.html?lesson=${name}` },
   };
 }
 

@@ -78,6 +78,6 @@ export class SimulatorSocket extends EventTarget {
   /** @param {string} message */
   #fail(message) {
     this.#transport.close();
-    showFailure(message, "simulator.html");
+    showFailure(message);
   }
 }

@@ -3,12 +3,9 @@
 import { clamp, make } from "viewer/base.js";
 import "viewer/main.js";
 import { showDetails } from "./details.js";
-import { navigation, showFailure } from "./frame.js";
+import { drawHeading, keepTogether, onPictureKey, showFailure } from "./frame.js";
 import { LESSONS } from "./lessons.js";
 import { lessonDeck, ruleDeck } from "./slides.js";
-
-/** Keeps “term 2” and “x = 1” on one line. */
-const UNBREAKABLE_SPACE = /\s+(?=[\d=])|(?<==)\s+/g;
 
 const parameters = new URLSearchParams(location.search);
 
@@ -30,12 +27,14 @@ class Player {
   constructor(app, deck) {
     this.app = app;
     this.deck = deck;
-    const title = make("h1", {}, make("small", {}, `${deck.position} `), deck.title);
-    const heading = make("section", { id: "heading" }, navigation(), title, this.#toggle);
+    const heading = drawHeading(deck.position, deck.title, this.#toggle);
     const controls = make("div", { class: "controls" }, this.#back, this.#count, this.#next);
     document.body.prepend(heading, this.#scene);
     document.body.append(make("section", { id: "lesson" }, this.#bar, this.#text, controls));
-    window.addEventListener("keydown", (event) => this.#handleKey(event), { capture: true });
+    onPictureKey(({ key }) => {
+      if (key === "ArrowLeft") this.#back.click();
+      if (key === "ArrowRight") this.#next.click();
+    });
   }
 
   /** @param {number} index */
@@ -46,7 +45,7 @@ class Player {
     const { scene, text, moment, action } = slides[index];
     this.#scene.replaceChildren(...scene);
     this.#scene.scrollTop = 0;
-    this.#text.textContent = (text ?? "").replace(UNBREAKABLE_SPACE, "\u00a0");
+    this.#text.textContent = keepTogether(text ?? "");
     if (moment?.event.hasBug()) this.#text.prepend(make("mark", {}, "With the bug"), " ");
 
     this.#back.disabled = index === 0;
@@ -68,16 +67,6 @@ class Player {
   #toggleDetails() {
     this.#wantsDetails = !this.#wantsDetails;
     this.show(this.#index);
-  }
-
-  /** @param {KeyboardEvent} event */
-  #handleKey(event) {
-    if (document.body.classList.contains("detailed")) return;
-    // The hidden viewer must not react to its shortcuts.
-    event.stopPropagation();
-    if (event.altKey || event.ctrlKey || event.metaKey || event.shiftKey) return;
-    if (event.key === "ArrowLeft") this.#back.click();
-    if (event.key === "ArrowRight") this.#next.click();
   }
 }
 

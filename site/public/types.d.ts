@@ -42,12 +42,23 @@ export interface Step {
 /** Finds the steps of a recording from its first event. Throws if the run contradicts them. */
 export type StepFinder = (start: RunEvent) => Iterable<Step>;
 
-/** An exercise uses either the simulator with a number of `servers`, or a `command`. */
+/** A step of an exercise, with one sentence. */
+export interface LiveStep extends Step {
+  /** In nanoseconds. It may be later than the event. */
+  time: number;
+}
+
+/** A command of `crates/live`. */
+export type Command = { do: string } & Record<string, string | number>;
+
 export interface Exercise {
   question: string;
   answer: string;
-  servers?: number;
-  command?: string;
+  servers: number;
+  /** Whether the learner sees the logs, and can send puts. */
+  hasLog?: boolean;
+  /** The effect of a click on a running server. The default is a crash. */
+  fault?: "crash" | "pause";
 }
 
 export interface Lesson {

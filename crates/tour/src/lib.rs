@@ -60,9 +60,11 @@ pub fn plans() -> impl Iterator<Item = Plan> {
 }
 
 fn stored_files() -> Vec<(String, Vec<u8>)> {
+    let live = "<meta name=\"kvraft-live\">\n";
     let mut files = vec![
         viewer_page("tour", "Tour", ""),
-        viewer_page("simulator", "Simulator", "<meta name=\"kvraft-live\">\n"),
+        viewer_page("exercise", "Exercise", live),
+        viewer_page("simulator", "Simulator", live),
     ];
     for (path, contents) in embedded("site/public/") {
         files.push((path.to_owned(), contents.to_vec()));

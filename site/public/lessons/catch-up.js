@@ -49,6 +49,7 @@ export default {
     answer: `No. Each committed entry was on at least two disks. The new leader needs a vote from
       one of those two servers, and gets it only if it has the entry too.`,
     servers: 3,
+    hasLog: true,
   },
   sources: {
     "sending entries": "source/crates/raft/src/replicate.rs.html#fn.send_appends",

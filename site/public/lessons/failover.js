@@ -70,12 +70,13 @@ export default {
     },
   },
   exercise: {
-    question: `Pause the leader. How long is the cluster without a leader, and why not make that
+    question: `Freeze the leader. How long is the cluster without a leader, and why not make that
       time much shorter?`,
     answer: `Usually one to two seconds: an election timeout, and then the vote. With a much shorter
       timeout, a few delayed heartbeats would look like a failure, and needless elections would
       interrupt writes.`,
     servers: 5,
+    fault: "pause",
   },
   sources: {
     "the coordinator": "source/crates/coord/src/coordinator.rs.html",

@@ -83,12 +83,13 @@ export default {
     },
   },
   exercise: {
-    question: `Crash a leader, and find the first entry of the next term. How does this no-op help
+    question: `Crash the leader, and find the first entry of the next term. How does this no-op help
       to commit older entries?`,
     answer: `The no-op is from the leader's own term, so the leader may count its copies. Once a
       majority has it, no server that lacks it can win an election. Committing it therefore commits
       all entries before it, without waiting for a client's next write.`,
-    servers: 5,
+    servers: 3,
+    hasLog: true,
   },
   sources: {
     "the commit rule": "source/crates/raft/src/leader.rs.html#fn.advance_commit",

@@ -59,8 +59,8 @@ export default {
     },
   },
   exercise: {
-    question: `Select two of four servers, and partition them from the others. Can either side elect
-      a leader?`,
+    question: `Cut four links, to separate server1 and server2 from the other two. Can either side
+      elect a leader?`,
     answer: `No: a majority of four is three. If two were enough, both sides could commit
       conflicting writes. Four servers therefore tolerate only one failure, just as three do.`,
     servers: 4,

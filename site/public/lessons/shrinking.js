@@ -82,12 +82,13 @@ export default {
     },
   },
   exercise: {
-    question: `Run this command in a terminal, and open the page that it names. Which faults remain,
-      and why does the read fail its check?`,
-    answer: `The leader's clock runs far too slowly, and the leader is cut off; the later crash is
-      gone. This cluster lets a leader trust its clock for reads. The old leader therefore returns
-      an old value after its successor has committed a new one.`,
-    command: "kvraft sim --example stale-read --shrink",
+    question: `Shrink a run by hand: make a server delete a put from its log, with as few clicks as
+      you can. Pause gives you time.`,
+    answer: `Four clicks are enough: cut both links of the leader, send it a put at once, and repair
+      one link after the election. Without any one of them, nothing is deleted, so a shrinker would
+      stop here. To watch one at work, run “kvraft sim --example stale-read --shrink”.`,
+    servers: 3,
+    hasLog: true,
   },
   sources: {
     "the bug": "source/bugs/dedup-off.patch.html",

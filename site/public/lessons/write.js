@@ -64,10 +64,12 @@ export default {
     },
   },
   exercise: {
-    question: `Pause one follower, and then the other. When does the leader stop committing?`,
-    answer: `After the second pause. The leader and one follower are still a majority of three, but
+    question: `Crash one follower, and send a put. Then do the same with the other. When does the
+      leader stop committing?`,
+    answer: `After the second crash. The leader and one follower are still a majority of three, but
       the leader alone is not.`,
     servers: 3,
+    hasLog: true,
   },
   sources: {
     appending: "source/crates/raft/src/follower.rs.html#fn.on_append",

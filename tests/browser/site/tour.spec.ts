@@ -7,6 +7,7 @@ import { LESSONS } from "../../../site/public/lessons.js";
 import { RULES } from "../../../site/public/rules.js";
 import { KVRAFT, scratch } from "../fixtures";
 import { SCREENS, test } from "./server";
+import { inspectSlide } from "./slide";
 
 async function expectLinksToResolve(page: Page) {
   for (const link of await page.locator("#references a, nav a:visible").all()) {
@@ -27,29 +28,6 @@ async function expectDetails(page: Page) {
   await expect.poll(() => page.evaluate(isAtEvent)).toBe(true);
   await expectLinksToResolve(page);
   await page.getByText("Hide details").click();
-}
-
-/** Page script that returns a slide's text, its buttons, and the defects of its layout. */
-function inspectSlide() {
-  const all = (selector: string) => [...document.querySelectorAll<HTMLElement>(selector)];
-  const defects = all("html, #scene")
-    .filter((it) => it.scrollWidth > it.clientWidth)
-    .map((it) => `${it.tagName} is too wide`);
-  const labels = all("#picture :is(.label, .member .name)");
-  for (const [index, label] of labels.entries()) {
-    for (const other of labels.slice(index + 1)) {
-      const [a, b] = [label, other].map((it) => it.getBoundingClientRect());
-      if (a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom) {
-        defects.push(`${label.textContent} overlaps ${other.textContent}`);
-      }
-    }
-  }
-  return {
-    defects,
-    caption: all("#step")[0].innerText,
-    scene: all("#scene")[0].innerText,
-    controlCount: all("button, input, select").filter((it) => it.checkVisibility()).length,
-  };
 }
 
 for (const [kind, chapters] of Object.entries({ lesson: LESSONS, rule: RULES })) {
@@ -73,9 +51,11 @@ for (const [kind, chapters] of Object.entries({ lesson: LESSONS, rule: RULES }))
           await expect(page.locator("#lesson")).toBeInViewport({ ratio: 0.99 });
           if (step === count - 1 && screen === "laptop") await expectDetails(page);
           expect(caption + scene).not.toMatch(/undefined|NaN|raise ?version/i);
-          if (step < count) expect([1, 2], caption).toContain(caption.match(/[.?]( |$)/g)?.length);
+          const isReason = kind === "rule" && step === count;
+          if (!isReason) expect([1, 2], caption).toContain(caption.match(/[.?]( |$)/g)?.length);
+          if (kind === "rule" && step === count - 1) expect(caption).toMatch(/reads? /);
         }
-        await expect(page.locator("article h2")).toBeInViewport();
+        if (kind === "rule") await expect(page.locator("article h2")).toBeInViewport();
       });
     }
   }
@@ -98,7 +78,7 @@ test("the last lesson leads to ten rules, which show lines of the source", async
   site,
   page,
 }) => {
-  await page.goto(`${site}tour.html?lesson=${LESSONS.at(-1)!.name}&step=last`);
+  await page.goto(`${site}exercise.html?lesson=${LESSONS.at(-1)!.name}`);
   await page.click("#lesson .primary");
   await expect(page.locator("#rules a")).toHaveCount(10);
   await page.getByText(RULES[1].title).click();
@@ -134,8 +114,9 @@ test("the front page, the buttons and the address lead through the tour", async 
   await expectLinksToResolve(page);
   await page.screenshot({ path: scratch("front.png") });
   await page.goto(`${site}tour.html?step=99`);
+  await page.getByText("Try it").click();
   await page.getByText("Next lesson").click();
-  await expect(page.locator("#heading h1")).toContainText(LESSONS[1].title);
+  await expect(page.locator("#heading h1")).toContainText(`Lesson 2 of 8 ${LESSONS[1].title}`);
   await page.click("#lesson .primary");
   await page.reload();
   await expect(page.locator("#entries td.in-memory")).toHaveText("color = blue term 1");
@@ -155,28 +136,6 @@ test("a saved plan reproduces the lesson's run", async ({ site, viewer, page }) 
   execFileSync(KVRAFT, command.split(" ").slice(1), { cwd: scratch(""), stdio: "pipe" });
   await viewer.open(scratch("run.html"));
   expect(await viewer.run(times)).toEqual(shown);
-});
-
-test("an exercise keeps its question and answer beside a running simulator", async ({
-  site,
-  page,
-}) => {
-  await page.goto(`${site}tour.html?step=99`);
-  await page.getByText("Open the simulator").click();
-  await expect(page.locator("#cluster .server")).toHaveCount(3);
-  await expect(page.locator("#live-run")).toContainText("Pause");
-  const { question, answer } = LESSONS[0].exercise;
-  await expect(page.getByText(answer)).toBeHidden();
-  await page.getByText("Show the answer").click();
-  await expect(page.getByText(answer)).toBeInViewport();
-  await page.setViewportSize(SCREENS.phone);
-  await page.getByRole("combobox", { name: "Servers" }).selectOption("5");
-  await page.getByText("New run").click();
-  await expect(page.locator("#cluster .server")).toHaveCount(5);
-  await page.locator("#new-run").scrollIntoViewIfNeeded();
-  await expect(page.getByText(question)).toBeInViewport();
-  await page.getByText("Back to the lesson").click();
-  await expect(page.getByText("Next lesson")).toBeVisible();
 });
 
 test(

@@ -19,6 +19,8 @@ interface ServerState {
   power: string;
   term: number;
   vote: string;
+  leader: string;
+  progress: { peer: string; matched: number }[];
   first: number;
   last: number;
   durable: number;
@@ -39,8 +41,16 @@ interface RunHistory {
     nodes: { name: string; kind: string }[];
     bands: { kind: string; from: number; to: number; text: string; nodes: number[] }[];
     violations: { check: string; at: number; event: number | null; operations: number[] }[];
-    operations: { client: number; number: number; answer: string }[];
+    operations: {
+      client: number;
+      number: number;
+      text: string;
+      to: number | null;
+      outcome: string;
+      answer: string;
+    }[];
   };
+  end: number;
   arrival: Int32Array;
   target: Int16Array;
   name(node: number): string;

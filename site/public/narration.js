@@ -1,0 +1,288 @@
+// Turns the events of a live run into steps of one sentence. Routine messages get no step.
+
+import { describeEntry } from "./logs.js";
+
+/** @typedef {import("./events.js").RunEvent} RunEvent */
+/** @typedef {import("./types").LiveStep} LiveStep */
+/** @typedef {(event: RunEvent) => Pick<LiveStep, "text" | "arrows"> | undefined} Describer */
+
+/** A server sends its messages this soon after the event that causes them, in nanoseconds. */
+const SEND_TIME_MAX = 1e6;
+/** The interval of heartbeats in an exercise. Also more than an election needs. */
+const HEARTBEAT_INTERVAL = 100e6;
+
+/** @param {RunEvent} event */
+const describeMajority = (event) =>
+  `${Math.floor(event.servers().length / 2) + 1} of ${event.servers().length} votes`;
+
+/** @param {string | number} request Such as `put x = 1`. */
+const quotePut = (request) => `“${String(request).replace("put ", "")}”`;
+
+/**
+ * Returns the running leader with the highest term, if there is one.
+ * @param {RunEvent} event
+ * @returns {string | undefined}
+ */
+export function findLeader(event) {
+  const leaders = event.servers(({ role, power }) => role === "leader" && power === "up");
+  return leaders.toSorted((a, b) => event.state(b).term - event.state(a).term)[0];
+}
+
+/**
+ * Returns one arrow for each server that receives a message of this kind from `node`.
+ * @type {(events: RunEvent[], kind: string, node: string, label: string) => import("./types").Arrow[]}
+ */
+function findArrows(events, kind, node, label) {
+  const sends = events.filter((it) => it.matches(kind, { node }) && it.isDelivered());
+  return [...new Map(sends.map((it) => [it.fields.to, it.arrow(label)])).values()];
+}
+
+/** @type {(event: RunEvent, kind: string, label: string) => import("./types").Arrow[]} */
+const arrowsFrom = (event, kind, label) =>
+  findArrows(event.following(SEND_TIME_MAX), kind, event.node, label);
+
+/**
+ * Returns the states of a running server before and after its event.
+ * @param {RunEvent} event
+ */
+function findChange(event) {
+  if (!event.node.startsWith("server") || event.kind === "Start") return undefined;
+  return { before: event.previous().state(event.node), after: event.state() };
+}
+
+/** @type {Describer} */
+function describeProcess(event) {
+  const { kind, node } = event;
+  if (!["Crash", "Pause", "Resume", "Start"].includes(kind)) return undefined;
+  const { role, term, vote } = event.state();
+  const subject = role === "leader" ? `The leader, ${node},` : `The follower ${node}`;
+  const ballot = vote === "none" ? "" : `, its vote for ${vote === node ? "itself" : vote}`;
+  const texts = {
+    Crash: `${subject} loses power, and keeps only what is on its disk.`,
+    Pause: `${subject} freezes, but its connections stay open.`,
+    Resume: `${node} resumes, and reads the messages that have arrived meanwhile.`,
+    Start: `${node} restarts, and reads term ${term}${ballot} and its log from disk.`,
+  };
+  return { text: texts[/** @type {keyof texts} */ (kind)] };
+}
+
+/** @type {Describer} */
+function describeLink(event) {
+  if (event.kind !== "Fault") return undefined;
+  const [, verb, from, to] = /^(block|unblock) s(\d) s(\d)$/.exec(String(event.fields.what)) ?? [];
+  // A click changes both directions, and this one last.
+  if (!verb || from < to) return undefined;
+  const outcome = verb === "block" ? "is cut, and drops every message" : "is repaired";
+  return { text: `The link between server${to} and server${from} ${outcome}.` };
+}
+
+/** @type {Describer} */
+function describeFailedPreVote(event) {
+  if (event.kind !== "BecamePreCandidate") return undefined;
+  const { node } = event;
+  const isResolved = event
+    .following(3 * HEARTBEAT_INTERVAL)
+    .some((it) => it.matches("BecameCandidate", { node }) || it.state(node).leader !== "none");
+  if (isResolved) return undefined;
+  return {
+    arrows: arrowsFrom(event, "PreVoteRequest", "would you vote for me?"),
+    text: `${node} has no leader, but its pre-vote gets fewer than ${describeMajority(event)}, so it
+      starts no election.`,
+  };
+}
+
+/** @type {Describer} */
+function describeCampaign(event) {
+  if (event.kind !== "BecameCandidate") return undefined;
+  return {
+    arrows: arrowsFrom(event, "VoteRequest", "vote for me"),
+    text: `${event.node} has no leader and has passed its pre-vote, so it requests votes for term
+      ${event.fields.term}.`,
+  };
+}
+
+/** @type {Describer} */
+function describeVictory(event) {
+  if (event.kind !== "BecameLeader") return undefined;
+  const votes = event.votes();
+  const count = `${votes.length + 1} of ${event.servers().length} votes`;
+  const victory = `${event.node} wins term ${event.fields.term} with ${count}`;
+  const arrows = votes.map((vote) => vote.arrow("vote"));
+  if (event.fields.term === 1 || findLeader(event.previous())) {
+    return { arrows, text: `${victory}.` };
+  }
+  const loss = event.previous().backUntil((it) => it.index === 0 || !!findLeader(it.previous()));
+  return {
+    arrows,
+    text: `${victory}, after ${event.millisecondsSince(loss)} ms without a leader.`,
+  };
+}
+
+/** @type {Describer} */
+function describeDemotion(event) {
+  const { kind, node } = event;
+  if (kind === "QuorumLost") {
+    return { text: `No majority has responded to ${node} for an election timeout: it steps down.` };
+  }
+  const change = findChange(event);
+  if (change?.before.role !== "leader" || change.after.term === change.before.term)
+    return undefined;
+  return {
+    text: `${node} sees the higher term ${change.after.term} in a message, and steps down.`,
+  };
+}
+
+/** @type {Describer} */
+function describeReturn(event) {
+  if (event.kind !== "BecameFollower" || !event.fields.leader) return undefined;
+  const { leader, term } = event.fields;
+  if (event.time - event.latest("BecameLeader", { term }).time < HEARTBEAT_INTERVAL) {
+    return undefined;
+  }
+  return {
+    arrows: [{ from: String(leader), to: event.node, label: `I lead term ${term}` }],
+    text: `${event.node} receives a message from the leader, ${leader}, and follows it.`,
+  };
+}
+
+/** @type {Describer} */
+function describeClient(event) {
+  const { node, fields } = event;
+  if (event.matches("Request", { attempt: 1 })) {
+    return {
+      arrows: [{ ...event.arrow(), from: "client" }],
+      text: `A client sends ${quotePut(fields.what)} to ${fields.to}.`,
+    };
+  }
+  if (!event.matches("Reply", { what: "done" })) return undefined;
+  const put = quotePut(event.latest("Request", { node: fields.to }).fields.what);
+  return {
+    arrows: [{ ...event.arrow(), to: "client" }],
+    text: `${node} applies ${put} to its data, and responds “done”.`,
+  };
+}
+
+/** @type {Describer} */
+function describeAppend(event) {
+  const change = findChange(event);
+  if (change?.after.role !== "leader" || change.after.last <= change.before.last) return undefined;
+  const { last, term } = change.after;
+  const { kind, text } = describeEntry(event.entry(last)?.text ?? "");
+  const action = kind === "no-op" ? `begins term ${term} with a no-op` : `appends “${text}”`;
+  const arrows = arrowsFrom(event, "Append", `append entry ${last}`);
+  const receivers = new Intl.ListFormat("en-GB").format(arrows.map((it) => it.to));
+  const copies = receivers ? `and sends it to ${receivers}` : "but it reaches no follower";
+  return { arrows, text: `${event.node} ${action} as entry ${last}, ${copies}.` };
+}
+
+/** @type {Describer} */
+function describeCommit(event) {
+  const change = findChange(event);
+  if (change?.after.role !== "leader" || change.after.commit <= change.before.commit) {
+    return undefined;
+  }
+  const { commit, progress } = change.after;
+  const holders = progress.filter(({ matched }) => matched >= commit);
+  const label = `stored entry ${commit}`;
+  const earlier = commit > change.before.commit + 1 ? " and all entries before it" : "";
+  return {
+    arrows: holders.map(({ peer }) => ({ from: peer, to: event.node, label })),
+    text: `A majority has entry ${commit} on disk, so ${event.node} commits it${earlier}.`,
+  };
+}
+
+/** @type {Describer} */
+function describeTruncation(event) {
+  if (event.kind !== "LogTruncated") return undefined;
+  return {
+    text: `${event.node} replaces its uncommitted entries from number ${event.fields.first} on,
+      because they conflict with the leader's log.`,
+  };
+}
+
+/** @type {Describer} */
+function describeCatchUp(event) {
+  if (event.kind !== "AppendAnswer" || !event.fields.matched) return undefined;
+  const append = event.lastReceived("Append");
+  const { commit, entries, prev } = append.fields;
+  if (entries === 0 || commit <= prev) return undefined;
+  return {
+    arrows: [append.arrow(`append after entry ${prev}`)],
+    text: `${event.node} receives the entries that it has missed, up to entry
+      ${event.fields.matched}.`,
+  };
+}
+
+const ROLE_DESCRIBERS = [
+  describeProcess,
+  describeLink,
+  describeFailedPreVote,
+  describeCampaign,
+  describeVictory,
+  describeDemotion,
+  describeReturn,
+];
+const LOG_DESCRIBERS = [
+  describeClient,
+  describeAppend,
+  describeCommit,
+  describeTruncation,
+  describeCatchUp,
+];
+
+/**
+ * A client's timeout is not an event, so these steps come from the operations.
+ * @param {RunEvent} since
+ * @returns {Iterable<LiveStep>}
+ */
+function* describeFailedPuts(since) {
+  for (const { outcome, text, to } of since.history.run.operations) {
+    if (outcome === "ok" || to === null || to <= since.time) continue;
+    const put = quotePut(text);
+    const sentence =
+      outcome === "failed"
+        ? `The client gives up on ${put}, which has had no effect.`
+        : `The client gets no result for ${put}, and cannot know whether it will be committed.`;
+    yield { event: since.at(to), time: to, text: sentence };
+  }
+}
+
+/**
+ * Returns the steps after `since`. A sentence occurs only once, because a server without a majority
+ * repeats its pre-vote forever.
+ * @param {RunEvent} since
+ * @param {boolean} hasLog Whether to describe puts and log entries.
+ */
+export function narrate(since, hasLog) {
+  const describers = hasLog ? [...ROLE_DESCRIBERS, ...LOG_DESCRIBERS] : ROLE_DESCRIBERS;
+  /** @type {LiveStep[]} */
+  const steps = [];
+  for (const event of since.following(Infinity)) {
+    for (const describe of describers) {
+      const step = describe(event);
+      if (!step || steps.some(({ text }) => text === step.text)) continue;
+      steps.push({ ...step, event: event.at(event.time), time: event.time });
+    }
+  }
+  return [...steps, ...describeFailedPuts(since)].toSorted((a, b) => a.time - b.time);
+}
+
+/**
+ * Describes a cluster in which nothing changes any more.
+ * @param {RunEvent} start Any event of the run.
+ * @param {number} time
+ * @returns {LiveStep}
+ */
+export function describeRest(start, time) {
+  const event = start.at(time);
+  const leader = findLeader(event);
+  if (leader) {
+    const recent = start.at(time - HEARTBEAT_INTERVAL).following(2 * HEARTBEAT_INTERVAL);
+    const arrows = findArrows(recent, "Heartbeat", leader, "heartbeat");
+    const text = `${leader} leads term ${event.state(leader).term}, and keeps sending heartbeats.`;
+    return { event, time, arrows, text };
+  }
+  const isRunning = event.servers(({ power }) => power === "up").length > 0;
+  const reason = isRunning ? `can get ${describeMajority(event)}` : "is running";
+  return { event, time, text: `No server ${reason}, so the cluster has no leader.` };
+}
