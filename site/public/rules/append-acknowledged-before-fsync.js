@@ -1,3 +1,5 @@
+import { findHarm, showHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "append-acknowledged-before-fsync",
@@ -11,32 +13,51 @@ export default {
     a moment later?`,
   *steps(start) {
     const failure = start.violation("promise-is-durable");
-    const { node } = failure;
-    const answer = start.end().latest("AppendAnswer", { node });
-    const index = Number(answer.fields.matched);
+    const first = failure.at(failure.time).latest("AppendAnswer", { node: failure.node });
+    const firstIndex = Number(first.fields.matched);
+    yield {
+      event: first.expect((it) => it.state().durable < firstIndex),
+      logs: [firstIndex],
+      arrows: [first.arrow(`stored entry ${firstIndex}`)],
+      culprit: first.node,
+      text: `${first.node} acknowledges its very first entry while that is only in memory. The
+        simulator compares each message with the disk and would stop here, but this run plays on.`,
+    };
+    const harm = findHarm(start);
+    const { done, index } = harm;
     const logs = [index];
-    const append = answer.lastReceived("Append");
+    const answer = done.lastReceived("AppendAnswer");
+    const { node } = answer;
     yield {
-      event: append,
-      logs,
-      arrows: [append.arrow(`append entry ${index}`)],
-      text: `The leader sends entry ${index} to ${node}. It will commit the entry once a majority
-        reports it as stored.`,
-    };
-    yield {
-      event: answer.expect((it) => it.state().durable < index),
-      logs,
-      text: `${node} adds the entry to its log, and starts to write it to disk. Until that write is
-        synced, a power failure erases the entry.`,
-    };
-    yield {
-      event: answer,
+      event: answer.expect((it) => it.state().durable < index && it.isCut(done.node, "server3")),
       logs,
       arrows: [answer.arrow(`stored entry ${index}`)],
-      culprit: node,
-      text: `${node} acknowledges the entry without waiting. The simulator compares this message
-        with the disk, and stops the run: the leader would count a copy that can still vanish.`,
+      text: `Later, server3 is cut off, and the disk of ${node} stalls. ${node} still acknowledges
+        the put “x = 1” at once.`,
     };
+    yield {
+      event: done.expect((it) => it.holders(index, /x,/) === done.node),
+      logs,
+      arrows: [done.arrow()],
+      text: `The leader counts two copies, commits the put, and responds “done”. Only one copy is on
+        a disk.`,
+    };
+    const restart = done.next("Start", { node });
+    yield {
+      event: restart.expect(
+        (it) => it.state().last < index && it.state(done.node).power === "down",
+      ),
+      logs,
+      text: `${node} and the leader both lose power. ${node} restarts without the put.`,
+    };
+    const leader = restart.next("BecameLeader");
+    yield {
+      event: leader.until((it) => it.state(leader.node).commit >= index),
+      logs,
+      text: `The network heals, and the two running servers elect ${leader.node}. It commits its
+        no-op as entry ${index}, in place of the put.`,
+    };
+    yield showHarm(harm, logs, "The confirmed write is lost.");
   },
   reason: [
     `The leader commits an entry, and responds “done”, when a majority has acknowledged it. That is

@@ -1,3 +1,5 @@
+import { findHarm, showHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "commit-old-term-by-counting",
@@ -10,17 +12,18 @@ export default {
     has it. How could that entry still be lost?`,
   *steps(start) {
     const failure = start.violation("commits-own-term");
+    const harm = findHarm(start);
+    const { done, index } = harm;
     const { node } = failure;
-    const { commit: index, term } = failure.state();
-    const election = failure.latest("BecameLeader", { node, term });
-    const rival = election.latest("BecameLeader", { term: term - 1 }).node;
+    const { term } = failure.state();
+    const rival = failure.latest("BecameLeader", { term: term - 1 }).node;
     const logs = [index, index + 1];
     const stored = start.until((it) => it.holders(index, /^Put/) === node);
     yield {
       event: stored.expect((it) => it.isCut(node, rival)),
       logs,
       text: `The leader, ${node}, is cut off. It stores a put as entry ${index}, but cannot commit
-        it.`,
+        it, so the client waits.`,
     };
     yield {
       event: stored
@@ -40,13 +43,23 @@ export default {
         ${term}.`,
     };
     yield {
-      event: failure.expect((it) => it.holders(index, /no-op/) === rival),
+      event: done.expect((it) => it.node === node && it.holders(index, /no-op/) === rival),
       logs,
+      arrows: [done.arrow()],
       culprit: node,
-      text: `${node} commits the put, and the simulator stops the run. The log of ${rival} ends in a
-        higher term than that of ${answer.node}, so ${rival} could still win with the vote of
-        ${answer.node}, and overwrite the put.`,
+      text: `${node} commits the put, and the client receives “done”. The simulator checks every
+        commit and would stop here, but this run plays on.`,
     };
+    const winner = done.next("Crash", { node }).next("BecameLeader", { node: rival });
+    yield {
+      event: winner.expect((it) => it.entry(index, answer.node)?.term === term - 2),
+      logs,
+      arrows: winner.votes().map((vote) => vote.arrow("vote")),
+      text: `${node} crashes, and ${rival} returns and wins. ${answer.node} votes for it, because a
+        log that ends in term ${term - 1} is newer than one that ends in term ${term - 2}.`,
+    };
+    harm.response.expect((it) => it.holders(index, /^Put/) === node);
+    yield showHarm(harm, logs, `${rival} has overwritten the confirmed write.`);
   },
   reason: [
     `Voters compare logs by the term of the last entry, not by how many copies exist. Suppose that a

@@ -1,3 +1,5 @@
+import { findHarm, showHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "election-ignores-logs",
@@ -13,8 +15,8 @@ export default {
     const failure = start.violation("leader-completeness");
     const { node } = failure;
     const request = failure.latest("VoteRequest", { node });
-    const reply = request.latest("Reply", { what: "done" });
-    const index = reply.state().commit;
+    const harm = findHarm(start);
+    const { done: reply, index } = harm;
     const logs = [index];
     yield {
       event: reply.expect((it) => it.isCut(it.node, node)),
@@ -29,8 +31,8 @@ export default {
       event: request.expect((it) => it.isCut(reply.node, vote.node)),
       logs,
       arrows: request.broadcastArrows("vote for me"),
-      text: `Now the leader is cut off instead. ${node} starts an election, and still lacks the
-        put.`,
+      text: `Now the leader is cut off instead, before ${vote.node} learns of the commit. ${node}
+        starts an election, and still lacks the put.`,
     };
     yield {
       event: vote.expect((it) => it.state().last >= index),
@@ -43,9 +45,18 @@ export default {
       event: failure.expect((it) => it.state().last === index),
       logs,
       culprit: node,
-      text: `${node} wins, and is about to overwrite the put with its own no-op. The simulator stops
-        the run: the new leader lacks a committed entry.`,
+      text: `${node} wins, although it lacks a committed entry. The simulator checks every new leader
+        and would stop here, but this run plays on.`,
     };
+    const truncation = failure.next("LogTruncated", { node: vote.node, first: index });
+    yield {
+      event: truncation.until((it) => it.holders(index, /x,/) === reply.node),
+      logs,
+      arrows: [truncation.lastReceived("Append").arrow(`append entry ${index}`)],
+      text: `${node} sends its no-op as entry ${index}. ${vote.node} makes its log match the
+        leader's, and so deletes the put.`,
+    };
+    yield showHarm(harm, logs, "The confirmed write is lost.");
   },
   reason: [
     `A leader never fetches entries from its followers: it makes their logs match its own. If it
@@ -54,5 +65,7 @@ export default {
     `The rule keeps such a server from winning. A committed entry is on a majority, and a candidate
       needs the votes of a majority. At least one server is in both, and refuses a candidate that
       lacks the entry.`,
+    `kvraft has a second defence: a follower never overwrites an entry that it knows to be
+      committed. In this run, the leader was cut off before the follower knew.`,
   ],
 };

@@ -1,3 +1,5 @@
+import { findHarm, showHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "previous-term-not-compared",
@@ -11,30 +13,33 @@ export default {
     entry came from an earlier leader, and was never committed?`,
   *steps(start) {
     const failure = start.violation("committed-never-changes");
+    const harm = findHarm(start);
+    const { done, index } = harm;
     const { node } = failure;
-    const append = failure.lastReceived("Append");
-    const index = Number(append.fields.prev);
+    const append = failure.lastReceived("Append").expect((it) => it.state().last === index + 1);
     const term = failure.entry(index)?.term;
-    const logs = [index, index + 1];
-    const stored = start.until((it) => it.holders(index, /^Put/) === node);
+    const logs = [index - 1, index, index + 1];
+    const stored = start.until((it) => it.holders(index, /y,/) === node);
     yield {
       event: stored.expect((it) => it.isCut(node, append.node)),
       logs,
       arrows: [stored.latest("Request").arrow()],
-      text: `The leader, ${node}, is cut off. It stores a put as entry ${index}, but cannot commit
-        it.`,
+      text: `The leader, ${node}, is cut off. It stores two puts of y, but cannot commit them.`,
     };
-    const commit = stored.until((it) => it.servers(({ commit }) => commit >= index).length > 0);
     yield {
-      event: commit.expect((it) => it.entry(index)?.term !== term),
+      event: done.expect((it) => it.entry(index)?.term !== term),
       logs,
-      text: `The others elect ${commit.node}, and commit a different entry ${index}.`,
+      arrows: [done.arrow()],
+      text: `The others elect ${done.node}, and commit “x = 1” as entry ${index}. The client receives
+        “done”.`,
     };
     yield {
-      event: append.expect((it) => it.state(commit.node).power === "down"),
+      event: append.expect(
+        (it) => it.state(done.node).power === "down" && it.fields.prev === index,
+      ),
       logs,
       arrows: [append.arrow(`append after entry ${index} of term ${append.fields.of}`)],
-      text: `The network heals, ${commit.node} crashes, and the new leader sends entry ${index + 1}.
+      text: `The network heals, ${done.node} crashes, and the new leader sends entry ${index + 1}.
         ${node} should refuse, because its entry ${index} is from term ${term} and not from term
         ${append.fields.of}.`,
     };
@@ -42,10 +47,11 @@ export default {
       event: failure.expect((it) => it.state().commit >= index),
       logs,
       culprit: node,
-      text: `${node} accepts, learns that entry ${index} is committed, and so commits its own,
-        different entry. The simulator stops the run: servers have committed different entries under
-        one number.`,
+      text: `${node} accepts, learns that entry ${index} is committed, and so commits its own puts of
+        y. The simulator compares all committed entries and would stop here, but this run plays on.`,
     };
+    harm.response.expect((it) => it.node === node);
+    yield showHarm(harm, logs, "This server will never apply the confirmed write.");
   },
   reason: [
     `A number alone does not identify an entry, because leaders of different terms can each write

@@ -1,3 +1,5 @@
+import { findHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "read-without-quorum",
@@ -10,17 +12,10 @@ export default {
   question: `A read changes nothing, so with the bug, a server responds from its own data at once.
     What can a client see?`,
   *steps(start) {
-    const failure = start.violation("linearizable");
-    const { operations, violations } = start.history.run;
-    const [put, get] = violations[0].operations.map((index) => operations[index]);
-    const [write, read] = [put, get].map(({ client, number }) =>
-      failure.latest("Request", { node: start.history.name(client), operation: number }),
-    );
-    const done = write.next("Reply", { to: write.node, what: "done" });
-    const stale = read.next("Reply", { to: read.node, what: "done" });
+    start.violation("linearizable");
+    const { write, done, read, response: stale, index, result: value } = findHarm(start);
     const { node } = stale;
-    const value = get.answer.split(" ")[0].replace("=", " = ");
-    const logs = [-2, -1, 0].map((offset) => done.state().commit + offset);
+    const logs = [index - 2, index - 1, index];
     yield {
       event: start.until((it) => it.isCut(node, done.node)),
       logs,
@@ -35,7 +30,7 @@ export default {
         value.`,
     };
     yield {
-      event: read.expect((it) => it.time > done.arrival().time),
+      event: read,
       logs,
       arrows: [read.arrow()],
       text: `Afterwards, ${read.node} reads the key from ${node}. That server cannot reach a

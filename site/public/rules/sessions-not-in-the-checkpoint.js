@@ -1,3 +1,5 @@
+import { findHarm, showHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "sessions-not-in-the-checkpoint",
@@ -45,8 +47,21 @@ export default {
       notes: { ...notes, [node]: "no sessions" },
       culprit: node,
       text: `${node} restarts from the snapshot, with the key but without the session. The simulator
-        stops the run: this state differs from the result of applying the whole log.`,
+        compares each state with the log and would stop here, but this run plays on.`,
     };
+    const harm = findHarm(start);
+    const both = [index, harm.index];
+    const executed = Object.fromEntries(applied.servers().map((name) => [name, "x = 2"]));
+    yield {
+      event: harm.done.until((it) => it.state(node).applied >= harm.index),
+      logs: both,
+      arrows: [harm.done.arrow()],
+      notes: { ...executed, [node]: "x = 1" },
+      text: `The client puts “x = 2”, and receives “done”. ${node} has the same entry, but rejects
+        it because the session is unknown.`,
+    };
+    harm.response.expect((it) => it.node === node && harm.result === "x = 1");
+    yield showHarm(harm, both, "The servers have the same log, but different data.");
   },
   reason: [
     `A server never replays the entries that a snapshot covers. The snapshot must therefore hold

@@ -1,3 +1,5 @@
+import { showTwoLeaders } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "stale-vote-counted",
@@ -9,35 +11,33 @@ export default {
   question: `The bug makes an exception for votes. What can go wrong when a candidate receives a
     vote from its previous election?`,
   *steps(start) {
-    const failure = start.violation("elected-by-quorum");
-    const { node } = failure;
+    const failure = start.violation("elected-by-quorum").expect((it) => it.node === "server1");
     const { term } = failure.state();
     // A late copy is recorded as a fault, and not as the arrival of its message.
-    const copy = failure.latest("Fault", { what: /^late frame/ });
-    const voter = `server${/\d+/.exec(String(copy.fields.what))}`;
-    const vote = copy.latest("VoteAnswer", { node: voter, to: node, granted: "yes" });
+    const copy = failure.latest("Fault", { what: "late frame from server3 to server1" });
+    const vote = copy.latest("VoteAnswer", { node: "server3", to: "server1", granted: "yes" });
     const arrows = [vote.arrow(`vote for term ${vote.fields.term}`)];
     yield {
       event: vote.expect((it) => it.state().term < term),
       arrows,
-      text: `${voter} votes for ${node} in term ${vote.fields.term}. The network duplicates this
+      text: `server3 votes for server1 in term ${vote.fields.term}. The network duplicates this
         message, and delays the copy.`,
     };
-    const request = failure.latest("VoteRequest", { node, term });
-    const lastLeader = request.latest("BecameLeader").node;
+    const ballot = start.next("VoteAnswer", { node: "server3", term, granted: "yes" });
     yield {
-      event: request.expect((it) => it.isCut(lastLeader, node)),
-      arrows: request.broadcastArrows("vote for me"),
-      text: `Later, ${lastLeader} leads until it is cut off, and ${node} starts an election for term
-        ${term}. It needs new votes, because every server may vote again in a new term.`,
+      event: ballot.expect((it) => it.state("server1").role === "candidate"),
+      arrows: [ballot.expect((it) => it.fields.to === "server2").arrow(`vote for term ${term}`)],
+      text: `After an outage, server1 and server2 are both candidates in term ${term}. Only the
+        request of server2 reaches server3, which grants its vote.`,
     };
     yield {
-      event: failure.expect((it) => it.votes().length === 0),
+      event: failure.expect((it) => it.votes().length === 0 && it.index > ballot.index),
       arrows,
-      culprit: node,
-      text: `The old copy arrives, and ${node} counts it and becomes the leader. The simulator stops
-        the run: no majority has voted for it in term ${term}.`,
+      culprit: "server1",
+      text: `The old copy arrives, and server1 counts it and becomes a leader. The simulator
+        recounts the votes and would stop here, but this run plays on.`,
     };
+    yield* showTwoLeaders(start);
   },
   reason: [
     `A vote is a promise about one term only. In the next term, the same server is free to vote for

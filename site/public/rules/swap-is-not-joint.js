@@ -1,3 +1,5 @@
+import { findHarm, showHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "swap-is-not-joint",
@@ -21,11 +23,11 @@ export default {
     const [other] = failure.servers().filter((name) => ![node, added, removed].includes(name));
     const logs = [Number(failure.fields.index)];
     yield {
-      event: request.expect((it) => it.servers().length === 4 && it.state(added).power === "down"),
+      event: request.expect((it) => it.servers().length === 4),
       logs,
       notes: { [added]: "to be added", [removed]: "to be removed" },
-      text: `This cluster has three voters. An operator asks it to replace ${removed} with ${added},
-        which has not started yet.`,
+      text: `This cluster has three voters. An operator asks it to replace ${removed} with a new
+        server, ${added}.`,
     };
     yield {
       event: failure.expect(() => node !== removed),
@@ -45,9 +47,27 @@ export default {
       },
       culprit: node,
       text: `${node} and ${added} are a majority of the new list, and ${other} and ${removed} of the
-        old one. The simulator stops the run: after a partition, each pair could commit its own
-        writes.`,
+        old one. The simulator compares the lists and would stop here, but this run plays on.`,
     };
+    const harm = findHarm(start);
+    const { done, index } = harm;
+    const both = [logs[0], index];
+    const leader = done.latest("BecameLeader", { node: done.node });
+    yield {
+      event: leader.expect((it) => it.state(node).role === "leader" && it.isCut(node, other)),
+      logs: both,
+      arrows: leader.votes().map((vote) => vote.arrow("vote")),
+      text: `The network splits between these pairs, and the old majority elects ${leader.node}.
+        ${node} stays a leader too, because ${added} responds to it.`,
+    };
+    yield {
+      event: done.expect((it) => it.holders(index, /x,/) === `${other},${removed}`),
+      logs: both,
+      arrows: [done.arrow()],
+      text: `${done.node} commits “x = 1” with the old majority, and the client receives “done”.`,
+    };
+    harm.response.expect((it) => [node, added].includes(it.node));
+    yield showHarm(harm, both, "The cluster has become two clusters with different data.");
   },
   reason: [
     `Servers receive a new list of voters at different times, so for a while both lists are in use.

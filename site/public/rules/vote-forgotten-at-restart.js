@@ -9,30 +9,45 @@ export default {
   question: `A server votes, crashes, and restarts without its vote. What can go wrong if the
     election is still running?`,
   *steps(start) {
-    const failure = start.violation("synced-survives");
-    const { node } = failure;
+    const failure = start.violation("synced-survives").expect((it) => it.node === "server3");
     const { term } = failure.state();
-    const vote = failure.latest("VoteAnswer", { node, term, granted: "yes" });
-    const candidate = vote.fields.to;
-    const notes = { [node]: `voted for ${candidate}` };
+    const pattern = { node: "server3", term, granted: "yes" };
+    const vote = failure.latest("VoteAnswer", { ...pattern, to: "server1" });
     yield {
-      event: vote,
+      event: vote.expect((it) => it.state("server2").role === "candidate"),
       arrows: [vote.arrow("vote")],
-      notes,
-      text: `${node} votes for ${candidate} in term ${term}. It must now refuse every other
-        candidate of this term.`,
+      notes: { server3: "voted for server1" },
+      text: `server1 and server2 are both candidates in term ${term}. server3 votes for server1, and
+        must now refuse every other candidate of this term.`,
     };
     yield {
-      event: vote.next("BecameLeader", { node: candidate, term }).next("Crash", { node }),
-      notes,
-      text: `${candidate} wins, and ${node} loses power. Its vote is still on its disk.`,
+      event: vote
+        .next("BecameLeader", { node: "server1", term })
+        .next("Crash", { node: "server3" }),
+      notes: { server3: "voted for server1" },
+      text: `server1 wins but is cut off, and server3 loses power. Its vote is still on its disk.`,
     };
     yield {
       event: failure.expect((it) => it.state().vote === "none"),
-      notes: { [node]: "has not voted" },
-      culprit: node,
-      text: `${node} restarts in term ${term} without its vote, so it could vote for a second
-        candidate. The simulator stops the run: a restart has lost something that was synced.`,
+      notes: { server3: "has not voted" },
+      culprit: "server3",
+      text: `server3 restarts in term ${term} without its vote. The simulator compares each restart
+        with the disk and would stop here, but this run plays on.`,
+    };
+    const second = failure.next("VoteGranted", { node: "server3", term, candidate: "server2" });
+    yield {
+      event: second,
+      arrows: [second.lastReceived("VoteRequest").arrow("vote for me")],
+      notes: { server3: "second vote" },
+      text: `server2 repeats its request, and server3 decides to vote again in term ${term}. It must
+        store that vote before it responds.`,
+    };
+    const panic = start.violation("no-panic");
+    yield {
+      event: panic.expect((it) => it.all("VoteAnswer", { ...pattern, to: "server2" }).length === 0),
+      culprit: "server3",
+      text: `A second defence protects the clients: the journal, which stores the vote, asserts that
+        a vote never changes within its term. server3 crashes, and never sends the second vote.`,
     };
   },
   reason: [
@@ -41,5 +56,7 @@ export default {
     `Two leaders of one term can then commit different writes under the same entry number. The
       servers end up with different data, and cannot even detect it, because they compare entries
       only by number and term.`,
+    `In kvraft, the journal checks each vote again before it writes it. That turns this bug into a
+      crash, and no write is lost.`,
   ],
 };

@@ -2,7 +2,7 @@
 //!
 //! A plan `NAME` with a line `# bug: PATCH` is recorded with that patch, as `NAME-bug`. The lesson
 //! on shrinking uses a failing seed instead. Each classic mistake has a short plan with the name of
-//! its patch. The patches only reach a copy of the tree.
+//! its patch, and plays on after its violation. The patches only reach a copy of the tree.
 //!
 //! Nearly every change to the servers alters the times of a run, and the seeds that fail. The check
 //! therefore records the runs again, and compares only their [`Summary`].
@@ -77,7 +77,7 @@ pub(crate) fn recordings(root: &Path, options: &RecordingOptions) -> Result<()> 
     }
     recordings.extend(recorder.record_shrinking(options.from)?);
     for bug in classic_bugs() {
-        recordings.push(recorder.record_classic(root, &bug, options.from)?);
+        recordings.push(recorder.record_classic(root, &bug)?);
     }
     for recording in recordings {
         let path = root.join(FOLDER).join(&recording.name);
@@ -152,21 +152,18 @@ impl Recorder {
         Ok([whole, self.collect("shrunk-bug", SHRUNK_BUG, command)?])
     }
 
-    /// Records the stored plan. If that no longer exposes the bug, shrinks a failing seed instead,
-    /// which the comparison then reports as a changed plan.
-    fn record_classic(&self, root: &Path, bug: &str, from: u64) -> Result<Recording> {
+    /// Records the stored plan, past its first violation.
+    fn record_classic(&self, root: &Path, bug: &str) -> Result<Recording> {
         let path = format!("{FOLDER}/{bug}.plan");
-        let replay = || {
-            fs::copy(root.join(&path), self.folder.path().join("run.plan"))?;
-            self.find_violation(bug, "--plan run.plan")
-        };
-        if let Err(error) = replay() {
-            println!("searching for a run to replace {path}: {error:#}");
-            self.find_and_shrink(bug, from)?;
-        }
-        let command = format!("cargo run -- sim --plan {path} --html run.html");
+        let plan = fs::read_to_string(root.join(&path))?;
+        write(&self.folder.path().join("run.plan"), &plan)?;
+        self.find_violation(bug, "--plan run.plan --play-on").with_context(|| path.clone())?;
+        let command = format!(
+            "cargo run -- sim --plan {path} --html run.html\n\
+             # This run ends at the first check that fails."
+        );
         let name = bug;
-        Ok(Recording { is_scripted: true, ..self.collect(name, bug, &command)? })
+        Ok(Recording { plan, is_scripted: true, ..self.collect(name, bug, &command)? })
     }
 
     fn find_and_shrink(&self, bug: &str, from: u64) -> Result<()> {
