@@ -1,3 +1,5 @@
+import { findHarm, showHarm } from "../harm.js";
+
 /** @type {import("../types").Rule} */
 export default {
   name: "late-append-cuts-the-log",
@@ -11,28 +13,27 @@ export default {
     appends the message's entries. What if that message is an old one?`,
   *steps(start) {
     const failure = start.violation("committed-is-durable");
-    const cut = start.end().latest("LogTruncated");
+    const harm = findHarm(start);
+    const { done, index } = harm;
+    const cut = failure.latest("LogTruncated");
     const { node } = cut;
     const append = cut.lastReceived("Append");
     const first = Number(cut.fields.first);
-    const index = Number(append.fields.prev) + Number(append.fields.entries) + 1;
     const logs = [first, index];
     yield {
-      event: append,
+      event: append.expect((it) => it.isCut(it.node, "server3")),
       logs,
       arrows: [append.arrow(`append entry ${first}`)],
-      text: `The leader sends entry ${first} to ${node}. The network duplicates this message, and
-        delays the copy.`,
+      text: `server3 is cut off, and the leader sends entry ${first} to ${node}. The network
+        duplicates this message, and delays the copy.`,
     };
-    const answer = cut.backUntil(
-      (it) => it.matches("AppendAnswer", { node }) && Number(it.fields.matched) >= index,
-    );
+    const answer = append.next("AppendAnswer", { node, matched: index });
     yield {
-      event: answer,
+      event: answer.expect((it) => it.index < cut.index),
       logs,
       arrows: [answer.arrow(`stored entry ${index}`)],
-      text: `${node} stores entry ${first}, and then also receives and acknowledges entry
-        ${index}.`,
+      text: `${node} stores entry ${first}, and then also receives and acknowledges the put “x = 1” as
+        entry ${index}.`,
     };
     yield {
       event: cut.until((it) => it.state(node).last < index),
@@ -42,12 +43,21 @@ export default {
         Entry ${index} is gone.`,
     };
     yield {
-      event: failure,
+      event: done.expect((it) => it.holders(index, /x,/) === it.node),
       logs,
-      culprit: failure.node,
-      text: `The leader still counts the acknowledgement, and commits entry ${index}. The simulator
-        stops the run: a committed entry is not on a majority of the disks.`,
+      arrows: [done.arrow()],
+      culprit: done.node,
+      text: `The leader counts the acknowledgement, and responds “done” for an entry that is on one
+        disk. The simulator would stop here, but this run plays on.`,
     };
+    const leader = done.next("Crash", { node: done.node }).next("BecameLeader");
+    yield {
+      event: leader.until((it) => it.state(leader.node).commit >= index),
+      logs,
+      text: `The leader crashes before it can repair the log of ${node}. The network heals, and
+        ${leader.node} wins and commits its no-op as entry ${index}.`,
+    };
+    yield showHarm(harm, logs, "The confirmed write is lost.");
   },
   reason: [
     `Messages can arrive late, twice or out of order. An old message lacks the newer entries, but

@@ -53,8 +53,8 @@ for (const [kind, chapters] of Object.entries({ lesson: LESSONS, rule: RULES }))
           expect(caption + scene).not.toMatch(/undefined|NaN|raise ?version/i);
           const isReason = kind === "rule" && step === count;
           if (!isReason) expect([1, 2], caption).toContain(caption.match(/[.?]( |$)/g)?.length);
-          const playsOn = kind === "rule" && name !== "late-append-cuts-the-log";
-          if (playsOn && step === count - 1) expect(caption).toMatch(/reads? |second defence/);
+          if (kind === "rule" && step === count - 1)
+            expect(caption).toMatch(/reads? |second defence/);
         }
         if (kind === "rule") await expect(page.locator("article h2")).toBeInViewport();
       });
