@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::part::Part;
 use crate::planted::{Bug, Scratch, planted};
 use crate::run::{Step, cargo, run_all_steps};
 use crate::site::read_run;
@@ -19,7 +20,7 @@ const EXAMPLE: &str = "election-ignores-logs";
 const PAGE: &str = "shrunk/run.html";
 const EXIT_VIOLATION: i32 = 100;
 
-#[derive(clap::Args, Default)]
+#[derive(clap::Args)]
 pub(crate) struct BreakRaftOptions {
     /// Patches to try [default: those of the guide]
     names: Vec<String>,
@@ -27,6 +28,12 @@ pub(crate) struct BreakRaftOptions {
     /// the edit behind
     #[arg(long)]
     in_place: bool,
+}
+
+impl BreakRaftOptions {
+    pub(crate) fn of_part(part: Part) -> Self {
+        Self { names: part.select(classic_bugs()), in_place: false }
+    }
 }
 
 /// The names of the classic mistakes: the patches that the guide links to.

@@ -75,11 +75,11 @@ pub(crate) struct BugOptions {
 }
 
 impl BugOptions {
-    /// Returns options that search for all bugs from one starting seed, on all cores.
-    pub(crate) fn nightly(from: u64) -> Self {
+    /// Returns options that search for these bugs from one starting seed, on all cores.
+    pub(crate) fn nightly(names: Vec<String>, from: u64) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
-            names: Vec::new(),
+            names,
             classic: false,
             runs: 1,
             seconds: SEARCH_SECONDS,

@@ -5,10 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 
 use crate::bench::record_results;
 use crate::conformance::Go;
+use crate::part::Part;
 use crate::run::{build_kvraft, cargo, run, target_folder};
 use crate::tools::need;
 
@@ -50,6 +51,47 @@ pub(crate) struct ConditionsOptions {
 
 /// Runs the rows, and writes their tables and the logs of failed runs to `target/conditions`.
 pub(crate) fn conditions(root: &Path, options: &ConditionsOptions) -> Result<()> {
+    let mut command = build_command(root, options)?;
+    let results = tempfile::NamedTempFile::new()?;
+    command.arg("--results").arg(results.path());
+    let outcome = run(command.args(options.keep_logs.then_some("--keep-logs")).args(&options.rows));
+    // Failed rows are recorded too, so that the results show every loss to etcd.
+    if options.record {
+        record_results(root, &fs::read_to_string(results.path())?)?;
+    }
+    outcome
+}
+
+pub(crate) fn is_outage(row: &str) -> bool {
+    row.starts_with("outage-")
+}
+
+/// Runs a part of the selected rows.
+pub(crate) fn conditions_of_part(
+    root: &Path,
+    kvraft: &Path,
+    is_selected: fn(&str) -> bool,
+    part: Part,
+) -> Result<()> {
+    let mut options = ConditionsOptions { kvraft: Some(kvraft.to_owned()), ..Default::default() };
+    // A filter that matches no row makes the tool list all rows.
+    let listing = build_command(root, &options)?.arg("?").output()?.stderr;
+    let listing = String::from_utf8_lossy(&listing);
+    options.rows = part.select(find_filters(&listing, is_selected)?);
+    conditions(root, &options)
+}
+
+/// Returns filters for the selected rows. A row needs none if its name contains that of another.
+fn find_filters(listing: &str, is_selected: fn(&str) -> bool) -> Result<Vec<String>> {
+    let (_, rows) = listing.split_once("the rows are:\n").with_context(|| listing.to_owned())?;
+    let mut rows: Vec<_> = rows.lines().take_while(|line| !line.is_empty()).collect();
+    rows.retain(|row| is_selected(row));
+    let contains_other = |row: &str| rows.iter().any(|other| *other != row && row.contains(other));
+    Ok(rows.iter().copied().filter(|row| !contains_other(row)).map(str::to_owned).collect())
+}
+
+/// Builds the programs, and returns the tool's command without filters.
+fn build_command(root: &Path, options: &ConditionsOptions) -> Result<Command> {
     need(TOOLS)?;
     let etcd = options.etcd.clone().map_or_else(|| Go::find(root)?.etcd(), Ok)?;
     let build_prober = || Go::find(root)?.tool("outages", "./outages");
@@ -66,12 +108,18 @@ pub(crate) fn conditions(root: &Path, options: &ConditionsOptions) -> Result<()>
     command.arg("--prober").arg(prober).arg("--out").arg(target.join("conditions"));
     command.args(options.starts.then_some("--starts"));
     command.args(options.rounds.map(|count| format!("--rounds={count}")));
-    let results = tempfile::NamedTempFile::new()?;
-    command.arg("--results").arg(results.path());
-    let outcome = run(command.args(options.keep_logs.then_some("--keep-logs")).args(&options.rows));
-    // Failed rows are recorded too, so that the results show every loss to etcd.
-    if options.record {
-        record_results(root, &fs::read_to_string(results.path())?)?;
+    Ok(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_that_another_filter_matches_gets_no_filter() {
+        let listing = "the rows are:\nhealthy\noutage-a\noutage-a-b\noutage-c\n\nStack backtrace:";
+        assert_eq!(find_filters(listing, is_outage).unwrap(), ["outage-a", "outage-c"]);
+        assert_eq!(find_filters(listing, |row| !is_outage(row)).unwrap(), ["healthy"]);
+        find_filters("another error", is_outage).unwrap_err();
     }
-    outcome
 }

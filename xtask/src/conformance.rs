@@ -16,6 +16,7 @@ pub(crate) mod first_program;
 mod following;
 mod go;
 mod go_suites;
+mod group;
 mod histories;
 mod members;
 mod patroni;
@@ -23,6 +24,7 @@ mod runbooks;
 mod small_disk;
 mod upgrade;
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -32,6 +34,7 @@ use kvraft_ports::free_ports;
 
 use crate::cluster::{Cluster, WAIT_TIME_MAX, etcdctl};
 use crate::load::{Load, Writer, check, verify_writes};
+use crate::part::Part;
 use crate::processes::Guard;
 use crate::run::{
     Step, build_kvraft, kvraft_path, need_tools_of, output, run_all_steps, run_steps,
@@ -41,6 +44,9 @@ use crate::tools::need;
 
 pub(crate) use clients::install_python;
 pub(crate) use go::Go;
+pub(crate) use group::Group;
+pub(crate) use histories::{DAILY_SEED_COUNT, build_quick_releases};
+pub(crate) use runbooks::DAILY_SEQUENCE_COUNT;
 pub(crate) use upgrade::build_last_release;
 
 use self::etcdctl::Etcdctl;
@@ -94,6 +100,9 @@ pub(crate) struct ConformanceOptions {
     /// Whether the remaining checks run after a failure.
     #[arg(skip)]
     pub(crate) keeps_going: bool,
+    /// Restricts the checks to a part of one group.
+    #[arg(skip)]
+    share: Option<(Group, Part)>,
 }
 
 impl ConformanceOptions {
@@ -107,11 +116,15 @@ impl ConformanceOptions {
         let names = vec!["kvraft follow:".to_owned(), "backups:".to_owned()];
         Self { names, binary: Some(binary), keeps_going: true, ..Self::default() }
     }
-}
 
-/// Runs every check with a build of the `quick` profile, including an upgrade from each release.
-pub(crate) fn full_conformance(root: &Path) -> Result<()> {
-    conformance(root, &ConformanceOptions::default())
+    pub(crate) fn of_group(binary: &Path, group: Group, part: Part) -> Self {
+        let binary = Some(binary.to_owned());
+        Self { binary, share: Some((group, part)), keeps_going: true, ..Self::default() }
+    }
+
+    pub(crate) fn of_seeds(binary: &Path, group: Group, seeds: Range<u64>) -> Self {
+        Self { seeds: Some(format!("{seeds:?}")), ..Self::of_group(binary, group, Part::default()) }
+    }
 }
 
 pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<()> {
@@ -163,6 +176,11 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
         steps.push(patroni::swap::step(root, &go, &binary).needs(&["psql", "python3"]));
     }
 
+    if let Some((group, part)) = options.share {
+        steps.retain(|step| Group::of_check(&step.name) == group);
+        steps = part.select(steps);
+        ensure!(!steps.is_empty(), "part {} of the group {group:?} has no check", part.number);
+    }
     let names = &options.names;
     steps.retain(|step| names.is_empty() || names.iter().any(|name| step.name.contains(name)));
     ensure!(!steps.is_empty(), "no check's name contains any of {names:?}");

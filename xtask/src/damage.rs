@@ -10,7 +10,7 @@ use crate::run::{build_debug, cargo, run, target_folder};
 use crate::tools::need;
 
 /// The programs that isolate a case.
-const TOOLS: &[&str] = &["ip", "mount", "unshare"];
+pub(crate) const TOOLS: &[&str] = &["ip", "mount", "unshare"];
 
 #[derive(clap::Args, Default)]
 pub(crate) struct DamageOptions {

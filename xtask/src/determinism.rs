@@ -18,6 +18,12 @@ pub(crate) fn determinism(root: &Path) -> Result<()> {
     compare_trace_hashes(&kvraft, 30, &mut command(&hunt, "--seeds 30 --seconds 600 --jobs 3"))
 }
 
+/// Like [`determinism`], with an existing optimized program.
+pub(crate) fn determinism_across_profiles(root: &Path, optimized: &Path) -> Result<()> {
+    let kvraft = build_debug(root)?;
+    compare_trace_hashes(&kvraft, 30, &mut command(optimized, "sim --seeds 0..30 --json --jobs 3"))
+}
+
 /// Checks that one build produces the same trace hash on one thread and on three.
 pub(crate) fn determinism_across_threads(kvraft: &Path) -> Result<()> {
     compare_trace_hashes(kvraft, 6, &mut command(kvraft, "sim --seeds 0..6 --json --jobs 3"))

@@ -17,6 +17,7 @@ mod coverage;
 mod damage;
 mod determinism;
 mod example;
+mod fuzz;
 mod load;
 mod memory;
 mod mistakes;
@@ -25,6 +26,7 @@ mod mutants;
 mod nightly;
 mod outline;
 mod packages;
+mod part;
 mod pgo;
 mod planted;
 mod platforms;
@@ -55,16 +57,15 @@ use conformance::ConformanceOptions;
 enum Job {
     /// Run every check that a change must pass
     Ci,
-    /// Run the background part of `ci`: linters and the API check
-    CiBackground,
+    /// Run a background part of `ci`
+    CiBackground {
+        #[arg(default_value = "lint")]
+        work: ci::Background,
+    },
     /// Run the tests of `cargo test --workspace`, and the long suites
     Test,
     /// Run the slow checks, and the searches whose seeds change daily
-    Nightly {
-        /// Base of all seeds [default: days since 1970]
-        #[arg(long)]
-        seed: Option<u32>,
-    },
+    Nightly(nightly::NightlyOptions),
     /// Run rustdoc's lints, and check that the Rust API keeps everything that was released
     Api(api::ApiOptions),
     /// Check the number of compiled packages, and the development program's code size
@@ -218,9 +219,9 @@ fn main() -> Result<()> {
     tools::need(job.tools())?;
     match job {
         Job::Ci => ci::ci(&root),
-        Job::CiBackground => ci::background_checks(&root),
+        Job::CiBackground { work } => work.run(&root),
         Job::Test => suites::test(&root),
-        Job::Nightly { seed } => nightly::nightly(&root, seed.map(u64::from)),
+        Job::Nightly(options) => nightly::nightly(&root, &options),
         Job::Api(options) => api::api(&root, &options),
         Job::Budget => budget::check_budget(&root),
         Job::Repeat(options) => repeat::repeat(&root, &options),

@@ -34,8 +34,12 @@ pub(crate) struct MemoryOptions {
 }
 
 impl MemoryOptions {
-    pub(crate) fn of_seeds(seeds: Range<u64>) -> Self {
-        Self { seeds: Some(seeds), ..Self::default() }
+    pub(crate) fn of_loads(kvraft: &Path) -> Self {
+        Self { binary: Some(kvraft.to_owned()), ..Self::default() }
+    }
+
+    pub(crate) fn of_seeds(kvraft: &Path, seeds: Range<u64>) -> Self {
+        Self { seeds: Some(seeds), ..Self::of_loads(kvraft) }
     }
 }
 

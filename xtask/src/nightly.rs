@@ -1,118 +1,117 @@
-//! Checks that are too slow for every change, or whose verdict depends on the day or the machine.
+//! Runs the checks that are too slow for every change, or whose verdict depends on the day or the
+//! machine. [`steps`] lists them.
+//!
+//! Steps do not depend on each other, so they can run in any order and on different machines.
 
-use std::path::Path;
+mod checks;
+mod inputs;
+mod results;
+mod steps;
+
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
-use crate::break_raft::{BreakRaftOptions, break_raft};
-use crate::browser_tests::{self, browser_tests};
-use crate::bugs::{BugOptions, bugs};
-use crate::conditions::{self, ConditionsOptions, conditions};
-use crate::conformance::{self, full_conformance};
-use crate::coverage::{CoverageOptions, coverage};
-use crate::damage::{DamageOptions, damage};
-use crate::determinism::determinism;
-use crate::memory::{MemoryOptions, check_memory};
-use crate::repeat::{RepeatOptions, repeat};
-use crate::run::{PACKAGED_FEATURES, Step, build_debug, cargo, output, run, run_all_steps};
-use crate::site::recordings::{RecordingOptions, recordings};
-use crate::site::{SiteOptions, site};
-use crate::soak::{SoakOptions, soak};
-use crate::suites::{all_suites, bucket_suite};
+use self::inputs::{Inputs, Settings};
+use self::results::{Outcome, Record, Results};
+use self::steps::NightlyStep;
+use crate::run::{Step, output, run_steps, target_folder};
 use crate::tools::need;
 
-const SEED_COUNT: u64 = 2700;
-const DAMAGE_CASE_COUNT: u64 = 1000;
-const WHOLE_SEED_COUNT: u64 = 200;
-const MIX_COUNT: u64 = 60;
+#[derive(clap::Args)]
+pub(crate) struct NightlyOptions {
+    /// Steps to run. A name without its number selects all parts [default: all]
+    steps: Vec<String>,
+    /// List the steps with their last commit, time and result, and run nothing
+    #[arg(long, conflicts_with_all = ["resume", "seed", "binary"])]
+    list: bool,
+    /// List only the names, as a JSON array
+    #[arg(long, requires = "list")]
+    json: bool,
+    /// Keep the last run's --seed and --binary, and skip the steps that have passed with them, even
+    /// at an earlier commit
+    #[arg(long)]
+    resume: bool,
+    /// Base of all seeds [default: days since 1970]
+    #[arg(long)]
+    seed: Option<u32>,
+    /// Use this optimized kvraft instead of building with the `dist` profile
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
+}
 
-/// The number of times that the tests with real servers are repeated.
-const ROUND_COUNT: u32 = 6;
+/// Runs the selected steps, even after one of them has failed.
+pub(crate) fn nightly(root: &Path, options: &NightlyOptions) -> Result<()> {
+    let steps = steps::select(&options.steps)?;
+    let names: Vec<_> = steps.iter().map(NightlyStep::name).collect();
+    if options.json {
+        println!("{}", serde_json::to_string(&names)?);
+        return Ok(());
+    }
+    if !options.list {
+        let tools = steps.iter().flat_map(|step| step.check.tools.concat());
+        need(&Vec::from_iter(tools.chain(["git"])))?;
+    }
+    let mut results = Results::open(&target_folder(root)?.join("nightly"))?;
+    if options.list {
+        print!("{}", results.table(&names));
+        return Ok(());
+    }
 
-/// Runs every check. All seeds derive from `seed`, which defaults to the number of days since 1970.
-pub(crate) fn nightly(root: &Path, seed: Option<u64>) -> Result<()> {
-    let others: &[&str] =
-        &["curl", "git", "go", "javac", "minio", "mvn", "protoc", "psql", "python3"];
-    let tools = [
-        others,
-        browser_tests::TOOLS,
-        conditions::TOOLS,
-        conformance::CHART_TOOLS,
-        crate::packages::TOOLS,
-    ];
-    need(&tools.concat())?;
+    let inputs = Inputs::new(root, choose_settings(options, &results)?);
+    println!("to repeat this run: cargo xtask nightly --seed {}", inputs.settings.seed);
+    let mut errors = Vec::new();
+    for step in &steps {
+        if options.resume && results.has_passed(&step.name(), &inputs.settings) {
+            continue;
+        }
+        if let Err(error) = run_and_record(step, &inputs, &mut results) {
+            println!("{error:#}");
+            errors.push(format!("{error:#}"));
+        }
+    }
+    print!("\n{}", results.table(&names));
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    Ok(())
+}
+
+fn choose_settings(options: &NightlyOptions, results: &Results) -> Result<Settings> {
     let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
-    let seed = seed.unwrap_or(day);
-    println!("to repeat this run: cargo xtask nightly --seed {seed}");
-    let first = seed * SEED_COUNT;
-    let kvraft = build_debug(root)?;
-    run_all_steps(vec![
-        Step::new("tests with all their seeds, and new property test cases", || {
-            all_suites(root)?.iter_mut().try_for_each(|test| {
-                run(test.env("KVRAFT_ALL_SEEDS", "1").env("PROPTEST_RNG_SEED", seed.to_string()))
-            })
-        }),
-        Step::new("repeated tests with real servers", || {
-            let names = Vec::new();
-            let suites = Vec::new();
-            repeat(root, &RepeatOptions { names, suites, rounds: ROUND_COUNT })
-        }),
-        Step::new("TLS with the post-quantum key exchange", || test_post_quantum(root)),
-        Step::new("backups in SeaweedFS", || test_bucket(root, "seaweedfs", seed)),
-        Step::new("backups in MinIO, with versioning", || test_bucket(root, "minio", seed)),
-        Step::new("simulation of new seeds", || {
-            let seeds = format!("{first}..{}", first + SEED_COUNT);
-            run(Command::new(&kvraft).args(["sim", "--seeds", &seeds]))
-        }),
-        Step::new("whole servers in virtual time", || simulate_whole_servers(root, first)),
-        Step::new("damaged data directories", || {
-            damage(root, &DamageOptions::of_seeds(&kvraft, first..first + DAMAGE_CASE_COUNT))
-        }),
-        Step::new("coverage of the simulator", || coverage(root, &CoverageOptions::default())),
-        Step::new("the viewer at full size", || {
-            browser_tests(root, &kvraft, &["--grep", "@nightly"])
-        }),
-        Step::new("the tour's recordings", || recordings(root, &RecordingOptions::default())),
-        Step::new("the guide to breaking Raft", || break_raft(root, &BreakRaftOptions::default())),
-        Step::new("the site", || {
-            site(root, &SiteOptions { binary: Some(kvraft.clone()), test: true })
-        }),
-        Step::new("full conformance, and an upgrade from each release", || full_conformance(root)),
-        Step::new("adverse conditions and outages, beside etcd", || {
-            conditions(root, &ConditionsOptions::default())
-        }),
-        Step::new("the memory limit", || check_memory(root, &MemoryOptions::default())),
-        Step::new("new mixes under a memory limit, beside etcd", || {
-            check_memory(root, &MemoryOptions::of_seeds(first..first + MIX_COUNT))
-        }),
-        Step::new("soak", || soak(root, &SoakOptions::default())),
-        Step::new("determinism across build profiles", || determinism(root)),
-        Step::new("planted bugs", || bugs(root, &BugOptions::nightly(first))),
-    ])
+    let mut settings = match results.last_settings() {
+        Some(last) if options.resume => last.clone(),
+        _ => Settings { seed: day, binary: None },
+    };
+    if let Some(seed) = options.seed {
+        settings.seed = seed.into();
+    }
+    if let Some(binary) = &options.binary {
+        let path = binary.canonicalize().with_context(|| binary.display().to_string())?;
+        settings.binary = Some(path);
+    }
+    Ok(settings)
 }
 
-/// Sweeps new seeds, and runs the guide's example with `etcd-client`.
-fn simulate_whole_servers(root: &Path, first: u64) -> Result<()> {
-    let mut sweep = cargo(root);
-    sweep.args(["test", "--workspace", "--test", "simulated", "under_random_faults"]);
-    sweep.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + WHOLE_SEED_COUNT));
-    ensure!(!output(&mut sweep)?.contains("running 0 tests"), "the swept tests were renamed");
-    let mut servers = cargo(root);
-    servers.args(["test", "--workspace", "--test", "servers"]);
-    run(servers.env("KVRAFT_TEST_SEEDS", format!("{first}..{}", first + 5)))?;
-    // The example starts from the workspace's versions of all libraries.
-    std::fs::copy(root.join("Cargo.lock"), root.join("tests/conformance/rust/Cargo.lock"))?;
-    run(cargo(root).args(["test", "--manifest-path", "tests/conformance/rust/Cargo.toml"]))
+fn run_and_record(step: &NightlyStep, inputs: &Inputs<'_>, results: &mut Results) -> Result<()> {
+    let mut record = Record {
+        step: step.name(),
+        commit: describe_commit(inputs.root)?,
+        settings: inputs.settings.clone(),
+        seconds: 0,
+        outcome: Outcome::Unfinished,
+    };
+    results.save(record.clone())?;
+    let start = Instant::now();
+    let result = run_steps(vec![Step::new(step.name(), || (step.check.run)(inputs, step.part))]);
+    record.seconds = start.elapsed().as_secs();
+    record.outcome = if result.is_ok() { Outcome::Passed } else { Outcome::Failed };
+    results.save(record)?;
+    result
 }
 
-fn test_post_quantum(root: &Path) -> Result<()> {
-    let selection = ["--locked", "--package=kvraft-tls", PACKAGED_FEATURES];
-    run(cargo(root).arg("test").args(selection))?;
-    run(cargo(root).arg("clippy").args(selection).args(["--all-targets", "--", "--deny=warnings"]))
-}
-
-fn test_bucket(root: &Path, store: &str, seed: u64) -> Result<()> {
-    run(bucket_suite(root, store).env("PROPTEST_RNG_SEED", seed.to_string()))
+fn describe_commit(root: &Path) -> Result<String> {
+    let mut git = Command::new("git");
+    git.args(["-c", "safe.directory=*", "describe", "--always", "--exclude=*"]);
+    Ok(output(git.arg("--dirty=-modified").current_dir(root))?.trim().to_owned())
 }

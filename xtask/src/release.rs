@@ -11,7 +11,9 @@ use anyhow::{Result, ensure};
 use crate::chart::package_chart;
 use crate::cluster::Cluster;
 use crate::pgo::build_with_pgo;
-use crate::run::{build_kvraft, cargo, empty_folder, output, run, target_folder};
+use crate::run::{
+    PACKAGED_FEATURES, build_kvraft, cargo, empty_folder, output, run, target_folder,
+};
 use crate::tools::need;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -152,6 +154,22 @@ fn check_tarball(tarball: &Path) -> Result<()> {
     let prefix = tempfile::tempdir()?;
     let mut tar = Command::new("tar");
     run(tar.args(["--strip-components=1", "-xzf"]).arg(tarball).current_dir(prefix.path()))?;
+    check_program(&prefix.path().join("bin/kvraft"), prefix.path())
+}
+
+/// Checks a temporary tarball of this program.
+pub(crate) fn check_new_tarball(root: &Path, kvraft: &Path) -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    check_tarball(&build_tarball(root, kvraft, folder.path())?)
+}
+
+/// Installs the last commit with `cargo install --git`, and runs it outside the checkout.
+pub(crate) fn check_install(root: &Path) -> Result<()> {
+    let prefix = tempfile::tempdir()?;
+    let url = format!("file://{}", root.display());
+    let mut install = cargo(prefix.path());
+    install.args(["install", "--locked", PACKAGED_FEATURES, "--git", &url, "kvraft"]);
+    run(install.arg("--root").arg(prefix.path()))?;
     check_program(&prefix.path().join("bin/kvraft"), prefix.path())
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
@@ -12,7 +13,8 @@ use crate::browser_tests::{self, browser_tests};
 use crate::chaos::chaos;
 use crate::conformance::{self, ConformanceOptions, conformance};
 use crate::packages::{self, packages};
-use crate::run::{build_debug, cargo, target_folder};
+use crate::part::Part;
+use crate::run::{build_debug, cargo, run, target_folder};
 use crate::seed_demo::seed_demo;
 use crate::tools::need;
 
@@ -46,13 +48,22 @@ impl Suite {
 pub(crate) struct RepeatOptions {
     /// Only Rust tests whose name contains one of these
     #[arg(conflicts_with = "suites")]
-    pub(crate) names: Vec<String>,
+    names: Vec<String>,
     /// Only these suites [default: all]
     #[arg(long, value_delimiter = ',')]
-    pub(crate) suites: Vec<Suite>,
+    suites: Vec<Suite>,
     /// Number of rounds; even rounds run while all cores are busy
     #[arg(long, default_value_t = 20)]
-    pub(crate) rounds: u32,
+    rounds: u32,
+    /// The share of the rounds to run.
+    #[arg(skip)]
+    part: Part,
+}
+
+impl RepeatOptions {
+    pub(crate) fn of_part(rounds: u32, part: Part) -> Self {
+        Self { names: Vec::new(), suites: Vec::new(), rounds, part }
+    }
 }
 
 /// Runs all rounds, even after a failure. The servers' logs of failed ones stay in `target/tmp`.
@@ -64,10 +75,14 @@ pub(crate) fn repeat(root: &Path, options: &RepeatOptions) -> Result<()> {
     };
     need(&suites.iter().flat_map(|suite| suite.tools()).copied().collect::<Vec<_>>())?;
     let kvraft = build_debug(root)?;
+    if suites.iter().any(|suite| matches!(suite, Suite::Tests)) {
+        // Build now, because the first round may run under CPU load.
+        run(test_command(root).arg("--no-run"))?;
+    }
     let folder = target_folder(root)?.join("tmp");
     fs::create_dir_all(&folder)?;
     let mut failed = Vec::new();
-    for round in 1..=options.rounds {
+    for round in options.part.select(1..=options.rounds) {
         for suite in suites {
             let log = folder.join(format!("round-{round}.log"));
             let work = || match suite {
@@ -92,12 +107,18 @@ pub(crate) fn repeat(root: &Path, options: &RepeatOptions) -> Result<()> {
     Ok(())
 }
 
+fn test_command(root: &Path) -> Command {
+    let mut test = cargo(root);
+    test.args(["test", "--workspace", "--no-fail-fast"]);
+    test.args(TEST_TARGETS.map(|target| format!("--test={target}")));
+    test
+}
+
 /// Runs the tests, and keeps their output in `log` if they fail.
 fn rust_tests(root: &Path, names: &[String], log: &Path) -> Result<()> {
     let file = File::create(log)?;
-    let mut test = cargo(root);
-    test.args(["test", "--workspace", "--no-fail-fast"]);
-    test.args(TEST_TARGETS.map(|target| format!("--test={target}"))).arg("--").args(names);
+    let mut test = test_command(root);
+    test.arg("--").args(names);
     let status = test.stdout(file.try_clone()?).stderr(file).status()?;
     ensure!(status.success(), "see {}", log.display());
     let has_run = fs::read_to_string(log)?.contains(" ... ok");

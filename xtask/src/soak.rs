@@ -23,7 +23,7 @@ const RESOURCES: [(&str, u64); 4] =
 type Usage = [u64; RESOURCES.len()];
 
 /// Options for the soak.
-#[derive(clap::Args, Default)]
+#[derive(clap::Args)]
 pub(crate) struct SoakOptions {
     /// Length of the run, whose first third must fill the journal and caches [default: 30]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
@@ -31,6 +31,12 @@ pub(crate) struct SoakOptions {
     /// Use this kvraft binary instead of building with the `dist` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
+}
+
+impl SoakOptions {
+    pub(crate) fn of_program(kvraft: &Path) -> Self {
+        Self { minutes: None, binary: Some(kvraft.to_owned()) }
+    }
 }
 
 /// Runs the soak, and prints the first server's median use of resources in each round.

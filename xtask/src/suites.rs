@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::Result;
 use cargo_metadata::MetadataCommand;
 
+use crate::part::Part;
 use crate::run::{cargo, run};
 
 /// Needs an S3 server, so only `nightly` and `coverage --all` run it.
@@ -17,7 +18,7 @@ pub(crate) fn test(root: &Path) -> Result<()> {
 
 /// Returns the commands that together run every suite except `bucket`, each once.
 pub(crate) fn all_suites(root: &Path) -> Result<[Command; 3]> {
-    Ok([default_suites(root), long_suites(root)?, long_unit_tests(root)])
+    Ok([default_suites(root), long_suites(root, Part::default())?, long_unit_tests(root)])
 }
 
 /// Returns the README's test command.
@@ -27,14 +28,12 @@ pub(crate) fn default_suites(root: &Path) -> Command {
     command
 }
 
-pub(crate) fn long_suites(root: &Path) -> Result<Command> {
+pub(crate) fn long_suites(root: &Path, part: Part) -> Result<Command> {
     let mut command = default_suites(root);
     let metadata = MetadataCommand::new().current_dir(root).no_deps().exec()?;
-    for target in metadata.packages.iter().flat_map(|package| &package.targets) {
-        if target.is_test() && !target.test && target.name != BUCKET_SUITE {
-            command.arg(format!("--test={}", target.name));
-        }
-    }
+    let targets = metadata.packages.iter().flat_map(|package| &package.targets);
+    let long = targets.filter(|it| it.is_test() && !it.test && it.name != BUCKET_SUITE);
+    command.args(part.select(long.map(|target| format!("--test={}", target.name))));
     Ok(command)
 }
 
@@ -60,7 +59,7 @@ mod tests {
 
     #[test]
     fn long_suites_are_those_that_cargo_omits() {
-        let command = long_suites(&crate::run::workspace_root()).unwrap();
+        let command = long_suites(&crate::run::workspace_root(), Part::default()).unwrap();
         let has = |flag: &str| command.get_args().any(|argument| argument == flag);
         assert!(has("--test=commands") && has("--test=sweeps"));
         assert!(!has("--test=recipes") && !has("--test=bucket"));

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::run::output;
+use crate::run::{cargo, output, run, target_folder};
 
 /// Fails with a list of all missing programs, and how to install them.
 pub(crate) fn need(programs: &[&str]) -> Result<()> {
@@ -42,6 +42,27 @@ pub(crate) fn find_llvm_tool(name: &str) -> Result<PathBuf> {
     })
 }
 
+/// Returns this version of a program from `PATH`, or else installs it below the target folder.
+/// `package` is a name for `cargo install`, with any features.
+pub(crate) fn find_or_install(
+    root: &Path,
+    package: &str,
+    program: &str,
+    version: &str,
+) -> Result<PathBuf> {
+    let found = output(Command::new(program).arg("--version")).unwrap_or_default();
+    if found.split_whitespace().any(|word| word.trim_start_matches('v') == version) {
+        return Ok(program.into());
+    }
+    // Cargo does nothing if this version is already installed there.
+    let folder = target_folder(root)?.join("tools/cargo");
+    let mut install = cargo(root);
+    install.args(["install", "--debug", "--no-default-features", "--version", version]);
+    install.args(package.split(' ')).args(["--bin", program]);
+    run(install.env("CARGO_PROFILE_DEV_DEBUG", "false").arg("--root").arg(&folder))?;
+    Ok(folder.join("bin").join(program))
+}
+
 fn installation(program: &str) -> String {
     let debian = |package: &str| format!("install the Debian package {package}");
     let conda = |package: &str| format!("install {package} from conda-forge");
@@ -69,6 +90,7 @@ fn installation(program: &str) -> String {
         "objdump" | "size" | "strip" => debian("binutils"),
         "nsenter" | "prlimit" | "unshare" => debian("util-linux"),
         "promtool" => debian("promtool (in Debian 12: prometheus)"),
+        "protoc" => debian("protobuf-compiler"),
         "psql" => debian("postgresql-client"),
         "python3" => debian("python3-venv"),
         "qemu-aarch64" => debian("qemu-user"),

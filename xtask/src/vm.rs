@@ -11,9 +11,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::conformance::build_last_release;
+use crate::part::Part;
 use crate::processes::Guard;
 use crate::run::{Step, build_kvraft, empty_folder, output, run, run_all_steps, target_folder};
 use crate::tools::need;
+
+pub(crate) const TOOLS: &[&str] =
+    &["dpkg-deb", "git", "mkfs.ext4", "objdump", "qemu-system-x86_64", "strip"];
 
 const STEPS: [&str; 5] = ["package", "etcd", "memory", "containers", "kubernetes"];
 
@@ -33,8 +37,15 @@ pub(crate) struct VmOptions {
     older: Option<PathBuf>,
 }
 
+impl VmOptions {
+    pub(crate) fn of_part(kvraft: &Path, part: Part) -> Self {
+        let steps = part.select(STEPS.map(str::to_owned));
+        Self { steps, kvraft: Some(kvraft.to_owned()), older: None }
+    }
+}
+
 pub(crate) fn check_vm(root: &Path, options: &VmOptions) -> Result<()> {
-    need(&["dpkg-deb", "git", "mkfs.ext4", "objdump", "qemu-system-x86_64", "strip"])?;
+    need(TOOLS)?;
     if options.steps.iter().any(|step| step == "kubernetes") {
         let control_plane = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
         let others = ["coredns", "helm", "ip", "kubectl", "kubelet", "minio"];

@@ -18,12 +18,15 @@ pub(super) const TEST: &str = "TestHistories";
 /// The releases that have a module in `tests/conformance/releases`.
 const PINNED_RELEASES: [&str; 3] = ["3.5.16", "3.5", "3.6"];
 
+/// The folder of their programs, below the target folder.
+const RELEASES_FOLDER: &str = "conformance/releases";
+
 /// Seeds that need only etcd 3.7 and the first pinned release, because releases build slowly.
 /// They cover a swap node by node, a restore, a corrupt member, and promotions on 3.5.16. A change
 /// to the steps changes their meaning; the test's flag `-steps` helps to choose others.
 const QUICK_SEEDS: &str = "13,31,58,112";
 
-const DAILY_SEED_COUNT: u64 = 200;
+pub(crate) const DAILY_SEED_COUNT: u64 = 200;
 
 /// Runs `seeds`. By default, a quick run has fixed seeds, and a full run has new ones each day.
 pub(super) fn step<'a>(
@@ -35,7 +38,7 @@ pub(super) fn step<'a>(
 ) -> Step<'a> {
     Step::new("etcd-histories: a swap after a generated past", move || {
         let target = target_folder(root)?;
-        let releases = target.join("conformance/releases");
+        let releases = target.join(RELEASES_FOLDER);
         let kept = target.join("tmp");
         fs::create_dir_all(&kept)?;
         provide_releases(go, &releases, seeds.is_some() || !is_quick)?;
@@ -66,6 +69,11 @@ pub(super) fn step<'a>(
 pub(super) fn daily_seeds(count: u64) -> Result<String> {
     let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
     Ok(format!("{}..{}", day * count, (day + 1) * count))
+}
+
+/// Builds the releases that a quick run needs.
+pub(crate) fn build_quick_releases(root: &Path) -> Result<()> {
+    provide_releases(&Go::find(root)?, &target_folder(root)?.join(RELEASES_FOLDER), false)
 }
 
 /// Puts the programs of each release into a folder of `releases`.

@@ -29,7 +29,7 @@ const CHART_TEST: &str = "^TestChart";
 
 const CHART_SEQUENCES_TEST: &str = "^TestChartSequences";
 
-const DAILY_SEQUENCE_COUNT: u64 = 50;
+pub(crate) const DAILY_SEQUENCE_COUNT: u64 = 50;
 
 /// Backups, restores, recoveries and the replacement of etcd's program.
 pub(crate) fn step<'a>(go: &'a Go, kvraft: &'a Path, is_quick: bool) -> Step<'a> {

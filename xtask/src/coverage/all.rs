@@ -16,6 +16,7 @@ use crate::chaos::chaos;
 use crate::conformance::{ConformanceOptions, QUICK_TOOLS, conformance};
 use crate::mistakes::{MistakeOptions, mistakes};
 use crate::packages::{self, packages};
+use crate::part::Part;
 use crate::run::{Step, cargo, line, output, run, run_all_steps, target_folder};
 use crate::seed_demo::seed_demo;
 use crate::suites::{bucket_suite, default_suites, long_suites, long_unit_tests};
@@ -81,7 +82,7 @@ pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<(
 fn suites(root: &Path) -> Result<[Command; 4]> {
     let mut default = default_suites(root);
     default.args(["--exclude=xtask", "--tests"]);
-    let mut long = long_suites(root)?;
+    let mut long = long_suites(root, Part::default())?;
     long.arg("--exclude=xtask");
     let mut bucket = bucket_suite(root, "minio");
     bucket.arg("--exclude=xtask");

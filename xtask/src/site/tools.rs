@@ -5,7 +5,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::run::{cargo, output, run, target_folder};
+use crate::run::{cargo, output};
+use crate::tools::find_or_install;
 
 pub(super) const WASM_TARGET: &str = "wasm32-unknown-unknown";
 
@@ -32,19 +33,4 @@ pub(super) fn wasm_bindgen(root: &Path) -> Result<PathBuf> {
     let id = output(cargo(root).args(["pkgid", "wasm-bindgen"]))?;
     let (_, version) = id.trim().rsplit_once('@').context("the package id has no version")?;
     find_or_install(root, "wasm-bindgen-cli", "wasm-bindgen", version)
-}
-
-/// `package` is a name for `cargo install`, with any features.
-fn find_or_install(root: &Path, package: &str, program: &str, version: &str) -> Result<PathBuf> {
-    let found = output(Command::new(program).arg("--version")).unwrap_or_default();
-    if found.split_whitespace().any(|word| word.trim_start_matches('v') == version) {
-        return Ok(program.into());
-    }
-    // Cargo does nothing if this version is already installed there.
-    let folder = target_folder(root)?.join("site-tools");
-    let mut install = cargo(root);
-    install.args(["install", "--debug", "--no-default-features", "--version", version]);
-    install.args(package.split(' ')).args(["--bin", program]);
-    run(install.env("CARGO_PROFILE_DEV_DEBUG", "false").arg("--root").arg(&folder))?;
-    Ok(folder.join("bin").join(program))
 }
