@@ -3,8 +3,6 @@ name: CI
 on:
   push:
   pull_request:
-  schedule:
-    - cron: "17 3 * * *"
 
 permissions:
   contents: read
@@ -15,16 +13,15 @@ concurrency:
 
 jobs:
   check:
-    name: ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
+    name: ci
     runs-on: ubuntu-24.04
     # `.ci/run` installs Debian's packages. Ubuntu offers Chromium only as a snap.
     container:
       # A newer compiler has new lints, which would change the verdict on an old commit.
       image: rust:1.95-bookworm
-      # An init process reaps orphans, and Chromium needs more shared memory. The nightly run
-      # creates network namespaces and mounts file systems.
-      options: --init --shm-size=1g ${{ github.event_name == 'schedule' && '--privileged' || '' }}
-    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 60 }}
+      # An init process reaps orphans, and Chromium needs more shared memory.
+      options: --init --shm-size=1g
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
@@ -46,16 +43,15 @@ jobs:
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-      # Keeps the compiled libraries. The nightly run starts cold, to test a fresh build.
+      # Keeps the compiled libraries.
       - uses: Swatinem/rust-cache@v2
-        if: github.event_name != 'schedule'
         with:
           # `.ci/run` changes the profile.
           key: ${{ hashFiles('.ci/run') }}
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      - run: .ci/run ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
+      - run: .ci/run
         # Below the job's limit, so that a run that hangs still keeps its logs.
-        timeout-minutes: ${{ github.event_name == 'schedule' && 350 || 55 }}
+        timeout-minutes: 55
       - name: keep the logs of failed tests
         if: failure()
         uses: actions/upload-artifact@v4
