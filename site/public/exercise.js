@@ -119,7 +119,7 @@ class ExercisePage {
   async #toggleDetails() {
     const isDetailed = document.body.classList.toggle("detailed");
     this.#toggle.textContent = isDetailed ? "Hide details" : "Show details";
-    await (isDetailed ? this.playback.release() : this.playback.reclaim());
+    await (isDetailed ? this.playback.handToDebugger() : this.playback.takeFromDebugger());
   }
 }
 

@@ -5,7 +5,7 @@ import { IS_STATIC_SITE } from "./host.js";
 
 const MESSAGE_LENGTH_MAX = 500;
 
-const UNBREAKABLE_SPACE = /\s+(?=[\d=])|(?<==)\s+/g;
+const UNBREAKABLE_SPACE = /\s+(?=[\d=]|ms\b)|(?<==)\s+/g;
 
 export function navigation() {
   const pages = { Lessons: "index.html", "Break Raft": "break.html", Simulator: "simulator.html" };
@@ -21,7 +21,7 @@ export function drawHeading(position, title, toggle) {
 }
 
 /**
- * Keeps “term 2” and “x = 1” on one line.
+ * Keeps “term 2”, “32 ms” and “x = 1” on one line.
  * @param {string} text
  */
 export const keepTogether = (text) => text.replace(UNBREAKABLE_SPACE, "\u00a0");

@@ -55,10 +55,11 @@ function describeProcess(event) {
   const { kind, node } = event;
   if (!["Crash", "Pause", "Resume", "Start"].includes(kind)) return undefined;
   const { role, term, vote } = event.state();
-  const subject = role === "leader" ? `The leader, ${node},` : `The follower ${node}`;
+  const standing = role === "candidate" ? "candidate" : "follower";
+  const subject = role === "leader" ? `The leader, ${node},` : `The ${standing} ${node}`;
   const ballot = vote === "none" ? "" : `, its vote for ${vote === node ? "itself" : vote}`;
   const texts = {
-    Crash: `${subject} loses power, and keeps only what is on its disk.`,
+    Crash: `${subject} crashes: its connections close, and it keeps only what is on its disk.`,
     Pause: `${subject} freezes, but its connections stay open.`,
     Resume: `${node} resumes, and reads the messages that have arrived meanwhile.`,
     Start: `${node} restarts, and reads term ${term}${ballot} and its log from disk.`,
@@ -232,18 +233,19 @@ const LOG_DESCRIBERS = [
 
 /**
  * A client's timeout is not an event, so these steps come from the operations.
- * @param {RunEvent} since
+ * @param {RunEvent} start Any event of the run.
+ * @param {number} sinceTime
  * @returns {Iterable<LiveStep>}
  */
-function* describeFailedPuts(since) {
-  for (const { outcome, text, to } of since.history.run.operations) {
-    if (outcome === "ok" || to === null || to <= since.time) continue;
+function* describeFailedPuts(start, sinceTime) {
+  for (const { outcome, text, to } of start.history.run.operations) {
+    if (outcome === "ok" || to === null || to <= sinceTime) continue;
     const put = quotePut(text);
     const sentence =
       outcome === "failed"
         ? `The client gives up on ${put}, which has had no effect.`
         : `The client gets no result for ${put}, and cannot know whether it will be committed.`;
-    yield { event: since.at(to), time: to, text: sentence };
+    yield { event: start.at(to), time: to, text: sentence };
   }
 }
 
@@ -251,9 +253,10 @@ function* describeFailedPuts(since) {
  * Returns the steps after `since`. A sentence occurs only once, because a server without a majority
  * repeats its pre-vote forever.
  * @param {RunEvent} since
+ * @param {number} sinceTime The moment on screen. A put may have failed between `since` and then.
  * @param {boolean} hasLog Whether to describe puts and log entries.
  */
-export function narrate(since, hasLog) {
+export function narrate(since, sinceTime, hasLog) {
   const describers = hasLog ? [...ROLE_DESCRIBERS, ...LOG_DESCRIBERS] : ROLE_DESCRIBERS;
   /** @type {LiveStep[]} */
   const steps = [];
@@ -264,7 +267,7 @@ export function narrate(since, hasLog) {
       steps.push({ ...step, event: event.at(event.time), time: event.time });
     }
   }
-  return [...steps, ...describeFailedPuts(since)].toSorted((a, b) => a.time - b.time);
+  return [...steps, ...describeFailedPuts(since, sinceTime)].toSorted((a, b) => a.time - b.time);
 }
 
 /**

@@ -120,7 +120,7 @@ function drawServer({ event, culprit, notes }, name, { x, y }) {
     name === culprit ? svg("circle", ring) : "",
     svg("circle", { cx: x, cy: y, r: SERVER_RADIUS }),
     svg("text", { class: "name", x, y: y - 10 }, `${name} `),
-    svg("text", { x, y: y + 6 }, `${status} `),
+    svg("text", { x, y: y + 6 }, `${status.replace("paused", "frozen")} `),
     term > 0 ? svg("text", { x, y: y + 21 }, `term ${term} `) : "",
     note ? label([note], { x, y: y + SERVER_RADIUS + 4 }, "note") : "",
   );

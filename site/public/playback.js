@@ -60,6 +60,14 @@ export class Playback {
     return this.#readingMs > 0 ? "slow motion" : "real time";
   }
 
+  /**
+   * May be later than the run's last event, because timers are not recorded.
+   * @returns {number}
+   */
+  get #simulatedTime() {
+    return this.app.live.status.now;
+  }
+
   /** Starts with a healthy cluster. If the logs are shown, they contain one put. */
   restart() {
     return this.#enqueue(async () => {
@@ -88,20 +96,22 @@ export class Playback {
   }
 
   /** Rewinds the simulation to the moment on screen, for the debugger. */
-  release() {
+  handToDebugger() {
     return this.#enqueue(async () => {
-      this.time = (await this.#send({ do: "back", at: Math.round(this.time) })).time;
+      await this.#send({ do: "back", at: Math.round(this.time) });
+      this.time = this.#simulatedTime;
     });
   }
 
   /** Continues from the moment at which the debugger has left the simulation. */
-  reclaim() {
+  takeFromDebugger() {
     return this.#enqueue(async () => {
       const since = await this.#send({ do: "pause" });
+      const time = this.#simulatedTime;
       const event = await this.#simulateAhead(since);
-      if (since.time === this.time) return;
-      const text = "The run continues from where you have left it in the details.";
-      this.#upcoming.unshift({ event, time: since.time, text });
+      if (time === this.time) return;
+      const text = "The run continues from where you left it in the details.";
+      this.#upcoming.unshift({ event, time, text });
       this.#showNext();
     });
   }
@@ -134,12 +144,13 @@ export class Playback {
    * @param {RunEvent} since
    */
   async #simulateAhead(since) {
-    let last = this.app.live.status.now;
+    const sinceTime = this.#simulatedTime;
+    let last = sinceTime;
     for (let count = 0; ; count++) {
       const until = last + REST_TIME + SETTLE_TIME;
       const { history } = await this.#send({ do: "until", at: until });
       const start = new RunEvent(history, since.index);
-      const steps = narrate(start, this.hasLog);
+      const steps = narrate(start, sinceTime, this.hasLog);
       last = steps.at(-1)?.time ?? last;
       if (last + REST_TIME <= until || count === EXTENSION_COUNT_MAX) {
         this.#upcoming = [...steps, describeRest(start, last + SETTLE_TIME)];

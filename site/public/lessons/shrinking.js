@@ -83,9 +83,9 @@ export default {
   },
   exercise: {
     question: `Shrink a run by hand: make a server delete a put from its log, with as few clicks as
-      you can. Pause gives you time.`,
+      you can. Press “Pause” to click several times at one moment.`,
     answer: `Four clicks are enough: cut both links of the leader, send it a put at once, and repair
-      one link after the election. Without any one of them, nothing is deleted, so a shrinker would
+      its link to the new leader. Without any one of them, nothing is deleted, so a shrinker would
       stop here. To watch one at work, run “kvraft sim --example stale-read --shrink”.`,
     servers: 3,
     hasLog: true,

@@ -92,7 +92,7 @@ class Exercise {
 const SOLUTIONS: Record<string, (exercise: Exercise) => Promise<void>> = {
   async election(exercise) {
     const first = await exercise.play(`Crash ${await exercise.leader()}`);
-    expect(first).toMatch(/loses power.*requests votes.*wins term \d with 2 of 3 votes/s);
+    expect(first).toMatch(/crashes.*requests votes.*wins term \d with 2 of 3 votes/s);
     const second = await exercise.play(`Crash ${await exercise.leader()}`);
     expect(second).toMatch(/fewer than 2 of 3 votes.*has no leader\.$/s);
     expect(first + second).not.toContain("entry");
@@ -182,6 +182,22 @@ for (const { name } of LESSONS) {
   }
 }
 
+test("clicks after a failed put all take effect", async ({ site, page }) => {
+  const exercise = await Exercise.open(page, site, "write");
+  const crashes = ["Crash server1", "Crash server2", "Crash server3"];
+  expect(await exercise.play(...crashes, "Send a put")).toContain("The client gives up");
+  expect(await exercise.play("Restart server1", "Restart server2")).not.toContain("gives up");
+  expect(await exercise.servers("down")).toEqual(["server3"]);
+});
+
+test("a candidate that crashes is called a candidate", async ({ site, page }) => {
+  const exercise = await Exercise.open(page, site, "election");
+  await exercise.press(`Crash ${await exercise.leader()}`);
+  await exercise.press("Skip");
+  const [name] = await exercise.servers("candidate");
+  expect(await exercise.play(`Crash ${name}`)).toContain(`The candidate ${name} crashes`);
+});
+
 test("an exercise plays by itself, in slow motion at each step", async ({ site, page }) => {
   await page.clock.install();
   await page.goto(`${site}exercise.html?lesson=vote`);
@@ -221,7 +237,7 @@ test("the details show the same run, and the picture continues from them", async
   await expect(page.locator("#cluster .leader")).toHaveCount(0);
   await page.screenshot({ path: scratch("details.png") });
   await exercise.press("Hide details");
-  await expect(page.locator("#step")).toContainText("loses power");
+  await expect(page.locator("#step")).toContainText("crashes");
 
   await exercise.press("Show details");
   await page.getByText("Restart all").click();
