@@ -18,7 +18,7 @@ const TARGET_SECONDS: u32 = 120;
 
 /// Fuzzes each target of this part, and leaves failing inputs in `tests/fuzz/artifacts`.
 pub(crate) fn fuzz(root: &Path, part: Part) -> Result<()> {
-    let program = find_or_install(root, "cargo-fuzz", "cargo-fuzz", CARGO_FUZZ_VERSION)?;
+    let program = find_or_install(root, "cargo-fuzz --locked", "cargo-fuzz", CARGO_FUZZ_VERSION)?;
     // The targets start from the workspace's versions of all libraries.
     std::fs::copy(root.join("Cargo.lock"), root.join(FOLDER).join("Cargo.lock"))?;
     let cargo_fuzz = |verb: &str| {

@@ -40,7 +40,7 @@ pub(crate) fn site(root: &Path, options: &SiteOptions) -> Result<()> {
         Step::new("links", || links::check(&out)),
     ])?;
     if options.test {
-        run(playwright(root, &binary)?.arg("site/").env("KVRAFT_SITE", &out))?;
+        run(playwright(root, &binary)?.arg("tests/browser/site/").env("KVRAFT_SITE", &out))?;
     }
     println!("to view the site: python3 -m http.server --bind 127.0.0.1 -d {}", out.display());
     Ok(())

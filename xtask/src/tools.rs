@@ -43,7 +43,7 @@ pub(crate) fn find_llvm_tool(name: &str) -> Result<PathBuf> {
 }
 
 /// Returns this version of a program from `PATH`, or else installs it below the target folder.
-/// `package` is a name for `cargo install`, with any features.
+/// `package` is a name for `cargo install`, with any flags.
 pub(crate) fn find_or_install(
     root: &Path,
     package: &str,
