@@ -38,6 +38,17 @@ pub trait Executor: Sync {
     /// Returns the real time since the start.
     fn elapsed(&self) -> Duration;
 
+    /// Returns the number of the calling worker thread, for [`Executor::worker_time`].
+    fn current_worker(&self) -> usize {
+        0
+    }
+
+    /// Returns the time that a worker has used, without its waits for a CPU. Any thread may call
+    /// this. With `None`, the time limits of a sweep apply to real time.
+    fn worker_time(&self, _worker: usize) -> Option<Duration> {
+        None
+    }
+
     /// Whether to stop early. Once true, it must stay true.
     fn is_cancelled(&self) -> bool;
 
@@ -58,7 +69,7 @@ pub struct SweepOptions<'a> {
     pub seed_count: u64,
     /// The settings that all runs share.
     pub choices: Choices,
-    /// The real time limit of one run. A seed that exceeds it twice fails.
+    /// The limit of one run, in [`Executor::worker_time`]. A seed that exceeds it twice fails.
     pub timeout: Duration,
     /// One in this many seeds without a violation runs twice, to check determinism.
     pub repeat_one_in: Option<u64>,
@@ -85,6 +96,9 @@ pub struct SeedResult {
 
 struct Running {
     started: Duration,
+    worker: usize,
+    /// The worker's time when the run last checked for cancellation.
+    checked_at: Duration,
     /// Calls of [`Sweep::poll_stuck`] since the run last checked for cancellation.
     idle_polls: u128,
 }
@@ -142,22 +156,35 @@ impl<'a> Sweep<'a> {
     /// Returns a seed that has been stuck in a single event for `timeout`, and so cannot be
     /// cancelled. Must be called once per `interval`.
     ///
-    /// Counts calls instead of elapsed time, because suspending the whole process would make every
-    /// seed look stuck.
+    /// Measures [`Executor::worker_time`]. Without that, it counts calls instead of elapsed time,
+    /// because suspending the whole process would make every seed look stuck.
     pub fn poll_stuck(&self, interval: Duration, timeout: Duration) -> Option<u64> {
         let mut running = lock(&self.running);
         running.values_mut().for_each(|run| run.idle_polls += 1);
         let polls_max = timeout.as_nanos() / interval.as_nanos().max(1);
-        running.iter().find(|(_, run)| run.idle_polls > polls_max).map(|(seed, _)| *seed)
+        let is_stuck = |run: &Running| match self.executor.worker_time(run.worker) {
+            Some(time) => time.saturating_sub(run.checked_at) > timeout,
+            None => run.idle_polls > polls_max,
+        };
+        running.iter().find(|(_, run)| is_stuck(run)).map(|(seed, _)| *seed)
+    }
+
+    /// Records that the calling worker's seed is not stuck, and returns the worker's time.
+    fn record_progress(&self, seed: u64) -> Duration {
+        let worker = self.executor.current_worker();
+        let now = self.executor.elapsed();
+        let checked_at = self.executor.worker_time(worker).unwrap_or(now);
+        let mut running = lock(&self.running);
+        let started = running.get(&seed).map_or(now, |run| run.started);
+        running.insert(seed, Running { started, worker, checked_at, idle_polls: 0 });
+        checked_at
     }
 
     fn run_seed(&self, seed: u64) -> SeedResult {
         let SweepOptions { choices, timeout, repeat_one_in, .. } = self.options;
-        let started = self.executor.elapsed();
-        lock(&self.running).insert(seed, Running { started, idle_polls: 0 });
         let (mut run, mut elapsed, has_timed_out) = self.run_once(seed, timeout);
         if has_timed_out {
-            // Retry once: the process may have been suspended, or the machine busy.
+            // Retry once: even CPU time can jump, as when a virtual machine is paused.
             (run, elapsed, _) = self.run_once(seed, timeout);
         }
         let (report, counts) = run;
@@ -182,12 +209,12 @@ impl<'a> Sweep<'a> {
     fn run_once(&self, seed: u64, timeout: Duration) -> ((Report, Counts), Duration, bool) {
         let started = self.executor.elapsed();
         let has_timed_out = Cell::new(false);
-        let elapsed = || self.executor.elapsed().saturating_sub(started);
+        let used_before = self.record_progress(seed);
         let run = run_counted(Scenario::draw(seed, self.options.choices), &|| {
-            lock(&self.running).entry(seed).and_modify(|run| run.idle_polls = 0);
-            has_timed_out.set(elapsed() >= timeout);
+            let used = self.record_progress(seed).saturating_sub(used_before);
+            has_timed_out.set(used >= timeout);
             !has_timed_out.get() && !self.executor.is_cancelled()
         });
-        (run, elapsed(), has_timed_out.get())
+        (run, self.executor.elapsed().saturating_sub(started), has_timed_out.get())
     }
 }

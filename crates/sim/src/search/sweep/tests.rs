@@ -1,7 +1,7 @@
 use std::sync::atomic::AtomicBool;
 
 use super::{minimize::first_failing, *};
-use crate::{shrink::Judged, types::Choices};
+use crate::{run::EVENTS_BETWEEN_POLLS, shrink::Judged, types::Choices};
 
 /// One worker, and a stopped clock.
 #[derive(Default)]
@@ -54,16 +54,59 @@ fn cancellation_keeps_the_completed_seeds() {
 fn seed_is_stuck_after_the_timeout_without_a_cancellation_check() {
     let executor = Sequential::default();
     let sweep = Sweep::new(options(), &executor);
-    let start = |seed: u64| {
-        lock(&sweep.running).insert(seed, Running { started: Duration::ZERO, idle_polls: 0 });
-    };
-    start(8);
+    sweep.record_progress(8);
     let polls = [(); 4].map(|()| {
-        start(7);
+        sweep.record_progress(7);
         sweep.poll_stuck(Duration::from_secs(1), Duration::from_secs(3))
     });
     assert_eq!(polls, [None, None, None, Some(8)]);
     assert_eq!(sweep.running_seeds(), [(7, Duration::ZERO), (8, Duration::ZERO)]);
+}
+
+/// One worker on a machine so busy that an hour passes between two readings of the real time.
+#[derive(Default)]
+struct Starved {
+    real_seconds: AtomicU64,
+    cpu_seconds: AtomicU64,
+}
+
+impl Executor for Starved {
+    fn run_workers(&self, work: &(dyn Fn() + Sync)) {
+        work();
+    }
+
+    fn elapsed(&self) -> Duration {
+        Duration::from_secs(self.real_seconds.fetch_add(3_600, Ordering::Relaxed))
+    }
+
+    fn worker_time(&self, _: usize) -> Option<Duration> {
+        Some(Duration::from_secs(self.cpu_seconds.load(Ordering::Relaxed)))
+    }
+
+    fn is_cancelled(&self) -> bool {
+        false
+    }
+}
+
+#[test]
+fn starved_seed_does_not_time_out() {
+    let executor = Starved::default();
+    let choices = Choices { servers: Some(3), ..options().choices };
+    let sweep = Sweep::new(SweepOptions { choices, ..options() }, &executor);
+    let mut reports = (0..20).map(|seed| sweep.run_once(seed, Duration::from_secs(1)).0.0);
+    reports.find(|it| it.event_count >= EVENTS_BETWEEN_POLLS).unwrap().assert_clean();
+}
+
+#[test]
+fn seed_is_stuck_only_after_using_its_time() {
+    let executor = Starved::default();
+    let sweep = Sweep::new(options(), &executor);
+    let poll = || sweep.poll_stuck(Duration::from_secs(60), Duration::from_secs(3));
+    executor.cpu_seconds.store(10, Ordering::Relaxed);
+    sweep.record_progress(8);
+    assert_eq!(poll(), None);
+    executor.cpu_seconds.store(14, Ordering::Relaxed);
+    assert_eq!(poll(), Some(8));
 }
 
 #[test]
