@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Index, MemberId, Prng, Ticket};
+use kvraft_base::{Index, Instant, MemberId, Prng, Ticket};
 use kvraft_history::{
     Action, Answer as HistoryAnswer, OpName, Operation, Outcome as HistoryOutcome, Place, Role,
     Seen, Shown,
@@ -89,6 +89,8 @@ pub(crate) struct Clients {
     sent: BTreeMap<(MemberId, Ticket), OpName>,
     /// The number, server and request id of each client's latest attempt to reach a server.
     latest: BTreeMap<u64, (u64, MemberId, Ticket)>,
+    /// The deadline of each client's pending attempt, if the fault phase may have lost it.
+    lost_until: BTreeMap<u64, Instant>,
     /// The ranges that the clients read or write.
     ranges: BTreeSet<(Bytes, Bytes)>,
 }
@@ -143,16 +145,17 @@ impl Actor for Clients {
     /// Clients run concurrently, so the slowest determines the time.
     fn time_needed(&self, world: &World) -> Duration {
         let lost = if world.config.network.loss_ppm > 0 { LOST_ATTEMPTS_PER_OPERATION } else { 0 };
-        let for_client = |it: &Client| {
+        let for_client = |(id, it): (&u64, &Client)| {
             // A write that is refused for lack of space is retried until the operation times out.
             let is_limited = world.config.quota > 0 || world.config.disk_reserve > 0;
             let refused = if is_limited { it.operation_timeout() } else { Duration::ZERO };
             let for_one =
                 OPERATION_TIME_MAX + round_time(world) * 4 + it.timeout() * lost + refused;
-            let paused = it.idle_until().since(world.now) + it.pauses_left();
+            let lost_until = self.lost_until.get(id).copied().unwrap_or_default();
+            let paused = it.idle_until().max(lost_until).since(world.now) + it.pauses_left();
             paused + for_one.saturating_mul(u32::try_from(it.left()).unwrap_or(u32::MAX))
         };
-        self.all.values().map(for_client).max().unwrap_or_default()
+        self.all.iter().map(for_client).max().unwrap_or_default()
     }
 
     fn describe(&self) -> String {
@@ -184,7 +187,14 @@ impl Clients {
             }
         });
         let all = plans.iter().map(create).collect();
-        Self { all, prng, sent: BTreeMap::new(), latest: BTreeMap::new(), ranges: ranges.collect() }
+        Self {
+            all,
+            prng,
+            sent: BTreeMap::new(),
+            latest: BTreeMap::new(),
+            lost_until: BTreeMap::new(),
+            ranges: ranges.collect(),
+        }
     }
 
     /// The servers to which clients are pinned.
@@ -255,6 +265,9 @@ impl Clients {
         // The deadline may already have passed if the client was paused.
         let time_left = attempt.deadline.since(world.now);
         schedule(world, time_left, id, ClientEvent::Timeout(attempt.number));
+        if world.stage == Stage::Faults {
+            self.lost_until.insert(id, attempt.deadline);
+        }
         let delay = world.send(Endpoint::Client(id), Endpoint::Server(attempt.server));
         if let Some(recording) = &mut world.recording {
             let what = attempt.request.describe();
@@ -323,6 +336,9 @@ impl Clients {
         if let (Some(recording), AttemptResult::Reply(_)) = (&mut world.recording, result) {
             recording.on_reply_arrived(world.now, id, attempt);
         }
+        if self.all[&id].waits_for(attempt) {
+            self.lost_until.remove(&id);
+        }
         let client = self.client(id);
         match client.on_result(world.now, attempt, result, &mut world.history) {
             Step::Stale => {}
@@ -343,6 +359,7 @@ impl Clients {
     fn crash(&mut self, world: &mut World, id: u64, down: Duration) {
         let Some(client) = self.all.get_mut(&id) else { return };
         world.sometimes.client_crashes += 1;
+        self.lost_until.remove(&id);
         let waited = client.pending_attempt();
         client.crash(world.now, self.prng.next_u64(), &mut world.history);
         client.pause_until(world.now + down);
@@ -400,7 +417,8 @@ impl Clients {
         let before = model.at(Index(index.0 - 1))?;
         let after = model.at(index)?;
         let seen = |answers| Seen { revision: after.revision, succeeded: true, answers };
-        if before.compacted < after.compacted {
+        // A compaction at revision 0 removes nothing, and a history starts in that state.
+        if after.compacted > before.compacted.max(0) {
             return Some((
                 Operation::Compact { revision: after.compacted },
                 seen(vec![HistoryAnswer::Compacted]),

@@ -38,6 +38,8 @@ impl Observer for PolicyDecisions {
             }
             Notice::AutoCompaction(id, retention, Revision(revision)) => {
                 let is_expired = match retention {
+                    // `reached` lags by up to a tick.
+                    Retention::Time(time) if time.is_zero() => revision <= newest,
                     Retention::Time(time) => self.0[&id]
                         .reached
                         .range(revision..)

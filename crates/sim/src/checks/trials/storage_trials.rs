@@ -223,7 +223,10 @@ fn remove_replaced_table(trial: &mut Trial<'_>) -> Tried {
     paths.iter().try_for_each(|path| trial.disk.create(path).map(drop))?;
     let reserve_bytes = 16 << 20;
     trial.options.store.reserve_size_bytes = reserve_bytes;
-    trial.disk.set_capacity(Some(trial.disk.size_bytes() + reserve_bytes));
+    // The start shrinks a larger reserve file, which frees space.
+    let freed_bytes =
+        trial.disk.peek_size("reserve").unwrap_or(0).saturating_sub(reserve_bytes / 4);
+    trial.disk.set_capacity(Some(trial.disk.size_bytes() - freed_bytes + reserve_bytes));
     let mut replica = trial.open()?;
     trial.settle(&mut replica)?;
     if let Some(path) = paths.iter().find(|path| trial.disk.peek_size(path).is_some()) {

@@ -54,7 +54,7 @@ impl Memory {
     /// seen.
     pub(super) fn resolve(&self, intent: &Intent) -> Operation {
         match intent {
-            Intent::One(action) => Operation::One(action.clone()),
+            Intent::One(action) => Operation::One(recorded(action)),
             Intent::Stale(action) => Operation::Serializable(action.clone()),
             Intent::Swap { key, value } => self.swap(key, value),
             Intent::Past { key, end, back } => {
@@ -68,7 +68,11 @@ impl Memory {
             Intent::Together(actions) => {
                 let conditions = Vec::new();
                 let otherwise = Vec::new();
-                Operation::Txn { conditions, then: actions.clone(), otherwise }
+                Operation::Txn {
+                    conditions,
+                    then: actions.iter().map(recorded).collect(),
+                    otherwise,
+                }
             }
         }
     }
@@ -87,7 +91,7 @@ impl Memory {
             operand: Operand::Mod(modified),
         };
         let get = Action::Range { key: key.clone(), end: None };
-        let put = Action::Put { key: key.clone(), value: value.clone() };
+        let put = Action::Put { key: key.clone(), value: unpadded(value) };
         let then = vec![put, get.clone()];
         Operation::Txn { conditions: vec![condition], then, otherwise: vec![get] }
     }
@@ -115,11 +119,7 @@ pub(super) fn request(request: &WorkloadRequest) -> Request {
             Request::DeleteRange(delete(key, end))
         }
         WorkloadRequest::Do(Operation::Txn { conditions, then, otherwise }) => {
-            Request::Txn(TxnRequest {
-                compare: conditions.iter().map(compare).collect(),
-                success: then.iter().map(request_op).collect(),
-                failure: otherwise.iter().map(request_op).collect(),
-            })
+            Request::Txn(txn(conditions, then, otherwise))
         }
         WorkloadRequest::Do(Operation::Compact { revision }) => {
             Request::Compact(CompactRequest { revision: Revision(*revision), physical: false })
@@ -128,8 +128,21 @@ pub(super) fn request(request: &WorkloadRequest) -> Request {
     }
 }
 
-/// The padding byte of lengthened values. The workload's own values never contain it.
+/// The padding byte of lengthened values.
 const PADDING: u8 = 0;
+
+fn unpadded(value: &Bytes) -> Bytes {
+    let end = value.iter().rposition(|byte| *byte != PADDING).map_or(0, |last| last + 1);
+    value.slice(..end)
+}
+
+/// Removes trailing padding bytes from a planned value, because reads show it without them.
+fn recorded(action: &Action) -> Action {
+    match action {
+        Action::Put { key, value } => Action::Put { key: key.clone(), value: unpadded(value) },
+        other => other.clone(),
+    }
+}
 
 /// Pads values to at least `size_bytes`. Histories show them without the padding.
 pub(super) fn pad_values(request: &mut Request, size_bytes: usize) {
@@ -164,7 +177,18 @@ pub(super) fn query(operation: &Operation) -> (Query, bool) {
             let revision = Revision(*revision);
             (Query::Range(RangeRequest { revision, ..range(key, end) }), true)
         }
-        _ => unreachable!("only range reads are queries"),
+        Operation::Txn { conditions, then, otherwise } => {
+            (Query::Txn(txn(conditions, then, otherwise)), true)
+        }
+        _ => unreachable!("writes are not queries"),
+    }
+}
+
+fn txn(conditions: &[Condition], then: &[Action], otherwise: &[Action]) -> TxnRequest {
+    TxnRequest {
+        compare: conditions.iter().map(compare).collect(),
+        success: then.iter().map(request_op).collect(),
+        failure: otherwise.iter().map(request_op).collect(),
     }
 }
 
@@ -223,6 +247,10 @@ pub(super) fn seen_of_refused(refused: &RequestError) -> Option<Seen> {
 /// Converts a query response to a client observation. Returns `None` for queries outside the
 /// workload.
 pub(super) fn seen_of_answer(answer: &KvAnswer) -> Option<Seen> {
+    if let KvAnswer::Txn(txn) = answer {
+        let answers = txn.responses.iter().map(answer_of).collect::<Option<_>>()?;
+        return Some(Seen { revision: txn.revision.0, succeeded: txn.succeeded, answers });
+    }
     let KvAnswer::Range(range) = answer else { return None };
     let answers = vec![Answer::Range(shown_in(range))];
     Some(Seen { revision: range.revision.0, succeeded: true, answers })
@@ -243,10 +271,9 @@ fn shown_in(range: &RangeResponse) -> Vec<Shown> {
 
 /// Converts a key-value pair to its form in a history.
 pub(super) fn shown(kv: &KeyValue) -> Shown {
-    let end = kv.value.iter().rposition(|byte| *byte != PADDING).map_or(0, |last| last + 1);
     Shown {
         key: kv.key.clone(),
-        value: kv.value.slice(..end),
+        value: unpadded(&kv.value),
         create: kv.create_revision.0,
         modified: kv.mod_revision.0,
         version: kv.version,
