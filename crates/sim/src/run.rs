@@ -1,8 +1,10 @@
 //! One run: assembles the world with its workloads, faults and checks, and drives it to a verdict.
 
+mod assumptions;
 mod failure;
 mod live;
 mod play_on;
+mod prerequisites;
 mod registry;
 mod report;
 mod scenario;

@@ -6,7 +6,7 @@ use kvraft_base::{Instant, Members};
 use kvraft_history::{History, OpName, Searched};
 use kvraft_trace::run::Run;
 
-use super::{registry::counter_names, scenario::Scenario, simulation::Simulation};
+use super::{prerequisites, registry::counter_names, scenario::Scenario, simulation::Simulation};
 use crate::{
     types::{Check, Counts, Sometimes, Violation},
     world::{Findings, initial_members},
@@ -170,7 +170,9 @@ fn run_and_record(
         sometimes,
         last_events: world.trace.lines().map(ToString::to_string).collect(),
     };
-    let notes = rule_note(&report).into_iter().chain(world.notes.finish(&world.plan)).collect();
+    let mut notes = Vec::from_iter(rule_note(&report));
+    notes.extend(world.notes.finish(&world.plan));
+    notes.extend(prerequisites::notes(&report.scenario));
     PlanRun { report, recording, notes, counts }
 }
 

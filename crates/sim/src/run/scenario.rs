@@ -25,11 +25,9 @@ use kvraft_kv::Versions;
 
 use super::registry::validate_line;
 use crate::{
-    clock::RATE_PPM,
-    faults::{THIN_LINK_BYTES, conditions_of, triggered_faults},
-    plan::{Fault, Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
+    plan::{Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
     time::seconds,
-    types::{Check, ClusterConfig, Rule, Violation, election_timeout_min},
+    types::{Check, ClusterConfig, Rule, Violation},
     workloads::{validate_client, validate_intent},
     world::CLUSTER,
 };
@@ -69,45 +67,6 @@ impl Scenario {
         validate_timing(&self.config)?;
         self.plan.clients().iter().try_for_each(|client| validate_client(client, &self.config))?;
         self.plan.faults().iter().try_for_each(|timed| validate_fault(timed, &self.config))
-    }
-
-    /// Describes where the scenario exceeds the simulator's assumptions. A violation in such a run
-    /// does not indicate a server bug.
-    #[must_use]
-    pub fn beyond_assumptions(&self) -> Vec<String> {
-        let ClusterConfig { election_timeout, network, free_disks, lease, .. } = &self.config;
-        let mut beyond = Vec::new();
-        let least =
-            election_timeout_min(network, *free_disks, conditions_of(&self.plan).slowness_max());
-        if *election_timeout < least {
-            let is = seconds(*election_timeout);
-            let least = seconds(least);
-            beyond.push(format!("the election timeout is {is}, but these delays need {least}"));
-        }
-        let is_thin = |rate: &u64| {
-            u128::from(*rate) * election_timeout.as_millis() < u128::from(THIN_LINK_BYTES) * 1_000
-        };
-        if let Some(rate) = conditions_of(&self.plan).rate_bytes.filter(is_thin) {
-            beyond.push(format!("at {rate} bytes per second, a link carries less than {THIN_LINK_BYTES} bytes in an election timeout"));
-        }
-        let is_set = |name| self.plan.lines("size").any(|line| line.contains(name));
-        let is_paced = is_set("append-bytes") && is_set("appends-in-flight");
-        if (1..=1 << 20).contains(&self.config.disk_reserve) && !is_paced {
-            beyond.push("the disk reserve does not cover the appends in flight".to_owned());
-        }
-        let timed = self.plan.faults().iter().map(|timed| timed.fault.clone());
-        let rates = timed.chain(triggered_faults(&self.plan)).filter_map(|fault| match fault {
-            Fault::Drift { rate_ppm, .. } => Some(rate_ppm),
-            _ => None,
-        });
-        let extremes = |(slow, fast): (u64, u64), rate: u64| (slow.min(rate), fast.max(rate));
-        let (slowest, fastest) = rates.fold((RATE_PPM, RATE_PPM), extremes);
-        let drift = ((fastest - slowest) * RATE_PPM).div_ceil(fastest);
-        if let Some(lease) = lease.filter(|lease| u64::from(lease.drift_ppm_max) < drift) {
-            let most = lease.drift_ppm_max;
-            beyond.push(format!("clocks drift by {drift} ppm, but leases tolerate only {most}"));
-        }
-        beyond
     }
 }
 
@@ -160,15 +119,17 @@ impl FromStr for Scenario {
             let is_timing = |statement: &str| TIMINGS.iter().any(|it| statement.starts_with(it));
             return Err(PlanError::at(text, is_timing, reason));
         }
+        let config = scenario.config.clone();
         let mut reader = PlanReader::new(validate_line);
         read_lines(text, |statement| {
             if scenario.read_header(statement)? {
                 return Ok(());
             }
             match reader.read(statement)? {
-                PlanLine::Client(client) => validate_client(client, &scenario.config),
-                PlanLine::Operation(intent) => validate_intent(intent, &scenario.config),
+                PlanLine::Client(client) => validate_client(client, &config),
+                PlanLine::Operation(intent) => validate_intent(intent, &config),
                 PlanLine::Other => Ok(()),
+                // A later line may shorten the first phase. The run notes the dropped faults.
                 PlanLine::Fault(timed) => validate_fault(timed, &scenario.config),
             }
         })?;

@@ -11,16 +11,20 @@ use kvraft_base::Instant;
 use super::{registry::registrations, scenario::Scenario};
 use crate::{
     checks::{self, explain_stall, time_limit},
-    plan::Plan,
+    faults::triggered_faults,
+    plan::{Fault, Plan},
     types::{Check, Violation},
     workloads::validate_client,
-    world::{Actor, Stage, World},
+    world::{Actor, Stage, TICK, World},
 };
 
 /// A run that exceeds this many events, plus `EVENTS_PER_OPERATION` per planned operation, is
 /// considered non-terminating.
 const EVENT_COUNT_MAX: u64 = 5_000_000;
 const EVENTS_PER_OPERATION: u64 = 500;
+
+/// The further events allowed per server and heartbeat during a planned wait.
+const EVENTS_PER_HEARTBEAT: u64 = 32;
 
 /// The number of events between two tests of whether a stage is over.
 const EVENTS_BETWEEN_TESTS: u64 = 8;
@@ -44,6 +48,7 @@ pub(super) struct Simulation {
     /// The run ends after this stage.
     pub(super) last_stage: Stage,
     has_begun: bool,
+    event_count_max: u64,
     /// The start of the current stage, and its time limit.
     stage_began: Instant,
     limit: Duration,
@@ -69,6 +74,7 @@ impl Simulation {
             world,
             last_stage: Stage::Done,
             has_begun: false,
+            event_count_max: event_count_max(&scenario.plan) + idle_event_count_max(scenario),
             stage_began: Instant::ZERO,
             limit: Duration::ZERO,
         })
@@ -107,8 +113,7 @@ impl Simulation {
             return Ok(());
         }
         self.world.step();
-        let count = self.world.event_count;
-        if count > EVENT_COUNT_MAX && count > event_count_max(&self.world.plan) {
+        if self.world.event_count > self.event_count_max {
             let detail = format!("too many events: {}", self.world.describe());
             return Err(Violation::new(Check::RunEnds, detail));
         }
@@ -160,6 +165,25 @@ fn event_count_max(plan: &Plan) -> u64 {
     EVENT_COUNT_MAX + (plan.operation_count() + plan.extras.len()) as u64 * EVENTS_PER_OPERATION
 }
 
+/// The events that the cluster may use during planned waits that outlast the fault phase.
+fn idle_event_count_max(Scenario { config, plan, .. }: &Scenario) -> u64 {
+    let operations = plan.clients().iter().flat_map(|it| &it.operations);
+    let timed = plan.faults().iter().map(|timed| timed.fault.clone());
+    let pauses = timed.chain(triggered_faults(plan)).filter_map(|fault| match fault {
+        Fault::Stall { lasts, .. }
+        | Fault::ClientPause { lasts, .. }
+        | Fault::ClientCrash { down: lasts, .. } => Some(lasts),
+        _ => None,
+    });
+    let timeouts = plan.clients().iter().map(|it| it.operation_timeout);
+    let waits = operations.map(|it| it.after).chain(pauses).chain(timeouts);
+    let long_waits = waits.filter(|wait| *wait > config.faults_until);
+    let idle_time = long_waits.fold(Duration::ZERO, Duration::saturating_add);
+    let interval_ms = config.heartbeat_interval.min(TICK).as_millis().max(1);
+    let heartbeat_count = u32::try_from(idle_time.as_millis() / interval_ms).unwrap_or(u32::MAX);
+    u64::from(heartbeat_count) * config.servers * EVENTS_PER_HEARTBEAT
+}
+
 /// Detaches the disks, because dropping a table writes to its disk. A crashed server must not
 /// write, and for a running server the write is wasted work.
 impl Drop for Simulation {
@@ -180,5 +204,13 @@ mod tests {
         let client = ClientPlan { operations: vec![get; 1_000], ..ClientPlan::plain(1) };
         let most = event_count_max(&Plan::new(vec![client], Vec::new()));
         assert!(EVENT_COUNT_MAX + 1_000 * 100 < most);
+    }
+
+    #[test]
+    fn event_limit_covers_a_long_wait() {
+        let text = "set first-phase 0s\nclient 1 home 1\nclient 1 after 10s get a";
+        let scenario: Scenario = text.parse().unwrap();
+        let most = idle_event_count_max(&scenario);
+        assert!(crate::run::run_scenario(scenario, &|| true).event_count < most);
     }
 }

@@ -3,6 +3,7 @@
 mod coordinator;
 mod fairness;
 mod former_names;
+mod grammar;
 mod live;
 mod notes;
 #[path = "../support/plans.rs"]

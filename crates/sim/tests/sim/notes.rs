@@ -38,6 +38,15 @@ fn items_without_effect_get_a_note() {
 }
 
 #[test]
+fn lines_that_lack_a_setting_get_a_note() {
+    let text = "logins 1s\nroot-password\npolicy coord-chooses-leader\nset diverge yes\n\
+        always slow-disk 1 2\nat 1s slow 2 2\nat 2.5s kill 1";
+    let notes = run(&format!("{text}\nset first-phase 2s")).notes;
+    assert_eq!(notes.len(), text.lines().count(), "{notes:#?}");
+    assert!(notes.iter().all(|note| note.contains("had no effect: it needs ")), "{notes:#?}");
+}
+
+#[test]
 fn damage_that_the_cluster_cannot_survive_gets_a_note() {
     let notes = run("set servers 1\nat 1s rot 1 journal 5\nat 1s replace 1").notes;
     assert_eq!(notes.len(), 2, "{notes:#?}");

@@ -66,11 +66,11 @@ fn regression_plans_pass_and_reach_their_events() {
 const VALID_PLAN: &str = "\
 # found: a bug
 # fails without: its fix
-# reaches: slow disk throughout
+# reaches: small disk throughout
 # reaches: pause
 set servers 1
 set first-phase 2s
-always slow-disk all 2
+always small-disk 1073741824
 on commit 1 0s pause it
 ";
 
@@ -85,7 +85,7 @@ fn plan_that_misses_its_event_is_rejected() {
     assert_eq!(check_plan(VALID_PLAN), Ok(()));
     for (old, new, expected) in [
         ("commit 1", "commit 99", "seed 2: the run does not reach \"pause\""),
-        ("always", "# always", "does not reach \"slow disk throughout\""),
+        ("always", "# always", "does not reach \"small disk throughout\""),
         ("reaches: pause", "reaches: nothing", "no such counter"),
         ("pause it", "pause it\nat 1s rot 1 journal 1", "had no effect"),
     ] {
