@@ -31,6 +31,7 @@ fn on_signal(world: &mut World, signal: &Signal) {
 fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
     world.impose_conditions(id);
     match *fault {
+        Fault::Slow { .. } if world.config.free_disks => {}
         Fault::Slow { factor, .. } => world.sometimes.slow_disks += u64::from(factor > 1),
         Fault::Stall { .. } => world.sometimes.stalls += 1,
         Fault::Full { .. } => {

@@ -2,15 +2,33 @@
 
 use std::time::Duration;
 
+use super::notes::check_effect;
 use crate::{
     plan::Fault,
-    world::{Registration, Signal, World},
+    world::{Registration, Signal, Stage, World},
 };
 
-pub(super) const REGISTRATION: Registration =
-    Registration { create: |_| Some(Box::new(on_signal)), ..Registration::EMPTY };
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |_| Some(Box::new(on_signal)),
+    counters: &[LOST, DUPLICATED, REORDERED],
+    ..Registration::EMPTY
+};
+
+const LOST: &str = "frame lost";
+const DUPLICATED: &str = "frame duplicated";
+const REORDERED: &str = "frames reordered throughout";
+
+fn count_random_faults(world: &mut World) {
+    let stats = world.network.stats();
+    world.counts.add(LOST, stats.lost_count);
+    world.counts.add(DUPLICATED, stats.duplicated_count);
+    world.counts.add(REORDERED, u64::from(!world.config.network.fifo));
+}
 
 fn on_signal(world: &mut World, signal: &Signal) {
+    if matches!(signal, Signal::Stage(Stage::Verdict)) {
+        count_random_faults(world);
+    }
     let Signal::Fault(_, fault) = signal else { return };
     match *fault {
         Fault::Heal => return world.heal_links(),
@@ -21,8 +39,10 @@ fn on_signal(world: &mut World, signal: &Signal) {
     let targets = fault.target().map(|target| world.targets(target)).unwrap_or_default();
     let servers = world.server_ids();
     fault.apply_to_network(&mut world.network, world.now, &servers, &targets);
+    let has_effect = check_effect(world, fault).is_ok();
     let counts = &mut world.sometimes;
     match *fault {
+        _ if !has_effect => {}
         Fault::Isolate(_) | Fault::Partition(_) => counts.partitions += 1,
         Fault::Block { from, to } if from.is_server() && to.is_server() => counts.blocks += 1,
         Fault::Block { .. } => counts.client_cuts += 1,

@@ -85,9 +85,10 @@ impl Notes {
     }
 }
 
-fn check_effect(world: &World, fault: &Fault) -> Result<(), String> {
+pub(super) fn check_effect(world: &World, fault: &Fault) -> Result<(), String> {
     match fault {
         Fault::Partition(partition) => check_partition(world, partition),
+        Fault::Isolate(_) if world.server_ids().len() == 1 => Err("there are no peers".to_owned()),
         Fault::Block { from, to }
         | Fault::Clog { from, to, .. }
         | Fault::Lag { from, to, .. }
