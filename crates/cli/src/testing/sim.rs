@@ -1,5 +1,6 @@
 //! `kvraft sim`: one seeded run, or a sweep over many.
 
+mod activity;
 mod counters;
 mod example;
 mod merge;
@@ -12,6 +13,8 @@ mod story;
 mod sweep;
 mod threads;
 mod ui;
+mod unused;
+mod worker_clock;
 
 use std::{
     ops::Range,
@@ -42,6 +45,11 @@ const EXIT_INTERRUPTED: u8 = 130;
 
 /// Exit code for a usage error, or a file that cannot be read or written.
 const EXIT_USAGE: u8 = 2;
+
+// The defaults of a sweep's options.
+const SEED_SECONDS_MAX: u64 = 120;
+const SLOW_SECONDS: u64 = 20;
+const FAILURE_COUNT_MAX: u64 = 5;
 
 /// Arguments of `kvraft sim`.
 #[derive(Debug, Args)]
@@ -129,11 +137,20 @@ pub(crate) struct SimArgs {
         ]
     )]
     merge: Vec<PathBuf>,
-    /// Timeout for one seed of a sweep, in seconds of real time; a seed that exceeds it twice fails
-    #[arg(long, default_value_t = 120, value_parser = parse_seconds_up_to::<{ u64::MAX }>)]
+    /// Timeout for one seed of a sweep, in seconds of CPU time; a seed that exceeds it twice fails
+    #[arg(
+        long,
+        default_value_t = SEED_SECONDS_MAX,
+        value_parser = parse_seconds_up_to::<{ u64::MAX }>
+    )]
     seed_seconds_max: u64,
     /// Report seeds of a sweep that take longer than this, in seconds of real time
-    #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = parse_seconds)]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = SLOW_SECONDS,
+        value_parser = parse_seconds
+    )]
     slow_seconds: u64,
     /// Print the speed of a sweep, as events and operations per second of CPU time and as virtual
     /// time per real time, its memory usage, the median seed's activity, and the exemptions used
@@ -207,7 +224,11 @@ pub(crate) struct SimArgs {
     )]
     example: Option<Example>,
     /// Stop a sweep after this many seeds have violated a rule
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        default_value_t = FAILURE_COUNT_MAX,
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     max_fail: u64,
     /// Tell one run in about 20 lines: its faults, leaders and commits, and what the clients saw
     #[arg(long, conflicts_with_all = ["seeds", "merge", "json", "ui"])]
@@ -281,6 +302,7 @@ impl SimArgs {
 pub(crate) fn main(args: &SimArgs) -> ExitCode {
     // Record panics instead of printing them, because they are reported as violations.
     panics::install_hook();
+    unused::warn_of_options(args);
     let result = match &args.seeds {
         Some(seeds) => Ok(sweep::sweep(args, seeds.clone())),
         None if !args.merge.is_empty() => merge::merge(&args.merge, args.json),
@@ -351,24 +373,36 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
         println!("seed {}", scenario.seed);
     }
     let began = Instant::now();
-    let report = run_and_write_outputs(args, scenario, &origin)?;
+    let run = run_and_write_outputs(args, scenario, &origin)?;
+    let report = &run.report;
+    let counter = |name: &str| run.counter(name).unwrap_or(0);
+    if report.violation.is_none() {
+        unused::warn_of_absent_faults(args, &counter);
+    }
     if let Some(path) = &args.history {
         plan_files::write_text(path, &report.history.to_jsonl())?;
     }
     let took = began.elapsed();
     if args.shrink && report.violation.is_some() {
-        return shrink_one(args, &report, &origin);
+        return shrink_one(args, report, &origin);
     }
     if args.json {
-        println!("{}", json_of(args, origin.replay(), &report));
+        println!("{}", json_of(args, origin.replay(), report));
         return Ok(exit_code(report.violation.is_some()));
     }
     if args.trace {
-        print_lines(&report);
+        print_lines(report);
     }
-    let fault_count = if args.story { story::print_story(&report) } else { None };
-    print_summary(&report, fault_count, took);
-    story::print_failure(&origin.replay(), &report);
+    let fault_count = if args.story { story::print_story(report) } else { None };
+    if report.violation.is_none() {
+        // A complete story has listed the faults.
+        if fault_count.is_none() {
+            activity::print_injected(&counter);
+        }
+        activity::print_judged(&counter);
+    }
+    print_summary(report, fault_count, took);
+    story::print_failure(&origin.replay(), report);
     if args.shrink {
         println!("nothing to shrink: the run broke no rule");
     }
@@ -380,23 +414,23 @@ fn run_and_write_outputs(
     args: &SimArgs,
     scenario: Scenario,
     origin: &Origin,
-) -> Result<Report, String> {
+) -> Result<PlanRun, String> {
     let is_recorded = args.html.is_some() || args.trace_dir.is_some();
-    let PlanRun { report, recording, notes, .. } = run_plan(scenario, is_recorded);
+    let mut run = run_plan(scenario, is_recorded);
     if args.plan.is_some() {
-        plan_files::print_notes(&notes, args.trace);
+        plan_files::print_notes(&run.notes, args.trace);
     }
     if !is_recorded {
-        return Ok(report);
+        return Ok(run);
     }
-    let recorded = plan_files::labelled(recording, origin)?;
+    let recorded = plan_files::labelled(run.recording.take(), origin)?;
     if let Some(path) = &args.html {
         plan_files::write_page(path, &recorded)?;
     }
     if let Some(folder) = &args.trace_dir {
         plan_files::write_traces(folder, &recorded)?;
     }
-    Ok(report)
+    Ok(run)
 }
 
 /// Shrinks a failing run and prints the result.

@@ -20,6 +20,10 @@ fn file(name: &str) -> PathBuf {
 fn a_sweep_begins_with_its_verdict() {
     let text = stdout(&run(&["sim", "--seeds=0..4", "--jobs=1", "--slow-seconds=3600", "--stats"]));
     assert!(text.starts_with("clean: no rule was broken in 4 seeds\n"), "{text}");
+    assert!(
+        text.contains("seeds\ninjected: ") && text.contains("\njudged:   responses "),
+        "{text}"
+    );
     let elected = text.lines().find(|line| line.contains("a leader was elected")).unwrap();
     assert!(elected.contains("in 4 of 4 seeds") && elected.contains("--seed "), "{elected}");
     assert!(text.contains("the median seed had ") && text.contains(" leaders\n"), "{text}");
@@ -53,8 +57,35 @@ fn seed_over_the_time_limit_fails_with_its_replay_command() {
         assert_eq!(output.status.code(), Some(100), "{text}");
         assert!(text.starts_with("FAIL seed 0: run-ends: "), "{text}");
         assert!(!text.contains("includes the fault"), "{text}");
+        let (before_story, _) = text.split_once("replay:   ").unwrap();
+        assert!(!before_story.contains("BROKEN"), "the story precedes the totals: {text}");
         assert!(text.contains(&format!("replay:   kvraft sim --seed 0 {options}\n")), "{text}");
     }
+}
+
+#[test]
+fn clean_run_lists_effective_faults_and_judged_responses() {
+    let plan = file("activity.plan");
+    fs::write(&plan, "set first-phase 2s\nat 1s kill 1\nat 1s partition isolate 9\n").unwrap();
+    let text = stdout(&run(&["sim", "--plan", plan.to_str().unwrap()]));
+    assert!(text.contains("\ninjected: kills 1\njudged:   responses "), "{text}");
+}
+
+#[test]
+fn ineffective_options_cause_warnings() {
+    let warnings = |options: &str| {
+        let command = format!("sim -n 1 --seconds 1 --ops-max 1 --profile quiet {options}");
+        let output = run(&command.split(' ').collect::<Vec<_>>());
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let text = warnings("--seed 0 --jobs 1 --max-fail 1 --faults partition,-crash");
+    for subject in ["--jobs has", "--max-fail has", "excluding crash has", "fault partition had"] {
+        assert!(text.contains(&format!("{subject} no effect")), "{text}");
+    }
+    let text = warnings("--seeds 0..1 --jobs 1 --max-fail 1 --faults loss");
+    assert!(text.starts_with("warning: the fault loss had no effect"), "{text}");
+    assert_eq!(warnings("--seeds 0..1 --shard 1/1 --json --faults loss"), "");
 }
 
 #[test]

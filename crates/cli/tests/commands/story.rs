@@ -25,7 +25,7 @@ fn has_debug_syntax(line: &str) -> bool {
 fn story_is_short_and_leaves_the_run_unchanged() {
     let args = "-n 3 --seed 1 --seconds 120 --only-faults crash,disconnect,partition";
     let text = sim(&format!("{args} --story"));
-    assert!(text.lines().count() <= 23, "{text}");
+    assert!(text.lines().count() <= 24, "{text}");
     for part in ["crashes", "is disconnected", "a partition", "and commits entries", "clients: "] {
         assert!(text.contains(part), "{part} is missing from\n{text}");
     }

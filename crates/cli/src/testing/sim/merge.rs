@@ -16,7 +16,7 @@ use kvraft_input::Limit;
 use kvraft_sim::sweep::Verdict;
 use serde_json::{Value, json};
 
-use super::{EXIT_USAGE, report::print_verdict, shard::Shard, sweep::exit_code};
+use super::{EXIT_USAGE, activity, report::print_verdict, shard::Shard, sweep::exit_code};
 use summary::ShardSummary;
 
 /// The number of shards that one message lists.
@@ -144,6 +144,10 @@ fn print(total: &ShardSummary) {
         println!("INCOMPLETE: only {} of the seeds {seeds} are included", total.seeds);
     }
     print_verdict(total.verdict(), total.failures.len(), total.seeds);
+    if total.verdict() == Verdict::Clean {
+        activity::print_injected(&|name| total.counter(name));
+        activity::print_judged(&|name| total.counter(name));
+    }
     for failure in &total.failures {
         println!("  {:<28} {}", text(&failure["check"]), text(&failure["replay"]));
     }

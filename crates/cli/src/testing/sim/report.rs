@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    SimArgs,
+    SimArgs, activity,
     counters::{self, GROUPS},
     json_of, replay_command,
     shard::Shard,
@@ -124,13 +124,27 @@ impl Summary<'_> {
         }
         print_verdict(totals.verdict(), totals.failures.len(), totals.seeds);
         self.print_failures();
+        let is_clean = totals.verdict() == Verdict::Clean;
+        if is_clean {
+            activity::print_injected(&|name| self.counter(name));
+            activity::print_judged(&|name| self.counter(name));
+        }
         self.print_counts();
-        self.print_coverage();
+        // The tables would push the story of a failure off the screen.
+        if is_clean || self.args.stats {
+            self.print_coverage();
+        }
         println!("\ntrace hash of all seeds: {:016x}", totals.trace_hash);
         if self.args.stats {
             self.stats().print();
             self.print_activity();
         }
+    }
+
+    /// Returns the sum of a coverage counter over all seeds.
+    pub(super) fn counter(&self, name: &str) -> u64 {
+        let mut counters = self.totals.counters().into_iter();
+        counters.find(|(known, _)| *known == name).map_or(0, |(_, count)| count)
     }
 
     fn print_failures(&self) {

@@ -23,7 +23,7 @@ use kvraft_sim::{
 
 use super::{
     EXIT_DIFFERS, EXIT_INTERRUPTED, SimArgs, panics, replay_command, report::Summary, shard::Shard,
-    story, threads::Threads,
+    story, threads::Threads, unused,
 };
 pub(super) use crate::common::seeds::parse_seeds;
 use crate::common::{exit_codes::EXIT_VIOLATION, progress, signals::Stop};
@@ -74,13 +74,7 @@ pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
                 match requests.recv_timeout(POLL_INTERVAL) {
                     Ok(Request::PrintStatus) => bar.suspend(|| print_status(sweep, threads)),
                     Ok(Request::Stop) => break,
-                    Err(_) => {
-                        let timeout =
-                            if threads.is_cancelled() { STOP_TIME_MAX } else { options.timeout };
-                        if let Some(seed) = sweep.poll_stuck(POLL_INTERVAL, timeout) {
-                            bar.suspend(|| exit_stuck(args, seed, timeout));
-                        }
-                    }
+                    Err(_) => exit_if_stuck(args, sweep, threads, bar),
                 }
             }
         });
@@ -109,8 +103,11 @@ pub(super) fn sweep(args: &SimArgs, seeds: Range<u64>) -> ExitCode {
     if args.json {
         println!("{}", summary.json());
     } else {
-        summary.print();
         print_shortest_failure(&totals, options);
+        summary.print();
+    }
+    if totals.verdict() == Verdict::Clean && !is_interrupted {
+        unused::warn_of_absent_faults(args, &|name| summary.counter(name));
     }
     exit_code(totals.verdict(), is_interrupted)
 }
@@ -166,6 +163,15 @@ fn print_status(sweep: &Sweep<'_>, threads: &Threads) {
     }
 }
 
+fn exit_if_stuck(args: &SimArgs, sweep: &Sweep<'_>, threads: &Threads, bar: &ProgressBar) {
+    threads.sample_clocks(POLL_INTERVAL);
+    let seed_time_max = Duration::from_secs(args.seed_seconds_max);
+    let timeout = if threads.is_cancelled() { STOP_TIME_MAX } else { seed_time_max };
+    if let Some(seed) = sweep.poll_stuck(POLL_INTERVAL, timeout) {
+        bar.suspend(|| exit_stuck(args, seed, timeout));
+    }
+}
+
 /// Reports a hung seed and exits the process, because a thread cannot be killed.
 fn exit_stuck(args: &SimArgs, seed: u64, timeout: Duration) {
     let replay = replay_command(args.choices(args.servers, 0), seed);
@@ -188,6 +194,7 @@ fn print_shortest_failure(totals: &Totals, options: SweepOptions<'_>) {
     let seed = shortest.scenario.seed;
     println!("\nseed {seed}, the failing seed with the fewest events:");
     story::print_failure(&replay_command(options.choices, seed), shortest);
+    println!("");
 }
 
 /// Sets `is_interrupted` at the first Ctrl-C. A second Ctrl-C exits the process immediately.

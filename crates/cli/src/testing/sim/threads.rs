@@ -1,6 +1,8 @@
 //! The threads and the clock that sweeps and shrinking run on.
 
 use std::{
+    cell::Cell,
+    collections::BTreeMap,
     num::NonZero,
     sync::{
         Arc,
@@ -12,6 +14,13 @@ use std::{
 
 use cpu_time::ProcessTime;
 use kvraft_sim::sweep::Executor;
+use parking_lot::Mutex;
+
+use super::worker_clock::WorkerClock;
+
+thread_local! {
+    static WORKER: Cell<usize> = const { Cell::new(0) };
+}
 
 pub(super) struct Threads {
     pub(super) count: u64,
@@ -19,6 +28,7 @@ pub(super) struct Threads {
     started: Instant,
     cpu_started: ProcessTime,
     time_limit: Duration,
+    clocks: Mutex<BTreeMap<usize, WorkerClock>>,
 }
 
 impl Threads {
@@ -33,6 +43,7 @@ impl Threads {
             started: Instant::now(),
             cpu_started: ProcessTime::now(),
             time_limit,
+            clocks: Mutex::default(),
         }
     }
 
@@ -40,11 +51,36 @@ impl Threads {
     pub(super) fn cpu_time(&self) -> Duration {
         self.cpu_started.elapsed()
     }
+
+    /// Advances the workers' clocks. The caller waits for at least `interval` between calls.
+    pub(super) fn sample_clocks(&self, interval: Duration) {
+        self.clocks.lock().values_mut().for_each(|clock| clock.sample(interval));
+    }
+
+    fn run_worker(&self, worker: usize, work: &(dyn Fn() + Sync)) {
+        WORKER.set(worker);
+        if let Some(clock) = WorkerClock::of_current_thread() {
+            self.clocks.lock().insert(worker, clock);
+        }
+        work();
+    }
 }
 
 impl Executor for Threads {
     fn run_workers(&self, work: &(dyn Fn() + Sync)) {
-        thread::scope(|scope| (0..self.count).for_each(|_| drop(scope.spawn(work))));
+        thread::scope(|scope| {
+            for worker in 0..usize::try_from(self.count).expect("there are few threads") {
+                scope.spawn(move || self.run_worker(worker, work));
+            }
+        });
+    }
+
+    fn current_worker(&self) -> usize {
+        WORKER.get()
+    }
+
+    fn worker_time(&self, worker: usize) -> Option<Duration> {
+        self.clocks.lock().get(&worker).map(WorkerClock::time)
     }
 
     fn elapsed(&self) -> Duration {

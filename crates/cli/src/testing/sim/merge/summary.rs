@@ -70,6 +70,11 @@ impl ShardSummary {
         }
     }
 
+    /// Returns the sum of a coverage counter over all seeds.
+    pub(super) fn counter(&self, name: &str) -> u64 {
+        self.counts.get("sometimes").and_then(|counters| counters[name].as_u64()).unwrap_or(0)
+    }
+
     /// Adds another shard of the same sweep.
     pub(super) fn add(&mut self, other: Self) -> Result<(), String> {
         self.interrupted |= other.interrupted;
