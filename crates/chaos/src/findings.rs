@@ -61,6 +61,9 @@ pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(4);
 /// It exceeds the common retry delay of 5 s.
 pub(crate) const RETRY_TIME_MAX: Duration = Duration::from_secs(6);
 
+/// The time in which a healthy cluster responds.
+pub(crate) const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// The guide that has a section for each mistake, under its name.
 const GUIDE_PATH: &str = "docs/guides/writing-a-client.md";
 

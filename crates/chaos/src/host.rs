@@ -45,6 +45,20 @@ pub trait Host: Send + Sync {
 
     /// Cleans up after the run. It may be called more than once.
     fn finish(&self);
+
+    /// The kernel that simulates the processes, if they run in virtual time.
+    fn kernel(&self) -> Option<&dyn Kernel> {
+        None
+    }
+}
+
+/// Control over the simulated processes of a user's program, by their ids in the [`ProcessTable`].
+pub trait Kernel: Sync {
+    /// Kills a process, which then ends with [`Ending::Signaled`].
+    fn kill(&self, pid: u32);
+
+    /// Pauses or resumes a process.
+    fn set_paused(&self, pid: u32, is_paused: bool);
 }
 
 /// A running server. After [`Self::kill`], dropping it blocks until its files are unlocked.

@@ -8,6 +8,7 @@
 mod tests;
 
 mod draw;
+mod program;
 pub(crate) mod requests;
 
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
@@ -56,10 +57,36 @@ impl FaultSelection {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
+    /// Whether the fault with this name is selected.
+    #[must_use]
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.contains(name)
+    }
+
+    /// Parses a list for a run in virtual time, which may also name faults of the user's program.
+    ///
+    /// # Errors
+    /// If a name is unknown.
+    pub fn parse_with_program_faults(text: &str) -> Result<Self, String> {
+        let mut names = BTreeSet::new();
+        for word in text.split(',') {
+            match word {
+                "program" => names.extend([program::KILL, program::PAUSE]),
+                program::KILL => names.extend([program::KILL]),
+                program::PAUSE => names.extend([program::PAUSE]),
+                _ => {
+                    let extend = |error| format!("{error},program,kill-program,pause-program");
+                    names.extend(word.parse::<Self>().map_err(extend)?.0);
+                }
+            }
+        }
+        Ok(Self(names))
+    }
 }
 
 impl Default for FaultSelection {
-    /// Selects all faults.
+    /// Selects all faults of the cluster and of requests.
     fn default() -> Self {
         Self(CLUSTER_KINDS.iter().map(|(name, _)| name).chain(KINDS).copied().collect())
     }
@@ -141,9 +168,13 @@ impl Plan {
         faults.iter_mut().for_each(round_to_milliseconds);
         let kinds: Vec<_> = KINDS.iter().copied().filter(|it| selection.0.contains(it)).collect();
         let draw = |options| draw::draw(seed, &prng.fork("requests"), &kinds, options);
-        let (requests, needs_healthy_cluster) = command.map(draw).unwrap_or_default();
+        let (mut requests, needs_healthy_cluster) = command.map(draw).unwrap_or_default();
         if needs_healthy_cluster {
             faults.clear();
+        }
+        // A restart hides most mistakes, so the probes that run alone keep their program.
+        if command.is_some() && !needs_healthy_cluster {
+            requests.extend(program::draw(seed, &prng, selection));
         }
         Self { seed, server_count, duration, faults, requests }
     }
@@ -291,6 +322,21 @@ pub(crate) fn check_servers(fault: &Fault, servers: &[u64]) -> Result<(), String
         Some(id) => Err(format!("there is no server {}; the cluster has {}", id.0, list(servers))),
         None => Ok(()),
     }
+}
+
+/// The name that selects a cluster fault, or `None` for a repair.
+pub(crate) fn kind_of(fault: &Fault) -> Option<&'static str> {
+    Some(match fault {
+        Fault::Kill(_) | Fault::Crash(_) => "kill",
+        Fault::Pause(_) => "pause",
+        Fault::Disconnect(_)
+        | Fault::Block { from: CLIENTS, .. }
+        | Fault::Block { to: CLIENTS, .. } => "disconnect",
+        Fault::Partition(_) | Fault::Isolate(_) | Fault::Block { .. } => "partition",
+        Fault::Lag { .. } | Fault::Clog { .. } | Fault::Throttle { .. } => "delay",
+        Fault::Transfer(_) => "transfer",
+        _ => return None,
+    })
 }
 
 /// The target of a fault that real processes support.

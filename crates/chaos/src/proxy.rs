@@ -50,13 +50,14 @@ impl RequestProxy {
         cluster: Arc<Cluster>,
         faults: &[RequestFault],
         options: &RequestOptions,
+        expiry_budget: Duration,
     ) -> Result<Self> {
         if options.writable_prefixes.is_empty()
             && let Some(fault) = faults.iter().find(|fault| fault.effect == Effect::Write)
         {
             bail!("`{fault}` writes to your keys; allow that with --allow-writes PREFIX");
         }
-        let injector = Arc::new(Injector::new(cluster, faults, options)?);
+        let injector = Arc::new(Injector::new(cluster, faults, options, expiry_budget)?);
         let stop = injector.tasks.0.clone().drop_guard();
         injector.tasks.spawn(Arc::clone(&injector).observe());
         injector.tasks.spawn(Arc::clone(&injector).track_exits());
@@ -70,8 +71,8 @@ impl RequestProxy {
         self.injector.request_count.load(Ordering::Relaxed)
     }
 
-    /// Whether a longer run would test nothing more: no fault is active or about to fire, and each
-    /// client has had its time to react.
+    /// Whether a longer run would test nothing more: no fault is active or about to fire, each
+    /// client has had its time to react, and each abandoned lease has expired.
     pub(crate) fn is_settled(&self) -> bool {
         let injector = &self.injector;
         let (now, awaits_keep_alive, is_stalled) =
@@ -82,6 +83,7 @@ impl RequestProxy {
         };
         !is_imminent
             && self.is_calm_for(REACTION_TIME)
+            && !injector.awaits_lease()
             && injector.inspect(|log| findings::judge(log, &[]).is_pending) != Some(true)
     }
 
@@ -103,6 +105,8 @@ impl RequestProxy {
         report.notes.extend(self.injector.notes.lock().iter().cloned());
         let waived = judgement.used_waivers.iter();
         report.notes.extend(waived.map(|it| format!("`--allow {it}` suppressed a finding")));
+        report.used_waivers = judgement.used_waivers;
+        report.rewritten_keys = self.injector.rewritten_keys.lock().clone();
         report.requests = transcript::requests(&log);
     }
 }

@@ -1,11 +1,13 @@
 //! The result of a run.
 
+mod effects;
 mod page;
 pub mod text;
 pub(crate) mod transcript;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
+use bytes::Bytes;
 use kvraft_history::{History, OpName};
 use kvraft_launcher::last_lines;
 use kvraft_sim::Check;
@@ -18,7 +20,7 @@ use crate::{
     },
     command::{CheckReport, CommandReport},
     encoding::as_seconds,
-    findings::{Coverage, Finding},
+    findings::{Coverage, Finding, Waiver},
     plan::Plan,
     report::transcript::RecordedRequest,
 };
@@ -120,6 +122,10 @@ pub struct Report {
     #[serde(skip)]
     pub(crate) requests: Vec<RecordedRequest>,
     #[serde(skip)]
+    pub(crate) used_waivers: Vec<Waiver>,
+    #[serde(skip)]
+    pub(crate) rewritten_keys: BTreeSet<Bytes>,
+    #[serde(skip)]
     pub(crate) history: History,
     #[serde(skip)]
     pub(crate) events: Vec<(Duration, TimelineEvent)>,
@@ -142,6 +148,8 @@ impl Report {
             notes: Vec::new(),
             has_virtual_time: false,
             requests: Vec::new(),
+            used_waivers: Vec::new(),
+            rewritten_keys: BTreeSet::new(),
             history: History::new(),
             events: Vec::new(),
         }

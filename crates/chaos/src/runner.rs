@@ -45,6 +45,12 @@ pub async fn run_on(host: Arc<dyn Host>, options: &Options, plan: &Plan) -> Resu
         has_request_proxy || plan.requests.is_empty(),
         "the plan's `on` lines need a command after `--`"
     );
+    if let Some(fault) = plan.requests.iter().find(|fault| fault.effect.targets_program()) {
+        ensure!(
+            host.kernel().is_some(),
+            "`{fault}` needs virtual time; see docs/guides/rust-tests.md"
+        );
+    }
     let tuning = Tuning {
         has_volatile_disk: plan.faults.iter().any(|timed| matches!(timed.fault, Fault::Crash(_))),
         has_short_log: is_built_in,

@@ -35,7 +35,7 @@ pub struct Environment<'a> {
     /// The number of this copy of the command, from 1. It is 0 for the user's check.
     pub replica: usize,
     /// Whether the user requested replicas. Otherwise `{replica}` is not a placeholder.
-    pub(crate) is_replicated: bool,
+    pub is_replicated: bool,
 }
 
 impl Environment<'_> {

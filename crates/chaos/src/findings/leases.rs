@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    Cases, Evidence, Ignored, Offence, Outcome, RECOVERY_TIME,
+    Cases, Evidence, Ignored, Offence, Outcome, RECOVERY_TIME, RESPONSE_TIME_MAX,
     clients::ProcessId,
     coverage::Obstacle,
     keys::{directory, pattern, quoted},
@@ -44,6 +44,7 @@ pub(super) fn judge(log: &Log, ignored: Ignored<'_>) -> Cases {
         Some(_) => Obstacle::NoFault("no lease of a registered key expired", "expire-lease"),
         None => Obstacle::Unused("renewed no lease of a key, except for locks"),
     };
+    let is_pending = renewed.clone().any(|(lease, keys)| may_be_abandoned(log, lease, keys));
     let (injected, others): (Vec<_>, Vec<_>) =
         renewed.partition(|(lease, _)| lease.expired_at.is_some());
     let leases = injected.into_iter().chain(others);
@@ -55,7 +56,18 @@ pub(super) fn judge(log: &Log, ignored: Ignored<'_>) -> Cases {
         outcomes.extend(keys.filter_map(|(call, put)| loss.judge(call, put)));
     }
     outcomes.extend(losses.next().map(|_| Outcome::Undecided(Obstacle::TooManyCases)));
+    outcomes.extend(is_pending.then_some(Outcome::Pending));
     Cases { outcomes, obstacle }
+}
+
+/// Whether the last keep-alive of a running client has failed, and its lease has yet to expire.
+fn may_be_abandoned(log: &Log, lease: &Lease, keys: &BTreeMap<&Bytes, (&Call, &Put)>) -> bool {
+    let Some((sent_at, renewer)) = lease.last_request else { return false };
+    let has_failed = sent_at > lease.renewed_at && sent_at + RESPONSE_TIME_MAX < log.end;
+    has_failed
+        && !lease.is_lost()
+        && log.departure(renewer).is_none()
+        && keys.values().take(CHECK_COUNT_MAX).any(|(call, put)| is_present(log, call, put))
 }
 
 /// How long a client may take to recover once it can know that `lease` is lost.

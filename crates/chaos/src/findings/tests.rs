@@ -161,6 +161,15 @@ fn key_must_return_after_its_lease_is_lost() {
 }
 
 #[test]
+fn failed_keep_alive_is_pending_until_the_lease_is_renewed() {
+    let start = "a grant 1 10; a put web/1 up 1; a renew 1; a unanswered-renew 1; wait 3000";
+    for (ending, is_pending) in [("wait 1", true), ("a renew 1", false), ("a exit", false)] {
+        let judgement = judge(&format!("{start}; {ending}; stop"), &[]);
+        assert_eq!(judgement.is_pending, is_pending, "{ending}");
+    }
+}
+
+#[test]
 fn each_key_of_a_lost_lease_must_return_except_those_of_a_lock() {
     let loss = "expire 1; a renew 1";
     check(

@@ -73,9 +73,17 @@ pub(crate) fn draw(
     let steps = selected.flat_map(|kind| steps(&mut prng.fork(kind), probe, kind, variant));
     let mut faults: Vec<_> = steps.map(at_each_site).collect();
     faults.extend(riders(kinds, Some(probe)));
+    // Probe 1 expires the lease itself, which would hide an abandoned one.
+    let keep_alive_probe = if is_selected(2, kinds) { 2 } else { 0 };
+    if probe == keep_alive_probe && kinds.contains(&"expire-lease") {
+        // Some clients send their first keep-alive while they open the stream.
+        let ordinal = [2, 4, 3, 5][variant];
+        faults.push(at_each_site((Trigger::KeepAlive, ordinal, Effect::LoseResponse)));
+    }
     let is_alone = round % 2 == 0;
     if !is_alone {
         faults.extend(random(prng, kinds, options));
+        faults.extend(stream_breaks(&mut prng.fork("streams"), kinds));
     }
     (faults, is_alone)
 }
@@ -175,14 +183,31 @@ fn random(prng: &Prng, kinds: &[&str], options: &RequestOptions) -> Vec<RequestF
         }
         for _ in 0..prng.between(1, 3) {
             let (trigger, bits_max, effect) = random_effect(&mut prng, kind, options);
-            // The number of requests that the program will send is unknown, so choose the
-            // triggering request's number such that each order of magnitude is equally likely.
-            let bits = prng.between(0, bits_max);
-            let ordinal = prng.between(1, 1 << bits);
+            let ordinal = random_ordinal(&mut prng, bits_max);
             faults.push(RequestFault { trigger, is_per_site: false, ordinal, effect });
         }
     }
     faults
+}
+
+/// Breaks the streams of keep-alives and of events at a random message.
+fn stream_breaks(prng: &mut Prng, kinds: &[&str]) -> Vec<RequestFault> {
+    let mut faults = Vec::new();
+    for (kind, trigger) in [("expire-lease", Trigger::KeepAlive), ("break-watch", Trigger::Event)] {
+        if kinds.contains(&kind) {
+            let ordinal = random_ordinal(prng, 7);
+            let effect = Effect::LoseResponse;
+            faults.push(RequestFault { trigger, is_per_site: false, ordinal, effect });
+        }
+    }
+    faults
+}
+
+/// Draws a number from 1 to `2^bits_max`. The number of requests that the program will send is
+/// unknown, so each order of magnitude is equally likely.
+pub(super) fn random_ordinal(prng: &mut Prng, bits_max: u64) -> u64 {
+    let bits = prng.between(0, bits_max);
+    prng.between(1, 1 << bits)
 }
 
 /// Draws a fault of this `kind` as `(trigger, bits, effect)`. The caller schedules the fault for
@@ -259,6 +284,17 @@ mod tests {
     }
 
     #[test]
+    fn streams_break_at_each_of_their_first_messages() {
+        let faults: Vec<_> = (0..1000).flat_map(|seed| of_seed(seed, KINDS, &[])).collect();
+        for message in ["keep-alive", "event"] {
+            for ordinal in 1..=10 {
+                let line = format!("on {message} {ordinal} lose-response");
+                assert!(faults.contains(&line.parse().unwrap()), "{line}");
+            }
+        }
+    }
+
+    #[test]
     fn rider_runs_without_its_own_probe() {
         let faults = of_seed(0, &["lose-response", "cut-off"], &[]);
         assert!(faults.iter().any(|fault| matches!(fault.effect, Effect::CutOff(_))));
@@ -267,7 +303,10 @@ mod tests {
     #[test]
     fn every_seed_has_a_fault_of_a_single_selected_kind() {
         for kind in KINDS {
-            assert!((0..12).all(|seed| !of_seed(seed, &[kind], &[]).is_empty()), "{kind}");
+            for seed in 0..12 {
+                let faults = of_seed(seed, &[kind], &[]);
+                assert!(faults.iter().any(|fault| fault.kind() == Some(kind)), "{kind}");
+            }
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::{
 const TIME_MAX: Duration = Duration::from_secs(600);
 
 const SYNTAX: &str = "\
-expected: on put|delete|txn|write|grant|keep-alive N lose-response
+expected: on put|delete|txn|write|grant|keep-alive|event N lose-response
       or: on watch N break|compact|cut-off TIME
       or: on keep-alive|locked-write|campaign N expire-lease
       or: on campaign N fail-over
@@ -20,6 +20,8 @@ expected: on put|delete|txn|write|grant|keep-alive N lose-response
       or: on get|list|watch|write-back N await-change TIME
       or: on serializable-get N stale [TIME]
       or: on REQUEST N delay TIME
+      or: on REQUEST N kill-program [TIME]
+      or: on REQUEST N pause-program TIME
       or: on REQUEST N FAULT
   REQUEST is any of the requests above, and N counts them from 1
   `on each REQUEST N` counts and fires for each client and key pattern separately
@@ -51,11 +53,13 @@ pub(crate) enum Trigger {
     /// A request for a lock or for the leadership.
     Campaign,
     Watch,
+    /// A response of a watch that contains events.
+    Event,
     KeepAlive,
     Grant,
 }
 
-const TRIGGERS: [(Trigger, &str); 13] = [
+const TRIGGERS: [(Trigger, &str); 14] = [
     (Trigger::Get, "get"),
     (Trigger::List, "list"),
     (Trigger::SerializableGet, "serializable-get"),
@@ -67,6 +71,7 @@ const TRIGGERS: [(Trigger, &str); 13] = [
     (Trigger::WriteBack, "write-back"),
     (Trigger::Campaign, "campaign"),
     (Trigger::Watch, "watch"),
+    (Trigger::Event, "event"),
     (Trigger::KeepAlive, "keep-alive"),
     (Trigger::Grant, "grant"),
 ];
@@ -90,15 +95,23 @@ pub(crate) enum Effect {
     /// Like `Stale`, but for all serializable reads during this time.
     StaleFor(Duration),
     Delay(Duration),
+    /// Kills the sender after this time. If that is zero, the request is lost.
+    KillProgram(Duration),
+    /// Pauses the sender for this time, while its request proceeds.
+    PauseProgram(Duration),
     Cluster(Fault),
 }
 
 impl Effect {
+    pub(crate) fn targets_program(&self) -> bool {
+        matches!(self, Self::KillProgram(_) | Self::PauseProgram(_))
+    }
+
     fn applies_to(&self, trigger: Trigger) -> bool {
-        use Trigger::{Delete, Get, Grant, KeepAlive, List, LockedWrite, Put, Txn};
+        use Trigger::{Delete, Event, Get, Grant, KeepAlive, List, LockedWrite, Put, Txn};
         match self {
             Self::LoseResponse => {
-                matches!(trigger, Put | Delete | Txn | Trigger::Write | Grant | KeepAlive)
+                matches!(trigger, Put | Delete | Txn | Trigger::Write | Grant | KeepAlive | Event)
             }
             Self::Break(_) | Self::Compact(_) | Self::CutOff(_) => trigger == Trigger::Watch,
             Self::ExpireLease => matches!(trigger, KeepAlive | LockedWrite | Trigger::Campaign),
@@ -108,7 +121,9 @@ impl Effect {
                 matches!(trigger, Get | List | Trigger::Watch | Trigger::WriteBack)
             }
             Self::Stale | Self::StaleFor(_) => trigger == Trigger::SerializableGet,
-            Self::Delay(_) | Self::Cluster(_) => true,
+            Self::Delay(_) | Self::KillProgram(_) | Self::PauseProgram(_) | Self::Cluster(_) => {
+                true
+            }
         }
     }
 }
@@ -142,6 +157,9 @@ impl fmt::Display for RequestFault {
             Effect::CutOff(time) => write!(f, "cut-off {time:?}"),
             Effect::FailOver => f.write_str("fail-over"),
             Effect::Delay(time) => write!(f, "delay {time:?}"),
+            Effect::KillProgram(Duration::ZERO) => f.write_str("kill-program"),
+            Effect::KillProgram(time) => write!(f, "kill-program {time:?}"),
+            Effect::PauseProgram(time) => write!(f, "pause-program {time:?}"),
             Effect::Cluster(fault) => fault.fmt(f),
         }
     }
@@ -180,6 +198,9 @@ impl FromStr for RequestFault {
             ["cut-off", limit] => Effect::CutOff(time(limit)?),
             ["fail-over"] => Effect::FailOver,
             ["delay", lasts] => Effect::Delay(time(lasts)?),
+            ["kill-program"] => Effect::KillProgram(Duration::ZERO),
+            ["kill-program", after] => Effect::KillProgram(time(after)?),
+            ["pause-program", lasts] => Effect::PauseProgram(time(lasts)?),
             words => {
                 let fault = words.join(" ").parse::<Fault>();
                 let fault = fault.map_err(|_| wrong("no such fault, or wrong arguments"))?;
@@ -195,6 +216,29 @@ impl FromStr for RequestFault {
 }
 
 impl RequestFault {
+    /// The name that selects this fault, unless it is a cluster fault.
+    pub(crate) fn kind(&self) -> Option<&'static str> {
+        Some(match (&self.effect, self.trigger) {
+            (Effect::ExpireLease | Effect::FailOver, Trigger::Campaign) => "expire-candidate",
+            (Effect::ExpireLease | Effect::FailOver, _)
+            | (Effect::LoseResponse, Trigger::KeepAlive) => "expire-lease",
+            (Effect::Break(_) | Effect::Compact(_), _) | (Effect::LoseResponse, Trigger::Event) => {
+                "break-watch"
+            }
+            (Effect::LoseResponse, _) => "lose-response",
+            (Effect::CutOff(_), _) => "cut-off",
+            (Effect::AwaitChange(_), Trigger::WriteBack) => "write-race",
+            (Effect::AwaitChange(_) | Effect::Write, _) | (Effect::Delay(_), Trigger::Watch) => {
+                "list-gap"
+            }
+            (Effect::Delay(_), _) => "delay",
+            (Effect::Stale | Effect::StaleFor(_), _) => "stale-read",
+            (Effect::KillProgram(_), _) => "kill-program",
+            (Effect::PauseProgram(_), _) => "pause-program",
+            (Effect::Cluster(_), _) => return None,
+        })
+    }
+
     /// The cluster fault that the request triggers, if any.
     pub(crate) fn cluster_fault(&self) -> Option<&Fault> {
         if let Effect::Cluster(fault) = &self.effect { Some(fault) } else { None }

@@ -59,3 +59,21 @@ fn mutated_plans_never_panic() {
         drop(String::from_utf8_lossy(bytes).parse::<Plan>());
     });
 }
+
+#[test]
+fn program_faults_are_added_only_on_request() {
+    let options = RequestOptions::default();
+    let draw = |seed, faults| {
+        let selection = FaultSelection::parse_with_program_faults(faults).unwrap();
+        Plan::draw(seed, 3, DURATION_DEFAULT, &selection, Some(&options))
+    };
+    let mut kinds = BTreeSet::new();
+    for seed in 0..10 {
+        let mut plan = draw(seed, "all,program");
+        assert_eq!(plan.to_string().parse(), Ok(plan.clone()));
+        let added = plan.requests.extract_if(.., |fault| fault.effect.targets_program());
+        kinds.extend(added.filter_map(|fault| fault.kind()));
+        assert_eq!(plan, draw(seed, "all"));
+    }
+    assert_eq!(kinds, ["kill-program", "pause-program"].into());
+}

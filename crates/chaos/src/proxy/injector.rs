@@ -5,6 +5,7 @@
 mod campaigns;
 mod cut_off;
 mod leases;
+mod program;
 mod reads;
 mod turns;
 mod watches;
@@ -85,6 +86,8 @@ struct Gates {
     rivals: Option<RivalGate>,
     /// The number of long faults that run, or wait for their turn.
     long_fault_count: usize,
+    /// The number of kills of the program that wait for their time.
+    pending_kill_count: usize,
 }
 
 /// Records a period in which a fault delays a client. Dropping it ends the period.
@@ -103,6 +106,11 @@ pub(super) struct Injector {
     pub(super) connection_count: AtomicU64,
     pub(super) notes: Mutex<BTreeSet<String>>,
     pub(super) schedule: Mutex<Schedule>,
+    pub(super) rewritten_keys: Mutex<BTreeSet<Bytes>>,
+    /// The remaining time for which faults may wait for long leases to expire.
+    expiry_budget: Mutex<Duration>,
+    /// The processes of the program that a fault has paused.
+    paused: Mutex<BTreeSet<ProcessId>>,
     senders: Mutex<Senders>,
     /// The last fault that disturbed a watch of each range.
     disturbed: Mutex<BTreeMap<KeyRange, RequestFault>>,
@@ -119,6 +127,7 @@ impl Injector {
         cluster: Arc<Cluster>,
         faults: &[RequestFault],
         options: &RequestOptions,
+        expiry_budget: Duration,
     ) -> Result<Self> {
         let endpoints = cluster.direct_addresses().into_iter().map(|it| it.to_string());
         let client = Client::builder().endpoints(endpoints).request_timeout(REQUEST_TIMEOUT);
@@ -133,6 +142,9 @@ impl Injector {
             connection_count: AtomicU64::default(),
             notes: Mutex::default(),
             schedule: Mutex::new(Schedule::new(faults)),
+            rewritten_keys: Mutex::default(),
+            expiry_budget: Mutex::new(expiry_budget),
+            paused: Mutex::default(),
             senders: Mutex::default(),
             disturbed: Mutex::default(),
             gates: watch::Sender::default(),
@@ -280,7 +292,8 @@ impl Injector {
 
     /// The time at which the faults so far end. It is in the future while one is active.
     fn last_fault_end(&self) -> Option<Duration> {
-        if self.gates.borrow().doomed_watch_count > 0 {
+        if self.gates.borrow().doomed_watch_count > 0 || self.gates.borrow().pending_kill_count > 0
+        {
             return Some(Duration::MAX);
         }
         let last_delay = self.recorder.lock().log.delays.iter().map(|it| it.period.end).max();
@@ -315,9 +328,10 @@ impl Injector {
         Log { outages, ..log }
     }
 
-    /// Injects the due faults that take effect before a request is relayed: cluster faults and
-    /// delays.
+    /// Injects the due faults that take effect before a request is relayed: faults of the program
+    /// and the cluster, and delays.
     pub(super) async fn before_request(self: &Arc<Self>, due: &Due, sender: Sender, request: &str) {
+        self.disturb_program(due, sender.process, request).await;
         while let Some(fault) =
             self.take(due, |it| matches!(it, Effect::Cluster(_) | Effect::Delay(_)))
         {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvraft_proto::mvccpb::{Event, event::EventType};
 
 use crate::findings::{
-    RECOVERY_TIME,
+    RECOVERY_TIME, RESPONSE_TIME_MAX,
     clients::{Process, ProcessId},
     keys::{KeyRange, directory, pattern},
     locks::acts_under,
@@ -25,8 +25,8 @@ const LOG_SIZE_BYTES_MAX: usize = 128 << 20;
 /// An estimate of a record's size without its keys and values.
 const RECORD_SIZE_BYTES: usize = 128;
 
-/// The time in which a healthy cluster responds.
-const RESPONSE_TIME_MAX: Duration = Duration::from_secs(1);
+/// A run waits for a lease with a longer TTL only after a failed keep-alive.
+const IDLE_TTL_MAX: Duration = Duration::from_secs(90);
 
 /// A key with which a client holds or awaits a lock.
 #[derive(Debug)]
@@ -318,12 +318,29 @@ impl Recorder {
             return false;
         }
         let is_live = |it: &Lease| now < it.renewed_at + it.ttl;
+        self.has_lease_with_key(is_live)
+    }
+
+    /// Whether a lease that its client may have abandoned by `since` has yet to expire.
+    pub(super) fn has_idle_lease(&self, since: Duration, now: Duration) -> bool {
+        self.has_lease_with_key(|lease| {
+            let is_orphan = lease.users.iter().all(|user| self.log.exit(*user).is_some());
+            (lease.last_request.is_some() || is_orphan)
+                && lease.ttl <= IDLE_TTL_MAX
+                && lease.renewed_at < since
+                && now.saturating_sub(since) < lease.ttl + RECOVERY_TIME
+        })
+    }
+
+    /// Whether a selected lease still has its first key.
+    fn has_lease_with_key(&self, is_selected: impl Fn(&Lease) -> bool) -> bool {
         let has_key = |id: i64, key: &Bytes| {
             let last = self.log.changes.iter().rfind(|change| change.key == key);
             last.is_some_and(|change| change.lease == id)
         };
         let mut leases = self.lease_keys.iter();
-        leases.any(|(id, key)| self.log.leases.get(id).is_some_and(is_live) && has_key(*id, key))
+        leases
+            .any(|(id, key)| self.log.leases.get(id).is_some_and(&is_selected) && has_key(*id, key))
     }
 
     /// Whether a recent call has failed or is overdue, so that the program may not have reached its

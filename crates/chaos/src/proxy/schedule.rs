@@ -97,6 +97,10 @@ impl Schedule {
         Due(due)
     }
 
+    pub(super) fn has_trigger(&self, trigger: Trigger) -> bool {
+        self.faults.iter().any(|(fault, _)| fault.trigger == trigger)
+    }
+
     /// Whether [`Self::take`] would fire a fault.
     pub(super) fn is_due(&self, due: &Due, is_wanted: fn(&Effect) -> bool) -> bool {
         due.0.iter().any(|(index, scope)| {
@@ -132,11 +136,11 @@ impl Schedule {
             return false;
         }
         self.faults.iter().filter(|(fault, _)| fault.is_per_site).any(|(fault, fired)| {
-            let is_first_expiry = fault.trigger == Trigger::KeepAlive
-                && fault.effect == Effect::ExpireLease
-                && fault.ordinal <= 2;
+            let is_early = fault.trigger == Trigger::KeepAlive && fault.ordinal <= 2;
+            let is_first_break = fault.effect == Effect::LoseResponse && fired.is_empty();
+            let is_awaited = is_early && (fault.effect == Effect::ExpireLease || is_first_break);
             let is_growing = now < self.grown_at + REQUEST_INTERVAL_MAX;
-            if is_growing || (is_first_expiry && awaits_keep_alive) {
+            if is_growing || (is_awaited && awaits_keep_alive) {
                 return true;
             }
             self.counters.iter().any(|((trigger, scope), (count, at))| {

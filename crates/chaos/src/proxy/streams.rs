@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    future::pending,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -305,6 +306,7 @@ impl Relay {
             && !response.events.is_empty()
         {
             injector.hold_first_events(index, || self.watches.lock().unconfirmed.is_empty()).await;
+            self.on_events(index).await;
         }
         injector.record(|recorder, now| {
             recorder.show(server, revision);
@@ -324,6 +326,27 @@ impl Relay {
         if let Some((fault, range)) = ambush {
             injector.break_watch(fault, range, self.ended.clone());
             self.ended.cancel();
+        }
+    }
+
+    /// Injects the faults of a response with events. Never returns if that response is lost.
+    async fn on_events(&self, index: usize) {
+        let injector = &self.connection.injector;
+        let sender = self.connection.sender;
+        // Each new counter prolongs the run.
+        if !injector.schedule.lock().has_trigger(Trigger::Event) {
+            return;
+        }
+        let range = injector.record(|recorder, _| Some(recorder.watch(index)?.range.clone()));
+        let Some(range) = range else { return };
+        let due = injector.count(&[Trigger::Event], sender, &range.start);
+        let text = format!("an event of {range}");
+        injector.before_request(&due, sender, &text).await;
+        if let Some(fault) = injector.take(&due, |it| *it == Effect::LoseResponse) {
+            injector.report(&fault, &format!("breaks the stream before {text}"));
+            injector.remember_disturbed(fault, &range, true);
+            self.ended.cancel();
+            pending().await
         }
     }
 

@@ -26,7 +26,7 @@ struct Replica {
 }
 
 /// The running copies of a command. Without [`Options::replica_count`], there is one, and it is
-/// never restarted.
+/// restarted only after a fault has killed it.
 pub(crate) struct Replicas<'a> {
     options: &'a Options,
     cluster: &'a Cluster,
@@ -87,7 +87,10 @@ impl Replica {
                 has_succeeded || cluster.timeline().last_fault_at() >= Some(started_at);
             failure_count = if is_excused { 0 } else { failure_count + 1 };
             let is_done = (has_succeeded && !options.is_service()) || ending == Ending::Panicked;
-            if options.replica_count.is_none() || is_done || failure_count == FAILURE_COUNT_MAX {
+            let is_killed =
+                cluster.host().kernel().is_some() && matches!(ending, Ending::Signaled { .. });
+            let is_supervised = options.replica_count.is_some() || is_killed;
+            if !is_supervised || is_done || failure_count == FAILURE_COUNT_MAX {
                 return Ok(ending);
             }
             self.command.stop().await;

@@ -40,9 +40,11 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let mut trial = Trial { options, cluster, proxy: None };
     if !routes.is_empty() {
+        let budget = expiry_budget(options, cluster);
         let cluster = Arc::clone(cluster);
         let faults = &report.plan.requests;
-        trial.proxy = Some(RequestProxy::start(routes, cluster, faults, &options.requests).await?);
+        let proxy = RequestProxy::start(routes, cluster, faults, &options.requests, budget).await?;
+        trial.proxy = Some(proxy);
     }
     let mut replicas = Replicas::start(options, cluster)?;
     let ending = options.cancel.run_until_cancelled(trial.observe(&mut replicas, report)).await;
@@ -53,6 +55,18 @@ pub(crate) async fn run(
     report.notes.extend(notes);
     report.command = Some(CommandReport { ending, has_connected, restart_count, output });
     Ok(())
+}
+
+/// The total time for which faults may wait for long leases to expire, instead of revoking them.
+/// Waiting is cheap in virtual time, but most of the run must remain for the program's reaction.
+fn expiry_budget(options: &Options, cluster: &Cluster) -> Duration {
+    if cluster.host().kernel().is_none() {
+        return Duration::ZERO;
+    }
+    match options.stop_after {
+        Some(time) if !options.runs_until_judged => time / 3,
+        _ => options.timeout / 3,
+    }
 }
 
 impl Trial<'_> {

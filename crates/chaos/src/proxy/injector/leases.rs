@@ -11,8 +11,13 @@ use crate::{
     proxy::schedule::Due,
 };
 
-/// A lease with a longer TTL is revoked, which looks to a client like an expiry during a pause.
+/// A lease with a longer TTL is revoked, unless the run has a budget for its expiry. To a client, a
+/// revocation looks like an expiry during a pause.
 const NATURAL_TTL_MAX: Duration = Duration::from_secs(5);
+
+/// The time for which keep-alives stay delayed after a long lease has expired. A holder without a
+/// deadline of its own thus overlaps with its successor.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// The time before a revocation, in which a client may attach its keys to a new lease.
 const REVOCATION_DELAY: Duration = Duration::from_secs(1);
@@ -63,7 +68,8 @@ impl Injector {
         may_revoke: bool,
     ) {
         let Some(ttl) = self.expirable_ttl(lease) else { return };
-        let revokes = may_revoke && ttl > NATURAL_TTL_MAX;
+        let is_long = may_revoke && ttl > NATURAL_TTL_MAX;
+        let revokes = is_long && !self.reserve_expiry_time(ttl + NOTICE_DELAY);
         let end = if revokes { ", and revokes it" } else { "" };
         self.report(&fault, &format!("delays the keep-alives of lease {lease:x}{end}"));
         self.gates.send_if_modified(|gates| gates.leases.insert(lease));
@@ -72,8 +78,25 @@ impl Injector {
         self.tasks.spawn(async move {
             let _delay = injector.delay(Some(process));
             injector.await_expiry(&fault, lease, ttl, revokes).await;
+            if is_long && !revokes {
+                sleep(NOTICE_DELAY).await;
+            }
             injector.gates.send_if_modified(|gates| gates.leases.remove(&lease));
         });
+    }
+
+    /// Takes `time` from the budget, and returns whether that much was left.
+    fn reserve_expiry_time(&self, time: Duration) -> bool {
+        let mut budget = self.expiry_budget.lock();
+        let Some(rest) = budget.checked_sub(time) else { return false };
+        *budget = rest;
+        true
+    }
+
+    /// Whether a lease has neither been renewed nor expired since the last fault.
+    pub(in crate::proxy) fn awaits_lease(&self) -> bool {
+        let Some(fault_end) = self.last_fault_end() else { return false };
+        self.record(|recorder, now| recorder.has_idle_lease(fault_end, now))
     }
 
     async fn await_expiry(&self, fault: &RequestFault, lease: i64, ttl: Duration, revokes: bool) {

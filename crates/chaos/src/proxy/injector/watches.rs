@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use kvraft_client::{Client, Error};
 use kvraft_proto::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -200,7 +201,8 @@ impl Injector {
             match Self::try_rewrite(client, prefix, range).await {
                 Ok(None) => continue,
                 Ok(Some((key, revision))) => {
-                    self.report(fault, &format!("writes {key} at revision {revision}"));
+                    self.report(fault, &format!("writes {} at revision {revision}", quoted(&key)));
+                    self.rewritten_keys.lock().insert(key);
                     self.catch_up(revision).await;
                 }
                 Err(error) => self.note(fault, &error),
@@ -213,7 +215,7 @@ impl Injector {
         client: &Client,
         prefix: &KeyRange,
         range: &KeyRange,
-    ) -> Result<Option<(String, i64)>, Error> {
+    ) -> Result<Option<(Bytes, i64)>, Error> {
         let key = prefix.start.clone().max(range.start.clone());
         let range_end = prefix.end.clone();
         let first =
@@ -229,9 +231,8 @@ impl Injector {
             target_union: Some(TargetUnion::CreateRevision(pair.create_revision)),
             ..Compare::default()
         };
-        let name = quoted(&pair.key);
         let put = PutRequest {
-            key: pair.key,
+            key: pair.key.clone(),
             ignore_value: true,
             ignore_lease: true,
             ..Default::default()
@@ -242,6 +243,6 @@ impl Injector {
         if !response.succeeded {
             return Ok(None);
         }
-        Ok(response.header.map(|header| (name, header.revision)))
+        Ok(response.header.map(|header| (pair.key, header.revision)))
     }
 }
