@@ -9,11 +9,13 @@
 //!   reach the real libc;
 //! - the threads of a killed process never run again, not even their destructors.
 
+mod gate;
 #[expect(unsafe_code, reason = "functions of libc are replaced here")]
 mod interpose;
 mod network;
 mod processes;
 mod scheduler;
+mod watchdog;
 
 use std::{
     cell::Cell,
@@ -28,21 +30,19 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::Prng;
 
-pub(crate) use self::{
-    interpose::exit_real_process,
-    processes::{Exit, Output, Pid},
-};
 use self::{
+    gate::Gate,
     network::Network,
     processes::Processes,
     scheduler::{Scheduler, ThreadId, Wait},
 };
+pub(crate) use self::{
+    interpose::exit_real_process,
+    processes::{Exit, Output, Pid},
+};
 
 /// The first process. The run ends with it.
 const ROOT: Pid = 0;
-
-/// The real time after which a run whose clock stands still is stopped.
-const STALL_SECONDS_MAX: u32 = 60;
 
 /// The stack size of a main thread on Linux.
 const MAIN_STACK_SIZE_BYTES: usize = 8 << 20;
@@ -52,7 +52,7 @@ const UNSUPPORTED: &str = "this system cannot set the CPU affinity and a seccomp
 // These are the standard library's locks, because `parking_lot` keeps state per thread, which the
 // simulated caller may be using.
 static KERNEL: OnceLock<Mutex<Kernel>> = OnceLock::new();
-static ROOT_ENDED: Condvar = Condvar::new();
+static RUN_ENDED: Condvar = Condvar::new();
 
 thread_local! {
     /// This thread's identity, while it is simulated.
@@ -78,25 +78,6 @@ impl Kernel {
     }
 }
 
-/// The place at which a thread waits for its turn.
-#[derive(Default)]
-struct Gate {
-    is_open: Mutex<bool>,
-    opened: Condvar,
-}
-
-impl Gate {
-    fn open(&self) {
-        *lock(&self.is_open) = true;
-        self.opened.notify_one();
-    }
-
-    fn wait(&self) {
-        let waited = self.opened.wait_while(lock(&self.is_open), |is_open| !*is_open);
-        *waited.unwrap_or_else(PoisonError::into_inner) = false;
-    }
-}
-
 /// Ends a thread's simulation. It is the thread's first thread-local, so it is dropped last.
 struct ThreadEnd;
 
@@ -105,6 +86,7 @@ impl Drop for ThreadEnd {
         if let Some(thread) = CURRENT.take() {
             let mut kernel = lock_kernel();
             kernel.scheduler.remove_thread(thread);
+            gate::announce_exit();
             run_next(kernel);
         }
     }
@@ -128,8 +110,8 @@ fn enter<T>(call: impl FnOnce(&mut Kernel, ThreadId) -> T) -> Option<T> {
 
 /// Returns `None` after the run, and in a deadlock, which [`run`] reports as a stall.
 fn choose_next(mut kernel: MutexGuard<'_, Kernel>) -> Option<Arc<Gate>> {
-    if kernel.processes.exit_status(ROOT).is_some() {
-        ROOT_ENDED.notify_all();
+    if kernel.processes.exit_status(ROOT).is_some() || kernel.scheduler.has_busy_loop() {
+        RUN_ENDED.notify_all();
         return None;
     }
     kernel.scheduler.choose(interpose::find_readable)
@@ -200,7 +182,7 @@ pub(crate) fn run(
 ) -> Result<Exit> {
     interpose::restrict_process().context(UNSUPPORTED)?;
     let prng = Prng::new(seed);
-    let mut processes = Processes::new(prng.fork("processes"), trace, name);
+    let mut processes = Processes::new(prng.fork("processes"), trace);
     // The standard library's handle is in use while its caller prints.
     let mut errors = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let output = Box::new(move |_, line: &str| drop(errors.write_all(line.as_bytes())));
@@ -213,31 +195,9 @@ pub(crate) fn run(
         main()
     })?;
     run_next(lock_kernel());
-    let result = wait_for_root();
+    let result = watchdog::wait_for_root();
     lock_kernel().processes.finish_trace().context("cannot write the trace")?;
     result
-}
-
-fn wait_for_root() -> Result<Exit> {
-    let mut kernel = lock_kernel();
-    // Count waits instead of reading the clock, so that a suspended test does not fail.
-    let mut stalled_seconds = 0;
-    loop {
-        if let Some(exit) = kernel.processes.exit_status(ROOT) {
-            return Ok(exit);
-        }
-        let before = kernel.scheduler.jump_count();
-        let waited = ROOT_ENDED.wait_timeout(kernel, Duration::from_secs(1));
-        kernel = waited.unwrap_or_else(PoisonError::into_inner).0;
-        let is_stalled = kernel.scheduler.jump_count() == before;
-        stalled_seconds = if is_stalled { stalled_seconds + 1 } else { 0 };
-        ensure!(
-            stalled_seconds < STALL_SECONDS_MAX,
-            "virtual time stood still for {STALL_SECONDS_MAX} s, because {} is in a busy loop, or \
-             blocks on a socket, pipe or child process; use tokio's timers and sockets",
-            kernel.processes.name(kernel.scheduler.running_process())
-        );
-    }
 }
 
 /// Starts a process, which ends with the code that `main` returns.
@@ -258,6 +218,8 @@ pub(crate) fn spawn(
 pub(crate) fn exit(exit: Exit) -> ! {
     let thread = CURRENT.take().expect("the caller is a simulated thread");
     let mut kernel = lock_kernel();
+    // A panic hook of the program may exit with any code.
+    let exit = if thread::panicking() { Exit::Panicked } else { exit };
     kernel.end_process(thread.pid, exit);
     run_next(kernel);
     loop {
@@ -297,9 +259,23 @@ pub(crate) fn try_wait(pid: Pid) -> Option<Exit> {
     enter(|kernel, _| kernel.processes.exit_status(pid))?
 }
 
-/// Whether a process whose name starts with `prefix` has panicked.
-pub(crate) fn has_panicked(prefix: &str) -> bool {
-    enter(|kernel, _| kernel.processes.has_panicked(prefix)) == Some(true)
+/// The name and exit of a failed process whose name starts with `prefix`: the first that panicked,
+/// or else the newest that exited with an error.
+pub(crate) fn find_failed(prefix: &str) -> Option<(String, Exit)> {
+    enter(|kernel, _| kernel.processes.find_failed(prefix))?
+}
+
+/// The name of the calling thread's process.
+pub(crate) fn current_name() -> Option<String> {
+    enter(|kernel, thread| kernel.processes.name(thread.pid).to_owned())
+}
+
+/// Calls `read`, which must not block, while reading the clock takes no time.
+pub(crate) fn with_frozen_clock<T>(read: impl FnOnce() -> T) -> T {
+    enter(|kernel, _| kernel.scheduler.set_clock_frozen(true));
+    let result = read();
+    enter(|kernel, _| kernel.scheduler.set_clock_frozen(false));
+    result
 }
 
 pub(crate) fn is_simulated() -> bool {

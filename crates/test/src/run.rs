@@ -4,9 +4,16 @@
 //! its own executable again, where the same test reaches [`child::main`]. The two processes
 //! exchange files in a temporary directory.
 
+mod addresses;
+mod advice;
 pub(crate) mod child;
+pub(crate) mod effects;
 mod host;
+mod logs;
+mod panics;
+pub(crate) mod runtime;
 mod workloads;
+mod workspace;
 
 use std::{
     fs::{self, File},
@@ -22,15 +29,20 @@ use kvraft_launcher::Log;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use self::{effects::Effects, workspace::Workspace};
 use crate::settings::Test;
 
 /// Marks the process of a run, and names its directory.
 pub(crate) const RUN_VARIABLE: &str = "KVRAFT_TEST_RUN";
 /// Passes the command that replays a run, for its report.
 const REPLAY_VARIABLE: &str = "KVRAFT_TEST_REPLAY";
+/// Passes a name that no other run on the machine has.
+const NAME_VARIABLE: &str = "KVRAFT_TEST_NAME";
 
 pub(crate) const PLAN_FILE: &str = "run.plan";
 pub(crate) const PAGE_FILE: &str = "run.html";
+pub(crate) const BACKTRACE_FILE: &str = "backtrace.log";
+const LOG_FILE: &str = "process.log";
 const TRACE_FILE: &str = "trace.log";
 const OUTCOME_FILE: &str = "outcome.json";
 
@@ -51,6 +63,7 @@ pub(crate) struct Outcome {
     pub(crate) virtual_time: Duration,
     /// The number of injected faults and repairs.
     pub(crate) fault_count: usize,
+    pub(crate) effects: Effects,
     /// Whether the run did not start or did not finish. It is then neither repeated nor shrunk.
     pub(crate) is_aborted: bool,
 }
@@ -83,6 +96,7 @@ pub(crate) fn prepare_directory(directory: &Path) -> io::Result<File> {
 pub(crate) struct Run {
     pub(crate) plan: Plan,
     pub(crate) outcome: Outcome,
+    pub(crate) has_fixed_addresses: bool,
     directory: TempDir,
 }
 
@@ -91,19 +105,23 @@ impl Run {
     pub(crate) fn execute(test: &Test, plan: &Plan, replay: &str) -> Result<Self> {
         let parent = test.directory();
         let directory =
-            tempfile::Builder::new().prefix(DIRECTORY_PREFIX).rand_bytes(12).tempdir_in(parent)?;
-        let files = files(directory.path(), plan.seed);
-        fs::create_dir(&files)?;
-        fs::write(directory.path().join(PLAN_FILE), plan.to_string())?;
+            tempfile::Builder::new().prefix(DIRECTORY_PREFIX).rand_bytes(12).tempdir_in(&parent)?;
+        let workspace = Workspace::create(&parent, plan.seed)
+            .with_context(|| format!("cannot create a directory in {}", parent.display()))?;
+        fs::create_dir(files(workspace.path(), plan.seed))?;
+        fs::write(workspace.path().join(PLAN_FILE), plan.to_string())?;
 
-        let mut log = Log::new(directory.path().join("process.log"));
-        let output = log.open()?;
+        let output = Log::new(workspace.path().join(LOG_FILE)).open()?;
         let mut command = test.command();
-        command.env(RUN_VARIABLE, directory.path()).env(REPLAY_VARIABLE, replay);
+        command.env(RUN_VARIABLE, workspace.path()).env(REPLAY_VARIABLE, replay);
+        command.env(NAME_VARIABLE, directory.path().file_name().unwrap_or_default());
         // Concurrent runs draw the same names for their temporary files.
-        command.env("TMPDIR", directory.path());
+        command.env("TMPDIR", workspace.path());
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
-        let status = command.status().context("cannot start the test's executable again")?;
+        let ended = addresses::run_with_fixed_addresses(&mut command);
+        workspace.move_to(directory.path())?;
+        let (status, has_fixed_addresses) =
+            ended.context("cannot start the test's executable again")?;
 
         let outcome = match fs::read(directory.path().join(OUTCOME_FILE)) {
             Ok(json) if status.success() => serde_json::from_slice(&json)?,
@@ -111,12 +129,12 @@ impl Run {
                 let report = format!(
                     "seed {} ended without a report ({status}):\n{}\n\nrepeat: {replay}\n",
                     plan.seed,
-                    log.tail()
+                    Log::new(directory.path().join(LOG_FILE)).tail()
                 );
                 Outcome::aborted(ABORTED, report)
             }
         };
-        Ok(Self { plan: plan.clone(), outcome, directory })
+        Ok(Self { plan: plan.clone(), outcome, has_fixed_addresses, directory })
     }
 
     /// Describes the first line in which the traces of two runs differ.

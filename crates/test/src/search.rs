@@ -2,6 +2,8 @@
 //!
 //! Invariant: the result does not depend on the number of cores or on the machine's load.
 
+mod summary;
+
 use std::{
     collections::BTreeMap,
     fmt,
@@ -19,7 +21,10 @@ use kvraft_sim::Judged;
 use parking_lot::Mutex;
 
 use crate::{
-    run::{NOT_DETERMINISTIC, PAGE_FILE, PLAN_FILE, Run, prepare_directory},
+    run::{
+        BACKTRACE_FILE, NOT_DETERMINISTIC, PAGE_FILE, PLAN_FILE, Run, effects::Effects,
+        prepare_directory,
+    },
     settings::{PLAN_VARIABLE, SEEDS_VARIABLE, Settings, Test},
 };
 
@@ -79,6 +84,7 @@ struct Sweep {
     virtual_time: Duration,
     planned_fault_count: usize,
     injected_fault_count: usize,
+    effects: Effects,
     /// The lowest seed of each unproven finding.
     suspicions: BTreeMap<String, u64>,
     failures: BTreeMap<u64, Result<SeedResult>>,
@@ -97,14 +103,15 @@ impl Sweep {
         self.virtual_time += run.outcome.virtual_time;
         self.planned_fault_count += run.plan.fault_count();
         self.injected_fault_count += run.outcome.fault_count;
+        self.effects.add(run.outcome.effects);
         for name in run.outcome.suspicions {
             let lowest = self.suspicions.entry(name).or_insert(seed);
             *lowest = seed.min(*lowest);
         }
     }
 
-    fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+    fn warnings(&self, settings: &Settings) -> Vec<String> {
+        let mut warnings = summary::ineffective_options(settings, &self.effects);
         if self.planned_fault_count > 0 && self.injected_fault_count == 0 {
             warnings.push("the program ended before any fault; let it run longer".to_owned());
         }
@@ -148,7 +155,7 @@ impl Search {
             }
             Some(SeedResult::Passed(_)) | None => {}
         }
-        for warning in sweep.warnings() {
+        for warning in sweep.warnings(&self.settings) {
             // The harness would hide the output of `eprintln!`, because the test passes.
             writeln!(io::stderr(), "warning: {}: {warning}", self.test.name)?;
         }
@@ -159,6 +166,7 @@ impl Search {
             sweep.virtual_time.as_secs_f64(),
             started.elapsed().as_secs_f64()
         );
+        println!("{}", summary::describe(&sweep.effects));
         Ok(None)
     }
 
@@ -202,9 +210,13 @@ impl Search {
         let seed = first.plan.seed;
         let mut report = format!(
             "seed {seed} is not deterministic: two runs first differ at {difference}\n\
-             The usual causes are a file, a memory address, or a value that the test \
+             The usual causes are a file, the CPU's own clock, or a value that the test \
              created before the simulation.\n\n"
         );
+        if !first.has_fixed_addresses {
+            report += "Memory addresses differ too, because this system forbids \
+                       `personality(ADDR_NO_RANDOMIZE)`; check its seccomp profile.\n\n";
+        }
         match [first, second].into_iter().find(|run| !run.outcome.failures.is_empty()) {
             Some(failed) => report += &failed.outcome.report,
             None => report += &format!("repeat: {}\n", self.replay_seed(seed)),
@@ -233,8 +245,11 @@ impl Search {
             run.keep(&directory)?;
         }
         report += &run.outcome.report;
-        if directory.join(PAGE_FILE).exists() {
-            report += &format!("view: {}\n", directory.join(PAGE_FILE).display());
+        for (label, file) in [("view", PAGE_FILE), ("backtrace", BACKTRACE_FILE)] {
+            let path = directory.join(file);
+            if path.exists() {
+                report += &format!("{label}: {}\n", path.display());
+            }
         }
         Ok(Failure { name, plan: run.plan.to_string(), report, directory })
     }

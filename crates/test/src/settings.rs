@@ -1,6 +1,11 @@
 //! The definition of a simulation, and the identity of the test that runs it.
 
-use std::{env, ops::Range, path::PathBuf, process::Command, sync::Arc, thread, time::Duration};
+mod features;
+
+use std::{
+    collections::BTreeSet, env, ops::Range, path::PathBuf, process::Command, sync::Arc, thread,
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::shell::quote;
@@ -12,8 +17,8 @@ pub(crate) const SEEDS_VARIABLE: &str = "KVRAFT_TEST_SEEDS";
 pub(crate) const PLAN_VARIABLE: &str = "KVRAFT_TEST_PLAN";
 const SHRINK_VARIABLE: &str = "KVRAFT_TEST_SHRINK_RUNS";
 
-/// The main function of a user's program or check.
-pub(crate) type Program = Arc<dyn Fn(Cluster) -> ProgramResult + Send + Sync>;
+/// The main function of a user's program or check, which also takes its number of worker threads.
+pub(crate) type Program = Arc<dyn Fn(Cluster, Option<usize>) -> ProgramResult + Send + Sync>;
 
 /// The main function of a program that starts its own servers.
 pub(crate) type EmbeddingProgram = Arc<dyn Fn() -> ProgramResult + Send + Sync>;
@@ -41,6 +46,8 @@ pub(crate) struct Settings {
     pub(crate) server_settings: Vec<String>,
     pub(crate) duration: Duration,
     pub(crate) faults: FaultSelection,
+    /// The words with which the test has selected `faults`.
+    pub(crate) fault_names: Vec<String>,
     /// Replaces the random plans, apart from their seeds.
     pub(crate) plan: Option<Plan>,
     pub(crate) options: Options,
@@ -49,6 +56,10 @@ pub(crate) struct Settings {
     pub(crate) is_strict: bool,
     pub(crate) repetition: Repetition,
     pub(crate) shrink_run_count_max: usize,
+    pub(crate) allowed_panics: Vec<String>,
+    pub(crate) worker_count: Option<usize>,
+    /// The methods that the test has called, among those that may have no effect.
+    pub(crate) called: BTreeSet<&'static str>,
 }
 
 impl Settings {
@@ -59,6 +70,8 @@ impl Settings {
             let text = std::fs::read_to_string(&path).with_context(context)?;
             self.plan = Some(text.parse::<Plan>().with_context(context)?);
             self.seeds = None;
+            // A replay overrides the test on purpose.
+            self.called.clear();
             self.shrink_run_count_max = 0;
         }
         if let Some(text) = env::var_os(SEEDS_VARIABLE) {
@@ -147,10 +160,11 @@ impl Test {
         let target = self.integration_target().map(|name| format!(" --test {name}"));
         let target = target.unwrap_or_default();
         let profile = if self.profile_directory().ends_with("release") { " --release" } else { "" };
+        let features = features::flags(&self.profile_directory(), &self.executable);
+        let features = features.unwrap_or_default();
+        let selection = format!("{profile}{package}{features}{target}");
         let name = &self.name;
-        format!(
-            "{variables}cargo test{profile}{package}{target} -- --include-ignored --exact {name}"
-        )
+        format!("{variables}cargo test{selection} -- --include-ignored --exact {name}")
     }
 
     /// The directory for this test's runs: `target/PROFILE/kvraft-test/FILE/TEST`.

@@ -1,17 +1,18 @@
 //! The builder with which a test defines and runs a simulation.
 
-use std::{cell::Cell, env, fmt::Display, ops::Range, str::FromStr, sync::Arc, time::Duration};
+use std::{
+    cell::Cell, collections::BTreeSet, env, fmt::Display, ops::Range, sync::Arc, time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use kvraft_chaos::{
     DURATION_DEFAULT, DURATION_MAX, FaultSelection, Options, SERVER_COUNT_MAX, ServerProgram,
 };
-use tokio::runtime::Builder;
 
 use crate::{
     cluster::{Cluster, ProgramResult},
     kernel,
-    run::{RUN_VARIABLE, child},
+    run::{RUN_VARIABLE, child, runtime::block_on},
     search::{Failure, Search},
     settings::{Program, Repetition, Settings, Test, Workload},
 };
@@ -30,7 +31,8 @@ pub fn is_supported() -> bool {
 /// A test of a program against a cluster, under the faults of many seeds.
 ///
 /// A method that has the name of a flag of `kvraft chaos` has that flag's meaning. All times are
-/// virtual. A method panics if its argument is invalid.
+/// virtual. A method panics if its argument is invalid. A pass prints a warning for each method
+/// that had no effect.
 ///
 /// Each run starts the test again in a new process. So a `#[test]` can run only one simulation, the
 /// code before it is repeated for each run, and the code after it sees none of the program's state.
@@ -44,7 +46,7 @@ impl Default for Simulation {
 }
 
 impl Simulation {
-    /// Creates a simulation of three servers, with all kinds of faults and the seeds `0..10`.
+    /// Creates a simulation of three servers, with the faults `all` and the seeds `0..10`.
     pub fn new() -> Self {
         let mut options = Options::new(ServerProgram::linked());
         options.timeout = Duration::from_secs(120);
@@ -54,6 +56,7 @@ impl Simulation {
             server_settings: Vec::new(),
             duration: DURATION_DEFAULT,
             faults: FaultSelection::default(),
+            fault_names: Vec::new(),
             plan: None,
             options,
             workload: Workload::BuiltIn,
@@ -61,6 +64,9 @@ impl Simulation {
             is_strict: false,
             repetition: Repetition::FirstSeed,
             shrink_run_count_max: 50,
+            allowed_panics: Vec::new(),
+            worker_count: None,
+            called: BTreeSet::new(),
         })
     }
 
@@ -78,6 +84,7 @@ impl Simulation {
             "a cluster has 1 to {SERVER_COUNT_MAX} servers"
         );
         self.0.server_count = count;
+        self.0.called.insert("servers");
         self
     }
 
@@ -88,9 +95,20 @@ impl Simulation {
     }
 
     /// Selects the kinds of faults, such as `kill,partition`, `cluster`, `requests` or `none`.
+    ///
+    /// The default, `all`, spares the program itself. `all,program` adds these two faults:
+    /// - `kill-program` kills a copy without running its destructors, and restarts it after 500 ms.
+    ///   Its files and the statics remain. The plan line `on REQUEST N kill-program [TIME]` kills
+    ///   the sender before that request takes effect, or TIME after it.
+    /// - `pause-program` stops all threads of a copy for up to 17 s, while its leases may expire.
+    ///   The plan line is `on REQUEST N pause-program TIME`.
+    ///
+    /// A restart hides other mistakes, so beside request faults, about half of the seeds omit both.
     #[track_caller]
     pub fn faults(mut self, kinds: &str) -> Self {
-        self.0.faults = parse("faults", kinds);
+        self.0.faults = valid("faults", FaultSelection::parse_with_program_faults(kinds));
+        self.0.fault_names = kinds.split(',').map(str::to_owned).collect();
+        self.0.called.insert("faults");
         self
     }
 
@@ -100,6 +118,7 @@ impl Simulation {
         assert!(!time.is_zero(), "the duration must be positive");
         assert!(time <= DURATION_MAX, "the duration must be at most {} s", DURATION_MAX.as_secs());
         self.0.duration = time;
+        self.0.called.insert("duration");
         self
     }
 
@@ -107,7 +126,7 @@ impl Simulation {
     /// selects its seed. [`Self::seeds`] runs the same faults with other schedules.
     #[track_caller]
     pub fn plan(mut self, text: &str) -> Self {
-        self.0.plan = Some(parse("plan", text));
+        self.0.plan = Some(valid("plan", text.parse()));
         self
     }
 
@@ -123,6 +142,7 @@ impl Simulation {
     /// Stops a service this long after its first request. That is not a failure.
     pub fn stop_after(mut self, time: Duration) -> Self {
         self.0.options.stop_after = Some(time);
+        self.0.called.insert("stop_after");
         self
     }
 
@@ -130,13 +150,18 @@ impl Simulation {
     /// [`Self::timeout`] stops it too, which is then not a failure.
     pub fn until_judged(mut self) -> Self {
         self.0.options.runs_until_judged = true;
+        self.0.called.insert("until_judged");
         self
     }
 
     /// Fails a program that runs for longer than this; 2 minutes by default.
+    ///
+    /// The fault `expire-lease` spends up to a third of this time, or of [`Self::stop_after`],
+    /// waiting for leases with a TTL above 5 s. It revokes those that would take longer.
     pub fn timeout(mut self, time: Duration) -> Self {
         self.0.options.timeout = time;
         self.0.options.connect_timeout = time;
+        self.0.called.insert("timeout");
         self
     }
 
@@ -152,7 +177,7 @@ impl Simulation {
     /// Suppresses a finding, given as `MISTAKE` or `MISTAKE:PREFIX`.
     #[track_caller]
     pub fn allow(mut self, finding: &str) -> Self {
-        self.0.options.requests.waivers.push(parse("finding", finding));
+        self.0.options.requests.waivers.push(valid("finding", finding.parse()));
         self
     }
 
@@ -162,9 +187,27 @@ impl Simulation {
         self
     }
 
+    /// Lets the program handle panics whose message contains `text`. They unwind as usual, up to a
+    /// `catch_unwind` or the end of their task or thread. One that ends the main function, or whose
+    /// hook exits, still fails the seed.
+    pub fn allow_panic(mut self, text: &str) -> Self {
+        self.0.allowed_panics.push(text.to_owned());
+        self
+    }
+
+    /// Runs the program and the check on a multi-threaded runtime, which `block_in_place` needs.
+    #[track_caller]
+    pub fn worker_threads(mut self, count: usize) -> Self {
+        assert!(count > 0, "a runtime needs at least one worker thread");
+        self.0.worker_count = Some(count);
+        self.0.called.insert("worker_threads");
+        self
+    }
+
     /// Also fails on a finding that is suspicious, but not proven.
     pub fn strict(mut self) -> Self {
         self.0.is_strict = true;
+        self.0.called.insert("strict");
         self
     }
 
@@ -187,7 +230,7 @@ impl Simulation {
         self
     }
 
-    /// Runs `program` for each seed, on a single-threaded tokio runtime.
+    /// Runs `program` for each seed, by default on a single-threaded tokio runtime.
     ///
     /// # Panics
     /// With the report of the lowest seed that fails.
@@ -241,10 +284,10 @@ impl Simulation {
         self.assert_no_program_settings();
         assert!(self.0.plan.is_none(), "a plan needs a cluster; use `run`");
         assert!(self.0.server_settings.is_empty(), "a server setting needs a cluster; use `run`");
-        self.0.workload = Workload::Embedding(Arc::new(move || {
-            block_on(Builder::new_multi_thread().worker_threads(2), program())
-        }));
-        if let Err(failure) = self.faults("none").shrink_runs(0).search() {
+        let worker_count = self.0.worker_count.or(Some(2));
+        self.0.faults = valid("faults", "none".parse());
+        self.0.workload = Workload::Embedding(Arc::new(move || block_on(worker_count, program())));
+        if let Err(failure) = self.shrink_runs(0).search() {
             panic!("{failure}");
         }
     }
@@ -285,19 +328,12 @@ fn find_failure(mut settings: Settings) -> Result<Option<Failure>> {
 }
 
 fn with_runtime(main: impl AsyncFn(Cluster) -> ProgramResult + Send + Sync + 'static) -> Program {
-    Arc::new(move |cluster| block_on(&mut Builder::new_current_thread(), main(cluster)))
-}
-
-fn block_on(builder: &mut Builder, main: impl Future<Output = ProgramResult>) -> ProgramResult {
-    let runtime = builder.enable_all().build()?;
-    let result = runtime.block_on(main);
-    runtime.shutdown_background();
-    result
+    Arc::new(move |cluster, worker_count| block_on(worker_count, main(cluster)))
 }
 
 #[track_caller]
-fn parse<T: FromStr<Err: Display>>(name: &str, text: &str) -> T {
-    match text.parse() {
+fn valid<T>(name: &str, parsed: Result<T, impl Display>) -> T {
+    match parsed {
         Ok(value) => value,
         Err(error) => panic!("invalid {name}: {error}"),
     }

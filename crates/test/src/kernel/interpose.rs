@@ -31,13 +31,13 @@ use std::{
 use libc::{pthread_t, sockaddr_in, socklen_t, timespec};
 use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity, set_no_new_privs};
 
-use super::{Exit, Gate, ThreadId, Wait, block, enter, is_simulated, network::Socket, sleep};
+use super::{
+    Exit, Gate, ThreadId, Wait, block, enter, is_simulated, network::Socket, scheduler::YIELD_TIME,
+    sleep,
+};
 
 /// The value of every clock at the start of a run. As a date, it is 2030-01-01.
 const CLOCK_START: Duration = Duration::from_secs(1_893_456_000);
-
-/// The duration of a yield or an empty poll. Without it, a polling loop would stop the clock.
-const YIELD_TIME: Duration = Duration::from_micros(5);
 
 /// The id that the first process sees. It exceeds Linux's limit, so it names no real process.
 const PROCESS_ID_MIN: c_int = 5_000_000;

@@ -57,14 +57,12 @@ pub(super) struct Processes {
     locks: BTreeMap<RawFd, Pid>,
     /// The trace, or the first error in writing it.
     trace: io::Result<BufWriter<File>>,
-    /// The random part of the run's paths, which is removed from all output.
-    run_name: String,
 }
 
 impl Processes {
-    pub(super) fn new(prng: Prng, trace: File, run_name: &str) -> Self {
+    pub(super) fn new(prng: Prng, trace: File) -> Self {
         let trace = Ok(BufWriter::new(trace));
-        Self { all: Vec::new(), prng, locks: BTreeMap::new(), trace, run_name: run_name.to_owned() }
+        Self { all: Vec::new(), prng, locks: BTreeMap::new(), trace }
     }
 
     pub(super) fn add(&mut self, now: Duration, name: &str, output: Output) -> Pid {
@@ -99,8 +97,12 @@ impl Processes {
         self.all[pid as usize].exit
     }
 
-    pub(super) fn has_panicked(&self, prefix: &str) -> bool {
-        self.all.iter().any(|it| it.name.starts_with(prefix) && it.exit == Some(Exit::Panicked))
+    pub(super) fn find_failed(&self, prefix: &str) -> Option<(String, Exit)> {
+        let mut selected = self.all.iter().filter(|it| it.name.starts_with(prefix));
+        let panicked = selected.clone().find(|it| it.exit == Some(Exit::Panicked));
+        let has_error = |it: &&Process| matches!(it.exit, Some(Exit::Code(code)) if code != 0);
+        let failed = panicked.or_else(|| selected.rfind(has_error))?;
+        Some((failed.name.clone(), failed.exit?))
     }
 
     pub(super) fn name(&self, pid: Pid) -> &str {
@@ -133,7 +135,7 @@ impl Processes {
             process.unfinished_line.extend(part);
             if part.ends_with(b"\n") {
                 let line = std::mem::take(&mut process.unfinished_line);
-                let line = String::from_utf8_lossy(&line).replace(&self.run_name, "run");
+                let line = String::from_utf8_lossy(&line);
                 (process.output)(now, &line);
                 self.record(now, pid, format_args!("printed: {}", line.trim_end()));
             }

@@ -18,6 +18,12 @@ const EVENT_DELAY_MAX: Duration = Duration::from_micros(300);
 const DISK_DELAY_MIN: Duration = Duration::from_micros(50);
 const DISK_DELAY_MAX: Duration = Duration::from_millis(1);
 
+/// The duration of a yield or an empty poll. Without it, a polling loop would stop the clock.
+pub(super) const YIELD_TIME: Duration = Duration::from_micros(5);
+
+/// A thread that yields this often without waiting, which takes 2.5 s, is in a busy loop.
+pub(super) const YIELD_COUNT_MAX: u32 = 500_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ThreadId {
     pub(super) pid: Pid,
@@ -53,6 +59,8 @@ struct Thread {
     due: Duration,
     rank: Rank,
     is_paused: bool,
+    /// The number of yields since it last waited.
+    yield_count: u32,
 }
 
 impl Thread {
@@ -70,6 +78,9 @@ pub(super) struct Scheduler {
     wake_count: u64,
     jump_count: u64,
     running_process: Pid,
+    /// Whether reading the clock takes no time.
+    is_clock_frozen: bool,
+    has_busy_loop: bool,
 }
 
 impl Scheduler {
@@ -82,6 +93,8 @@ impl Scheduler {
             wake_count: 0,
             jump_count: 0,
             running_process: 0,
+            is_clock_frozen: false,
+            has_busy_loop: false,
         }
     }
 
@@ -91,8 +104,25 @@ impl Scheduler {
 
     /// Returns a later time on each call, because histories order their events by it.
     pub(super) fn read_clock(&mut self) -> Duration {
-        self.now += Duration::from_nanos(1);
+        if !self.is_clock_frozen {
+            self.now += Duration::from_nanos(1);
+        }
         self.now
+    }
+
+    pub(super) fn set_clock_frozen(&mut self, is_frozen: bool) {
+        self.is_clock_frozen = is_frozen;
+    }
+
+    /// Whether a thread has reached [`YIELD_COUNT_MAX`], which ends the run.
+    pub(super) fn has_busy_loop(&self) -> bool {
+        self.has_busy_loop
+    }
+
+    /// The process of a thread that has yielded at least this often since it last waited.
+    pub(super) fn find_spinning(&self, yield_count_min: u32) -> Option<Pid> {
+        let mut running = self.threads.iter().filter(|thread| !thread.is_paused);
+        running.find(|thread| thread.yield_count >= yield_count_min).map(|thread| thread.id.pid)
     }
 
     /// The number of times that the clock has jumped.
@@ -120,6 +150,7 @@ impl Scheduler {
             due: Duration::ZERO,
             rank: Rank::Random(self.prng.next_u64()),
             is_paused: false,
+            yield_count: 0,
         });
         (id, gate)
     }
@@ -164,7 +195,14 @@ impl Scheduler {
         thread.wait = wait;
         thread.due = due;
         thread.rank = rank;
-        Arc::clone(&thread.gate)
+        if timeout.is_some_and(|time| time <= YIELD_TIME) {
+            thread.yield_count += 1;
+        } else if wait != Wait::Turn {
+            thread.yield_count = 0;
+        }
+        let gate = Arc::clone(&thread.gate);
+        self.has_busy_loop |= thread.yield_count >= YIELD_COUNT_MAX;
+        gate
     }
 
     /// Ends a thread's wait, and returns whether its event has occurred.

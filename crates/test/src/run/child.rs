@@ -1,10 +1,8 @@
 //! The process of a run: starts the kernel, and runs the workload on it.
 
 use std::{
-    backtrace::{Backtrace, BacktraceStatus},
     env,
     fs::{self, File},
-    io, panic,
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -18,17 +16,14 @@ use rustix::{
 };
 
 use super::{
-    NOT_DETERMINISTIC, OUTCOME_FILE, Outcome, PLAN_FILE, REPLAY_VARIABLE, TRACE_FILE, files,
-    workloads,
+    BACKTRACE_FILE, NAME_VARIABLE, NOT_DETERMINISTIC, OUTCOME_FILE, Outcome, PLAN_FILE, TRACE_FILE,
+    effects::Allowance, files, logs, panics, workloads,
 };
 use crate::{
     cluster::{ProgramResult, exit_code},
     kernel::{self, Exit},
     settings::Settings,
 };
-
-/// The server writes some pings directly, and `h2` warns about their acknowledgements.
-const LOG_FILTER: &str = "info,h2::proto::ping_pong=off";
 
 /// The time for which Linux may still list a thread that has been joined.
 const THREAD_END_TIME: Duration = Duration::from_secs(1);
@@ -46,15 +41,13 @@ fn simulate(settings: Settings, directory: PathBuf) -> Result<Exit> {
     // The files of killed processes stay open.
     kvraft_server::raise_open_files_limit();
     kvraft_server::set_exit_hook(|code| kernel::exit(Exit::Code(code)));
-    set_panic_hook();
-    let logs = tracing_subscriber::fmt().with_env_filter(LOG_FILTER).with_writer(io::stderr);
-    // An error means that the test has set its own subscriber, which then receives the events.
-    drop(logs.with_ansi(false).with_target(false).try_init());
+    logs::install();
 
     let plan: Plan = fs::read_to_string(directory.join(PLAN_FILE))?.parse()?;
-    let trace = File::create(files(&directory, plan.seed).join(TRACE_FILE))?;
-    let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let replay = env::var(REPLAY_VARIABLE)?;
+    let files = files(&directory, plan.seed);
+    panics::install(&settings.allowed_panics, files.join(BACKTRACE_FILE));
+    let trace = File::create(files.join(TRACE_FILE))?;
+    let name = env::var(NAME_VARIABLE)?;
     if let Some(thread) = find_other_thread()? {
         let report = format!(
             "the thread \"{thread}\" was started before the simulation, so it runs in real time; \
@@ -63,16 +56,16 @@ fn simulate(settings: Settings, directory: PathBuf) -> Result<Exit> {
         save(&Outcome::aborted(NOT_DETERMINISTIC, report), &directory)?;
         return Ok(Exit::Code(0));
     }
-    kernel::run(plan.seed, &name, trace, move || {
-        exit_code(run_root(settings, &plan, &directory, &replay))
-    })
+    kernel::run(plan.seed, &name, trace, move || exit_code(run_root(settings, &plan, &directory)))
 }
 
-fn run_root(settings: Settings, plan: &Plan, directory: &Path, replay: &str) -> ProgramResult {
+fn run_root(settings: Settings, plan: &Plan, directory: &Path) -> ProgramResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let outcome = runtime.block_on(workloads::run(settings, plan, directory, replay));
+    let outcome = runtime.block_on(workloads::run(settings, plan, directory));
     runtime.shutdown_background();
-    Ok(save(&outcome?, directory)?)
+    let mut outcome = outcome?;
+    outcome.effects.used.extend(panics::occurred().map(Allowance::Panic));
+    Ok(save(&outcome, directory)?)
 }
 
 fn save(outcome: &Outcome, directory: &Path) -> Result<()> {
@@ -93,23 +86,4 @@ fn find_other_thread() -> Result<Option<String>> {
         }
     }
     Ok(None)
-}
-
-/// Makes a panic on any thread or task end its simulated process.
-fn set_panic_hook() {
-    panic::set_hook(Box::new(|panic| {
-        // The default hook would print the thread's real id, which differs between runs.
-        let backtrace = Backtrace::capture();
-        if backtrace.status() == BacktraceStatus::Captured {
-            eprintln!("{backtrace}");
-        }
-        eprintln!("{panic}");
-        if !kernel::is_simulated() {
-            // The kernel itself has panicked.
-            std::process::abort();
-        }
-        if !kvraft_server::is_panic_contained() {
-            kernel::exit(Exit::Panicked);
-        }
-    }));
 }

@@ -10,7 +10,8 @@ use futures::future::BoxFuture;
 use kvraft_chaos::{
     CommandOutput, Ending,
     host::{
-        CommandProcess, Environment, Host, ProcessStatus, ProcessTable, Role, ServerProcess, Tail,
+        CommandProcess, Environment, Host, Kernel, ProcessStatus, ProcessTable, Role,
+        ServerProcess, Tail,
     },
 };
 use kvraft_launcher::Member;
@@ -22,13 +23,15 @@ use crate::{
     settings::Program,
 };
 
-/// Followed by its number, this is the name of a copy of the program.
-pub(super) const PROGRAM_PREFIX: &str = "program-";
+/// The name of the program's process. Each copy appends its number.
+pub(super) const PROGRAM_NAME: &str = "program";
+pub(super) const CHECK_NAME: &str = "check";
 
 pub(super) struct SimulatedHost {
     pub(super) servers: Arc<Servers>,
     pub(super) program: Option<Program>,
     pub(super) check: Option<Program>,
+    pub(super) worker_count: Option<usize>,
 }
 
 impl Host for SimulatedHost {
@@ -56,8 +59,8 @@ impl Host for SimulatedHost {
         output: &Tail,
     ) -> Result<Box<dyn CommandProcess>> {
         let (name, main) = match environment.replica {
-            0 => ("check".to_owned(), &self.check),
-            replica => (format!("{PROGRAM_PREFIX}{replica}"), &self.program),
+            0 => (CHECK_NAME.to_owned(), &self.check),
+            replica => (format!("{PROGRAM_NAME}-{replica}"), &self.program),
         };
         let main = main.clone().with_context(|| format!("the simulation has no {name}"))?;
         let cluster = Cluster {
@@ -67,13 +70,30 @@ impl Host for SimulatedHost {
             servers: Arc::clone(&self.servers),
         };
         let tail = output.clone();
-        let output = Box::new(move |_, line: &str| tail.append(line.as_bytes()));
-        let pid = kernel::spawn(&name, output, move || exit_code(main(cluster)))?;
+        let label = if environment.is_replicated { format!("{name}: ") } else { String::new() };
+        let output =
+            Box::new(move |_, line: &str| tail.append(format!("{label}{line}").as_bytes()));
+        let worker_count = self.worker_count;
+        let pid = kernel::spawn(&name, output, move || exit_code(main(cluster, worker_count)))?;
         Ok(Box::new(SimulatedProcess(pid)))
     }
 
     // The processes end with the real process, whose parent removes the directory.
     fn finish(&self) {}
+
+    fn kernel(&self) -> Option<&dyn Kernel> {
+        Some(self)
+    }
+}
+
+impl Kernel for SimulatedHost {
+    fn kill(&self, pid: Pid) {
+        kernel::kill(pid);
+    }
+
+    fn set_paused(&self, pid: Pid, is_paused: bool) {
+        kernel::set_paused(pid, is_paused);
+    }
 }
 
 struct SimulatedProcess(Pid);
@@ -107,7 +127,7 @@ impl CommandProcess for SimulatedProcess {
             Ok(match spawn_blocking(move || kernel::wait(pid)).await? {
                 Exit::Code(code) => Ending::Exited { code },
                 Exit::Panicked => Ending::Panicked,
-                Exit::Killed => Ending::Stopped,
+                Exit::Killed => Ending::Signaled { signal: libc::SIGKILL },
             })
         })
     }

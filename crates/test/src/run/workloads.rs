@@ -2,7 +2,7 @@
 
 use std::{
     cmp::Reverse,
-    fs,
+    env, fs,
     io::Write as _,
     path::Path,
     sync::{
@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::Result;
-use kvraft_chaos::{Ending, Plan, Report, Verdict, Violation, text};
+use kvraft_chaos::{Ending, Plan, Report, Verdict, Violation};
 use kvraft_launcher::Log;
 use kvraft_sim::Check;
 use tokio::{
@@ -22,8 +22,10 @@ use tokio::{
 };
 
 use super::{
-    Outcome, PAGE_FILE, files,
-    host::{PROGRAM_PREFIX, SimulatedHost},
+    Outcome, PAGE_FILE, REPLAY_VARIABLE, advice,
+    effects::Effects,
+    files,
+    host::{PROGRAM_NAME, SimulatedHost},
 };
 use crate::{
     cluster::{Servers, exit_code},
@@ -31,20 +33,15 @@ use crate::{
     settings::{EmbeddingProgram, Settings, Workload},
 };
 
-/// Runs the workload. `replay` is the command that the report offers.
-pub(super) async fn run(
-    settings: Settings,
-    plan: &Plan,
-    directory: &Path,
-    replay: &str,
-) -> Result<Outcome> {
-    let Settings { mut options, workload, check, server_settings, is_strict, .. } = settings;
+pub(super) async fn run(settings: Settings, plan: &Plan, directory: &Path) -> Result<Outcome> {
+    let Settings { mut options, workload, check, server_settings, is_strict, worker_count, .. } =
+        settings;
     let files = files(directory, plan.seed);
     let program = match workload {
         Workload::BuiltIn => None,
         Workload::Program(program) => Some(program),
         Workload::Embedding(program) => {
-            return run_without_cluster(program, options.timeout, &files, replay).await;
+            return run_without_cluster(program, options.timeout, &files).await;
         }
     };
     // The host calls functions, so these words only mark their presence.
@@ -56,13 +53,19 @@ pub(super) async fn run(
     }
     options.out = Some(directory.to_owned());
     let servers = Arc::new(Servers::new(directory.join("cluster"), server_settings)?);
-    let host = Arc::new(SimulatedHost { servers: Arc::clone(&servers), program, check });
+    let host =
+        Arc::new(SimulatedHost { servers: Arc::clone(&servers), program, check, worker_count });
     let mut report = kvraft_chaos::run_on(host, &options, plan).await?;
     add_observations(&mut report, &servers);
-    let outcome = summarize(&report, replay, is_strict);
+    let mut outcome = summarize(&report, is_strict);
+    outcome.effects = Effects::of(&report, &options);
+    // Only the summary of a pass shows the coverage. It remains in `report.json`.
+    report.coverage.clear();
+    let replay = replay_command()?;
     if !outcome.failures.is_empty() {
-        fs::write(files.join(PAGE_FILE), report.page(replay))?;
+        fs::write(files.join(PAGE_FILE), report.page(&replay))?;
     }
+    outcome.report = advice::render(report, &replay);
     Ok(outcome)
 }
 
@@ -70,7 +73,6 @@ async fn run_without_cluster(
     program: EmbeddingProgram,
     time_max: Duration,
     files: &Path,
-    replay: &str,
 ) -> Result<Outcome> {
     let started = Instant::now();
     let mut log = Log::new(files.join("command.log"));
@@ -79,7 +81,7 @@ async fn run_without_cluster(
     let output = Box::new(move |_, line: &str| drop(file.write_all(line.as_bytes())));
     let has_returned = Arc::new(AtomicBool::new(false));
     let shared = Arc::clone(&has_returned);
-    let pid = kernel::spawn("program", output, move || {
+    let pid = kernel::spawn(PROGRAM_NAME, output, move || {
         let result = program();
         shared.store(true, Ordering::Relaxed);
         exit_code(result)
@@ -95,6 +97,7 @@ async fn run_without_cluster(
         None => "command-timed-out",
     };
     outcome.failures.push(failure.to_owned());
+    let replay = replay_command()?;
     outcome.report = format!("the output ends with:\n{}\n\nrepeat: {replay}\n", log.tail());
     Ok(outcome)
 }
@@ -107,7 +110,7 @@ fn add_observations(report: &mut Report, servers: &Servers) {
     }
     // A service can still panic during the final repair.
     if let Some(command) = &mut report.command
-        && kernel::has_panicked(PROGRAM_PREFIX)
+        && let Some((_, Exit::Panicked)) = kernel::find_failed(PROGRAM_NAME)
     {
         command.ending = Ending::Panicked;
     }
@@ -115,25 +118,19 @@ fn add_observations(report: &mut Report, servers: &Servers) {
         let at = role.at.saturating_sub(report.startup);
         report.add_role(at, role.server, role.term, role.is_leader);
     }
-    // The table's advice names flags of `kvraft chaos`. It remains in `report.json`.
-    report.coverage.clear();
+    for note in &mut report.notes {
+        *note = advice::translate_note(note);
+    }
 }
 
-/// The report of `kvraft chaos`, with advice that names methods instead of flags.
-fn render(report: &Report, replay: &str) -> String {
-    let text = text::heading(&report.plan, &report.server_program) + &text::text(report, replay);
-    let Some(command) = &report.command else { return text };
-    let advice = match command.ending {
-        _ if !command.has_connected => "; it sent no request to `cluster.endpoints()`",
-        Ending::TimedOut => "; raise `timeout`, or stop a service with `stop_after`",
-        _ => "",
-    };
-    text.replacen(&command.to_string(), &format!("the program {}{advice}", command.ending), 1)
+/// The command that the report offers. Its length differs in a replay, so reading it before the
+/// run would shift the addresses of later allocations.
+fn replay_command() -> Result<String> {
+    Ok(env::var(REPLAY_VARIABLE)?)
 }
 
-fn summarize(report: &Report, replay: &str, is_strict: bool) -> Outcome {
+fn summarize(report: &Report, is_strict: bool) -> Outcome {
     let mut outcome = Outcome {
-        report: render(report, replay),
         fault_count: report.faults.len(),
         virtual_time: report.startup + report.elapsed,
         ..Outcome::default()

@@ -6,7 +6,7 @@ use kvraft_client::Operation;
 use kvraft_test::{Cluster, ProgramResult, Simulation};
 use tokio::time::sleep;
 
-use crate::{connect, test_command, without_faults};
+use crate::{connect, one_seed, test_command, without_faults};
 
 pub(crate) async fn write_under_lock(cluster: Cluster, is_fenced: bool) -> ProgramResult {
     let client = connect(&cluster);
@@ -142,19 +142,19 @@ fn thread_outside_the_simulation_is_named() {
 #[test]
 #[should_panic = "the invariant is broken"]
 fn panic_fails_a_program_without_a_cluster() {
-    without_faults().run_without_cluster(async || panic!("the invariant is broken"));
+    one_seed().run_without_cluster(async || panic!("the invariant is broken"));
 }
 
 #[test]
 #[should_panic = "command-exited-early"]
 fn early_exit_fails_a_program_without_a_cluster() {
-    without_faults().run_without_cluster(async || std::process::exit(0));
+    one_seed().run_without_cluster(async || std::process::exit(0));
 }
 
 #[test]
 #[should_panic = "command-timed-out"]
 fn deadlock_fails_a_program_without_a_cluster() {
-    without_faults().run_without_cluster(async || std::future::pending().await);
+    one_seed().run_without_cluster(async || std::future::pending().await);
 }
 
 #[test]
@@ -177,6 +177,19 @@ fn unknown_server_setting_is_named() {
 #[should_panic = "only one simulation"]
 fn second_simulation_in_a_test_is_rejected() {
     for _ in 0..2 {
-        without_faults().run_without_cluster(async || Ok(()));
+        one_seed().run_without_cluster(async || Ok(()));
     }
+}
+
+#[test]
+#[should_panic = "program is in a busy loop: it yields"]
+fn asynchronous_busy_loop_is_named() {
+    one_seed().worker_threads(1).run_without_cluster(async || {
+        let task = tokio::spawn(async {
+            loop {
+                tokio::task::yield_now().await;
+            }
+        });
+        task.await?
+    });
 }

@@ -12,9 +12,11 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use tokio::net::{TcpListener, TcpStream};
+use kvraft_test::Simulation;
+use nix::sys::personality::{self, Persona};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 
-use crate::{connect, without_faults};
+use crate::{connect, one_seed, without_faults};
 
 /// If the probe failed on a working system, the server's tests would silently use real time.
 #[test]
@@ -32,7 +34,7 @@ fn support_is_detected_without_restricting_the_caller() {
 
 #[test]
 fn sleeps_and_timeouts_take_exact_virtual_time() {
-    without_faults().run_without_cluster(async || {
+    one_seed().run_without_cluster(async || {
         assert_eq!(UNIX_EPOCH.elapsed()?.as_secs() / 60, 1_893_456_000 / 60);
         let started = Instant::now();
         thread::sleep(Duration::from_secs(2));
@@ -45,7 +47,7 @@ fn sleeps_and_timeouts_take_exact_virtual_time() {
 
 #[test]
 fn contending_threads_and_random_numbers_repeat() {
-    without_faults().seeds(0..3).repeat_all_seeds().run_without_cluster(async || {
+    Simulation::new().seeds(0..3).repeat_all_seeds().run_without_cluster(async || {
         let order = parking_lot::Mutex::new(Vec::new());
         let contend = |number| {
             for _ in 0..50 {
@@ -70,7 +72,7 @@ fn contending_threads_and_random_numbers_repeat() {
 #[test]
 #[should_panic = "the threads ran in reverse order"]
 fn seeds_vary_the_order_of_threads() {
-    without_faults().seeds(0..100).run_without_cluster(async || {
+    Simulation::new().seeds(0..100).run_without_cluster(async || {
         let order = parking_lot::Mutex::new(Vec::new());
         thread::scope(|scope| {
             scope.spawn(|| order.lock().push(1));
@@ -86,7 +88,7 @@ fn seeds_vary_the_order_of_threads() {
 fn connections_stay_within_the_run() {
     let real = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     real.set_nonblocking(true).unwrap();
-    without_faults().run_without_cluster(async move || {
+    one_seed().run_without_cluster(async move || {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         assert_eq!(TcpListener::bind(address).await.unwrap_err().kind(), ErrorKind::AddrInUse);
@@ -117,4 +119,35 @@ fn exit_ends_only_its_replica_and_frees_its_port() {
         }
         Ok(())
     });
+}
+
+#[test]
+fn temporary_paths_repeat_and_are_short_enough_for_a_socket() {
+    without_faults().run(async |cluster| {
+        let directory = tempfile::tempdir()?;
+        for path in [directory.path(), cluster.directory()] {
+            UnixListener::bind(path.join("service.sock"))?;
+            connect(&cluster).put("path", format!("{path:?} {:?}", path.canonicalize()?)).await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn addresses_repeat_unless_the_system_forbids_that() {
+    let can_fix = personality::set(Persona::ADDR_NO_RANDOMIZE).and_then(personality::set).is_ok();
+    let result = without_faults().try_run(async |cluster| {
+        for _ in 0..20 {
+            thread::spawn(|| {
+                let value = Box::new(0);
+                println!("heap {value:p}, stack {:p}, constant {:p}", &value, "text");
+            });
+            thread::yield_now();
+        }
+        Ok(connect(&cluster).put("k", "v").await.map(drop)?)
+    });
+    if let Err(failure) = result {
+        assert!(!can_fix, "{failure}");
+        assert!(failure.to_string().contains("ADDR_NO_RANDOMIZE"), "{failure}");
+    }
 }

@@ -8,16 +8,30 @@ mod failures;
 mod kernel;
 mod options;
 mod outages;
+mod output;
+mod panics;
+mod program;
 mod servers;
+mod streams;
 
 use std::{process::Command, time::Duration};
 
 use kvraft_client::Client;
 use kvraft_test::{Cluster, Simulation};
 
+fn one_seed() -> Simulation {
+    Simulation::new().seeds(0..1)
+}
+
+/// One run of these faults on a single server.
+fn with_plan(lines: &str) -> Simulation {
+    let plan = format!("set servers 1\nset first-phase 1s\n{lines}");
+    Simulation::new().plan(&plan).shrink_runs(0).repeat_only_failed_seeds()
+}
+
 /// One seed, on a single server without faults.
 fn without_faults() -> Simulation {
-    Simulation::new().servers(1).faults("none").seeds(0..1)
+    one_seed().servers(1).faults("none")
 }
 
 /// A command that runs one test of this suite.

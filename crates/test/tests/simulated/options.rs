@@ -61,3 +61,19 @@ fn fault_writes_below_an_allowed_prefix() {
 fn method_without_an_effect_is_rejected() {
     without_faults().replicas(2).run_built_in();
 }
+
+async fn block_in_place(cluster: Cluster) -> ProgramResult {
+    connect(&cluster).put("k", "v").await?;
+    tokio::task::block_in_place(|| Ok(()))
+}
+
+#[test]
+#[should_panic = "`block_in_place` needs `worker_threads`"]
+fn blocking_on_a_single_thread_fails_with_advice() {
+    without_faults().shrink_runs(0).run(block_in_place);
+}
+
+#[test]
+fn worker_threads_permit_blocking() {
+    without_faults().worker_threads(2).run(block_in_place);
+}

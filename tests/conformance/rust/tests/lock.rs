@@ -26,12 +26,13 @@ async fn write_reports(cluster: Cluster, is_fenced: bool) -> ProgramResult {
 
 #[test]
 fn fenced_lock_survives_faults() {
-    Simulation::new().replicas(2).run(async |cluster| write_reports(cluster, true).await);
+    let simulation = Simulation::new().replicas(2).faults("all,program");
+    simulation.run(async |cluster| write_reports(cluster, true).await);
 }
 
 #[test]
 fn unfenced_lock_is_found() {
-    let simulation = Simulation::new().replicas(2);
+    let simulation = Simulation::new().replicas(2).faults("all,program");
     let result = simulation.try_run(async |cluster| write_reports(cluster, false).await);
     let failure = result.unwrap_err();
     println!("{failure}");

@@ -1,0 +1,68 @@
+//! Panics under the program's own hooks, and panics that a test allows.
+
+use std::panic::{catch_unwind, set_hook, take_hook};
+
+use crate::{one_seed, with_plan};
+
+#[test]
+#[should_panic = "two leaders"]
+fn own_hook_does_not_hide_a_failed_assertion() {
+    with_plan("").replicas(2).until_judged().run(async |_| {
+        set_hook(Box::new(|_| {}));
+        panic!("two leaders")
+    });
+}
+
+#[test]
+#[should_panic = "two leaders"]
+fn own_hook_does_not_hide_a_caught_panic() {
+    one_seed().run_without_cluster(async || {
+        set_hook(Box::new(|_| {}));
+        catch_unwind(|| panic!("two leaders")).unwrap_err();
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "two leaders"]
+fn hook_that_keeps_its_predecessor_does_not_hide_a_panic_in_a_task() {
+    with_plan("").run(async |_| {
+        let _previous = take_hook();
+        set_hook(Box::new(|_| {}));
+        tokio::spawn(async { panic!("two leaders") }).await.unwrap_err();
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "command-panicked"]
+fn exit_in_a_hook_counts_as_a_panic() {
+    one_seed().allow_panic("lock lost").run_without_cluster(async || {
+        set_hook(Box::new(|_| std::process::exit(0)));
+        panic!("lock lost")
+    });
+}
+
+#[test]
+fn allowed_panic_unwinds_its_task() {
+    one_seed().allow_panic("lock lost").run_without_cluster(async || {
+        let task = tokio::spawn(async { panic!("error: lock lost") });
+        assert!(task.await.unwrap_err().is_panic());
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "two leaders"]
+fn panic_with_another_message_is_not_allowed() {
+    one_seed().allow_panic("lock lost").run_without_cluster(async || {
+        tokio::spawn(async { panic!("two leaders") }).await.unwrap_err();
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "command-panicked"]
+fn allowed_panic_fails_unless_it_is_handled() {
+    one_seed().allow_panic("lock lost").run_without_cluster(async || panic!("lock lost"));
+}
