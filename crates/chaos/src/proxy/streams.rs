@@ -20,6 +20,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::{
     HeaderMap, Request, Response,
     body::{Frame, Incoming},
+    header::USER_AGENT,
 };
 use kvraft_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -90,8 +91,12 @@ struct Relay {
 pub(super) async fn relay(
     connection: Arc<Connection>,
     rpc: Rpc,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> Result<Response<Body>> {
+    if rpc.method == Method::Watch {
+        // Unlike etcd, kvraft moves a Go client off a cut-off server, which hides `silent-watch`.
+        request.headers_mut().remove(USER_AGENT);
+    }
     let ended = CancellationToken::new();
     let guard = ended.clone().drop_guard();
     let header = if rpc.is_grpc() { "hasleader" } else { "grpc-metadata-hasleader" };
