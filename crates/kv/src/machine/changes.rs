@@ -27,6 +27,15 @@ use crate::{
 };
 
 impl Kv {
+    /// The newest revision whose changes are all available.
+    #[must_use]
+    pub fn watchable_revision(&self) -> i64 {
+        match self.index.expanding_revision() {
+            Some(incomplete) => incomplete - 1,
+            None => self.summary.meta.revision,
+        }
+    }
+
     /// Reads the requested changes within the budget. Returns `None` if there are none yet.
     ///
     /// # Errors
@@ -38,10 +47,7 @@ impl Kv {
         budget: &mut WorkBudget,
     ) -> Result<Option<ChangesResponse>, Damage> {
         let from = wanted.from;
-        let revision = match self.index.expanding_revision() {
-            Some(incomplete) => incomplete - 1,
-            None => self.summary.meta.revision,
-        };
+        let revision = self.watchable_revision();
         if revision < from.revision {
             return Ok(None);
         }

@@ -235,11 +235,10 @@ impl MachineLane {
         if self.is_loading() {
             return self.suspended.deadline();
         }
-        let revision = self.kv.revision().0;
+        let revision = self.kv.watchable_revision();
         let has_changes = self.wanted.iter().any(|wanted| wanted.from.revision <= revision);
-        // A query that waits for a suspended entry can proceed only after that entry's retry.
-        let is_suspended = self.suspended.apply_at.is_some();
-        let can_read = self.readings.iter().any(|(_, it)| !is_suspended || self.kv.can_read(it));
+        // A query may wait for an unfinished entry, which itself waits for a flush or a repair.
+        let can_read = self.readings.iter().any(|(_, reading)| self.kv.can_read(reading));
         let has_work = self.can_apply() || can_read || self.kv.has_removed();
         let has_work = has_work || self.kv.is_expanding() || self.kv.is_tracking_lost_records();
         if has_work || has_changes || self.demand.is_measuring || self.kv.has_index_requests() {
