@@ -5,4 +5,5 @@ pub(crate) mod machine;
 pub(crate) mod node;
 pub(crate) mod open;
 pub(crate) mod table;
+pub(crate) mod transient;
 pub(crate) mod version_hold;

@@ -49,6 +49,7 @@ pub use lanes::{
     node::{Node, NodeOptions, Stall, Unavailability, ticket::first_client_ticket},
     open::{OpenOptions, Replica, ReplicaError, open},
     table::{Migration, SNAPSHOT_CHUNK_BYTES, TableLane},
+    transient::{TransientState, TransientStates},
     version_hold::VersionHold,
 };
 pub use messages::{

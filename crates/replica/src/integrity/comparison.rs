@@ -192,6 +192,10 @@ impl Comparison {
         }
     }
 
+    pub(crate) fn has_job(&self) -> bool {
+        self.jobs.iter().any(Option::is_some)
+    }
+
     /// Drops the hashes in progress, because their state was replaced or cannot be read.
     pub(crate) fn abandon(&mut self) {
         self.jobs = [None, None];

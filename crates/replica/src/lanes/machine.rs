@@ -30,6 +30,7 @@ pub(crate) mod operation_counts;
 mod prefetch;
 mod read_ahead;
 pub(crate) mod table_reads;
+mod transient;
 
 use damage::Suspended;
 use demand::DemandReport;

@@ -49,6 +49,7 @@ use self::{
     snapshot_inbox::SnapshotInbox, snapshot_outbox::SnapshotOutbox,
 };
 pub use self::{health::Unavailability, options::NodeOptions, stall::Stall};
+use crate::lanes::transient::{TransientState, TransientStates};
 
 /// Runs consensus with the peers.
 ///
@@ -263,6 +264,38 @@ impl Node {
     #[must_use]
     pub fn members_refusing_growth(&self) -> Vec<MemberId> {
         self.admission.disk.members_refusing_growth(&self.cx, &self.admission.health)
+    }
+
+    pub(super) fn add_transient_states(&self, states: &mut TransientStates) {
+        let Self {
+            cx,
+            output: _,
+            clients,
+            admission,
+            membership: _,
+            leases: _,
+            greetings: _,
+            snapshot_outbox,
+            snapshot_inbox,
+            checkpoints: _,
+            placement: _,
+            frames_refused: _,
+            leader_commit: _,
+        } = self;
+        let status = cx.raft.own_status();
+        states.insert_if(TransientState::Leaderless, status.leader.is_none());
+        states.insert_if(TransientState::Transferring, status.transfer.is_some());
+        states.insert_if(TransientState::Reconfiguring, status.membership.is_pending());
+        states.insert_if(TransientState::Unadmitted, cx.raft.awaits_admission());
+        states.insert_if(TransientState::LogIncomplete, status.log_incomplete);
+        states.insert_if(TransientState::StateMissing, status.state_missing);
+        states.insert_if(TransientState::Syncing, status.durable < status.last.index);
+        states.insert_if(TransientState::Lagging, status.applied < status.commit);
+        states.insert_if(TransientState::Forwarding, clients.is_forwarding());
+        states.insert_if(TransientState::SendingSnapshot, snapshot_outbox.is_active());
+        states.insert_if(TransientState::ReceivingSnapshot, snapshot_inbox.is_active());
+        states.insert_if(TransientState::InstallingSnapshot, snapshot_inbox.is_installing());
+        admission.add_transient_states(states);
     }
 
     /// Returns a copy that behaves identically, with opaque payloads zeroed. Returns `None` between

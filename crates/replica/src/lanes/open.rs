@@ -16,6 +16,7 @@ use crate::{
         machine::{MachineLane, MachineOptions},
         node::{Node, NodeOptions},
         table::{SNAPSHOT_CHUNK_BYTES, TableLane},
+        transient::TransientStates,
         version_hold::VersionHold,
     },
     messages::{Inboxes, LaneId, LaneOutput, Now},
@@ -225,6 +226,16 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// The jobs in progress and the degraded modes, as of each lane's last step.
+    #[must_use]
+    pub fn transient_states(&self) -> TransientStates {
+        let mut states = TransientStates::default();
+        self.node.add_transient_states(&mut states);
+        self.machine.add_transient_states(&mut states);
+        self.table.add_transient_states(&mut states);
+        states
+    }
+
     /// Steps one lane with all its pending input.
     pub fn step(&mut self, lane: LaneId, now: Now, out: &mut Vec<LaneOutput>) {
         match lane {

@@ -22,6 +22,7 @@ use self::{
 use crate::{
     budget::Purpose,
     integrity::IntegrityOptions,
+    lanes::transient::TransientStates,
     messages::{DamageStatus, Fatal, LaneOutput, NodeIn, Now, TableIn},
 };
 
@@ -185,6 +186,14 @@ impl TableLane {
     #[must_use]
     pub fn damage_status(&self) -> DamageStatus {
         self.repair.reported_status()
+    }
+
+    pub(super) fn add_transient_states(&self, states: &mut TransientStates) {
+        // The other lanes report checkpoints and snapshots.
+        let Self { storage, checkpoints: _, sender: _, receiver: _, upkeep, repair, failed: _ } =
+            self;
+        upkeep.add_transient_states(storage, states);
+        repair.add_transient_states(states);
     }
 
     /// Whether background work must run at full speed, because it has fallen behind or disk space

@@ -16,10 +16,13 @@ use super::{
     limits::LimitReports,
     options::NodeOptions,
     placement::Placement,
-    stall::{StallDetector, Work},
+    stall::{Stall, StallDetector, Work},
     version::VersionRounds,
 };
-use crate::messages::LaneOutput;
+use crate::{
+    lanes::transient::{TransientState, TransientStates},
+    messages::LaneOutput,
+};
 
 #[derive(Clone, Debug)]
 pub(super) struct Admission {
@@ -118,5 +121,18 @@ impl Admission {
         );
         self.disk.on_propose(cx, &payload);
         self.deletions.limit(cx, self.decide_deletion(cx), payload)
+    }
+
+    pub(super) fn add_transient_states(&self, states: &mut TransientStates) {
+        let Self { version: _, limits: _, disk, deletions: _, stalls, health } = self;
+        disk.add_transient_states(states);
+        states.insert_if(TransientState::CutOff, health.is_cut_off());
+        match stalls.current() {
+            Some(Stall::Journal) => states.insert(TransientState::JournalStalled),
+            Some(Stall::Table) => states.insert(TransientState::TableStalled),
+            Some(Stall::Apply | Stall::Checkpoint) => states.insert(TransientState::ApplyStalled),
+            // The first two follow from other states, and the node cannot observe the third.
+            Some(Stall::Snapshot | Stall::DiskFull | Stall::Core) | None => {}
+        }
     }
 }

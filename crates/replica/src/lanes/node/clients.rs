@@ -78,6 +78,10 @@ impl Clients {
         self.pending.count()
     }
 
+    pub(super) fn is_forwarding(&self) -> bool {
+        self.resends.has_open_attempt(&self.pending)
+    }
+
     pub(super) fn pending_mut(&mut self) -> &mut PendingRequests {
         &mut self.pending
     }

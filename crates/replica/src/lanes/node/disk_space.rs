@@ -39,6 +39,7 @@ use super::{
 };
 use crate::{
     budget::{Purpose, SpaceBudget},
+    lanes::transient::{TransientState, TransientStates},
     messages::{Frame, JournalIn, LaneOutput, MachineIn, RepairIn, TableIn},
 };
 
@@ -420,6 +421,17 @@ impl DiskSpace {
     ) {
         if self.renew_at.is_some_and(|at| at <= now) {
             self.report(cx, health, now, out);
+        }
+    }
+
+    pub(super) fn add_transient_states(&self, states: &mut TransientStates) {
+        states.insert_if(TransientState::OverQuota, self.is_over_quota);
+        states.insert_if(TransientState::LimitingDeletions, self.deletion_bytes_max().is_some());
+        match self.mode {
+            Mode::Normal => {}
+            Mode::Scarce => states.insert(TransientState::DiskScarce),
+            Mode::Paused => states.insert(TransientState::ReplicationPaused),
+            Mode::Exhausted => states.insert(TransientState::DiskExhausted),
         }
     }
 }

@@ -55,6 +55,12 @@ impl Resends {
         if self.due.is_empty() { Instant::NEVER } else { self.due_at }
     }
 
+    pub(super) fn has_open_attempt(&self, pending: &PendingRequests) -> bool {
+        self.attempts
+            .values()
+            .any(|attempt| pending.forwarded(attempt.ticket, attempt.to).is_some())
+    }
+
     /// Registers an attempt that is about to be sent, and returns its scope.
     pub(super) fn begin(
         &mut self,

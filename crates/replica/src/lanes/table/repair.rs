@@ -37,6 +37,7 @@ use crate::{
         rebuild::{RebuildGrants, RebuildRequest, Verifications},
         scrub::{Scrubber, Stage},
     },
+    lanes::transient::{TransientState, TransientStates},
     messages::{
         DamageStatus, Fatal, IntegrityEvent, JournalCheck, JournalIn, LaneOutput, RepairIn,
         StoredPart,
@@ -383,6 +384,36 @@ impl Repair {
             out.push(IntegrityEvent::Status(status).into());
         }
         Ok(())
+    }
+
+    pub(super) fn add_transient_states(&self, states: &mut TransientStates) {
+        let Self {
+            me: _,
+            options: _,
+            members: _,
+            leader: _,
+            scrubber,
+            records: _,
+            lost: _,
+            blocks: _,
+            files: _,
+            is_journal_damaged: _,
+            is_load_pending: _,
+            is_index_blocked: _,
+            blocked_at: _,
+            rebuild,
+            grants: _,
+            is_dropping_entries: _,
+            discard,
+            discard_requests: _,
+            reported,
+            was_damaged: _,
+            verification: _,
+        } = self;
+        states.insert_if(TransientState::Scrubbing, scrubber.is_running());
+        states.insert_if(TransientState::Repairing, *reported != DamageStatus::default());
+        states.insert_if(TransientState::Rebuilding, rebuild.is_some());
+        states.insert_if(TransientState::Discarding, discard.is_requested());
     }
 }
 

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     budget::Purpose,
+    lanes::transient::{TransientState, TransientStates},
     messages::{Fatal, LaneOutput, MachineIn, TableIn},
 };
 
@@ -52,8 +53,8 @@ pub(super) struct Upkeep {
     defragmentation: Defragmentation,
     /// Whether the last step was the indexer's.
     was_indexing: bool,
-    /// Whether the lane has sent itself a `GoOn` that it has not yet received.
-    is_queued: bool,
+    /// The task for which the lane has sent itself a `GoOn` that it has not yet received.
+    queued: Option<Task>,
     /// Whether the steps are small, to limit their effect on client latency.
     is_throttled: bool,
     /// Whether much space waits to be freed. It stays set until all of that space is free.
@@ -69,7 +70,7 @@ impl Upkeep {
             tombstones: TombstoneUpkeep::default(),
             defragmentation: Defragmentation::default(),
             was_indexing: false,
-            is_queued: false,
+            queued: None,
             is_throttled: false,
             has_large_backlog: false,
         }
@@ -113,7 +114,21 @@ impl Upkeep {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        !self.is_queued
+        self.queued.is_none()
+    }
+
+    pub(super) fn add_transient_states(&self, storage: &Storage, states: &mut TransientStates) {
+        states.insert_if(TransientState::Defragmenting, self.defragmented(storage).is_none());
+        let Some(task) = self.queued else { return };
+        states.insert(match task {
+            Task::Index => TransientState::Indexing,
+            Task::RemoveRecords => TransientState::Removing,
+            Task::Segments(SegmentTask::Migrate) => TransientState::Migrating,
+            Task::Segments(SegmentTask::Clean { .. }) => TransientState::Cleaning,
+            Task::Segments(SegmentTask::Answer { .. }) => TransientState::Defragmenting,
+            Task::MeasureTombstones => TransientState::Measuring,
+            Task::Rewrite => TransientState::Rewriting,
+        });
     }
 
     pub(super) fn defragment(&mut self) {
@@ -143,7 +158,7 @@ impl Upkeep {
     }
 
     pub(super) fn deadline(&self, storage: &Storage) -> Instant {
-        if self.is_queued || storage.awaits_snapshot {
+        if self.queued.is_some() || storage.awaits_snapshot {
             Instant::NEVER
         } else {
             self.index.deadline()
@@ -187,14 +202,14 @@ impl Upkeep {
         out: &mut Vec<LaneOutput>,
     ) {
         self.segments.track_pins(&storage.table, now);
-        if self.is_queued {
+        if self.queued.is_some() {
             return;
         }
-        if self.next_task(storage, repair, is_receiving, now).is_none() {
+        self.queued = self.next_task(storage, repair, is_receiving, now);
+        if self.queued.is_none() {
             self.has_large_backlog = false;
         } else {
             self.measure_backlog(storage);
-            self.is_queued = true;
             out.push(LaneOutput::Table(TableIn::GoOn));
         }
     }
@@ -248,7 +263,7 @@ impl Upkeep {
         now: Instant,
         out: &mut Vec<LaneOutput>,
     ) -> Result<(), Fatal> {
-        self.is_queued = false;
+        self.queued = None;
         let size_bytes = self.chunk_size_bytes * if self.is_throttled { 1 } else { SLICE_CHUNKS };
         let task = self.next_task(storage, repair, is_receiving, now);
         self.was_indexing = matches!(task, Some(Task::Index));
