@@ -20,7 +20,7 @@ use self::{
         delivery, history, lease_timers, leases, lock_queues, online_backups, redirects, responses,
         watches,
     },
-    auth::{permissions, root_setup, tokens},
+    auth::{delegations, permissions, root_setup, tokens},
     consensus::{
         acknowledgements, commitment, confirmations, elections, flow_control, hints, placement,
         read_leases,
@@ -32,8 +32,8 @@ use self::{
     membership::{configurations, copies, decisions, rejoin, versions},
     storage::{discards, durability, exits, grants, integrity, recounts, states},
     trials::{
-        backups, crash_trials, damage_trials, flights, offline, start_trials, storage_trials,
-        table_trials,
+        backups, crash_trials, damage_trials, flights, offline, recovery, start_trials,
+        storage_trials, table_trials,
     },
 };
 use crate::world::{Observer, Registration, World};
@@ -67,6 +67,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     states::COUNTERS,
     flights::COUNTERS,
     offline::COUNTERS,
+    recovery::COUNTERS,
     resources::COUNTERS,
     discards::COUNTERS,
     failures::COUNTERS,
@@ -74,6 +75,7 @@ pub(crate) const COUNTERS: &[&[&str]] = &[
     lock_queues::COUNTERS,
     tokens::COUNTERS,
     permissions::COUNTERS,
+    delegations::COUNTERS,
     outages::COUNTERS,
     start_trials::COUNTERS,
     storage_trials::COUNTERS,
@@ -130,9 +132,10 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(world.plan.lines("record-flights").next().is_some(), flights::Flights),
         only_if(has_line("expect-rest"), quiescence::Quiescence::default()),
         only_if(!world.plan.policies.is_empty(), policies::PolicyDecisions::default()),
-        only_if(!world.plan.policies.is_empty(), permissions::KnownPermissions),
+        only_if(!world.plan.policies.is_empty(), permissions::KnownPermissions::default()),
+        only_if(!world.plan.policies.is_empty(), delegations::Delegations),
         only_if(!world.plan.policies.is_empty(), outages::Outages::default()),
-        only_if(config.greedy_clients > 0, fair_shares::Fairness::default()),
+        only_if(world.has_schedulers(), fair_shares::Fairness::default()),
         only_if(config.coordinator, hints::Hints::default()),
         always(start_trials::StartTrials::new(&world.root)),
         only_if(config.auto_rejoin, rejoin::Rejoins),

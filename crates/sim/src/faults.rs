@@ -18,6 +18,7 @@ mod memory;
 mod notes;
 mod operator;
 mod processes;
+mod prolong;
 mod rejoin;
 mod repair;
 mod rot;
@@ -30,13 +31,14 @@ use crate::world::Registration;
 pub(crate) use conditions::{THIN_LINK_BYTES, conditions_of};
 #[cfg(test)]
 pub(crate) use rejoin::{Machines, Volume, new_startup};
-pub(crate) use triggers::triggered_faults;
+pub(crate) use triggers::{recipes::outdate_table, triggered_faults};
 
 /// The faults, in the order in which they receive a signal. Notes come before the fault that they
 /// describe, and repairs come after the faults that end automatically.
 pub(crate) const ALL: &[Registration] = &[
     conditions::REGISTRATION,
     notes::REGISTRATION,
+    prolong::REGISTRATION,
     triggers::REGISTRATION,
     processes::REGISTRATION,
     clocks::REGISTRATION,

@@ -4,6 +4,7 @@
 //! CPU seconds each, extending the plans that reach new event sequences finds 4 of 7 mutants, and
 //! plain seeds find 5. Longer searches are not measured.
 
+mod drill;
 mod smaller;
 mod storm;
 mod swarm;

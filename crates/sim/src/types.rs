@@ -3,6 +3,7 @@
 mod config;
 mod counts;
 mod draft;
+mod request_kind;
 mod settings;
 mod sizes;
 mod sometimes;
@@ -15,6 +16,7 @@ pub(crate) use config::{
 };
 pub(crate) use counts::Counts;
 pub(crate) use draft::{ClientMix, Draft, draw_index, near};
+pub(crate) use request_kind::RequestKind;
 pub(crate) use sizes::Sizes;
 pub use sometimes::Sometimes;
 pub(crate) use violation::Property;

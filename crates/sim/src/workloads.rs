@@ -39,6 +39,7 @@ pub(crate) const ALL: &[Registration] = &[
     flood::REGISTRATION,
     large_values::REGISTRATION,
     api::REGISTRATION,
+    api::BURSTS,
     backups::REGISTRATION,
     watchers::REGISTRATION,
     locks::REGISTRATION,

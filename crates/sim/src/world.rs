@@ -28,7 +28,7 @@ use self::{
     cluster::{peers::Links, servers::Servers},
     draws::Draws,
     evidence::{causes::Causes, plan_notes::PlanNotes},
-    host::processes::Processes,
+    host::{processes::Processes, transient::AwaitedStates},
     observers::Observers,
 };
 use crate::{
@@ -43,8 +43,9 @@ pub(crate) use actors::{Actor, Milestone, Registration, Signal};
 pub(crate) use cluster::members::{first_directory, has_same_roles};
 pub(crate) use draws::Purpose;
 pub(crate) use edge::admission::{AdmissionEvent, AdmissionReport, AdmissionStep, REQUEST_MEMORY};
-pub(crate) use edge::calls::{Call, CallRequest, DELEGATED, DefragmentRequested};
+pub(crate) use edge::calls::{Call, CallRequest, DefragmentRequested};
 pub(crate) use edge::deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
+pub(crate) use edge::delegation::{DELEGATED, DelegatedCheck};
 pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
 pub(crate) use edge::policies::own_info;
 pub(crate) use edge::requests::{Caller, as_server};
@@ -155,6 +156,7 @@ pub(crate) struct World {
     disk_prng: Prng,
     conditions: Conditions,
     slow_reads: Option<host::slow_reads::SlowReads>,
+    awaited_states: AwaitedStates,
     /// The servers' `waiting-size`, if the run limits the memory for requests.
     pub(crate) waiting_size_bytes: Option<usize>,
     pub(crate) repairs: Repairs,
@@ -189,6 +191,7 @@ impl World {
             disk_prng: root.fork("disk costs"),
             conditions: Conditions::default(),
             slow_reads: None,
+            awaited_states: AwaitedStates::default(),
             waiting_size_bytes: None,
             repairs: Repairs::default(),
             ledger: Ledger::new(initial_members(config.servers)),

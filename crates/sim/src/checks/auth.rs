@@ -1,5 +1,6 @@
 //! Checks of authentication and permissions.
 
+pub(super) mod delegations;
 pub(super) mod permissions;
 pub(super) mod root_setup;
 pub(super) mod tokens;

@@ -49,11 +49,11 @@ exemptions! {
     KEPT_TOMBSTONES: "kept-tombstones",
     /// A quota was too small for the final write, even without keys.
     TINY_QUOTA: "tiny-quota",
-    /// A clock ran faster than `clock-drift-max` allows, so leases were measured by that clock.
+    /// A leader's clock ran faster than `clock-drift-max` allows, so leases were measured by it.
     FAST_CLOCK: "fast-clock",
     /// A suspended machine's wall clock kept running, because the run has lease reads.
     FROZEN_CLOCKS: "frozen-clocks",
-    /// With one-way links, only a stable leader was required. Followers do not relay entries.
+    /// With one-way links, only the servers that reach the leader had to apply and serve.
     ONE_WAY_LINKS: "one-way-links",
     /// Leader priorities were not required to take effect, because connections kept breaking.
     BREAKING_CONNECTIONS: "breaking-connections",
@@ -61,6 +61,10 @@ exemptions! {
     ABSENT_ORIGINAL: "absent-original",
     /// A file was kept for a snapshot transfer to an unreachable server, or an interrupted one.
     OPEN_TRANSFER: "open-transfer",
+    /// The log grew too long for further trials on copies of the disks.
+    LONG_LOG: "long-log",
+    /// A cluster that must keep reporting or polling was not required to come to rest.
+    PERIODIC_WORK: "periodic-work",
 }
 
 /// The names of former exemptions. Machine-readable output keeps them, with a count of 0.

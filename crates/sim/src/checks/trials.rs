@@ -5,6 +5,7 @@ pub(super) mod crash_trials;
 pub(super) mod damage_trials;
 pub(super) mod flights;
 pub(super) mod offline;
+pub(super) mod recovery;
 mod salvage;
 pub(super) mod start_trials;
 pub(super) mod storage_trials;

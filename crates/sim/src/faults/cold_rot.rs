@@ -84,9 +84,6 @@ impl ColdRot {
     fn inject(&mut self, world: &mut World, draw: u64) -> Result<(), &'static str> {
         world.find_repaired();
         let reachable = reachable_members(world, None);
-        let [members] = &reachable[..] else {
-            return Err(spare(world, "had no effect: a membership change is pending"));
-        };
         if world.config.scrub_interval.is_zero()
             || world.ledger.model.newest().version < VERSION_STORAGE
         {
@@ -95,14 +92,16 @@ impl ColdRot {
                  version",
             );
         }
-        let ids = members.ids();
-        let is_sound = |id: &MemberId| world.servers.contains_key(id) && is_healthy(world, *id);
-        if world.has_flipped_records() || !ids.iter().all(is_sound) {
-            return Err(spare(world, "had no effect: a member is missing or already damaged"));
+        let mut ids = world.members_in_use();
+        ids.retain(|id| is_healthy(world, *id));
+        // The intact copy must stay on a voter under every outcome of the pending changes.
+        let mut keepers = ids.clone();
+        keepers.retain(|id| reachable.iter().all(|members| members.voters().contains(id)));
+        if world.has_flipped_records() || keepers.is_empty() {
+            return Err(spare(world, "had no effect: it could damage the last copy of a record"));
         }
         let mut prng = Prng::new(draw);
-        let stored = members.voters().iter().map(|id| records(&world.servers[id]));
-        let stored: Vec<_> = members.voters().iter().copied().zip(stored).collect();
+        let stored: Vec<_> = keepers.iter().map(|id| (*id, records(&world.servers[id]))).collect();
         let mut chosen = BTreeSet::new();
         for _ in 0..prng.between(1, RECORD_COUNT_MAX) {
             let Some((keeper, records)) = prng.pick(&stored) else { continue };
@@ -179,7 +178,7 @@ impl ColdRot {
             self.changed.insert(id, None);
             return;
         }
-        if is_intact(&world.servers[&id]) {
+        if damaged_revisions(&world.servers[&id]).is_some_and(|damaged| damaged.is_empty()) {
             world.server(id).has_flipped_records = false;
             world.server(id).intact_copies.clear();
             // A server that has caught up keeps an interrupted snapshot for up to an hour, and does
@@ -203,9 +202,11 @@ fn with_table<T>(server: &Server, read: impl FnOnce(&TableView) -> Option<T>) ->
     result
 }
 
-fn is_intact(server: &Server) -> bool {
-    let verified = with_table(server, |view| view.verify_records(&[], usize::MAX).ok());
-    verified.is_some_and(|verified| verified.damaged.is_empty())
+/// The revisions of a server's damaged records, or `None` if its table is unreadable.
+pub(super) fn damaged_revisions(server: &Server) -> Option<BTreeSet<i64>> {
+    let verified = with_table(server, |view| view.verify_records(&[], usize::MAX).ok())?;
+    let names = verified.damaged.iter().map(|record| DamagedRecordName::guess(&record.key, &[]));
+    names.map(|name| Some(name.revision?.0)).collect()
 }
 
 /// The revisions and bytes of a server's records. Deletions are omitted, because their bytes are

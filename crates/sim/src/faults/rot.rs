@@ -15,12 +15,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvraft_base::{Disk, MemberId, Prng};
 use kvraft_simdisk::{SECTOR_SIZE_BYTES, SimDisk};
 
-use super::tolerance::{NEEDS_DATA, can_others_lead, may_lose, spare};
+use super::{
+    cold_rot::damaged_revisions,
+    tolerance::{NEEDS_DATA, can_others_lead, may_damage, spare},
+};
 use crate::{
     checks::exemptions,
     plan::{Decay, Fault, Part},
     world::{
-        Actor, Lifecycle, Registration, SET_ASIDE_COUNT_MAX, Signal, World, attested_end,
+        Actor, Lifecycle, Registration, SET_ASIDE_COUNT_MAX, Server, Signal, World, attested_end,
         has_journal_damage, record_segments, segments,
     },
 };
@@ -65,13 +68,13 @@ fn check_damage_is_tolerable(
     }
     world.find_repaired();
     let may_hit = match part {
-        Part::Journal => may_lose(world, id),
+        Part::Journal => may_damage(world, id),
         // A server with a damaged table still votes, but cannot lead. The damage is thus
         // tolerable even in a cluster of two, if the other server can lead. The journal must be
         // intact: without the table, a gap in it leaves the log incomplete, and the server
         // cannot vote. A server with too many damaged tables refuses to start, so limit them.
         Part::Table => {
-            may_lose(world, id)
+            may_damage(world, id)
                 || can_others_lead(world, id)
                     && !has_journal_damage(&world.servers[&id].disk)
                     && world.servers[&id].set_aside_count() < SET_ASIDE_COUNT_MAX
@@ -112,7 +115,9 @@ fn rot(
     if !is_hit {
         return Err(ONLY_CRASHED);
     }
-    world.server(id).is_damaged = true;
+    // Damage to the table's file, or to a read, cannot be traced to particular records.
+    let is_traceable = decay != Decay::Misread && place.path != "table";
+    record_damage(world.server(id), part, is_traceable);
     match part {
         Part::Table => world.sometimes.table_rotted += 1,
         Part::Journal => world.sometimes.journal_rotted += 1,
@@ -125,6 +130,17 @@ fn rot(
     }
     world.sometimes.newest_rotted += u64::from(place.is_newest);
     Ok(())
+}
+
+fn record_damage(server: &mut Server, part: Part, is_traceable: bool) {
+    server.is_damaged = true;
+    if part == Part::Journal {
+        server.has_damaged_log = true;
+        return;
+    }
+    let found = if is_traceable { damaged_revisions(server) } else { None };
+    let known = server.damaged_revisions.take();
+    server.damaged_revisions = known.zip(found).map(|(known, found)| &known | &found);
 }
 
 /// Damages a file. Returns false if nothing changed.
@@ -199,7 +215,7 @@ fn break_sector(
     if !disk.break_sector(&place.path, offset) {
         return Err(NO_SECTOR);
     }
-    world.server(id).is_damaged = true;
+    record_damage(world.server(id), part, false);
     world.sometimes.bad_sectors += 1;
     Ok(())
 }

@@ -61,6 +61,23 @@ pub(super) fn may_lose(world: &World, id: MemberId) -> bool {
         })
 }
 
+/// Whether a healthy quorum remains while this server repairs its data. Unlike a lost learner, a
+/// damaged one can still be promoted, possibly before any healthy learner.
+pub(super) fn may_damage(world: &World, id: MemberId) -> bool {
+    let counts = |other| other != id && is_healthy(world, other);
+    !world.last_copy_holders().contains(&id)
+        && reachable_members(world, None).iter().all(|members| {
+            let mut promoted = members.draft();
+            for learner in members.learners() {
+                if learner.promote && !counts(learner.id) {
+                    promoted.learners.remove(&learner.id);
+                    promoted.voters.extend([learner.id]);
+                }
+            }
+            members.is_quorum(counts) && promoted.finish().is_ok_and(|next| next.is_quorum(counts))
+        })
+}
+
 /// Whether a quorum remains without this server, even if the learners are promoted.
 pub(super) fn may_wipe(world: &World, id: MemberId) -> bool {
     let counts = |it| it != id && world.servers.contains_key(&it) && is_healthy(world, it);

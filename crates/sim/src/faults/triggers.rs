@@ -6,7 +6,7 @@
 //! that moment.
 
 mod chains;
-mod recipes;
+pub(super) mod recipes;
 
 use std::time::Duration;
 

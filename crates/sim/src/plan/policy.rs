@@ -9,7 +9,7 @@ use super::syntax::with_expected;
 use crate::time::{parse_time, seconds};
 
 pub(super) const FORMS: &[&str] = &[
-    "policy announce|catch-up|pace-upkeep|check-members",
+    "policy announce|catch-up|pace-upkeep|check-members|fair-scheduling",
     "policy replicate-reads|coord-chooses-leader",
     "policy retain-time TIME",
     "policy retain-revisions N",
@@ -22,6 +22,8 @@ pub(crate) enum Policy {
     CatchUp,
     PaceUpkeep,
     CheckMembers,
+    /// A run with greedy clients has this policy even without its line.
+    FairScheduling,
     ReplicateReads,
     /// Has an effect only in a run with a coordinator.
     CoordChoosesLeader,
@@ -29,24 +31,27 @@ pub(crate) enum Policy {
 }
 
 impl Policy {
-    const SWITCHES: [Self; 4] =
-        [Self::Announce, Self::CatchUp, Self::PaceUpkeep, Self::CheckMembers];
+    const SWITCHES: [Self; 5] =
+        [Self::Announce, Self::CatchUp, Self::PaceUpkeep, Self::CheckMembers, Self::FairScheduling];
 
     /// The settings that servers have off by default.
     const OPTIONS: [Self; 2] = [Self::ReplicateReads, Self::CoordChoosesLeader];
 
-    /// Enables each policy in one of four runs, and each option in one of eight.
+    /// Enables all shipped policies in two of three runs, and a random half in the others. Servers
+    /// have auto-compaction and the options off by default, so fewer runs have those.
     pub(crate) fn draw(seed: u64) -> Vec<Self> {
         let mut prng = Prng::new(seed).fork("policies");
-        let time = Retention::Time(Duration::from_millis(prng.one_of(&[200, 1_000])));
-        let revisions = Retention::Revisions(prng.one_of(&[1, 10]));
+        let time = Retention::Time(Duration::from_millis(prng.one_of(&[200, 1_000, 3_000, 3_000])));
+        let revisions = Retention::Revisions(prng.one_of(&[1, 10, 100]));
         let compact = Self::Compact(prng.one_of(&[time, revisions]));
         let mut drawn = Vec::new();
-        for policy in Self::SWITCHES.into_iter().chain([compact]) {
-            if prng.chance(1, 4) {
+        let is_shipped = prng.chance(2, 3);
+        for policy in Self::SWITCHES {
+            if is_shipped || prng.chance(1, 2) {
                 drawn.push(policy);
             }
         }
+        drawn.extend(prng.chance(1, 3).then_some(compact));
         for option in Self::OPTIONS {
             if prng.chance(1, 8) {
                 drawn.push(option);
@@ -61,6 +66,7 @@ impl Policy {
             Self::CatchUp => "catch-up",
             Self::PaceUpkeep => "pace-upkeep",
             Self::CheckMembers => "check-members",
+            Self::FairScheduling => "fair-scheduling",
             Self::ReplicateReads => "replicate-reads",
             Self::CoordChoosesLeader => "coord-chooses-leader",
             Self::Compact(Retention::Time(_)) => "retain-time",

@@ -40,7 +40,10 @@ impl Scenario {
             u128::from(*rate) * election_timeout.as_millis() < u128::from(THIN_LINK_BYTES) * 1_000
         };
         if let Some(rate) = conditions_of(&self.plan).rate_bytes.filter(is_thin) {
-            beyond.push(format!("at {rate} bytes per second, a link carries less than {THIN_LINK_BYTES} bytes in an election timeout"));
+            beyond.push(format!(
+                "at {rate} bytes per second, a link carries less than {THIN_LINK_BYTES} bytes in \
+                 an election timeout"
+            ));
         }
         let is_set = |name| self.plan.lines("size").any(|line| line.contains(name));
         let is_paced = is_set("append-bytes") && is_set("appends-in-flight");

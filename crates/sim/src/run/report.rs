@@ -153,7 +153,7 @@ fn run_and_record(
     sometimes += world.sometimes;
     sometimes.overflows += world.network.stats().overflowed_count;
     sometimes.on_history(&asked);
-    world.counts.0.iter().for_each(|(name, count)| counts.add(name, *count));
+    counts.add_all(&world.counts);
     let report = Report {
         scenario,
         violation,

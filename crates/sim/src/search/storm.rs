@@ -54,9 +54,10 @@ const REPLACEMENTS: [&[&str]; 3] = [
 /// faults, the clients or the length of a run.
 pub(super) fn draw(seed: u64, choices: Choices) -> Option<Scenario> {
     let servers = choices.servers.unwrap_or(SERVER_COUNT_MIN);
-    let is_default =
-        Choices { servers: None, trace_line_count: 0, ..choices } == Choices::default();
-    if seed % SEED_PERIOD != SEED_PERIOD - 1 || !is_default || servers < SERVER_COUNT_MIN {
+    if seed % SEED_PERIOD != SEED_PERIOD - 1
+        || !choices.leaves_run_to_seed()
+        || servers < SERVER_COUNT_MIN
+    {
         return None;
     }
     let prng = &mut Prng::new(seed).fork("storm");

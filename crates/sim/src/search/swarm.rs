@@ -13,7 +13,7 @@ use kvraft_raft::{CONTROL_BACKLOG_BYTES_MAX, LeaseReads};
 use kvraft_replica::{SNAPSHOT_CHUNK_BYTES, policy::Retention};
 use kvraft_store::Options;
 
-use super::storm;
+use super::{drill, storm};
 use crate::{
     clock::RATE_PPM,
     network::NetworkConfig,
@@ -71,7 +71,7 @@ impl Scenario {
         if let Some(storm) = storm::draw(seed, choices) {
             return storm;
         }
-        let draft = draw_draft(seed, choices);
+        let draft = drill::draw(seed, choices).unwrap_or_else(|| draw_draft(seed, choices));
         let plan = Plan::new(draw_clients(seed, &draft), draw_faults(seed, &draft));
         let plan = plan.with_private(draft.policies, draft.lines);
         Self { seed, check: None, config: draft.config, plan }
@@ -125,6 +125,7 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         policies,
         lines,
         data_bytes: 0,
+        is_drill: false,
     };
     if draft.config.quota == 0 && prng.chance(1, 6) {
         stress_storage(&mut draft, &mut prng);
@@ -188,7 +189,8 @@ fn changes_members(kinds: FaultKinds) -> bool {
 
 fn draw_timing(config: &mut ClusterConfig, choices: Choices, kinds: FaultKinds, prng: &mut Prng) {
     config.network = NetworkConfig::draw(prng, kinds);
-    config.free_disks = prng.chance(1, 4);
+    // A slow disk multiplies the time of each operation.
+    config.free_disks = prng.chance(1, 4) && !kinds.has(K::Slow);
     let timeout = Duration::from_millis(prng.one_of(&[100, 300, 1_000]));
     let timeout = timeout.max(election_timeout_min(&config.network, config.free_disks, 1));
     config.election_timeout = timeout;
@@ -221,10 +223,10 @@ fn draw_storage(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) 
     config.waiting_count_max = prng.one_of(&[2, 16, WAITING_COUNT_MAX, WAITING_COUNT_MAX]);
     config.unapplied_count_max = prng.one_of(&[4, 64, UNAPPLIED_COUNT_MAX]);
     config.overlay_size_bytes_max = prng.one_of(&[4 << 10, 64 << 10, OVERLAY_SIZE_BYTES_MAX]);
-    config.index_run_changes = if prng.chance(1, 4) { prng.one_of(&[16, 48]) } else { 0 };
+    config.index_run_changes = if prng.chance(2, 3) { prng.one_of(&[16, 48, 96]) } else { 0 };
     // Some runs have no reserve, so that servers encounter full disks.
     config.disk_reserve =
-        if prng.chance(1, 2) || kinds.has(K::NearlyFull) { DISK_RESERVE_BYTES } else { 0 };
+        if prng.chance(3, 4) || kinds.has(K::NearlyFull) { DISK_RESERVE_BYTES } else { 0 };
     if prng.chance(1, 10) {
         // The quota allows only a few dozen values, so clients reach it in most runs.
         config.quota = prng.one_of(&[32 << 10, 64 << 10]);
@@ -238,6 +240,9 @@ fn draw_storage(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) 
     if needs_scrubber || config.diverges {
         config.scrub_interval =
             (config.election_timeout * prng.one_of(&[2, 6, 12])).min(Duration::from_secs(60));
+    } else if prng.chance(1, 2) {
+        config.scrub_interval =
+            config.faults_until.clamp(FIRST_PHASE_MIN, Duration::from_secs(60)) / 2;
     }
     // In most runs with `cold-rot`, only the scrubber reads old records.
     config.compares_hashes = config.diverges || !has_cold_rot;
@@ -253,7 +258,7 @@ fn draw_additions(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng
     config.watchers = prng.one_of(&[0, 0, 1, 2]);
     config.holders = prng.one_of(&[0, 0, 1, 3]);
     config.greedy_clients = if prng.chance(1, 4) { prng.between(1, 2) } else { 0 };
-    config.accounts = prng.chance(1, 4);
+    config.accounts = prng.chance(3, 5);
     config.leave_broken = true;
     config.coordinator = kinds.has(K::Coordinator);
     config.auto_rejoin = kinds.has(K::Wipe);

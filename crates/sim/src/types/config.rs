@@ -53,6 +53,13 @@ impl Default for Choices {
     }
 }
 
+impl Choices {
+    /// Whether the seed alone selects the faults, the clients and the length of a run.
+    pub(crate) fn leaves_run_to_seed(self) -> bool {
+        Self { servers: None, trace_line_count: 0, ..self } == Self::default()
+    }
+}
+
 /// One run's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {

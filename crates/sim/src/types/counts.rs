@@ -2,14 +2,31 @@
 
 use std::collections::BTreeMap;
 
+use kvraft_replica::TransientState;
+
+use super::RequestKind;
+
 /// The nonzero counters of a run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counts(pub(crate) BTreeMap<&'static str, u64>);
+pub(crate) struct Counts {
+    named: BTreeMap<&'static str, u64>,
+    /// The requests that have reached a server in a transient state.
+    pub(crate) pairs: BTreeMap<(TransientState, RequestKind), u64>,
+}
 
 impl Counts {
     pub(crate) fn add(&mut self, name: &'static str, count: u64) {
         if count > 0 {
-            *self.0.entry(name).or_default() += count;
+            *self.named.entry(name).or_default() += count;
+        }
+    }
+
+    pub(crate) fn add_all(&mut self, other: &Self) {
+        for (name, count) in &other.named {
+            self.add(name, *count);
+        }
+        for (pair, count) in &other.pairs {
+            *self.pairs.entry(*pair).or_default() += count;
         }
     }
 
@@ -20,6 +37,6 @@ impl Counts {
     }
 
     pub(crate) fn get(&self, name: &str) -> u64 {
-        self.0.get(name).copied().unwrap_or(0)
+        self.named.get(name).copied().unwrap_or(0)
     }
 }

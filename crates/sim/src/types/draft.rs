@@ -30,6 +30,8 @@ pub(crate) struct Draft {
     pub(crate) lines: Vec<String>,
     /// The approximate amount of data, or 0 if it is only a few kilobytes.
     pub(crate) data_bytes: usize,
+    /// Whether the run aims at a few transient states, and must stay cheap.
+    pub(crate) is_drill: bool,
 }
 
 /// The kinds of operations that the plan's clients send.
@@ -64,6 +66,10 @@ impl Draft {
     /// Whether the user's choice of faults permits this kind.
     pub(crate) fn allows(&self, kind: FaultKind) -> bool {
         self.choices.faults.admit(FaultKinds::NONE, kind).has(kind)
+    }
+
+    pub(crate) fn count_lines(&self, start: &str) -> usize {
+        self.lines.iter().filter(|line| line.starts_with(start)).count()
     }
 
     pub(crate) fn has_line(&self, start: &str) -> bool {

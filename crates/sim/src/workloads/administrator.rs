@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvraft_base::Prng;
+use kvraft_base::{MemberId, Prng};
 use kvraft_kv::{AuthRequest, Password, Permission, PermissionKind, Request};
 
 use crate::{
     model::Accounts,
     wording::plain,
-    world::{Actor, Registration, Stage, World},
+    world::{Actor, Milestone, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -96,11 +96,33 @@ fn many_roles(user: &Bytes, prng: &mut Prng) -> Vec<AuthRequest> {
     requests.collect()
 }
 
+fn send(world: &mut World, id: MemberId, request: AuthRequest) {
+    if !world.servers[&id].is_up() {
+        return;
+    }
+    let ticket = world.ticket(id, |_, _| ());
+    world
+        .trace
+        .record(world.now, None, "accounts", ticket.0, || format!("s{id} {}", plain(&request)));
+    world.propose(id, ticket, Request::Auth(request));
+}
+
 struct Administrator(Prng);
 
 impl Actor for Administrator {
     fn start(&mut self, world: &mut World) {
         self.on_wake(world);
+    }
+
+    /// Sends one change to a held server, and one that this server learns of only from the log.
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        let Signal::Milestone(held, Milestone::Prolong) = *signal else { return };
+        for id in world.leader().into_iter().chain([held]) {
+            let accounts = &world.ledger.model.newest().accounts;
+            let request =
+                if accounts.is_enabled() { self.draw(accounts) } else { add_user(user_of(0)) };
+            send(world, id, request);
+        }
     }
 }
 
@@ -136,15 +158,9 @@ impl Administrator {
         } else if !awaits_servers {
             requests.push(AuthRequest::Enable { token_key: self.0.next_u64().to_string().into() });
         }
-        if let Some(&id) =
-            self.0.pick(&world.servers_in_use()).filter(|id| world.servers[id].is_up())
-        {
+        if let Some(&id) = self.0.pick(&world.servers_in_use()) {
             for request in requests {
-                let ticket = world.ticket(id, |_, _| ());
-                world.trace.record(world.now, None, "accounts", ticket.0, || {
-                    format!("s{id} {}", plain(&request))
-                });
-                world.propose(id, ticket, Request::Auth(request));
+                send(world, id, request);
             }
         }
         let pause = self.0.duration(Duration::from_millis(1), world.config.election_timeout);

@@ -4,6 +4,9 @@
 //! connections is free, so requests that an outage has delayed arrive in a burst. A request that
 //! certainly had no effect is sent again to another server. The checks compare each response with
 //! the model, so the client keeps no history.
+//!
+//! A `burst` line goes to the server that a `prolong` line holds. It has its own connection, and is
+//! not sent again.
 
 mod draw;
 mod scan;
@@ -22,8 +25,9 @@ use self::syntax::{Context, Planned, Sequel};
 use super::{count_response, endpoints};
 use crate::{
     model::Model,
+    plan::Words,
     trace::digest,
-    world::{Actor, Call, CallRequest, Purpose, Registration, Signal, Stage, World},
+    world::{Actor, Call, CallRequest, Milestone, Purpose, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -36,6 +40,20 @@ pub(super) const REGISTRATION: Registration = Registration {
     draw: draw::draw,
     counters: &[NEXT_PAGE],
 };
+
+/// The `burst` lines, which the same client sends and draws.
+pub(super) const BURSTS: Registration = Registration {
+    forms: &["burst N TIME USER REQUEST"],
+    validate: |line| (REGISTRATION.validate)(&parse_burst(&mut Words::after_keyword(line))?.1),
+    ..Registration::EMPTY
+};
+
+/// Returns the number of the `prolong` event, and the request as an `api` line.
+fn parse_burst(words: &mut Words<'_>) -> Result<(u64, String), String> {
+    let number = words.positive("number")?;
+    let rest: Vec<_> = words.0.by_ref().collect();
+    Ok((number, format!("api {}", rest.join(" "))))
+}
 
 const NEXT_PAGE: &str = "next page requested";
 
@@ -52,11 +70,17 @@ const MOVE_ONE_IN: u64 = 16;
 struct Connection {
     client: u64,
     server: MemberId,
+    is_for_burst: bool,
 }
 
 struct Api {
     /// The unsent lines, in the order of their times.
     lines: VecDeque<(Duration, String)>,
+    /// The unsent `burst` lines, with the numbers of their events.
+    bursts: Vec<(u64, String)>,
+    prolong_count: u64,
+    /// The `burst` lines whose event has occurred, and whose time has not come.
+    delayed_count: usize,
     idle: Vec<Connection>,
     is_timer_set: bool,
     /// The newest revision in any response.
@@ -71,11 +95,15 @@ impl Actor for Api {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         match signal {
             Signal::Stage(Stage::Faults) => self.send_due(world),
+            Signal::Milestone(id, Milestone::Prolong) => self.send_burst(world, *id),
             Signal::Stage(Stage::Quorum) => {
                 let count = std::mem::take(&mut self.lines).len();
                 let note =
                     || format!("{count} `api` requests were not sent before the first phase ended");
                 world.notes.set(("api", 0), (count > 0).then(note));
+                let count = self.bursts.len() + self.delayed_count;
+                let note = || format!("{count} `burst` requests were not sent in the first phase");
+                world.notes.set(("burst", 0), (count > 0).then(note));
             }
             _ => {}
         }
@@ -95,9 +123,14 @@ impl Api {
         let connect = |number| Connection {
             client: endpoints::API + number,
             server: MemberId(1 + number % world.config.servers),
+            is_for_burst: false,
         };
         let idle = (0..CONNECTION_COUNT).map(connect).collect();
-        (!lines.is_empty()).then(|| Self {
+        let bursts = world.plan.parsed("burst", parse_burst);
+        (!lines.is_empty() || !bursts.is_empty()).then(|| Self {
+            bursts,
+            prolong_count: 0,
+            delayed_count: 0,
             lines: lines.into(),
             idle,
             is_timer_set: false,
@@ -109,7 +142,7 @@ impl Api {
 
     fn send_due(&mut self, world: &mut World) {
         while !self.idle.is_empty()
-            && let Some((at, line)) = self.lines.front()
+            && let Some((at, _)) = self.lines.front()
         {
             if let Some(delay) =
                 at.checked_sub(world.now.since(Instant::ZERO)).filter(|it| !it.is_zero())
@@ -122,22 +155,41 @@ impl Api {
                 }
                 return;
             }
-            let context = Context {
-                revision: self.revision,
-                model: &world.ledger.model,
-                next_op: self.next_op,
-            };
-            let planned = syntax::parse(line, &context).expect("the plan was validated");
+            let (_, line) = self.lines.pop_front().expect("a line is due");
+            let planned = self.prepare(world, &line);
             let request = digest(line.splitn(3, ' ').nth(2).unwrap_or_default().as_bytes());
-            self.lines.pop_front();
-            if let (Sequel::Repeat, Some(next)) = (&planned.sequel, &mut self.next_op) {
-                // This may acknowledge a delayed operation, which must then be rejected.
-                next.acked = OpId(next.op.0.saturating_sub(2));
-                next.op = OpId(next.op.0 + 1);
-            }
             let connection = self.take_connection(request);
             Self::send(world, connection, planned, 1);
         }
+    }
+
+    fn send_burst(&mut self, world: &mut World, server: MemberId) {
+        self.prolong_count += 1;
+        let connection =
+            Connection { client: endpoints::API + CONNECTION_COUNT, server, is_for_burst: true };
+        for (_, line) in self.bursts.extract_if(.., |(number, _)| *number == self.prolong_count) {
+            self.delayed_count += 1;
+            world.later(syntax::time_of(&line), move |api: &mut Self, world| {
+                api.delayed_count -= 1;
+                if world.stage == Stage::Faults {
+                    let planned = api.prepare(world, &line);
+                    Self::send(world, connection, planned, 1);
+                }
+            });
+        }
+    }
+
+    /// Builds a line's request from the current revision and session.
+    fn prepare(&mut self, world: &World, line: &str) -> Planned {
+        let context =
+            Context { revision: self.revision, model: &world.ledger.model, next_op: self.next_op };
+        let planned = syntax::parse(line, &context).expect("the plan was validated");
+        if let (Sequel::Repeat, Some(next)) = (&planned.sequel, &mut self.next_op) {
+            // This may acknowledge a delayed operation, which must then be rejected.
+            next.acked = OpId(next.op.0.saturating_sub(2));
+            next.op = OpId(next.op.0 + 1);
+        }
+        planned
     }
 
     /// Selects an idle connection by the request's digest, so that removing a line does not move
@@ -151,10 +203,15 @@ impl Api {
     }
 
     fn send(world: &mut World, connection: Connection, planned: Planned, page: u64) {
-        let Connection { client, server } = connection;
+        let Connection { client, server, is_for_burst } = connection;
         let user = planned.user.clone();
         let ask = planned.ask.clone();
-        let timeout = world.config.election_timeout;
+        // A burst must outlast the hold, and the recovery from a second fault.
+        let timeout = if is_for_burst {
+            world.config.request_time_max()
+        } else {
+            world.config.election_timeout
+        };
         world.call(
             Call { client, server, user, ask, timeout },
             move |it: &mut Self, world, outcome| {
@@ -181,7 +238,7 @@ impl Api {
         match outcome {
             _ if world.stage > Stage::Faults => {}
             Some(Outcome::Failed(Failure::NoRoom | Failure::TooLarge)) => {}
-            Some(Outcome::Failed(_)) => {
+            Some(Outcome::Failed(_)) if !connection.is_for_burst => {
                 let pause = prng.duration(Duration::ZERO, world.config.election_timeout / 2);
                 return world
                     .after(pause, move |world| Self::send(world, connection, planned, page));
@@ -208,8 +265,10 @@ impl Api {
             planned.sequel = Sequel::None;
             return world.after(pause, move |world| Self::send(world, connection, planned, page));
         }
-        self.idle.push(connection);
-        self.send_due(world);
+        if !connection.is_for_burst {
+            self.idle.push(connection);
+            self.send_due(world);
+        }
     }
 }
 

@@ -34,7 +34,7 @@ struct Service {
 impl Actor for Service {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         let writes = match signal {
-            Signal::Stage(Stage::Quorum) if !world.repairs.is_partial => true,
+            Signal::Stage(Stage::Quorum) => true,
             Signal::Stage(Stage::Service) => !may_exceed_quota(world),
             _ => return,
         };
@@ -58,6 +58,12 @@ impl Actor for Service {
     fn describe(&self) -> String {
         self.last_failure.clone()
     }
+}
+
+fn must_serve(world: &World, id: MemberId) -> bool {
+    let is_behind_one_way_link =
+        world.repairs.is_partial && world.leader().is_some() && !world.reaches_leader(id);
+    world.members_in_use().contains(&id) && !is_behind_one_way_link
 }
 
 fn timeout(world: &World) -> Duration {
@@ -89,7 +95,7 @@ impl Service {
                 if is_write {
                     Self::send(world, server, false);
                 }
-            } else if world.members_in_use().contains(&server) {
+            } else if must_serve(world, server) {
                 let what = if is_write { "write" } else { "read" };
                 it.last_failure =
                     format!("server {server} fails a {what} with {}", plain(&outcome));

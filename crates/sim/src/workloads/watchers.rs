@@ -16,7 +16,7 @@ use crate::{
     model::{Model, is_watched},
     network::Endpoint,
     wording::plain,
-    world::{Actor, LANE_DELAY, Registration, Signal, Stage, World},
+    world::{Actor, LANE_DELAY, Milestone, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -100,6 +100,7 @@ impl Actor for Watchers {
             Signal::Stage(Stage::Faults) => {
                 (0..self.all.len()).for_each(|number| self.on_wake(world, number))
             }
+            Signal::Milestone(id, Milestone::Prolong) => self.watch_on(world, *id),
             Signal::Ended(id) => {
                 let connections = self.all.iter_mut().filter_map(|it| it.connection.as_mut());
                 connections.for_each(|it| it.is_lost |= it.server == *id);
@@ -155,6 +156,23 @@ impl Watchers {
         Self { all: (0..world.config.watchers).enumerate().map(client).collect(), stream_count: 0 }
     }
 
+    /// Makes the first client create a watcher on this server.
+    fn watch_on(&mut self, world: &mut World, server: MemberId) {
+        let client = &mut self.all[0];
+        match &client.connection {
+            Some(open) if open.server == server && !open.is_lost => {
+                client.replace_watch(world, open.stream)
+            }
+            _ => {
+                // Only a watcher without a start revision must outlive compactions.
+                client.watches.remove(0);
+                client.add_watch(0);
+                self.stream_count += 1;
+                client.connect(world, self.stream_count, &[server]);
+            }
+        }
+    }
+
     /// Reconnects, or changes the watchers and requests a progress notification.
     fn on_wake(&mut self, world: &mut World, number: usize) {
         let client = &mut self.all[number];
@@ -183,7 +201,7 @@ impl Watchers {
             }
             _ => {
                 self.stream_count += 1;
-                client.connect(world, self.stream_count);
+                client.connect(world, self.stream_count, &world.servers_in_use());
             }
         }
         let pause = client.prng.duration(least, most);
@@ -263,11 +281,11 @@ impl WatchClient {
         self.send(world, WatchIn::Create { stream, request, revision: Revision(0) });
     }
 
-    fn connect(&mut self, world: &mut World, stream: u64) {
+    fn connect(&mut self, world: &mut World, stream: u64, servers: &[MemberId]) {
         if let Some(old) = &self.connection {
             self.send(world, WatchIn::Close(old.stream));
         }
-        let server = self.prng.pick(&world.servers_in_use()).copied();
+        let server = self.prng.pick(servers).copied();
         self.connection = server.filter(|id| is_served(world, *id)).map(|server| Connection {
             stream,
             server,

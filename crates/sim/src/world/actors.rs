@@ -151,6 +151,8 @@ named_enum! {
     Restore: "restore",
     /// The server is about to discard its table for space.
     Discard: "discard",
+    /// A `prolong` line begins to hold the server in a transient state.
+    Prolong: "prolong",
 }
 
 #[derive(Default)]

@@ -9,3 +9,4 @@ pub(super) mod lanes;
 pub(super) mod processes;
 pub(super) mod server;
 pub(super) mod slow_reads;
+pub(super) mod transient;

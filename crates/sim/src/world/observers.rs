@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Entry, Index, Instant, MemberId, Position, Revision, Ticket};
+use kvraft_base::{Damage, Entry, Index, Instant, MemberId, Position, Revision, Ticket};
 use kvraft_history::{OpName, Searched};
 use kvraft_kv::{EvictionCause, WatchIn, WatchResponse};
 use kvraft_raft::{Event as RaftEvent, Message};
@@ -123,15 +123,16 @@ pub(crate) enum Notice<'a> {
     /// A server's watch hub ends this stream.
     WatchEvicted(MemberId, u64, EvictionCause),
     Integrity(MemberId, &'a IntegrityEvent),
+    /// A server discards an incoming snapshot as invalid.
+    SnapshotRejected(MemberId, &'a Damage),
     /// A server's auto-compaction proposes this revision.
     AutoCompaction(MemberId, Retention, Revision),
     /// The permission gate of a server that knows a leader admits a request.
     Admitted(MemberId),
     /// A server without a leader decides that its local state has the permissions.
     KnownLocally(MemberId),
-    /// A lagging server knows its permissions from the leader's auth status, for which it asked
-    /// when the committed log ended at this index.
-    KnownFromLeader(MemberId, Index),
+    /// A lagging server knows its permissions from the leader's auth status.
+    KnownFromLeader(MemberId),
     /// A server's permission gate has observed its lanes.
     GateStepped(MemberId, &'a PermissionGate),
     /// A decision of a server's fair scheduler, at the server's local time.

@@ -2,12 +2,13 @@
 //!
 //! An acknowledged grant or keep-alive promises the whole TTL from the moment at which the request
 //! reached a server. That time is real time while all clocks respect `clock-drift-max`. Otherwise
-//! it is the time of the fastest clock, because any server may lead.
+//! it is the time of the fastest clock of a leader.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Index, Instant, LeaseId, MemberId, Ticket};
 use kvraft_kv::Response;
+use kvraft_raft::RoleName;
 use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 
 use crate::{
@@ -67,7 +68,9 @@ impl Default for LeaseTimes {
 impl Observer for LeaseTimes {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let checked = match *notice {
-            Notice::ClockRateChanged => return self.follow_fastest_clock(world, out),
+            Notice::ClockRateChanged | Notice::Turn(_) | Notice::Ended(_) => {
+                return self.follow_fastest_clock(world, out);
+            }
             Notice::Request { id, ticket, request, .. } => {
                 let renewed = match *request {
                     ClientRequest::Propose(_) => None,
@@ -105,11 +108,18 @@ impl Observer for LeaseTimes {
 
 impl LeaseTimes {
     fn follow_fastest_clock(&mut self, world: &World, out: &mut Findings) {
+        let leaders = world
+            .servers
+            .running()
+            .filter(|(_, lanes)| lanes.node.raft().role() == RoleName::Leader);
         let fastest =
-            world.servers.values().map(|it| it.clock.rate_ppm()).max().unwrap_or(RATE_PPM);
+            leaders.map(|(id, _)| world.servers[&id].clock.rate_ppm()).max().unwrap_or(RATE_PPM);
         let is_tolerated = fastest <= RATE_PPM + u64::from(world.config.clock_drift_ppm_max());
-        out.counts.add(exemptions::FAST_CLOCK, u64::from(!is_tolerated));
-        self.clock.set_rate(world.now, if is_tolerated { RATE_PPM } else { fastest });
+        let rate_ppm = if is_tolerated { RATE_PPM } else { fastest };
+        if rate_ppm != self.clock.rate_ppm() {
+            out.counts.add_if(exemptions::FAST_CLOCK, !is_tolerated);
+            self.clock.set_rate(world.now, rate_ppm);
+        }
     }
 
     fn on_committed(

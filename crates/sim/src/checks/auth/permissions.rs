@@ -1,6 +1,9 @@
 //! Checks that a server whose permissions are known ignores no restriction that has reached it.
 
-use kvraft_base::{EntryKind, Index, MemberId, Members};
+use std::collections::BTreeMap;
+
+use kvraft_base::{EntryKind, Index, Instant, MemberId, Members};
+use kvraft_replica::TransientState;
 
 use crate::{
     model::State,
@@ -12,14 +15,47 @@ const KNOWN_LOCALLY: &str = "permissions known without a leader";
 const KNOWN_FROM_LEADER: &str = "permissions known while lagging";
 pub(crate) const COUNTERS: &[&str] = &[KNOWN_LOCALLY, KNOWN_FROM_LEADER];
 
-pub(crate) struct KnownPermissions;
+#[derive(Debug, Default)]
+pub(crate) struct KnownPermissions(BTreeMap<MemberId, Process>);
+
+/// One process, as of the last step of its gate.
+#[derive(Debug, Default)]
+struct Process {
+    has_leader: bool,
+    is_receiving_snapshot: bool,
+    /// On the server's clock.
+    stepped_at: Instant,
+    /// The end of the committed log when the process last found a leader, began to receive a
+    /// snapshot, or resumed after a pause.
+    floor: Index,
+}
+
+impl Process {
+    fn update(&mut self, world: &World, id: MemberId) {
+        let Some(lanes) = world.servers.lanes(id) else { return };
+        let now = world.local_time(id);
+        let is_receiving_snapshot =
+            lanes.transient_states().contains(TransientState::ReceivingSnapshot);
+        let was_paused = self.has_leader && now > self.stepped_at + world.config.election_timeout;
+        let has_leader = lanes.node.raft().knows_leader();
+        let has_found_leader = has_leader && !self.has_leader;
+        let has_fallen_behind = is_receiving_snapshot && !self.is_receiving_snapshot;
+        if has_found_leader || has_fallen_behind || was_paused {
+            self.floor = world.ledger.end();
+        }
+        self.has_leader = has_leader;
+        self.is_receiving_snapshot = is_receiving_snapshot;
+        self.stepped_at = now;
+    }
+}
 
 impl Observer for KnownPermissions {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
-        let (Notice::KnownLocally(id) | Notice::KnownFromLeader(id, _) | Notice::Admitted(id)) =
-            *notice
-        else {
-            return;
+        let id = match *notice {
+            Notice::Ended(id) => return drop(self.0.remove(&id)),
+            Notice::GateStepped(id, _) => return self.0.entry(id).or_default().update(world, id),
+            Notice::KnownLocally(id) | Notice::KnownFromLeader(id) | Notice::Admitted(id) => id,
+            _ => return,
         };
         // The ledger does not follow a process that has started on an empty disk.
         if world.servers[&id].lifecycle != Lifecycle::InUse {
@@ -34,11 +70,9 @@ impl Observer for KnownPermissions {
             let mut unapplied = ledger.entries_after(id, applied);
             unapplied.find(|entry| ledger.is_committed_at(entry.position())).map(|it| it.index)
         } else {
-            let mut known = lanes.node.raft().hard_state().commit;
-            if let Notice::KnownFromLeader(_, asked_at) = *notice {
-                out.counts.add(KNOWN_FROM_LEADER, 1);
-                known = known.max(asked_at);
-            }
+            out.counts.add_if(KNOWN_FROM_LEADER, matches!(notice, Notice::KnownFromLeader(_)));
+            let floor = self.0.get(&id).map_or(Index::ZERO, |process| process.floor);
+            let known = lanes.node.raft().hard_state().commit.max(floor);
             Some(known).filter(|known| *known > applied)
         };
         let newest = newest.and_then(|index| ledger.model.at(index));

@@ -10,7 +10,7 @@ use crate::{
     checks::exemptions,
     types::Check,
     wording::plain,
-    world::{Findings, Notice, Observer, Stage, World},
+    world::{Findings, Notice, Observer, Stage, TICK, World},
 };
 
 /// The minimum wait before a server transfers leadership to the same voter a second time, in
@@ -23,10 +23,17 @@ const WAIT_ELECTION_TIMEOUTS_MAX: u32 = 128;
 /// The backoff between leadership transfers resets after this many election timeouts without one.
 const RESET_ELECTION_TIMEOUTS: u32 = 600;
 
-/// Maps (leader, its incarnation, target voter) to the minimum wait before the next leadership
-/// transfer, in election timeouts, and the leader's local time of the last transfer.
+/// A preferred voter need not take over in a stage in which its connection breaks this often.
+const BREAK_COUNT_MIN: u32 = 5;
+
 #[derive(Debug, Default)]
-pub(crate) struct Placement(BTreeMap<(MemberId, u64, MemberId), (u32, Instant)>);
+pub(crate) struct Placement {
+    /// Maps (leader, its incarnation, target voter) to the minimum wait before the next leadership
+    /// transfer, in election timeouts, and the leader's local time of the last transfer.
+    transfers: BTreeMap<(MemberId, u64, MemberId), (u32, Instant)>,
+    /// The number of ticks in this stage in which a preferred voter's link to the leader broke.
+    break_count: u32,
+}
 
 impl Observer for Placement {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
@@ -34,7 +41,14 @@ impl Observer for Placement {
             Notice::Raft(id, RaftEvent::HigherPriorityFound { peer, .. }) => {
                 self.on_transfer(world, id, *peer, out)
             }
+            Notice::Tick if is_checked(world.stage) && world.config.network.corrupt_ppm > 0 => {
+                let Some(leader) = world.leader() else { return };
+                let has_broken =
+                    preferred_voters(world).any(|id| !world.is_settled_link(leader, id, TICK));
+                self.break_count += u32::from(has_broken);
+            }
             Notice::Stage(Stage::Cleanup | Stage::Idle) => {
+                self.break_count = 0;
                 let is_excused = preferred_voters(world).any(|id| is_low_on_space(world, id));
                 out.counts.add_if(exemptions::LOW_DISK, is_excused);
                 out.counts.add_if(exemptions::BREAKING_CONNECTIONS, is_misplaced(world));
@@ -46,7 +60,7 @@ impl Observer for Placement {
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
         // Corrupt frames keep closing connections, so a voter may never stay ready long enough.
         let is_due =
-            is_checked(world.stage) && world.config.network.corrupt_ppm == 0 && is_misplaced(world);
+            is_checked(world.stage) && self.break_count < BREAK_COUNT_MIN && is_misplaced(world);
         is_due.then_some((
             Check::PreferredVoterLeads,
             "a voter has a higher priority than the leader",
@@ -96,7 +110,7 @@ impl Placement {
         }
         let key = (id, world.servers[&id].incarnation, to);
         let now = world.local_time(id);
-        let last = self.0.get(&key).map(|(wait, at)| (*wait, now.since(*at)));
+        let last = self.transfers.get(&key).map(|(wait, at)| (*wait, now.since(*at)));
         let mut next = SECOND_WAIT_ELECTION_TIMEOUTS;
         let timeout = world.config.election_timeout;
         if let Some((wait, gap)) = last.filter(|(_, gap)| *gap < timeout * RESET_ELECTION_TIMEOUTS)
@@ -112,6 +126,6 @@ impl Placement {
                 out.fail(Check::PrioritiesAreStable, detail);
             }
         }
-        self.0.insert(key, (next, now));
+        self.transfers.insert(key, (next, now));
     }
 }

@@ -1,11 +1,12 @@
 //! Checks that cost follows live data: after a deletion and a compaction, the deleted keys take
 //! neither space, memory nor work. No bound depends on a defragmentation, which only tightens one.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use kvraft_base::MemberId;
 use kvraft_kv::{Query, RangeRequest, ReadCursor, Stats, WorkBudget};
+use kvraft_replica::{LaneId, TableIn};
 
 use super::space::table_size_bytes_max;
 use crate::{
@@ -47,10 +48,15 @@ pub(crate) struct Reclaimed {
 pub(crate) struct Resources {
     /// The deletion, and the size of the remaining rows.
     reclaimed: Option<(Reclaimed, Stats)>,
+    /// The record segments before the current step, if that step writes chunks of a snapshot.
+    before_import: Option<Vec<String>>,
+    /// The record segments that such steps have created.
+    imported: BTreeSet<(MemberId, String)>,
 }
 
 impl Observer for Resources {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        self.track_imports(world, notice);
         if let Some(reclaimed) = notice.report::<Reclaimed>() {
             self.reclaimed = Some((reclaimed.clone(), live_stats(world)));
         } else if let (Notice::Stage(Stage::Service), Some((reclaimed, _))) =
@@ -94,42 +100,68 @@ impl Observer for Resources {
             return None;
         }
         let (reclaimed, live) = self.reclaimed.as_ref()?;
-        let waste = |id: &MemberId| find_waste(world, &world.servers[id], reclaimed, live);
+        let waste = |id: &MemberId| self.find_waste(world, &world.servers[id], reclaimed, live);
         world.members_in_use().iter().find_map(waste).map(|text| (Check::NothingLeaks, text))
     }
 }
 
-fn find_waste(
-    world: &World,
-    server: &Server,
-    reclaimed: &Reclaimed,
-    live: &Stats,
-) -> Option<&'static str> {
-    let lanes = server.lanes.as_ref()?;
-    let disk = &server.disk;
-    let kv = lanes.machine.kv();
-    let live_bytes = table_size_bytes_max(live);
-    // A file is left alone while at most half of it, or less than a threshold, is dead.
-    let dead_bytes = if reclaimed.is_defragmented { 0 } else { world.config.rewrite_bytes };
-    let dead_records_bytes = dead_bytes.min(world.config.record_segment_size_bytes / 4);
-    // An interrupted snapshot keeps its segments for an hour.
-    let records_bytes = || match disk.peek_size("table.part") {
-        Some(_) => 0,
-        None => files_size_bytes(disk, &record_segments(disk)),
-    };
-    if lanes.table.space().in_use_bytes > live_bytes {
-        Some("a table keeps the space of deleted and compacted keys")
-    } else if disk.peek_used_bytes("table")?
-        > dead_bytes.saturating_add(EMPTY_FILE_BYTES + 2 * live_bytes)
-    {
-        Some("a table's file does not shrink")
-    } else if records_bytes() > dead_records_bytes + 2 * live_bytes {
-        Some("record segments are not cleaned")
-    } else if !kv.is_index_on_disk() && kv.stats().change_count > 2 * live_stats(world).change_count
-    {
-        Some("an index keeps compacted changes in memory")
-    } else {
-        None
+impl Resources {
+    fn track_imports(&mut self, world: &World, notice: &Notice<'_>) {
+        match *notice {
+            Notice::Stepping(id, LaneId::Table) => {
+                let mut inputs =
+                    world.servers.lanes(id).into_iter().flat_map(|lanes| &lanes.inboxes.table);
+                let is_import = inputs
+                    .any(|input| matches!(input, TableIn::Import { .. } | TableIn::ImportDrop));
+                self.before_import = is_import.then(|| record_segments(&world.servers[&id].disk));
+            }
+            Notice::Wrote { id, lane: LaneId::Table, .. } => {
+                let Some(before) = self.before_import.take() else { return };
+                let mut created = record_segments(&world.servers[&id].disk);
+                created.retain(|path| !before.contains(path));
+                self.imported.extend(created.into_iter().map(|path| (id, path)));
+            }
+            _ => {}
+        }
+    }
+
+    fn find_waste(
+        &self,
+        world: &World,
+        server: &Server,
+        reclaimed: &Reclaimed,
+        live: &Stats,
+    ) -> Option<&'static str> {
+        let lanes = server.lanes.as_ref()?;
+        let disk = &server.disk;
+        let kv = lanes.machine.kv();
+        let live_bytes = table_size_bytes_max(live);
+        // A file is left alone while at most half of it, or less than a threshold, is dead.
+        let dead_bytes = if reclaimed.is_defragmented { 0 } else { world.config.rewrite_bytes };
+        let dead_records_bytes = dead_bytes.min(world.config.record_segment_size_bytes / 4);
+        // An interrupted snapshot keeps its segments for an hour.
+        let records_bytes = || {
+            let mut paths = record_segments(disk);
+            if disk.peek_size("table.part").is_some() {
+                paths.retain(|path| !self.imported.contains(&(server.id, path.clone())));
+            }
+            files_size_bytes(disk, &paths)
+        };
+        if lanes.table.space().in_use_bytes > live_bytes {
+            Some("a table keeps the space of deleted and compacted keys")
+        } else if disk.peek_used_bytes("table")?
+            > dead_bytes.saturating_add(EMPTY_FILE_BYTES + 2 * live_bytes)
+        {
+            Some("a table's file does not shrink")
+        } else if records_bytes() > dead_records_bytes + 2 * live_bytes {
+            Some("record segments are not cleaned")
+        } else if !kv.is_index_on_disk()
+            && kv.stats().change_count > 2 * live_stats(world).change_count
+        {
+            Some("an index keeps compacted changes in memory")
+        } else {
+            None
+        }
     }
 }
 

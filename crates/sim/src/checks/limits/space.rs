@@ -153,9 +153,10 @@ pub(crate) fn may_lack_space(world: &World, id: MemberId) -> bool {
         || (world.observer::<SpaceRejections>().was_full && is_reported(Cause::OverQuota))
 }
 
-/// Whether the cluster may have been unable to commit without this server.
-fn may_be_needed(world: &World, id: MemberId) -> bool {
-    let since = world.ago(REPORT_LIFETIME * 2 + world.config.election_timeout);
+/// Whether the cluster may have been unable to commit without server `id`, as far as `reader` of
+/// its reports can know.
+fn may_be_needed(world: &World, id: MemberId, reader: MemberId) -> bool {
+    let since = world.knowledge_since(reader, REPORT_LIFETIME * 2 + world.config.election_timeout);
     let changes = [Cause::Leaderless, Cause::Reconfiguring, Cause::Blocked, Cause::SlowDisk];
     let leader = world.raft_views(id)[1].leader;
     let is_available = |it| it != id && !world.is_disrupted(it, since);
@@ -218,10 +219,7 @@ impl SpaceRejections {
         self.has_rejected = true;
         let request = proposed.and_then(|it| Command::decode(it).ok()).map(|it| it.request);
         let is_over_quota = || self.was_full && reporters(world, id, Cause::OverQuota).count() > 0;
-        let is_low = |peer| {
-            may_be_needed(world, peer)
-                || world.is_disrupted(id, world.ago(REPORT_LIFETIME)) && peer != id
-        };
+        let is_low = |peer| may_be_needed(world, peer, id);
         let is_full = is_over_quota()
             || (world.config.disk_reserve > 0 && reporters(world, id, Cause::LowSpace).any(is_low));
         let wrong = match &request {

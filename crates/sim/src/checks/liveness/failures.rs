@@ -10,7 +10,7 @@ mod refusals;
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use kvraft_base::{Instant, MemberId, Ticket};
+use kvraft_base::{Instant, MemberId, Term, Ticket};
 use kvraft_raft::Refusal;
 use kvraft_replica::{
     ClientRequest, Failure, ForwardRefusal, Frame, LaneId, LaneOutput, NotSent, Outcome, Reply,
@@ -41,6 +41,8 @@ struct Pending {
     refusal: Option<Refusal>,
     /// Whether the server was stepping aside on arrival, and so must not forward a write.
     was_stalled: bool,
+    /// The receiver, term and time of the last forwarded copy, if the command can be resent.
+    forwarded: Option<(MemberId, Term, Instant)>,
 }
 
 type RequestId = (MemberId, Ticket);
@@ -61,6 +63,7 @@ impl Observer for Failures {
                     since: world.ago(TICK + world.config.election_timeout / 4),
                     started: Some(world.now),
                     refusal: None,
+                    forwarded: None,
                     was_stalled: is_stalled_follower(world, id),
                 };
                 self.pending.insert((id, ticket), pending);
@@ -115,6 +118,9 @@ impl Failures {
             _ => return,
         };
         let Some(pending) = self.pending.get_mut(&id) else { return };
+        if let Frame::Forward { scope, .. } = frame {
+            pending.forwarded = scope.map(|scope| (to, scope.term, world.now));
+        }
         match result {
             // The request's server knows of these losses, and must handle them.
             Err(NotSent::Full) if id.0 == from => pending.refusal = Some(Refusal::Busy),
@@ -203,8 +209,9 @@ impl Failures {
         let since = world.ago(response_time_max(world));
         for (id, pending) in &self.pending {
             let Some(started) = pending.started.filter(|at| *at < since) else { continue };
+            let is_unread = self.unread.iter().any(|(unread, _)| unread == id);
             let is_justified = pending.is_held_up(world, id.0)
-                || self.unread.iter().any(|(unread, _)| unread == id);
+                || (is_unread && !pending.is_resend_due(world, id.0));
             if !out.counts.add_if(DELAYED, is_justified) {
                 let waited = world.now.since(started);
                 let what = format!("has not responded for {waited:.2?} to ticket {},", id.1);
@@ -247,6 +254,15 @@ impl Pending {
     fn has_waited(&self, world: &World, id: MemberId) -> bool {
         self.started <= Some(world.ago(world.open_options(id, 0).node.parked_time_max * 9 / 10))
             || world.has_cause(id, &[Cause::Blocked], self.since)
+    }
+
+    /// Whether a reconnect or a new term has shown that the last copy may be lost.
+    fn is_resend_due(&self, world: &World, id: MemberId) -> bool {
+        self.forwarded.is_some_and(|(leader, term, sent_at)| {
+            let has_reconnected =
+                !world.is_settled_link(id, leader, world.now.since(sent_at + TICK));
+            has_reconnected || world.raft_views(id)[1].term > term
+        })
     }
 
     fn is_held_up(&self, world: &World, id: MemberId) -> bool {

@@ -1,9 +1,9 @@
-//! Checks that a server gives up its leader, or reports a stall or a lack of space, only for a
-//! cause. These states in turn excuse failed requests.
+//! Checks that a server gives up its leader or a snapshot, or reports a stall or a lack of space,
+//! only for a cause. These states in turn excuse failed requests.
 
 use std::time::Duration;
 
-use kvraft_base::MemberId;
+use kvraft_base::{Instant, MemberId};
 use kvraft_raft::Status;
 
 use crate::{
@@ -26,6 +26,12 @@ impl Observer for Health {
         match *notice {
             Notice::Turn(turn) if loses_leader_needlessly(world, turn.status) => {
                 fail(Check::ElectionsAreRare, turn.status.id, "gives up a healthy leader");
+            }
+            // The next transfer would hide the mistake. Kept parts may have been damaged long ago.
+            Notice::SnapshotRejected(id, damage)
+                if !world.servers.keys().any(|id| world.had_disk_fault(*id, Instant::ZERO)) =>
+            {
+                fail(Check::LogsKeepSyncing, id, &format!("rejects a snapshot: {damage}"));
             }
             Notice::Tick if world.stage < Stage::Divergence => {
                 for (id, lanes) in world.servers.running() {

@@ -140,9 +140,11 @@ fn check_leaks(world: &World, id: MemberId, out: &mut Findings) {
             || world.is_disrupted(*peer, world.ago(TRANSFER_TIMEOUT))
     };
     let is_sending = lanes.node.is_sending_snapshots() && world.servers.keys().any(may_receive);
+    // A transfer only keeps files open that have since been removed.
+    let are_removed = left.iter().all(|path| world.servers[&id].disk.peek_size(path).is_none());
     if waiting > expected {
         out.fail(Check::NothingLeaks, format!("server {id} still has {waiting} pending requests"));
-    } else if !left.is_empty() && is_sending {
+    } else if !left.is_empty() && is_sending && are_removed {
         out.counts.add(exemptions::OPEN_TRANSFER, 1);
     } else if !left.is_empty() {
         out.fail(

@@ -2,10 +2,10 @@
 //!
 //! Not covered: the leader's part of a delegated keep-alive, whose delay `Failures` bounds.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use kvraft_base::{Index, Instant, MemberId};
-use kvraft_replica::policy::PermissionGate;
+use kvraft_replica::{Unavailability, policy::PermissionGate};
 
 use crate::{
     types::Rule,
@@ -20,6 +20,8 @@ pub(crate) const COUNTERS: &[&str] = &[STREAMS_ENDED, DELEGATED];
 struct Process {
     has_had_leader: bool,
     leaderless_since: Option<Instant>,
+    /// The time since which no turn has ended with a connection to a leader.
+    unconnected_since: Option<Instant>,
     /// The applied index, and the time since which it has stayed below the commit index.
     stuck: Option<(Index, Instant)>,
 }
@@ -31,6 +33,12 @@ impl Observer for Outages {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
             Notice::Recovered(id, _) | Notice::Ended(id) => drop(self.0.remove(&id)),
+            Notice::Turn(turn) => {
+                let id = turn.status.id;
+                if let Some(problem) = self.0.entry(id).or_default().check_cut_off(world, id) {
+                    out.fail(Rule::OUTAGES_ARE_HANDLED_IN_TIME, format!("server {id} {problem}"));
+                }
+            }
             Notice::GateStepped(id, gate) => {
                 let process = self.0.entry(id).or_default();
                 let problem = process.check_leader(world, id, gate, out);
@@ -45,6 +53,26 @@ impl Observer for Outages {
 }
 
 impl Process {
+    /// Checks that a server sends its clients away once it has waited for a leader for longer than
+    /// an election takes, and no sooner.
+    fn check_cut_off(&mut self, world: &World, id: MemberId) -> Option<&'static str> {
+        let node = &world.servers.lanes(id)?.node;
+        let now = world.local_time(id);
+        let is_connected =
+            node.raft().leader().is_some_and(|leader| !node.unreachable().contains(&leader));
+        let since = self.unconnected_since.unwrap_or(now);
+        self.unconnected_since = (!is_connected).then_some(since);
+        let waited = self.unconnected_since.map_or(Duration::ZERO, |since| now.since(since));
+        let timeout = world.config.election_timeout.max(Duration::from_secs(1));
+        match node.unavailability() {
+            Some(Unavailability::CutOff) if waited < timeout => {
+                Some("reports too early that it is cut off")
+            }
+            None if waited > timeout * 2 => Some("is cut off, but keeps its clients"),
+            _ => None,
+        }
+    }
+
     fn check_leader(
         &mut self,
         world: &World,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kvraft_base::Index;
+use kvraft_base::{Index, MemberId};
 use kvraft_raft::RoleName;
 use kvraft_replica::LaneId;
 
@@ -83,8 +83,8 @@ impl Observer for Progress {
 }
 
 /// The repaired servers must apply all committed entries. The leader must too, since only it can
-/// renew leases. If a broken server has one-way links, it may be the leader, and then only has to
-/// commit its whole log.
+/// renew leases. If a broken server has one-way links, it may be the leader, and the servers
+/// that it does not reach then stay behind.
 fn quorum_lacks(world: &World, committed: Index) -> Option<&'static str> {
     let Some(leader) = world.leader() else { return Some("the healthy servers have no leader") };
     let status = |id| world.servers.lanes(id).map(|lanes| lanes.node.raft().own_status());
@@ -92,7 +92,15 @@ fn quorum_lacks(world: &World, committed: Index) -> Option<&'static str> {
         let follows = |id| status(id).is_some_and(|it| it.leader == Some(leader));
         let is_stable = status(leader).is_some_and(|it| it.commit == it.last.index)
             && world.ledger.members_of(leader).1.is_quorum(follows);
-        return (!is_stable).then_some("the leader does not commit its log");
+        if !is_stable {
+            return Some("the leader does not commit its log");
+        }
+        let must_apply =
+            |id: &MemberId| world.repairs.is_repaired(*id) && world.reaches_leader(*id);
+        let mut reached = world.members_in_use().into_iter().filter(must_apply);
+        return reached
+            .any(|id| !world.has_applied_all(id))
+            .then_some("a server that reaches the leader does not apply the log");
     }
     let members = world.members_in_use();
     let mut repaired = members.iter().copied().filter(|id| world.repairs.is_repaired(*id));

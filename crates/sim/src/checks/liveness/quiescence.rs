@@ -3,8 +3,8 @@
 //!
 //! Upkeep that never ends, or a report that is repeated forever, changes no response.
 //!
-//! Not covered: clusters that have periodic work, because they scrub, lose frames, lack a member or
-//! an upgrade, or may be short of space.
+//! Not covered: clusters that have periodic work, because they lose frames, lack a member or an
+//! upgrade, or may be short of space.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,6 +14,7 @@ use kvraft_raft::{Body, Message};
 use kvraft_replica::{Frame, LaneId, LaneOutput};
 
 use crate::{
+    checks::exemptions,
     plan::{Build, Words},
     types::{Check, Rule},
     wording::brief,
@@ -60,8 +61,7 @@ fn has_periodic_work(world: &World) -> bool {
         server.is_some_and(|it| it.build == Build::New && !it.disk.trouble().is_bounded)
             && !world.is_lost(id)
     };
-    !config.scrub_interval.is_zero()
-        || config.quota > 0
+    config.quota > 0
         || config.network.loss_ppm + config.network.corrupt_ppm > 0
         || !members.ids().into_iter().all(is_settled)
         || world.servers.running().any(|(id, _)| !members.contains(id))
@@ -70,7 +70,9 @@ fn has_periodic_work(world: &World) -> bool {
 impl Observer for Quiescence {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match (*notice, self.deadline) {
-            (Notice::Stage(Stage::Drain), _) if !has_periodic_work(world) => {
+            (Notice::Stage(Stage::Drain), _)
+                if !out.counts.add_if(exemptions::PERIODIC_WORK, has_periodic_work(world)) =>
+            {
                 self.deadline = Some(world.now + rest_time(world) * ATTEMPT_COUNT);
                 self.work.0 = world.now;
             }
@@ -128,6 +130,8 @@ impl Quiescence {
             let LaneOutput::Peer { to, frame, .. } = output else { return None };
             match Frame::decode(frame.clone()).ok()? {
                 Frame::Raft(messages) if messages.iter().all(is_heartbeat) => None,
+                // Members compare their hashes at the scrub interval.
+                Frame::Integrity(_) if !world.config.scrub_interval.is_zero() => None,
                 // Followers keep reporting the settings that differ from the defaults.
                 Frame::Priority { .. } if !world.config.leader_priorities.is_empty() => None,
                 Frame::Limits(limits) if limits != RequestLimits::DEFAULT => None,

@@ -17,12 +17,20 @@ use crate::{
 pub(crate) struct Durability {
     /// For each server with an incomplete log, the last committed entry that it had synced.
     owed: BTreeMap<MemberId, Position>,
+    /// The end of each candidate's log when it last asked for votes. It may be damaged afterwards.
+    candidacies: BTreeMap<MemberId, Position>,
 }
 
 impl Observer for Durability {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
-            Notice::Message(message) => check_message(world, message, out),
+            Notice::Message(message) => {
+                if let Body::VoteRequest { .. } = message.body {
+                    self.candidacies
+                        .insert(message.from, world.ledger.written(message.from).last());
+                }
+                check_message(world, message, out);
+            }
             Notice::Recovered(id, found) if world.servers[&id].lifecycle == Lifecycle::DataLost => {
                 // With an empty disk, the server must wait for admission by its peers. With a
                 // damaged journal, it may start only if the missing part held no entries.
@@ -57,10 +65,7 @@ impl Observer for Durability {
             Notice::Raft(id, Event::BecamePreCandidate { .. }) => {
                 self.check_support(world, id, id, out);
             }
-            // A candidate may have been damaged since it sent its request.
-            Notice::Raft(id, &Event::VoteGranted { candidate, .. })
-                if !world.servers[&candidate].is_damaged =>
-            {
+            Notice::Raft(id, &Event::VoteGranted { candidate, .. }) => {
                 self.check_support(world, id, candidate, out);
             }
             _ => {}
@@ -83,8 +88,14 @@ impl Durability {
 
     /// Checks that a server supports no candidate that lacks a committed entry which it has lost.
     fn check_support(&self, world: &World, id: MemberId, candidate: MemberId, out: &mut Findings) {
+        let had_entry = |owed: &Position| {
+            candidate != id
+                && world.servers[&candidate].has_damaged_log
+                && self.candidacies.get(&candidate) >= Some(owed)
+        };
         if let Some(owed) = self.owed.get(&id)
             && !world.ledger.written(candidate).holds(*owed)
+            && !had_entry(owed)
         {
             let detail = format!(
                 "server {id} once had the committed {} on disk, but supports the election of \
@@ -121,29 +132,29 @@ fn check_message(world: &World, message: &Message, out: &mut Findings) {
 }
 
 fn check_recovery(world: &World, id: MemberId, found: &RecoveredState, out: &mut Findings) {
-    let is_damaged = world.servers[&id].is_damaged;
+    let server = &world.servers[&id];
     out.sometimes.recoveries_checked += 1;
-    let may_miss = found.log_incomplete && is_damaged;
+    let may_miss = found.log_incomplete && server.has_damaged_log;
     if let Err(detail) = world.ledger.durable(id).clone().on_found(found, may_miss) {
         out.fail(Check::SyncedSurvives, format!("server {id}: {detail}"));
     }
     let mut notes = found.notes.clone();
-    if world.servers[&id].has_discarded_table {
+    out.counts.add_if(exemptions::DAMAGED_DISK, server.is_damaged && loss(&notes).is_some());
+    if server.lacks_data() {
         notes.retain(|note| !is_about_table(note));
     }
-    match loss(&notes) {
-        Some(_) if is_damaged => out.counts.add(exemptions::DAMAGED_DISK, 1),
-        Some(note) => {
-            let detail = format!("server {id} reports data loss on an undamaged disk: {note}");
-            out.fail(Check::SyncedSurvives, detail);
-        }
-        None => {}
+    if let Some(note) = loss(&notes)
+        && !server.has_damaged_log
+    {
+        let detail = format!("server {id} reports data loss in an undamaged file: {note}");
+        out.fail(Check::SyncedSurvives, detail);
     }
 }
 
-/// Whether a recovery note only reports that the table is gone.
+/// Whether a recovery note only reports that the table is damaged or gone.
 pub(crate) fn is_about_table(note: &Note) -> bool {
     matches!(note, Note::TableSetAside { .. } | Note::TableMissing | Note::StateMissing { .. })
+        || matches!(note, Note::Damaged { path, .. } if !path.starts_with("journal"))
 }
 
 /// The first recovery note that indicates data loss.

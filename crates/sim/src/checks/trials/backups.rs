@@ -10,14 +10,15 @@
 //! power, and must then leave a complete directory or one without an identity. The other
 //! [`offline`] operations also run from here.
 //!
-//! A backup of a damaged disk may fail, but must not contain wrong data.
+//! A backup of a damaged disk may fail. It must not contain wrong data, and may lack synced entries
+//! only if the journal is damaged and the command reports that.
 //!
 //! `OnlineBackups` checks the backups that running servers send.
 
 use std::time::Duration;
 
 use kvraft_backup::{
-    BackupError, EtcdFile, NewCluster, RestoreOptions, Restored, export, restore, verify,
+    BackupError, EtcdFile, NewCluster, RestoreOptions, Restored, export, restore, salvage, verify,
 };
 use kvraft_base::{Disk, DiskFile, Index, MemberId, Position, Prng};
 use kvraft_kv::{Kv, Versions};
@@ -25,7 +26,7 @@ use kvraft_replica::LaneId;
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table};
 
-use super::{Tried, offline};
+use super::{Tried, offline, storage_trials::is_intact};
 use crate::{
     checks::{exemptions, storage::contents},
     model::Model,
@@ -87,15 +88,24 @@ impl Observer for Backups {
 }
 
 /// Fails if the backup or restore fails, or if the restored data differs.
-fn check_backup(world: &World, server: &Server, prng: &mut Prng, out: &mut Findings) -> Tried {
+pub(super) fn check_backup(
+    world: &World,
+    server: &Server,
+    prng: &mut Prng,
+    out: &mut Findings,
+) -> Tried {
     let mut disk = server.copy_disk();
-    let (last, kv, table) = match save_and_restore(&mut disk, prng, out) {
-        Ok(restored) => restored,
-        Err(_) if exemptions::exempt_if_unrepaired(server, &disk, out) => return Ok(()),
-        Err(error) => return Err(error),
-    };
+    // A salvage of intact data must equal an export.
+    let is_salvaged = is_intact(server) && prng.chance(1, 3);
+    let (Saved { last, is_whole }, kv, table) =
+        match save_and_restore(&mut disk, is_salvaged, prng, out) {
+            Ok(restored) => restored,
+            Err(_) if exemptions::exempt_if_unrepaired(server, &disk, out) => return Ok(()),
+            Err(error) => return Err(error),
+        };
     let synced = world.ledger.durable(server.id).last();
-    if last < synced && !out.counts.add_if(exemptions::UNREPAIRED_DISK, server.is_damaged) {
+    let reports_loss = server.has_damaged_log && !is_whole;
+    if last < synced && !out.counts.add_if(exemptions::UNREPAIRED_DISK, reports_loss) {
         return Err(format!("the backup ends at {last}, but {synced} was synced").into());
     }
     if last.index == Index::ZERO {
@@ -116,16 +126,31 @@ fn check_backup(world: &World, server: &Server, prng: &mut Prng, out: &mut Findi
         .map_err(|detail| format!("the backup at {last} {detail}").into())
 }
 
-/// Backs up one disk and restores it as a new cluster on another. Returns the position of the last
-/// entry in the backup, and the restored store.
+/// The commands' report on the log in a backup.
+struct Saved {
+    last: Position,
+    /// False if the operator was warned of lost entries.
+    is_whole: bool,
+}
+
+/// Backs up one disk and restores it as a new cluster on another.
 fn save_and_restore(
     from: &mut SimDisk,
+    is_salvaged: bool,
     prng: &mut Prng,
     out: &mut Findings,
-) -> Tried<(Position, Kv, Table)> {
+) -> Tried<(Saved, Kv, Table)> {
     let kept = prng.chance(1, 3).then(|| offline::force(from, prng, out)).transpose()?;
-    let file = SimDisk::default().create("file")?;
-    let last = kept.unwrap_or(export(from, ("http", "http"), &*file, &mut |_| true)?.last);
+    let mut file = SimDisk::default().create("file")?;
+    let exported = export(from, ("http", "http"), &*file, &mut |_| true)?;
+    if is_salvaged {
+        file = SimDisk::default().create("file")?;
+        salvage(from, ("http", "http"), &*file, &mut |_| true)?;
+    }
+    let saved = match kept {
+        Some(old) => Saved { last: old.last, is_whole: old.is_whole() },
+        None => Saved { last: exported.last, is_whole: exported.is_whole },
+    };
     let mut to = SimDisk::default();
     let command = |to: &SimDisk| Ok(restore_unverified(&*file, to).map(drop)?);
     let is_restored = prng.chance(1, 3) && {
@@ -135,7 +160,7 @@ fn save_and_restore(
     };
     let (kv, table) =
         if is_restored { load(&to) } else { restore_file(&*file, &SimDisk::default()) }?;
-    Ok((last, kv, table))
+    Ok((saved, kv, table))
 }
 
 /// Restores a backup as a new cluster, and returns its store.

@@ -8,7 +8,7 @@
 //!
 //! Invariant: trials do not affect the run. The copies use their own random generator.
 //!
-//! Not covered: damaged disks that are not yet repaired, because their losses are unpredictable.
+//! Not covered: damaged journals that are not yet repaired, because a recovery needs their data.
 
 use kvraft_base::{MemberId, Position, Prng};
 use kvraft_replica::{LaneId, TableIn};
@@ -24,7 +24,7 @@ use crate::{
     wording::plain,
     world::{
         Findings, Lifecycle, Notice, Observer, RecoveredState, Server, ShadowLog, World,
-        announces_rebuild,
+        announces_rebuild, has_table_damage,
     },
 };
 
@@ -97,7 +97,7 @@ impl Observer for CrashTrials {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         if let Notice::Stepping(id, LaneId::Journal | LaneId::Table) | Notice::Started(id) = *notice
         {
-            // Only counts: a damaged disk gets no trial, and flipped records may be lost.
+            // Only counts: a damaged journal gets no trial, and a damaged table may be lost.
             let server = &world.servers[&id];
             out.counts.add_if(
                 exemptions::UNREPAIRED_DISK,
@@ -147,7 +147,7 @@ impl CrashTrials {
             names: left.names.min(TURN_COPIES_MAX),
             sizes: left.sizes.saturating_sub(reserved).min(TURN_COPIES_MAX),
         };
-        if turn == CopyCounts::default() || world.servers[&id].lacks_data() {
+        if turn == CopyCounts::default() || world.servers[&id].has_damaged_log {
             return;
         }
         if lane != LaneId::Journal || self.prng.chance(1, JOURNAL_ONE_IN) {
@@ -185,7 +185,7 @@ impl CrashTrials {
     /// Checks that the state a server has just recovered is durable.
     fn try_crashes_after_start(&mut self, world: &World, id: MemberId) -> Result<(), Violation> {
         let is_first = world.servers[&id].incarnation == 1;
-        if is_first || self.starts_left == 0 || world.servers[&id].lacks_data() {
+        if is_first || self.starts_left == 0 || world.servers[&id].has_damaged_log {
             return Ok(());
         }
         self.starts_left -= 1;
@@ -210,6 +210,13 @@ impl CrashTrials {
         let judged = self
             .lose_power_on(copy, expected, &LOSSES)
             .and_then(|()| self.kill_on(copy, expected).map_err(prefixed("after a kill")));
+        let has_met_damage =
+            expected.world.servers[&expected.id].is_damaged && has_table_damage(copy);
+        if has_met_damage
+            && judged.as_ref().is_err_and(|violation| violation.check == Check::Recovery)
+        {
+            return Ok(());
+        }
         judged.map_err(prefixed(format!("server {}, in a crash trial", expected.id)))
     }
 
@@ -265,7 +272,7 @@ impl CrashTrials {
         let Expected { world, id, .. } = *expected;
         let server = &world.servers[&id];
         let options = world.open_options(id, 0);
-        let was_damaged = server.has_flipped_records;
+        let was_damaged = server.has_flipped_records || server.lacks_data();
         let now = server.now(world.now);
         let recovered = Server::recover(&disk.reboot(), options, now, writes, was_damaged);
         let (found, written) = recovered.map_err(|error| Violation::new(Check::Recovery, error))?;
@@ -290,7 +297,7 @@ fn judge(
 ) -> Result<(ShadowLog, Option<Position>), Violation> {
     let Expected { world, durable, reset, is_rebuilding, .. } = *expected;
     let mut notes = found.notes.clone();
-    if is_rebuilding {
+    if is_rebuilding || world.servers[&expected.id].lacks_data() {
         notes.retain(|note| !is_about_table(note));
     }
     if let Some(note) = loss(&notes) {

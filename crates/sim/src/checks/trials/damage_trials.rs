@@ -9,19 +9,21 @@
 //! - a sole voter serves or exits, because a learner can supply only records;
 //! - a refused start changes no file;
 //! - salvage saves every value in the readable log after the table;
-//! - starts that do not end in serving never reduce what salvage saves;
+//! - salvage saves no less after a start that never serves, or after a forced new cluster;
 //! - a value that no server returns stays salvageable, if it was;
 //! - once the files are back, every server serves every key.
 //!
-//! Not covered: runs with authentication, and runs that end with unrepaired damage.
+//! Not covered: runs that end with unrepaired damage.
 
 mod cluster;
+mod conditional;
 mod harm;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvraft_base::{Disk as _, MemberId, Members, Prng};
+use kvraft_backup::{force_new_cluster, raise_revision};
+use kvraft_base::{ClusterId, Disk as _, MemberId, Members, Prng, Revision};
 use kvraft_simdisk::SimDisk;
 
 use self::{
@@ -67,9 +69,6 @@ impl Observer for DamageTrials {
         let Notice::Stage(Stage::Verdict) = notice else { return };
         let mut prng = world.root.fork("damage trials");
         let drawn_count = u64::from(prng.chance(1, ONE_IN));
-        if world.ledger.model.newest().accounts.is_enabled() {
-            return;
-        }
         for _ in 0..world.plan.parsed("damage-trials", parse).pop().unwrap_or(drawn_count) {
             let Some(cluster) = copy_cluster(world, &mut prng) else { return };
             let harm = Harm::draw(&mut prng);
@@ -158,6 +157,7 @@ impl Trial {
         let before = self.each_disk(files_of);
         let saved = self.salvaged_keys();
         self.check_log_is_salvaged(&saved)?;
+        self.check_forced_cluster(&saved)?;
         if let Some(attested) = attested {
             self.losable = self.losable_keys(members, &attested, &saved);
         }
@@ -230,6 +230,10 @@ impl Trial {
             if round > 0 {
                 self.cluster.await_checkpoints();
                 outdated.get_or_insert_with(|| self.each_disk(files_of));
+            }
+            if round == ROUND_COUNT - 1 {
+                self.cluster
+                    .propose(self.cluster.ids()[0], &conditional::request(&self.acknowledged));
             }
             for number in 0..self.prng.between(1, 4) {
                 let key = Bytes::from(format!("damage trial {round}.{number}"));
@@ -311,6 +315,7 @@ impl Trial {
 
     fn check_log_is_salvaged(&self, saved: &Keys) -> Tried {
         for (id, machine) in &self.cluster.machines {
+            conditional::check_salvage(&machine.disk)?;
             let Ok(found) = kvraft_store::salvage(&machine.disk) else { continue };
             let log = found.entries.iter().flat_map(|entry| entry.payload.to_vec()).collect();
             let logged = self.keys_in(&[("log".to_owned(), log)].into());
@@ -320,6 +325,26 @@ impl Trial {
             }
         }
         Ok(())
+    }
+
+    /// Forces a new cluster on a copy of one damaged disk, and raises its revision.
+    fn check_forced_cluster(&self, saved: &Keys) -> Tried {
+        let (id, machine) = self.cluster.machines.first_key_value().expect("there is a member");
+        let disk = machine.disk.copy();
+        let options = &machine.options.store;
+        // Either command may refuse damaged data.
+        if force_new_cluster(&disk, options, ClusterId(machine.options.cluster.0 + 1)).is_ok() {
+            drop(raise_revision(&disk, options, Revision(1 << 40)));
+        }
+        let after = self.salvaged_keys_of(&disk);
+        match saved[id].iter().find(|key| !after.contains(key)) {
+            Some(key) => Err(format!(
+                "after a forced new cluster, server {id} cannot salvage {}",
+                plain(key)
+            )
+            .into()),
+            None => Ok(()),
+        }
     }
 
     fn check_salvage(&self, before: &Keys) -> Tried {
@@ -360,13 +385,15 @@ impl Trial {
 
     /// The keys whose values are in a salvaged backup of each disk.
     fn salvaged_keys(&self) -> Keys {
-        self.each_disk(|disk| {
-            let target = SimDisk::default();
-            let file = target.create("backup").expect("the disk is unlimited");
-            // A failure saves nothing, which the result shows.
-            drop(kvraft_backup::salvage(disk, ("http", "http"), &*file, &mut |_| true));
-            self.keys_in(&files_of(&target))
-        })
+        self.each_disk(|disk| self.salvaged_keys_of(disk))
+    }
+
+    fn salvaged_keys_of(&self, disk: &SimDisk) -> Vec<Bytes> {
+        let target = SimDisk::default();
+        let file = target.create("backup").expect("the disk is unlimited");
+        // A failure saves nothing, which the result shows.
+        drop(kvraft_backup::salvage(disk, ("http", "http"), &*file, &mut |_| true));
+        self.keys_in(&files_of(&target))
     }
 
     /// The keys whose values occur in these files.

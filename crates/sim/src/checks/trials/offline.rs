@@ -1,10 +1,11 @@
 //! Runs the offline operations that replace or delete data, with a power loss at a random point.
 
 use kvraft_backup::{
+    Survey,
     archive::{Archive, ArchiveWriter, base_name},
     force_new_cluster, survey,
 };
-use kvraft_base::{ClusterId, Disk as _, Index, Position, Prng, Revision, Term};
+use kvraft_base::{ClusterId, Disk as _, Index, Prng, Revision, Term};
 use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Options, read_identity};
@@ -42,9 +43,9 @@ pub(super) fn interrupt(
     if is_interrupted { Ok(true) } else { result.map(|()| false) }
 }
 
-/// Forces a new cluster of one server, with a retry after a power loss. Returns the last entry
-/// that it keeps from the old cluster.
-pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> Tried<Position> {
+/// Forces a new cluster of one server, with a retry after a power loss. Returns the survey of
+/// the old cluster.
+pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> Tried<Survey> {
     let options = Options::default();
     let convert = |disk: &SimDisk| Ok(force_new_cluster(disk, &options, FORCED_CLUSTER).map(drop)?);
     let mut old = survey(disk, &options)?;
@@ -59,7 +60,7 @@ pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> 
     let continues = new.last.index == old.last.index.next() && new.term > old.term;
     let keeps_ids = new.member == old.member && new.members.id_max() >= old.members.id_max();
     if new.cluster == FORCED_CLUSTER && new.is_alone() && new.is_whole() && continues && keeps_ids {
-        return Ok(old.last);
+        return Ok(old);
     }
     Err(format!("forcing a new cluster turns {} into {}", plain(&old), plain(&new)).into())
 }

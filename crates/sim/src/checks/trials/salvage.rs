@@ -20,7 +20,6 @@ use crate::world::{Server, World, record_segments, segments};
 type Rows = BTreeSet<(TableId, Vec<u8>, Vec<u8>)>;
 
 pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tried {
-    try_placeholders(world.ledger.agreed(), &mut world.root.fork("placeholders"))?;
     let [reference, disk] = [(); 2].map(|()| server.copy_disk());
     [&reference, &disk].into_iter().for_each(SimDisk::mend);
     let table = Table::open(&reference, &Options::default())?;
@@ -55,31 +54,35 @@ pub(super) fn try_salvage(world: &World, server: &Server, prng: &mut Prng) -> Tr
     compare(&disk, &rows, disk.damage(&path, offset, 1))
 }
 
-/// Checkpoints a prefix of the log, removes some leases and sessions, and applies the rest.
-fn try_placeholders(log: &[Entry], prng: &mut Prng) -> Tried {
-    if log.first().is_none_or(|first| first.index != Index(1)) {
-        return Ok(());
-    }
-    let checkpointed_count = usize::try_from(prng.between(1, log.len() as u64))?;
-    let (checkpointed, logged) = log.split_at(checkpointed_count);
-    let empty = MemoryTable::default();
-    let mut intact = Kv::new();
-    for entry in checkpointed {
-        intact.apply(&empty, entry)?;
-    }
+/// Splits the log into short parts, and salvages each on the table that precedes it. In a long
+/// part, one use of a lease or session would create the placeholder for all others.
+pub(super) fn try_placeholders(log: &[Entry], prng: &mut Prng) -> Tried {
     let mut table = MemoryTable::default();
-    table.commit(intact.pending_checkpoint(usize::MAX).ok_or("no checkpoint")?.checkpoint());
+    let mut intact = Kv::new();
+    for part in log.chunks(prng.one_of(&[8, 16, 100])) {
+        salvage_part(&mut intact, &table, part, prng)?;
+        let pending = intact.pending_checkpoint(usize::MAX).ok_or("no checkpoint")?;
+        table.commit(pending.checkpoint());
+        intact.on_checkpointed(intact.applied());
+    }
+    Ok(())
+}
+
+/// Applies entries to `intact`, and to a copy of its table that has lost leases and sessions.
+fn salvage_part(intact: &mut Kv, table: &MemoryTable, part: &[Entry], prng: &mut Prng) -> Tried {
     let damaged_tables = BTreeSet::from([TableId::Leases, TableId::Sessions]);
-    table.0.retain(|(id, _), _| !damaged_tables.contains(id) || prng.chance(1, 2));
-    let mut salvaged = Kv::load_salvaged(&table, &damaged_tables, logged)?;
-    for entry in logged {
-        let expected = intact.apply(&empty, entry)?;
-        let found = salvaged.apply(&table, entry)?;
+    let mut damaged = MemoryTable(table.0.clone());
+    damaged.0.retain(|(id, _), _| !damaged_tables.contains(id) || prng.chance(1, 4));
+    let mut salvaged = Kv::load_salvaged(&damaged, &damaged_tables, part)?;
+    let mut is_comparable = true;
+    for entry in part {
+        let expected = intact.apply(table, entry)?;
+        let found = salvaged.apply(&damaged, entry)?;
         // A salvage may execute a rejected or retried request, so later ones are not comparable.
         if found != expected && expected.is_some_and(|it| it.result.is_err() || it.duplicate) {
-            break;
+            is_comparable = false;
         }
-        if salvaged.revision() != intact.revision() {
+        if is_comparable && salvaged.revision() != intact.revision() {
             let index = entry.index;
             return Err(format!("lost leases or sessions change the write at entry {index}").into());
         }

@@ -6,23 +6,29 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Disk as _, MemberId, Prng, Term};
+use kvraft_base::{Disk as _, Index, MemberId, Prng, Term};
 use kvraft_replica::{
     JournalCheck, JournalIn, LaneOutput, MachineIn, NodeIn, Now, OpenOptions, Replica,
     SNAPSHOT_CHUNK_BYTES, TableIn,
 };
 use kvraft_simdisk::SimDisk;
+use kvraft_store::RetentionBounds;
 
 use super::{
-    Tried, cut_power,
-    salvage::try_salvage,
-    table_trials::{LOG_SIZE_BYTES_MAX, can_try, check_table},
+    Tried,
+    backups::check_backup,
+    cut_power,
+    recovery::try_recovery,
+    salvage::{try_placeholders, try_salvage},
+    table_trials::{LOG_SIZE_BYTES_MAX, can_try, check_table, is_log_short},
 };
 use crate::{
-    checks::{consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, storage::durability::loss},
-    types::Rule,
+    checks::{
+        consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, exemptions, storage::durability::loss,
+    },
+    types::{Check, Rule},
     wording::plain,
-    world::{Findings, Notice, Observer, Server, Stage, World, has_table_damage},
+    world::{Findings, Notice, Observer, Server, Stage, World, has_table_damage, segments},
 };
 
 const TRIED: &str = "storage trial";
@@ -37,7 +43,8 @@ const CHUNK_COUNT: u64 = 12;
 
 type Scenario = (&'static str, fn(&mut Trial<'_>) -> Tried);
 
-const SCENARIOS: [Scenario; 4] = [
+const SCENARIOS: [Scenario; 5] = [
+    ("an unverified table", release_before_verification),
     ("deleted files", delete_files),
     ("a withdrawn discard", withdraw_discard),
     ("a lossy snapshot transfer", send_snapshot),
@@ -50,24 +57,37 @@ pub(crate) struct StorageTrials;
 impl Observer for StorageTrials {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let Notice::Stage(Stage::Verdict) = notice else { return };
+        if !out.counts.add_if(exemptions::LONG_LOG, !is_log_short(world))
+            && let Err(error) =
+                try_placeholders(world.ledger.agreed(), &mut world.root.fork("placeholders"))
+        {
+            out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, error.to_string());
+        }
         let mut prng = world.root.fork("storage trials");
         let mut ids = world.members_in_use();
         ids.retain(|id| is_intact(&world.servers[id]));
         let Some(&id) = prng.pick(&ids) else { return };
         let is_small = world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX;
-        if out.counts.add_if(SALVAGED, world.config.is_rehearsed && is_small)
+        if out.counts.add_if(SALVAGED, is_small)
             && let Err(error) = try_salvage(world, &world.servers[&id], &mut prng)
         {
             out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, format!("server {id}: {error}"));
         }
         if can_try(world, &world.servers[&id]) {
+            let command = if prng.chance(1, 2) { try_recovery } else { check_backup };
+            if let Err(error) = command(world, &world.servers[&id], &mut prng, out) {
+                out.fail(
+                    Check::BackupIsWhole,
+                    format!("server {id}, in an offline command: {error}"),
+                );
+            }
             let scenario = prng.one_of(&SCENARIOS);
             run(world, id, scenario, prng, out);
         }
     }
 }
 
-fn is_intact(server: &Server) -> bool {
+pub(super) fn is_intact(server: &Server) -> bool {
     let has_set_aside = server.disk.paths().iter().any(|path| path.contains(".damaged"));
     !(server.lacks_data()
         || server.has_flipped_records
@@ -231,6 +251,25 @@ fn remove_replaced_table(trial: &mut Trial<'_>) -> Tried {
     trial.settle(&mut replica)?;
     if let Some(path) = paths.iter().find(|path| trial.disk.peek_size(path).is_some()) {
         return Err(format!("{path} remains").into());
+    }
+    trial.check_restart(replica)
+}
+
+/// The table lane is too busy to verify its table. A whole log must stay, because it may be the
+/// only intact copy.
+fn release_before_verification(trial: &mut Trial<'_>) -> Tried {
+    let entries = kvraft_store::salvage(&trial.disk)?.entries;
+    let is_whole = entries.first().is_some_and(|entry| entry.index == Index(1));
+    let mut replica = trial.open()?;
+    let checkpointed = replica.table.checkpointed();
+    let oldest = segments(&trial.disk).first().cloned();
+    for is_scarce in [false, false, true] {
+        let needs = RetentionBounds { after: checkpointed, useful_after: checkpointed, is_scarce };
+        let release = JournalIn::Release { needs, lagging_match: None, checkpointed };
+        replica.journal.step(trial.now, &mut vec![release], &mut Vec::new());
+    }
+    if is_whole && segments(&trial.disk).first() != oldest.as_ref() {
+        return Err("it releases the start of its log".into());
     }
     trial.check_restart(replica)
 }

@@ -180,10 +180,11 @@ impl TableTrials {
 }
 
 pub(crate) fn can_try(world: &World, server: &Server) -> bool {
-    server.lifecycle == Lifecycle::InUse
-        && server.tamper.is_none()
-        && world.ledger.agreed().len() <= ENTRY_COUNT_MAX
-        && world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX
+    server.lifecycle == Lifecycle::InUse && server.tamper.is_none() && is_log_short(world)
+}
+
+pub(super) fn is_log_short(world: &World) -> bool {
+    world.ledger.agreed().len() <= ENTRY_COUNT_MAX && world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX
 }
 
 fn migration_options(world: &World, id: MemberId) -> OpenOptions {

@@ -95,6 +95,9 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
             lines.push(chain);
         }
     }
+    if draft.has_line("prolong") {
+        lines.push(vec![(format!("prolong {}", prng.between(1, 2)), INTERRUPTIONS)]);
+    }
     for chain in lines {
         let clauses = chain.iter().map(|(event, faults)| draw_clause(draft, event, faults, prng));
         let line = clauses.collect::<Option<Vec<_>>>().map(|clauses| clauses.join(" "));

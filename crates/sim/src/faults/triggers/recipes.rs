@@ -30,7 +30,7 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
 }
 
 /// Fills the disk of a server whose table has large values, which the others then delete.
-fn outdate_table(draft: &mut Draft, server: u64, prng: &mut Prng) {
+pub(crate) fn outdate_table(draft: &mut Draft, server: u64, prng: &mut Prng) {
     draft.raise_election_timeout(Duration::from_millis(500));
     draft.expect_data(1 << 20);
     let timeout = draft.config.election_timeout;

@@ -54,6 +54,7 @@ fn item_of(line: &str) -> Item {
     let at = parse_time(word(line, 1)).ok().map(Duration::from_nanos);
     let (family, kind_index, at) = match word(line, 0) {
         "api" => (Family::Api, 3, at),
+        "burst" => (Family::Api, 4, None),
         "at" => (Family::TimedFault, 2, at),
         "on" => (Family::TriggeredFault, 0, None),
         "size" => (Family::Size, 0, None),

@@ -6,6 +6,7 @@ use std::{
 };
 
 use kvraft_history::Searched;
+use kvraft_replica::TransientState;
 
 use super::SeedResult;
 use crate::{
@@ -13,7 +14,7 @@ use crate::{
     plan::TimedFault,
     run::{Report, counter_names},
     trace::digest,
-    types::{Check, Counts, Sometimes},
+    types::{Check, Counts, RequestKind, Sometimes},
     workloads::ACKNOWLEDGED,
 };
 
@@ -148,7 +149,7 @@ impl Totals {
         ] {
             *self.per_seed.entry(name).or_default().seeds.entry(value).or_default() += 1;
         }
-        counts.0.iter().for_each(|(name, count)| self.counts.add(name, *count));
+        self.counts.add_all(&counts);
 
         let example = (servers < 3, report.event_count, seed, servers);
         for (name, _) in rows(&report.sometimes, &counts).filter(|(_, count)| *count > 0) {
@@ -198,6 +199,20 @@ impl Totals {
             .chain(exemptions::RETIRED)
             .map(|name| (*name, self.counts.get(name)))
             .collect()
+    }
+
+    /// Returns every pair of a server's transient state and a kind of request, with the number of
+    /// such requests that have reached a server in that state.
+    #[must_use]
+    pub fn pairs(&self) -> Vec<(&'static str, &'static str, u64)> {
+        let mut pairs = Vec::new();
+        for &state in TransientState::ALL {
+            for &kind in RequestKind::ALL {
+                let count = self.counts.pairs.get(&(state, kind)).copied().unwrap_or(0);
+                pairs.push((state.name(), kind.name(), count));
+            }
+        }
+        pairs
     }
 
     /// Returns the names of the coverage counters that stayed at zero.

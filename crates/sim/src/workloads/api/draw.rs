@@ -1,6 +1,8 @@
 //! Draws `api` requests. Each run has one shape of data and a few kinds of requests, because a mix
 //! of everything keeps the store small and lets no kind reach an extreme.
 
+mod bursts;
+
 use std::time::Duration;
 
 use kvraft_base::Prng;
@@ -72,18 +74,10 @@ const KINDS: [(Kind, u64, usize); 14] = [
 
 pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
     let count = draft.ops_max.min(1_000) * prng.between(COUNT_FACTORS.0, COUNT_FACTORS.1);
-    let shape = match prng.below(32) {
-        _ if draft.config.quota > 0 || draft.data_bytes > 0 => Shape::Hot,
-        0 => Shape::Mass,
-        1 => Shape::LargeValues,
-        2..=4 => Shape::LongKeys,
-        5..=9 => Shape::Queue,
-        10..=19 => Shape::Wide,
-        _ => Shape::Hot,
-    };
+    let shape = draw_shape(draft, prng);
     let (key_count, key_size, data_bytes) = match shape {
         Shape::Hot => (prng.between(2, 8), 0, 0),
-        Shape::Wide => (prng.between(30, 300), 0, 0),
+        Shape::Wide => (prng.between(30, if draft.is_drill { 60 } else { 300 }), 0, 0),
         Shape::Queue => (1, 0, 0),
         Shape::LongKeys => (prng.between(8, 60), prng.between(100, 2_000), 1 << 19),
         Shape::Mass => (prng.between(1_200, 2_400), 0, 1 << 19),
@@ -112,6 +106,7 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
         undo: None,
         burst: Vec::new(),
         has_session: false,
+        focus: Vec::new(),
     };
     let mut times: Vec<_> =
         (0..count).map(|_| start + it.prng.duration(Duration::ZERO, span)).collect();
@@ -124,6 +119,21 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
                 it.next()
             });
         draft.lines.push(format!("api {} {user} {request}", seconds(at)));
+    }
+    it.draw_bursts(draft);
+}
+
+fn draw_shape(draft: &Draft, prng: &mut Prng) -> Shape {
+    match prng.below(32) {
+        _ if draft.config.quota > 0 || draft.data_bytes > 0 => Shape::Hot,
+        // The first three shapes are expensive.
+        0..=9 if draft.is_drill => Shape::Wide,
+        0 => Shape::Mass,
+        1 => Shape::LargeValues,
+        2..=4 => Shape::LongKeys,
+        5..=9 => Shape::Queue,
+        10..=19 => Shape::Wide,
+        _ => Shape::Hot,
     }
 }
 
@@ -144,6 +154,8 @@ struct Requests<'a> {
     /// The requests that are sent at the same time as the previous one, last first.
     burst: Vec<String>,
     has_session: bool,
+    /// The numbers of the only single keys that requests use, unless this is empty.
+    focus: Vec<u64>,
 }
 
 impl Requests<'_> {
@@ -290,6 +302,7 @@ impl Requests<'_> {
 
     fn key(&mut self) -> String {
         let number = self.prng.between(self.head.min(self.key_count - 1), self.key_count - 1);
+        let number = self.prng.pick(&self.focus).copied().unwrap_or(number);
         self.name(number) + &self.padding()
     }
 

@@ -9,6 +9,7 @@ use kvraft_kv::{
     DeleteRangeRequest, KeyValue, PutRequest, Query, RangeRequest, Request, RequestOp, SessionOp,
     SortOrder, SortTarget, TxnRequest,
 };
+use kvraft_raft::Change;
 use kvraft_replica::LeaseRequest;
 
 use super::scan::Scan;
@@ -28,6 +29,7 @@ pub(super) const FORMS: &[&str] = &[
     "api TIME USER quota KEY BYTES|none",
     "api TIME USER leases|quotas|users|roles|close-session|defragment",
     "api TIME USER open-session|hash-all|auth-status|may-connect|may-administer",
+    "api TIME USER transfer|demote-unknown",
     "api TIME USER scan BYTES RANGE [OPTION]...",
     "api TIME USER twice WRITE",
     "api TIME USER within BYTES WRITE",
@@ -192,6 +194,11 @@ impl<'a> Parser<'a> {
                 return Ok(CallRequest::Lease(LeaseRequest { lease: self.lease()?, renew }));
             }
             "defragment" => return Ok(CallRequest::Defragment),
+            "transfer" => return Ok(CallRequest::Transfer(None)),
+            // Only the operator knows which changes leave a quorum, so this one must be refused.
+            "demote-unknown" => {
+                return Ok(CallRequest::Members(vec![Change::Demote { id: MemberId(u64::MAX) }]));
+            }
             "get" | "list" | "stream" => return self.read(verb),
             _ => return Ok(CallRequest::Read { query: self.query(verb)?, linearizable: true }),
         }))

@@ -67,6 +67,11 @@ impl World {
         self.network.is_open(one, other) && self.network.is_open(other, one)
     }
 
+    /// Whether a server leads, or its links to and from the leader are open.
+    pub(crate) fn reaches_leader(&self, id: MemberId) -> bool {
+        self.leader().is_some_and(|leader| leader == id || self.can_connect(id, leader))
+    }
+
     /// Whether a process has known for longer than `span` that it is connected with a peer.
     pub(crate) fn is_settled_link(&self, at: MemberId, peer: MemberId, span: Duration) -> bool {
         let reported = self.links.reported.get(&(at, peer));

@@ -8,20 +8,19 @@ use kvraft_kv::{Command, Query, Request, Requester, SessionOp, VERSION_LEASES};
 use kvraft_raft::Change;
 use kvraft_replica::{
     ClientRequest, Failure, LaneIn, LeaseRequest, Outcome, TableIn,
-    policy::{Admission, delegation::AccessRequest},
+    policy::{Admission, Need, delegation::AccessRequest},
 };
 
 use super::{requests::Caller, scheduling::Sender};
 use crate::{
     network::Endpoint,
+    types::RequestKind,
     wording::brief,
     world::{LANE_DELAY, NOTICE_MAX, Purpose, World, actors::Actor},
 };
 
 /// The assumed size of a message from or to a client.
 const MESSAGE_SIZE_BYTES: usize = 100;
-
-pub(crate) const DELEGATED: &str = "lease request checked by the leader";
 
 /// The content of a request.
 #[derive(Clone, Debug)]
@@ -111,24 +110,27 @@ impl World {
             matches!(ask, CallRequest::Members(changes) if self.rejects_changes(id, changes));
         let unavailable = Some(Outcome::Failed(Failure::NoLeader));
         if !is_served || is_rejected {
-            return end(self, unavailable);
-        }
-        if self.admit(id) == Admission::Serve {
-            return self.serve_call(call, end);
-        }
-        let delegate = self.gate_of(id).and_then(|gate| gate.delegate());
-        let (&CallRequest::Lease(LeaseRequest { lease, renew }), Some(leader)) = (ask, delegate)
-        else {
-            return end(self, unavailable);
-        };
-        // As on the path through an open gate, lease requests have the server's permissions.
-        let request = AccessRequest { by: Requester::server(), lease: renew.then_some(lease) };
-        self.ask_leader((id, leader), request, move |world, response| {
-            if response.is_none_or(|it| it.verdict.is_err()) {
-                return end(world, unavailable);
+            if let CallRequest::Lease(request) = ask {
+                self.count_stateless_pairs(id, RequestKind::of_lease(*request));
             }
-            world.counts.add(DELEGATED, 1);
-            world.serve_call(call, end);
+            return end(self, unavailable);
+        }
+        let need = match ask {
+            CallRequest::Read { linearizable: false, .. } => Need::Permissions,
+            _ => Need::CurrentState,
+        };
+        let &CallRequest::Lease(lease) = ask else {
+            return match self.admit_for(id, need) {
+                Admission::Serve => self.serve_call(call, end),
+                Admission::Wait(_) | Admission::Reject => end(self, unavailable),
+            };
+        };
+        let by = call.user.clone().map_or_else(Requester::server, |user| self.identity(id, user));
+        let access = AccessRequest { by, lease: lease.renew.then_some(lease.lease) };
+        self.check_access(id, access, move |world, verdict| match verdict {
+            Some(Ok(())) => world.serve_call(call, end),
+            Some(Err(error)) => end(world, Some(Outcome::Answered(Err(error)))),
+            None => end(world, unavailable),
         });
     }
 

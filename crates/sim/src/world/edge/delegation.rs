@@ -2,17 +2,55 @@
 //!
 //! Unlike in production, a lost frame is not resent. The check then fails.
 
-use kvraft_base::MemberId;
-use kvraft_kv::{Answer, AuthAnswer, Query, RequestError};
+use kvraft_base::{Index, MemberId};
+use kvraft_kv::{Answer, AuthAnswer, Query, RequestError, Requester};
 use kvraft_replica::{
     ClientRequest, Outcome,
-    policy::delegation::{AccessFrame, AccessRequest, AccessResponse},
+    policy::{
+        Admission,
+        delegation::{AccessFrame, AccessRequest, AccessResponse},
+    },
 };
 
 use super::requests::Caller;
 use crate::{network::Endpoint, world::World};
 
+pub(crate) const DELEGATED: &str = "lease request checked by the leader";
+
+/// Reports the response that a follower has received from its leader.
+#[derive(Debug)]
+pub(crate) struct DelegatedCheck {
+    pub(crate) request: AccessRequest,
+    /// The end of the committed log when the follower sent the request.
+    pub(crate) floor: Index,
+    pub(crate) response: AccessResponse,
+}
+
 impl World {
+    /// Checks a client's access on its server, or on the leader if that server lags. `on_end`
+    /// receives `None` if neither can decide.
+    pub(super) fn check_access(
+        &mut self,
+        id: MemberId,
+        request: AccessRequest,
+        on_end: impl FnOnce(&mut Self, Option<Result<(), RequestError>>) + Send + 'static,
+    ) {
+        if let Some(leader) = self.gate_of(id).and_then(|gate| gate.delegate()) {
+            self.ask_leader((id, leader), request, |world, response| {
+                world.counts.add_if(DELEGATED, response.is_some());
+                on_end(world, response.map(|response| response.verdict));
+            });
+        } else if self.admit(id) != Admission::Serve {
+            on_end(self, None);
+        } else if request.by == Requester::server() || !self.config.accounts {
+            on_end(self, Some(Ok(())));
+        } else {
+            self.query_on(id, request.access_query(), false, |world, answer| {
+                on_end(world, answer.map(|answer| answer.map(drop)));
+            });
+        }
+    }
+
     /// Has `leader` check a request of the server `id`. `on_end` is called exactly once, with
     /// `None` if that server's current process gets no response.
     pub(super) fn ask_leader(
@@ -22,26 +60,29 @@ impl World {
         on_end: impl FnOnce(&mut Self, Option<AccessResponse>) + Send + 'static,
     ) {
         let incarnation = self.servers[&id].incarnation;
+        let floor = self.ledger.end();
+        let frame = AccessFrame::Request(0, request.clone());
         let respond = move |world: &mut Self, response: Option<AccessResponse>| {
             let Some(response) = response else { return on_end(world, None) };
             world.carry((leader, id), &AccessFrame::Response(0, response), move |world, frame| {
                 let is_same_process = world.servers[&id].incarnation == incarnation;
                 match frame {
                     Some(AccessFrame::Response(_, response)) if is_same_process => {
+                        world.report(&DelegatedCheck {
+                            request,
+                            floor,
+                            response: response.clone(),
+                        });
                         on_end(world, Some(response));
                     }
                     _ => on_end(world, None),
                 }
             });
         };
-        self.carry(
-            (id, leader),
-            &AccessFrame::Request(0, request),
-            move |world, frame| match frame {
-                Some(AccessFrame::Request(_, request)) => world.check_on(leader, request, respond),
-                _ => respond(world, None),
-            },
-        );
+        self.carry((id, leader), &frame, move |world, frame| match frame {
+            Some(AccessFrame::Request(_, request)) => world.check_on(leader, request, respond),
+            _ => respond(world, None),
+        });
     }
 
     /// Sends a frame. `on_end` receives `None` if it is lost, or if its receiver does not run.

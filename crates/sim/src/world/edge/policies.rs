@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Index, Instant, MemberId, MemberInfo, Members, Ticket};
+use kvraft_base::{Instant, MemberId, MemberInfo, Members, Ticket};
 use kvraft_kv::{CompactRequest, Query, RangeRequest, Request};
 use kvraft_raft::{Change, RoleName};
 use kvraft_replica::{
@@ -35,8 +35,6 @@ pub(crate) struct Policies {
     read: Option<(GateRound, Instant)>,
     /// Whether the gate waits for the leader's auth status.
     is_asking_leader: bool,
-    /// The end of the committed log when the gate last asked for that status.
-    asked_at: Index,
     pace: UpkeepPace,
     compactor: Option<(Retention, Compactor)>,
     /// The policies that have a pending request.
@@ -50,7 +48,6 @@ impl Policies {
             gate: None,
             read: None,
             is_asking_leader: false,
-            asked_at: Index::ZERO,
             pace: UpkeepPace::default(),
             compactor: None,
             waiting: Vec::new(),
@@ -141,15 +138,14 @@ impl World {
         let before = gate.obstacle(Need::CurrentState);
         gate.observe(now, &replica.node, &replica.machine);
         let gate = *gate;
-        let floor = policies.asked_at;
+        self.publish(&Notice::GateStepped(id, &gate));
         // Applying a committed restriction restores permissions that were known before.
         let was_unknown = before.is_some_and(|cause| cause != UnknownCause::UnappliedChange);
         match (gate.obstacle(Need::CurrentState), gate.obstacle(Need::Permissions)) {
             (None, _) if was_unknown => self.publish(&Notice::KnownLocally(id)),
-            (Some(_), None) => self.publish(&Notice::KnownFromLeader(id, floor)),
+            (Some(_), None) => self.publish(&Notice::KnownFromLeader(id)),
             _ => {}
         }
-        self.publish(&Notice::GateStepped(id, &gate));
     }
 
     pub(super) fn gate_of(&self, id: MemberId) -> Option<PermissionGate> {
@@ -161,12 +157,10 @@ impl World {
         let Some(gate) = self.gate_of(id) else { return };
         let Some((round, leader)) = gate.wanted_auth_status().zip(gate.delegate()) else { return };
         let incarnation = self.servers[&id].incarnation;
-        let end = self.ledger.end();
         let Some(Lanes { policies, .. }) = self.servers.lanes_mut(id) else { return };
         if std::mem::replace(&mut policies.is_asking_leader, true) {
             return;
         }
-        policies.asked_at = end;
         self.ask_leader((id, leader), AccessRequest::default(), move |world, response| {
             let Some(Lanes { policies, .. }) = world.lanes_of(id, incarnation) else { return };
             policies.is_asking_leader = false;
@@ -269,16 +263,22 @@ impl World {
 
     /// Decides whether to serve a client's request now.
     pub(crate) fn admit(&mut self, id: MemberId) -> Admission {
+        self.admit_for(id, Need::CurrentState)
+    }
+
+    pub(super) fn admit_for(&mut self, id: MemberId, need: Need) -> Admission {
         let server = &self.servers[&id];
         if server.paused {
             return Admission::Serve;
         }
         let gate = server.lanes.as_ref().and_then(|lanes| lanes.policies.gate);
         let Some(gate) = gate else { return Admission::Serve };
-        let admission = gate.admit(self.local_time(id));
+        let admission = gate.admit_for(need, self.local_time(id));
         if admission != Admission::Serve {
             self.record_decision(id, Policy::CatchUp, || plain(&admission));
-        } else if self.servers.lanes(id).is_some_and(|it| it.node.raft().knows_leader()) {
+        } else if need == Need::CurrentState
+            && self.servers.lanes(id).is_some_and(|it| it.node.raft().knows_leader())
+        {
             self.publish(&Notice::Admitted(id));
         }
         admission

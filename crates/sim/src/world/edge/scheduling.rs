@@ -1,4 +1,4 @@
-//! Runs each server's fair scheduler in front of its lanes, in runs with greedy clients.
+//! Runs each server's fair scheduler in front of its lanes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,6 +15,7 @@ use kvraft_replica::{
 
 use crate::{
     network::Endpoint,
+    plan::Policy,
     world::{LANE_DELAY, World, observers::Notice},
 };
 
@@ -88,9 +89,13 @@ fn job_of(request: &ClientRequest) -> Option<(Job, Bytes)> {
 }
 
 impl World {
+    pub(crate) fn has_schedulers(&self) -> bool {
+        self.config.greedy_clients > 0 || self.has_policy(Policy::FairScheduling)
+    }
+
     /// The scheduler of a running server and its local time, if the run has schedulers.
     fn scheduling_of(&mut self, id: MemberId) -> Option<(&mut Scheduling, Instant)> {
-        let now = (self.config.greedy_clients > 0).then(|| self.local_time(id))?;
+        let now = self.has_schedulers().then(|| self.local_time(id))?;
         let scheduling = self.servers.lanes_mut(id)?.scheduling.get_or_insert_with(|| Scheduling {
             scheduler: Scheduler::new(SCHEDULER_OPTIONS),
             queued: BTreeMap::new(),
@@ -178,7 +183,7 @@ impl World {
     }
 
     pub(in crate::world) fn start_schedulers(&mut self) {
-        if self.config.greedy_clients > 0 {
+        if self.has_schedulers() {
             self.after(TICK_INTERVAL, Self::tick_schedulers);
         }
     }

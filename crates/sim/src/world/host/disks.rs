@@ -113,7 +113,10 @@ impl World {
             let server = &self.servers[&id];
             let may_lack_records = !server.has_flipped_records && server.has_read_bad_record();
             if !(may_lack_records && server.has_lost_record(self.open_options(id, 0), self.now)) {
-                self.server(id).is_damaged = false;
+                let server = self.server(id);
+                server.is_damaged = false;
+                server.has_damaged_log = false;
+                server.damaged_revisions = Some(BTreeSet::new());
                 self.sometimes.healed += 1;
             }
         }
@@ -144,7 +147,8 @@ impl World {
         let stored = server.lanes.as_ref().map_or(Index::ZERO, |it| it.table.checkpointed());
         let compacted = model.at(stored).map_or(0, |state| state.compacted.max(0));
         let (mut count, mut data_bytes) = model.usage(b"", compacted);
-        let mut keys_bytes = data_bytes;
+        let pairs = model.pairs(b"\0", b"\0", compacted);
+        let mut keys_bytes: u64 = pairs.iter().map(|pair| pair.key.len() as u64).sum();
         for event in model.events(compacted, i64::MAX) {
             count += 1;
             keys_bytes += event.kv.key.len() as u64;

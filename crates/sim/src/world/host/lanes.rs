@@ -24,6 +24,7 @@ use kvraft_replica::{
 use super::server::{Lanes, writes};
 use crate::{
     trace::digest,
+    types::RequestKind,
     wording::{brief, debug_text, plain},
     world::{
         Cause, Event, LANE_DELAY, Purpose, World,
@@ -51,8 +52,13 @@ impl World {
     }
 
     pub(crate) fn on_deliver(&mut self, id: MemberId, incarnation: u64, input: LaneIn) {
+        let now = self.now;
         let is_paused = self.servers[&id].paused;
         let Some(lanes) = self.lanes_of(id, incarnation) else { return };
+        if now < lanes.upkeep_paused_until && matches!(input, LaneIn::Table(TableIn::GoOn)) {
+            let pause = lanes.upkeep_paused_until.since(now);
+            return self.deliver_to(id, pause, input);
+        }
         let lane = input.lane();
         let Some(input) = lanes.backlog.keep(input, is_paused) else { return };
         self.enqueue_input(id, input);
@@ -61,6 +67,9 @@ impl World {
 
     /// Adds input to its lane's inbox, for the next step.
     pub(in crate::world) fn enqueue_input(&mut self, id: MemberId, input: LaneIn) {
+        if let Some(kind) = RequestKind::of(&input) {
+            self.count_pairs(id, kind);
+        }
         match &input {
             LaneIn::Node(NodeIn::Frame { from, frame }) => {
                 self.publish(&Notice::FrameRead { from: *from, to: id, bytes: frame })
@@ -160,6 +169,7 @@ impl World {
             }
         }
         self.processes.outputs = outputs;
+        self.detect_awaited_state(id);
         let end = self.now + cost;
         if !cost.is_zero() {
             let is_slowed = self.has_slow_fault(id);
@@ -191,10 +201,14 @@ impl World {
         let clock = server.now(now);
         let lanes = server.lanes.as_mut().expect("only running servers step");
         let synced = lanes.step(lane, clock, outputs);
+        let rejection = lanes.replica.table.take_rejection();
         let (cost, has_lost_power) = server.disk.end_step();
         self.processes.running = None;
         if writes_to_disk {
             self.publish(&Notice::Wrote { id, lane, outputs, reset: synced.reset });
+        }
+        if let Some(damage) = &rejection {
+            self.publish(&Notice::SnapshotRejected(id, damage));
         }
         // The marker for a rebuild may be on disk even if power is lost and the outputs with it.
         self.server(id).is_damaged |= announces_rebuild(outputs);
@@ -308,7 +322,8 @@ impl World {
             return;
         }
         let is_sliced = lane == LaneId::Machine && deadline <= now;
-        let at = if is_sliced { self.next_slice_at(id) } else { deadline };
+        let paused_until = lanes.slices_paused_until;
+        let at = if is_sliced { self.next_slice_at(id).max(paused_until) } else { deadline };
         let at = at.max(now + Duration::from_nanos(1));
         let Some(lanes) = self.servers.lanes_mut(id) else { return };
         if lanes.wake_at[lane as usize].is_some_and(|planned| planned <= at) {

@@ -114,7 +114,7 @@ impl World {
         if lifecycle == Lifecycle::InUse {
             self.sometimes.on_notes(&found.notes);
             self.sometimes.compactions_resumed += u64::from(lanes.machine.kv().has_removed());
-            let may_miss = found.log_incomplete && self.servers[&id].is_damaged;
+            let may_miss = found.log_incomplete && self.servers[&id].has_damaged_log;
             self.ledger.on_recovered(id, &found, may_miss);
             self.publish(&Notice::Started(id));
             self.signal(Signal::Milestone(id, Milestone::Start));

@@ -1,6 +1,10 @@
 //! One simulated server: the production lanes over a simulated disk.
 
-use std::{collections::BTreeMap, ops::Deref, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use kvraft_base::{
@@ -47,6 +51,10 @@ pub(crate) struct Lanes {
     pub(crate) slowed_until: Instant,
     /// For each state machine, the time at which the simulator next checks its timer.
     pub(in crate::world) wake_at: [Option<Instant>; LANE_COUNT],
+    /// The time until which the state machine continues sliced work only when it has input.
+    pub(crate) slices_paused_until: Instant,
+    /// The time until which the table takes no step of upkeep. It still writes checkpoints.
+    pub(crate) upkeep_paused_until: Instant,
     /// The end of the longest step in progress.
     pub(crate) busy_until: Instant,
     /// The arrival time of the last message from `TableLane` to the core.
@@ -104,6 +112,10 @@ pub(crate) struct Server {
     pub(crate) newest_known: u32,
     /// Whether the disk has damage, or the server lacks data because of it.
     pub(crate) is_damaged: bool,
+    /// Whether the journal has unrepaired damage.
+    pub(crate) has_damaged_log: bool,
+    /// The revisions of the damaged records, or `None` if any record may be damaged.
+    pub(crate) damaged_revisions: Option<BTreeSet<i64>>,
     /// Whether the table referred to a lost record when the process started.
     pub(in crate::world) has_dangling_rows: bool,
     /// Whether stored records have flipped bits.
@@ -165,6 +177,8 @@ impl Server {
             build,
             newest_known: 0,
             is_damaged: false,
+            has_damaged_log: false,
+            damaged_revisions: Some(BTreeSet::new()),
             has_dangling_rows: false,
             has_flipped_records: false,
             intact_copies: BTreeMap::new(),
@@ -251,6 +265,8 @@ impl Server {
             busy: [false; LANE_COUNT],
             slowed_until: Instant::ZERO,
             wake_at: [None; LANE_COUNT],
+            slices_paused_until: Instant::ZERO,
+            upkeep_paused_until: Instant::ZERO,
             busy_until: Instant::ZERO,
             table_arrival: Instant::ZERO,
             flight: None,

@@ -69,6 +69,7 @@ pub(super) struct Grammar {
     operations: Vec<String>,
     requests: Vec<String>,
     events: Vec<String>,
+    states: Vec<String>,
 }
 
 fn error_of(line: &str) -> String {
@@ -85,7 +86,11 @@ fn names_for(line: &str) -> Vec<String> {
 
 impl Grammar {
     pub(super) fn new() -> Self {
-        let mut grammar = Self { events: names_for("on ? 1 0s heal"), ..Self::default() };
+        let mut grammar = Self {
+            events: names_for("on ? 1 0s heal"),
+            states: names_for("prolong ? 0s 0s"),
+            ..Self::default()
+        };
         for form in Plan::forms() {
             grammar.add(form);
         }
@@ -158,7 +163,8 @@ impl Grammar {
         match placeholder {
             "FAULT" => pick(&self.faults, prng),
             "OPERATION" => pick(&self.operations, prng),
-            "WRITE" => pick(&self.requests, prng),
+            "STATE" => pick(&self.states, prng),
+            "WRITE" | "REQUEST" => pick(&self.requests, prng),
             "EVENT" => pick(&self.events, prng),
             "STEP" => pick(STEPS, prng),
             _ => {

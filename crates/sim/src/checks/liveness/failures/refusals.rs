@@ -124,15 +124,15 @@ pub(super) fn needs_damaged_record(world: &World, id: MemberId, request: &Client
         return false;
     };
     let query = if let Query::OnBehalfOf { query, .. } = &**query { query } else { query };
-    let is_any_key = server.is_damaged
+    let is_any_key = server.damaged_revisions.is_none()
         || server.disk.has_failed()
         || server.lanes.as_ref().is_some_and(|lanes| lanes.machine.is_loading());
-    let mut flipped =
-        server.intact_copies.keys().flat_map(|at| world.ledger.model.events(*at, *at));
+    let revisions = server.intact_copies.keys().chain(server.damaged_revisions.iter().flatten());
+    let mut damaged = revisions.flat_map(|at| world.ledger.model.events(*at, *at));
     server.has_read_bad_record()
         && match &**query {
             Query::Range(range) if !is_any_key => {
-                flipped.any(|event| is_within(&event.kv.key, &range.key, &range.range_end))
+                damaged.any(|event| is_within(&event.kv.key, &range.key, &range.range_end))
             }
             _ => true,
         }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kvraft_base::{MemberId, Members, Ticket};
 use kvraft_kv::{
     Answer, Command, DeleteRangeRequest, Origin, PutRequest, Query, RangeRequest, Request,
+    Requester,
 };
 use kvraft_replica::{
     ClientRequest, ConnectionKind, Fatal, Host, LaneId, LaneIn, NodeIn, NotSent, Now, OpenOptions,
@@ -13,6 +14,8 @@ use kvraft_replica::{
 };
 use kvraft_simdisk::SimDisk;
 use kvraft_store::Note;
+
+use crate::world::as_server;
 
 /// The time for which a request is repeated, in election timeouts. It covers a rebuild.
 pub(super) const SERVICE_TIMEOUT_COUNT: u32 = 40;
@@ -221,9 +224,11 @@ impl Cluster {
         self.outcome.take()
     }
 
-    fn propose(&mut self, id: MemberId, request: &Request) -> Option<Outcome> {
+    pub(super) fn propose(&mut self, id: MemberId, request: &Request) -> Option<Outcome> {
         self.call(id, |origin| {
-            ClientRequest::Propose(Command::new(origin, 0, request.clone()).encode())
+            ClientRequest::Propose(
+                Command::new(origin, 0, request.clone()).by(Requester::server()).encode(),
+            )
         })
     }
 
@@ -245,7 +250,8 @@ impl Cluster {
 
     /// Reads a key, in at most `attempt_count` attempts.
     pub(super) fn read(&mut self, id: MemberId, key: &Bytes, attempt_count: u32) -> Read {
-        let query = Query::Range(RangeRequest { key: key.clone(), ..RangeRequest::default() });
+        let query =
+            as_server(Query::Range(RangeRequest { key: key.clone(), ..RangeRequest::default() }));
         let request = |_| ClientRequest::Query { query: query.clone().into(), linearizable: true };
         for _ in 0..attempt_count {
             if let Some(Outcome::Answered(Ok(Answer::Range(mut range)))) = self.call(id, request) {

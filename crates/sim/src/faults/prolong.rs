@@ -1,0 +1,199 @@
+//! Holds a server in a transient state, so that requests and further faults arrive during it.
+//!
+//! Most states otherwise last for microseconds. Each hold is a `prolong` event, to which `burst`
+//! and `on` lines, watchers and the administrator react.
+
+use std::time::Duration;
+
+use kvraft_base::{Instant, MemberId};
+use kvraft_replica::{LaneId, TransientState};
+
+use crate::{
+    network::Endpoint,
+    plan::{Fault, FaultKind, Words},
+    time::seconds,
+    world::{Actor, Cause, Milestone, Registration, Signal, Stage, UNPLANNED, World},
+};
+
+pub(super) const REGISTRATION: Registration = Registration {
+    create: |world| {
+        let waiting = world.plan.parsed("prolong", parse);
+        (!waiting.is_empty()).then(|| Box::new(Holds { waiting }) as _)
+    },
+    forms: &["prolong STATE TIME TIME"],
+    validate: |line| Words::validate(line, parse),
+    draw: |draft, prng| {
+        let is_allowed = draft.allows(FaultKind::Stall) && draft.allows(FaultKind::Clog);
+        if !is_allowed || prng.chance(1, 2) {
+            return;
+        }
+        for _ in 0..HOLD_COUNT {
+            let state = prng.pick(TransientState::ALL).expect("there are states").name();
+            let from = seconds(
+                prng.duration(draft.faults_from, draft.config.faults_until.max(draft.faults_from)),
+            );
+            let lasts = seconds(draft.config.election_timeout);
+            draft.lines.push(format!("prolong {state} {from} {lasts}"));
+        }
+    },
+    counters: &[PROLONGED],
+};
+
+const PROLONGED: &str = "transient state prolonged";
+
+/// The number of `prolong` lines in a run that is not a drill. Most of their states never occur.
+const HOLD_COUNT: u64 = 6;
+
+#[derive(Clone, Copy, Debug)]
+struct Hold {
+    state: TransientState,
+    /// The earliest start.
+    from: Duration,
+    lasts: Duration,
+}
+
+fn parse(words: &mut Words<'_>) -> Result<Hold, String> {
+    let name = words.next("state")?;
+    let Some(&state) = TransientState::ALL.iter().find(|state| state.name() == name) else {
+        let names: Vec<_> = TransientState::ALL.iter().map(|state| state.name()).collect();
+        return Err(format!("no such state: {name}; there are {}", names.join(", ")));
+    };
+    Ok(Hold { state, from: words.duration()?, lasts: words.duration()? })
+}
+
+/// The work that would end a state, and that a hold therefore delays.
+enum Delayed {
+    Lane(LaneId),
+    Slices,
+    Upkeep,
+    IncomingFrames,
+    /// The state lasts until its fault is repaired.
+    Nothing,
+}
+
+fn delayed_work(state: TransientState) -> Delayed {
+    use TransientState as S;
+    match state {
+        S::Syncing => Delayed::Lane(LaneId::Journal),
+        S::Lagging | S::Comparing => Delayed::Lane(LaneId::Machine),
+        S::Checkpointing
+        | S::InstallingSnapshot
+        | S::SendingSnapshot
+        | S::ReceivingSnapshot
+        | S::Scrubbing
+        | S::StateMissing
+        | S::Loading
+        | S::Repairing
+        | S::Rebuilding
+        | S::Discarding => Delayed::Lane(LaneId::Table),
+        S::Applying | S::Expanding | S::Reading => Delayed::Slices,
+        S::AwaitingFlush
+        | S::Indexing
+        | S::Removing
+        | S::Migrating
+        | S::Cleaning
+        | S::Measuring
+        | S::Rewriting
+        | S::Defragmenting => Delayed::Upkeep,
+        S::Leaderless
+        | S::CutOff
+        | S::Transferring
+        | S::Reconfiguring
+        | S::Unadmitted
+        | S::Forwarding
+        | S::LogIncomplete => Delayed::IncomingFrames,
+        S::DiskScarce
+        | S::ReplicationPaused
+        | S::DiskExhausted
+        | S::OverQuota
+        | S::LimitingDeletions
+        | S::JournalStalled
+        | S::TableStalled
+        | S::ApplyStalled => Delayed::Nothing,
+    }
+}
+
+struct Holds {
+    /// The holds that have not begun. Those of one state follow each other in this order.
+    waiting: Vec<Hold>,
+}
+
+impl Actor for Holds {
+    fn start(&mut self, world: &mut World) {
+        self.waiting.sort_by_key(|hold| hold.from);
+        for state in TransientState::ALL {
+            self.await_next(world, *state, Duration::ZERO);
+        }
+    }
+
+    fn on_signal(&mut self, world: &mut World, signal: &Signal) {
+        if let Signal::Stage(Stage::Quorum) = signal {
+            let count = self.waiting.len();
+            let note = || {
+                format!("{count} `prolong` lines had no effect: their states did not occur in time")
+            };
+            world.notes.set(("prolong", 0), (count > 0).then(note));
+        }
+    }
+}
+
+impl Holds {
+    fn await_next(&self, world: &mut World, state: TransientState, pause: Duration) {
+        let Some(hold) = self.waiting.iter().find(|hold| hold.state == state) else { return };
+        let delay = hold.from.saturating_sub(world.now.since(Instant::ZERO)).max(pause);
+        world.after(delay, move |world| {
+            world.await_state(state, move |world, id| {
+                world.with(|holds: &mut Self, world| holds.begin(world, id, state));
+            });
+        });
+    }
+
+    fn begin(&mut self, world: &mut World, id: MemberId, state: TransientState) {
+        let work = delayed_work(state);
+        // Only one lane of a server can hang at a time.
+        if matches!(work, Delayed::Lane(_)) && world.servers[&id].hung_lane.is_some() {
+            return self.await_next(world, state, Duration::ZERO);
+        }
+        let place = self.waiting.iter().position(|hold| hold.state == state);
+        let hold = self.waiting.remove(place.expect("only a waiting hold awaits its state"));
+        let left = world.config.faults_until.saturating_sub(world.now.since(Instant::ZERO));
+        let lasts = hold.lasts.min(left);
+        world.counts.add(PROLONGED, 1);
+        world.trace_server(id, "prolong", state as u64, || state.name().to_owned());
+        world.record_world("Fault", format_args!("prolong {} on server{id}", state.name()));
+        delay(world, id, &work, lasts);
+        world.signal(Signal::Milestone(id, Milestone::Prolong));
+        // The pause lets the job advance, so that the next hold meets a later step or another job.
+        self.await_next(world, state, lasts + world.config.heartbeat_interval);
+    }
+}
+
+fn delay(world: &mut World, id: MemberId, work: &Delayed, lasts: Duration) {
+    let until = world.now + lasts;
+    let Some(lanes) = world.servers.lanes_mut(id) else { return };
+    match *work {
+        Delayed::Lane(lane) => hang(world, id, lane, lasts),
+        Delayed::Slices => {
+            lanes.slices_paused_until = until.max(lanes.slices_paused_until);
+            world.record_cause_until(id, Cause::Reading, until);
+        }
+        Delayed::Upkeep => {
+            lanes.upkeep_paused_until = until.max(lanes.upkeep_paused_until);
+            world.record_cause_until(id, Cause::SlowDisk, until);
+        }
+        Delayed::IncomingFrames => {
+            for peer in world.server_ids().into_iter().filter(|peer| *peer != id) {
+                let clog =
+                    Fault::Clog { from: Endpoint::Server(peer), to: Endpoint::Server(id), lasts };
+                world.signal(Signal::Fault(UNPLANNED, clog));
+            }
+        }
+        Delayed::Nothing => {}
+    }
+}
+
+fn hang(world: &mut World, id: MemberId, lane: LaneId, lasts: Duration) {
+    world.set_hung_lane(id, Some(lane));
+    world.record_cause_until(id, Cause::Blocked, world.now + lasts);
+    world.after(lasts, move |world| world.set_hung_lane(id, None));
+}
