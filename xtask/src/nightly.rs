@@ -5,6 +5,7 @@
 
 mod checks;
 mod inputs;
+mod new_seeds;
 mod results;
 mod steps;
 

@@ -6,7 +6,11 @@ use std::path::Path;
 use std::process::Command;
 
 /// Records its arguments, and then runs the shell command in `ENDING`.
-const PROGRAM: &str = "#!/bin/sh\necho \"$*\" >>calls\neval \"$ENDING\"\n";
+const PROGRAM: &str = r#"#!/bin/sh
+echo "$*" >>calls
+echo '{"failures": [], "differing": [], "pairs": {"get while loading": 1}}'
+eval "$ENDING"
+"#;
 
 /// Returns the result in the step's row, or nothing if no table was printed.
 fn run_step(folder: &Path, flags: &str, ending: &str) -> String {
@@ -32,14 +36,14 @@ fn resumed_run_skips_only_steps_that_passed_with_its_settings() {
     assert_eq!(run_step(folder, "--seed 1 --binary kvraft", "false"), "FAILED");
     assert_eq!(run_step(folder, "--resume", "true"), "passed");
     assert_eq!(run_step(folder, "--resume", "true"), "passed");
-    assert_eq!(count_calls("2700..5400"), 2);
+    assert_eq!(count_calls("8100..16200"), 2);
 
     // An interruption cancels the earlier pass.
     assert_eq!(run_step(folder, "--seed 1 --binary kvraft", "kill $PPID"), "");
     assert_eq!(run_step(folder, "--list", "true"), "unfinished");
     assert_eq!(run_step(folder, "--resume", "true"), "passed");
-    assert_eq!(count_calls("2700..5400"), 4);
+    assert_eq!(count_calls("8100..16200"), 4);
 
     assert_eq!(run_step(folder, "--resume --seed 2", "true"), "passed");
-    assert_eq!(count_calls("5400..8100"), 1);
+    assert_eq!(count_calls("16200..24300"), 1);
 }

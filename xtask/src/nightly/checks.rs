@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use super::inputs::{Inputs, SEED_COUNT};
+use super::inputs::Inputs;
 use crate::break_raft::{BreakRaftOptions, break_raft};
 use crate::browser_tests::browser_tests;
 use crate::bugs::{BugOptions, bugs};
@@ -63,11 +63,6 @@ pub(super) fn test_post_quantum(inputs: &Inputs<'_>, _: Part) -> Result<()> {
 
 pub(super) fn test_bucket(inputs: &Inputs<'_>, store: &str) -> Result<()> {
     run(bucket_suite(inputs.root, store).env("PROPTEST_RNG_SEED", inputs.settings.seed.to_string()))
-}
-
-pub(super) fn simulate_new_seeds(inputs: &Inputs<'_>, part: Part) -> Result<()> {
-    let seeds = format!("{:?}", inputs.seeds(part, SEED_COUNT));
-    run(Command::new(inputs.kvraft()?).args(["sim", "--seeds", &seeds]))
 }
 
 pub(super) fn simulate_whole_servers(inputs: &Inputs<'_>, part: Part) -> Result<()> {

@@ -11,7 +11,7 @@ use crate::part::Part;
 use crate::run::build_kvraft;
 
 /// The number of new seeds in each run. The simulator uses all, and other checks the first ones.
-pub(super) const SEED_COUNT: u64 = 2700;
+pub(super) const SEED_COUNT: u64 = 8100;
 
 /// The choices that a resumed run keeps.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]

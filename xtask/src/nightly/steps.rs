@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::checks;
 use super::inputs::Inputs;
+use super::new_seeds::simulate_new_seeds;
 use crate::conformance::{CHART_TOOLS, Group, QUICK_TOOLS};
 use crate::part::Part;
 use crate::{browser_tests, conditions, damage, fuzz, packages, release, vm};
@@ -32,7 +33,7 @@ const CHECKS: &[Check] = &[
         .needs(&[&["curl", "minio"]]),
     Check::new("fuzz", |inputs, part| fuzz::fuzz(inputs.root, part)).split(2).needs(&[fuzz::TOOLS]),
     // Simulations.
-    Check::new("new-seeds", checks::simulate_new_seeds),
+    Check::new("new-seeds", simulate_new_seeds),
     Check::new("whole-servers", checks::simulate_whole_servers).split(2),
     Check::new("rust-example", checks::test_rust_example).needs(&[&["protoc"]]),
     Check::new("coverage", checks::check_coverage),

@@ -50,6 +50,7 @@ const INJECTED: &[(&str, &[&str], &[FaultKind])] = &[
     ("blocked client links", &["client cut off from a server"], &[K::ClientCut]),
     ("client crashes", &["client crashed"], &[K::ClientCrash]),
     ("client pauses", &["client paused"], &[K::ClientPause]),
+    ("prolonged states", &["transient state prolonged"], &[]),
     ("servers left broken", &["server left broken"], &[]),
     ("copied servers", &["started copy refused"], &[]),
     ("diverged states", &["divergence detected"], &[]),

@@ -83,6 +83,10 @@ impl Summary<'_> {
             .iter()
             .map(|(name, fault)| (name, json!({"seeds": fault.seeds, "broken": fault.violations})));
         let per_seed = totals.per_seed.iter().map(|(name, values)| (name, &values.seeds));
+        let pairs = totals
+            .pairs()
+            .into_iter()
+            .map(|(state, kind, count)| (format!("{kind} while {state}"), count));
         let mut value = json!({
             "sweep": {
                 "seeds": format!("{:?}", self.seeds),
@@ -106,6 +110,7 @@ impl Summary<'_> {
             "sometimes": totals.counters().into_iter().collect::<BTreeMap<_, _>>(),
             "exemptions": totals.exemptions().into_iter().collect::<BTreeMap<_, _>>(),
             "per_seed": per_seed.collect::<BTreeMap<_, _>>(),
+            "pairs": pairs.collect::<BTreeMap<_, _>>(),
             "never": totals.uncovered(),
             "broken": totals.violations,
             "faults": faults.collect::<BTreeMap<_, _>>(),
@@ -212,6 +217,12 @@ impl Summary<'_> {
                 println!("  {text:<53} {share:<22} --seed {seed} -n {servers}");
             }
         }
+        let pairs = totals.pairs();
+        let seen_count = pairs.iter().filter(|(.., count)| *count > 0).count();
+        println!(
+            "\n{seen_count} of {} pairs of transient state and request occurred; --json lists all",
+            pairs.len()
+        );
         let uncovered = totals.uncovered();
         if !uncovered.is_empty() {
             println!("\nevents that occurred in no seed: {}", counters::list(&uncovered));
