@@ -172,7 +172,7 @@ impl Plan {
         if needs_healthy_cluster {
             faults.clear();
         }
-        // A restart hides most mistakes, so the probes that run alone keep their program.
+        // A restart hides most mistakes, so a probe that runs alone gets no program faults.
         if command.is_some() && !needs_healthy_cluster {
             requests.extend(program::draw(seed, &prng, selection));
         }

@@ -103,10 +103,11 @@ impl Simulation {
     /// - `pause-program` stops all threads of a copy for up to 17 s, while its leases may expire.
     ///   The plan line is `on REQUEST N pause-program TIME`.
     ///
-    /// A restart hides other mistakes, so beside request faults, about half of the seeds omit both.
+    /// If request faults are selected too, about half of the seeds neither kill nor pause the
+    /// program, because a restart hides other mistakes.
     #[track_caller]
     pub fn faults(mut self, kinds: &str) -> Self {
-        self.0.faults = valid("faults", FaultSelection::parse_with_program_faults(kinds));
+        self.0.faults = expect_valid("faults", FaultSelection::parse_with_program_faults(kinds));
         self.0.fault_names = kinds.split(',').map(str::to_owned).collect();
         self.0.called.insert("faults");
         self
@@ -126,7 +127,7 @@ impl Simulation {
     /// selects its seed. [`Self::seeds`] runs the same faults with other schedules.
     #[track_caller]
     pub fn plan(mut self, text: &str) -> Self {
-        self.0.plan = Some(valid("plan", text.parse()));
+        self.0.plan = Some(expect_valid("plan", text.parse()));
         self
     }
 
@@ -177,7 +178,7 @@ impl Simulation {
     /// Suppresses a finding, given as `MISTAKE` or `MISTAKE:PREFIX`.
     #[track_caller]
     pub fn allow(mut self, finding: &str) -> Self {
-        self.0.options.requests.waivers.push(valid("finding", finding.parse()));
+        self.0.options.requests.waivers.push(expect_valid("finding", finding.parse()));
         self
     }
 
@@ -285,7 +286,7 @@ impl Simulation {
         assert!(self.0.plan.is_none(), "a plan needs a cluster; use `run`");
         assert!(self.0.server_settings.is_empty(), "a server setting needs a cluster; use `run`");
         let worker_count = self.0.worker_count.or(Some(2));
-        self.0.faults = valid("faults", "none".parse());
+        self.0.faults = expect_valid("faults", "none".parse());
         self.0.workload = Workload::Embedding(Arc::new(move || block_on(worker_count, program())));
         if let Err(failure) = self.shrink_runs(0).search() {
             panic!("{failure}");
@@ -332,7 +333,7 @@ fn with_runtime(main: impl AsyncFn(Cluster) -> ProgramResult + Send + Sync + 'st
 }
 
 #[track_caller]
-fn valid<T>(name: &str, parsed: Result<T, impl Display>) -> T {
+fn expect_valid<T>(name: &str, parsed: Result<T, impl Display>) -> T {
     match parsed {
         Ok(value) => value,
         Err(error) => panic!("invalid {name}: {error}"),

@@ -56,7 +56,8 @@ impl Workspace {
     }
 }
 
-/// Returns `None` if the previous holder has moved the directory, or was killed and left files.
+/// Creates and locks `directory`. Returns `None` if the caller must retry: the previous holder has
+/// moved the directory, or has left files, which this function deletes.
 fn lock_empty(directory: &Path) -> io::Result<Option<File>> {
     fs::create_dir_all(directory)?;
     let lock = File::open(directory)?;
