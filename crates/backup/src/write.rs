@@ -230,7 +230,7 @@ fn write_meta(
     writer.bucket(META)?;
     writer.put(b"confState", &json(&configuration))?;
     writer.put(CONSISTENT_INDEX, &values.applied.index.0.to_be_bytes())?;
-    if values.compacted.0 > 0 {
+    if values.compacted.0 >= 0 {
         // A revision, the separator, and the sub-revision.
         let row = [&values.compacted.0.to_be_bytes()[..], b"_", &[0; 8]].concat();
         writer.put(FINISHED_COMPACTION, &row)?;
