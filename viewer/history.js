@@ -144,6 +144,7 @@ const MARKS = new Map([
   ["DiskFailed", "down"], ["StartFailed", "down"], ["Start", "start"], ["ServerStart", "start"],
   ["SnapshotInstalled", "snapshot"],
   ["Fault", "fault"], ["Heal", "fault"], ["LeftBroken", "fault"], ["Operator", "fault"],
+  ["Prolong", "fault"],
   ["Dismissed", "election"], ["MembersChanged", "members"],
 ]);
 

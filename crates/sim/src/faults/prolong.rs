@@ -160,7 +160,10 @@ impl Holds {
         let lasts = hold.lasts.min(left);
         world.counts.add(PROLONGED, 1);
         world.trace_server(id, "prolong", state as u64, || state.name().to_owned());
-        world.record_world("Fault", format_args!("prolong {} on server{id}", state.name()));
+        world.record_world(
+            "Prolong",
+            format_args!("server{id} is held in the state {}", state.name()),
+        );
         delay(world, id, &work, lasts);
         world.signal(Signal::Milestone(id, Milestone::Prolong));
         // The pause lets the job advance, so that the next hold meets a later step or another job.

@@ -241,8 +241,7 @@ fn draw_storage(config: &mut ClusterConfig, kinds: FaultKinds, prng: &mut Prng) 
         config.scrub_interval =
             (config.election_timeout * prng.one_of(&[2, 6, 12])).min(Duration::from_secs(60));
     } else if prng.chance(1, 2) {
-        config.scrub_interval =
-            config.faults_until.clamp(FIRST_PHASE_MIN, Duration::from_secs(60)) / 2;
+        config.scrub_interval = (config.election_timeout * 15).min(Duration::from_secs(60));
     }
     // In most runs with `cold-rot`, only the scrubber reads old records.
     config.compares_hashes = config.diverges || !has_cold_rot;

@@ -8,6 +8,7 @@ mod live;
 mod notes;
 #[path = "../support/plans.rs"]
 mod plans;
+mod prolong;
 mod recording;
 mod rejoin;
 mod scenario_text;

@@ -40,10 +40,10 @@ fn same_plan_with_another_seed_gives_another_trace() {
 
 #[test]
 fn longer_first_phase_only_adds_faults() {
-    let drawn = Scenario::draw(2, Choices::default());
-    assert_eq!(ClusterConfig::draw(2, Choices::default()), drawn.config);
+    let drawn = Scenario::draw(4, Choices::default());
+    assert_eq!(ClusterConfig::draw(4, Choices::default()), drawn.config);
     let first_phase = Some(Duration::from_secs(30));
-    let longer = Scenario::draw(2, Choices { first_phase, ..Choices::default() });
+    let longer = Scenario::draw(4, Choices { first_phase, ..Choices::default() });
     assert_eq!(longer.config.faults_until, Duration::from_secs(30));
     let drawn_config = ClusterConfig { faults_until: Duration::from_secs(30), ..drawn.config };
     assert_eq!(longer.config, drawn_config);

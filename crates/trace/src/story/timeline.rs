@@ -104,6 +104,10 @@ impl Timeline<'_> {
                     repair.text += &format!("; {name} stays broken for now");
                 }
             }
+            "Prolong" => {
+                let text = sentences::action(event).unwrap_or_default();
+                self.steps.push(Step::new(event.at, Topic::Fault("prolong".to_owned()), text));
+            }
             "Operator" => {
                 let text = format!("an operator {}", sentences::action(event).unwrap_or_default());
                 self.steps.push(Step::new(

@@ -52,7 +52,10 @@ impl Process {
 impl Observer for KnownPermissions {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let id = match *notice {
-            Notice::Ended(id) => return drop(self.0.remove(&id)),
+            Notice::Ended(id) => {
+                self.0.remove(&id);
+                return;
+            }
             Notice::GateStepped(id, _) => return self.0.entry(id).or_default().update(world, id),
             Notice::KnownLocally(id) | Notice::KnownFromLeader(id) | Notice::Admitted(id) => id,
             _ => return,
