@@ -15,6 +15,8 @@ mod interpose;
 mod network;
 mod processes;
 mod scheduler;
+mod switch;
+mod usage;
 mod watchdog;
 
 use std::{
@@ -39,6 +41,7 @@ use self::{
 pub(crate) use self::{
     interpose::exit_real_process,
     processes::{Exit, Output, Pid},
+    switch::set_switch_hook,
 };
 
 /// The first process. The run ends with it.
@@ -83,6 +86,7 @@ struct ThreadEnd;
 
 impl Drop for ThreadEnd {
     fn drop(&mut self) {
+        drop(switch::prepare());
         if let Some(thread) = CURRENT.take() {
             let mut kernel = lock_kernel();
             kernel.scheduler.remove_thread(thread);
@@ -110,7 +114,7 @@ fn enter<T>(call: impl FnOnce(&mut Kernel, ThreadId) -> T) -> Option<T> {
 
 /// Returns `None` after the run, and in a deadlock, which [`run`] reports as a stall.
 fn choose_next(mut kernel: MutexGuard<'_, Kernel>) -> Option<Arc<Gate>> {
-    if kernel.processes.exit_status(ROOT).is_some() || kernel.scheduler.has_busy_loop() {
+    if kernel.processes.exit_status(ROOT).is_some() {
         RUN_ENDED.notify_all();
         return None;
     }
@@ -126,6 +130,7 @@ fn run_next(kernel: MutexGuard<'_, Kernel>) {
 /// Runs other threads until `wait` ends, and returns whether it did so before the timeout. Returns
 /// `None` at once if this thread is not simulated.
 fn block(wait: Wait, timeout: Option<Duration>) -> Option<bool> {
+    let _suspension = switch::prepare();
     let thread = CURRENT.take()?;
     let mut kernel = lock_kernel();
     let gate = kernel.scheduler.suspend(thread, wait, timeout);
@@ -216,10 +221,12 @@ pub(crate) fn spawn(
 
 /// Ends the calling thread's process.
 pub(crate) fn exit(exit: Exit) -> ! {
+    let _suspension = switch::prepare();
     let thread = CURRENT.take().expect("the caller is a simulated thread");
     let mut kernel = lock_kernel();
     // A panic hook of the program may exit with any code.
     let exit = if thread::panicking() { Exit::Panicked } else { exit };
+    kernel.scheduler.end_burst(thread);
     kernel.end_process(thread.pid, exit);
     run_next(kernel);
     loop {
@@ -263,6 +270,14 @@ pub(crate) fn try_wait(pid: Pid) -> Option<Exit> {
 /// or else the newest that exited with an error.
 pub(crate) fn find_failed(prefix: &str) -> Option<(String, Exit)> {
     enter(|kernel, _| kernel.processes.find_failed(prefix))?
+}
+
+/// Describes a long burst of yields that has not ended, or that ended only with its process.
+pub(crate) fn find_busy_loop() -> Option<String> {
+    enter(|kernel, _| {
+        let pid = kernel.scheduler.find_spinning()?;
+        Some(watchdog::describe_busy_loop(kernel.processes.name(pid)))
+    })?
 }
 
 /// The name of the calling thread's process.

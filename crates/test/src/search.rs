@@ -112,6 +112,7 @@ impl Sweep {
 
     fn warnings(&self, settings: &Settings) -> Vec<String> {
         let mut warnings = summary::ineffective_options(settings, &self.effects);
+        warnings.extend(self.effects.warnings.iter().cloned());
         if self.planned_fault_count > 0 && self.injected_fault_count == 0 {
             warnings.push("the program ended before any fault; let it run longer".to_owned());
         }

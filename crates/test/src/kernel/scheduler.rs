@@ -8,7 +8,7 @@ use std::{cmp::Reverse, os::fd::RawFd, sync::Arc, time::Duration};
 
 use kvraft_base::Prng;
 
-use super::{Gate, Pid};
+use super::{Gate, Pid, usage::Burst};
 
 /// The delay until a thread notices an event on its sockets. It serves as the network's latency.
 const EVENT_DELAY_MIN: Duration = Duration::from_micros(20);
@@ -20,9 +20,6 @@ const DISK_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// The duration of a yield or an empty poll. Without it, a polling loop would stop the clock.
 pub(super) const YIELD_TIME: Duration = Duration::from_micros(5);
-
-/// A thread that yields this often without waiting, which takes 2.5 s, is in a busy loop.
-pub(super) const YIELD_COUNT_MAX: u32 = 500_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ThreadId {
@@ -59,8 +56,7 @@ struct Thread {
     due: Duration,
     rank: Rank,
     is_paused: bool,
-    /// The number of yields since it last waited.
-    yield_count: u32,
+    burst: Burst,
 }
 
 impl Thread {
@@ -80,7 +76,8 @@ pub(super) struct Scheduler {
     running_process: Pid,
     /// Whether reading the clock takes no time.
     is_clock_frozen: bool,
-    has_busy_loop: bool,
+    /// The first process that ended during a long burst of yields.
+    ended_spinning: Option<Pid>,
 }
 
 impl Scheduler {
@@ -94,7 +91,7 @@ impl Scheduler {
             jump_count: 0,
             running_process: 0,
             is_clock_frozen: false,
-            has_busy_loop: false,
+            ended_spinning: None,
         }
     }
 
@@ -114,15 +111,25 @@ impl Scheduler {
         self.is_clock_frozen = is_frozen;
     }
 
-    /// Whether a thread has reached [`YIELD_COUNT_MAX`], which ends the run.
-    pub(super) fn has_busy_loop(&self) -> bool {
-        self.has_busy_loop
+    /// A process that is in a long burst of yields, or that ended during one.
+    pub(super) fn find_spinning(&self) -> Option<Pid> {
+        let spinning = self.threads.iter().find(|thread| thread.burst.is_long());
+        spinning.map(|thread| thread.id.pid).or(self.ended_spinning)
     }
 
-    /// The process of a thread that has yielded at least this often since it last waited.
-    pub(super) fn find_spinning(&self, yield_count_min: u32) -> Option<Pid> {
-        let mut running = self.threads.iter().filter(|thread| !thread.is_paused);
-        running.find(|thread| thread.yield_count >= yield_count_min).map(|thread| thread.id.pid)
+    pub(super) fn end_burst(&mut self, id: ThreadId) {
+        self.thread(id).burst.end();
+    }
+
+    /// Charges CPU time to the current bursts, and returns the process of an overdue one.
+    pub(super) fn charge_bursts(&mut self, cpu_time: Duration) -> Option<Pid> {
+        for thread in self.threads.iter_mut().filter(|thread| !thread.is_paused) {
+            thread.burst.charge(cpu_time);
+            if thread.burst.is_overdue() {
+                return Some(thread.id.pid);
+            }
+        }
+        None
     }
 
     /// The number of times that the clock has jumped.
@@ -150,7 +157,7 @@ impl Scheduler {
             due: Duration::ZERO,
             rank: Rank::Random(self.prng.next_u64()),
             is_paused: false,
-            yield_count: 0,
+            burst: Burst::default(),
         });
         (id, gate)
     }
@@ -170,6 +177,9 @@ impl Scheduler {
     }
 
     pub(super) fn remove_process(&mut self, pid: Pid) {
+        if self.threads.iter().any(|thread| thread.id.pid == pid && thread.burst.is_long()) {
+            self.ended_spinning.get_or_insert(pid);
+        }
         self.threads.retain(|thread| thread.id.pid != pid);
         self.wake(Wait::Process(pid), usize::MAX);
     }
@@ -196,13 +206,11 @@ impl Scheduler {
         thread.due = due;
         thread.rank = rank;
         if timeout.is_some_and(|time| time <= YIELD_TIME) {
-            thread.yield_count += 1;
+            thread.burst.add_yield();
         } else if wait != Wait::Turn {
-            thread.yield_count = 0;
+            thread.burst.end();
         }
-        let gate = Arc::clone(&thread.gate);
-        self.has_busy_loop |= thread.yield_count >= YIELD_COUNT_MAX;
-        gate
+        Arc::clone(&thread.gate)
     }
 
     /// Ends a thread's wait, and returns whether its event has occurred.

@@ -65,7 +65,20 @@ fn run_root(settings: Settings, plan: &Plan, directory: &Path) -> ProgramResult 
     runtime.shutdown_background();
     let mut outcome = outcome?;
     outcome.effects.used.extend(panics::occurred().map(Allowance::Panic));
+    outcome.effects.warnings.extend(panics::warning());
+    report_busy_loop(&mut outcome);
     Ok(save(&outcome, directory)?)
+}
+
+/// Reports a loop that was cut short before it reached the watchdog's limit.
+fn report_busy_loop(outcome: &mut Outcome) {
+    let Some(description) = kernel::find_busy_loop() else { return };
+    if outcome.failures.first().is_some_and(|name| name == "command-timed-out") {
+        outcome.report = format!("{description}\n\n{}", outcome.report);
+        // Each run that repeats or shrinks the plan would spin for as long again.
+        outcome.is_aborted = true;
+    }
+    outcome.effects.warnings.insert(description);
 }
 
 fn save(outcome: &Outcome, directory: &Path) -> Result<()> {

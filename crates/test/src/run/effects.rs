@@ -30,6 +30,8 @@ pub(crate) struct Effects {
     /// The lines of the request faults that fired.
     pub(crate) fired: BTreeSet<String>,
     pub(crate) used: BTreeSet<Allowance>,
+    /// The reasons to doubt a pass.
+    pub(crate) warnings: BTreeSet<String>,
     /// Whether the program ran until it was stopped.
     pub(crate) was_stopped: bool,
 }
@@ -78,6 +80,7 @@ impl Effects {
         }
         self.fired.extend(other.fired);
         self.used.extend(other.used);
+        self.warnings.extend(other.warnings);
         self.was_stopped |= other.was_stopped;
     }
 }

@@ -1,8 +1,12 @@
 //! Makes a panic on any thread or task end its simulated process, unless the test allows it.
 //!
 //! All simulated processes share one panic hook, which the program may replace. The program's hook
-//! is then wrapped: at once if it drops the previous one, and otherwise when its runtime next
-//! waits. A wrapped hook receives only the panics that do not end their process.
+//! is then wrapped: at once if it drops the previous one, and otherwise before the next thread
+//! switch. A wrapped hook receives only the panics that do not end their process.
+//!
+//! `take_hook` cannot be observed, so a panic on the same thread can precede the wrapping. A pass
+//! warns about every replacement, because a drop by `set_hook` looks like a later drop by the
+//! program. A hook that is replaced and restored between two checks remains undetected.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -26,6 +30,9 @@ static POLICY: OnceLock<Policy> = OnceLock::new();
 
 /// The address of the newest wrapper.
 static WRAPPER_ADDRESS: AtomicUsize = AtomicUsize::new(0);
+
+/// The number of wrappers so far. The first one wraps this module's own hook.
+static WRAPPER_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// The number of unfinished calls of a wrapper. Each holds the standard library's lock of the hook.
 static CALL_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -61,7 +68,10 @@ impl Policy {
     }
 }
 
-struct Wrapper(Hook);
+struct Wrapper {
+    hook: Hook,
+    index: usize,
+}
 
 impl Wrapper {
     fn call(&self, panic: &PanicHookInfo<'_>) {
@@ -76,7 +86,7 @@ impl Wrapper {
             eprintln!("{panic}");
             kernel::exit(Exit::Panicked);
         }
-        (self.0)(panic);
+        (self.hook)(panic);
         CALL_COUNT.fetch_sub(1, Relaxed);
     }
 }
@@ -84,7 +94,25 @@ impl Wrapper {
 impl Drop for Wrapper {
     /// `set_hook` drops the previous hook after it has installed the new one and released its lock.
     fn drop(&mut self) {
+        let is_newest = self.index + 1 == WRAPPER_COUNT.load(Relaxed);
+        if is_newest {
+            // Another hook may reuse the allocation.
+            WRAPPER_ADDRESS.store(0, Relaxed);
+            exit_if_unwinding();
+        }
         wrap_hook();
+    }
+}
+
+/// Reports a panic that drops the newest wrapper, which the program must have taken before.
+fn exit_if_unwinding() {
+    if !thread::panicking() || !kernel::is_simulated() {
+        return;
+    }
+    // The message is unknown, so it could match any allowance.
+    if POLICY.get().is_some_and(|policy| policy.allowed.is_empty()) {
+        eprintln!("panicked after `take_hook`; remove the program's hook to see the message");
+        kernel::exit(Exit::Panicked);
     }
 }
 
@@ -95,6 +123,7 @@ pub(super) fn install(allowed: &[String], backtrace_path: PathBuf) {
     // The default hook would print the thread's real id, which differs between runs.
     panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
     wrap_hook();
+    kernel::set_switch_hook(wrap_hook);
 }
 
 /// Wraps the current hook, unless it is the newest wrapper.
@@ -105,11 +134,19 @@ pub(super) fn wrap_hook() {
     let address = |hook: &Hook| (&raw const **hook).addr();
     let mut hook = panic::take_hook();
     if address(&hook) != WRAPPER_ADDRESS.load(Relaxed) {
-        let wrapper = Wrapper(hook);
+        let index = WRAPPER_COUNT.fetch_add(1, Relaxed);
+        let wrapper = Wrapper { hook, index };
         hook = Box::new(move |panic| wrapper.call(panic));
         WRAPPER_ADDRESS.store(address(&hook), Relaxed);
     }
     panic::set_hook(hook);
+}
+
+/// A warning if a panic could have bypassed the wrappers.
+pub(super) fn warning() -> Option<String> {
+    let text = "the program replaced the panic hook, so a panic directly after `take_hook` may \
+                have been missed; set no hook in a simulation";
+    (WRAPPER_COUNT.load(Relaxed) > 1).then(|| text.to_owned())
 }
 
 /// The allowed messages that have occurred.

@@ -184,7 +184,7 @@ fn second_simulation_in_a_test_is_rejected() {
 #[test]
 #[should_panic = "program is in a busy loop: it yields"]
 fn asynchronous_busy_loop_is_named() {
-    one_seed().worker_threads(1).run_without_cluster(async || {
+    one_seed().timeout(Duration::from_secs(3)).worker_threads(1).run_without_cluster(async || {
         let task = tokio::spawn(async {
             loop {
                 tokio::task::yield_now().await;

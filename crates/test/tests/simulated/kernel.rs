@@ -16,7 +16,7 @@ use kvraft_test::Simulation;
 use nix::sys::personality::{self, Persona};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 
-use crate::{connect, one_seed, without_faults};
+use crate::{connect, one_seed, with_plan, without_faults};
 
 /// If the probe failed on a working system, the server's tests would silently use real time.
 #[test]
@@ -150,4 +150,27 @@ fn addresses_repeat_unless_the_system_forbids_that() {
         assert!(!can_fix, "{failure}");
         assert!(failure.to_string().contains("ADDR_NO_RANDOMIZE"), "{failure}");
     }
+}
+
+#[test]
+fn yielding_for_a_few_seconds_is_not_a_busy_loop() {
+    one_seed().run_without_cluster(async || {
+        let sleeper = thread::spawn(|| thread::sleep(Duration::from_secs(3)));
+        while !sleeper.is_finished() {
+            thread::yield_now();
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn yielding_until_a_sleep_ends_is_not_a_busy_loop() {
+    with_plan("").run(async |cluster| {
+        connect(&cluster).put("k", "v").await?;
+        let task = tokio::spawn(tokio::time::sleep(Duration::from_secs(3)));
+        while !task.is_finished() {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    });
 }

@@ -13,6 +13,7 @@ mod panics;
 mod program;
 mod servers;
 mod streams;
+mod watchdog;
 
 use std::{process::Command, time::Duration};
 

@@ -66,3 +66,43 @@ fn panic_with_another_message_is_not_allowed() {
 fn allowed_panic_fails_unless_it_is_handled() {
     one_seed().allow_panic("lock lost").run_without_cluster(async || panic!("lock lost"));
 }
+
+#[test]
+#[should_panic = "two leaders"]
+fn hook_that_keeps_its_predecessor_does_not_hide_a_panic_in_a_thread() {
+    one_seed().run_without_cluster(async || {
+        // While the other runtimes start, they may wrap the hook by chance.
+        std::thread::sleep(std::time::Duration::from_millis(1_234));
+        let _previous = take_hook();
+        set_hook(Box::new(|_| {}));
+        std::thread::spawn(|| panic!("two leaders")).join().unwrap_err();
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "command-panicked"]
+fn task_that_replaces_the_hook_and_panics_in_one_poll_fails() {
+    one_seed().run_without_cluster(async || {
+        let task = tokio::spawn(async {
+            let _previous = take_hook();
+            set_hook(Box::new(|_| {}));
+            panic!("two leaders")
+        });
+        task.await.unwrap_err();
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "command-panicked"]
+fn unwrapped_hook_can_sleep_and_exit() {
+    one_seed().run_without_cluster(async || {
+        let _previous = take_hook();
+        set_hook(Box::new(|_| {
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            std::process::exit(0)
+        }));
+        panic!("two leaders")
+    });
+}
