@@ -70,7 +70,7 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Draft> {
     let subject = SUBJECTS[usize::try_from(number % SUBJECTS.len() as u64).ok()?];
     let mut prng = Prng::new(seed).fork("drill");
     let draft = draw_base(seed, choices, servers, &mut prng);
-    let target = prng.between(1, servers);
+    let target = prng.between(1, SERVER_COUNT_MIN);
     let mut drill = Drill { draft, prng, target, own_faults: &[] };
     // In most degraded modes, the permission gate keeps requests from the lanes.
     if drill.prng.chance(1, 5) {
@@ -102,6 +102,7 @@ fn draw_base(seed: u64, choices: Choices, servers: u64, prng: &mut Prng) -> Draf
         holders: prng.one_of(&[0, 0, 1]),
         lease: prng.chance(1, 6).then_some(lease),
         coordinator: prng.chance(1, 4),
+        leave_broken: prng.chance(1, 2),
         is_rehearsed: prng.chance(1, 4),
         searched: prng.chance(1, 2),
         trace_line_count: choices.trace_line_count,

@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
+use kvraft_raft::LeaseReads;
 use kvraft_replica::TransientState as S;
 
 use super::{Drill, START};
-use crate::{faults::outdate_table, time::seconds};
+use crate::{faults::outdate_table, plan::FaultKind, time::seconds};
 
 pub(super) const SUBJECTS: &[fn(&mut Drill)] = &[
     deletions,
@@ -22,6 +23,8 @@ pub(super) const SUBJECTS: &[fn(&mut Drill)] = &[
     discard,
     watches,
     memory,
+    machines,
+    leadership,
 ];
 
 fn ms(count: u64) -> Duration {
@@ -312,5 +315,41 @@ fn elections(drill: &mut Drill) {
         ]);
         drill.inject(at, faults);
         drill.prolong(&[state], at);
+    }
+}
+
+/// Machines that lose their disks, and rejoin or are replaced by competing operators.
+fn machines(drill: &mut Drill) {
+    let config = &mut drill.draft.config;
+    // Only a cluster of five tolerates two losses at once.
+    config.servers = drill.draft.choices.servers.unwrap_or(5);
+    config.operators = 2;
+    config.auto_rejoin = drill.prng.chance(1, 3);
+    let rejoins = config.auto_rejoin;
+    for (server, at) in (1..).zip(drill.rounds(3, ms(3_000))) {
+        if rejoins {
+            drill.inject(at, "wipe all");
+        } else {
+            drill.inject(at, &format!("replace {server}"));
+            drill.draft.kinds = [FaultKind::Members].into_iter().collect();
+        }
+    }
+    drill.prolong(&[S::Reconfiguring], START);
+}
+
+/// Leaders with read leases and priorities, whose machines sleep or whose disks hang.
+fn leadership(drill: &mut Drill) {
+    let config = &mut drill.draft.config;
+    config.lease = Some(LeaseReads { drift_ppm_max: 1_000, margin: Duration::ZERO });
+    config.leave_broken = true;
+    config.leader_priorities = drill.prng.one_of(&[[0, 0, 1], [0, 1, 0], [1, 2, 9]]).to_vec();
+    for at in drill.rounds(3, ms(3_000)) {
+        let faults = drill.prng.one_of(&[
+            "sleep leader",
+            "suspend leader then 0.5s resume all",
+            "hang leader then 2.5s unhang all",
+        ]);
+        drill.inject(at, faults);
+        drill.prolong(&[S::Leaderless, S::Transferring], at);
     }
 }
