@@ -213,8 +213,13 @@ impl Kv {
             Query::Lease { .. } | Query::Leases | Query::Metadata { .. } => {
                 return !self.is_applying();
             }
-            // Permission checks never wait: auth changes are never partially applied, and lease
-            // keep-alives, which need this check, must not be delayed.
+            // A transaction may have detached the lease's old keys, and not yet attached the new
+            // ones. During any other entry, the verdict is the one from before or after it, so
+            // keep-alives are not delayed.
+            Query::CheckAccess(Action::KeepAlive { lease }) if self.auth_status().enabled => {
+                return !self.will_attach_to(lease);
+            }
+            // Auth changes are never partially applied.
             Query::CheckAccess(_) => return true,
             // A compaction cannot affect deferred pairs: their records are pinned, and are read
             // without the index.

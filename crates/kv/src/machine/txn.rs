@@ -249,6 +249,12 @@ struct DeleteProgress {
 }
 
 impl TxnExecution {
+    /// Whether the execution has begun, and has yet to attach a key to this lease.
+    pub(crate) fn will_attach_to(&self, lease: LeaseId) -> bool {
+        let mut puts = self.steps.iter().skip(self.step_index).filter_map(Step::put);
+        matches!(self.stage, Stage::Execute(_)) && puts.any(|put| put.lease == lease)
+    }
+
     /// Creates an unstarted delete or transaction.
     pub(crate) fn new(op: RequestOp, limit: Option<DeletionLimit>) -> Self {
         let stage = Stage::PickBranches(BranchPicker { todo: vec![Step::Do(op)], comparing: None });

@@ -541,3 +541,26 @@ proptest! {
         }
     }
 }
+
+/// Between its steps, the transaction leaves the lease without a key that would deny the user.
+#[test]
+fn keep_alive_is_denied_while_a_transaction_replaces_the_key_of_its_lease() {
+    let mut machine = machine_with_users();
+    let lease = LeaseId(9);
+    for request in [Request::GrantLease { lease, ttl_s: 60 }, parse_request("put x v lease=9")] {
+        machine.request_by(Requester::server(), None, request).result.unwrap();
+    }
+    let txn = parse_request("txn if then ( del x ) ( put z v ) ( put y v lease=9 )");
+    let command = Command::new(Origin::default(), 0, txn).by(Requester::server());
+    let index = machine.kv.applied().index.next();
+    let entry = Entry::new(Term(1), index, EntryKind::Command, command.encode());
+    let check =
+        on_behalf_of(identity(&machine, "u"), Query::CheckAccess(Action::KeepAlive { lease }));
+    let (applied, slice_count) = machine.apply_in_slices(&entry, 1, |machine| {
+        if machine.kv.can_read(&ReadCursor::new(check.clone())) {
+            assert_eq!(machine.query(&check), Err(RequestError::PermissionDenied));
+        }
+    });
+    applied.unwrap().result.unwrap();
+    assert!(slice_count >= 3, "{slice_count} slices");
+}

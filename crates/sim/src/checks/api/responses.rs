@@ -11,8 +11,8 @@ use std::{collections::BTreeMap, fmt::Debug};
 use kvraft_base::{EntryKind, Index, Instant, MemberId, Ticket};
 use kvraft_history::OpName;
 use kvraft_kv::{
-    AlarmKind, Answer, Command, LeaseTime, Query, RESULT_SIZE_BYTES_MAX, Request, RequestError,
-    Response, ResponseOp,
+    Action, AlarmKind, Answer, Command, LeaseTime, Query, RESULT_SIZE_BYTES_MAX, Request,
+    RequestError, Response, ResponseOp,
 };
 use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 
@@ -182,7 +182,12 @@ impl Responses {
             }
             (Outcome::Answered(answer), ClientRequest::Query { query, linearizable }, _) => {
                 let floor = if *linearizable { received.floor } else { Index::ZERO };
-                check_read(world, received.operation, query, (floor, reply.index), answer)
+                let check_at =
+                    |index| check_read(world, received.operation, query, (floor, index), answer);
+                match check_at(reply.index) {
+                    Err(_) if may_see_next_entry(world, id, query) => check_at(reply.index.next()),
+                    checked => checked,
+                }
             }
             (Outcome::Lease(time), ClientRequest::Lease(request), _) => {
                 check_lease(world, received.floor, *request, *time)
@@ -203,6 +208,14 @@ impl Responses {
             _ => out.blame(check, detail, received.operation),
         }
     }
+}
+
+/// A keep-alive's permission check does not wait for a partially applied entry. That entry is
+/// committed, so the check may take effect after it.
+fn may_see_next_entry(world: &World, id: MemberId, query: &Query) -> bool {
+    let Query::OnBehalfOf { query, .. } = query else { return false };
+    matches!(**query, Query::CheckAccess(Action::KeepAlive { .. }))
+        && world.servers.lanes(id).is_some_and(|lanes| lanes.machine.kv().is_applying())
 }
 
 fn count(effect: &Effect, out: &mut Findings) {
