@@ -97,7 +97,7 @@ impl Kv {
             None => load_sessions(records)?,
         };
         if let Some(placeholders) = placeholders {
-            placeholders.reconcile_leases(&mut leases, &mut attached, &sessions);
+            placeholders.reconcile_leases(&mut leases, &mut attached);
         }
         leases.load_attached(attached)?;
         let summary = Summary::of(meta, &index, &sessions, &leases);

@@ -21,7 +21,7 @@ use crate::{
     types::damage::scan,
 };
 
-/// The source of the placeholders: the leases and sessions that the log uses without creating them.
+/// The source of the placeholders: the leases and sessions that the log uses.
 pub(super) struct Placeholders<'a> {
     /// The tables that may have lost rows.
     pub(super) damaged_tables: &'a BTreeSet<TableId>,
@@ -59,10 +59,9 @@ impl Placeholders<'_> {
         &self,
         leases: &mut Leases,
         attached: &mut BTreeMap<Bytes, LeaseId>,
-        sessions: &Sessions,
     ) {
         if self.damaged_tables.contains(&TableId::Leases) {
-            for lease in attached.values().chain(&self.leases_used_without_grant(sessions)) {
+            for lease in attached.values().chain(&self.used_leases()) {
                 leases.add_placeholder(*lease);
             }
         } else {
@@ -71,26 +70,19 @@ impl Placeholders<'_> {
         }
     }
 
-    fn leases_used_without_grant(&self, sessions: &Sessions) -> BTreeSet<LeaseId> {
-        let mut granted = BTreeSet::from([LeaseId::NONE]);
-        let mut without_grant = BTreeSet::new();
+    /// Includes the leases that the log grants, because a grant may be rejected or be a retry. One
+    /// that is executed replaces its placeholder.
+    fn used_leases(&self) -> Vec<LeaseId> {
+        let mut used = Vec::new();
         for command in self.commands() {
-            // A retry is not executed, so a retried grant does not recreate its lease.
-            if command.session.is_some_and(|op| sessions.has_executed(op)) {
-                continue;
-            }
-            let mut used = Vec::new();
             match &command.request {
-                Request::GrantLease { lease, .. } => {
-                    granted.insert(*lease);
-                }
                 Request::Put(put) => used.push(put.lease),
                 Request::Txn(txn) => collect_leases(txn, &mut used),
                 _ => {}
             }
-            without_grant.extend(used.iter().filter(|lease| !granted.contains(lease)));
         }
-        without_grant
+        used.retain(|lease| *lease != LeaseId::NONE);
+        used
     }
 
     fn commands(&self) -> impl Iterator<Item = Command> {

@@ -67,6 +67,9 @@ impl LeaseTime {
 struct Lease {
     time: LeaseTime,
     keys: BTreeSet<Bytes>,
+    /// Whether a salvage has added the lease, which may not have existed.
+    #[serde(skip)]
+    is_placeholder: bool,
 }
 
 /// Aggregate counters over all leases.
@@ -106,6 +109,7 @@ impl Leases {
         if lease == LeaseId::NONE {
             return Err(RequestError::LeaseNotFound);
         }
+        self.remove_unused_placeholder(lease);
         if self.leases.contains_key(&lease) {
             return Err(RequestError::LeaseExists);
         }
@@ -120,7 +124,7 @@ impl Leases {
 
     fn insert(&mut self, lease: LeaseId, time: LeaseTime) {
         self.digest = self.digest.wrapping_add(digest(lease, time));
-        self.leases.insert(lease, Lease { time, keys: BTreeSet::new() });
+        self.leases.insert(lease, Lease { time, keys: BTreeSet::new(), is_placeholder: false });
     }
 
     /// Sets a lease's remaining time, if the lease exists.
@@ -262,6 +266,17 @@ impl Leases {
     pub(crate) fn add_placeholder(&mut self, lease: LeaseId) {
         if !self.contains(lease) {
             self.insert(lease, LeaseTime::full(LEASE_TTL_S_MAX));
+            self.leases.entry(lease).and_modify(|added| added.is_placeholder = true);
+        }
+    }
+
+    fn remove_unused_placeholder(&mut self, lease: LeaseId) {
+        if let Some(known) = self.leases.get(&lease)
+            && known.is_placeholder
+            && known.keys.is_empty()
+        {
+            self.digest = self.digest.wrapping_sub(digest(lease, known.time));
+            self.leases.remove(&lease);
         }
     }
 

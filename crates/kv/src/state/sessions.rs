@@ -210,11 +210,6 @@ impl Sessions {
         self.sessions.insert(client, session)
     }
 
-    /// Whether an operation is acknowledged, or has a stored result.
-    pub(crate) fn has_executed(&self, SessionOp { client, op, .. }: SessionOp) -> bool {
-        self.sessions.get(&client).is_some_and(|it| op <= it.acked || it.results.contains_key(&op))
-    }
-
     /// Whether the table has the row of this session.
     pub(crate) fn is_stored(records: &dyn Records, client: ClientId) -> Result<bool, Damage> {
         Ok(records.read(TableId::Sessions, &session_key(client))?.is_some())

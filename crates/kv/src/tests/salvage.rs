@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvraft_base::{Entry, Prng, TableId};
+use kvraft_base::{Entry, LeaseId, Prng, TableId};
 use proptest::prelude::*;
 
 use super::{
@@ -72,6 +72,25 @@ fn lost_lease_gets_a_placeholder_if_the_log_retries_its_grant() {
         kv.apply(&machine.memory, entry).unwrap();
     }
     assert_eq!(kv.stats().key_count, 1);
+}
+
+#[test]
+fn lost_lease_gets_a_placeholder_if_the_log_rejects_a_grant_of_it() {
+    let mut machine = Machine::at_version(Versions::OF_BUILD.newest);
+    machine.run("grant 1 60");
+    while machine.write_checkpoint(usize::MAX) {}
+    machine.run("grant 1 99999999999").result.unwrap_err();
+    for line in ["put a 1 lease=1", "grant 2 30", "put b 1 lease=2"] {
+        machine.run(line).result.unwrap();
+    }
+    machine.memory.0.retain(|(table, _), _| *table != TableId::Leases);
+    let log = &machine.log[2..];
+    let mut kv = Kv::load_salvaged(&machine.memory, &[TableId::Leases].into(), log).unwrap();
+    for entry in log {
+        kv.apply(&machine.memory, entry).unwrap();
+    }
+    assert_eq!(kv.stats().key_count, 2);
+    assert_eq!(kv.lease(LeaseId(2)).unwrap().ttl_s, 30, "an accepted grant keeps its TTL");
 }
 
 proptest! {
