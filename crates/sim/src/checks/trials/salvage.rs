@@ -15,7 +15,10 @@ use kvraft_simdisk::SimDisk;
 use kvraft_store::{Options, Table, salvage};
 
 use super::Tried;
-use crate::world::{Server, World, record_segments, segments};
+use crate::{
+    wording::brief,
+    world::{Server, World, record_segments, segments},
+};
 
 type Rows = BTreeSet<(TableId, Vec<u8>, Vec<u8>)>;
 
@@ -79,12 +82,15 @@ fn salvage_part(intact: &mut Kv, table: &MemoryTable, part: &[Entry], prng: &mut
         let expected = intact.apply(table, entry)?;
         let found = salvaged.apply(&damaged, entry)?;
         // A salvage may execute a rejected or retried request, so later ones are not comparable.
-        if found != expected && expected.is_some_and(|it| it.result.is_err() || it.duplicate) {
+        if found != expected
+            && expected.as_ref().is_some_and(|it| it.result.is_err() || it.duplicate)
+        {
             is_comparable = false;
         }
         if is_comparable && salvaged.revision() != intact.revision() {
             let index = entry.index;
-            return Err(format!("lost leases or sessions change the write at entry {index}").into());
+            let change = format!("from {} to {}", brief(&expected), brief(&found));
+            return Err(format!("lost leases or sessions change entry {index} {change}").into());
         }
     }
     Ok(())

@@ -242,6 +242,10 @@ fn lag(drill: &mut Drill) {
         "transfer other then 0.1s disconnect it then 0.3s reconnect it",
     ];
     for at in drill.rounds(4, ms(2_200)) {
+        if drill.prng.chance(1, 2) {
+            // A server that has not applied an entry of its term leads, but cannot serve.
+            drill.inject(at + ms(200), "transfer any then 0.4s transfer any");
+        }
         let lasts = drill.prng.duration(ms(800), ms(2_000));
         drill.prolong_for(S::Lagging, at, lasts);
         drill.prolong_for(S::Forwarding, at + ms(300), Duration::ZERO);
@@ -304,6 +308,15 @@ fn elections(drill: &mut Drill) {
     drill.draft.config.coordinator = drill.prng.chance(1, 2);
     drill.own_faults = &["coordinator lie then 0.5s coordinator mend", "change add-learner+"];
     drill.prolong(&[S::Unadmitted], Duration::ZERO);
+    if drill.prng.chance(1, 2) {
+        // Bulk writes take their own path through the journal, which a restart then reads.
+        drill.draft.expect_data(1 << 20);
+        drill.draft.config.segment_size_bytes = 4 << 20;
+        for step in 0..24 {
+            drill.request(ms(500 + step * 60), "put !bulk v*60000");
+        }
+        drill.inject(START, "kill TARGET then 0s restart TARGET");
+    }
     for at in drill.rounds(4, ms(3_000)) {
         let (faults, state) = drill.prng.one_of(&[
             ("isolate TARGET then 4.5s heal", S::CutOff),

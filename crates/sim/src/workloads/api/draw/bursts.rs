@@ -31,7 +31,10 @@ impl Requests<'_> {
             }
             for (place, request) in (0..).zip(self.chain()) {
                 let delay = seconds(span / 4 * place / CHAIN_LENGTH);
-                draft.lines.push(format!("burst {number} {delay} root {request}"));
+                let is_for_lease = !request.starts_with("put") && !request.starts_with("delete");
+                let user =
+                    if is_for_lease { self.prng.one_of(&["root", "u0", "u1"]) } else { "root" };
+                draft.lines.push(format!("burst {number} {delay} {user} {request}"));
             }
         }
     }
@@ -43,11 +46,16 @@ impl Requests<'_> {
         let mut requests = vec![format!("grant {lease} 3")];
         for _ in 1..CHAIN_LENGTH {
             self.number += 1;
-            requests.push(match self.prng.below(8) {
+            requests.push(match self.prng.below(10) {
                 0..=2 => format!("put {key} {} lease={lease}", self.value()),
                 3 | 4 => format!("put {key} {} prev-kv", self.value()),
                 5 => format!("delete {key}"),
                 6 => format!("revoke {lease}"),
+                // The users have different permissions for these two keys.
+                7 => {
+                    format!("txn then put /b/0000 v lease={lease} put /c v lease={lease} else end")
+                }
+                8 => format!("keep-alive {lease}"),
                 _ => format!("lease-keys {lease}"),
             });
         }
