@@ -76,6 +76,13 @@ impl Draft {
         self.lines.iter().any(|line| line.starts_with(start))
     }
 
+    /// Scales the entries in flight, on followers and on the leader, to a reserve of 1 MiB. A
+    /// quarter of the reserve must cover them.
+    pub(crate) fn limit_entries_in_flight(&mut self) {
+        let sizes = ["appends-in-flight 1", "append-bytes 4096", "uncommitted-bytes 32768"];
+        self.lines.extend(sizes.map(|size| format!("size {size}")));
+    }
+
     /// Raises the election timeout to `least`. The fault phase grows with it, unless the user has
     /// chosen its length.
     pub(crate) fn raise_election_timeout(&mut self, least: Duration) {

@@ -105,7 +105,7 @@ impl Sizes {
     pub(crate) fn draw(draft: &mut Draft, prng: &mut Prng) {
         let eighths = prng.one_of(&[1, 1, 2, 5]);
         for (name, values, _) in SIZES {
-            if draft.is_drill && draft.has_line(&format!("size {name} ")) {
+            if draft.has_line(&format!("size {name} ")) {
                 continue;
             }
             if draft.data_bytes == 0 && prng.chance(eighths, 8) {

@@ -40,8 +40,7 @@ pub(crate) fn outdate_table(draft: &mut Draft, server: u64, prng: &mut Prng) {
     draft.config.disk_reserve = RESERVE_BYTES;
     draft.config.segment_size_bytes = RESERVE_BYTES / 16;
     draft.config.checkpoint_interval = timeout * 2;
-    // A quarter of the reserve must cover the entries in flight.
-    draft.lines.extend(["size appends-in-flight 1", "size append-bytes 4096"].map(String::from));
+    draft.limit_entries_in_flight();
     let at = |count| seconds(timeout * count);
     for number in 0..prng.between(20, 28) {
         draft.lines.push(format!("api {} root put !{number} v*40000", at(3)));

@@ -280,9 +280,7 @@ fn full_disks(drill: &mut Drill) {
     drill.draft.config.disk_reserve = RESERVE_BYTES;
     drill.draft.mix.fills_tables = true;
     drill.draft.expect_data(1 << 18);
-    // A quarter of the reserve must cover the entries in flight.
-    drill.add_line("size appends-in-flight 1");
-    drill.add_line("size append-bytes 4096");
+    drill.draft.limit_entries_in_flight();
     // Deleting long keys takes much space.
     drill.request(ms(1_000), "fill /a/long*2000 0 40 v");
     for at in drill.rounds(3, ms(3_500)) {
