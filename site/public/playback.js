@@ -56,6 +56,7 @@ export class Playback {
 
   get pace() {
     if (this.isPaused) return "paused";
+    if (!this.step) return "starting";
     if (this.isAtRest) return "waiting for your click";
     return this.#readingMs > 0 ? "slow motion" : "real time";
   }
