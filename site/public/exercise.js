@@ -119,7 +119,7 @@ class ExercisePage {
   async #toggleDetails() {
     const isDetailed = document.body.classList.toggle("detailed");
     this.#toggle.textContent = isDetailed ? "Hide details" : "Show details";
-    await (isDetailed ? this.playback.handToDebugger() : this.playback.takeFromDebugger());
+    await (isDetailed ? this.playback.handToViewer() : this.playback.takeFromViewer());
   }
 }
 
@@ -132,7 +132,8 @@ async function start() {
   }
   const servers = String(LESSONS[place].exercise.servers);
   const socket = new SimulatorSocket({ seed: "1", servers, faults: "", until: "0" });
-  socket.addEventListener("close", () => fail(new Error("kvraft tour has ended")));
+  const stopped = new Error("the command “kvraft tour” has stopped; run it again");
+  socket.addEventListener("close", () => fail(stopped));
   Object.assign(globalThis, { liveSocket: socket });
   await import("viewer/main.js");
   const page = new ExercisePage(await viewer, place);

@@ -72,11 +72,11 @@ export function* showTwoLeaders(start) {
     event: follower.expect(hasTwoLeaders),
     logs,
     arrows: [{ from: "server1", to: "server3", label: `I lead term ${term}` }],
-    text: `A kvraft follower ignores a second leader of its term, but only until it restarts. After
-      a restart, server3 reaches only server1, and follows it.`,
+    text: `server3 restarts, and so forgets which server leads this term. It is now connected only
+      to server1, and follows that leader.`,
   };
   response.expect(hasTwoLeaders).expect((it) => it.node === "server1");
   // The logs are omitted: server1 has added a no-op with the put's index and term, and a recording
   // cannot tell such entries apart.
-  yield showHarm(harm, undefined, "A majority has confirmed this leader, but it lacks the write.");
+  yield showHarm(harm, undefined, "server1 leads a majority, but its log lacks the write.");
 }

@@ -96,22 +96,22 @@ export class Playback {
     });
   }
 
-  /** Rewinds the simulation to the moment on screen, for the debugger. */
-  handToDebugger() {
+  /** Rewinds the simulation to the moment on screen, for the viewer. */
+  handToViewer() {
     return this.#enqueue(async () => {
       await this.#send({ do: "back", at: Math.round(this.time) });
       this.time = this.#simulatedTime;
     });
   }
 
-  /** Continues from the moment at which the debugger has left the simulation. */
-  takeFromDebugger() {
+  /** Continues from the moment at which the viewer has left the simulation. */
+  takeFromViewer() {
     return this.#enqueue(async () => {
       const since = await this.#send({ do: "pause" });
       const time = this.#simulatedTime;
       const event = await this.#simulateAhead(since);
       if (time === this.time) return;
-      const text = "The run continues from where you left it in the details.";
+      const text = "The run continues from the moment at which you closed the details.";
       this.#upcoming.unshift({ event, time, text });
       this.#showNext();
     });

@@ -82,11 +82,12 @@ export default {
     },
   },
   exercise: {
-    question: `Shrink a run by hand: make a server delete a put from its log, with as few clicks as
-      you can. Press “Pause” to click several times at one moment.`,
-    answer: `Four clicks are enough: cut both links of the leader, send it a put at once, and repair
-      its link to the new leader. Without any one of them, nothing is deleted, so a shrinker would
-      stop here. To watch one at work, run “kvraft sim --example stale-read --shrink”.`,
+    question: `Find the fewest clicks that make a server delete a put from its log. While you
+      click, “Pause” stops the clock.`,
+    answer: `Four clicks are enough. Cut both links of the leader, and send it a put at once. Wait
+      for a new leader, and then repair the link between the two. Each click is needed, so the run
+      cannot shrink further. To watch the simulator shrink a run, use
+      “kvraft sim --example stale-read --shrink”.`,
     servers: 3,
     hasLog: true,
   },

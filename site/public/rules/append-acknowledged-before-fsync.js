@@ -21,7 +21,8 @@ export default {
       arrows: [first.arrow(`stored entry ${firstIndex}`)],
       culprit: first.node,
       text: `${first.node} acknowledges its very first entry while that is only in memory. The
-        simulator compares each message with the disk and would stop here, but this run plays on.`,
+        simulator compares each message with the disk and normally stops here, but this run
+        continues.`,
     };
     const harm = findHarm(start);
     const { done, index } = harm;

@@ -48,7 +48,7 @@ export default {
       arrows: [done.arrow()],
       culprit: node,
       text: `${node} commits the put, and the client receives “done”. The simulator checks every
-        commit and would stop here, but this run plays on.`,
+        commit and normally stops here, but this run continues.`,
     };
     const winner = done.next("Crash", { node }).next("BecameLeader", { node: rival });
     yield {

@@ -45,8 +45,8 @@ export default {
       event: failure.expect((it) => it.state().last === index),
       logs,
       culprit: node,
-      text: `${node} wins, although it lacks a committed entry. The simulator checks every new leader
-        and would stop here, but this run plays on.`,
+      text: `${node} wins, although it lacks a committed entry. The simulator checks every new
+        leader and normally stops here, but this run continues.`,
     };
     const truncation = failure.next("LogTruncated", { node: vote.node, first: index });
     yield {

@@ -48,7 +48,7 @@ export default {
       arrows: [done.arrow()],
       culprit: done.node,
       text: `The leader counts the acknowledgement, and responds “done” for an entry that is on one
-        disk. The simulator would stop here, but this run plays on.`,
+        disk. The simulator normally stops here, but this run continues.`,
     };
     const leader = done.next("Crash", { node: done.node }).next("BecameLeader");
     yield {

@@ -47,8 +47,9 @@ export default {
       event: failure.expect((it) => it.state().commit >= index),
       logs,
       culprit: node,
-      text: `${node} accepts, learns that entry ${index} is committed, and so commits its own puts of
-        y. The simulator compares all committed entries and would stop here, but this run plays on.`,
+      text: `${node} accepts entry ${index} as committed, and so wrongly commits its old puts of y
+        too. The simulator compares all committed entries and normally stops here, but this run
+        continues.`,
     };
     harm.response.expect((it) => it.node === node);
     yield showHarm(harm, logs, "This server will never apply the confirmed write.");

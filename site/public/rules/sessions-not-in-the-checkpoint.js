@@ -47,7 +47,7 @@ export default {
       notes: { ...notes, [node]: "no sessions" },
       culprit: node,
       text: `${node} restarts from the snapshot, with the key but without the session. The simulator
-        compares each state with the log and would stop here, but this run plays on.`,
+        compares each state with the log and normally stops here, but this run continues.`,
     };
     const harm = findHarm(start);
     const both = [index, harm.index];

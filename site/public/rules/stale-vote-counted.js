@@ -35,7 +35,7 @@ export default {
       arrows,
       culprit: "server1",
       text: `The old copy arrives, and server1 counts it and becomes a leader. The simulator
-        recounts the votes and would stop here, but this run plays on.`,
+        recounts the votes and normally stops here, but this run continues.`,
     };
     yield* showTwoLeaders(start);
   },

@@ -46,8 +46,9 @@ export default {
         [removed]: "old majority",
       },
       culprit: node,
-      text: `${node} and ${added} are a majority of the new list, and ${other} and ${removed} of the
-        old one. The simulator compares the lists and would stop here, but this run plays on.`,
+      text: `The new majority (${node} and ${added}) shares no server with the old one (${other} and
+        ${removed}). The simulator compares the lists and normally stops here, but this run
+        continues.`,
     };
     const harm = findHarm(start);
     const { done, index } = harm;

@@ -32,7 +32,7 @@ export default {
       notes: { server3: "has not voted" },
       culprit: "server3",
       text: `server3 restarts in term ${term} without its vote. The simulator compares each restart
-        with the disk and would stop here, but this run plays on.`,
+        with the disk and normally stops here, but this run continues.`,
     };
     const second = failure.next("VoteGranted", { node: "server3", term, candidate: "server2" });
     yield {
@@ -46,8 +46,8 @@ export default {
     yield {
       event: panic.expect((it) => it.all("VoteAnswer", { ...pattern, to: "server2" }).length === 0),
       culprit: "server3",
-      text: `A second defence protects the clients: the journal, which stores the vote, asserts that
-        a vote never changes within its term. server3 crashes, and never sends the second vote.`,
+      text: `A second defence protects the clients: the storage code asserts that a vote never
+        changes within its term. This assertion crashes server3 before it sends the second vote.`,
     };
   },
   reason: [
@@ -56,7 +56,7 @@ export default {
     `Two leaders of one term can then commit different writes under the same entry number. The
       servers end up with different data, and cannot even detect it, because they compare entries
       only by number and term.`,
-    `In kvraft, the journal checks each vote again before it writes it. That turns this bug into a
-      crash, and no write is lost.`,
+    `In kvraft, the storage code checks each vote again before it writes it. That turns this bug
+      into a crash, and no write is lost.`,
   ],
 };
