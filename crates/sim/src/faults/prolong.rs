@@ -1,6 +1,6 @@
 //! Holds a server in a transient state, so that requests and further faults arrive during it.
 //!
-//! Most states otherwise last for microseconds. Each hold is a `prolong` event, to which `burst`
+//! Most states otherwise last for microseconds. Each delay is a `prolong` event, to which `burst`
 //! and `on` lines, watchers and the administrator react.
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::{
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
         let waiting = world.plan.parsed("prolong", parse);
-        (!waiting.is_empty()).then(|| Box::new(Holds { waiting }) as _)
+        (!waiting.is_empty()).then(|| Box::new(Prolongations { waiting }) as _)
     },
     forms: &["prolong STATE TIME TIME"],
     validate: |line| Words::validate(line, parse),
@@ -27,7 +27,7 @@ pub(super) const REGISTRATION: Registration = Registration {
         if !is_allowed || prng.chance(1, 2) {
             return;
         }
-        for _ in 0..HOLD_COUNT {
+        for _ in 0..LINE_COUNT {
             let state = prng.pick(TransientState::ALL).expect("there are states").name();
             let from = seconds(
                 prng.duration(draft.faults_from, draft.config.faults_until.max(draft.faults_from)),
@@ -42,26 +42,26 @@ pub(super) const REGISTRATION: Registration = Registration {
 const PROLONGED: &str = "transient state prolonged";
 
 /// The number of `prolong` lines in a run that is not a drill. Most of their states never occur.
-const HOLD_COUNT: u64 = 6;
+const LINE_COUNT: u64 = 6;
 
 #[derive(Clone, Copy, Debug)]
-struct Hold {
+struct Prolongation {
     state: TransientState,
     /// The earliest start.
     from: Duration,
     lasts: Duration,
 }
 
-fn parse(words: &mut Words<'_>) -> Result<Hold, String> {
+fn parse(words: &mut Words<'_>) -> Result<Prolongation, String> {
     let name = words.next("state")?;
     let Some(&state) = TransientState::ALL.iter().find(|state| state.name() == name) else {
         let names: Vec<_> = TransientState::ALL.iter().map(|state| state.name()).collect();
         return Err(format!("no such state: {name}; there are {}", names.join(", ")));
     };
-    Ok(Hold { state, from: words.duration()?, lasts: words.duration()? })
+    Ok(Prolongation { state, from: words.duration()?, lasts: words.duration()? })
 }
 
-/// The work that would end a state, and that a hold therefore delays.
+/// The work that would end a state, and that a prolongation therefore delays.
 enum Delayed {
     Lane(LaneId),
     Slices,
@@ -113,14 +113,14 @@ fn delayed_work(state: TransientState) -> Delayed {
     }
 }
 
-struct Holds {
-    /// The holds that have not begun. Those of one state follow each other in this order.
-    waiting: Vec<Hold>,
+struct Prolongations {
+    /// The prolongations that have not begun. Those of one state follow each other in this order.
+    waiting: Vec<Prolongation>,
 }
 
-impl Actor for Holds {
+impl Actor for Prolongations {
     fn start(&mut self, world: &mut World) {
-        self.waiting.sort_by_key(|hold| hold.from);
+        self.waiting.sort_by_key(|line| line.from);
         for state in TransientState::ALL {
             self.await_next(world, *state, Duration::ZERO);
         }
@@ -137,13 +137,13 @@ impl Actor for Holds {
     }
 }
 
-impl Holds {
+impl Prolongations {
     fn await_next(&self, world: &mut World, state: TransientState, pause: Duration) {
-        let Some(hold) = self.waiting.iter().find(|hold| hold.state == state) else { return };
-        let delay = hold.from.saturating_sub(world.now.since(Instant::ZERO)).max(pause);
+        let Some(line) = self.waiting.iter().find(|line| line.state == state) else { return };
+        let delay = line.from.saturating_sub(world.now.since(Instant::ZERO)).max(pause);
         world.after(delay, move |world| {
             world.await_state(state, move |world, id| {
-                world.with(|holds: &mut Self, world| holds.begin(world, id, state));
+                world.with(|actor: &mut Self, world| actor.begin(world, id, state));
             });
         });
     }
@@ -154,10 +154,10 @@ impl Holds {
         if matches!(work, Delayed::Lane(_)) && world.servers[&id].hung_lane.is_some() {
             return self.await_next(world, state, Duration::ZERO);
         }
-        let place = self.waiting.iter().position(|hold| hold.state == state);
-        let hold = self.waiting.remove(place.expect("only a waiting hold awaits its state"));
+        let place = self.waiting.iter().position(|line| line.state == state);
+        let line = self.waiting.remove(place.expect("only a waiting line awaits its state"));
         let left = world.config.faults_until.saturating_sub(world.now.since(Instant::ZERO));
-        let lasts = hold.lasts.min(left);
+        let lasts = line.lasts.min(left);
         world.counts.add(PROLONGED, 1);
         world.trace_server(id, "prolong", state as u64, || state.name().to_owned());
         world.record_world(
@@ -166,7 +166,7 @@ impl Holds {
         );
         delay(world, id, &work, lasts);
         world.signal(Signal::Milestone(id, Milestone::Prolong));
-        // The pause lets the job advance, so that the next hold meets a later step or another job.
+        // The pause lets the job advance, so that the next line meets a later step or another job.
         self.await_next(world, state, lasts + world.config.heartbeat_interval);
     }
 }

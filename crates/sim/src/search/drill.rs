@@ -1,7 +1,7 @@
 //! Draws drills: short runs that bring servers into the transient states of one subject, hold them
 //! there, and send every kind of request and a second fault.
 //!
-//! A drill has several rounds, so that one process meets the same trouble repeatedly.
+//! A drill has several rounds, so that one process enters the same state repeatedly.
 
 mod subjects;
 
@@ -71,7 +71,7 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Draft> {
     let mut prng = Prng::new(seed).fork("drill");
     let draft = draw_base(seed, choices, servers, &mut prng);
     let target = prng.between(1, SERVER_COUNT_MIN);
-    let mut drill = Drill { draft, prng, target, own_faults: &[] };
+    let mut drill = Drill { draft, prng, target, subject_faults: &[] };
     // In most degraded modes, the permission gate keeps requests from the lanes.
     if drill.prng.chance(1, 5) {
         drill.draft.policies.retain(|policy| *policy != Policy::CatchUp);
@@ -140,13 +140,13 @@ struct Drill {
     prng: Prng,
     /// The server that the subject's first faults hit.
     target: u64,
-    /// The second faults that suit this subject. Half of the holds get one of them.
-    own_faults: &'static [&'static str],
+    /// The second faults that suit this subject. Half of the prolonged states get one of them.
+    subject_faults: &'static [&'static str],
 }
 
 impl Drill {
     /// Sets the length of the fault phase, and returns the start of each round.
-    fn rounds(&mut self, count: u32, length: Duration) -> Vec<Duration> {
+    fn schedule_rounds(&mut self, count: u32, length: Duration) -> Vec<Duration> {
         self.draft.config.faults_until = START + length * count;
         (0..count).map(|round| START + length * round).collect()
     }
@@ -176,14 +176,14 @@ impl Drill {
         self.prolong_for(state, from, lasts);
     }
 
-    /// Leaves many holds without a second fault, because a crash erases mistakes in memory.
+    /// Leaves many prolonged states without a second fault, because a crash erases mistakes in memory.
     fn draw_second_faults(&mut self) {
         let count = self.draft.count_lines("prolong");
         for number in 1..=count {
             let choices: &[&str] = match self.prng.below(4) {
                 0 => &SECOND_FAULTS,
                 1 => &[],
-                _ => self.own_faults,
+                _ => self.subject_faults,
             };
             let Some(faults) = self.prng.pick(choices) else { continue };
             let delay_max = ELECTION_TIMEOUT / self.prng.one_of(&[2, 8, 32]);

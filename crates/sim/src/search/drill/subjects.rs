@@ -38,7 +38,7 @@ fn deletions(drill: &mut Drill) {
     config.scrub_interval = ms(drill.prng.one_of(&[300, 1_000]));
     let slice_bytes = drill.prng.one_of(&[256, 1_024]);
     drill.add_line(format!("size slice-bytes {slice_bytes}"));
-    for at in drill.rounds(6, ms(1_200)) {
+    for at in drill.schedule_rounds(6, ms(1_200)) {
         let range = drill.prng.one_of(&["/a/../a0", "/..0", "/a/0000../a/0070", "/a/0001.."]);
         drill.request(at, "fill /a/ 0 80 v");
         drill.request(at + ms(200), &format!("delete {range}"));
@@ -59,7 +59,7 @@ fn watches(drill: &mut Drill) {
     for line in ["size slice-bytes 1024", "size inline-bytes 100", "size watch-stall-ms 1000"] {
         drill.add_line(line);
     }
-    for at in drill.rounds(6, ms(1_000)) {
+    for at in drill.schedule_rounds(6, ms(1_000)) {
         let delete =
             drill.prng.one_of(&["delete /a/../a0", "delete /a/../a0 prev-kv", "fill /a/ 0 30 w"]);
         drill.request(at, "fill /a/ 0 30 v*40");
@@ -88,7 +88,7 @@ fn memory(drill: &mut Drill) {
         "size inline-bytes 0",
     ]);
     drill.add_line(limit);
-    for at in drill.rounds(3, ms(2_000)) {
+    for at in drill.schedule_rounds(3, ms(2_000)) {
         let requests = ["fill /a/ 0 40 v", "fill /b/ 0 40 v", "delete /a/../a0", "delete /b/../b0"];
         for (step, request) in (0..8).zip(requests.iter().cycle()) {
             drill.request(at + ms(step * 50), request);
@@ -105,13 +105,13 @@ fn forwarding(drill: &mut Drill) {
     network.delay_extra_mean = ms(drill.prng.one_of(&[2, 10, 20]));
     network.corrupt_ppm = 10_000;
     network.loss_ppm = drill.prng.one_of(&[0, 50_000]);
-    drill.own_faults = &[
+    drill.subject_faults = &[
         "disconnect it then 0.01s reconnect it then 0.05s disconnect it then 0.01s reconnect it",
         "disconnect leader then 0.01s reconnect all",
         "disconnect it then 0.01s reconnect it then 0s partition mute it then 0.05s heal",
         "disconnect it then 0.01s reconnect it then 0.02s transfer any",
     ];
-    for at in drill.rounds(12, ms(600)) {
+    for at in drill.schedule_rounds(12, ms(600)) {
         let lasts = ms(drill.prng.one_of(&[10, 50, 300]));
         drill.prolong_for(S::Forwarding, at, lasts);
         // Frames outlive so short a break, so a request and its copy both arrive.
@@ -133,7 +133,7 @@ fn snapshots(drill: &mut Drill) {
     config.record_segment_size_bytes = drill.prng.one_of(&[1 << 10, 8 << 10]);
     config.interrupts_snapshots = drill.prng.chance(2, 3);
     drill.request(ms(1_000), "fill !kept 0 60 v*100");
-    for at in drill.rounds(2, ms(5_000)) {
+    for at in drill.schedule_rounds(2, ms(5_000)) {
         drill.inject(at, "disconnect TARGET then 2.5s reconnect TARGET");
         for step in 1..8 {
             drill.request(at + ms(step * 300), "fill /a/ 0 6 v*400");
@@ -162,7 +162,7 @@ fn upkeep(drill: &mut Drill) {
     }
     drill.prolong(&[S::OverQuota], START);
     drill.prolong(&[S::Measuring], START);
-    for at in drill.rounds(3, ms(2_000)) {
+    for at in drill.schedule_rounds(3, ms(2_000)) {
         drill.request(at, "fill /a/ 0 40 v*500");
         drill.request(at + ms(900), "delete /a/0010../a0");
         drill.request(at + ms(1_100), "compact 0");
@@ -182,9 +182,9 @@ fn damaged_files(drill: &mut Drill) {
     config.segment_size_bytes = 8 << 10;
     config.retain_count = drill.prng.one_of(&[0, 0, 1_000]);
     config.coordinator = drill.prng.chance(2, 3);
-    drill.own_faults =
+    drill.subject_faults =
         &["coordinator lie then 0s crash leader then 0.7s restart all then 0s coordinator mend"];
-    for at in drill.rounds(4, ms(2_000)) {
+    for at in drill.schedule_rounds(4, ms(2_000)) {
         let decay = drill.prng.one_of(&["rot", "rot", "misdirect", "lost-write", "bad-sector"]);
         let part = drill.prng.one_of(&["table", "journal"]);
         let place = drill.prng.next_u64();
@@ -214,7 +214,7 @@ fn damaged_records(drill: &mut Drill) {
     config.record_segment_size_bytes = 1 << 10;
     // Without an index on disk, a start reads all records.
     config.index_run_changes = drill.prng.one_of(&[0, 48]);
-    for at in drill.rounds(2, ms(3_000)) {
+    for at in drill.schedule_rounds(2, ms(3_000)) {
         let place = drill.prng.next_u64();
         let restart = drill.prng.one_of(&["", " then 0s kill TARGET then 0s restart TARGET"]);
         drill.request(at - ms(500), "fill /a/ 0 3 v*400");
@@ -235,13 +235,13 @@ fn damaged_records(drill: &mut Drill) {
 fn lag(drill: &mut Drill) {
     drill.draft.config.accounts = true;
     drill.draft.mix.has_leased_keys = false;
-    drill.own_faults = &[
+    drill.subject_faults = &[
         "transfer other",
         "transfer other then 0.4s transfer any",
         "transfer other then 0.3s kill leader then 0.1s restart all",
         "transfer other then 0.1s disconnect it then 0.3s reconnect it",
     ];
-    for at in drill.rounds(4, ms(2_200)) {
+    for at in drill.schedule_rounds(4, ms(2_200)) {
         if drill.prng.chance(1, 2) {
             // A server that has not applied an entry of its term leads, but cannot serve.
             drill.inject(at + ms(200), "transfer any then 0.4s transfer any");
@@ -266,7 +266,7 @@ fn stalls(drill: &mut Drill) {
         (S::Lagging, S::ApplyStalled, 2, ms(6_500)),
         (S::Checkpointing, S::TableStalled, 1, ms(12_000)),
     ]);
-    for at in drill.rounds(round_count, lasts + ms(2_000)) {
+    for at in drill.schedule_rounds(round_count, lasts + ms(2_000)) {
         drill.prolong_for(busy, at, lasts);
         for _ in 0..3 {
             drill.prolong_for(stalled, at, ms(200));
@@ -283,7 +283,7 @@ fn full_disks(drill: &mut Drill) {
     drill.draft.limit_entries_in_flight();
     // Deleting long keys takes much space.
     drill.request(ms(1_000), "fill /a/long*2000 0 40 v");
-    for at in drill.rounds(3, ms(3_500)) {
+    for at in drill.schedule_rounds(3, ms(3_500)) {
         let target = drill.prng.one_of(&["TARGET", "TARGET", "leader", "all"]);
         let left_bytes = RESERVE_BYTES / drill.prng.one_of(&[2, 4, 8, 32]);
         drill.inject(at, &format!("full {target} {left_bytes} then 2.5s space all"));
@@ -304,7 +304,7 @@ fn discard(drill: &mut Drill) {
 /// Partitions, transfers and membership changes.
 fn elections(drill: &mut Drill) {
     drill.draft.config.coordinator = drill.prng.chance(1, 2);
-    drill.own_faults = &["coordinator lie then 0.5s coordinator mend", "change add-learner+"];
+    drill.subject_faults = &["coordinator lie then 0.5s coordinator mend", "change add-learner+"];
     drill.prolong(&[S::Unadmitted], Duration::ZERO);
     if drill.prng.chance(1, 2) {
         // Bulk writes take their own path through the journal, which a restart then reads.
@@ -315,7 +315,7 @@ fn elections(drill: &mut Drill) {
         }
         drill.inject(START, "kill TARGET then 0s restart TARGET");
     }
-    for at in drill.rounds(4, ms(3_000)) {
+    for at in drill.schedule_rounds(4, ms(3_000)) {
         let (faults, state) = drill.prng.one_of(&[
             ("isolate TARGET then 4.5s heal", S::CutOff),
             ("isolate leader then 4.5s heal", S::CutOff),
@@ -337,7 +337,7 @@ fn machines(drill: &mut Drill) {
     config.operators = 2;
     config.auto_rejoin = drill.prng.chance(1, 3);
     let rejoins = config.auto_rejoin;
-    for (server, at) in (1..).zip(drill.rounds(3, ms(3_000))) {
+    for (server, at) in (1..).zip(drill.schedule_rounds(3, ms(3_000))) {
         if rejoins {
             drill.inject(at, "wipe all");
         } else {
@@ -354,7 +354,7 @@ fn leadership(drill: &mut Drill) {
     config.lease = Some(LeaseReads { drift_ppm_max: 1_000, margin: Duration::ZERO });
     config.leave_broken = true;
     config.leader_priorities = drill.prng.one_of(&[[0, 0, 1], [0, 1, 0], [1, 2, 9]]).to_vec();
-    for at in drill.rounds(3, ms(3_000)) {
+    for at in drill.schedule_rounds(3, ms(3_000)) {
         let faults = drill.prng.one_of(&[
             "sleep leader",
             "suspend leader then 0.5s resume all",
