@@ -199,10 +199,12 @@ impl Kv {
         self.applying.is_some()
     }
 
-    /// Whether a partially applied transaction has yet to attach a key to this lease.
-    pub(crate) fn will_attach_to(&self, lease: LeaseId) -> bool {
-        let work = self.applying.as_ref().map(|applying| &applying.work);
-        matches!(work, Some(Work::Txn(txn)) if txn.will_attach_to(lease))
+    /// The keys that a partially applied transaction has yet to attach to this lease.
+    pub(crate) fn keys_to_attach(&self, lease: LeaseId) -> Vec<&Bytes> {
+        match self.applying.as_ref().map(|applying| &applying.work) {
+            Some(Work::Txn(txn)) => txn.keys_to_attach(lease),
+            _ => Vec::new(),
+        }
     }
 
     /// The revision of the compaction in progress, if any.

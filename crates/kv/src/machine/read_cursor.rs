@@ -213,13 +213,8 @@ impl Kv {
             Query::Lease { .. } | Query::Leases | Query::Metadata { .. } => {
                 return !self.is_applying();
             }
-            // A transaction may have detached the lease's old keys, and not yet attached the new
-            // ones. During any other entry, the verdict is the one from before or after it, so
-            // keep-alives are not delayed.
-            Query::CheckAccess(Action::KeepAlive { lease }) if self.auth_status().enabled => {
-                return !self.will_attach_to(lease);
-            }
-            // Auth changes are never partially applied.
+            // Permission checks never wait: auth changes are never partially applied, and lease
+            // keep-alives, which need this check, must not be delayed.
             Query::CheckAccess(_) => return true,
             // A compaction cannot affect deferred pairs: their records are pinned, and are read
             // without the index.
@@ -291,6 +286,14 @@ impl Kv {
         range.upcoming_records(&self.view_at(records, range.at), request, budget, keys)
     }
 
+    fn permit_query(&self, by: &Requester, query: &Query) -> Result<(), RequestError> {
+        self.auth.permit(&self.leases, by, Operation::Query(query))?;
+        let Query::CheckAccess(Action::KeepAlive { lease }) = *query else { return Ok(()) };
+        // A transaction may have detached the lease's old keys, and not yet attached the new ones.
+        // With those, the verdict is the one from before or after the entry.
+        self.auth.permit(&self.leases, by, Operation::Writes(&self.keys_to_attach(lease)))
+    }
+
     /// Runs one slice of a query. A transaction compares first, and then reads its ranges in order.
     fn advance(
         &self,
@@ -304,7 +307,7 @@ impl Kv {
             // Start the query, or restart and authorize it again if its revision was compacted.
             None => {
                 reading.index = self.meta.applied.index;
-                self.auth.permit(&self.leases, &reading.by, Operation::Query(&reading.query))?;
+                self.permit_query(&reading.by, &reading.query)?;
                 if let Some(answer) = self.answer_from_memory(&reading.by, &reading.query)? {
                     return Ok(Some(answer));
                 }

@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use kvraft_base::{Damage, LeaseId, Records, Revision};
 
 use crate::{
@@ -249,10 +250,13 @@ struct DeleteProgress {
 }
 
 impl TxnExecution {
-    /// Whether the execution has begun, and has yet to attach a key to this lease.
-    pub(crate) fn will_attach_to(&self, lease: LeaseId) -> bool {
-        let mut puts = self.steps.iter().skip(self.step_index).filter_map(Step::put);
-        matches!(self.stage, Stage::Execute(_)) && puts.any(|put| put.lease == lease)
+    /// The keys that the remaining puts attach to this lease, once the execution has begun.
+    pub(crate) fn keys_to_attach(&self, lease: LeaseId) -> Vec<&Bytes> {
+        if lease == LeaseId::NONE || !matches!(self.stage, Stage::Execute(_)) {
+            return Vec::new();
+        }
+        let puts = self.steps.iter().skip(self.step_index).filter_map(Step::put);
+        puts.filter(|put| put.lease == lease).map(|put| &put.key).collect()
     }
 
     /// Creates an unstarted delete or transaction.

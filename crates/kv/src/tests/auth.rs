@@ -557,9 +557,8 @@ fn keep_alive_is_denied_while_a_transaction_replaces_the_key_of_its_lease() {
     let check =
         on_behalf_of(identity(&machine, "u"), Query::CheckAccess(Action::KeepAlive { lease }));
     let (applied, slice_count) = machine.apply_in_slices(&entry, 1, |machine| {
-        if machine.kv.can_read(&ReadCursor::new(check.clone())) {
-            assert_eq!(machine.query(&check), Err(RequestError::PermissionDenied));
-        }
+        assert!(machine.kv.can_read(&ReadCursor::new(check.clone())), "a keep-alive never waits");
+        assert_eq!(machine.query(&check), Err(RequestError::PermissionDenied));
     });
     applied.unwrap().result.unwrap();
     assert!(slice_count >= 3, "{slice_count} slices");

@@ -27,6 +27,8 @@ use crate::{
 pub(crate) enum Operation<'a> {
     Request(&'a Request),
     Query(&'a Query),
+    /// Write access to each of these keys.
+    Writes(&'a [&'a Bytes]),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +52,9 @@ impl Auth {
         match operation {
             Operation::Request(request) => check.request(request),
             Operation::Query(query) => check.query(query),
+            Operation::Writes(keys) => {
+                keys.iter().try_for_each(|key| check.span(Access::Write, key, &[]))
+            }
         }
     }
 
