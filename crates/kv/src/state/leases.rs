@@ -67,7 +67,7 @@ impl LeaseTime {
 struct Lease {
     time: LeaseTime,
     keys: BTreeSet<Bytes>,
-    /// Whether a salvage has added the lease, which may not have existed.
+    /// Whether a salvage has added the lease, and no key has shown yet that it existed.
     #[serde(skip)]
     is_placeholder: bool,
 }
@@ -215,6 +215,7 @@ impl Leases {
         // Copy the key, so that it does not keep its request's buffer alive.
         let key = Bytes::copy_from_slice(key);
         let found = self.leases.get_mut(&lease).expect("the put's lease was validated");
+        found.is_placeholder = false;
         if let Some(deleted) = self.deleted.as_mut().filter(|deleted| deleted.contains(&key)) {
             return deleted.attach(key, lease);
         }
@@ -273,7 +274,6 @@ impl Leases {
     fn remove_unused_placeholder(&mut self, lease: LeaseId) {
         if let Some(known) = self.leases.get(&lease)
             && known.is_placeholder
-            && known.keys.is_empty()
         {
             self.digest = self.digest.wrapping_sub(digest(lease, known.time));
             self.leases.remove(&lease);

@@ -93,6 +93,25 @@ fn lost_lease_gets_a_placeholder_if_the_log_rejects_a_grant_of_it() {
     assert_eq!(kv.lease(LeaseId(2)).unwrap().ttl_s, 30, "an accepted grant keeps its TTL");
 }
 
+/// The grant's short TTL would delete `b` soon after the restore.
+#[test]
+fn rejected_grant_does_not_shorten_a_lost_lease_that_had_keys() {
+    let mut machine = Machine::at_version(Versions::OF_BUILD.newest);
+    machine.run("grant 1 86400");
+    machine.run("put a 1 lease=1");
+    while machine.write_checkpoint(usize::MAX) {}
+    machine.run("del a").result.unwrap();
+    machine.run("grant 1 2").result.unwrap_err();
+    machine.run("put b 1 lease=1").result.unwrap();
+    machine.memory.0.retain(|(table, _), _| *table != TableId::Leases);
+    let log = &machine.log[3..];
+    let mut kv = Kv::load_salvaged(&machine.memory, &[TableId::Leases].into(), log).unwrap();
+    for entry in log {
+        kv.apply(&machine.memory, entry).unwrap();
+    }
+    assert!(kv.lease(LeaseId(1)).unwrap().ttl_s >= 86_400);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
