@@ -102,6 +102,19 @@ fn export_and_restore_round_trip() {
 
 /// With authentication on, a restore and an export still read everything.
 #[test]
+fn compaction_at_revision_zero_is_exported() {
+    let row = [&[0; 8][..], b"_", &[0; 8]].concat();
+    let names = ["scheduledCompactRev", "finishedCompactRev"];
+    let meta = names.map(|name| (name.into(), row.clone())).into();
+    let disk = SimDisk::default();
+    let file = write_buckets(&[("key", [].into()), ("meta", meta)].into());
+    assert_eq!(restore_to(&disk, &*file).expect("restored").compacted, Revision(0));
+    let copy = file_of(&[]);
+    export(&disk, ("http", "http"), &*copy, &mut |_| true).expect("the export succeeds");
+    assert_eq!(restore_to(&SimDisk::default(), &*copy).expect("restored").compacted, Revision(0));
+}
+
+#[test]
 fn authentication_stays_on() {
     // A name, a password and a role.
     let root = b"\x0a\x04root\x12\x04hash\x1a\x04root".to_vec();
