@@ -16,7 +16,7 @@ use crate::{
         machine::{MachineLane, MachineOptions},
         node::{Node, NodeOptions},
         table::{SNAPSHOT_CHUNK_BYTES, TableLane},
-        transient::TransientStates,
+        transient::{TransientState, TransientStates},
         version_hold::VersionHold,
     },
     messages::{Inboxes, LaneId, LaneOutput, Now},
@@ -229,10 +229,14 @@ impl Replica {
     /// The jobs in progress and the degraded modes, as of each lane's last step.
     #[must_use]
     pub fn transient_states(&self) -> TransientStates {
+        // The journal finishes each job within one step. The node knows what waits for it.
+        let Self { node, journal: _, machine, table, watch, inboxes: _, identity: _, notes: _ } =
+            self;
         let mut states = TransientStates::default();
-        self.node.add_transient_states(&mut states);
-        self.machine.add_transient_states(&mut states);
-        self.table.add_transient_states(&mut states);
+        node.add_transient_states(&mut states);
+        machine.add_transient_states(&mut states);
+        table.add_transient_states(&mut states);
+        states.insert_if(TransientState::ReplayingHistory, watch.behind_count() > 0);
         states
     }
 

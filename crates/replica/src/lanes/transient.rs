@@ -1,8 +1,8 @@
 //! The multi-step jobs and degraded modes of a server. The simulator aims requests and faults at
 //! each of them.
 //!
-//! The lanes derive these states with exhaustive patterns. A new part of a lane, stall, disk mode
-//! or upkeep task thus compiles only once it is mapped to a state, or explicitly ignored.
+//! Exhaustive patterns derive these states. A new lane, stall, disk mode, upkeep task, or part of
+//! the node, machine or table thus compiles only once it is mapped to a state, or explicitly ignored.
 
 macro_rules! transient_states {
     ($($(#[$doc:meta])* $state:ident: $name:literal,)*) => {
@@ -78,6 +78,8 @@ transient_states! {
     AwaitingFlush: "awaiting-flush",
     /// A query is partly answered.
     Reading: "reading",
+    /// A watcher is catching up from history.
+    ReplayingHistory: "replaying-history",
     /// A checkpoint is being written.
     Checkpointing: "checkpointing",
     /// The server owes the leader a hash.

@@ -76,6 +76,7 @@ fn delayed_work(state: TransientState) -> Delayed {
     match state {
         S::Syncing => Delayed::Lane(LaneId::Journal),
         S::Lagging | S::Comparing => Delayed::Lane(LaneId::Machine),
+        S::ReplayingHistory => Delayed::Lane(LaneId::Watch),
         S::Checkpointing
         | S::InstallingSnapshot
         | S::SendingSnapshot

@@ -138,6 +138,7 @@ fn record_damage(server: &mut Server, part: Part, is_traceable: bool) {
         server.has_damaged_log = true;
         return;
     }
+    server.has_damaged_table = true;
     let found = if is_traceable { damaged_revisions(server) } else { None };
     let known = server.damaged_revisions.take();
     server.damaged_revisions = known.zip(found).map(|(known, found)| &known | &found);

@@ -37,7 +37,7 @@ impl Policy {
     /// The settings that servers have off by default.
     const OPTIONS: [Self; 2] = [Self::ReplicateReads, Self::CoordChoosesLeader];
 
-    /// Enables all shipped policies in two of three runs, and a random half in the others. Servers
+    /// Enables all shipped policies in seven of eight runs, and a random half in the others. Servers
     /// have auto-compaction and the options off by default, so fewer runs have those.
     pub(crate) fn draw(seed: u64) -> Vec<Self> {
         let mut prng = Prng::new(seed).fork("policies");
@@ -45,7 +45,7 @@ impl Policy {
         let revisions = Retention::Revisions(prng.one_of(&[1, 10, 100]));
         let compact = Self::Compact(prng.one_of(&[time, revisions]));
         let mut drawn = Vec::new();
-        let is_shipped = prng.chance(2, 3);
+        let is_shipped = prng.chance(7, 8);
         for policy in Self::SWITCHES {
             if is_shipped || prng.chance(1, 2) {
                 drawn.push(policy);

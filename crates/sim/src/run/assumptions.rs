@@ -46,9 +46,10 @@ impl Scenario {
             ));
         }
         let is_set = |name| self.plan.lines("size").any(|line| line.contains(name));
-        let is_paced = is_set("append-bytes") && is_set("appends-in-flight");
+        let is_paced =
+            ["append-bytes", "appends-in-flight", "uncommitted-bytes"].into_iter().all(is_set);
         if (1..=1 << 20).contains(&self.config.disk_reserve) && !is_paced {
-            beyond.push("the disk reserve does not cover the appends in flight".to_owned());
+            beyond.push("the disk reserve does not cover the entries in flight".to_owned());
         }
         let timed = self.plan.faults().iter().map(|timed| timed.fault.clone());
         let rates = timed.chain(triggered_faults(&self.plan)).filter_map(|fault| match fault {

@@ -47,7 +47,7 @@ const DRAWN_KEYWORDS: &[&str] = &[
 ];
 
 /// The second faults of every subject.
-const SECOND_FAULTS: [&str; 8] = [
+const SECOND_FAULTS: [&str; 9] = [
     "crash it then 0.1s restart it",
     "kill it then 0.05s restart it then 0.1s crash it then 0.05s restart it",
     "fuse it 3 then 0.6s restart it",
@@ -56,6 +56,7 @@ const SECOND_FAULTS: [&str; 8] = [
     "isolate it then 1.6s heal",
     "pause it then 1.2s resume it",
     "transfer other",
+    "change add-learner+",
 ];
 
 /// Returns the drill of a seed, if it has one. Successive drills take the subjects in turn.
@@ -72,10 +73,7 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Draft> {
     let draft = draw_base(seed, choices, servers, &mut prng);
     let target = prng.between(1, SERVER_COUNT_MIN);
     let mut drill = Drill { draft, prng, target, subject_faults: &[] };
-    // In most degraded modes, the permission gate keeps requests from the lanes.
-    if drill.prng.chance(1, 5) {
-        drill.draft.policies.retain(|policy| *policy != Policy::CatchUp);
-    }
+    drill.omit_gate_one_in(5);
     // The subjects write their keys in bulk.
     drill.add_line("size txn-ops 500");
     subject(&mut drill);
@@ -149,6 +147,13 @@ impl Drill {
     fn schedule_rounds(&mut self, count: u32, length: Duration) -> Vec<Duration> {
         self.draft.config.faults_until = START + length * count;
         (0..count).map(|round| START + length * round).collect()
+    }
+
+    /// In most degraded modes, the permission gate keeps requests from the lanes.
+    fn omit_gate_one_in(&mut self, count: u64) {
+        if self.prng.chance(1, count) {
+            self.draft.policies.retain(|policy| *policy != Policy::CatchUp);
+        }
     }
 
     fn add_line(&mut self, line: impl Into<String>) {

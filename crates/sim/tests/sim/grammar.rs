@@ -7,6 +7,7 @@ use std::cell::Cell;
 use generator::Grammar;
 use kvraft_fuzzing::seed_count;
 use kvraft_sim::{Check, Prng, Scenario, run_scenario};
+use proptest::prelude::*;
 
 const LINES_PER_PLAN: usize = 16;
 
@@ -35,11 +36,17 @@ fn every_form_can_be_generated() {
     }
 }
 
-/// Each seed distributes all forms over its plans.
-#[test]
-fn generated_plans_cause_no_panic_or_false_verdict() {
-    let grammar = Grammar::new();
-    for seed in 0..seed_count(8) {
+proptest! {
+    // A smaller seed gives no smaller plan.
+    #![proptest_config(ProptestConfig {
+        max_shrink_iters: 0,
+        ..ProptestConfig::with_cases(seed_count(8))
+    })]
+
+    /// Each seed distributes all forms over its plans.
+    #[test]
+    fn generated_plans_cause_no_panic_or_false_verdict(seed: u64) {
+        let grammar = Grammar::new();
         let prng = &mut Prng::new(seed);
         let mut forms = grammar.lines.clone();
         forms.sort_by_cached_key(|_| prng.next_u64());

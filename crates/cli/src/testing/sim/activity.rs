@@ -9,7 +9,7 @@ pub(super) type Counter<'a> = &'a dyn Fn(&str) -> u64;
 
 /// Each fault's label, its counters, and the kinds that cause it.
 const INJECTED: &[(&str, &[&str], &[FaultKind])] = &[
-    ("crashes", &["crash"], &[K::Crash, K::Power, K::Fuse, K::Ambush]),
+    ("crashes", &["crash"], &[K::Crash, K::Power, K::Ambush]),
     ("interrupted writes", &["crash inside a write"], &[K::Fuse, K::Ambush]),
     ("kills", &["kill"], &[K::Kill, K::Rolling]),
     ("shutdowns", &["stop"], &[K::Stop]),
@@ -38,11 +38,11 @@ const INJECTED: &[(&str, &[&str], &[FaultKind])] = &[
         &[K::SyncError, K::FalseClean, K::WriteError, K::ReadError],
     ),
     ("bad sectors", &["sector unreadable"], &[K::ReadError]),
-    (
-        "disk corruptions",
-        &["table rotted", "journal rotted", "cold damage"],
-        &[K::Rot, K::Misdirect, K::Misread, K::LostWrite, K::ColdRot],
-    ),
+    ("disk corruptions", &["table rotted", "journal rotted"], &[K::Rot]),
+    ("misdirected writes", &["write misdirected"], &[K::Misdirect]),
+    ("misdirected reads", &["read to be answered from elsewhere"], &[K::Misread]),
+    ("lost writes", &["synced write lost"], &[K::LostWrite]),
+    ("corrupted old records", &["cold damage"], &[K::ColdRot]),
     ("lost disks", &["disk lost for ever", "volume unmounted"], &[K::Replace, K::Wipe]),
     ("membership changes", &["members changed"], &[K::Members, K::Regrow]),
     ("leadership transfers", &["transfer done", "transfer failed"], &[K::Transfer]),

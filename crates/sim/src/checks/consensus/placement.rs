@@ -23,8 +23,12 @@ const WAIT_ELECTION_TIMEOUTS_MAX: u32 = 128;
 /// The backoff between leadership transfers resets after this many election timeouts without one.
 const RESET_ELECTION_TIMEOUTS: u32 = 600;
 
-/// A preferred voter need not take over in a stage in which its connection breaks this often.
+/// A preferred voter need not take over in a stage in which its connection breaks this often,
+/// unless the connection also lasted long enough for a transfer.
 const BREAK_COUNT_MIN: u32 = 5;
+
+/// The time for a voter to catch up and report that it is ready, in election timeouts.
+const REPORT_ELECTION_TIMEOUTS: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
@@ -33,22 +37,29 @@ pub(crate) struct Placement {
     transfers: BTreeMap<(MemberId, u64, MemberId), (u32, Instant)>,
     /// The number of ticks in this stage in which a preferred voter's link to the leader broke.
     break_count: u32,
+    /// The time of the last such break, election or change of stage.
+    stable_since: Instant,
+    /// Whether a stable period of this stage and term was long enough for a transfer.
+    was_stable: bool,
+    /// Each server's terms as leader, and the transfers to it. Each may double its wait.
+    attempt_counts: BTreeMap<MemberId, u32>,
 }
 
 impl Observer for Placement {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
             Notice::Raft(id, RaftEvent::HigherPriorityFound { peer, .. }) => {
-                self.on_transfer(world, id, *peer, out)
+                self.on_attempt(world, *peer);
+                self.on_transfer(world, id, *peer, out);
             }
+            Notice::Raft(id, RaftEvent::BecameLeader { .. }) => self.on_attempt(world, id),
             Notice::Tick if is_checked(world.stage) && world.config.network.corrupt_ppm > 0 => {
-                let Some(leader) = world.leader() else { return };
-                let has_broken =
-                    preferred_voters(world).any(|id| !world.is_settled_link(leader, id, TICK));
-                self.break_count += u32::from(has_broken);
+                self.follow_connections(world);
             }
+            Notice::Stage(Stage::Recovery | Stage::Service) => self.stable_since = world.now,
             Notice::Stage(Stage::Cleanup | Stage::Idle) => {
                 self.break_count = 0;
+                self.was_stable = false;
                 let is_excused = preferred_voters(world).any(|id| is_low_on_space(world, id));
                 out.counts.add_if(exemptions::LOW_DISK, is_excused);
                 out.counts.add_if(exemptions::BREAKING_CONNECTIONS, is_misplaced(world));
@@ -59,8 +70,8 @@ impl Observer for Placement {
 
     fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
         // Corrupt frames keep closing connections, so a voter may never stay ready long enough.
-        let is_due =
-            is_checked(world.stage) && self.break_count < BREAK_COUNT_MIN && is_misplaced(world);
+        let is_unstable = self.break_count >= BREAK_COUNT_MIN && !self.was_stable;
+        let is_due = is_checked(world.stage) && !is_unstable && is_misplaced(world);
         is_due.then_some((
             Check::PreferredVoterLeads,
             "a voter has a higher priority than the leader",
@@ -100,6 +111,26 @@ fn is_misplaced(world: &World) -> bool {
 }
 
 impl Placement {
+    fn on_attempt(&mut self, world: &World, id: MemberId) {
+        *self.attempt_counts.entry(id).or_default() += 1;
+        self.stable_since = world.now;
+        self.was_stable = false;
+    }
+
+    fn follow_connections(&mut self, world: &World) {
+        let Some(leader) = world.leader() else { return };
+        if preferred_voters(world).any(|id| !world.is_settled_link(leader, id, TICK)) {
+            self.break_count += 1;
+            self.stable_since = world.now;
+            return;
+        }
+        let counts = preferred_voters(world).filter_map(|id| self.attempt_counts.get(&id));
+        let doubling_count = counts.max().copied().unwrap_or(0);
+        let wait = 2_u32.saturating_pow(doubling_count + 1).min(WAIT_ELECTION_TIMEOUTS_MAX);
+        let needed = world.config.election_timeout * (wait + REPORT_ELECTION_TIMEOUTS);
+        self.was_stable |= is_misplaced(world) && world.now.since(self.stable_since) > needed;
+    }
+
     fn on_transfer(&mut self, world: &World, id: MemberId, to: MemberId, out: &mut Findings) {
         out.sometimes.priority_transfers += 1;
         let own = world.config.leader_priority(id);

@@ -159,7 +159,7 @@ fn may_be_needed(world: &World, id: MemberId, reader: MemberId) -> bool {
     let since = world.knowledge_since(reader, REPORT_LIFETIME * 2 + world.config.election_timeout);
     let changes = [Cause::Leaderless, Cause::Reconfiguring, Cause::Blocked, Cause::SlowDisk];
     let leader = world.raft_views(id)[1].leader;
-    let is_available = |it| it != id && !world.is_disrupted(it, since);
+    let is_available = |it| it != id && !world.may_seem_unhealthy(it, since);
     let lacks_quorum = |server| !world.ledger.members_of(server).1.is_quorum(is_available);
     leader == Some(id)
         || world.has_cause(id, &changes, since)

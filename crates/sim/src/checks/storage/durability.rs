@@ -140,12 +140,14 @@ fn check_recovery(world: &World, id: MemberId, found: &RecoveredState, out: &mut
     }
     let mut notes = found.notes.clone();
     out.counts.add_if(exemptions::DAMAGED_DISK, server.is_damaged && loss(&notes).is_some());
-    if server.lacks_data() {
+    if server.has_damaged_table || server.has_discarded_table {
         notes.retain(|note| !is_about_table(note));
     }
-    if let Some(note) = loss(&notes)
-        && !server.has_damaged_log
-    {
+    if server.has_damaged_log {
+        // A log that has lost its start may no longer reach back to the table.
+        notes.retain(|note| is_about_table(note) && !matches!(note, Note::StateMissing { .. }));
+    }
+    if let Some(note) = loss(&notes) {
         let detail = format!("server {id} reports data loss in an undamaged file: {note}");
         out.fail(Check::SyncedSurvives, detail);
     }

@@ -73,6 +73,7 @@ fn watches(drill: &mut Drill) {
         }
     }
     drill.prolong(&[S::Reading], START);
+    drill.prolong(&[S::ReplayingHistory], START);
 }
 
 /// Changes and requests that exceed their shares of memory.
@@ -174,6 +175,7 @@ fn upkeep(drill: &mut Drill) {
 
 /// One server's journal or table is damaged several times.
 fn damaged_files(drill: &mut Drill) {
+    drill.omit_gate_one_in(3);
     let config = &mut drill.draft.config;
     // The start then reads little of the table, so the server finds most damage while it runs.
     config.quick_repair_bytes = drill.prng.one_of(&[0, 1 << 40]);
@@ -238,6 +240,7 @@ fn lag(drill: &mut Drill) {
     drill.subject_faults = &[
         "transfer other",
         "transfer other then 0.4s transfer any",
+        "transfer other then 0.3s isolate it then 1.6s heal",
         "transfer other then 0.3s kill leader then 0.1s restart all",
         "transfer other then 0.1s disconnect it then 0.3s reconnect it",
     ];
@@ -261,6 +264,7 @@ fn lag(drill: &mut Drill) {
 
 /// A lane that hangs until its server reports a stall.
 fn stalls(drill: &mut Drill) {
+    drill.omit_gate_one_in(2);
     let (busy, stalled, round_count, lasts) = drill.prng.one_of(&[
         (S::Syncing, S::JournalStalled, 2, ms(4_500)),
         (S::Lagging, S::ApplyStalled, 2, ms(6_500)),

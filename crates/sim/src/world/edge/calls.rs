@@ -8,7 +8,7 @@ use kvraft_kv::{Command, Query, Request, Requester, SessionOp, VERSION_LEASES};
 use kvraft_raft::Change;
 use kvraft_replica::{
     ClientRequest, Failure, LaneIn, LeaseRequest, Outcome, TableIn,
-    policy::{Admission, Need, delegation::AccessRequest},
+    policy::{Admission, Need},
 };
 
 use super::{requests::Caller, scheduling::Sender};
@@ -125,9 +125,8 @@ impl World {
                 Admission::Wait(_) | Admission::Reject => end(self, unavailable),
             };
         };
-        let by = call.user.clone().map_or_else(Requester::server, |user| self.identity(id, user));
-        let access = AccessRequest { by, lease: lease.renew.then_some(lease.lease) };
-        self.check_access(id, access, move |world, verdict| match verdict {
+        let renewed = lease.renew.then_some(lease.lease);
+        self.check_access(id, call.user.clone(), renewed, move |world, verdict| match verdict {
             Some(Ok(())) => world.serve_call(call, end),
             Some(Err(error)) => end(world, Some(Outcome::Answered(Err(error)))),
             None => end(world, unavailable),

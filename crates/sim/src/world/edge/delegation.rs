@@ -2,7 +2,8 @@
 //!
 //! Unlike in production, a lost frame is not resent. The check then fails.
 
-use kvraft_base::{Index, MemberId};
+use bytes::Bytes;
+use kvraft_base::{Index, LeaseId, MemberId};
 use kvraft_kv::{Answer, AuthAnswer, Query, RequestError, Requester};
 use kvraft_replica::{
     ClientRequest, Outcome,
@@ -16,6 +17,9 @@ use super::requests::Caller;
 use crate::{network::Endpoint, world::World};
 
 pub(crate) const DELEGATED: &str = "lease request checked by the leader";
+
+/// The user whose token carries an auth revision.
+const JWT_USER: &str = "u1";
 
 /// Reports the response that a follower has received from its leader.
 #[derive(Debug)]
@@ -32,11 +36,21 @@ impl World {
     pub(super) fn check_access(
         &mut self,
         id: MemberId,
-        request: AccessRequest,
+        user: Option<Bytes>,
+        lease: Option<LeaseId>,
         on_end: impl FnOnce(&mut Self, Option<Result<(), RequestError>>) + Send + 'static,
     ) {
+        let by = user.clone().map_or_else(Requester::server, |user| self.identity(id, user));
+        let mut request = AccessRequest { by, lease };
         if let Some(leader) = self.gate_of(id).and_then(|gate| gate.delegate()) {
-            self.ask_leader((id, leader), request, |world, response| {
+            // A simple token or a certificate claims the leader's current auth revision.
+            if let Some(user) = user.filter(|user| user != JWT_USER) {
+                request.by = Requester { user, auth_revision: u64::MAX };
+            }
+            self.ask_leader((id, leader), request, move |world, response| {
+                let gate = world.gate_of(id);
+                let response =
+                    response.filter(|it| gate.is_some_and(|gate| gate.accepts(it.login.status)));
                 world.counts.add_if(DELEGATED, response.is_some());
                 on_end(world, response.map(|response| response.verdict));
             });

@@ -40,6 +40,9 @@ pub(crate) enum Cause {
     SlowDisk,
     /// A frame to or from this peer was lost or late, or their connection was closed.
     Link(MemberId),
+    /// A frame to or from any peer was lost, or late by half an election timeout, or a connection
+    /// was closed.
+    LinkOutage,
     /// A frame to this server is late.
     LateFrame,
     /// The server has no leader that can serve requests, or its leader has changed.
@@ -155,8 +158,18 @@ impl World {
 
     /// Whether anything but load has affected a server or its links from `since` on.
     pub(crate) fn is_disrupted(&self, id: MemberId, since: Instant) -> bool {
+        self.has_disruption(id, since, |_| true)
+    }
+
+    /// Like [`Self::is_disrupted`], but ignores short delays, for which no peer counts a server as
+    /// unhealthy.
+    pub(crate) fn may_seem_unhealthy(&self, id: MemberId, since: Instant) -> bool {
+        self.has_disruption(id, since, |cause| !matches!(cause, Cause::Link(_) | Cause::LateFrame))
+    }
+
+    fn has_disruption(&self, id: MemberId, since: Instant, counts: fn(Cause) -> bool) -> bool {
         let mut known = self.causes.until.range((id, Cause::Down)..=(id, Cause::Reading));
-        known.any(|((_, cause), until)| cause.is_disruption() && *until >= since)
+        known.any(|((_, cause), until)| cause.is_disruption() && counts(*cause) && *until >= since)
             || self.has_cause(id, &[Cause::Down, Cause::Blocked, Cause::Damage], since)
     }
 
@@ -201,9 +214,16 @@ impl World {
     }
 
     pub(crate) fn on_frame_scheduled(&mut self, from: MemberId, to: MemberId, arrival: Instant) {
-        if arrival.since(self.now) > self.frame_delay_max() {
+        let delay = arrival.since(self.now);
+        if delay <= self.frame_delay_max() {
+            return;
+        }
+        self.record_cause_until(to, Cause::LateFrame, arrival);
+        if delay > self.config.election_timeout / 2 {
             self.record_link_fault(from, to, arrival);
-            self.record_cause_until(to, Cause::LateFrame, arrival);
+        } else {
+            self.record_cause_until(from, Cause::Link(to), arrival);
+            self.record_cause_until(to, Cause::Link(from), arrival);
         }
     }
 
@@ -213,8 +233,10 @@ impl World {
         other: MemberId,
         until: Instant,
     ) {
-        self.record_cause_until(one, Cause::Link(other), until);
-        self.record_cause_until(other, Cause::Link(one), until);
+        for (id, peer) in [(one, other), (other, one)] {
+            self.record_cause_until(id, Cause::Link(peer), until);
+            self.record_cause_until(id, Cause::LinkOutage, until);
+        }
     }
 
     pub(in crate::world) fn record_step_causes(
@@ -328,9 +350,11 @@ impl World {
             Cause::Reading => {
                 runs(&|it| it.busy[LaneId::Machine as usize] || it.busy[LaneId::Node as usize])
             }
-            Cause::SlowDisk | Cause::LateFrame | Cause::TransferRequested | Cause::Snapshot => {
-                false
-            }
+            Cause::SlowDisk
+            | Cause::LinkOutage
+            | Cause::LateFrame
+            | Cause::TransferRequested
+            | Cause::Snapshot => false,
         }
     }
 

@@ -116,6 +116,7 @@ impl World {
                 let server = self.server(id);
                 server.is_damaged = false;
                 server.has_damaged_log = false;
+                server.has_damaged_table = false;
                 server.damaged_revisions = Some(BTreeSet::new());
                 self.sometimes.healed += 1;
             }

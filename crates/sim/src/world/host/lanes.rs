@@ -211,7 +211,10 @@ impl World {
             self.publish(&Notice::SnapshotRejected(id, damage));
         }
         // The marker for a rebuild may be on disk even if power is lost and the outputs with it.
-        self.server(id).is_damaged |= announces_rebuild(outputs);
+        if announces_rebuild(outputs) {
+            self.server(id).is_damaged = true;
+            self.server(id).has_damaged_table = true;
+        }
         for write in &synced.writes {
             self.ledger.on_synced(id, write);
         }

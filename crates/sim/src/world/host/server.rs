@@ -114,6 +114,8 @@ pub(crate) struct Server {
     pub(crate) is_damaged: bool,
     /// Whether the journal has unrepaired damage.
     pub(crate) has_damaged_log: bool,
+    /// Whether the table has unrepaired damage, or is being rebuilt.
+    pub(crate) has_damaged_table: bool,
     /// The revisions of the damaged records, or `None` if any record may be damaged.
     pub(crate) damaged_revisions: Option<BTreeSet<i64>>,
     /// Whether the table referred to a lost record when the process started.
@@ -178,6 +180,7 @@ impl Server {
             newest_known: 0,
             is_damaged: false,
             has_damaged_log: false,
+            has_damaged_table: false,
             damaged_revisions: Some(BTreeSet::new()),
             has_dangling_rows: false,
             has_flipped_records: false,
