@@ -44,6 +44,6 @@ pub use plan::{
     DURATION_DEFAULT, DURATION_MAX, FaultSelection, Plan, SERVER_COUNT_MAX,
     requests::{RequestFault, RequestOptions},
 };
-pub use report::{InjectedFault, Report, TestCounts, Verdict, Violation, text};
+pub use report::{CUT_SHORT_NOTE, InjectedFault, Report, TestCounts, Verdict, Violation, text};
 pub use runner::{NotStarted, run, run_on};
 pub use shrinking::shrink;

@@ -185,6 +185,15 @@ impl Plan {
         self.faults.len() + self.requests.len()
     }
 
+    /// The total length of the program's pauses, which do not count against its timeout.
+    pub(crate) fn program_pause_time(&self) -> Duration {
+        let pauses = self.requests.iter().filter_map(|fault| match fault.effect {
+            requests::Effect::PauseProgram(time) => Some(time),
+            _ => None,
+        });
+        pauses.fold(Duration::ZERO, Duration::saturating_add)
+    }
+
     /// The minimum plan duration that leaves the last timed fault time to take effect.
     pub(crate) fn duration_needed(&self) -> Duration {
         Duration::from_nanos(self.faults.last().map_or(0, |last| last.at.0)) + LAST_FAULT_TIME

@@ -50,14 +50,14 @@ impl RequestProxy {
         cluster: Arc<Cluster>,
         faults: &[RequestFault],
         options: &RequestOptions,
-        expiry_budget: Duration,
+        expiry_deadline: tokio::time::Instant,
     ) -> Result<Self> {
         if options.writable_prefixes.is_empty()
             && let Some(fault) = faults.iter().find(|fault| fault.effect == Effect::Write)
         {
             bail!("`{fault}` writes to your keys; allow that with --allow-writes PREFIX");
         }
-        let injector = Arc::new(Injector::new(cluster, faults, options, expiry_budget)?);
+        let injector = Arc::new(Injector::new(cluster, faults, options, expiry_deadline)?);
         let stop = injector.tasks.0.clone().drop_guard();
         injector.tasks.spawn(Arc::clone(&injector).observe());
         injector.tasks.spawn(Arc::clone(&injector).track_exits());

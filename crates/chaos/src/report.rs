@@ -25,6 +25,9 @@ use crate::{
     report::transcript::RecordedRequest,
 };
 
+/// The note of a run that ended before all its mistakes could be judged.
+pub const CUT_SHORT_NOTE: &str = "`--until-judged` was stopped by `--timeout`";
+
 /// A fault or repair as it happened.
 #[derive(Clone, Debug, Serialize)]
 pub struct InjectedFault {

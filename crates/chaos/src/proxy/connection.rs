@@ -141,7 +141,9 @@ impl Connection {
         self.injector.request_count.fetch_add(1, Ordering::Relaxed);
         let is_grpc = wire::is_grpc(&request);
         let response = match Rpc::find(request.uri().path(), is_grpc) {
-            Some(rpc) if matches!(rpc.method, Method::Watch | Method::KeepAlive) => {
+            Some(rpc)
+                if matches!(rpc.method, Method::Observe | Method::Watch | Method::KeepAlive) =>
+            {
                 streams::relay(self, rpc, request).await
             }
             Some(rpc) => calls::relay(self, rpc, request).await,

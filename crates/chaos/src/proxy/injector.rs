@@ -26,7 +26,7 @@ use tokio::{
     net::TcpStream,
     sync::watch,
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -107,8 +107,8 @@ pub(super) struct Injector {
     pub(super) notes: Mutex<BTreeSet<String>>,
     pub(super) schedule: Mutex<Schedule>,
     pub(super) rewritten_keys: Mutex<BTreeSet<Bytes>>,
-    /// The remaining time for which faults may wait for long leases to expire.
-    expiry_budget: Mutex<Duration>,
+    /// The time until which faults may wait for long leases to expire.
+    expiry_deadline: Instant,
     /// The processes of the program that a fault has paused.
     paused: Mutex<BTreeSet<ProcessId>>,
     senders: Mutex<Senders>,
@@ -127,7 +127,7 @@ impl Injector {
         cluster: Arc<Cluster>,
         faults: &[RequestFault],
         options: &RequestOptions,
-        expiry_budget: Duration,
+        expiry_deadline: Instant,
     ) -> Result<Self> {
         let endpoints = cluster.direct_addresses().into_iter().map(|it| it.to_string());
         let client = Client::builder().endpoints(endpoints).request_timeout(REQUEST_TIMEOUT);
@@ -143,7 +143,7 @@ impl Injector {
             notes: Mutex::default(),
             schedule: Mutex::new(Schedule::new(faults)),
             rewritten_keys: Mutex::default(),
-            expiry_budget: Mutex::new(expiry_budget),
+            expiry_deadline,
             paused: Mutex::default(),
             senders: Mutex::default(),
             disturbed: Mutex::default(),

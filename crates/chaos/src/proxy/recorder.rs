@@ -288,6 +288,16 @@ impl Recorder {
         }
     }
 
+    /// Records the break of an idle stream as a failed keep-alive, unless its client had already
+    /// stopped renewing the lease. The client's next keep-alive never reaches the proxy.
+    pub(super) fn interrupt_renewal(&mut self, now: Duration, id: i64) {
+        let Some(lease) = self.lease(id) else { return };
+        let Some((interval, (sent_at, _))) = lease.interval.zip(lease.last_request) else { return };
+        if sent_at <= lease.renewed_at && now <= lease.renewed_at + interval {
+            lease.last_request = lease.last_request.map(|(_, sender)| (now, sender));
+        }
+    }
+
     /// Records the response to a keep-alive.
     pub(crate) fn renew(&mut self, now: Duration, id: i64, ttl_seconds: i64) {
         let Some(lease) = self.lease(id) else { return };

@@ -136,9 +136,12 @@ impl Schedule {
             return false;
         }
         self.faults.iter().filter(|(fault, _)| fault.is_per_site).any(|(fault, fired)| {
-            let is_early = fault.trigger == Trigger::KeepAlive && fault.ordinal <= 2;
-            let is_first_break = fault.effect == Effect::LoseResponse && fired.is_empty();
-            let is_awaited = is_early && (fault.effect == Effect::ExpireLease || is_first_break);
+            let ordinal_max = match fault.effect {
+                Effect::ExpireLease => 2,
+                Effect::LoseResponse if fired.is_empty() => IMMINENT_COUNT_MAX,
+                _ => 0,
+            };
+            let is_awaited = fault.trigger == Trigger::KeepAlive && fault.ordinal <= ordinal_max;
             let is_growing = now < self.grown_at + REQUEST_INTERVAL_MAX;
             if is_growing || (is_awaited && awaits_keep_alive) {
                 return true;

@@ -1,10 +1,10 @@
-//! Relays the streams of watches and keep-alives, and injects their faults.
+//! Relays the streams of watches, election observers and keep-alives, and injects their faults.
 //!
 //! Messages keep their order, so a delayed one also delays those behind it. Each is sent as one
 //! chunk, because some JSON clients parse each chunk separately.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     future::pending,
     sync::{
         Arc,
@@ -80,6 +80,8 @@ struct Relay {
     connection: Arc<Connection>,
     rpc: Rpc,
     watches: Mutex<Watches>,
+    /// The leases that this stream has renewed, until the program closes its side.
+    leases: Mutex<BTreeSet<i64>>,
     /// Cancelled by a fault to break the stream, and when the stream ends.
     ended: CancellationToken,
     /// Whether the stream asked to be ended when its server has no leader.
@@ -105,29 +107,12 @@ pub(super) async fn relay(
         connection,
         rpc,
         watches: Mutex::default(),
+        leases: Mutex::default(),
         ended,
         requires_leader,
         has_lost_leader: AtomicBool::new(false),
     });
-    let request = request.map(|body| {
-        let shared = Arc::clone(&relay);
-        let frames = messages(body, relay.rpc.requests.clone()).then(move |frame| {
-            let relay = Arc::clone(&shared);
-            async move {
-                match frame.as_ref().map(Frame::data_ref) {
-                    Ok(Some(message)) => relay.on_request(message).await,
-                    // The program has cancelled the stream. The error that follows must not mark
-                    // its watches as broken.
-                    Err(_) if !relay.connection.upstream_lost.is_cancelled() => {
-                        relay.end_watches(WatchEnd::Cancelled);
-                    }
-                    _ => {}
-                }
-                frame
-            }
-        });
-        Body::new(StreamBody::new(frames.take_until(relay.ended.clone().cancelled_owned())))
-    });
+    let request = request.map(|body| relay_requests(&relay, body));
     let response = relay.connection.send(request).await.inspect_err(|_| relay.on_break())?;
     if !response.status().is_success() || response.headers().contains_key("grpc-status") {
         relay.on_break();
@@ -158,6 +143,26 @@ pub(super) async fn relay(
         });
         Body::new(StreamBody::new(frames))
     }))
+}
+
+fn relay_requests(relay: &Arc<Relay>, body: Incoming) -> Body {
+    let frames = messages(body, relay.rpc.requests.clone()).boxed();
+    let frames = stream::unfold((Arc::clone(relay), frames), |(relay, mut frames)| async move {
+        let frame = frames.next().await;
+        match frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
+            Some(Ok(Some(message))) => relay.on_request(message).await,
+            // The program has cancelled the stream. The error that follows must not mark its
+            // watches as broken.
+            Some(Err(_)) if !relay.connection.upstream_lost.is_cancelled() => {
+                relay.leases.lock().clear();
+                relay.end_watches(WatchEnd::Cancelled);
+            }
+            None => relay.leases.lock().clear(),
+            _ => {}
+        }
+        Some((frame?, (relay, frames)))
+    });
+    Body::new(StreamBody::new(frames.take_until(relay.ended.clone().cancelled_owned())))
 }
 
 /// Regroups a body into one frame per message.
@@ -214,6 +219,9 @@ impl Relay {
 
     async fn on_request(&self, message: &Bytes) {
         let codec = &self.rpc.requests;
+        if self.rpc.method == Method::Observe {
+            return;
+        }
         if self.rpc.method == Method::KeepAlive {
             if let Some(LeaseKeepAliveRequest { id }) = codec.decode(message) {
                 self.on_keep_alive(id).await;
@@ -237,6 +245,10 @@ impl Relay {
             recorder.request_renewal(now, sender, id);
             recorder.first_key(id).to_vec()
         });
+        // Only a lease with a key is judged, and the recorder limits their number.
+        if !key.is_empty() {
+            self.leases.lock().insert(id);
+        }
         let due = injector.count(&[Trigger::KeepAlive], sender, &key);
         let text = format!("keep-alive for lease {id:x}");
         injector.before_request(&due, sender, &text).await;
@@ -295,6 +307,12 @@ impl Relay {
         let injector = &self.connection.injector;
         let codec = &self.rpc.responses;
         let server = self.connection.sender.server;
+        if self.rpc.method == Method::Observe {
+            if self.take_event_fault(b"", "an election's leader").await.is_some() {
+                self.lose_response().await;
+            }
+            return;
+        }
         if self.rpc.method == Method::KeepAlive {
             if let Some(LeaseKeepAliveResponse { header, id, ttl }) = codec.decode(message) {
                 injector.record(|recorder, now| {
@@ -337,27 +355,43 @@ impl Relay {
     /// Injects the faults of a response with events. Never returns if that response is lost.
     async fn on_events(&self, index: usize) {
         let injector = &self.connection.injector;
-        let sender = self.connection.sender;
-        // Each new counter prolongs the run.
-        if !injector.schedule.lock().has_trigger(Trigger::Event) {
-            return;
-        }
         let range = injector.record(|recorder, _| Some(recorder.watch(index)?.range.clone()));
         let Some(range) = range else { return };
-        let due = injector.count(&[Trigger::Event], sender, &range.start);
         let text = format!("an event of {range}");
-        injector.before_request(&due, sender, &text).await;
-        if let Some(fault) = injector.take(&due, |it| *it == Effect::LoseResponse) {
-            injector.report(&fault, &format!("breaks the stream before {text}"));
+        if let Some(fault) = self.take_event_fault(&range.start, &text).await {
             injector.remember_disturbed(fault, &range, true);
-            self.ended.cancel();
-            pending().await
+            self.lose_response().await;
         }
     }
 
-    /// Records the stream's watches as broken: the stream ended without the program cancelling it.
+    /// Counts an event, and returns the fault that loses it.
+    async fn take_event_fault(&self, key: &[u8], text: &str) -> Option<RequestFault> {
+        let injector = &self.connection.injector;
+        let sender = self.connection.sender;
+        // Each new counter prolongs the run.
+        if !injector.schedule.lock().has_trigger(Trigger::Event) {
+            return None;
+        }
+        let due = injector.count(&[Trigger::Event], sender, key);
+        injector.before_request(&due, sender, text).await;
+        let fault = injector.take(&due, |it| *it == Effect::LoseResponse)?;
+        injector.report(&fault, &format!("breaks the stream before {text}"));
+        Some(fault)
+    }
+
+    /// Breaks the stream, and never returns.
+    async fn lose_response(&self) {
+        self.ended.cancel();
+        pending().await
+    }
+
+    /// Records that the stream ended without the program cancelling it.
     fn on_break(&self) {
         self.end_watches(WatchEnd::Broken);
+        let leases = std::mem::take(&mut *self.leases.lock());
+        self.connection.injector.record(|recorder, now| {
+            leases.into_iter().for_each(|id| recorder.interrupt_renewal(now, id));
+        });
     }
 
     fn end_watches(&self, end: WatchEnd) {
@@ -375,7 +409,10 @@ impl Relay {
 impl Drop for Relay {
     /// Either the program has closed its connection, or the proxy has because the server is gone.
     fn drop(&mut self) {
-        let is_broken = self.connection.upstream_lost.is_cancelled();
-        self.end_watches(if is_broken { WatchEnd::Broken } else { WatchEnd::Cancelled });
+        if self.connection.upstream_lost.is_cancelled() {
+            self.on_break();
+        } else {
+            self.end_watches(WatchEnd::Cancelled);
+        }
     }
 }

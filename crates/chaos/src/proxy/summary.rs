@@ -68,7 +68,7 @@ impl Request {
             Method::Resign => {
                 Self::Release(codec.decode::<v3electionpb::ResignRequest>(body)?.leader?.key)
             }
-            Method::Watch | Method::KeepAlive => return None,
+            Method::Observe | Method::Watch | Method::KeepAlive => return None,
         })
     }
 
@@ -170,7 +170,7 @@ impl Response {
                 new(codec.decode::<v3electionpb::CampaignResponse>(body)?.header, None)
             }
             Method::Resign => new(codec.decode::<v3electionpb::ResignResponse>(body)?.header, None),
-            Method::Watch | Method::KeepAlive => None,
+            Method::Observe | Method::Watch | Method::KeepAlive => None,
         }
     }
 }

@@ -29,12 +29,13 @@ pub(super) enum Method {
     Unlock,
     Campaign,
     Resign,
+    Observe,
     Watch,
     KeepAlive,
 }
 
 /// Each method with its gRPC service and name, and its path in the gateway.
-const METHODS: [(Method, &str, &str, &str); 14] = [
+const METHODS: [(Method, &str, &str, &str); 15] = [
     (Method::Range, "etcdserverpb.KV", "Range", "kv/range"),
     (Method::RangeStream, "etcdserverpb.KV", "RangeStream", "kv/rangestream"),
     (Method::Put, "etcdserverpb.KV", "Put", "kv/put"),
@@ -47,6 +48,7 @@ const METHODS: [(Method, &str, &str, &str); 14] = [
     (Method::Unlock, "v3lockpb.Lock", "Unlock", "lock/unlock"),
     (Method::Campaign, "v3electionpb.Election", "Campaign", "election/campaign"),
     (Method::Resign, "v3electionpb.Election", "Resign", "election/resign"),
+    (Method::Observe, "v3electionpb.Election", "Observe", "election/observe"),
     (Method::Watch, "etcdserverpb.Watch", "Watch", "watch"),
     (Method::KeepAlive, "etcdserverpb.Lease", "LeaseKeepAlive", "lease/keepalive"),
 ];

@@ -16,6 +16,12 @@ impl Report {
         self.faults.iter().filter_map(cluster_kind).chain(requests).collect()
     }
 
+    /// Whether any timed fault took effect.
+    #[must_use]
+    pub fn has_cluster_fault(&self) -> bool {
+        self.faults.iter().any(|fault| cluster_kind(fault).is_some())
+    }
+
     /// The plan's request faults that fired.
     pub fn fired_requests(&self) -> impl Iterator<Item = &RequestFault> {
         self.plan.requests.iter().filter(|fault| {

@@ -12,7 +12,7 @@ use crate::{
     options::{Interrupted, Options},
     plan::Plan,
     proxy::RequestProxy,
-    report::Report,
+    report::{CUT_SHORT_NOTE, Report},
     workloads::{inject_timed, supervisor::Replicas},
 };
 
@@ -40,10 +40,11 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let mut trial = Trial { options, cluster, proxy: None };
     if !routes.is_empty() {
-        let budget = expiry_budget(options, cluster);
+        let deadline = expiry_deadline(options, cluster);
         let cluster = Arc::clone(cluster);
         let faults = &report.plan.requests;
-        let proxy = RequestProxy::start(routes, cluster, faults, &options.requests, budget).await?;
+        let proxy =
+            RequestProxy::start(routes, cluster, faults, &options.requests, deadline).await?;
         trial.proxy = Some(proxy);
     }
     let mut replicas = Replicas::start(options, cluster)?;
@@ -57,16 +58,18 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// The total time for which faults may wait for long leases to expire, instead of revoking them.
+/// The time until which faults may wait for long leases to expire, instead of revoking them.
+///
 /// Waiting is cheap in virtual time, but most of the run must remain for the program's reaction.
-fn expiry_budget(options: &Options, cluster: &Cluster) -> Duration {
-    if cluster.host().kernel().is_none() {
-        return Duration::ZERO;
-    }
-    match options.stop_after {
-        Some(time) if !options.runs_until_judged => time / 3,
-        _ => options.timeout / 3,
-    }
+/// Only a service's run has a known length.
+fn expiry_deadline(options: &Options, cluster: &Cluster) -> Instant {
+    let run_time = match options.stop_after {
+        _ if cluster.host().kernel().is_none() => Duration::ZERO,
+        _ if options.runs_until_judged => options.timeout,
+        time => time.unwrap_or_default(),
+    };
+    let now = Instant::now();
+    now.checked_add(run_time / 3).unwrap_or(now)
 }
 
 impl Trial<'_> {
@@ -82,10 +85,11 @@ impl Trial<'_> {
         let options = self.options;
         let mut exit = Box::pin(replicas.wait());
         let mut has_timed_out = false;
+        let time_max = options.timeout.saturating_add(report.plan.program_pause_time());
         let mut ending = tokio::select! {
             ending = &mut exit => ending?,
             ending = self.supervise(&report.plan) => ending?,
-            () = sleep(options.timeout) => match options.runs_until_judged && self.has_connected() {
+            () = sleep(time_max) => match options.runs_until_judged && self.has_connected() {
                 true => {
                     has_timed_out = true;
                     Ending::Stopped
@@ -121,7 +125,7 @@ impl Trial<'_> {
             None => report.coverage = Coverage::uninspected(),
         }
         if has_timed_out {
-            report.notes.push("`--until-judged` was stopped by `--timeout`".to_owned());
+            report.notes.push(CUT_SHORT_NOTE.to_owned());
             report.coverage.iter_mut().for_each(Coverage::suggest_longer_timeout);
         }
         Ok(ending)

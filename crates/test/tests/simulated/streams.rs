@@ -9,9 +9,10 @@ use futures::{StreamExt as _, stream};
 use kvraft_client::{
     Error, Operation,
     proto::etcdserverpb::{
-        LeaseKeepAliveRequest, WatchCreateRequest, WatchRequest, lease_client::LeaseClient,
-        watch_client::WatchClient, watch_request::RequestUnion,
+        LeaseKeepAliveRequest, LeaseLeasesRequest, WatchCreateRequest, WatchRequest,
+        lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
+    proto::v3electionpb::{CampaignRequest, LeaderRequest, election_client::ElectionClient},
 };
 use kvraft_test::{Cluster, ProgramResult, Simulation};
 use tokio::time::sleep;
@@ -55,8 +56,23 @@ fn run_lasts_until_a_lease_with_a_broken_stream_expires() {
 }
 
 #[test]
-fn long_lease_lasts_its_ttl_and_its_holder_is_notified_late() {
-    with_plan("on keep-alive 1 expire-lease").run(async |cluster| {
+#[should_panic = "MISTAKE lost-registration"]
+fn stream_that_breaks_between_keep_alives_abandons_its_lease() {
+    let plan = "set first-phase 7s\nat 5s kill all\nat 5.5s restart all";
+    with_plan(plan).until_judged().run(async |cluster| {
+        let channel = channel(&cluster);
+        drop(renew(channel.clone(), register(&cluster).await?).await);
+        loop {
+            // An open connection shows that the program still runs.
+            drop(LeaseClient::new(channel.clone()).lease_leases(LeaseLeasesRequest {}).await);
+            sleep(Duration::from_secs(1)).await;
+        }
+    });
+}
+
+#[test]
+fn long_lease_of_a_service_lasts_its_ttl_and_its_holder_is_notified_late() {
+    with_plan("on keep-alive 1 expire-lease").stop_after(TTL * 6).run(async |cluster| {
         let started = Instant::now();
         let holder = tokio::spawn(renew(channel(&cluster), register(&cluster).await?));
         let client = connect(&cluster);
@@ -71,9 +87,30 @@ fn long_lease_lasts_its_ttl_and_its_holder_is_notified_late() {
 }
 
 #[test]
-fn lease_is_revoked_if_its_expiry_would_exhaust_the_timeout() {
-    let simulation = with_plan("on keep-alive 1 expire-lease").timeout(TTL);
-    simulation.run(async |cluster| renew(channel(&cluster), register(&cluster).await?).await);
+fn long_lease_is_revoked_if_the_program_may_end_before_it() {
+    with_plan("on keep-alive 1 expire-lease").run(async |cluster| {
+        let started = Instant::now();
+        renew(channel(&cluster), register(&cluster).await?).await?;
+        assert!(started.elapsed() < TTL);
+        Ok(())
+    });
+}
+
+#[test]
+fn election_observer_breaks_at_the_selected_event() {
+    with_plan("on event 1 lose-response").run(async |cluster| {
+        let mut election = ElectionClient::new(channel(&cluster));
+        let lease = register(&cluster).await?;
+        election
+            .campaign(CampaignRequest { name: "election".into(), lease, value: "a".into() })
+            .await?;
+        for is_delivered in [false, true] {
+            let request = LeaderRequest { name: "election".into() };
+            let mut leaders = election.observe(request).await?.into_inner();
+            assert_eq!(leaders.message().await.is_ok(), is_delivered);
+        }
+        Ok(())
+    });
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::{
     proxy::schedule::Due,
 };
 
-/// A lease with a longer TTL is revoked, unless the run has a budget for its expiry. To a client, a
+/// A lease with a longer TTL is revoked, unless the run has time for its expiry. To a client, a
 /// revocation looks like an expiry during a pause.
 const NATURAL_TTL_MAX: Duration = Duration::from_secs(5);
 
@@ -69,7 +69,8 @@ impl Injector {
     ) {
         let Some(ttl) = self.expirable_ttl(lease) else { return };
         let is_long = may_revoke && ttl > NATURAL_TTL_MAX;
-        let revokes = is_long && !self.reserve_expiry_time(ttl + NOTICE_DELAY);
+        let time_left = self.expiry_deadline.saturating_duration_since(Instant::now());
+        let revokes = is_long && ttl.saturating_add(NOTICE_DELAY) > time_left;
         let end = if revokes { ", and revokes it" } else { "" };
         self.report(&fault, &format!("delays the keep-alives of lease {lease:x}{end}"));
         self.gates.send_if_modified(|gates| gates.leases.insert(lease));
@@ -83,14 +84,6 @@ impl Injector {
             }
             injector.gates.send_if_modified(|gates| gates.leases.remove(&lease));
         });
-    }
-
-    /// Takes `time` from the budget, and returns whether that much was left.
-    fn reserve_expiry_time(&self, time: Duration) -> bool {
-        let mut budget = self.expiry_budget.lock();
-        let Some(rest) = budget.checked_sub(time) else { return false };
-        *budget = rest;
-        true
     }
 
     /// Whether a lease has neither been renewed nor expired since the last fault.
