@@ -73,9 +73,9 @@ struct Kernel {
 
 impl Kernel {
     fn end_process(&mut self, pid: Pid, exit: Exit) {
-        let Some(locks) = self.processes.end(self.scheduler.now(), pid, exit) else { return };
+        let Some(owned) = self.processes.end(self.scheduler.now(), pid, exit) else { return };
         self.scheduler.remove_process(pid);
-        for descriptor in locks.into_iter().chain(self.network.remove_process(pid)) {
+        for descriptor in owned.into_iter().chain(self.network.remove_process(pid)) {
             interpose::revoke(descriptor);
         }
     }

@@ -31,8 +31,8 @@ pub fn is_supported() -> bool {
 /// A test of a program against a cluster, under the faults of many seeds.
 ///
 /// A method that has the name of a flag of `kvraft chaos` has that flag's meaning. All times are
-/// virtual. A method panics if its argument is invalid. A pass prints a warning for each method
-/// that had no effect.
+/// virtual. A method panics if its argument is invalid. A pass warns about faults, limits and
+/// allowances that had no effect.
 ///
 /// Each run starts the test again in a new process. So a `#[test]` can run only one simulation, the
 /// code before it is repeated for each run, and the code after it sees none of the program's state.
@@ -103,8 +103,8 @@ impl Simulation {
     /// - `pause-program` stops all threads of a copy for up to 17 s, while its leases may expire.
     ///   The plan line is `on REQUEST N pause-program TIME`.
     ///
-    /// If request faults are selected too, about half of the seeds neither kill nor pause the
-    /// program, because a restart hides other mistakes.
+    /// If request faults are selected too, only half of the seeds kill or pause the program,
+    /// and only 3 of the first 10, because a restart hides other mistakes.
     #[track_caller]
     pub fn faults(mut self, kinds: &str) -> Self {
         self.0.faults = expect_valid("faults", FaultSelection::parse_with_program_faults(kinds));

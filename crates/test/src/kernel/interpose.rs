@@ -163,7 +163,7 @@ replace! {
 
     fn socket(domain: c_int, kind: c_int, protocol: c_int) -> c_int {
         if domain == libc::AF_UNIX {
-            return None;
+            return Some(close_at_exit(unsafe { real::socket(domain, kind, protocol) }));
         }
         let is_stream = kind & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK) == libc::SOCK_STREAM;
         if domain != libc::AF_INET || !is_stream {
@@ -197,7 +197,9 @@ replace! {
     }
 
     fn accept4(fd: c_int, address: *mut u8, size: *mut socklen_t, flags: c_int) -> c_int {
-        let listener = tcp_socket(fd)?;
+        let Some(listener) = tcp_socket(fd) else {
+            return Some(close_at_exit(unsafe { real::accept4(fd, address, size, flags) }));
+        };
         let accepted = unsafe { real::accept4(fd, ptr::null_mut(), ptr::null_mut(), flags) };
         if accepted >= 0 {
             let port = enter(|kernel, _| kernel.network.add_accepted(listener, accepted))?;
@@ -254,7 +256,7 @@ replace! {
     fn close(fd: c_int) -> c_int {
         enter(|kernel, _| {
             kernel.network.remove(fd);
-            kernel.processes.remove_lock(fd);
+            kernel.processes.remove_descriptor(fd);
         });
         None
     }
@@ -275,7 +277,7 @@ replace! {
     }
 
     fn flock(fd: c_int, operation: c_int) -> c_int {
-        enter(|kernel, thread| kernel.processes.add_lock(thread.pid, fd));
+        enter(|kernel, thread| kernel.processes.add_descriptor(thread.pid, fd));
         None
     }
 
@@ -401,6 +403,14 @@ pub(super) fn find_readable(descriptors: &[RawFd]) -> Vec<RawFd> {
         assert_eq!(io::Error::last_os_error().kind(), io::ErrorKind::Interrupted);
     }
     entries.iter().filter(|entry| entry.revents != 0).map(|entry| entry.fd).collect()
+}
+
+/// Has the end of the calling process close `fd`, unless it is an error code. Returns `fd`.
+fn close_at_exit(fd: c_int) -> c_int {
+    if fd >= 0 {
+        enter(|kernel, thread| kernel.processes.add_descriptor(thread.pid, fd));
+    }
+    fd
 }
 
 /// Closes the socket or file behind a descriptor of a process that has ended.

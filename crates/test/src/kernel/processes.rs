@@ -48,13 +48,14 @@ struct Process {
     output: Output,
     unfinished_line: Vec<u8>,
     exit: Option<Exit>,
+    ended_at: Duration,
 }
 
 pub(super) struct Processes {
     all: Vec<Process>,
     prng: Prng,
-    /// The descriptors that may hold a file lock, and their owners.
-    locks: BTreeMap<RawFd, Pid>,
+    /// The descriptors that may hold a file lock or a Unix socket, and their owners.
+    descriptors: BTreeMap<RawFd, Pid>,
     /// The trace, or the first error in writing it.
     trace: io::Result<BufWriter<File>>,
 }
@@ -62,7 +63,7 @@ pub(super) struct Processes {
 impl Processes {
     pub(super) fn new(prng: Prng, trace: File) -> Self {
         let trace = Ok(BufWriter::new(trace));
-        Self { all: Vec::new(), prng, locks: BTreeMap::new(), trace }
+        Self { all: Vec::new(), prng, descriptors: BTreeMap::new(), trace }
     }
 
     pub(super) fn add(&mut self, now: Duration, name: &str, output: Output) -> Pid {
@@ -74,23 +75,30 @@ impl Processes {
             output,
             unfinished_line: Vec::new(),
             exit: None,
+            ended_at: Duration::ZERO,
         });
         self.record(now, pid, format_args!("started"));
         pid
     }
 
-    /// Ends a process, and returns its locked files. Returns `None` if it has already ended.
+    /// Ends a process, and returns its descriptors. Returns `None` if it has already ended.
     pub(super) fn end(&mut self, now: Duration, pid: Pid, exit: Exit) -> Option<Vec<RawFd>> {
         let process = &mut self.all[pid as usize];
         if process.exit.is_some() {
             return None;
         }
         process.exit = Some(exit);
+        process.ended_at = now;
         if !process.unfinished_line.is_empty() {
             self.print(now, pid, b"\n");
         }
         self.record(now, pid, format_args!("{exit}"));
-        Some(self.locks.extract_if(.., |_, owner| *owner == pid).map(|(file, _)| file).collect())
+        Some(
+            self.descriptors
+                .extract_if(.., |_, owner| *owner == pid)
+                .map(|(file, _)| file)
+                .collect(),
+        )
     }
 
     pub(super) fn exit_status(&self, pid: Pid) -> Option<Exit> {
@@ -98,10 +106,11 @@ impl Processes {
     }
 
     pub(super) fn find_failed(&self, prefix: &str) -> Option<(String, Exit)> {
-        let mut selected = self.all.iter().filter(|it| it.name.starts_with(prefix));
+        let selected = self.all.iter().filter(|it| it.name.starts_with(prefix));
         let panicked = selected.clone().find(|it| it.exit == Some(Exit::Panicked));
         let has_error = |it: &&Process| matches!(it.exit, Some(Exit::Code(code)) if code != 0);
-        let failed = panicked.or_else(|| selected.rfind(has_error))?;
+        let failed =
+            panicked.or_else(|| selected.filter(has_error).max_by_key(|it| it.ended_at))?;
         Some((failed.name.clone(), failed.exit?))
     }
 
@@ -120,12 +129,12 @@ impl Processes {
         bytes
     }
 
-    pub(super) fn add_lock(&mut self, pid: Pid, file: RawFd) {
-        self.locks.insert(file, pid);
+    pub(super) fn add_descriptor(&mut self, pid: Pid, file: RawFd) {
+        self.descriptors.insert(file, pid);
     }
 
-    pub(super) fn remove_lock(&mut self, file: RawFd) {
-        self.locks.remove(&file);
+    pub(super) fn remove_descriptor(&mut self, file: RawFd) {
+        self.descriptors.remove(&file);
     }
 
     /// Handles a write to standard output or standard error.

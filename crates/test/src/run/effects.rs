@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvraft_chaos::{Ending, Options, Report};
+use kvraft_chaos::{CUT_SHORT_NOTE, Ending, Options, Report};
 use serde::{Deserialize, Serialize};
 
-use super::advice::describe_coverage;
+use super::advice::{describe_coverage, translate_note};
 
 /// The argument of `allow`, `allow_writes` or `allow_panic`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,6 +34,7 @@ pub(crate) struct Effects {
     pub(crate) warnings: BTreeSet<String>,
     /// Whether the program ran until it was stopped.
     pub(crate) was_stopped: bool,
+    pub(crate) has_cluster_fault: bool,
 }
 
 impl Effects {
@@ -44,8 +45,13 @@ impl Effects {
             notes: report.notes.iter().map(|note| once(note)).collect(),
             fired: report.fired_requests().map(ToString::to_string).collect(),
             was_stopped: report.command.as_ref().is_some_and(|it| it.ending == Ending::Stopped),
+            has_cluster_fault: report.has_cluster_fault(),
             ..Self::default()
         };
+        let cut_short = translate_note(CUT_SHORT_NOTE);
+        if report.notes.iter().any(|note| translate_note(note) == cut_short) {
+            effects.warnings.insert(cut_short);
+        }
         for coverage in &report.coverage {
             let closest = (coverage.progress, describe_coverage(coverage));
             effects.coverage.insert(coverage.mistake.to_owned(), closest);
@@ -82,6 +88,7 @@ impl Effects {
         self.used.extend(other.used);
         self.warnings.extend(other.warnings);
         self.was_stopped |= other.was_stopped;
+        self.has_cluster_fault |= other.has_cluster_fault;
     }
 }
 

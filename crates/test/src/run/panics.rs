@@ -109,11 +109,9 @@ fn exit_if_unwinding() {
     if !thread::panicking() || !kernel::is_simulated() {
         return;
     }
-    // The message is unknown, so it could match any allowance.
-    if POLICY.get().is_some_and(|policy| policy.allowed.is_empty()) {
-        eprintln!("panicked after `take_hook`; remove the program's hook to see the message");
-        kernel::exit(Exit::Panicked);
-    }
+    // The message is unknown, so no allowance can match it.
+    eprintln!("panicked after `take_hook`; remove the program's hook to see the message");
+    kernel::exit(Exit::Panicked);
 }
 
 /// Sets the hook. The program may handle panics whose message contains one of `allowed`.

@@ -35,8 +35,11 @@ impl Workspace {
                     let link = create_link(&directory).ok();
                     return Ok(Self { directory, link, _lock: lock });
                 }
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                Ok(None) | Err(_) => {}
+                Ok(None) => {}
+                // The previous holder has moved the directory meanwhile.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists) => {}
+                Err(error) => return Err(error),
             }
         }
         Err(ErrorKind::ResourceBusy.into())
@@ -49,7 +52,7 @@ impl Workspace {
 
     /// Replaces the empty directory `destination` with this one.
     pub(super) fn move_to(self, destination: &Path) -> io::Result<()> {
-        if let Some(link) = &self.link {
+        if let Some(link) = self.link.as_ref().filter(|link| link.is_symlink()) {
             fs::remove_file(link)?;
         }
         fs::rename(&self.directory, destination)

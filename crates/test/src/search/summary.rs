@@ -43,6 +43,9 @@ pub(super) fn ineffective_options(settings: &Settings, effects: &Effects) -> Vec
         let lines = plan.requests.iter().map(ToString::to_string);
         let unfired = lines.filter(|line| !effects.fired.contains(line));
         warnings.extend(unfired.map(|line| format!("`{line}` had no effect: it never fired")));
+        if !plan.faults.is_empty() && !effects.has_cluster_fault {
+            warnings.push("the plan's `at` lines had no effect: none was injected".to_owned());
+        }
         return warnings;
     }
     for name in &settings.fault_names {
@@ -61,6 +64,7 @@ fn reason_to_ignore(method: &str, settings: &Settings, effects: &Effects) -> Opt
         }
         ("servers" | "duration" | "strict", Workload::Embedding(_)) => Some("there is no cluster"),
         ("strict" | "timeout" | "worker_threads", Workload::BuiltIn) => Some("there is no program"),
+        ("duration", _) if !effects.has_cluster_fault => Some("no seed injected a cluster fault"),
         ("stop_after" | "until_judged", _) if !effects.was_stopped => {
             Some("the program ended first")
         }

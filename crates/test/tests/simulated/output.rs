@@ -89,7 +89,8 @@ fn failure_shows_the_failed_copy_and_debug_lines_at_the_same_time() {
     assert!(verbose.contains("DEBUG a detail"), "{verbose}");
     assert_eq!(rest_of_line(&verbose, "copy 2"), rest_of_line(&plain, "copy 2"));
     let backtrace = fs::read_to_string(rest_of_line(&verbose, "backtrace: ")).unwrap();
-    assert!(backtrace.contains("simulated::output"), "{backtrace}");
+    // An optimized build inlines the program's own frame.
+    assert!(backtrace.contains("panicking::assert_failed"), "{backtrace}");
 }
 
 #[test]

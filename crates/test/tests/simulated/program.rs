@@ -1,6 +1,11 @@
 //! The faults that kill and pause the program.
 
-use std::{fs::File, future::pending, time::Duration};
+use std::{
+    fs::File,
+    future::pending,
+    os::unix::net::{UnixListener, UnixStream},
+    time::{Duration, Instant},
+};
 
 use kvraft_client::Operation;
 use kvraft_test::{Cluster, ProgramResult, Simulation};
@@ -80,5 +85,31 @@ fn run_lasts_until_the_lease_of_a_killed_copy_expires() {
             crate::streams::register(&cluster).await?;
         }
         pending().await
+    });
+}
+
+#[test]
+fn pause_does_not_count_against_the_timeout() {
+    let simulation = with_plan("on write 1 pause-program 17s").timeout(Duration::from_secs(10));
+    simulation.run(async |cluster| {
+        let started = Instant::now();
+        // The client's own timeout expires during the pause.
+        drop(create_user(cluster, true).await);
+        assert!(started.elapsed() >= Duration::from_secs(17));
+        Ok(())
+    });
+}
+
+#[test]
+fn kill_closes_the_unix_sockets_of_a_copy() {
+    with_plan("on write 1 kill-program").run(async |cluster| {
+        let path = cluster.directory().join("service.sock");
+        if path.exists() {
+            assert!(UnixStream::connect(&path).is_err(), "the killed copy still listens");
+            return Ok(());
+        }
+        let _listener = UnixListener::bind(&path)?;
+        create_user(cluster, true).await?;
+        Err("the copy was not killed".into())
     });
 }
