@@ -28,9 +28,11 @@ const toggleLink = (one, other) => (now) => {
   const isCut = now.isCut(one, other) || now.isCut(other, one);
   const verb = isCut ? "unblock" : "block";
   const [from, to] = [one, other].map((name) => `s${name.at(-1)}`);
+  const offline = [one, other].filter((name) => now.isOffline(name));
+  const reconnections = offline.map((name) => `reconnect ${name.at(-1)}`);
   return {
     label: `${isCut ? "Repair" : "Cut"} the link between ${one} and ${other}`,
-    faults: [`${verb} ${from} ${to}`, `${verb} ${to} ${from}`],
+    faults: [...reconnections, `${verb} ${from} ${to}`, `${verb} ${to} ${from}`],
   };
 };
 

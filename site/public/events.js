@@ -166,6 +166,18 @@ export class RunEvent {
     return blockedLinks(this.history, time)(this.#number(from), this.#number(to));
   }
 
+  /**
+   * Whether the viewer's Disconnect has cut a server off from the whole network.
+   * @param {string} name
+   */
+  isOffline(name) {
+    const time = Math.min(this.time, this.history.end - 1);
+    const bands = this.history.run.bands.filter((it) => it.from <= time && time < it.to);
+    return bands.some(
+      (it) => it.nodes.includes(this.#number(name)) && /and clients$/.test(it.text),
+    );
+  }
+
   /** Returns the event that sent the message which arrives here. */
   sendEvent() {
     return new RunEvent(this.history, this.history.run.cause[this.index]);

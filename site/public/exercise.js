@@ -5,7 +5,7 @@ import { Board } from "./board.js";
 import { drawHeading, keepTogether, onPictureKey, showFailure } from "./frame.js";
 import { LESSONS } from "./lessons.js";
 import { drawLogs } from "./logs.js";
-import { Playback, createPut } from "./playback.js";
+import { Playback, canPut, createPut } from "./playback.js";
 import { SimulatorSocket } from "./socket.js";
 
 const COLUMN_COUNT = 4;
@@ -46,6 +46,9 @@ class ExercisePage {
   #clock = make("p", { id: "clock" });
   #pause = button("Pause", () => (this.playback.isPaused = !this.playback.isPaused));
   #skip = button("Skip", () => this.playback.skip());
+  #put = button("Send a put", () =>
+    this.playback.act((now) => (canPut(now) ? [createPut(now)] : [])).catch(fail),
+  );
   #toggle = button("Show details", () => this.#toggleDetails().catch(fail));
 
   /**
@@ -57,11 +60,8 @@ class ExercisePage {
     this.title = title;
     this.exercise = exercise;
     this.playback = new Playback(app, exercise.hasLog ?? false);
-    const put = button("Send a put", () =>
-      this.playback.act((now) => [createPut(now)]).catch(fail),
-    );
     const restart = button("Start again", () => this.playback.restart().catch(fail));
-    const tools = [exercise.hasLog ? put : null, this.#pause, this.#skip, restart];
+    const tools = [exercise.hasLog ? this.#put : null, this.#pause, this.#skip, restart];
     const following = LESSONS[place + 1];
     const exit = following ? `tour.html?lesson=${following.name}` : "break.html";
     const controls = make(
@@ -77,7 +77,8 @@ class ExercisePage {
     onPictureKey((event) => {
       if (!(event.target instanceof SVGElement) || !["Enter", " "].includes(event.key)) return;
       event.preventDefault();
-      event.target.dispatchEvent(new MouseEvent("click"));
+      // A held key would queue clicks faster than the simulator runs them.
+      if (!event.repeat) event.target.dispatchEvent(new MouseEvent("click"));
     });
   }
 
@@ -105,6 +106,7 @@ class ExercisePage {
       this.#scene.append(this.#board.element);
     }
     this.#board.show(step);
+    this.#put.disabled = !canPut(step.event);
     this.#text.textContent = keepTogether(step.text);
     // The viewer sets its own title at each response.
     document.title = `${this.title} · kvraft`;

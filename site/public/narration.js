@@ -172,7 +172,7 @@ function describeAppend(event) {
   const action = kind === "no-op" ? `begins term ${term} with a no-op` : `appends “${text}”`;
   const arrows = arrowsFrom(event, "Append", `append entry ${last}`);
   const receivers = new Intl.ListFormat("en-GB").format(arrows.map((it) => it.to));
-  const copies = receivers ? `and sends it to ${receivers}` : "but the entry reaches no follower";
+  const copies = receivers ? `and sends it to ${receivers}` : "but no follower receives it yet";
   return { arrows, text: `${event.node} ${action} as entry ${last}, ${copies}.` };
 }
 

@@ -13,6 +13,8 @@ import { describeRest, findLeader, narrate } from "./narration.js";
 const REST_TIME = 3.5e9;
 /** Bounds the simulation of a cluster that never rests. */
 const EXTENSION_COUNT_MAX = 5;
+/** The simulator's limit of clients. Each put has its own. */
+const PUT_COUNT_MAX = 64;
 /** The time for followers to learn of the last commit. */
 const SETTLE_TIME = 0.3e9;
 /** The time for the first election, and then for the first put. */
@@ -190,4 +192,9 @@ export class Playback {
 export function createPut(now) {
   const [name] = [...now.servers(({ power }) => power === "up"), ...now.servers()];
   return { do: "put", server: Number((findLeader(now) ?? name).at(-1)) };
+}
+
+/** @param {RunEvent} now */
+export function canPut(now) {
+  return now.history.run.operations.length < PUT_COUNT_MAX;
 }

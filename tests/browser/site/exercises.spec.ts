@@ -106,7 +106,7 @@ const SOLUTIONS: Record<string, (exercise: Exercise) => Promise<void>> = {
       RegExp(`sends “x = 2”.*sends it to ${other}\\..*commits it.*responds “done”`, "s"),
     );
     const story = await exercise.play(`Crash ${other}`, "Send a put");
-    expect(story).toMatch(/reaches no follower.*steps down.*no result for “x = 3”/s);
+    expect(story).toMatch(/no follower receives it.*steps down.*no result for “x = 3”/s);
     await expect(exercise.entries(leader, "committed")).toHaveText([/x = 1/, /x = 2/]);
     await expect(exercise.entries(leader, "on-disk")).toHaveText([/x = 3/]);
   },
@@ -246,6 +246,18 @@ test("the details show the same run, and the picture continues from them", async
   expect(await exercise.servers("down")).toEqual([]);
   await exercise.press("Start again");
   await expect(page.locator("#step")).toContainText(/leads term\s1/);
+});
+
+test("a click repairs a server that the details have disconnected", async ({ site, page }) => {
+  const exercise = await Exercise.open(page, site, "write");
+  await exercise.press("Show details");
+  await page.getByRole("button", { name: "Disconnect" }).first().click();
+  await expect(page.getByRole("button", { name: "Reconnect" })).toBeVisible();
+  await exercise.play("Hide details");
+  await expect(page.locator("#picture line.cut")).toHaveCount(2);
+  await exercise.toggleLink("Repair", "server1", "server2");
+  await exercise.play();
+  await expect(page.locator("#picture line.cut")).toHaveCount(0);
 });
 
 test("an exercise lies between two lessons, and hides its answer", async ({ site, page }) => {

@@ -162,8 +162,12 @@ impl Recorder {
             "cargo run -- sim --plan {path} --html run.html\n\
              # This run ends at the first check that fails."
         );
-        let name = bug;
-        Ok(Recording { plan, is_scripted: true, ..self.collect(name, bug, &command)? })
+        let recording = self.collect(bug, bug, &command)?;
+        ensure!(
+            recording.run.violations.len() > 1,
+            "{path} no longer harms a client or fails an assertion: change its seed or times"
+        );
+        Ok(Recording { plan, is_scripted: true, ..recording })
     }
 
     fn find_and_shrink(&self, bug: &str, from: u64) -> Result<()> {
