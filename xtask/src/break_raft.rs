@@ -31,8 +31,8 @@ pub(crate) struct BreakRaftOptions {
 }
 
 impl BreakRaftOptions {
-    pub(crate) fn of_part(part: Part) -> Self {
-        Self { names: part.select(classic_bugs()), in_place: false }
+    pub(crate) fn of_part(part: Part) -> Result<Self> {
+        Ok(Self { names: part.select(classic_bugs())?, in_place: false })
     }
 }
 

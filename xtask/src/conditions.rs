@@ -77,7 +77,7 @@ pub(crate) fn conditions_of_part(
     // A filter that matches no row makes the tool list all rows.
     let listing = build_command(root, &options)?.arg("?").output()?.stderr;
     let listing = String::from_utf8_lossy(&listing);
-    options.rows = part.select(find_filters(&listing, is_selected)?);
+    options.rows = part.select(find_filters(&listing, is_selected)?)?;
     conditions(root, &options)
 }
 

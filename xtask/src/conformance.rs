@@ -178,8 +178,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
 
     if let Some((group, part)) = options.share {
         steps.retain(|step| Group::of_check(&step.name) == group);
-        steps = part.select(steps);
-        ensure!(!steps.is_empty(), "part {} of the group {group:?} has no check", part.number);
+        steps = part.select(steps)?;
     }
     let names = &options.names;
     steps.retain(|step| names.is_empty() || names.iter().any(|name| step.name.contains(name)));

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use crate::part::Part;
 use crate::run::{Step, output, run, run_all_steps};
@@ -28,7 +28,7 @@ pub(crate) fn fuzz(root: &Path, part: Part) -> Result<()> {
     };
     let targets = output(&mut cargo_fuzz("list"))?;
     let mut steps = Vec::new();
-    for target in part.select(targets.lines()) {
+    for target in part.select(targets.lines())? {
         let mut command = cargo_fuzz("run");
         command.args(["--sanitizer=none", target, "--", "-verbosity=0", "-print_final_stats=1"]);
         command.arg(format!("-max_total_time={TARGET_SECONDS}"));
@@ -38,6 +38,5 @@ pub(crate) fn fuzz(root: &Path, part: Part) -> Result<()> {
         }
         steps.push(Step::new(target, move || run(&mut command)));
     }
-    ensure!(!steps.is_empty(), "this part has no fuzz target");
     run_all_steps(steps)
 }

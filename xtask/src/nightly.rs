@@ -35,7 +35,7 @@ pub(crate) struct NightlyOptions {
     /// at an earlier commit
     #[arg(long)]
     resume: bool,
-    /// Base of all seeds [default: days since 1970]
+    /// Base of all seeds [default: days since 1970; with named steps, the last run's]
     #[arg(long)]
     seed: Option<u32>,
     /// Use this optimized kvraft instead of building with the `dist` profile
@@ -81,7 +81,8 @@ pub(crate) fn nightly(root: &Path, options: &NightlyOptions) -> Result<()> {
 fn choose_settings(options: &NightlyOptions, results: &Results) -> Result<Settings> {
     let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / (24 * 60 * 60);
     let mut settings = match results.last_settings() {
-        Some(last) if options.resume => last.clone(),
+        // A step that is repeated by name belongs to the same run.
+        Some(last) if options.resume || !options.steps.is_empty() => last.clone(),
         _ => Settings { seed: day, binary: None },
     };
     if let Some(seed) = options.seed {

@@ -4,6 +4,8 @@
 
 use std::ops::Range;
 
+use anyhow::{Result, ensure};
+
 #[derive(Clone, Copy)]
 pub(crate) struct Part {
     /// `1 <= number <= count`.
@@ -30,8 +32,15 @@ impl Part {
     }
 
     /// Returns this part's cases. Neighbors often take equally long, so they go to different parts.
-    pub(crate) fn select<T>(self, cases: impl IntoIterator<Item = T>) -> Vec<T> {
-        cases.into_iter().skip(self.number as usize - 1).step_by(self.count as usize).collect()
+    ///
+    /// # Errors
+    /// Fails if none is left, because the part would then run nothing, or everything.
+    pub(crate) fn select<T>(self, cases: impl IntoIterator<Item = T>) -> Result<Vec<T>> {
+        let Self { number, count } = self;
+        let share = cases.into_iter().skip(number as usize - 1).step_by(count as usize);
+        let selected: Vec<_> = share.collect();
+        ensure!(!selected.is_empty(), "part {number} of {count} has no case: use fewer parts");
+        Ok(selected)
     }
 }
 
@@ -41,11 +50,17 @@ mod tests {
 
     #[test]
     fn parts_cover_each_seed_and_case_once() {
-        for count in 1..=12 {
+        for count in 1..=10 {
             assert!(Part::all(count).flat_map(|part| part.seeds(70, 10)).eq(70..80));
-            let mut cases: Vec<_> = Part::all(count).flat_map(|part| part.select(0..10)).collect();
+            let mut cases: Vec<_> =
+                Part::all(count).flat_map(|part| part.select(0..10).unwrap()).collect();
             cases.sort_unstable();
             assert_eq!(cases, Vec::from_iter(0..10));
         }
+    }
+
+    #[test]
+    fn part_without_a_case_is_rejected() {
+        assert!(Part { number: 3, count: 3 }.select(0..2).is_err());
     }
 }

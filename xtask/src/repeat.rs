@@ -82,7 +82,7 @@ pub(crate) fn repeat(root: &Path, options: &RepeatOptions) -> Result<()> {
     let folder = target_folder(root)?.join("tmp");
     fs::create_dir_all(&folder)?;
     let mut failed = Vec::new();
-    for round in options.part.select(1..=options.rounds) {
+    for round in options.part.select(1..=options.rounds)? {
         for suite in suites {
             let log = folder.join(format!("round-{round}.log"));
             let work = || match suite {

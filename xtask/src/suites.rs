@@ -33,7 +33,7 @@ pub(crate) fn long_suites(root: &Path, part: Part) -> Result<Command> {
     let metadata = MetadataCommand::new().current_dir(root).no_deps().exec()?;
     let targets = metadata.packages.iter().flat_map(|package| &package.targets);
     let long = targets.filter(|it| it.is_test() && !it.test && it.name != BUCKET_SUITE);
-    command.args(part.select(long.map(|target| format!("--test={}", target.name))));
+    command.args(part.select(long.map(|target| format!("--test={}", target.name)))?);
     Ok(command)
 }
 

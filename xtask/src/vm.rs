@@ -38,9 +38,9 @@ pub(crate) struct VmOptions {
 }
 
 impl VmOptions {
-    pub(crate) fn of_part(kvraft: &Path, part: Part) -> Self {
-        let steps = part.select(STEPS.map(str::to_owned));
-        Self { steps, kvraft: Some(kvraft.to_owned()), older: None }
+    pub(crate) fn of_part(kvraft: &Path, part: Part) -> Result<Self> {
+        let steps = part.select(STEPS.map(str::to_owned))?;
+        Ok(Self { steps, kvraft: Some(kvraft.to_owned()), older: None })
     }
 }
 

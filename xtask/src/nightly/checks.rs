@@ -12,7 +12,7 @@ use crate::conditions::{conditions_of_part, is_outage};
 use crate::conformance::{self, ConformanceOptions, Group, conformance};
 use crate::coverage::{CoverageOptions, coverage};
 use crate::damage::{DamageOptions, damage};
-use crate::determinism::determinism_across_profiles;
+use crate::determinism::{determinism, determinism_across_profiles};
 use crate::memory::{MemoryOptions, check_memory};
 use crate::packages::packages;
 use crate::part::Part;
@@ -88,7 +88,8 @@ pub(super) fn check_coverage(inputs: &Inputs<'_>, _: Part) -> Result<()> {
 }
 
 pub(super) fn check_determinism(inputs: &Inputs<'_>, _: Part) -> Result<()> {
-    determinism_across_profiles(inputs.root, inputs.kvraft()?)
+    determinism_across_profiles(inputs.root, inputs.kvraft()?)?;
+    determinism(inputs.root)
 }
 
 pub(super) fn find_core_bugs(inputs: &Inputs<'_>, part: Part) -> Result<()> {
@@ -106,7 +107,7 @@ pub(super) fn find_chaos_bugs(inputs: &Inputs<'_>, part: Part) -> Result<()> {
 
 fn find_bugs(inputs: &Inputs<'_>, part: Part, is_selected: fn(&Bug) -> bool) -> Result<()> {
     let selected = planted(inputs.root, &[])?.into_iter().filter(is_selected);
-    let names = part.select(selected.map(|bug| bug.name));
+    let names = part.select(selected.map(|bug| bug.name))?;
     bugs(inputs.root, &BugOptions::nightly(names, inputs.first_seed()))
 }
 
@@ -119,7 +120,7 @@ pub(super) fn check_recordings(inputs: &Inputs<'_>, _: Part) -> Result<()> {
 }
 
 pub(super) fn follow_break_raft(inputs: &Inputs<'_>, part: Part) -> Result<()> {
-    break_raft(inputs.root, &BreakRaftOptions::of_part(part))
+    break_raft(inputs.root, &BreakRaftOptions::of_part(part)?)
 }
 
 pub(super) fn test_site(inputs: &Inputs<'_>, _: Part) -> Result<()> {
@@ -174,5 +175,5 @@ pub(super) fn test_packages(inputs: &Inputs<'_>, _: Part) -> Result<()> {
 }
 
 pub(super) fn test_in_guest(inputs: &Inputs<'_>, part: Part) -> Result<()> {
-    check_vm(inputs.root, &VmOptions::of_part(inputs.kvraft()?, part))
+    check_vm(inputs.root, &VmOptions::of_part(inputs.kvraft()?, part)?)
 }
