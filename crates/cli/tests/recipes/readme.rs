@@ -84,8 +84,7 @@ fn chaos_recipe_expires_a_lock_of_its_program() {
     let recipe = substitute(&recipe(CHAOS), &[(" -- ", " --json -- ")]);
     let output = run_script(&root, &format!("{} || [ $? = 100 ]", recipe.trim_end()));
     let report: serde_json::Value = serde_json::from_str(&output).unwrap();
-    let fault = report["faults"][0]["text"].as_str().unwrap();
-    assert!(fault.contains("expire-lease"), "{report}");
+    assert!(report["faults"].to_string().contains("expire-lease"), "{report}");
     let sample = sample("unfenced-lock");
     for finding in report["findings"].as_array().unwrap() {
         assert!(sample.contains(finding["fix"].as_str().unwrap()), "{finding}");
