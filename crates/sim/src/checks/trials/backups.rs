@@ -20,7 +20,7 @@ use std::time::Duration;
 use kvraft_backup::{
     BackupError, EtcdFile, NewCluster, RestoreOptions, Restored, export, restore, salvage, verify,
 };
-use kvraft_base::{Disk, DiskFile, Index, MemberId, Position, Prng};
+use kvraft_base::{Disk, DiskFile, Index, MemberId, Position, Prng, Term};
 use kvraft_kv::{Kv, Versions};
 use kvraft_replica::LaneId;
 use kvraft_simdisk::SimDisk;
@@ -61,9 +61,12 @@ impl Observer for Backups {
             && !server.lacks_data()
             && world.ledger.durable(id).last().index == Index::ZERO
         {
-            let term = world.ledger.durable(id).hard_state().term;
+            // A snapshot can reach the table before the journal has synced the leader's term.
+            let has_state =
+                server.lanes.as_ref().is_some_and(|it| it.table.checkpointed() > Index::ZERO);
+            let is_used = has_state || world.ledger.durable(id).hard_state().term > Term::ZERO;
             let mut prng = self.prng.fork(&format!("reformat {id}"));
-            if let Err(error) = offline::reformat(server.copy_disk(), term, &mut prng, out) {
+            if let Err(error) = offline::reformat(server.copy_disk(), is_used, &mut prng, out) {
                 out.fail(Check::Recovery, format!("reformatting server {id}: {error}"));
             }
         }

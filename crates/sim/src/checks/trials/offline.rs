@@ -5,7 +5,7 @@ use kvraft_backup::{
     archive::{Archive, ArchiveWriter, base_name},
     force_new_cluster, survey,
 };
-use kvraft_base::{ClusterId, Disk as _, Index, Prng, Revision, Term};
+use kvraft_base::{ClusterId, Disk as _, Index, Prng, Revision};
 use kvraft_kv::{KeyValue, Metadata, MetadataContent, MetadataUpdate};
 use kvraft_simdisk::SimDisk;
 use kvraft_store::{Identity, Options, read_identity};
@@ -65,16 +65,16 @@ pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> 
     Err(format!("forcing a new cluster turns {} into {}", plain(&old), plain(&new)).into())
 }
 
-/// Gives a directory another identity, which must be refused once its server has synced a `term`.
+/// Gives a directory another identity, which must be refused once it holds a term or a state.
 pub(super) fn reformat(
     mut disk: SimDisk,
-    term: Term,
+    is_used: bool,
     prng: &mut Prng,
     out: &mut Findings,
 ) -> Tried {
     let old = read_identity(&disk)?;
     let new = Identity { cluster: FORCED_CLUSTER, ..old.clone() };
-    if term > Term::ZERO {
+    if is_used {
         let is_refused =
             kvraft_store::reformat(&disk, &new).is_err() && read_identity(&disk)? == old;
         return if is_refused { Ok(()) } else { Err("a used directory was changed".into()) };
