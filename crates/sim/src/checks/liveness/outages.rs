@@ -22,6 +22,10 @@ struct Process {
     leaderless_since: Option<Instant>,
     /// The time since which no turn has ended with a connection to a leader.
     unconnected_since: Option<Instant>,
+    /// The leader at the end of the last turn.
+    leader: Option<MemberId>,
+    /// The last turn that ended with a connection to the leader with which it began.
+    connected_at: Instant,
     /// The applied index, and the time since which it has stayed below the commit index.
     stuck: Option<(Index, Instant)>,
 }
@@ -60,6 +64,11 @@ impl Process {
         let now = world.local_time(id);
         let is_connected =
             node.raft().leader().is_some_and(|leader| !node.unreachable().contains(&leader));
+        // One turn can regain the connection and then time out, which restarts the wait.
+        let previous = std::mem::replace(&mut self.leader, node.raft().leader());
+        if previous.is_some_and(|leader| !node.unreachable().contains(&leader)) {
+            self.connected_at = now;
+        }
         let since = self.unconnected_since.unwrap_or(now);
         self.unconnected_since = (!is_connected).then_some(since);
         let waited = self.unconnected_since.map_or(Duration::ZERO, |since| now.since(since));
@@ -68,7 +77,9 @@ impl Process {
             Some(Unavailability::CutOff) if waited < timeout => {
                 Some("reports too early that it is cut off")
             }
-            None if waited > timeout * 2 => Some("is cut off, but keeps its clients"),
+            None if waited.min(now.since(self.connected_at)) > timeout * 2 => {
+                Some("is cut off, but keeps its clients")
+            }
             _ => None,
         }
     }
