@@ -112,10 +112,11 @@ impl StatusCache {
         self.term.store(snapshot.raft.term.0, Ordering::Relaxed);
         self.request_size_bytes_max.store(snapshot.limits.size_bytes_max, Ordering::Release);
         self.txn_ops_max.store(snapshot.limits.txn_ops_max, Ordering::Release);
+        // A woken task reads the status, so the lock must be held until that is replaced too.
+        let mut published = self.snapshot.lock();
         let leader_known = snapshot.raft.leader.is_some();
         self.leader_known
             .send_if_modified(|known| std::mem::replace(known, leader_known) != leader_known);
-        let mut published = self.snapshot.lock();
         self.publish_count.fetch_add(1, Ordering::Relaxed);
         if published.as_ref().is_none_or(|before| before.condition != snapshot.condition) {
             self.set_condition(snapshot.condition);
@@ -254,3 +255,6 @@ impl StatusCache {
         self.leader_known.subscribe()
     }
 }
+
+#[cfg(test)]
+mod tests;
