@@ -108,6 +108,12 @@ impl Raft {
             && log.exceeds(self.core.disk_progress.durable().next(), size_bytes)
     }
 
+    /// The configured limit on the entries that a follower has yet to acknowledge.
+    #[must_use]
+    pub fn inflight_bytes_max(&self) -> usize {
+        self.core.config.inflight_bytes_max.min(self.core.config.uncommitted_bytes_max)
+    }
+
     /// The configured election timeout.
     #[must_use]
     pub fn election_timeout(&self) -> std::time::Duration {

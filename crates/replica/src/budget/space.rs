@@ -160,6 +160,13 @@ impl SpaceBudget {
         if self.reserve_bytes == 0 { u64::MAX } else { self.available(Purpose::Entry) / 3 }
     }
 
+    /// The size of the unsynced entries that the smallest reserve file covers. The other half of
+    /// that file is for the last request, and for the entries since the last sample. Without a
+    /// reserve, there is no limit.
+    pub(crate) fn covered_bytes(&self) -> u64 {
+        if self.reserve_bytes == 0 { u64::MAX } else { self.reserve_bytes / 8 }
+    }
+
     /// Whether a log of `log_bytes` may grow while its server awaits a snapshot of unknown size.
     /// A quarter of the reserve fits beside any table that [`Self::replacement_bytes`] allows.
     pub(crate) fn allows_log_before_snapshot(&self, log_bytes: u64) -> bool {

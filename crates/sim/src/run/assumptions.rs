@@ -9,7 +9,7 @@ use crate::{
     faults::{THIN_LINK_BYTES, conditions_of, triggered_faults},
     plan::Fault,
     time::seconds,
-    types::{ClusterConfig, broadcast_time, election_timeout_min},
+    types::{ClusterConfig, Sizes, broadcast_time, election_timeout_min},
 };
 
 /// The rates of lost and corrupted frames that the checks' time limits allow for.
@@ -45,9 +45,10 @@ impl Scenario {
                  an election timeout"
             ));
         }
-        let is_set = |name| self.plan.lines("size").any(|line| line.contains(name));
-        let is_paced =
-            ["append-bytes", "appends-in-flight", "uncommitted-bytes"].into_iter().all(is_set);
+        let sizes = Sizes::of(&self.plan);
+        let is_covered =
+            |name| sizes.get(name).is_some_and(|it| it as u64 <= self.config.disk_reserve / 8);
+        let is_paced = is_covered("in-flight-bytes") || is_covered("uncommitted-bytes");
         if (1..=1 << 20).contains(&self.config.disk_reserve) && !is_paced {
             beyond.push("the disk reserve does not cover the entries in flight".to_owned());
         }

@@ -76,10 +76,9 @@ impl Draft {
         self.lines.iter().any(|line| line.starts_with(start))
     }
 
-    /// Scales the entries in flight, on followers and on the leader, to a reserve of 1 MiB. A
-    /// quarter of the reserve must cover them.
+    /// Scales the entries in flight to a reserve of 1 MiB, an eighth of which must cover them.
     pub(crate) fn limit_entries_in_flight(&mut self) {
-        let sizes = ["appends-in-flight 1", "append-bytes 4096", "uncommitted-bytes 32768"];
+        let sizes = ["appends-in-flight 1", "append-bytes 4096", "in-flight-bytes 131072"];
         self.lines.extend(sizes.map(|size| format!("size {size}")));
     }
 

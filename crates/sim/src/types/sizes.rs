@@ -123,6 +123,11 @@ impl Sizes {
         }
     }
 
+    /// The size that the plan sets last for `name`.
+    pub(crate) fn get(&self, name: &str) -> Option<usize> {
+        self.0.iter().rfind(|(place, _)| SIZES[*place].0 == name).map(|(_, size)| *size)
+    }
+
     pub(crate) fn apply(&self, options: &mut OpenOptions) {
         self.0.iter().for_each(|(place, size)| SIZES[*place].2(options, *size));
     }

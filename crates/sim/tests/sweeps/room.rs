@@ -3,7 +3,7 @@
 
 use kvraft_sim::{Choices, FaultChoice, FaultKind, FaultKinds, Profile, Scenario, run_scenario};
 
-/// Runs three plans in which a disk or table fills up. Some writes are rejected, but no server
+/// Runs plans in which a disk or table fills up. Some writes are rejected, but no server
 /// exits and every operation completes. Each plan's header comment has the details.
 #[test]
 fn only_puts_wait_for_space() {
@@ -21,6 +21,14 @@ fn only_puts_wait_for_space() {
         assert!(seen.no_room > 0, "no write was rejected");
         assert_eq!(seen.answered, report.operation_count, "all operations complete");
     }
+}
+
+#[test]
+fn reserve_file_covers_the_unsynced_entries_of_a_leader() {
+    let scenario = include_str!("../../testdata/disk-full-under-load.plan").parse().unwrap();
+    let report = run_scenario(scenario, &|| true);
+    report.assert_clean();
+    assert_eq!(report.sometimes.disk_failures, 0, "a server exited");
 }
 
 /// Runs seeds whose only fault is a nearly full disk.

@@ -102,6 +102,11 @@ impl Admission {
         is_stalled && cx.raft.knows_leader() && !cx.is_leading()
     }
 
+    /// Whether new commands must wait for the state machine or the journal.
+    pub(super) fn is_busy(&self, cx: &Context) -> bool {
+        cx.is_overloaded() || self.disk.exceeds_reserve_file(cx)
+    }
+
     /// See [`DiskSpace::lacks_room_for`].
     pub(super) fn lacks_room_for(&self, cx: &Context, command: &Bytes) -> bool {
         self.disk.lacks_room_for(cx, &self.health, command)

@@ -27,7 +27,7 @@ pub(super) fn is_justified(
     match (request, refusal) {
         // The leader also reports a lack of space as `Busy`.
         (ClientRequest::Propose(_), Refusal::Busy) => {
-            has_backlog(world, id) || may_lack_space(world, id)
+            has_backlog(world, id) || exceeds_reserve_file(world, id) || may_lack_space(world, id)
         }
         (ClientRequest::Propose(payload), Refusal::TooLarge) => {
             payload.len() > limits::ENTRY_SIZE_BYTES_MAX
@@ -73,6 +73,17 @@ fn has_backlog(world: &World, id: MemberId) -> bool {
     (before.leader == Some(id) && after.leader != Some(id))
         || commit > before.applied.0 + world.config.unapplied_count_max
         || size_bytes >= raft.window_bytes_max.min(raft.uncommitted_bytes_max)
+}
+
+/// Whether a server's unsynced entries exceeded an eighth of the reserve, and a follower's limit.
+fn exceeds_reserve_file(world: &World, id: MemberId) -> bool {
+    let [before, _] = world.raft_views(id);
+    let entries = world.ledger.entries_after(id, before.durable);
+    let size_bytes: usize = entries.map(|it| it.payload.len() + ENTRY_OVERHEAD_BYTES).sum();
+    let reserve_bytes = world.config.disk_reserve;
+    reserve_bytes > 0
+        && size_bytes as u64 > reserve_bytes / 8
+        && size_bytes > world.open_options(id, 0).raft.inflight_bytes_max
 }
 
 /// Whether a leader may not know that a peer is connected and up to date.
