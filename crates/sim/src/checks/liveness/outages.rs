@@ -2,11 +2,14 @@
 //!
 //! Not covered: the leader's part of a delegated keep-alive, whose delay `Failures` bounds.
 
-use std::{collections::BTreeMap, time::Duration};
+mod cut_off;
+
+use std::collections::BTreeMap;
 
 use kvraft_base::{Index, Instant, MemberId};
-use kvraft_replica::{Unavailability, policy::PermissionGate};
+use kvraft_replica::policy::PermissionGate;
 
+use self::cut_off::{CutOff, TurnEnd};
 use crate::{
     types::Rule,
     world::{DELEGATED, Findings, Notice, Observer, World},
@@ -18,14 +21,9 @@ pub(crate) const COUNTERS: &[&str] = &[STREAMS_ENDED, DELEGATED];
 /// The history of one process, in its local time.
 #[derive(Debug, Default)]
 struct Process {
+    cut_off: CutOff,
     has_had_leader: bool,
     leaderless_since: Option<Instant>,
-    /// The time since which no turn has ended with a connection to a leader.
-    unconnected_since: Option<Instant>,
-    /// The leader at the end of the last turn.
-    leader: Option<MemberId>,
-    /// The last turn that ended with a connection to the leader with which it began.
-    connected_at: Instant,
     /// The applied index, and the time since which it has stayed below the commit index.
     stuck: Option<(Index, Instant)>,
 }
@@ -37,9 +35,14 @@ impl Observer for Outages {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         match *notice {
             Notice::Recovered(id, _) | Notice::Ended(id) => drop(self.0.remove(&id)),
+            Notice::FrameRead { from, to, .. } => {
+                self.0.entry(to).or_default().cut_off.on_frame(from);
+            }
             Notice::Turn(turn) => {
                 let id = turn.status.id;
-                if let Some(problem) = self.0.entry(id).or_default().check_cut_off(world, id) {
+                let Some(end) = TurnEnd::of(world, id) else { return };
+                let cut_off = &mut self.0.entry(id).or_default().cut_off;
+                if let Some(problem) = cut_off.check(&end) {
                     out.fail(Rule::OUTAGES_ARE_HANDLED_IN_TIME, format!("server {id} {problem}"));
                 }
             }
@@ -57,33 +60,6 @@ impl Observer for Outages {
 }
 
 impl Process {
-    /// Checks that a server sends its clients away once it has waited for a leader for longer than
-    /// an election takes, and no sooner.
-    fn check_cut_off(&mut self, world: &World, id: MemberId) -> Option<&'static str> {
-        let node = &world.servers.lanes(id)?.node;
-        let now = world.local_time(id);
-        let is_connected =
-            node.raft().leader().is_some_and(|leader| !node.unreachable().contains(&leader));
-        // One turn can regain the connection and then time out, which restarts the wait.
-        let previous = std::mem::replace(&mut self.leader, node.raft().leader());
-        if previous.is_some_and(|leader| !node.unreachable().contains(&leader)) {
-            self.connected_at = now;
-        }
-        let since = self.unconnected_since.unwrap_or(now);
-        self.unconnected_since = (!is_connected).then_some(since);
-        let waited = self.unconnected_since.map_or(Duration::ZERO, |since| now.since(since));
-        let timeout = world.config.election_timeout.max(Duration::from_secs(1));
-        match node.unavailability() {
-            Some(Unavailability::CutOff) if waited < timeout => {
-                Some("reports too early that it is cut off")
-            }
-            None if waited.min(now.since(self.connected_at)) > timeout * 2 => {
-                Some("is cut off, but keeps its clients")
-            }
-            _ => None,
-        }
-    }
-
     fn check_leader(
         &mut self,
         world: &World,
