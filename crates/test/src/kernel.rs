@@ -10,12 +10,12 @@
 //! - the threads of a killed process never run again, not even their destructors.
 
 mod gate;
+mod hooks;
 #[expect(unsafe_code, reason = "functions of libc are replaced here")]
 mod interpose;
 mod network;
 mod processes;
 mod scheduler;
-mod switch;
 mod usage;
 mod watchdog;
 
@@ -39,9 +39,9 @@ use self::{
     scheduler::{Scheduler, ThreadId, Wait},
 };
 pub(crate) use self::{
+    hooks::{Hooks, set_hooks},
     interpose::exit_real_process,
     processes::{Exit, Output, Pid},
-    switch::set_switch_hook,
 };
 
 /// The first process. The run ends with it.
@@ -86,7 +86,7 @@ struct ThreadEnd;
 
 impl Drop for ThreadEnd {
     fn drop(&mut self) {
-        drop(switch::prepare());
+        drop(hooks::prepare_switch());
         if let Some(thread) = CURRENT.take() {
             let mut kernel = lock_kernel();
             kernel.scheduler.remove_thread(thread);
@@ -130,7 +130,7 @@ fn run_next(kernel: MutexGuard<'_, Kernel>) {
 /// Runs other threads until `wait` ends, and returns whether it did so before the timeout. Returns
 /// `None` at once if this thread is not simulated.
 fn block(wait: Wait, timeout: Option<Duration>) -> Option<bool> {
-    let _suspension = switch::prepare();
+    let _suspension = hooks::prepare_switch();
     let thread = CURRENT.take()?;
     let mut kernel = lock_kernel();
     let gate = kernel.scheduler.suspend(thread, wait, timeout);
@@ -221,7 +221,7 @@ pub(crate) fn spawn(
 
 /// Ends the calling thread's process.
 pub(crate) fn exit(exit: Exit) -> ! {
-    let _suspension = switch::prepare();
+    let _suspension = hooks::prepare_switch();
     let thread = CURRENT.take().expect("the caller is a simulated thread");
     let mut kernel = lock_kernel();
     // A panic hook of the program may exit with any code.

@@ -1,4 +1,4 @@
-//! The replaced functions of libc. This is the crate's only unsafe code.
+//! The replaced functions of libc and the unwinder. This is the crate's only unsafe code.
 //!
 //! The linker prefers an executable's own definition of a symbol to that of a shared library, so
 //! the standard library and all other crates call these functions.
@@ -13,6 +13,7 @@
     reason = "newer compilers compare a growing list of these functions with libc's declarations, \
               which the variadic ones cannot match"
 )]
+#![expect(non_snake_case, reason = "the unwinder's function keeps its name")]
 
 use std::{
     ffi::{CStr, c_char, c_int, c_long, c_uint, c_void},
@@ -43,32 +44,32 @@ const CLOCK_START: Duration = Duration::from_secs(1_893_456_000);
 const PROCESS_ID_MIN: c_int = 5_000_000;
 
 /// Replaces functions. A body runs only on a simulated thread. It returns the function's result, or
-/// `None` to continue in libc. The module `real` has libc's own functions.
+/// `None` to continue in the library. The module `$real` has the library's own functions.
 macro_rules! replace {
-    ($(fn $name:ident($($argument:ident: $kind:ty),* $(,)?) -> $result:ty $body:block)*) => {
+    ($abi:literal, $real:ident: $(fn $name:ident($($argument:ident: $kind:ty),* $(,)?) -> $result:ty $body:block)*) => {
         $(
             #[unsafe(no_mangle)]
-            unsafe extern "C" fn $name($($argument: $kind),*) -> $result {
+            unsafe extern $abi fn $name($($argument: $kind),*) -> $result {
                 let simulate = || -> Option<_> { $body };
                 if is_simulated() && let Some(result) = simulate() {
                     return result;
                 }
-                unsafe { real::$name($($argument),*) }
+                unsafe { $real::$name($($argument),*) }
             }
         )*
 
-        mod real {
+        mod $real {
             use super::*;
             $(
                 pub(super) unsafe fn $name($($argument: $kind),*) -> $result {
-                    type Function = unsafe extern "C" fn($($kind),*) -> $result;
+                    type Function = unsafe extern $abi fn($($kind),*) -> $result;
                     // A `OnceLock` would call `syscall` while another thread initializes it.
                     static ADDRESS: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
                     let mut address = ADDRESS.load(Ordering::Relaxed);
                     if address.is_null() {
                         let name = concat!(stringify!($name), "\0");
                         address = unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr().cast()) };
-                        assert!(!address.is_null(), "libc has no function {name}");
+                        assert!(!address.is_null(), "no library has the function {name}");
                         ADDRESS.store(address, Ordering::Relaxed);
                     }
                     unsafe { std::mem::transmute::<*mut c_void, Function>(address)($($argument),*) }
@@ -82,6 +83,8 @@ macro_rules! replace {
 // rely on Linux's ABIs for x86-64 and ARM64, which pass variadic integers like declared ones. An
 // argument that the caller has omitted is only passed on.
 replace! {
+    "C", real:
+
     fn clock_gettime(clock: c_int, time: *mut timespec) -> c_int {
         let now = CLOCK_START + enter(|kernel, _| kernel.scheduler.read_clock())?;
         let tv_sec = now.as_secs().cast_signed();
@@ -294,6 +297,17 @@ replace! {
 
     fn fdatasync(fd: c_int) -> c_int {
         wait_for_disk().map(|()| 0)
+    }
+}
+
+// Every panic starts to unwind here, after its hook has returned. Like libc, the unwinder must be a
+// shared library, which is the default of the GNU targets.
+replace! {
+    "C-unwind", unwinder:
+
+    fn _Unwind_RaiseException(exception: *mut c_void) -> c_int {
+        super::hooks::on_unwind();
+        None
     }
 }
 

@@ -65,7 +65,6 @@ fn run_root(settings: Settings, plan: &Plan, directory: &Path) -> ProgramResult 
     runtime.shutdown_background();
     let mut outcome = outcome?;
     outcome.effects.used.extend(panics::occurred().map(Allowance::Panic));
-    outcome.effects.warnings.extend(panics::warning());
     report_busy_loop(&mut outcome);
     Ok(save(&outcome, directory)?)
 }

@@ -4,12 +4,12 @@
 //! is then wrapped: at once if it drops the previous one, and otherwise before the next thread
 //! switch. A wrapped hook receives only the panics that do not end their process.
 //!
-//! `take_hook` cannot be observed, so a panic on the same thread can precede the wrapping. A pass
-//! warns about every replacement, because a drop by `set_hook` looks like a later drop by the
-//! program. A hook that is replaced and restored between two checks remains undetected.
+//! `take_hook` cannot be observed, so a panic on the same thread can precede the wrapping. Such a
+//! panic is detected when it starts to unwind, but its message is unknown.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
+    cell::Cell,
     fs::File,
     io::Write as _,
     panic::{self, PanicHookInfo},
@@ -22,7 +22,7 @@ use std::{
 };
 
 use super::host::{CHECK_NAME, PROGRAM_NAME};
-use crate::kernel::{self, Exit};
+use crate::kernel::{self, Exit, Hooks};
 
 type Hook = Box<dyn Fn(&PanicHookInfo<'_>) + Send + Sync>;
 
@@ -37,6 +37,11 @@ static WRAPPER_COUNT: AtomicUsize = AtomicUsize::new(0);
 /// The number of unfinished calls of a wrapper. Each holds the standard library's lock of the hook.
 static CALL_COUNT: AtomicUsize = AtomicUsize::new(0);
 
+thread_local! {
+    /// Whether a wrapper has judged the panic that is about to unwind this thread.
+    static IS_JUDGED: Cell<bool> = const { Cell::new(false) };
+}
+
 struct Policy {
     /// The parts of the allowed messages, and whether each has occurred.
     allowed: Vec<(String, AtomicBool)>,
@@ -44,11 +49,10 @@ struct Policy {
 }
 
 impl Policy {
-    fn allows(&self, process: &str, panic: &PanicHookInfo<'_>) -> bool {
+    fn allows(&self, process: &str, message: &str) -> bool {
         if !process.starts_with(PROGRAM_NAME) && process != CHECK_NAME {
             return false;
         }
-        let message = panic.payload_as_str().unwrap_or_default();
         let found = self.allowed.iter().find(|(text, _)| message.contains(text));
         let Some((_, has_occurred)) = found else { return false };
         has_occurred.store(true, Relaxed);
@@ -81,12 +85,14 @@ impl Wrapper {
             eprintln!("{}\n{panic}", Backtrace::capture());
             std::process::abort();
         };
-        if !kvraft_server::is_panic_contained() && !policy.allows(&process, panic) {
+        let message = panic.payload_as_str().unwrap_or_default();
+        if !kvraft_server::is_panic_contained() && !policy.allows(&process, message) {
             policy.save_backtrace(&process, panic);
             eprintln!("{panic}");
             kernel::exit(Exit::Panicked);
         }
         (self.hook)(panic);
+        IS_JUDGED.set(true);
         CALL_COUNT.fetch_sub(1, Relaxed);
     }
 }
@@ -98,19 +104,26 @@ impl Drop for Wrapper {
         if is_newest {
             // Another hook may reuse the allocation.
             WRAPPER_ADDRESS.store(0, Relaxed);
-            exit_if_unwinding();
         }
         wrap_hook();
     }
 }
 
-/// Reports a panic that drops the newest wrapper, which the program must have taken before.
-fn exit_if_unwinding() {
-    if !thread::panicking() || !kernel::is_simulated() {
+/// Judges a panic that no wrapper has received.
+fn judge_unwinding() {
+    if IS_JUDGED.take() || kvraft_server::is_panic_contained() {
         return;
     }
-    // The message is unknown, so no allowance can match it.
-    eprintln!("panicked after `take_hook`; remove the program's hook to see the message");
+    let Some((policy, process)) = POLICY.get().zip(kernel::current_name()) else { return };
+    // `resume_unwind` calls no hook either. It continues a judged panic, or is control flow.
+    let is_resumed = || Backtrace::force_capture().to_string().contains("::resume_unwind");
+    if policy.allows(&process, "") || is_resumed() {
+        return;
+    }
+    eprintln!(
+        "panicked after `take_hook`; remove the program's hook to see the message, or allow every \
+         panic with `allow_panic(\"\")`"
+    );
     kernel::exit(Exit::Panicked);
 }
 
@@ -121,7 +134,7 @@ pub(super) fn install(allowed: &[String], backtrace_path: PathBuf) {
     // The default hook would print the thread's real id, which differs between runs.
     panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
     wrap_hook();
-    kernel::set_switch_hook(wrap_hook);
+    kernel::set_hooks(Hooks { before_switch: wrap_hook, before_unwind: judge_unwinding });
 }
 
 /// Wraps the current hook, unless it is the newest wrapper.
@@ -138,13 +151,6 @@ pub(super) fn wrap_hook() {
         WRAPPER_ADDRESS.store(address(&hook), Relaxed);
     }
     panic::set_hook(hook);
-}
-
-/// A warning if a panic could have bypassed the wrappers.
-pub(super) fn warning() -> Option<String> {
-    let text = "the program replaced the panic hook, so a panic directly after `take_hook` may \
-                have been missed; set no hook in a simulation";
-    (WRAPPER_COUNT.load(Relaxed) > 1).then(|| text.to_owned())
 }
 
 /// The allowed messages that have occurred.

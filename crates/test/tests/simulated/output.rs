@@ -47,7 +47,6 @@ fn pass_lists_faults_judgements_and_ineffective_options() {
         });
     }
     let output = output(&[]);
-    assert!(!output.contains("panic hook"), "{output}");
     let injected = "list-gap in 1 seed, lose-response in 1 seed, pause in 1 seed";
     assert_eq!(rest_of_line(&output, "injected: "), injected);
     assert!(rest_of_line(&output, "judged: ").contains("`check` in 1 seed"));
@@ -111,19 +110,6 @@ fn repeat_command_selects_the_features_of_the_build() {
     fs::write(directory.join("test-lib-app.json"), fingerprint.to_string()).unwrap();
     let output = output_of(&executable, &[("CARGO_PKG_NAME", "app")]);
     assert!(output.contains("-p app --no-default-features --features a,b "), "{output}");
-}
-
-#[test]
-fn pass_warns_that_a_replaced_hook_may_have_hidden_a_panic() {
-    if is_inner() {
-        return one_seed().run_without_cluster(async || {
-            let _previous = std::panic::take_hook();
-            std::panic::set_hook(Box::new(|_| {}));
-            std::panic::catch_unwind(|| panic!("hidden")).unwrap_err();
-            Ok(())
-        });
-    }
-    assert!(output(&[]).contains("replaced the panic hook"));
 }
 
 #[test]

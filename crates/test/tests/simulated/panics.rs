@@ -1,6 +1,6 @@
 //! Panics under the program's own hooks, and panics that a test allows.
 
-use std::panic::{catch_unwind, set_hook, take_hook};
+use std::panic::{catch_unwind, resume_unwind, set_hook, take_hook};
 
 use crate::{one_seed, with_plan};
 
@@ -104,5 +104,49 @@ fn unwrapped_hook_can_sleep_and_exit() {
             std::process::exit(0)
         }));
         panic!("two leaders")
+    });
+}
+
+/// Catches a panic while the program's own hook is set, without a thread switch in between.
+fn catch_silently() {
+    let previous = take_hook();
+    set_hook(Box::new(|_| {}));
+    let result = catch_unwind(|| panic!("two leaders"));
+    set_hook(previous);
+    result.unwrap_err();
+}
+
+#[test]
+#[should_panic = "panicked after `take_hook`"]
+fn hook_that_is_replaced_and_restored_does_not_hide_a_caught_panic() {
+    one_seed().run_without_cluster(async || {
+        catch_silently();
+        Ok(())
+    });
+}
+
+#[test]
+fn empty_text_allows_a_panic_whose_message_is_unknown() {
+    one_seed().allow_panic("").run_without_cluster(async || {
+        catch_silently();
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic = "panicked after `take_hook`"]
+fn allowed_panic_does_not_excuse_a_later_hidden_one() {
+    one_seed().allow_panic("lock lost").run_without_cluster(async || {
+        catch_unwind(|| panic!("lock lost")).unwrap_err();
+        catch_silently();
+        Ok(())
+    });
+}
+
+#[test]
+fn resume_unwind_as_control_flow_is_no_failure() {
+    one_seed().run_without_cluster(async || {
+        catch_unwind(|| resume_unwind(Box::new("cancelled"))).unwrap_err();
+        Ok(())
     });
 }
