@@ -100,7 +100,6 @@ fn export_and_restore_round_trip() {
     assert_eq!(ours, etcds);
 }
 
-/// With authentication on, a restore and an export still read everything.
 #[test]
 fn compaction_at_revision_zero_is_exported() {
     let row = [&[0; 8][..], b"_", &[0; 8]].concat();
@@ -114,6 +113,7 @@ fn compaction_at_revision_zero_is_exported() {
     assert_eq!(restore_to(&SimDisk::default(), &*copy).expect("restored").compacted, Revision(0));
 }
 
+/// With authentication on, a restore and an export still read everything.
 #[test]
 fn authentication_stays_on() {
     // A name, a password and a role.
