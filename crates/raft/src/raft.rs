@@ -108,9 +108,9 @@ impl Raft {
             && log.exceeds(self.core.disk_progress.durable().next(), size_bytes)
     }
 
-    /// The configured limit on the entries that a follower has yet to acknowledge.
+    /// The lower of the limits on a follower's unacknowledged entries and on uncommitted entries.
     #[must_use]
-    pub fn inflight_bytes_max(&self) -> usize {
+    pub fn backlog_bytes_max(&self) -> usize {
         self.core.config.inflight_bytes_max.min(self.core.config.uncommitted_bytes_max)
     }
 

@@ -160,10 +160,10 @@ impl SpaceBudget {
         if self.reserve_bytes == 0 { u64::MAX } else { self.available(Purpose::Entry) / 3 }
     }
 
-    /// The size of the unsynced entries that the smallest reserve file covers. The other half of
-    /// that file is for the last request, and for the entries since the last sample. Without a
+    /// The smallest reserve file has `reserve / 4` bytes, and unsynced entries may use half of it.
+    /// The rest is for the last request, and for the entries since the last sample. Without a
     /// reserve, there is no limit.
-    pub(crate) fn covered_bytes(&self) -> u64 {
+    pub(crate) fn unsynced_bytes_max(&self) -> u64 {
         if self.reserve_bytes == 0 { u64::MAX } else { self.reserve_bytes / 8 }
     }
 

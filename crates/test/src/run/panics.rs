@@ -117,6 +117,7 @@ fn judge_unwinding() {
     let Some((policy, process)) = POLICY.get().zip(kernel::current_name()) else { return };
     // `resume_unwind` calls no hook either. It continues a judged panic, or is control flow.
     let is_resumed = || Backtrace::force_capture().to_string().contains("::resume_unwind");
+    // The message is unknown, so only `allow_panic("")` matches.
     if policy.allows(&process, "") || is_resumed() {
         return;
     }

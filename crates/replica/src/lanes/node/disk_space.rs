@@ -14,7 +14,8 @@
 //! - A follower that has lost its table saves space for the snapshot, unless the quorum needs that
 //!   follower.
 //! - A follower accepts no more unsynced entries than its disk can hold.
-//! - A leader accepts no more unsynced entries than its reserve file covers.
+//! - A leader delays commands while `unsynced > max(reserve / 8, a follower's backlog)`, so that
+//!   its reserve file covers the unsynced entries.
 //! - With almost no space left, a follower drops all entries, since a leader that runs an older
 //!   build does not stop writes.
 //!
@@ -207,10 +208,12 @@ impl DiskSpace {
     }
 
     /// Whether this leader's unsynced entries might not fit if another program filled the disk now.
-    /// A follower's backlog is limited by the entries in flight, and a leader may have as many.
     pub(super) fn exceeds_reserve_file(&self, cx: &Context) -> bool {
-        let covered_bytes = usize::try_from(self.measured.covered_bytes()).unwrap_or(usize::MAX);
-        cx.is_leading() && cx.raft.unsynced_exceeds(covered_bytes.max(cx.raft.inflight_bytes_max()))
+        let covered_bytes =
+            usize::try_from(self.measured.unsynced_bytes_max()).unwrap_or(usize::MAX);
+        // A lower limit would only cost throughput, because a follower's disk would still overflow.
+        let size_bytes_max = covered_bytes.max(cx.raft.backlog_bytes_max());
+        cx.is_leading() && cx.raft.unsynced_exceeds(size_bytes_max)
     }
 
     /// Whether the log must stop growing until a snapshot arrives. A server without its state can

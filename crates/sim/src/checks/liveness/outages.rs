@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use kvraft_base::{Index, Instant, MemberId};
 use kvraft_replica::policy::PermissionGate;
 
-use self::cut_off::{CutOff, TurnEnd};
+use self::cut_off::{CutOffCheck, TurnEnd};
 use crate::{
     types::Rule,
     world::{DELEGATED, Findings, Notice, Observer, World},
@@ -21,7 +21,7 @@ pub(crate) const COUNTERS: &[&str] = &[STREAMS_ENDED, DELEGATED];
 /// The history of one process, in its local time.
 #[derive(Debug, Default)]
 struct Process {
-    cut_off: CutOff,
+    cut_off: CutOffCheck,
     has_had_leader: bool,
     leaderless_since: Option<Instant>,
     /// The applied index, and the time since which it has stayed below the commit index.

@@ -48,7 +48,7 @@ impl<'a> TurnEnd<'a> {
 
 /// The history of one process, in its local time.
 #[derive(Debug, Default)]
-pub(super) struct CutOff {
+pub(super) struct CutOffCheck {
     /// The time since which no turn has ended with a connection to a leader.
     unconnected_since: Option<Instant>,
     /// The leader at the end of the last turn.
@@ -59,12 +59,12 @@ pub(super) struct CutOff {
     /// The time for which the process has run, without most of its pauses.
     run_time: Duration,
     /// The `run_time` at which each peer's last frame was read, or else at which it became a voter.
-    heard_at: BTreeMap<MemberId, Duration>,
+    last_frame_at: BTreeMap<MemberId, Duration>,
 }
 
-impl CutOff {
+impl CutOffCheck {
     pub(super) fn on_frame(&mut self, from: MemberId) {
-        self.heard_at.insert(from, self.run_time);
+        self.last_frame_at.insert(from, self.run_time);
     }
 
     pub(super) fn check(&mut self, end: &TurnEnd<'_>) -> Option<&'static str> {
@@ -81,7 +81,7 @@ impl CutOff {
         let gap = now.since(self.last_turn_at.replace(now).unwrap_or(now));
         self.run_time += gap.min(end.election_timeout / 2);
         for voter in end.members.voters() {
-            self.heard_at.entry(*voter).or_insert(self.run_time);
+            self.last_frame_at.entry(*voter).or_insert(self.run_time);
         }
 
         let timeout = end.election_timeout.max(Duration::from_secs(1));
@@ -99,10 +99,10 @@ impl CutOff {
         }
     }
 
-    /// Whether a follower has not heard its leader, or a leader its quorum, for over `limit`.
+    /// Whether a follower has no frame from its leader, or a leader from a quorum, within `limit`.
     fn keeps_silent_leader(&self, end: &TurnEnd<'_>, limit: Duration) -> bool {
         let is_silent =
-            |peer| self.heard_at.get(&peer).is_some_and(|at| *at + limit < self.run_time);
+            |peer| self.last_frame_at.get(&peer).is_some_and(|at| *at + limit < self.run_time);
         match end.leader {
             Some(leader) if leader == end.id => {
                 !end.members.is_quorum(|voter| voter == end.id || !is_silent(voter))
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn server_without_a_leader_reports_between_one_and_two_timeouts() {
         let check = |millis, unavailability| {
-            let mut cut_off = CutOff::default();
+            let mut cut_off = CutOffCheck::default();
             assert_eq!(cut_off.check(&turn(0, None)), None);
             cut_off.check(&TurnEnd { unavailability, ..turn(millis, None) })
         };
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn turn_that_regains_and_loses_the_leader_restarts_the_wait_once() {
-        let mut cut_off = CutOff::default();
+        let mut cut_off = CutOffCheck::default();
         let unreachable = &[PEER].into();
         assert_eq!(cut_off.check(&TurnEnd { unreachable, ..turn(0, Some(PEER)) }), None);
         assert_eq!(cut_off.check(&turn(5_000, None)), None);
@@ -161,11 +161,11 @@ mod tests {
         assert!(cut_off.check(&turn(7_001, None)).is_some());
     }
 
-    /// The time of the first failure of a server that keeps `leader`, and hears only `heard`.
-    fn first_failure(leader: MemberId, heard: &[u64]) -> Option<u64> {
-        let mut cut_off = CutOff::default();
+    /// The time of the first failure of a server that keeps `leader`, and receives only from `senders`.
+    fn first_failure(leader: MemberId, senders: &[u64]) -> Option<u64> {
+        let mut cut_off = CutOffCheck::default();
         (0..20_000).step_by(100).find(|millis| {
-            for peer in heard {
+            for peer in senders {
                 cut_off.on_frame(MemberId(*peer));
             }
             cut_off.check(&turn(*millis, Some(leader))).is_some()
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_that_hears_no_quorum_fails() {
+    fn leader_without_frames_from_a_quorum_fails() {
         assert_eq!(first_failure(ME, &[2, 3]), None);
         assert_eq!(first_failure(ME, &[2]), Some(6_100));
     }
