@@ -352,6 +352,7 @@ fn unpack(release: &Release, node: &Node) -> PathBuf {
 
 /// Binds a port without listening. Fails while another program listens there.
 fn reserve(port: u16) -> Result<TcpSocket, String> {
+    assert!(kvraft_ports::STORED_PORTS.contains(&port), "other tests could be given {port}");
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind(([127, 0, 0, 1], port).into()).map_err(|error| format!("port {port}: {error}"))?;

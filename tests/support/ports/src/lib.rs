@@ -14,6 +14,7 @@
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr, TcpListener},
+    ops::Range,
 };
 
 use parking_lot::Mutex;
@@ -26,6 +27,10 @@ const BLOCK_SIZE: u16 = 50;
 
 /// The number of blocks that fit below port 32,000.
 const BLOCK_COUNT: u16 = 440;
+
+/// The ports that the data directories in `testdata/released` store. Their servers cannot move to
+/// other ports, so these are never allocated.
+pub const STORED_PORTS: Range<u16> = 26_100..26_350;
 
 /// A range of ports that is reserved for this process.
 struct Block {
@@ -70,12 +75,11 @@ impl Block {
     fn claim() -> io::Result<Self> {
         let offset = u16::try_from(std::process::id() % u32::from(BLOCK_COUNT));
         let offset = offset.expect("the remainder is below `BLOCK_COUNT`, so it fits in a u16");
-        let mut blocks = (0..BLOCK_COUNT).map(|n| FIRST + (offset + n) % BLOCK_COUNT * BLOCK_SIZE);
         let claim = |first: u16| {
             let claim = listen(first).ok()?;
             Some(Self { _claim: claim, next: first + 1, end: first + BLOCK_SIZE })
         };
-        blocks.find_map(claim).ok_or_else(|| {
+        blocks_from(offset).find_map(claim).ok_or_else(|| {
             let end = FIRST + BLOCK_COUNT * BLOCK_SIZE;
             let text = format!("no block of ports between {FIRST} and {end} is free");
             io::Error::new(io::ErrorKind::AddrInUse, text)
@@ -99,6 +103,12 @@ impl Block {
     }
 }
 
+/// The first port of each block, starting with the block at `offset`.
+fn blocks_from(offset: u16) -> impl Iterator<Item = u16> {
+    let blocks = (0..BLOCK_COUNT).map(move |n| FIRST + (offset + n) % BLOCK_COUNT * BLOCK_SIZE);
+    blocks.filter(|first| !STORED_PORTS.contains(first))
+}
+
 fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port))
 }
@@ -107,7 +117,7 @@ fn listen(port: u16) -> io::Result<TcpListener> {
 mod tests {
     use std::{collections::BTreeSet, net::TcpListener};
 
-    use super::{BLOCK_SIZE, FIRST, free_ports};
+    use super::{BLOCK_SIZE, FIRST, STORED_PORTS, blocks_from, free_ports};
 
     /// Ports are unique across concurrent callers, even before any server listens, and when a
     /// request exceeds the remainder of a block.
@@ -120,6 +130,12 @@ mod tests {
         assert!(given.iter().all(|port| (FIRST..32_000).contains(port)), "{given:?}");
         let different: BTreeSet<u16> = given.iter().copied().collect();
         assert_eq!(different.len(), given.len());
+    }
+
+    #[test]
+    fn no_block_has_a_stored_port() {
+        let mut ports = blocks_from(7).flat_map(|first| first..first + BLOCK_SIZE);
+        assert_eq!(ports.find(|port| STORED_PORTS.contains(port)), None);
     }
 
     #[test]
