@@ -80,9 +80,12 @@ async fn rejoiner_replaces_a_lost_member_and_then_its_outdated_volume() {
         (rejoiner.start(&mut config).await.unwrap(), rejoiner, config)
     };
     let mut started = join_all(files.iter().map(start)).await;
+    put(&started[0].0).await;
+    // A founder that has no entry yet could not vote once the third member is lost.
+    for (server, ..) in &started {
+        assert_has_key(server).await;
+    }
     let (server, _, first) = started.pop().unwrap();
-    put(&server).await;
-    assert_has_key(&server).await;
     server.stop().await;
 
     let volume = directory.path().join("volume");
