@@ -16,7 +16,7 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm
-    timeout-minutes: 60
+    timeout-minutes: 150
     outputs:
       names: ${{ steps.plan.outputs.names }}
       seed: ${{ steps.plan.outputs.seed }}
@@ -32,11 +32,14 @@ jobs:
           names=$(cargo xtask nightly --list --json)
           echo "names=$names" | tee -a "$GITHUB_OUTPUT"
           echo "seed=$(($(date +%s) / 86400))" | tee -a "$GITHUB_OUTPUT"
-      - run: cargo build --locked --package kvraft --profile dist --features post-quantum
+      - name: build the program as the packages do
+        run: |
+          rustup component add llvm-tools
+          cargo xtask pgo
       - uses: actions/upload-artifact@v4
         with:
           name: kvraft
-          path: target/dist/kvraft
+          path: target/pgo/kvraft
           retention-days: 7
 
   step:
