@@ -1,6 +1,7 @@
 //! The index on disk, with tiny runs. A state machine whose index stays in memory is the oracle.
 
 mod dead_entries;
+mod large_revisions;
 mod pinned;
 mod range_tombstones;
 mod unflushed;

@@ -56,11 +56,15 @@ impl RunWriter {
         self.run.id
     }
 
+    /// Whether the entry that was added last has this key.
+    pub(crate) fn is_last_key(&self, key: &[u8]) -> bool {
+        self.run.entry_count > 0 && self.levels[0].block.last_key() == key
+    }
+
     /// Adds an entry that sorts after all earlier ones.
     pub(crate) fn add(&mut self, key: &[u8], entry: &RunEntry) {
         let rev = entry.change.rev;
-        let is_first = self.run.entry_count == 0;
-        let is_new_key = is_first || self.levels[0].block.last_key() != key;
+        let is_new_key = !self.is_last_key(key);
         if is_new_key {
             self.filter.add(key);
             self.run.key_count += 1;
