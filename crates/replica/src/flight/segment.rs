@@ -120,9 +120,7 @@ pub fn header_bytes(header: &Header) -> Bytes {
 /// Encodes the first block of a segment.
 #[must_use]
 pub fn image_block(image: &Image) -> Vec<u8> {
-    let mut block = vec![KIND_IMAGE];
-    block.extend_from_slice(&image.encode());
-    block
+    image.encode_after(vec![KIND_IMAGE])
 }
 
 /// The first byte of a block of turns. The output of a [`super::TurnWriter`] follows it.

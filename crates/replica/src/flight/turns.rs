@@ -71,10 +71,15 @@ impl Image {
     /// Never, because encoding only needs memory.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_after(Vec::new())
+    }
+
+    /// Appends the encoded image to `prefix`.
+    pub(super) fn encode_after(&self, prefix: Vec<u8>) -> Vec<u8> {
         let kv = self.machine.as_ref().map(|machine| &machine.kv);
         let encoded = match kv.and_then(|kv| Some((kv.quotas(), kv.changes_digest()?))) {
-            Some(trailer) => postcard::to_stdvec(&(self, trailer)),
-            None => postcard::to_stdvec(self),
+            Some(trailer) => append_encoded(prefix, &(self, trailer)),
+            None => append_encoded(prefix, self),
         };
         encoded.expect("the state is serializable")
     }
@@ -99,6 +104,13 @@ impl Image {
             rest => Err(ImageError(format!("{} unexpected trailing bytes", rest.len()))),
         }
     }
+}
+
+/// Allocates once. An image holds the whole log window, and a growing buffer would need up to three
+/// times its size.
+fn append_encoded(mut bytes: Vec<u8>, value: &impl Serialize) -> postcard::Result<Vec<u8>> {
+    bytes.reserve_exact(postcard::experimental::serialized_size(value)?);
+    postcard::to_extend(value, bytes)
 }
 
 /// The inputs of a turn.

@@ -121,9 +121,9 @@ struct Sink {
     drained: Condvar,
     /// Set when the current file is full, to ask the core for the state image that starts the next.
     wants_image: AtomicBool,
-    /// The last state image did not fit into the ring, so the inputs recorded after it are
-    /// discarded.
-    has_skipped_image: AtomicBool,
+    /// The last segment or its state image did not fit into the ring, so the inputs recorded since
+    /// then are discarded.
+    has_overflowed: AtomicBool,
     /// Recording has stopped after an error. Set while `state` is locked.
     has_failed: AtomicBool,
 }
@@ -196,7 +196,7 @@ impl Flight {
         if self.pause_if_scarce(node.is_disk_scarce(), machine) {
             return self.count_missed_turn();
         }
-        if self.sink.has_skipped_image.load(Ordering::Relaxed) {
+        if self.sink.has_overflowed.load(Ordering::Relaxed) {
             self.back_off(now, machine);
         }
         if now.instant < self.retry_at {
@@ -215,9 +215,9 @@ impl Flight {
         self.flush_turns(machine);
     }
 
-    /// Pauses recording after a state image did not fit; see [`IMAGE_RETRY_DELAY`].
+    /// Pauses recording after a segment did not fit; see [`IMAGE_RETRY_DELAY`].
     fn back_off(&mut self, now: Now, machine: &mut MachineLane) {
-        self.sink.has_skipped_image.store(false, Ordering::Relaxed);
+        self.sink.has_overflowed.store(false, Ordering::Relaxed);
         self.pause(machine, Some(Cut::Lost));
         let is_repeated = now.instant < self.retry_at + self.retry_delay;
         self.retry_delay = if is_repeated { self.retry_delay * 2 } else { IMAGE_RETRY_DELAY };
@@ -340,7 +340,7 @@ impl Sink {
             filled: Condvar::new(),
             drained: Condvar::new(),
             wants_image: AtomicBool::new(false),
-            has_skipped_image: AtomicBool::new(false),
+            has_overflowed: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
         }
     }
@@ -452,14 +452,15 @@ impl Sink {
 /// The main loop of the writer thread.
 fn write(sink: &Sink, mut ring: Ring) {
     while let Some(items) = sink.take() {
+        let note_overflow = |fits: bool| {
+            sink.has_overflowed.fetch_or(!fits, Ordering::Relaxed);
+        };
         let write_item = |item| match item {
-            Item::Image(image, follows) => ring.begin(&image, follows).map(|has_begun| {
-                sink.has_skipped_image.fetch_or(!has_begun, Ordering::Relaxed);
-            }),
+            Item::Image(image, follows) => ring.begin(&image, follows).map(note_overflow),
             Item::Records(block) => {
                 let appended = ring.append(&block);
                 sink.recycle(block);
-                appended
+                appended.map(note_overflow)
             }
             Item::Cut(cut) => ring.end(cut),
             Item::Shrink => ring.shrink(),

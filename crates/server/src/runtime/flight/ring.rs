@@ -24,6 +24,9 @@ use crate::disk::give_to_owner;
 /// The number of full segments that fit in the ring.
 const SEGMENT_COUNT: u64 = 4;
 
+/// An upper bound on the heads of a block and of the end block after it, and on that end block.
+const END_SIZE_BYTES: u64 = 32;
+
 const FILE_EXTENSION: &str = "flight";
 
 pub(super) struct Ring {
@@ -90,7 +93,7 @@ impl Ring {
         self.file = Some(file);
         self.size_bytes = header.len() as u64;
         self.offset = self.size_bytes;
-        self.append(&image)?;
+        self.write_block(&image)?;
         self.head_bytes = self.size_bytes;
         Ok(true)
     }
@@ -103,7 +106,7 @@ impl Ring {
 
     /// Closes the current file.
     pub(super) fn end(&mut self, cut: Cut) -> io::Result<()> {
-        self.append(&end_block(cut))?;
+        self.write_block(&end_block(cut))?;
         self.close_file();
         Ok(())
     }
@@ -126,8 +129,19 @@ impl Ring {
         Ok(())
     }
 
-    /// Adds a block to the current file, if there is one.
-    pub(super) fn append(&mut self, block: &[u8]) -> io::Result<()> {
+    /// Adds records to the current file, if there is one. If that file alone would exceed the ring,
+    /// ends it and returns false. This happens when the core cannot take the next image in time.
+    pub(super) fn append(&mut self, block: &[u8]) -> io::Result<bool> {
+        let size_bytes = self.size_bytes + block.len() as u64 + END_SIZE_BYTES;
+        if self.file.is_some() && size_bytes > self.config.size_bytes {
+            self.end(Cut::Lost)?;
+            return Ok(false);
+        }
+        self.write_block(block)?;
+        Ok(true)
+    }
+
+    fn write_block(&mut self, block: &[u8]) -> io::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         let stored = compress_block(block);
         let head = seal_block(self.offset, &stored);
@@ -142,11 +156,9 @@ impl Ring {
     fn make_room(&mut self, size_bytes: u64) -> io::Result<()> {
         let kept: u64 = self.kept.iter().map(|(_, size)| *size).sum();
         let mut total_bytes = kept + self.size_bytes + size_bytes;
-        while total_bytes > self.config.size_bytes {
-            let Some((number, size)) = self.kept.pop_front() else {
-                let why = "the server's state is larger than the whole ring";
-                return Err(io::Error::other(why));
-            };
+        while total_bytes > self.config.size_bytes
+            && let Some((number, size)) = self.kept.pop_front()
+        {
             self.remove(number)?;
             total_bytes -= size;
         }
@@ -221,6 +233,8 @@ pub fn flight_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use kvraft_base::{ClusterId, MemberId};
 
     use super::*;
@@ -259,6 +273,19 @@ mod tests {
         ring.append(&[2; 1000]).unwrap();
         assert!(ring.is_full());
         assert!(fs::metadata(path).unwrap().len() < 100);
+    }
+
+    #[test]
+    fn file_that_outgrows_the_ring_only_pauses_the_recording() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut ring = open(directory.path());
+        ring.file = Some(create(&path_of(directory.path(), 1)).unwrap());
+        let sink = Sink::new(1000);
+        (0..5).for_each(|_| sink.push(Item::Records(vec![2; 1000])));
+        sink.state.lock().is_stopping = true;
+        write(&sink, ring);
+        assert!(!sink.has_failed.load(Ordering::Relaxed));
+        assert!(sink.has_overflowed.load(Ordering::Relaxed));
     }
 
     /// If the disk fills up suddenly, the recorder frees most of its space.
