@@ -92,6 +92,23 @@ async fn only_go_clients_are_sent_away_and_their_requests_have_no_effect() {
 }
 
 #[apply(simulated_test)]
+async fn keep_alive_stream_that_is_used_again_gets_etcds_error() {
+    let (mut servers, configs, _directory) = start().await;
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    leases.lease_grant(LeaseGrantRequest { ttl: 60, id: 1 }).await.unwrap();
+    let (sender, requests) = futures::channel::mpsc::unbounded();
+    let renew = || sender.unbounded_send(LeaseKeepAliveRequest { id: 1 }).unwrap();
+    renew();
+    let mut renewals = leases.lease_keep_alive(go_request(requests)).await.unwrap().into_inner();
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 60);
+
+    stop_all(servers.split_off(1)).await;
+    renew();
+    assert_eq!(renewals.message().await.unwrap_err().message(), "etcdserver: no leader");
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
 async fn only_the_watches_of_go_clients_end() {
     let (mut servers, configs, _directory) = start().await;
     let mut go = watch(go_channel(&configs[0])).await;

@@ -76,12 +76,17 @@ impl EndConditions {
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> BoxStream<T> {
         Box::pin(stream::unfold(Some((Box::pin(responses), self)), |state| async {
-            let (mut responses, conditions) = state?;
+            let (mut responses, mut conditions) = state?;
             tokio::select! {
                 // A stream that must end starts no request, which could take effect unreported.
                 biased;
                 status = conditions.reached() => Some((Err(status), None)),
-                response = responses.next() => Some((response?, Some((responses, conditions)))),
+                response = responses.next() => {
+                    // etcd's Go client moves only the stream of a single keep-alive. A stream that
+                    // continues belongs to a program that expects etcd's errors.
+                    conditions.movable_from = None;
+                    Some((response?, Some((responses, conditions))))
+                }
             }
         }))
     }
