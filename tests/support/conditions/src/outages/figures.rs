@@ -37,7 +37,7 @@ pub(super) struct Timeline {
     pub(super) target: String,
     /// The period in which the target must accept no put, as evidence of the outage.
     pub(super) downtime: Range<Duration>,
-    /// Whether the target may confirm keep-alives without a quorum before the repair.
+    /// Whether the target may confirm keep-alives without a quorum.
     pub(super) has_stale_renewals: bool,
 }
 
@@ -91,18 +91,17 @@ impl Figures {
             figures.faults.extend(criteria::check_leases(&figures.lease_losses));
         }
         let horizon = attempts.last().map_or(timeline.end, |it| it.end().max(timeline.end));
+        let quorum_time = timeline.repair.unwrap_or_else(|| first_commit_time(&attempts, timeline));
         for (client, probe) in series() {
             let mut own = attempts.clone();
             own.retain(|attempt| attempt.client == client && attempt.probe == probe);
             if !own.iter().any(|it| it.error.is_none() && it.start() >= timeline.end) {
                 figures.faults.push(format!("{probe} of the {client} client never works again"));
             }
-            if let ("keep-alive", Some(repair)) = (probe, timeline.repair)
-                && timeline.has_stale_renewals
-            {
+            if probe == "keep-alive" && timeline.has_stale_renewals {
                 // etcd's isolated leader renews leases until it steps down. That is no sign of a
                 // working cluster, and kvraft's leader waits for a majority on purpose.
-                own.retain(|attempt| attempt.error.is_some() || attempt.end() >= repair);
+                own.retain(|attempt| attempt.error.is_some() || attempt.end() >= quorum_time);
             }
             let origin = if client == NEW { timeline.connection } else { timeline.begin };
             if let Some(report) = timeline.report {
@@ -162,6 +161,12 @@ impl Cell {
             gap,
         }
     }
+}
+
+/// The time at which a put first succeeded after the beginning of the outage.
+fn first_commit_time(attempts: &[&Attempt], timeline: &Timeline) -> Duration {
+    let mut puts = attempts.iter().filter(|it| it.probe == "put" && it.start() >= timeline.begin);
+    puts.find(|put| put.error.is_none()).map_or(timeline.end, |put| put.end())
 }
 
 /// Reduces an error to a text that is equal in all rounds.
@@ -246,6 +251,17 @@ mod tests {
         let records = [Record::Attempt(renewal(1100)), Record::Attempt(renewal(8100)), lease];
         let figures = Figures::new(&records, &timeline(Some(8000))).unwrap();
         assert_eq!(figures.cells[CONNECTED]["keep-alive"].response_time, ms(7100));
+    }
+
+    #[test]
+    fn renewal_before_a_new_leader_commits_is_not_a_response() {
+        let renewal =
+            |start_ms| Attempt { probe: "keep-alive".into(), ..attempt(start_ms, start_ms, None) };
+        let attempts = [renewal(1100), attempt(1200, 2000, None), renewal(2100)];
+        let mut records = Vec::from(attempts.map(Record::Attempt));
+        records.push(Record::Lease { ttl_seconds: 5, is_lost: false });
+        let figures = Figures::new(&records, &timeline(None)).unwrap();
+        assert_eq!(figures.cells[CONNECTED]["keep-alive"].response_time, ms(1100));
     }
 
     #[test]

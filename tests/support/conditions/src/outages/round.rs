@@ -16,6 +16,7 @@ use super::{
             self, BadMember, FrozenLeader, FullRestart, HangingEndpoint, LostQuorum,
             PartitionedEndpoint, RollingRestart, VanishedLeader,
         },
+        Role::Leader,
         Roles,
     },
 };
@@ -140,7 +141,10 @@ impl Round {
             end,
             target: endpoint,
             downtime: downtime(outage, begin),
-            has_stale_renewals: matches!(outage, PartitionedEndpoint(_)),
+            has_stale_renewals: matches!(
+                outage,
+                PartitionedEndpoint(_) | BadMember(Partition, Leader)
+            ),
         })
     }
 
