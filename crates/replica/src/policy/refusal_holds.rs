@@ -8,8 +8,14 @@ use std::time::Duration;
 
 use kvraft_base::Instant;
 
+use crate::Stall;
+
 /// etcd's Go client makes 100 attempts. Half of them must outlast the request timeout.
 const ATTEMPT_COUNT: u32 = 50;
+
+/// A full disk usually outlasts any timeout, so a long hold would only delay the clients that have
+/// other endpoints. With this divisor and the client's back-off, 100 attempts still take about 5 s.
+const FULL_DISK_DIVISOR: u32 = 5;
 
 /// A stream that opens this soon after another of its connection was ended is its replacement.
 const REOPEN_TIME_MAX: Duration = Duration::from_secs(2);
@@ -20,6 +26,13 @@ const STREAM_HOLD_MAX: Duration = Duration::from_secs(60);
 #[must_use]
 pub fn request_hold(request_timeout: Duration) -> Duration {
     request_timeout / ATTEMPT_COUNT
+}
+
+/// The hold of a call that etcd's Go client repeats, and that arrives during `stall`.
+#[must_use]
+pub fn retried_request_hold(request_timeout: Duration, stall: Option<Stall>) -> Duration {
+    let hold = request_hold(request_timeout);
+    if stall == Some(Stall::DiskFull) { hold / FULL_DISK_DIVISOR } else { hold }
 }
 
 /// The last stream of a client connection that the server has ended, to move it.
@@ -44,6 +57,15 @@ pub fn stream_hold(request_timeout: Duration, now: Instant, last: Option<MovedSt
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_full_disk_shortens_the_hold_of_a_retried_request() {
+        let hold_ms = |stall| retried_request_hold(Duration::from_secs(5), stall).as_millis();
+        assert_eq!(
+            [None, Some(Stall::Journal), Some(Stall::DiskFull)].map(hold_ms),
+            [100, 100, 20]
+        );
+    }
 
     #[test]
     fn hold_grows_only_while_a_client_returns_at_once() {

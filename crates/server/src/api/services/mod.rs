@@ -69,7 +69,7 @@ use kvraft_replica::{
     policy::{
         WriteAdmission,
         fairness::{Job, key_of_write},
-        request_hold,
+        request_hold, retried_request_hold,
     },
 };
 use tokio::time::Instant;
@@ -141,6 +141,11 @@ impl ServiceState {
     /// The shortest time between the arrival of a request and an error that sends its client away.
     pub(crate) fn refusal_hold(&self) -> Duration {
         request_hold(self.request_timeout)
+    }
+
+    /// Like [`Self::refusal_hold`], for a client that repeats its request on any endpoint.
+    pub(crate) fn retried_refusal_hold(&self) -> Duration {
+        retried_request_hold(self.request_timeout, self.edge.status_cache.stall())
     }
 }
 

@@ -7,7 +7,7 @@ use kvraft_base::{MemberId, Ticket};
 use kvraft_history::OpName;
 use kvraft_kv::{AuthStatus, Command, Origin, Query, Request, Requester};
 use kvraft_replica::{
-    ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply, policy::request_hold,
+    ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply, policy::retried_request_hold,
 };
 
 use super::scheduling::Sender;
@@ -115,7 +115,8 @@ impl World {
     }
 
     fn mark_movable_after_hold(&mut self, id: MemberId, ticket: Ticket) {
-        self.after(request_hold(self.config.request_time_max()), move |world| {
+        let stall = self.servers[&id].lanes.as_ref().and_then(|lanes| lanes.node.stall());
+        self.after(retried_request_hold(self.config.request_time_max(), stall), move |world| {
             if world.is_pending(id, ticket) {
                 world.publish(&Notice::Movable(id, ticket));
                 world.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Movable(ticket)));
