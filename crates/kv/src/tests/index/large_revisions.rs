@@ -15,9 +15,14 @@ fn checkpoint_all(pair: &mut Pair) {
 
 #[test]
 fn flush_of_a_deletion_needs_no_memory_for_each_key() {
+    assert_flush_is_small("del k l");
+    assert_flush_is_small("txn if then (put z 1) (del k l) (put a 1)");
+}
+
+fn assert_flush_is_small(request: &str) {
     const KEY_COUNT: u64 = 4_000;
     let mut pair = filled(64, KEY_COUNT as u32);
-    pair.request(parse_request("del k l"));
+    pair.request(parse_request(request));
     checkpoint_all(&mut pair);
     let context = context(pair.checkpointed, false);
     let memory = allocation_counter::measure(|| {
@@ -67,7 +72,10 @@ fn flush_with_failures(pair: &mut Pair, period: usize, size_bytes: usize) {
     let record_count = &Cell::new(0);
     while pair.indexer.has_work(context) {
         let records = FlakyScans { memory: &pair.memory, period, record_count };
-        let Ok(step) = pair.indexer.step(&records, context, size_bytes) else { continue };
+        let step = match pair.indexer.step(&records, context, size_bytes) {
+            Err(error) if error.to_string().contains("injected") => continue,
+            result => result.unwrap(),
+        };
         pair.memory.commit(Checkpoint { applied: Position::ZERO, ops: step.ops });
         pair.updates.extend(step.update);
     }

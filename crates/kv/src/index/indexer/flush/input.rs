@@ -1,15 +1,16 @@
 //! The input of a flush: the records of its revisions, as entries in key order.
 //!
-//! The entries are sorted in memory. A run holds whole revisions, though, and one deletion can have
-//! any number of records. Their keys ascend, so those that exceed the batch need no sorting. This
-//! *tail* is first only counted, and later read again in windows.
+//! The entries are sorted in memory, in a batch of limited size. A run holds whole revisions, though,
+//! and one deletion can have any number of records. The keys of a deletion ascend, so those that
+//! exceed the batch need no sorting. This *tail* is first only counted, and later read in windows.
 //!
 //! Invariants:
-//! - the tail belongs to the last revision, and its keys ascend strictly;
-//! - a batch grows past its limit only for a revision whose keys do not ascend;
+//! - the tail consists of consecutive records whose keys ascend strictly;
+//! - a batch grows past its limit only by the records after the tail, which are the later operations
+//!   of a transaction;
 //! - a call that fails to read a record can be repeated.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use kvraft_base::{Damage, DamagedRow, Records};
 
@@ -31,29 +32,20 @@ pub(super) struct Source<'a> {
 pub(super) struct FlushInput {
     /// The last revision of the run.
     upto: i64,
-    /// The position at which the next scan starts.
+    /// The position at which the first pass continues.
     next: RevKey,
-    /// The revision of the last record read.
-    last_revision: i64,
     batch: SortedEntries,
-    tail: Tail,
+    tail: Option<Tail>,
     /// The part of the tail that is being merged with the batch.
     window: SortedEntries,
 }
 
 #[derive(Debug)]
-enum Tail {
-    Empty,
-    /// The first pass has found `count` records in key order, from `first` on.
-    Counted {
-        first: RevKey,
-        count: usize,
-        last_key: Vec<u8>,
-    },
-    /// The revision's keys do not ascend, so the batch takes all of them.
-    Unordered,
-    /// The second pass has more records to read.
-    Unread,
+struct Tail {
+    /// The records that no window has held yet.
+    unread: Range<RevKey>,
+    count: usize,
+    last_key: Vec<u8>,
 }
 
 #[derive(Debug, Default)]
@@ -74,9 +66,8 @@ impl FlushInput {
         Self {
             upto,
             next: first_of(indexed + 1),
-            last_revision: indexed,
             batch: SortedEntries::default(),
-            tail: Tail::Empty,
+            tail: None,
             window: SortedEntries::default(),
         }
     }
@@ -92,52 +83,43 @@ impl FlushInput {
         source: Source<'_>,
         budget: &mut WorkBudget,
     ) -> Result<Option<usize>, Damage> {
-        let mut is_done = true;
-        source.scan(self.next, self.upto, &mut |key, entry| {
+        let mut is_paused = false;
+        source.scan(self.next..first_of(self.upto + 1), &mut |key, entry| {
             let is_full = is_full(&self.batch.entries, source.options);
             // A full batch ends the run early, but only between two revisions.
-            if is_full && self.last_revision < entry.change.rev.main {
-                self.upto = self.last_revision;
+            if is_full && self.next.main < entry.change.rev.main {
+                self.upto = self.next.main;
                 return ControlFlow::Break(());
             }
+            self.add(key, entry, is_full);
             budget.spend_put(entry.change.size_bytes as usize);
-            is_done = self.add(key, entry, is_full) && !budget.is_spent();
-            if is_done { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            is_paused = budget.is_spent();
+            if is_paused { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        if !is_done {
+        if is_paused {
             return Ok(None);
         }
         self.batch.entries.sort();
-        let mut entry_count = self.batch.entries.len();
-        if let Tail::Counted { first, count, .. } = self.tail {
-            entry_count += count;
-            self.next = first;
-            self.tail = Tail::Unread;
-        }
-        Ok(Some(entry_count))
+        let tail_count = self.tail.as_ref().map_or(0, |tail| tail.count);
+        Ok(Some(self.batch.entries.len() + tail_count))
     }
 
-    /// Adds an entry to the batch or the tail. Returns false if the tail must be read again.
-    fn add(&mut self, key: &[u8], entry: RunEntry, is_full: bool) -> bool {
-        let rev = entry.change.rev;
-        self.next = successor(rev);
-        self.last_revision = rev.main;
+    /// Adds an entry to the tail if possible, and otherwise to the batch.
+    fn add(&mut self, key: &[u8], entry: RunEntry, is_batch_full: bool) {
+        let next = successor(entry.change.rev);
         match &mut self.tail {
-            Tail::Empty if is_full => {
-                self.tail = Tail::Counted { first: rev, count: 1, last_key: key.to_vec() };
+            None if is_batch_full => {
+                let unread = self.next..next;
+                self.tail = Some(Tail { unread, count: 1, last_key: key.to_vec() });
             }
-            Tail::Counted { count, last_key, .. } if last_key.as_slice() < key => {
-                *count += 1;
-                key.clone_into(last_key);
-            }
-            Tail::Counted { first, .. } => {
-                self.next = *first;
-                self.tail = Tail::Unordered;
-                return false;
+            Some(tail) if tail.unread.end == self.next && tail.last_key.as_slice() < key => {
+                tail.unread.end = next;
+                tail.count += 1;
+                key.clone_into(&mut tail.last_key);
             }
             _ => self.batch.entries.push(key, entry),
         }
-        true
+        self.next = next;
     }
 
     /// Reads the next window of the tail, if the last one is used up. Call it before each
@@ -147,26 +129,22 @@ impl FlushInput {
         source: Source<'_>,
         budget: &mut WorkBudget,
     ) -> Result<(), Damage> {
-        if !matches!(self.tail, Tail::Unread) || self.window.peek().is_some() {
+        let Some(tail) = &mut self.tail else { return Ok(()) };
+        if tail.unread.is_empty() || self.window.peek().is_some() {
             return Ok(());
         }
         self.window.entries.clear();
         self.window.taken_count = 0;
-        let mut is_last = true;
-        let scanned = source.scan(self.next, self.upto, &mut |key, entry| {
+        let scanned = source.scan(tail.unread.clone(), &mut |key, entry| {
             self.window.entries.push(key, entry);
-            self.next = successor(entry.change.rev);
+            tail.unread.start = successor(entry.change.rev);
             budget.spend_put(entry.change.size_bytes as usize);
-            is_last = !budget.is_spent() && !is_full(&self.window.entries, source.options);
-            if is_last { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            let is_paused = budget.is_spent() || is_full(&self.window.entries, source.options);
+            if is_paused { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         // The entries before a damaged record stay in the window.
         self.window.entries.sort();
-        scanned?;
-        if is_last {
-            self.tail = Tail::Empty;
-        }
-        Ok(())
+        scanned
     }
 
     /// The next entry, by key and then by revision.
@@ -180,31 +158,29 @@ impl FlushInput {
         entries.taken_count += 1;
     }
 
-    /// Of two changes of one key, the batch has the older one.
     fn is_window_next(&self) -> bool {
-        let Some((key, _)) = self.window.peek() else { return false };
-        self.batch.peek().is_none_or(|(batch_key, _)| key < batch_key)
+        let Some((key, entry)) = self.window.peek() else { return false };
+        self.batch.peek().is_none_or(|(batch_key, batch_entry)| {
+            (key, entry.change.rev) < (batch_key, batch_entry.change.rev)
+        })
     }
 }
 
 type EntryVisitor<'a> = dyn FnMut(&[u8], RunEntry) -> ControlFlow<()> + 'a;
 
 impl Source<'_> {
-    /// Visits the entries from `first` to the end of revision `upto`.
-    fn scan(&self, first: RevKey, upto: i64, visit: &mut EntryVisitor<'_>) -> Result<(), Damage> {
-        let end = first_of(upto + 1).encode();
+    fn scan(&self, range: Range<RevKey>, visit: &mut EntryVisitor<'_>) -> Result<(), Damage> {
+        let end = range.end.encode();
         let mut outcome = Ok(());
-        self.records.scan_past_damage(
-            &first.encode(),
-            Some(&end),
-            &mut |row_key, row| match decode(row_key, row, self.substitutes) {
+        self.records.scan_past_damage(&range.start.encode(), Some(&end), &mut |row_key, row| {
+            match decode(row_key, row, self.substitutes) {
                 Ok((key, entry)) => visit(key, entry),
                 Err(damage) => {
                     outcome = Err(damage);
                     ControlFlow::Break(())
                 }
-            },
-        )?;
+            }
+        })?;
         outcome
     }
 }
