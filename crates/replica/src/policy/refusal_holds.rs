@@ -14,7 +14,7 @@ use crate::Stall;
 const ATTEMPT_COUNT: u32 = 50;
 
 /// A full disk usually outlasts any timeout, so a long hold would only delay the clients that have
-/// other endpoints. With this divisor and the client's back-off, 100 attempts still take about 5 s.
+/// other endpoints. A client with one endpoint gives up after about 5 s with the default timeout.
 const FULL_DISK_DIVISOR: u32 = 5;
 
 /// A stream that opens this soon after another of its connection was ended is its replacement.
@@ -22,7 +22,7 @@ const REOPEN_TIME_MAX: Duration = Duration::from_secs(2);
 
 const STREAM_HOLD_MAX: Duration = Duration::from_secs(60);
 
-/// The shortest time between the arrival of a request and its refusal.
+/// The usual time between the arrival of a request and its refusal.
 #[must_use]
 pub fn request_hold(request_timeout: Duration) -> Duration {
     request_timeout / ATTEMPT_COUNT

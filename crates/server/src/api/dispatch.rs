@@ -172,7 +172,7 @@ impl Dispatcher {
         let mut context = CallContext::new(Arc::clone(&self.account));
         // The client repeats only unary calls.
         if call.is_unary() && is_movable(headers) {
-            context.movable_from = Some(Instant::now() + self.state().retried_refusal_hold());
+            context.movable_from = Some(Instant::now() + self.state().retried_request_hold());
         }
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.

@@ -60,7 +60,7 @@ const QUIET_TIME_MAX: Duration = Duration::from_secs(1);
 /// Timeout for flushing the buffer before the process exits.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How long recording pauses after a state image did not fit into the ring, usually because of
+/// How long recording pauses after a segment did not fit into the ring, usually because of
 /// large requests in progress. The pause doubles with each further failure, since each attempt
 /// copies the state.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -147,7 +147,7 @@ pub(crate) struct Flight {
     turns: Option<TurnWriter>,
     /// How the next segment follows the previous one: as the first, directly, or after a gap.
     next: Follows,
-    /// Recording stays paused until this time, after a state image did not fit into the ring.
+    /// Recording stays paused until this time, after a segment did not fit into the ring.
     retry_at: kvraft_base::Instant,
     retry_delay: Duration,
     /// Recording is paused because the disk is nearly full.
@@ -224,7 +224,7 @@ impl Flight {
         self.retry_at = now.instant + self.retry_delay;
         tracing::info!(
             retry_in = ?self.retry_delay,
-            "flight recorder: paused, because the state and pending requests do not fit in the ring"
+            "flight recorder: paused, because the state or a long run of inputs exceeds the ring"
         );
     }
 

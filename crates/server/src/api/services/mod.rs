@@ -144,7 +144,7 @@ impl ServiceState {
     }
 
     /// Like [`Self::refusal_hold`], for a client that repeats its request on any endpoint.
-    pub(crate) fn retried_refusal_hold(&self) -> Duration {
+    pub(crate) fn retried_request_hold(&self) -> Duration {
         retried_request_hold(self.request_timeout, self.edge.status_cache.stall())
     }
 }

@@ -82,8 +82,8 @@ impl EndConditions {
                 biased;
                 status = conditions.reached() => Some((Err(status), None)),
                 response = responses.next() => {
-                    // etcd's Go client moves only the stream of a single keep-alive. A stream that
-                    // continues belongs to a program that expects etcd's errors.
+                    // etcd's Go client retries only `KeepAliveOnce`, which has one response. A
+                    // longer stream belongs to a program that expects etcd's errors.
                     conditions.movable_from = None;
                     Some((response?, Some((responses, conditions))))
                 }

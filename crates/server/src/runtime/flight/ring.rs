@@ -24,7 +24,7 @@ use crate::disk::give_to_owner;
 /// The number of full segments that fit in the ring.
 const SEGMENT_COUNT: u64 = 4;
 
-/// An upper bound on the heads of a block and of the end block after it, and on that end block.
+/// Room for two block heads and the end block.
 const END_SIZE_BYTES: u64 = 32;
 
 const FILE_EXTENSION: &str = "flight";

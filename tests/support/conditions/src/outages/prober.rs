@@ -2,8 +2,9 @@
 //!
 //! Each probe starts an attempt at a fixed interval, even while earlier ones are pending. Each
 //! attempt has a timeout of 5 s. A success is
-//! - for a put, read or keep-alive, a response. Keep-alives do not count while a partition keeps
-//!   the client from a quorum: etcd's leader confirms them until it steps down, while kvraft's waits;
+//! - for a put, read or keep-alive, a response. In a partition, keep-alives count only from the
+//!   repair or the first committed put. etcd's isolated leader confirms them until it steps down,
+//!   while kvraft's needs a quorum;
 //! - for a watch, the event of an eager put;
 //! - for a lock, its handover between two sessions;
 //! - for an election, a won campaign and a read of the leader.
