@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kvraft_base::Instant;
 
-use crate::Stall;
+use crate::lanes::node::Stall;
 
 /// etcd's Go client makes 100 attempts. Half of them must outlast the request timeout.
 const ATTEMPT_COUNT: u32 = 50;

@@ -20,8 +20,8 @@ fn flush_of_a_deletion_needs_no_memory_for_each_key() {
 }
 
 fn assert_flush_is_small(request: &str) {
-    const KEY_COUNT: u64 = 4_000;
-    let mut pair = filled(64, KEY_COUNT as u32);
+    const KEY_COUNT: u32 = 4_000;
+    let mut pair = filled(64, KEY_COUNT);
     pair.request(parse_request(request));
     checkpoint_all(&mut pair);
     let context = context(pair.checkpointed, false);
@@ -31,7 +31,7 @@ fn assert_flush_is_small(request: &str) {
             pair.indexer.step(&pair.memory, context, 10_000).unwrap();
         }
     });
-    assert!(memory.bytes_max < 16 * KEY_COUNT, "{memory:?}");
+    assert!(memory.bytes_max < 16 * u64::from(KEY_COUNT), "{memory:?}");
 }
 
 /// A table whose scans fail at every `period`-th record.
