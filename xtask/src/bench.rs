@@ -140,6 +140,10 @@ fn pause(kvraft: &Path, cluster: &mut Cluster, name: &str) -> Result<Duration> {
     longest_pause(&written)
 }
 
+/// The fair scheduler remembers a closed connection for up to 2 s. The connections of the previous
+/// load would count as light clients, for whom it holds back the next load.
+const CLIENT_MEMORY_TIME: Duration = Duration::from_millis(2500);
+
 /// Options for the follower catch-up benchmark.
 #[derive(clap::Args)]
 pub(crate) struct RejoinOptions {
@@ -170,7 +174,9 @@ pub(crate) fn rejoin(root: &Path, options: &RejoinOptions) -> Result<()> {
     let keys = options.keys.to_string();
     cluster.kvraft(&["bench", "range", "--duration", "100ms", "--key-space", &keys])?;
     let load = || load_generator(&kvraft, "put", &cluster.endpoints(), 2048, Some(options.rate));
+    std::thread::sleep(CLIENT_MEMORY_TIME);
     let before = Reading::parse(&output(load().args(["--duration", "10s"]))?)?;
+    std::thread::sleep(CLIENT_MEMORY_TIME);
     let running = Guard::spawn(load().args(["--duration", "1h"]))?;
     let start = Instant::now();
     cluster.start_founder(follower)?;

@@ -126,6 +126,9 @@ impl Runner<'_> {
         let again: Vec<_> = results.into_iter().flatten().collect();
         let mut failed_count = 0;
         for test in &again {
+            // Keep the evidence of the first attempt.
+            let log = self.log(test);
+            fs::rename(&log, log.with_extension("first.log"))?;
             if let Err(error) = self.run(test) {
                 println!("{} failed twice: {error:#}", test.name);
                 failed_count += 1;
@@ -137,8 +140,12 @@ impl Runner<'_> {
         Ok(failed_count)
     }
 
+    fn log(&self, test: &Test<'_>) -> PathBuf {
+        self.logs.join(format!("{}.log", test.name))
+    }
+
     fn run(&self, test: &Test<'_>) -> Result<()> {
-        let log = self.logs.join(format!("{}.log", test.name));
+        let log = self.log(test);
         let file = File::create(&log)?;
         let folder = tempfile::tempdir()?;
         let mut command = in_own_network(self.unshare, &test.suite.program);
