@@ -48,16 +48,13 @@ pub fn format_for_start(disk: &dyn Disk, identity: &Identity) -> Result<(), Open
     Ok(disk.rename(IDENTITY_TEMP_PATH, IDENTITY_PATH)?)
 }
 
-/// Replaces the identity of a directory that has stored no vote, entry or state. A crash leaves the
-/// old identity, the new one, or an unformatted directory.
+/// Replaces the identity of a directory that has stored no vote, entry, record or state. A crash
+/// leaves the old identity, the new one, or an unformatted directory.
 ///
 /// # Errors
 /// [`OpenError::InUse`] if the directory has been used, which leaves it unchanged; disk failures.
 pub fn reformat(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
-    journal::check_unused(disk)?;
-    if table::is_used(disk)? {
-        return Err(OpenError::InUse { path: table::TABLE_PATH.into() });
-    }
+    check_unused(disk)?;
     disk.remove(IDENTITY_PATH)?;
     disk.sync_dir("")?;
     format(disk, identity)
@@ -94,17 +91,22 @@ fn check_unformatted(disk: &dyn Disk) -> Result<(), OpenError> {
     if is_formatted(disk)? {
         return Err(OpenError::InUse { path: IDENTITY_PATH.into() });
     }
-    refuse_unfinished(disk)?;
     // A missing identity file does not prove that the directory is new.
-    journal::check_unused(disk).map_err(|error| match error {
+    check_unused(disk).map_err(|error| match error {
         OpenError::InUse { path } => identity_lost_error(path),
         other => other,
-    })?;
+    })
+}
+
+/// Fails with [`OpenError::InUse`] if any file holds a member's data.
+fn check_unused(disk: &dyn Disk) -> Result<(), OpenError> {
+    refuse_unfinished(disk)?;
+    journal::check_unused(disk)?;
     if table::is_used(disk)? {
-        return Err(identity_lost_error(table::TABLE_PATH.into()));
+        return Err(OpenError::InUse { path: table::TABLE_PATH.into() });
     }
     if !files::list_all(disk)?.is_empty() {
-        return Err(identity_lost_error(files::DIR.into()));
+        return Err(OpenError::InUse { path: files::DIR.into() });
     }
     Ok(())
 }

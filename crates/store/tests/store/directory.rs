@@ -181,3 +181,14 @@ fn reformat_refuses_a_directory_with_a_vote() {
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     assert_eq!(opened(&disk).identity, identity());
 }
+
+/// A snapshot's first records can reach the disk before the journal has synced the leader's term.
+#[test]
+fn reformat_refuses_a_directory_with_a_record_segment() {
+    let disk = formatted();
+    kvraft_base::Disk::create_dir(&disk, "records").unwrap();
+    kvraft_base::Disk::create(&disk, "records/0000000000000001.rec").unwrap();
+    let error = reformat(&disk, &Identity { cluster: ClusterId(78), ..identity() }).unwrap_err();
+    assert!(matches!(error, OpenError::InUse { .. }), "{error}");
+    assert_eq!(opened(&disk).identity, identity());
+}

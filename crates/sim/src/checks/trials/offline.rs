@@ -65,7 +65,7 @@ pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> 
     Err(format!("forcing a new cluster turns {} into {}", plain(&old), plain(&new)).into())
 }
 
-/// Gives a directory another identity, which must be refused once it holds a term or a state.
+/// Gives a directory another identity, which must be refused once it holds a member's data.
 pub(super) fn reformat(
     mut disk: SimDisk,
     is_used: bool,
