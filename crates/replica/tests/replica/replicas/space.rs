@@ -26,15 +26,21 @@ fn set_reserve(options: &mut OpenOptions) {
     options.store.record_segment_size_bytes = 128 << 10;
 }
 
+/// A group whose lease expires after five minutes.
 fn start_group() -> Group {
-    start_tuned(set_reserve)
+    start_with_lease(set_reserve, 300)
 }
 
-/// A group at the newest cluster version, with a lease of five minutes.
+/// A group whose lease outlasts the test, however long its disks take to fill.
 fn start_tuned(tune: fn(&mut OpenOptions)) -> Group {
+    start_with_lease(tune, 100_000)
+}
+
+/// A group at the newest cluster version.
+fn start_with_lease(tune: fn(&mut OpenOptions), ttl_s: i64) -> Group {
     let mut group = Group::led_by_a_tuned(tune);
     until(&mut group, |it| it.kv(C).cluster_version() == Versions::OF_BUILD.newest);
-    execute(&mut group, &Request::GrantLease { lease: LEASE, ttl_s: 300 }).expect("there is space");
+    execute(&mut group, &Request::GrantLease { lease: LEASE, ttl_s }).expect("there is space");
     group
 }
 
