@@ -3,11 +3,18 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use kvraft_base::{Checkpoint, Damage, Position, Records, Revision, RowVisitor, TableId};
+use kvraft_base::{
+    CheckedRowVisitor, Checkpoint, Damage, DamagedRow, Position, Records, Revision, RowVisitor,
+    TableId,
+};
 use proptest::prelude::*;
 
 use super::{Pair, context, filled};
-use crate::tests::{harness::Memory, script::parse_request};
+use crate::{
+    WorkBudget,
+    tests::{harness::Memory, script::parse_request},
+    types::rev_key::RevKey,
+};
 
 fn checkpoint_all(pair: &mut Pair) {
     while pair.checkpoint(usize::MAX) {}
@@ -34,14 +41,13 @@ fn assert_flush_is_small(request: &str) {
     assert!(memory.bytes_max < 16 * u64::from(KEY_COUNT), "{memory:?}");
 }
 
-/// A table whose scans fail at every `period`-th record.
-struct FlakyScans<'a> {
+/// A table that reports the records for which `is_damaged` holds as damaged.
+struct DamagedTable<'a> {
     memory: &'a Memory,
-    period: usize,
-    record_count: &'a Cell<usize>,
+    is_damaged: &'a dyn Fn(&[u8]) -> bool,
 }
 
-impl Records for FlakyScans<'_> {
+impl Records for DamagedTable<'_> {
     fn read(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, Damage> {
         self.memory.read(table, key)
     }
@@ -53,32 +59,95 @@ impl Records for FlakyScans<'_> {
         end: Option<&[u8]>,
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), Damage> {
-        let mut outcome = Ok(());
-        self.memory.scan(table, first, end, &mut |key, row| {
-            self.record_count.update(|count| count + 1);
-            if table == TableId::Records && self.record_count.get().is_multiple_of(self.period) {
-                outcome = Err(Damage::Lost { what: "record".into(), detail: "injected".into() });
-                return std::ops::ControlFlow::Break(());
+        self.memory.scan(table, first, end, visit)
+    }
+
+    fn scan_past_damage(
+        &self,
+        first: &[u8],
+        end: Option<&[u8]>,
+        visit: &mut CheckedRowVisitor<'_>,
+    ) -> Result<(), Damage> {
+        self.memory.scan(TableId::Records, first, end, &mut |key, row| {
+            if !(self.is_damaged)(key) {
+                return visit(key, Ok(row));
             }
-            visit(key, row)
-        })?;
-        outcome
+            let damage = Damage::Lost { what: "record".into(), detail: "injected".into() };
+            visit(key, Err(DamagedRow { remains: vec![0; row.len()], checksum: 0, damage }))
+        })
     }
 }
 
-/// Flushes all requested revisions, and repeats each step that fails.
+/// Runs one step of the indexer. Returns false if it stops at a damaged record.
+fn try_step(pair: &mut Pair, is_damaged: &dyn Fn(&[u8]) -> bool, size_bytes: usize) -> bool {
+    let records = DamagedTable { memory: &pair.memory, is_damaged };
+    let step = match pair.indexer.step(&records, context(pair.checkpointed, false), size_bytes) {
+        Err(error) if error.to_string().contains("injected") => return false,
+        result => result.unwrap(),
+    };
+    pair.memory.commit(Checkpoint { applied: Position::ZERO, ops: step.ops });
+    pair.updates.extend(step.update);
+    true
+}
+
+/// Flushes all requested revisions, while every `period`-th read of a record fails.
 fn flush_with_failures(pair: &mut Pair, period: usize, size_bytes: usize) {
-    let context = context(pair.checkpointed, false);
-    let record_count = &Cell::new(0);
-    while pair.indexer.has_work(context) {
-        let records = FlakyScans { memory: &pair.memory, period, record_count };
-        let step = match pair.indexer.step(&records, context, size_bytes) {
-            Err(error) if error.to_string().contains("injected") => continue,
-            result => result.unwrap(),
-        };
-        pair.memory.commit(Checkpoint { applied: Position::ZERO, ops: step.ops });
-        pair.updates.extend(step.update);
+    let read_count = Cell::new(0_usize);
+    let is_damaged = |_: &[u8]| {
+        read_count.update(|count| count + 1);
+        read_count.get().is_multiple_of(period)
+    };
+    while pair.indexer.has_work(context(pair.checkpointed, false)) {
+        try_step(pair, &is_damaged, size_bytes);
     }
+}
+
+/// Reports a record as lost, so that the state machine sends the indexer a substitute.
+fn report_lost(pair: &mut Pair, row_key: &[u8]) {
+    pair.kv.set_lost_records(&[Bytes::copy_from_slice(row_key)]);
+    while pair.kv.is_tracking_lost_records() {
+        pair.kv.track_lost_records(&pair.memory, &mut WorkBudget::of_bytes(1_000)).unwrap();
+    }
+    pair.forward();
+}
+
+/// A tail is read twice, so the record is lost before its first read or before its second.
+#[test]
+fn tombstone_that_is_lost_during_a_flush_is_replaced_by_its_substitute() {
+    const KEY_COUNT: u32 = 20;
+    let mut second_read_count = 0;
+    for sub in 0..KEY_COUNT {
+        for (intact_read_count, size_bytes) in [(0, 1), (0, 5_000), (1, 1), (1, 5_000)] {
+            let mut pair = filled(4, KEY_COUNT);
+            let before = pair.kv.revision();
+            pair.request(parse_request("del k l"));
+            checkpoint_all(&mut pair);
+            let lost = RevKey { main: before.0 + 1, sub: sub.into(), tombstone: true }.encode();
+            let read_count = Cell::new(0);
+            let is_damaged = |row_key: &[u8]| {
+                let is_lost_record = row_key == &lost[..];
+                read_count.update(|count| count + u32::from(is_lost_record));
+                is_lost_record && read_count.get() > intact_read_count
+            };
+
+            let mut is_reported = false;
+            while pair.indexer.has_work(context(pair.checkpointed, false)) {
+                if !try_step(&mut pair, &is_damaged, size_bytes) {
+                    assert!(!is_reported, "the substitute of tombstone {sub} is not used");
+                    report_lost(&mut pair, &lost);
+                    is_reported = true;
+                }
+            }
+            assert!(is_reported || intact_read_count > 0);
+            second_read_count += u32::from(is_reported && intact_read_count > 0);
+
+            assert_eq!(pair.indexer.status().indexed, before.0 + 1);
+            pair.crash();
+            pair.compare_at(before);
+            pair.compare_at(Revision(before.0 + 1));
+        }
+    }
+    assert!(second_read_count >= KEY_COUNT, "only {second_read_count} cases reach the tail");
 }
 
 proptest! {
