@@ -138,7 +138,7 @@ pub(crate) struct ServiceState {
 }
 
 impl ServiceState {
-    /// The shortest time between the arrival of a request and an error that sends its client away.
+    /// The usual time between the arrival of a request and an error that sends its client away.
     pub(crate) fn refusal_hold(&self) -> Duration {
         request_hold(self.request_timeout)
     }
