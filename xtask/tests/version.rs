@@ -31,6 +31,8 @@ fn assert_succeeds(script: &str) {
     // Git sets these for hooks, and they would select this project's repository.
     shell.env_remove("GIT_DIR").env_remove("GIT_INDEX_FILE").env_remove("GIT_WORK_TREE");
     shell.env_remove("KVRAFT_COMMIT").env("GIT_CONFIG_GLOBAL", "/dev/null");
+    // In offline mode, cargo refuses even a local repository.
+    shell.env_remove("CARGO_NET_OFFLINE");
     shell.env("CARGO", env!("CARGO")).env("CARGO_MANIFEST_DIR", env!("CARGO_MANIFEST_DIR"));
     shell.env("CARGO_HOME", folder.path().join("home"));
     shell.env("CARGO_TARGET_DIR", folder.path().join("target"));
