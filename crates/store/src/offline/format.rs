@@ -52,9 +52,14 @@ pub fn format_for_start(disk: &dyn Disk, identity: &Identity) -> Result<(), Open
 /// leaves the old identity, the new one, or an unformatted directory.
 ///
 /// # Errors
-/// [`OpenError::InUse`] if the directory has been used, which leaves it unchanged; disk failures.
+/// [`OpenError::InUse`] if the directory has been used, and [`OpenError::Unfinished`] if a restore
+/// was interrupted, which both leave it unchanged; disk failures.
 pub fn reformat(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     check_unused(disk)?;
+    // A start refuses such a table without an identity, which a crash below could leave.
+    if !SetAside::list(disk)?.is_empty() {
+        return Err(OpenError::InUse { path: "table.damaged".into() });
+    }
     disk.remove(IDENTITY_PATH)?;
     disk.sync_dir("")?;
     format(disk, identity)
@@ -98,7 +103,7 @@ fn check_unformatted(disk: &dyn Disk) -> Result<(), OpenError> {
     })
 }
 
-/// Fails with [`OpenError::InUse`] if any file holds a member's data.
+/// Fails if a restore was interrupted, and with [`OpenError::InUse`] if a file holds data.
 fn check_unused(disk: &dyn Disk) -> Result<(), OpenError> {
     refuse_unfinished(disk)?;
     journal::check_unused(disk)?;

@@ -184,11 +184,14 @@ fn reformat_refuses_a_directory_with_a_vote() {
 
 /// A snapshot's first records can reach the disk before the journal has synced the leader's term.
 #[test]
-fn reformat_refuses_a_directory_with_a_record_segment() {
-    let disk = formatted();
-    kvraft_base::Disk::create_dir(&disk, "records").unwrap();
-    kvraft_base::Disk::create(&disk, "records/0000000000000001.rec").unwrap();
-    let error = reformat(&disk, &Identity { cluster: ClusterId(78), ..identity() }).unwrap_err();
-    assert!(matches!(error, OpenError::InUse { .. }), "{error}");
-    assert_eq!(opened(&disk).identity, identity());
+fn reformat_refuses_a_directory_with_a_record_segment_or_a_damaged_table() {
+    let other = Identity { cluster: ClusterId(78), ..identity() };
+    for path in ["records/0000000000000001.rec", "table.damaged"] {
+        let disk = formatted();
+        kvraft_base::Disk::create_dir(&disk, "records").unwrap();
+        kvraft_base::Disk::create(&disk, path).unwrap();
+        let error = reformat(&disk, &other).unwrap_err();
+        assert!(matches!(error, OpenError::InUse { .. }), "{path}: {error}");
+        assert_eq!(kvraft_store::read_identity(&disk).unwrap(), identity());
+    }
 }

@@ -159,7 +159,14 @@ fn etcd_member_id(mut urls: Vec<String>, token: &str) -> MemberId {
 fn reformat(data_dir: &Path, identity: &Identity) -> Result<bool, StartError> {
     let disk = RealDisk::open(data_dir)?;
     match kvraft_store::reformat(&disk, identity) {
-        Err(OpenError::InUse { .. }) => return Ok(false),
+        Err(OpenError::InUse { path }) => {
+            tracing::warn!(
+                cluster = format_args!("{:x}", identity.cluster),
+                "the listed members form a cluster with other ids, but this server keeps its own, \
+                 because {path} holds data; check that all members have the same list"
+            );
+            return Ok(false);
+        }
         result => result?,
     }
     // Delete any flight recordings: they carry the previous ids, and would look like those of

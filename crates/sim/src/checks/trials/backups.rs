@@ -66,7 +66,7 @@ impl Observer for Backups {
                 server.lanes.as_ref().is_some_and(|it| it.table.checkpointed() > Index::ZERO);
             let has_records = !server.disk.peek_files("records").is_empty();
             let has_term = world.ledger.durable(id).hard_state().term > Term::ZERO;
-            let is_used = has_state || has_records || has_term;
+            let is_used = has_state || has_records || has_term || server.set_aside_count() > 0;
             let mut prng = self.prng.fork(&format!("reformat {id}"));
             if let Err(error) = offline::reformat(server.copy_disk(), is_used, &mut prng, out) {
                 out.fail(Check::Recovery, format!("reformatting server {id}: {error}"));
