@@ -26,8 +26,11 @@ fn set_reserve(options: &mut OpenOptions) {
     options.store.record_segment_size_bytes = 128 << 10;
 }
 
-/// A group whose lease expires after five minutes.
 fn start_group() -> Group {
+    start_tuned(set_reserve)
+}
+
+fn start_with_expiring_lease() -> Group {
     start_with_lease(set_reserve, 300)
 }
 
@@ -161,7 +164,7 @@ fn restart(group: &mut Group, ids: &[MemberId]) {
 fn puts_set_aside_the_space_for_every_kind_of_deletion() {
     let in_txn = txn(vec![RequestOp::DeleteRange(delete("k".into(), "l".into()))]);
     for deletion in [Some(in_txn), Some(Request::RevokeLease { lease: LEASE }), None] {
-        let mut group = start_group();
+        let mut group = start_with_expiring_lease();
         for (id, free_bytes) in [(A, 12_000 << 10), (B, 12_100 << 10), (C, 12_200 << 10)] {
             leave_free(&group, id, free_bytes);
         }
@@ -180,7 +183,7 @@ fn puts_set_aside_the_space_for_every_kind_of_deletion() {
 
 /// A store whose tombstones need more space than other files have left on these disks.
 fn crowded_group(ids: &[MemberId]) -> Group {
-    let mut group = start_group();
+    let mut group = start_with_expiring_lease();
     (0..20).for_each(|_| assert!(put_batch(&mut group, 4000, 8000)));
     wait(&mut group, 5000);
     ids.iter().for_each(|id| leave_free(&group, *id, RESERVE_BYTES / 2));
