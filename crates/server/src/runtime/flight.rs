@@ -63,7 +63,7 @@ const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long recording pauses after a segment did not fit into the ring, usually because of
 /// large requests in progress. The pause doubles with each further failure, since each attempt
 /// copies the state.
-const IMAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
+const SEGMENT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) struct FlightConfig {
     pub(crate) directory: PathBuf,
@@ -215,16 +215,17 @@ impl Flight {
         self.flush_turns(machine);
     }
 
-    /// Pauses recording after a segment did not fit; see [`IMAGE_RETRY_DELAY`].
+    /// Pauses recording after a segment did not fit; see [`SEGMENT_RETRY_DELAY`].
     fn back_off(&mut self, now: Now, machine: &mut MachineLane) {
         self.sink.has_overflowed.store(false, Ordering::Relaxed);
         self.pause(machine, Some(Cut::Lost));
         let is_repeated = now.instant < self.retry_at + self.retry_delay;
-        self.retry_delay = if is_repeated { self.retry_delay * 2 } else { IMAGE_RETRY_DELAY };
+        self.retry_delay = if is_repeated { self.retry_delay * 2 } else { SEGMENT_RETRY_DELAY };
         self.retry_at = now.instant + self.retry_delay;
         tracing::info!(
             retry_in = ?self.retry_delay,
-            "flight recorder: paused, because the state or a long run of inputs exceeds the ring"
+            "flight recorder: paused, because one file exceeds its space; to record more, raise \
+             the setting flight-recorder"
         );
     }
 
