@@ -141,8 +141,8 @@ fn pause(kvraft: &Path, cluster: &mut Cluster, name: &str) -> Result<Duration> {
 }
 
 /// The fair scheduler remembers a closed connection for up to 2 s. The connections of the previous
-/// load would count as light clients, for whom it holds back the next load.
-const CLIENT_MEMORY_TIME: Duration = Duration::from_millis(2500);
+/// load would count as light clients, for which it holds back the next load.
+const PAUSE_BETWEEN_LOADS: Duration = Duration::from_millis(2500);
 
 /// Options for the follower catch-up benchmark.
 #[derive(clap::Args)]
@@ -174,9 +174,9 @@ pub(crate) fn rejoin(root: &Path, options: &RejoinOptions) -> Result<()> {
     let keys = options.keys.to_string();
     cluster.kvraft(&["bench", "range", "--duration", "100ms", "--key-space", &keys])?;
     let load = || load_generator(&kvraft, "put", &cluster.endpoints(), 2048, Some(options.rate));
-    std::thread::sleep(CLIENT_MEMORY_TIME);
+    std::thread::sleep(PAUSE_BETWEEN_LOADS);
     let before = Reading::parse(&output(load().args(["--duration", "10s"]))?)?;
-    std::thread::sleep(CLIENT_MEMORY_TIME);
+    std::thread::sleep(PAUSE_BETWEEN_LOADS);
     let running = Guard::spawn(load().args(["--duration", "1h"]))?;
     let start = Instant::now();
     cluster.start_founder(follower)?;

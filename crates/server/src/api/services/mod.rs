@@ -139,11 +139,11 @@ pub(crate) struct ServiceState {
 
 impl ServiceState {
     /// The usual time between the arrival of a request and an error that sends its client away.
-    pub(crate) fn refusal_hold(&self) -> Duration {
+    pub(crate) fn request_hold(&self) -> Duration {
         request_hold(self.request_timeout)
     }
 
-    /// Like [`Self::refusal_hold`], for a client that repeats its request on any endpoint.
+    /// Like [`Self::request_hold`], for a client that repeats its request on any endpoint.
     pub(crate) fn retried_request_hold(&self) -> Duration {
         retried_request_hold(self.request_timeout, self.edge.status_cache.stall())
     }

@@ -58,7 +58,7 @@ impl Service {
 
     /// The conditions of a keep-alive stream, which a stalled server can still pass to the leader.
     pub(super) fn keep_alive_conditions(&self, metadata: &MetadataMap) -> EndConditions {
-        let hold = self.0.refusal_hold() * KEEP_ALIVE_HOLD_FACTOR;
+        let hold = self.0.request_hold() * KEEP_ALIVE_HOLD_FACTOR;
         let movable_from = is_movable(metadata.as_ref()).then(|| Instant::now() + hold);
         EndConditions { needs_state: false, movable_from, ..self.end_conditions(metadata) }
     }

@@ -108,7 +108,7 @@ async fn serve_call(
     method: &paths::Method,
     request: Request<Body>,
 ) -> Response<Body> {
-    let held_until = tokio::time::Instant::now() + dispatcher.state().refusal_hold();
+    let held_until = tokio::time::Instant::now() + dispatcher.state().request_hold();
     let result = call::call(dispatcher, method, request).await;
     // The client must learn if its write may have taken effect.
     let is_repeatable = result.as_ref().err().is_none_or(errors::has_failed);
