@@ -122,7 +122,7 @@ fn tombstone_that_is_lost_during_a_flush_is_replaced_by_its_substitute() {
             let before = pair.kv.revision();
             pair.request(parse_request("del k l"));
             checkpoint_all(&mut pair);
-            let lost = RevKey { main: before.0 + 1, sub: sub.into(), tombstone: true }.encode();
+            let lost = RevKey { main: before.0 + 1, sub, tombstone: true }.encode();
             let read_count = Cell::new(0);
             let is_damaged = |row_key: &[u8]| {
                 let is_lost_record = row_key == &lost[..];
