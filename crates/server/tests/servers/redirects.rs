@@ -108,6 +108,36 @@ async fn keep_alive_stream_that_is_used_again_gets_etcds_error() {
     stop_all(servers).await;
 }
 
+/// etcd's Go client sets `hasleader` on the stream that keeps its leases alive.
+#[apply(simulated_test)]
+async fn keep_alive_stream_is_moved_early_only_with_a_short_lease() {
+    let (mut servers, configs, _directory) = start().await;
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    let mut streams = Vec::new();
+    for (id, ttl) in [(1, 5), (2, 60), (3, 0)] {
+        // The last lease does not exist, so its renewal reports a TTL of 0.
+        if ttl > 0 {
+            leases.lease_grant(LeaseGrantRequest { ttl, id }).await.unwrap();
+        }
+        let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
+        let mut request = go_request(requests);
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        let mut renewals = leases.lease_keep_alive(request).await.unwrap().into_inner();
+        assert_eq!(renewals.message().await.unwrap().unwrap().ttl, ttl);
+        streams.push(renewals);
+    }
+
+    stop_all(servers.split_off(1)).await;
+    let ending = streams[0].message().await.unwrap_err();
+    let moved_at = Instant::now();
+    assert!(ending.message().ends_with("use another endpoint"), "{ending}");
+    for renewals in &mut streams[1..] {
+        assert_eq!(renewals.message().await.unwrap_err().message(), "etcdserver: no leader");
+    }
+    assert!(moved_at.elapsed() > configs[0].election_timeout);
+    stop_all(servers).await;
+}
+
 #[apply(simulated_test)]
 async fn only_the_watches_of_go_clients_end() {
     let (mut servers, configs, _directory) = start().await;

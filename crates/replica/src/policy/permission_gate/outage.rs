@@ -25,6 +25,9 @@ use super::{Need, PermissionGate};
 /// its leader once per election timeout, and ends them after two to three.
 const STREAM_ELECTION_TIMEOUTS: u32 = 2;
 
+/// etcd's Go client opens a keep-alive stream every 0.5 s, on any endpoint, so it may need several.
+const RECONNECT_TIME: Duration = Duration::from_millis(2500);
+
 /// The time after the start of an outage at which logins and diagnostic calls stop waiting.
 /// It is below the two seconds after which etcdctl abandons a login.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -109,6 +112,24 @@ impl PermissionGate {
     #[must_use]
     pub fn streams_end_at(&self) -> Instant {
         self.after_leader_loss(self.election_timeout * STREAM_ELECTION_TIMEOUTS)
+    }
+
+    /// Whether a client could lose a lease if its keep-alive stream stayed on an isolated server
+    /// until [`Self::streams_end_at`].
+    #[must_use]
+    pub fn is_short_lease(&self, ttl: Duration) -> bool {
+        // The server needs one election timeout to notice its isolation.
+        let wait = self.election_timeout * (1 + STREAM_ELECTION_TIMEOUTS);
+        // Clients renew a lease after a third of its TTL.
+        let time_left = ttl / 3 * 2;
+        time_left < wait + RECONNECT_TIME
+    }
+
+    /// The time at which the keep-alive streams of short leases move to another server. An ordinary
+    /// election is over by then.
+    #[must_use]
+    pub fn short_leases_move_at(&self) -> Instant {
+        self.after_leader_loss(self.election_timeout / 2)
     }
 
     /// Whether a new stream that requires a leader is accepted.

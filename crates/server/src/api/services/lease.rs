@@ -59,7 +59,7 @@ impl Lease for Service {
             let service = service.clone();
             async move { service.keep_alive(request.map_err(unreadable)?.id).await }
         });
-        Ok(tonic::Response::new(end_conditions.apply(responses)))
+        Ok(tonic::Response::new(end_conditions.apply_to_keep_alives(responses)))
     }
 
     async fn lease_time_to_live(

@@ -28,10 +28,14 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
 ///
 /// [`use_another_server`]: crate::api::errors::use_another_server
 pub(crate) fn is_movable(headers: &HeaderMap) -> bool {
+    is_go_client(headers) && !needs_leader(headers)
+}
+
+/// Whether the call comes from etcd's Go client.
+pub(super) fn is_go_client(headers: &HeaderMap) -> bool {
     let is_go = |agent: &str| agent.contains("grpc-go/");
     find_header(headers, &API_VERSION).is_some()
         && find_header(headers, &USER_AGENT).is_some_and(|agent| agent.to_str().is_ok_and(is_go))
-        && !needs_leader(headers)
 }
 
 /// Whether the client asks this server to identify its cluster.

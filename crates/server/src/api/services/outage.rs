@@ -33,6 +33,11 @@ impl Service {
         self.wait_until(self.gate().subscribe(), PermissionGate::leader_overdue_at).await;
     }
 
+    /// Waits for [`PermissionGate::short_leases_move_at`].
+    pub(super) async fn short_leases_must_move(&self) {
+        self.wait_until(self.gate().subscribe(), PermissionGate::short_leases_move_at).await;
+    }
+
     /// Waits for [`PermissionGate::recovery_overdue_at`].
     pub(super) async fn recovery_overdue(&self) {
         self.wait_until(self.gate().subscribe(), PermissionGate::recovery_overdue_at).await;

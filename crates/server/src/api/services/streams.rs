@@ -1,6 +1,9 @@
 //! The conditions under which the server ends a stream.
 
+use std::time::Duration;
+
 use futures::{Stream, StreamExt as _, future::OptionFuture, stream};
+use kvraft_proto::etcdserverpb as pb;
 use kvraft_replica::Stall;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status, codegen::BoxStream, metadata::MetadataMap};
@@ -8,7 +11,7 @@ use tonic::{Code, Status, codegen::BoxStream, metadata::MetadataMap};
 use super::{
     Service,
     errors::{self, Certainty},
-    metadata::{is_movable, needs_leader, timeout_of},
+    metadata::{is_go_client, is_movable, needs_leader, timeout_of},
 };
 
 /// A keep-alive stream is held longer than a request, because each new stream can cost a login.
@@ -35,6 +38,7 @@ pub(super) fn ends_without_leader(path: &str) -> bool {
 
 pub(super) struct EndConditions {
     service: Service,
+    is_go_client: bool,
     needs_leader: bool,
     /// Whether the stream reads this server's state. Otherwise only a blocked core can stall it.
     needs_state: bool,
@@ -42,6 +46,8 @@ pub(super) struct EndConditions {
     deadline: Option<Instant>,
     /// The time from which a cut-off server ends the stream, so that its client uses another.
     movable_from: Option<Instant>,
+    /// Whether the client would reopen the stream, and renews a lease that cannot wait for long.
+    has_short_lease: bool,
 }
 
 impl Service {
@@ -49,10 +55,12 @@ impl Service {
         let headers = metadata.as_ref();
         EndConditions {
             service: self.clone(),
+            is_go_client: is_go_client(headers),
             needs_leader: needs_leader(headers),
             needs_state: true,
             deadline: timeout_of(headers).map(|timeout| Instant::now() + timeout),
             movable_from: None,
+            has_short_lease: false,
         }
     }
 
@@ -75,16 +83,44 @@ impl EndConditions {
         self,
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> BoxStream<T> {
-        Box::pin(stream::unfold(Some((Box::pin(responses), self)), |state| async {
+        self.apply_with(responses, |_, _| {})
+    }
+
+    /// Like [`Self::apply`], for a stream whose responses decide whether it can be moved.
+    pub(super) fn apply_to_keep_alives(
+        self,
+        responses: impl Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send + 'static,
+    ) -> BoxStream<pb::LeaseKeepAliveResponse> {
+        self.apply_with(responses, Self::on_keep_alive)
+    }
+
+    fn on_keep_alive(&mut self, response: &pb::LeaseKeepAliveResponse) {
+        // Without `hasleader`, etcd's Go client retries only `KeepAliveOnce`, which has one
+        // response. A longer stream belongs to a program that expects etcd's errors.
+        self.movable_from = None;
+        // With `hasleader`, this is its `KeepAlive`, which opens a new stream after any error.
+        let is_reopened = self.is_go_client && self.needs_leader;
+        if is_reopened && response.ttl > 0 {
+            let ttl = Duration::from_secs(response.ttl.unsigned_abs());
+            self.has_short_lease |= self.service.gate().get().is_short_lease(ttl);
+        }
+    }
+
+    fn apply_with<T: Send + 'static>(
+        self,
+        responses: impl Stream<Item = Result<T, Status>> + Send + 'static,
+        on_response: fn(&mut Self, &T),
+    ) -> BoxStream<T> {
+        Box::pin(stream::unfold(Some((Box::pin(responses), self)), move |state| async move {
             let (mut responses, mut conditions) = state?;
             tokio::select! {
                 // A stream that must end starts no request, which could take effect unreported.
                 biased;
                 status = conditions.reached() => Some((Err(status), None)),
                 response = responses.next() => {
-                    // etcd's Go client retries only `KeepAliveOnce`, which has one response. A
-                    // longer stream belongs to a program that expects etcd's errors.
-                    conditions.movable_from = None;
+                    if let Some(Ok(response)) = &response {
+                        on_response(&mut conditions, response);
+                    }
                     Some((response?, Some((responses, conditions))))
                 }
             }
@@ -93,7 +129,7 @@ impl EndConditions {
 
     /// Waits until the stream must end, and returns the reason. Cancel-safe.
     pub(super) async fn reached(&self) -> Status {
-        let Self { service, needs_leader, needs_state, deadline, movable_from } = self;
+        let Self { service, needs_leader, needs_state, deadline, movable_from, .. } = self;
         let is_relevant = |stall| *needs_state || stall == Stall::Core;
         let moved = movable_from.map(|from| async move {
             sleep_until(from).await;
@@ -106,6 +142,7 @@ impl EndConditions {
             () = service.0.stopping.cancelled() => errors::stopped(Certainty::Unknown),
             cause = service.status_cache().stepping_aside(is_relevant) => errors::stalled(cause),
             status = service.leader_lost(), if *needs_leader => status,
+            () = service.short_leases_must_move(), if self.has_short_lease => errors::interrupted(),
             Some(()) = OptionFuture::from(moved) => errors::interrupted(),
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {
                 Status::deadline_exceeded("context deadline exceeded")

@@ -44,6 +44,15 @@ fn knows_permissions(gate: &PermissionGate) -> bool {
 }
 
 #[test]
+fn longest_short_lease_follows_the_election_timeout() {
+    let is_short = |(ttl, election_timeout)| {
+        let gate = PermissionGate::new(Duration::from_secs(election_timeout), Duration::MAX);
+        gate.is_short_lease(Duration::from_secs(ttl))
+    };
+    assert_eq!([(8, 1), (9, 1), (26, 5), (27, 5)].map(is_short), [true, false, true, false]);
+}
+
+#[test]
 fn deadlines_count_from_the_loss_of_the_leader() {
     let mut gate = caught_up();
     assert_eq!(gate.streams_end_at(), Instant::NEVER);
@@ -52,6 +61,7 @@ fn deadlines_count_from_the_loss_of_the_leader() {
         observe(&mut gate, now, LEADERLESS);
         assert!(!gate.accepts_stream(Instant(now)));
         assert_eq!(gate.streams_end_at(), Instant(210));
+        assert_eq!(gate.short_leases_move_at(), Instant(60));
         assert_eq!(gate.leader_overdue_at(), Instant(10) + GRACE_PERIOD);
     }
     observe(&mut gate, 910, FOLLOWING);
