@@ -224,8 +224,7 @@ impl Flight {
         self.retry_at = now.instant + self.retry_delay;
         tracing::info!(
             retry_in = ?self.retry_delay,
-            "flight recorder: paused, because one file exceeds its space; to record more, raise \
-             the setting flight-recorder"
+            "flight recorder: paused, because one file exceeds the size of the whole recording"
         );
     }
 
