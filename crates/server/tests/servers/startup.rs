@@ -30,6 +30,12 @@ fn unsalted(file: &ConfigFile) -> ServerConfig {
     file.clone().resolve().unwrap()
 }
 
+fn salted(file: &ConfigFile) -> ServerConfig {
+    let mut file = file.clone();
+    IdSalt::of_new_cluster(&file).apply(&mut file);
+    file.resolve().unwrap()
+}
+
 async fn put(server: &Server) {
     soon(async || KvClient::new(connect(server)).put(put_request("k", "v")).await.ok()).await;
 }
@@ -44,9 +50,7 @@ async fn founder_takes_the_ids_of_a_cluster_with_another_salt() {
     let directory = tempfile::tempdir().unwrap();
     let files = files(directory.path(), false);
     let founder = Founder::new(&files[2]).unwrap();
-    let mut file = files[2].clone();
-    IdSalt::of_new_cluster(&file).apply(&mut file);
-    let mut config = file.resolve().unwrap();
+    let mut config = salted(&files[2]);
     let expected = unsalted(&files[2]);
     assert_ne!(config.cluster, expected.cluster);
 
@@ -64,6 +68,34 @@ async fn founder_takes_the_ids_of_a_cluster_with_another_salt() {
     for config in [&config, &late] {
         assert_eq!((config.cluster, config.member), (expected.cluster, expected.member));
     }
+    let server = run(&config).await;
+    put(&others[0]).await;
+    assert_has_key(&server).await;
+    stop_all(others.into_iter().chain([server])).await;
+}
+
+#[apply(bounded_test)]
+async fn founder_with_a_used_directory_joins_after_its_files_are_moved_away() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = files(directory.path(), false);
+    let founder = Founder::new(&files[2]).unwrap();
+    let mut config = salted(&files[2]);
+    let own_cluster = config.cluster;
+    let early = run(&config).await;
+    let others = run_all(&[unsalted(&files[0]), unsalted(&files[1])]).await;
+    let cluster = founder.find_cluster(&early, &config).await.unwrap();
+    early.stop().await;
+    fs::write(config.data_dir.join("table.damaged"), "").unwrap();
+    founder.adopt(&mut config, cluster).unwrap();
+    assert_eq!(config.cluster, own_cluster);
+
+    fs::rename(&config.data_dir, directory.path().join("away")).unwrap();
+    fs::create_dir(&config.data_dir).unwrap();
+    soon(async || {
+        founder.prepare(&mut config).await.ok()?;
+        (config.cluster == cluster).then_some(())
+    })
+    .await;
     let server = run(&config).await;
     put(&others[0]).await;
     assert_has_key(&server).await;

@@ -56,9 +56,9 @@ pub fn format_for_start(disk: &dyn Disk, identity: &Identity) -> Result<(), Open
 /// was interrupted, which both leave it unchanged; disk failures.
 pub fn reformat(disk: &dyn Disk, identity: &Identity) -> Result<(), OpenError> {
     check_unused(disk)?;
-    // A start refuses such a table without an identity, which a crash below could leave.
+    // A crash below could leave `table.damaged` without an identity, which a start refuses.
     if !SetAside::list(disk)?.is_empty() {
-        return Err(OpenError::InUse { path: "table.damaged".into() });
+        return Err(OpenError::InUse { path: "table.damaged*".into() });
     }
     disk.remove(IDENTITY_PATH)?;
     disk.sync_dir("")?;

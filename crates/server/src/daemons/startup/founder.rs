@@ -162,8 +162,10 @@ fn reformat(data_dir: &Path, identity: &Identity) -> Result<bool, StartError> {
         Err(OpenError::InUse { path }) => {
             tracing::warn!(
                 cluster = format_args!("{:x}", identity.cluster),
-                "the listed members form a cluster with other ids, but this server keeps its own, \
-                 because {path} holds data; check that all members have the same list"
+                %path,
+                "cannot take the ids of the cluster that lists this server, because the data \
+                 directory is in use; to join, stop the server, move the contents of that \
+                 directory away, and start it again"
             );
             return Ok(false);
         }
