@@ -224,7 +224,7 @@ impl Flight {
         self.retry_at = now.instant + self.retry_delay;
         tracing::info!(
             retry_in = ?self.retry_delay,
-            "flight recorder: paused, because one file exceeds the size of the whole recording"
+            "flight recorder: paused, because one file would exceed the recorder's size limit"
         );
     }
 
