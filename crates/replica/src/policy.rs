@@ -34,7 +34,9 @@ pub use membership::{
 };
 pub use memory_pressure::{MemoryGovernor, MemoryPressure, WriteAdmission};
 pub use permission_gate::{Admission, GateRound, Need, PermissionGate, Permissions, UnknownCause};
-pub use refusal_holds::{MovedStream, request_hold, retried_request_hold, stream_hold};
+pub use refusal_holds::{
+    MovedStream, redirected_keep_alive_hold, request_hold, retried_request_hold, stream_hold,
+};
 pub use rejoin::{ReplaceRefusal, Replacement, share_address};
 pub use replicated_reads::replicated_read;
 pub use root_user::root_user_requests;

@@ -17,6 +17,9 @@ const ATTEMPT_COUNT: u32 = 50;
 /// other endpoints. A client with one endpoint gives up after about 5 s with the default timeout.
 const FULL_DISK_DIVISOR: u32 = 5;
 
+/// The hold of a keep-alive stream uses up the TTL of its leases.
+const KEEP_ALIVE_DIVISOR: u32 = 5;
+
 /// A stream that opens this soon after another of its connection was ended is its replacement.
 const REOPEN_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -33,6 +36,13 @@ pub fn request_hold(request_timeout: Duration) -> Duration {
 pub fn retried_request_hold(request_timeout: Duration, stall: Option<Stall>) -> Duration {
     let hold = request_hold(request_timeout);
     if stall == Some(Stall::DiskFull) { hold / FULL_DISK_DIVISOR } else { hold }
+}
+
+/// The hold of a keep-alive stream that a leaderless server redirects. The Go client's
+/// `KeepAliveOnce` repeats such a stream without a pause.
+#[must_use]
+pub fn redirected_keep_alive_hold(request_timeout: Duration) -> Duration {
+    request_hold(request_timeout) / KEEP_ALIVE_DIVISOR
 }
 
 /// The last stream of a client connection that the server has ended, to move it.

@@ -173,6 +173,8 @@ impl Dispatcher {
         // The client repeats only unary calls.
         if call.is_unary() && is_movable(headers) {
             context.movable_from = Some(Instant::now() + self.state().retried_request_hold());
+        } else if leader.as_ref().is_err_and(errors::is_use_another_server) {
+            context.movable_from = Some(Instant::now() + self.state().redirected_keep_alive_hold());
         }
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.

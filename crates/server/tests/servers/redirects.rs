@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
-    RangeRequest, WatchResponse, kv_client::KvClient, lease_client::LeaseClient,
-    watch_client::WatchClient,
+    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseTimeToLiveRequest, RangeRequest, WatchResponse, kv_client::KvClient,
+    lease_client::LeaseClient, watch_client::WatchClient,
 };
 use kvraft_proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Request, Streaming, transport::Channel};
+use tonic::{Request, Status, Streaming, transport::Channel};
 
 use super::{
     apply, channel, put_request, range_request, run, simulated_test, start_cluster, stop_all,
@@ -108,7 +108,20 @@ async fn keep_alive_stream_that_is_used_again_gets_etcds_error() {
     stop_all(servers).await;
 }
 
-/// etcd's Go client sets `hasleader` on the stream that keeps its leases alive.
+/// Opens a stream as the Go client's `KeepAlive` does, with further metadata.
+async fn keep_alive(
+    leases: &mut LeaseClient<Channel>,
+    id: i64,
+    metadata: &[(&'static str, &str)],
+) -> Result<Streaming<LeaseKeepAliveResponse>, Status> {
+    let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
+    let mut request = go_request(requests);
+    for (name, value) in [("hasleader", "true")].iter().chain(metadata) {
+        request.metadata_mut().insert(*name, value.parse().unwrap());
+    }
+    Ok(leases.lease_keep_alive(request).await?.into_inner())
+}
+
 #[apply(simulated_test)]
 async fn keep_alive_stream_is_moved_early_only_with_a_short_lease() {
     let (mut servers, configs, _directory) = start().await;
@@ -119,10 +132,7 @@ async fn keep_alive_stream_is_moved_early_only_with_a_short_lease() {
         if ttl > 0 {
             leases.lease_grant(LeaseGrantRequest { ttl, id }).await.unwrap();
         }
-        let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
-        let mut request = go_request(requests);
-        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
-        let mut renewals = leases.lease_keep_alive(request).await.unwrap().into_inner();
+        let mut renewals = keep_alive(&mut leases, id, &[]).await.unwrap();
         assert_eq!(renewals.message().await.unwrap().unwrap().ttl, ttl);
         streams.push(renewals);
     }
@@ -134,6 +144,48 @@ async fn keep_alive_stream_is_moved_early_only_with_a_short_lease() {
     for renewals in &mut streams[1..] {
         assert_eq!(renewals.message().await.unwrap_err().message(), "etcdserver: no leader");
     }
+    assert!(moved_at.elapsed() > configs[0].election_timeout);
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn keep_alive_stream_with_a_token_is_not_moved_early() {
+    let (mut servers, configs, _directory) = start().await;
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    leases.lease_grant(LeaseGrantRequest { ttl: 5, id: 1 }).await.unwrap();
+    let mut renewals = keep_alive(&mut leases, 1, &[("token", "any")]).await.unwrap();
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 5);
+
+    stop_all(servers.split_off(1)).await;
+    assert_eq!(renewals.message().await.unwrap_err().message(), "etcdserver: no leader");
+    stop_all(servers).await;
+}
+
+/// "No leader" closes the sessions that require a leader, which must outlast a slow election.
+#[apply(simulated_test)]
+async fn moved_keep_alive_stream_is_redirected_until_other_streams_end() {
+    let (mut servers, configs, _directory) = start().await;
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    leases.lease_grant(LeaseGrantRequest { ttl: 5, id: 1 }).await.unwrap();
+    let mut renewals = keep_alive(&mut leases, 1, &[]).await.unwrap();
+    renewals.message().await.unwrap();
+    stop_all(servers.split_off(1)).await;
+    renewals.message().await.unwrap_err();
+    let moved_at = Instant::now();
+
+    for metadata in [("grpc-timeout", "5S"), ("token", "any")] {
+        let refusal = keep_alive(&mut leases, 1, &[metadata]).await.unwrap_err();
+        assert_eq!(refusal.message(), "etcdserver: no leader", "{metadata:?}");
+    }
+    let refusal = loop {
+        let began = Instant::now();
+        let refusal = keep_alive(&mut leases, 1, &[]).await.unwrap_err();
+        if refusal.message() != REDIRECT {
+            break refusal;
+        }
+        assert!(began.elapsed() * 500 > configs[0].request_time_max(), "the refusal is held");
+    };
+    assert_eq!(refusal.message(), "etcdserver: no leader");
     assert!(moved_at.elapsed() > configs[0].election_timeout);
     stop_all(servers).await;
 }

@@ -6,6 +6,8 @@
 //! Without a leader:
 //! - new calls and streams with `hasleader` fail at once. Until its first leader, a server accepts
 //!   such streams for two election timeouts;
+//! - after half an election timeout, the keep-alive streams of short leases move. Their
+//!   replacements are redirected, so their clients get "no leader" no sooner than any other;
 //! - after 1 s, logins, lease lists, `Status` and the list of alarms use the local state, and
 //!   `/readyz` fails without waiting;
 //! - after two election timeouts, open streams with `hasleader` end;
@@ -25,7 +27,8 @@ use super::{Need, PermissionGate};
 /// its leader once per election timeout, and ends them after two to three.
 const STREAM_ELECTION_TIMEOUTS: u32 = 2;
 
-/// etcd's Go client opens a keep-alive stream every 0.5 s, on any endpoint, so it may need several.
+/// The time allowed for a client to reach another server. etcd's Go client reopens its keep-alive
+/// stream every 0.5 s, and may pick the same endpoint again.
 const RECONNECT_TIME: Duration = Duration::from_millis(2500);
 
 /// The time after the start of an outage at which logins and diagnostic calls stop waiting.
@@ -137,6 +140,13 @@ impl PermissionGate {
     pub fn accepts_stream(&self, now: Instant) -> bool {
         // A starting etcd serves nothing until it has a leader, so its clients' streams wait.
         self.has_leader() || (!self.has_had_leader && now < self.streams_end_at())
+    }
+
+    /// Whether a keep-alive stream that is not accepted is redirected. "No leader" would close the
+    /// client's sessions that require a leader, although an election may still succeed.
+    #[must_use]
+    pub fn redirects_keep_alives(&self, now: Instant) -> bool {
+        !self.accepts_stream(now) && now < self.streams_end_at()
     }
 
     /// The time from which logins and lease lists use the local state, and readiness probes fail,

@@ -152,7 +152,7 @@ impl Caller {
 }
 
 /// Reads the token from the `token` header (etcd's clients) or `authorization` (its gateway).
-fn token(headers: &HeaderMap) -> Option<Bytes> {
+pub(crate) fn token(headers: &HeaderMap) -> Option<Bytes> {
     let value = headers.get(&TOKEN).or_else(|| headers.get(header::AUTHORIZATION))?.as_bytes();
     Some(Bytes::copy_from_slice(value.strip_prefix(b"Bearer ").unwrap_or(value)))
 }

@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
-    caller::{Caller, ClientIdentity},
+    caller::{Caller, ClientIdentity, token},
     jwt::Jwt,
     simple::SimpleTokens,
 };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvraft_proto::METADATA_IDENTITY;
 use tonic::codegen::http::{HeaderMap, HeaderName, header::USER_AGENT};
 
-use crate::api::message::find_header;
+use crate::api::{auth::token, message::find_header};
 
 // Static, so that the header names are not parsed on every call.
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -31,8 +31,20 @@ pub(crate) fn is_movable(headers: &HeaderMap) -> bool {
     is_go_client(headers) && !needs_leader(headers)
 }
 
+/// Whether a keep-alive stream may move before its server reports "no leader". The Go client's
+/// `KeepAlive` sets `hasleader` but no timeout, and opens a new stream after any error.
+///
+/// A client with a token logs in for each stream. Many such logins at once could outlast a short
+/// lease, and a refused one hides the loss of the leader from the client's sessions.
+pub(super) fn is_movable_keep_alive(headers: &HeaderMap) -> bool {
+    is_go_client(headers)
+        && needs_leader(headers)
+        && timeout_of(headers).is_none()
+        && token(headers).is_none()
+}
+
 /// Whether the call comes from etcd's Go client.
-pub(super) fn is_go_client(headers: &HeaderMap) -> bool {
+fn is_go_client(headers: &HeaderMap) -> bool {
     let is_go = |agent: &str| agent.contains("grpc-go/");
     find_header(headers, &API_VERSION).is_some()
         && find_header(headers, &USER_AGENT).is_some_and(|agent| agent.to_str().is_ok_and(is_go))

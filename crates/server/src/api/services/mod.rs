@@ -69,7 +69,7 @@ use kvraft_replica::{
     policy::{
         WriteAdmission,
         fairness::{Job, key_of_write},
-        request_hold, retried_request_hold,
+        redirected_keep_alive_hold, request_hold, retried_request_hold,
     },
 };
 use tokio::time::Instant;
@@ -146,6 +146,11 @@ impl ServiceState {
     /// Like [`Self::request_hold`], for a client that repeats its request on any endpoint.
     pub(crate) fn retried_request_hold(&self) -> Duration {
         retried_request_hold(self.request_timeout, self.edge.status_cache.stall())
+    }
+
+    /// Like [`Self::request_hold`], for a keep-alive stream that requires a leader.
+    pub(crate) fn redirected_keep_alive_hold(&self) -> Duration {
+        redirected_keep_alive_hold(self.request_timeout)
     }
 }
 

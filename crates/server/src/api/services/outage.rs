@@ -6,7 +6,11 @@ use kvraft_replica::{Failure, policy::PermissionGate};
 use tokio::sync::watch;
 use tonic::{Status, codegen::http::HeaderMap};
 
-use super::{Service, errors, metadata::needs_leader, streams::ends_without_leader};
+use super::{
+    Service, errors,
+    metadata::{is_movable_keep_alive, needs_leader},
+    streams::{KEEP_ALIVE_PATH, ends_without_leader},
+};
 
 impl Service {
     /// Rejects a call that sets `hasleader` if no leader is known.
@@ -15,6 +19,10 @@ impl Service {
             return Ok(());
         }
         let gate = self.gate().get();
+        let is_movable = path == KEEP_ALIVE_PATH && is_movable_keep_alive(headers);
+        if is_movable && gate.redirects_keep_alives(self.0.driver.now()) {
+            return Err(errors::use_another_server());
+        }
         match ends_without_leader(path) {
             true if !gate.accepts_stream(self.0.driver.now()) => Err(stream_error(&gate)),
             false if !gate.has_leader() => Err(errors::failed(Failure::NoLeader)),

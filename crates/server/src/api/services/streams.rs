@@ -11,8 +11,10 @@ use tonic::{Code, Status, codegen::BoxStream, metadata::MetadataMap};
 use super::{
     Service,
     errors::{self, Certainty},
-    metadata::{is_go_client, is_movable, needs_leader, timeout_of},
+    metadata::{is_movable, is_movable_keep_alive, needs_leader, timeout_of},
 };
+
+pub(super) const KEEP_ALIVE_PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// A keep-alive stream is held longer than a request, because each new stream can cost a login.
 const KEEP_ALIVE_HOLD_FACTOR: u32 = 4;
@@ -28,17 +30,11 @@ pub(super) fn unreadable(status: Status) -> Status {
 
 /// Whether a method's stream has [`EndConditions`].
 pub(super) fn ends_without_leader(path: &str) -> bool {
-    matches!(
-        path,
-        "/etcdserverpb.Watch/Watch"
-            | "/etcdserverpb.Lease/LeaseKeepAlive"
-            | "/v3electionpb.Election/Observe"
-    )
+    matches!(path, "/etcdserverpb.Watch/Watch" | KEEP_ALIVE_PATH | "/v3electionpb.Election/Observe")
 }
 
 pub(super) struct EndConditions {
     service: Service,
-    is_go_client: bool,
     needs_leader: bool,
     /// Whether the stream reads this server's state. Otherwise only a blocked core can stall it.
     needs_state: bool,
@@ -46,7 +42,8 @@ pub(super) struct EndConditions {
     deadline: Option<Instant>,
     /// The time from which a cut-off server ends the stream, so that its client uses another.
     movable_from: Option<Instant>,
-    /// Whether the client would reopen the stream, and renews a lease that cannot wait for long.
+    /// Whether the stream moves early once it has renewed a short lease.
+    moves_short_leases: bool,
     has_short_lease: bool,
 }
 
@@ -55,11 +52,11 @@ impl Service {
         let headers = metadata.as_ref();
         EndConditions {
             service: self.clone(),
-            is_go_client: is_go_client(headers),
             needs_leader: needs_leader(headers),
             needs_state: true,
             deadline: timeout_of(headers).map(|timeout| Instant::now() + timeout),
             movable_from: None,
+            moves_short_leases: false,
             has_short_lease: false,
         }
     }
@@ -68,7 +65,9 @@ impl Service {
     pub(super) fn keep_alive_conditions(&self, metadata: &MetadataMap) -> EndConditions {
         let hold = self.0.request_hold() * KEEP_ALIVE_HOLD_FACTOR;
         let movable_from = is_movable(metadata.as_ref()).then(|| Instant::now() + hold);
-        EndConditions { needs_state: false, movable_from, ..self.end_conditions(metadata) }
+        let moves_short_leases = is_movable_keep_alive(metadata.as_ref());
+        let conditions = self.end_conditions(metadata);
+        EndConditions { needs_state: false, movable_from, moves_short_leases, ..conditions }
     }
 
     /// Returns when this server is stalled and its clients must move to another one.
@@ -98,9 +97,7 @@ impl EndConditions {
         // Without `hasleader`, etcd's Go client retries only `KeepAliveOnce`, which has one
         // response. A longer stream belongs to a program that expects etcd's errors.
         self.movable_from = None;
-        // With `hasleader`, this is its `KeepAlive`, which opens a new stream after any error.
-        let is_reopened = self.is_go_client && self.needs_leader;
-        if is_reopened && response.ttl > 0 {
+        if self.moves_short_leases && response.ttl > 0 {
             let ttl = Duration::from_secs(response.ttl.unsigned_abs());
             self.has_short_lease |= self.service.gate().get().is_short_lease(ttl);
         }

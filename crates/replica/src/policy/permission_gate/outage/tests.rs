@@ -62,6 +62,7 @@ fn deadlines_count_from_the_loss_of_the_leader() {
         assert!(!gate.accepts_stream(Instant(now)));
         assert_eq!(gate.streams_end_at(), Instant(210));
         assert_eq!(gate.short_leases_move_at(), Instant(60));
+        assert_eq!(gate.redirects_keep_alives(Instant(now)), now < 210);
         assert_eq!(gate.leader_overdue_at(), Instant(10) + GRACE_PERIOD);
     }
     observe(&mut gate, 910, FOLLOWING);
