@@ -151,6 +151,8 @@ async fn binary_keys_return_from_the_history_and_from_a_backup() {
 
     let mut small = crate::nodes::nodes("revert-small", 1);
     crate::nodes::found(&mut small, &["--set=limits.max-request-bytes=600KiB"]);
+    // A lower limit takes effect only once it is committed.
+    small[0].wait_for_text("request limits of the cluster set", || small[0].log());
     small[0].put("first", "1");
     let output = revert(&small[0], &format!("{from} --to {revision} -wjson"));
     assert_eq!(counts(&output), "restore=294 too_large=6");
