@@ -37,7 +37,7 @@ impl Etcdctl<'_> {
         let environment = format!("ETCD_NAME=\"{}\"", new.name);
         ensure!(printed.contains(&environment), "{environment} is missing: {printed:?}");
         let unstarted = format!("{id}, unstarted, , http://{}, , true", new.peer);
-        self.expect_containing(&["member", "list"], &unstarted)?;
+        self.wait_until_listed(&unstarted)?;
         self.expect_error(&add, "etcdserver: Peer URLs already exists")?;
         let text = "etcdserver: can only promote a learner member which is in sync with leader";
         self.expect_error(&["member", "promote", &id], text)?;
@@ -59,7 +59,7 @@ impl Etcdctl<'_> {
             &["member", "update", id, &urls],
             &format!("{id} updated in cluster"),
         )?;
-        self.expect_containing(&["member", "list"], &url)?;
+        self.wait_until_listed(&url)?;
         let unknown = ["member", "update", "abcdef", "--peer-urls=http://127.0.0.1:1"];
         self.expect_error(&unknown, "etcdserver: member not found")
     }
@@ -84,7 +84,15 @@ impl Etcdctl<'_> {
         self.expect_containing(&remove, &format!("{id} removed from cluster"))?;
         self.cluster.wait_for_end(NEW)?;
         self.expect_error(&remove, "etcdserver: member not found")?;
-        ensure!(self.cluster.members()?.len() == 3, "expected three members");
-        Ok(())
+        wait_for("the removal", WAIT_TIME_MAX, || {
+            ensure!(self.cluster.members()?.len() == 3, "expected three members");
+            Ok(())
+        })
+    }
+
+    /// etcdctl 3.4 lists the local state of any one member, which may lag.
+    fn wait_until_listed(&self, text: &str) -> Result<()> {
+        let check = || self.expect_containing(&["member", "list"], text);
+        wait_for("the member list", WAIT_TIME_MAX, check)
     }
 }
