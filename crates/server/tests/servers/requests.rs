@@ -279,6 +279,25 @@ async fn keep_alive_succeeds_while_request_queue_is_full() {
     server.stop().await;
 }
 
+/// etcd rounds the remaining time down, so it never reports the whole TTL.
+#[apply(simulated_test)]
+async fn remaining_time_just_after_a_renewal_is_below_the_ttl() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = single_config(directory.path());
+    let server = run(&config).await;
+    let mut leases = LeaseClient::new(channel(&config));
+    leases.lease_grant(LeaseGrantRequest { ttl: 90, id: 7 }).await.unwrap();
+    let renewals = futures::stream::repeat(LeaseKeepAliveRequest { id: 7 });
+    let mut renewals = leases.lease_keep_alive(renewals).await.unwrap().into_inner();
+    let renewing = tokio::spawn(async move { while let Ok(Some(_)) = renewals.message().await {} });
+    for _ in 0..10 {
+        let time = leases.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: false }).await;
+        assert_eq!(time.unwrap().into_inner().ttl, 89);
+    }
+    renewing.abort();
+    server.stop().await;
+}
+
 /// Writes wait instead of failing with "too many requests", which etcd's clients do not retry.
 #[apply(bounded_test)]
 async fn writes_wait_under_backpressure() {

@@ -71,7 +71,8 @@ impl Lease for Service {
         // As in etcd, a TTL of -1 means that the lease does not exist.
         let mut response = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         if let Some(LeaseTime { ttl_s, left_ms }) = time {
-            response.ttl = i64::try_from(left_ms / 1000).unwrap_or(i64::MAX);
+            // `left_ms` is rounded up, while etcd rounds down and so never reports the whole TTL.
+            response.ttl = i64::try_from(left_ms.saturating_sub(1) / 1000).unwrap_or(i64::MAX);
             response.granted_ttl = ttl_s;
         }
         if keys && time.is_some() {
