@@ -201,7 +201,7 @@ fn has_operation(txn: &TxnRequest, is_match: fn(&RequestOp) -> bool) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kvraft_kv::PutRequest;
+    use kvraft_kv::{Compare, CompareResult, PutRequest};
 
     use super::{MemoryPressure::*, WriteAdmission::*, *};
 
@@ -254,5 +254,21 @@ mod tests {
         assert_eq!(full.admit_write(&grant, Duration::ZERO), Propose);
         let overfull = MemoryGovernor { leased_bytes: 64 << 20, ..full };
         assert_eq!(overfull.admit_write(&grant, WRITE_DELAY_MAX), Reject);
+    }
+
+    #[test]
+    fn existing_leased_key_can_be_updated_within_the_margin() {
+        let full = MemoryGovernor { leased_bytes: 60 << 20, ..governor(40, 25) };
+        for (version, expected) in [(0, Reject), (1, Propose)] {
+            let compare = Compare {
+                result: CompareResult::Equal,
+                target: CompareTarget::Version(version),
+                key: "k".into(),
+                range_end: "".into(),
+            };
+            let put = RequestOp::Put(PutRequest { lease: LeaseId(7), ..PutRequest::default() });
+            let txn = TxnRequest { compare: vec![compare], success: vec![put], failure: vec![] };
+            assert_eq!(full.admit_write(&Request::Txn(txn), WRITE_DELAY_MAX), expected);
+        }
     }
 }
