@@ -102,9 +102,11 @@ impl Admission {
         is_stalled && cx.raft.knows_leader() && !cx.is_leading()
     }
 
-    /// Whether new commands must wait for the state machine or the journal.
-    pub(super) fn is_busy(&self, cx: &Context) -> bool {
-        cx.is_overloaded() || self.disk.exceeds_reserve_file(cx)
+    /// Whether a new command must wait for the state machine, the journal or the next leader.
+    pub(super) fn is_busy(&self, cx: &Context, command: &Bytes) -> bool {
+        cx.is_overloaded()
+            || self.disk.exceeds_reserve_file(cx)
+            || self.disk.awaits_successor(cx, &self.health, command)
     }
 
     /// See [`DiskSpace::lacks_room_for`].

@@ -195,7 +195,7 @@ impl Clients {
             LeaderRequest::Command(_) if path.admission.rejects_as_stalled(path.cx) => {
                 return reply(ticket, Outcome::Failed(Failure::Stalled), out);
             }
-            LeaderRequest::Command(_) if path.admission.is_busy(path.cx) => {
+            LeaderRequest::Command(command) if path.admission.is_busy(path.cx, command) => {
                 reply(ticket, Outcome::Failed(Failure::Busy), out);
                 return;
             }
@@ -432,7 +432,8 @@ impl Clients {
         // below. `Busy` also covers low disk space, because the peer may run an older build that
         // cannot decode another reason.
         if path.cx.is_leading()
-            && (path.admission.is_busy(path.cx) || path.admission.lacks_room_for(path.cx, command))
+            && (path.admission.is_busy(path.cx, command)
+                || path.admission.lacks_room_for(path.cx, command))
         {
             return refuse_forward(remote, ForwardRefusal::Busy, out);
         }

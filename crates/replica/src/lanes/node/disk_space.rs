@@ -4,7 +4,8 @@
 //! pages.
 //!
 //! - If the quorum does not need the member, only that member is affected. It gives up leadership,
-//!   and later drops Appends that write values until there is space again.
+//!   and later drops Appends that write values until there is space again. A leader without space
+//!   for such commands delays them until it has a successor.
 //! - If the quorum needs the member, it asks all members to reject commands that write values, and
 //!   uses its reserve for deletions, compactions and membership changes.
 //! - A voter over its quota also asks all members to reject such commands. It must keep
@@ -293,13 +294,29 @@ impl DiskSpace {
     /// Whether the whole cluster must reject commands that write values, because this server is
     /// short of space.
     fn refuses_growth(&self, cx: &Context, health: &ClusterHealth) -> bool {
-        // A leader cannot drop entries, so it counts as needed for the quorum until it has
-        // transferred leadership.
+        // A leader cannot drop entries, so it counts as needed for the quorum if it has found no
+        // successor in time.
         let is_needed = || {
             health.is_needed_for_quorum(cx)
-                || (cx.is_leading() && !self.allows(Purpose::ReplicatedPut))
+                || (self.is_leader_without_room(cx) && health.has_been_degraded_for_long())
         };
         (self.is_over_quota && cx.raft.members().is_voter(cx.me)) || (self.is_low() && is_needed())
+    }
+
+    fn is_leader_without_room(&self, cx: &Context) -> bool {
+        cx.is_leading() && self.is_low() && !self.allows(Purpose::ReplicatedPut)
+    }
+
+    /// Whether a command must wait for the next leader, which will have space for it.
+    pub(super) fn awaits_successor(
+        &self,
+        cx: &Context,
+        health: &ClusterHealth,
+        command: &bytes::Bytes,
+    ) -> bool {
+        self.is_leader_without_room(cx)
+            && !self.lacks_room_for(cx, health, command)
+            && Footprint::of(command) == Footprint::Grows
     }
 
     pub(super) fn members_refusing_growth(

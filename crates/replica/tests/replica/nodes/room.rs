@@ -86,6 +86,20 @@ fn nearly_full_leader_transfers_leadership() {
     assert_eq!(put(&mut group, C), Ok(()));
 }
 
+/// Servers retry after `Busy`, while `NoRoom` reaches the client.
+#[test]
+fn nearly_full_leader_delays_puts_while_it_looks_for_a_successor() {
+    let mut group = Group::led_by_a();
+    group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Health(_)));
+    measure(&mut group, A, VERY_LOW);
+    assert_no_alarm(&group);
+    assert_eq!([A, B].map(|id| put(&mut group, id)), [Err(Failure::Busy); 2]);
+    assert_delete_succeeds(&mut group, B);
+
+    group.advance(5 * SECOND);
+    assert_eq!([A, B].map(|id| put(&mut group, id)), [Err(Failure::NoRoom); 2]);
+}
+
 #[test]
 fn nearly_full_majority_rejects_puts_and_accepts_deletes() {
     for full in [[A, C], [B, C]] {
