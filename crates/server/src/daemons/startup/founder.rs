@@ -162,10 +162,11 @@ fn reformat(data_dir: &Path, identity: &Identity) -> Result<bool, StartError> {
         Err(OpenError::InUse { path }) => {
             tracing::warn!(
                 cluster = format_args!("{:x}", identity.cluster),
-                %path,
+                data = %data_dir.display(),
+                file = %path,
                 "cannot take the ids of the cluster that lists this server, because the data \
-                 directory is in use; to join, stop the server, move the contents of that \
-                 directory away, and start it again"
+                 directory already holds data; to join, stop the server, move the contents of \
+                 that directory away, and start it again"
             );
             return Ok(false);
         }
