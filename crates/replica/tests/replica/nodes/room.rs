@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvraft_base::MemberId;
 use kvraft_kv::{DeleteRangeRequest, Request};
-use kvraft_raft::Change;
+use kvraft_raft::{Body, Change};
 use kvraft_replica::{Failure, Frame, NodeIn, NodeOptions, Stall};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
@@ -90,13 +90,18 @@ fn nearly_full_leader_transfers_leadership() {
 #[test]
 fn nearly_full_leader_delays_puts_while_it_looks_for_a_successor() {
     let mut group = Group::led_by_a();
-    group.pass = Box::new(|sent| !matches!(sent.frame, Frame::Health(_)));
+    group.pass = Box::new(|sent| match &sent.frame {
+        Frame::Raft(messages) => messages.iter().all(|it| it.body != Body::TimeoutNow),
+        _ => true,
+    });
     measure(&mut group, A, VERY_LOW);
     assert_no_alarm(&group);
     assert_eq!([A, B].map(|id| put(&mut group, id)), [Err(Failure::Busy); 2]);
+    group.advance(2 * SECOND);
     assert_delete_succeeds(&mut group, B);
 
-    group.advance(5 * SECOND);
+    // The peers are healthy, but both attempts to transfer leadership have failed.
+    group.advance(3 * SECOND);
     assert_eq!([A, B].map(|id| put(&mut group, id)), [Err(Failure::NoRoom); 2]);
 }
 
