@@ -52,13 +52,14 @@ pub struct MovedStream {
     pub hold: Duration,
 }
 
-/// The shortest life of a stream that opens `now`. It doubles while a client keeps returning,
-/// because each new stream can cost a login.
+/// The shortest life of a stream that opens `now`. It grows while a client keeps returning, because
+/// each new stream can cost a login. It grows slowly, because a client with other endpoints can
+/// return several times by chance.
 #[must_use]
 pub fn stream_hold(request_timeout: Duration, now: Instant, last: Option<MovedStream>) -> Duration {
     match last {
         Some(last) if now.since(last.ended_at) < REOPEN_TIME_MAX => {
-            (last.hold * 2).min(STREAM_HOLD_MAX)
+            (last.hold * 4 / 3).min(STREAM_HOLD_MAX)
         }
         _ => request_hold(request_timeout),
     }
@@ -80,10 +81,22 @@ mod tests {
     #[test]
     fn hold_grows_only_while_a_client_returns_at_once() {
         let timeout = Duration::from_secs(5);
-        let last = Some(MovedStream { ended_at: Instant::ZERO, hold: Duration::from_secs(4) });
+        let last = Some(MovedStream { ended_at: Instant::ZERO, hold: Duration::from_secs(3) });
         let hold_at =
             |seconds| stream_hold(timeout, Instant::ZERO + Duration::from_secs(seconds), last);
-        assert_eq!(hold_at(1), Duration::from_secs(8));
+        assert_eq!(hold_at(1), Duration::from_secs(4));
         assert_eq!(hold_at(3), Duration::from_millis(100));
+    }
+
+    #[test]
+    fn seven_returns_by_chance_cost_less_than_three_seconds() {
+        let mut now = Instant::ZERO;
+        let mut last = None;
+        for _ in 0..7 {
+            let hold = stream_hold(Duration::from_secs(7), now, last);
+            now = now + hold;
+            last = Some(MovedStream { ended_at: now, hold });
+        }
+        assert!(now < Instant::ZERO + Duration::from_secs(3), "{now:?}");
     }
 }
