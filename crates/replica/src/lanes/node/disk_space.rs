@@ -55,6 +55,10 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a peer's report of low disk space stays valid. It tolerates three lost reports.
 pub(super) const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 
+/// How long a leader with a low disk may take to transfer its leadership. It covers a second
+/// attempt, and is shorter than the default request timeout.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// With this much space for puts, all proposals in flight fit, so they need not be decoded.
 const PROPOSALS_BYTES_MAX: u64 = 4 << 30;
 
@@ -70,6 +74,15 @@ enum Mode {
     Exhausted,
 }
 
+/// A leader's wait for another voter to take over, which begins when it leads with a low disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Successor {
+    #[default]
+    NotNeeded,
+    AwaitedUntil(Instant),
+    Overdue,
+}
+
 /// The disk space status of this server and its peers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct DiskSpace {
@@ -81,6 +94,7 @@ pub(super) struct DiskSpace {
     proposals: VecDeque<(Index, u64)>,
     proposals_bytes: u64,
     mode: Mode,
+    successor: Successor,
     /// Whether the mode returns to [`Mode::Normal`] only with [`SpaceBudget::has_headroom`], to
     /// avoid flapping.
     needs_headroom: bool,
@@ -298,7 +312,7 @@ impl DiskSpace {
         // successor in time.
         let is_needed = || {
             health.is_needed_for_quorum(cx)
-                || (self.is_leader_without_room(cx) && health.has_been_degraded_for_long())
+                || (self.is_leader_without_room(cx) && self.successor == Successor::Overdue)
         };
         (self.is_over_quota && cx.raft.members().is_voter(cx.me)) || (self.is_low() && is_needed())
     }
@@ -371,9 +385,20 @@ impl DiskSpace {
                 self.was_falling_behind,
             ))));
         }
+        self.update_successor(cx, now);
         if self.refuses_growth(cx, health) != self.renew_at.is_some() {
             self.report(cx, health, now, out);
         }
+    }
+
+    fn update_successor(&mut self, cx: &Context, now: Instant) {
+        let is_needed = cx.is_leading() && self.is_low();
+        self.successor = match self.successor {
+            _ if !is_needed => Successor::NotNeeded,
+            Successor::NotNeeded => Successor::AwaitedUntil(now + SUCCESSOR_TIMEOUT),
+            Successor::AwaitedUntil(until) if now < until => Successor::AwaitedUntil(until),
+            Successor::AwaitedUntil(_) | Successor::Overdue => Successor::Overdue,
+        };
     }
 
     pub(super) fn on_peer_room(

@@ -139,11 +139,6 @@ impl ClusterHealth {
             || (members.is_voter(cx.me) && !members.is_quorum(is_available))
     }
 
-    /// Whether this server has been degraded for longer than a transfer of leadership takes.
-    pub(super) fn has_been_degraded_for_long(&self) -> bool {
-        self.are_reports_complete
-    }
-
     pub(super) fn on_needed_for_quorum(
         &mut self,
         cx: &Context,

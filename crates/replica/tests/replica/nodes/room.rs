@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvraft_base::MemberId;
 use kvraft_kv::{DeleteRangeRequest, Request};
 use kvraft_raft::{Body, Change};
-use kvraft_replica::{Failure, Frame, NodeIn, NodeOptions, Stall};
+use kvraft_replica::{ClientRequest, Failure, Frame, NodeIn, NodeOptions, Stall};
 
 use crate::harness::{A, B, C, NodeGroup as Group, SECOND};
 
@@ -86,14 +86,20 @@ fn nearly_full_leader_transfers_leadership() {
     assert_eq!(put(&mut group, C), Ok(()));
 }
 
+fn fail_transfers_from(group: &mut Group, leader: MemberId) {
+    group.pass = Box::new(move |sent| match &sent.frame {
+        Frame::Raft(messages) if sent.from == leader => {
+            messages.iter().all(|it| it.body != Body::TimeoutNow)
+        }
+        _ => true,
+    });
+}
+
 /// Servers retry after `Busy`, while `NoRoom` reaches the client.
 #[test]
 fn nearly_full_leader_delays_puts_while_it_looks_for_a_successor() {
     let mut group = Group::led_by_a();
-    group.pass = Box::new(|sent| match &sent.frame {
-        Frame::Raft(messages) => messages.iter().all(|it| it.body != Body::TimeoutNow),
-        _ => true,
-    });
+    fail_transfers_from(&mut group, A);
     measure(&mut group, A, VERY_LOW);
     assert_no_alarm(&group);
     assert_eq!([A, B].map(|id| put(&mut group, id)), [Err(Failure::Busy); 2]);
@@ -103,6 +109,23 @@ fn nearly_full_leader_delays_puts_while_it_looks_for_a_successor() {
     // The peers are healthy, but both attempts to transfer leadership have failed.
     group.advance(3 * SECOND);
     assert_eq!([A, B].map(|id| put(&mut group, id)), [Err(Failure::NoRoom); 2]);
+}
+
+#[test]
+fn member_that_was_full_before_its_election_delays_puts_too() {
+    let mut group = Group::led_by_a();
+    measure(&mut group, C, VERY_LOW);
+    group.advance(10 * SECOND);
+    fail_transfers_from(&mut group, C);
+    group.request(A, ClientRequest::Transfer { to: Some(C) });
+    group.settle();
+    group.advance(2 * SECOND);
+    assert!(group.leads(C));
+    assert_no_alarm(&group);
+    assert_eq!(put(&mut group, A), Err(Failure::Busy));
+
+    group.advance(3 * SECOND);
+    assert_eq!(put(&mut group, A), Err(Failure::NoRoom));
 }
 
 #[test]
