@@ -65,7 +65,7 @@ pub enum OpenError {
         path: String,
     },
     /// The directory already belongs to a member.
-    #[error("{path}: the data directory is already in use")]
+    #[error("{path}: the data directory already holds data")]
     InUse {
         /// The file that shows that the directory is in use.
         path: String,
