@@ -5,7 +5,7 @@
 //!
 //! - If the quorum does not need the member, only that member is affected. It gives up leadership,
 //!   and later drops Appends that write values until there is space again. A leader without space
-//!   for such commands delays them until it has a successor.
+//!   for such commands delays them, and counts as needed after [`SUCCESSOR_TIMEOUT`].
 //! - If the quorum needs the member, it asks all members to reject commands that write values, and
 //!   uses its reserve for deletions, compactions and membership changes.
 //! - A voter over its quota also asks all members to reject such commands. It must keep
@@ -55,8 +55,8 @@ pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a peer's report of low disk space stays valid. It tolerates three lost reports.
 pub(super) const REPORT_TIME_TO_LIVE: Duration = Duration::from_secs(4);
 
-/// How long a leader with a low disk may take to transfer its leadership. It covers a second
-/// attempt, and is shorter than the default request timeout.
+/// How long a leader with a low disk may take to transfer its leadership. With the default
+/// timeouts, it covers a second attempt and is shorter than the request timeout.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// With this much space for puts, all proposals in flight fit, so they need not be decoded.
@@ -76,10 +76,10 @@ enum Mode {
 
 /// A leader's wait for another voter to take over, which begins when it leads with a low disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-enum Successor {
+enum SuccessorWait {
     #[default]
-    NotNeeded,
-    AwaitedUntil(Instant),
+    Inactive,
+    Until(Instant),
     Overdue,
 }
 
@@ -94,7 +94,7 @@ pub(super) struct DiskSpace {
     proposals: VecDeque<(Index, u64)>,
     proposals_bytes: u64,
     mode: Mode,
-    successor: Successor,
+    successor_wait: SuccessorWait,
     /// Whether the mode returns to [`Mode::Normal`] only with [`SpaceBudget::has_headroom`], to
     /// avoid flapping.
     needs_headroom: bool,
@@ -312,7 +312,8 @@ impl DiskSpace {
         // successor in time.
         let is_needed = || {
             health.is_needed_for_quorum(cx)
-                || (self.is_leader_without_room(cx) && self.successor == Successor::Overdue)
+                || (self.is_leader_without_room(cx)
+                    && self.successor_wait == SuccessorWait::Overdue)
         };
         (self.is_over_quota && cx.raft.members().is_voter(cx.me)) || (self.is_low() && is_needed())
     }
@@ -321,7 +322,7 @@ impl DiskSpace {
         cx.is_leading() && self.is_low() && !self.allows(Purpose::ReplicatedPut)
     }
 
-    /// Whether a command must wait for the next leader, which will have space for it.
+    /// Whether a command must wait for the next leader.
     pub(super) fn awaits_successor(
         &self,
         cx: &Context,
@@ -385,19 +386,19 @@ impl DiskSpace {
                 self.was_falling_behind,
             ))));
         }
-        self.update_successor(cx, now);
+        self.update_successor_wait(cx, now);
         if self.refuses_growth(cx, health) != self.renew_at.is_some() {
             self.report(cx, health, now, out);
         }
     }
 
-    fn update_successor(&mut self, cx: &Context, now: Instant) {
-        let is_needed = cx.is_leading() && self.is_low();
-        self.successor = match self.successor {
-            _ if !is_needed => Successor::NotNeeded,
-            Successor::NotNeeded => Successor::AwaitedUntil(now + SUCCESSOR_TIMEOUT),
-            Successor::AwaitedUntil(until) if now < until => Successor::AwaitedUntil(until),
-            Successor::AwaitedUntil(_) | Successor::Overdue => Successor::Overdue,
+    fn update_successor_wait(&mut self, cx: &Context, now: Instant) {
+        let needs_successor = cx.is_leading() && self.is_low();
+        self.successor_wait = match self.successor_wait {
+            _ if !needs_successor => SuccessorWait::Inactive,
+            SuccessorWait::Inactive => SuccessorWait::Until(now + SUCCESSOR_TIMEOUT),
+            SuccessorWait::Until(until) if now < until => SuccessorWait::Until(until),
+            SuccessorWait::Until(_) | SuccessorWait::Overdue => SuccessorWait::Overdue,
         };
     }
 
