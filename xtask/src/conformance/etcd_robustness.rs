@@ -28,8 +28,13 @@ const DISCARD_PROXY_ERRORS: &str = "case <-ep.proxy.Ready():
         }
     }(ep.proxy)";
 
+const SKIP_OUTDATED_STATUS: &str = "if resp.Header.Revision+5 <= lastRev {
+        continue
+    }
+    compactRev := random.RandRange(";
+
 /// Patches to the test code: file, old text, new text.
-const CHANGES: [(&str, &str, &str); 3] = [
+const CHANGES: [(&str, &str, &str); 4] = [
     // The tests cannot read kvraft's log, so reconstruct the committed requests from client
     // reports.
     ("main_test.go", "report.PersistedRequestsCluster(lg, c)", "changesTold(clientReports)"),
@@ -37,6 +42,9 @@ const CHANGES: [(&str, &str, &str); 3] = [
     ("scenarios/scenarios.go", "WithGoFailEnabled(true)", "WithGoFailEnabled(false)"),
     // A peer's proxy stops accepting after 16 unread errors, which a slow start can cause.
     ("../framework/e2e/etcd_process.go", "case <-ep.proxy.Ready():", DISCARD_PROXY_ERRORS),
+    // `RunCompactLoop` panics if `Status` reports a revision far below its last compaction. That
+    // happens if a starting kvraft server has not caught up after 1 s; etcd would not respond yet.
+    ("traffic/etcd.go", "compactRev := random.RandRange(", SKIP_OUTDATED_STATUS),
 ];
 
 pub(crate) fn step<'a>(root: &'a Path, go: &'a Go, servers: &'a [PathBuf]) -> Step<'a> {
