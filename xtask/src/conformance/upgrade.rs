@@ -14,7 +14,7 @@ use crate::load::{Load, Writer, check};
 use crate::run::{Step, cargo, json_output, run, target_folder, wait_for};
 
 /// The released commits, oldest first. Every later build must support their data and peer protocol.
-const RELEASES: [&str; 7] = [
+const RELEASES: [&str; 8] = [
     "47c66c8ac7ee635c849ddb8995730cd08fdc1ef9",
     "3c798cb88fd5d3f26d1ccfbcecd8726d7d89094b",
     "9baac237ae77915797048f4e5c3092a4b60f3828",
@@ -22,6 +22,7 @@ const RELEASES: [&str; 7] = [
     CHART_RELEASE,
     "237fd985a497384c53b8603fb24498f8f2843e11",
     "1eba31442df628415d5d04b85f4215344ead9800",
+    "24b5b6a587c212514404fa2bd19c4689542d6827",
 ];
 
 /// The commit of `tests/conformance/runbooks/testdata/released-chart.tgz`.

@@ -21,8 +21,8 @@ use crate::{
 };
 
 /// JSON objects whose keys depend on the run.
-const MAPS: [&str; 6] =
-    [".broken", ".errors", ".faults", ".acknowledged_writes", ".crashes", ".leaders"];
+const MAPS: [&str; 7] =
+    [".broken", ".errors", ".faults", ".acknowledged_writes", ".crashes", ".leaders", ".pairs"];
 
 /// The audit log's fields whose values are promised too.
 const AUDIT_VALUES: [&str; 12] = [

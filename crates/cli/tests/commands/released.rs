@@ -63,7 +63,7 @@ struct Release {
     stored_peer_ports: [u16; 3],
 }
 
-const RELEASES: [Release; 6] = [
+const RELEASES: [Release; 7] = [
     Release {
         commit: "3c798cb8",
         folder: "released-2",
@@ -199,6 +199,30 @@ const RELEASES: [Release; 6] = [
             12_622_557_642_458_510_956,
         ],
         leases: &[(0x366c_a2d9_cd6b_d630, "app/leased"), (0x74be_9e7e_3aa7_55d1, "app/late")],
+        users: &["app", "late"],
+        quotas: &[("app/", 1 << 20, 70_895)],
+        has_segments_and_index: true,
+        is_adopted: true,
+        has_bucket: true,
+        is_bound: true,
+        audited_revision: Some(369),
+        stored_peer_ports: [26_311, 26_321, 26_331],
+    },
+    Release {
+        commit: "24b5b6a5",
+        folder: "24b5b6a5",
+        newest: (370, "1d830f84d8a3aa5836feae55630db35fb83bdcf66df272b6698142aded914a22"),
+        key_count: 55,
+        earlier: (368, "28bc56c44574ce6a36c292ee62f3d5eccb0686f0e651a5b08f7dd09cf6527ed7"),
+        oldest_revision: 311,
+        hash_kv: 959_257_457,
+        cluster_id: 9_123_934_634_526_737_397,
+        member_ids: [
+            1_542_348_930_948_302_458,
+            7_167_318_510_191_711_407,
+            12_622_557_642_458_510_956,
+        ],
+        leases: &[(0x366c_a2e6_179d_9f2e, "app/leased"), (0x652f_3a18_2023_7224, "app/late")],
         users: &["app", "late"],
         quotas: &[("app/", 1 << 20, 70_895)],
         has_segments_and_index: true,
