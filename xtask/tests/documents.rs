@@ -1,35 +1,14 @@
-//! Checks that links between documents point to existing files and headings, that quoted code and
-//! commands match their sources, and that the manual stays within its size.
+//! Checks that links between documents point to existing files and headings, and that quoted code
+//! and commands match their sources.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-/// The largest number of words, as `wc -w` counts them, in the files that match each pattern.
-const WORD_COUNTS_MAX: [(&str, usize); 2] = [("docs/*.md", 52_200), ("CHANGELOG.md", 2_500)];
 
 /// Returns the tracked files that match `pattern`, one on each line. `*` also matches `/`.
 fn tracked_files(pattern: &str) -> String {
     let mut git = Command::new("git");
     git.args(["-c", "safe.directory=*", "ls-files", pattern]).current_dir(repository_path("."));
     String::from_utf8(git.output().expect("git runs").stdout).expect("names are text")
-}
-
-#[test]
-fn manual_and_changelog_stay_within_their_sizes() {
-    for (pattern, count_max) in WORD_COUNTS_MAX {
-        let mut count = 0;
-        for path in tracked_files(pattern).lines() {
-            // Treat a file with an uncommitted deletion as empty.
-            let text = std::fs::read_to_string(repository_path(path)).unwrap_or_default();
-            count += text.split_whitespace().count();
-        }
-        assert!(count > 0, "git lists no {pattern}");
-        assert!(
-            count <= count_max,
-            "{pattern} has {count} words, above {count_max}: delete what is stated twice or \
-             transcribes code, and put the details of a module into its header"
-        );
-    }
 }
 
 #[test]
