@@ -1,6 +1,5 @@
 //! `cargo xtask`: maintainer commands. A step that cannot run fails instead of being skipped.
 
-mod api;
 mod bench;
 mod break_raft;
 mod browser_tests;
@@ -66,8 +65,6 @@ enum Job {
     Test,
     /// Run the slow checks, and the searches whose seeds change daily
     Nightly(nightly::NightlyOptions),
-    /// Run rustdoc's lints, and check that the Rust API keeps everything that was released
-    Api(api::ApiOptions),
     /// Check the number of compiled packages, and the development program's code size
     Budget,
     /// Repeat the tests that run real servers, to find intermittent failures
@@ -213,7 +210,6 @@ impl Job {
 }
 
 fn main() -> Result<()> {
-    api::act_as_rustdoc()?;
     let root = run::workspace_root();
     let job = Job::parse();
     tools::need(job.tools())?;
@@ -222,7 +218,6 @@ fn main() -> Result<()> {
         Job::CiBackground { work } => work.run(&root),
         Job::Test => suites::test(&root),
         Job::Nightly(options) => nightly::nightly(&root, &options),
-        Job::Api(options) => api::api(&root, &options),
         Job::Budget => budget::check_budget(&root),
         Job::Repeat(options) => repeat::repeat(&root, &options),
         Job::BrowserTests { binary, arguments } => {

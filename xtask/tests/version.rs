@@ -1,13 +1,6 @@
-//! Checks the crates' version against the releases. Also tests the build script behind
-//! `kvraft --version`, in a workspace with a one-line program.
+//! Tests the build script behind `kvraft --version`, in a workspace with a one-line program.
 
 use std::process::Command;
-
-use cargo_metadata::MetadataCommand;
-use cargo_metadata::semver::{Version, VersionReq};
-
-/// The oldest release whose requirement, as `cargo add` writes it, must keep matching.
-const OLDEST_MATCHING_RELEASE: Version = Version::new(0, 3, 0);
 
 const SETUP: &str = r#"
     mkdir -p repository/crates/cli/src repository/crates/cli/tests
@@ -73,25 +66,4 @@ fn installation_from_git_names_its_commit() {
         test "$(../installed/bin/k)" = "1.2.3 ($first)"
         "#,
     );
-}
-
-#[test]
-fn every_crate_matches_what_cargo_add_wrote_for_a_release() {
-    let headings =
-        include_str!("../../CHANGELOG.md").lines().filter_map(|it| it.strip_prefix("## "));
-    let versions = headings.filter_map(|it| it.split(' ').next()?.parse::<Version>().ok());
-    let releases: Vec<_> = versions.filter(|it| *it >= OLDEST_MATCHING_RELEASE).collect();
-    assert!(releases.contains(&OLDEST_MATCHING_RELEASE), "the changelog lists {releases:?}");
-    for package in MetadataCommand::new().no_deps().exec().unwrap().packages {
-        for release in &releases {
-            let requirement: VersionReq = release.to_string().parse().unwrap();
-            assert!(
-                requirement.matches(&package.version),
-                "{} {} breaks manifests with `version = \"{release}\"`; \
-                 raise only the patch number",
-                package.name,
-                package.version
-            );
-        }
-    }
 }

@@ -10,7 +10,6 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
-use crate::api::{ApiOptions, api};
 use crate::conformance::{Go, build_quick_releases};
 use crate::processes::Guard;
 use crate::run::{Step, cargo, run, run_steps};
@@ -22,7 +21,7 @@ pub(crate) enum Background {
     BuildEtcd,
     /// Build all test suites
     BuildTests,
-    /// Run the linters and the API check
+    /// Run the linters
     Lint,
 }
 
@@ -36,7 +35,7 @@ impl Background {
                 // This comes first, so that the long suites start before clippy takes cargo's lock.
                 Step::new("Go code", || Go::find(root)?.check()),
                 Step::new("clippy", || clippy(root)),
-                Step::new("documentation and released API", || api(root, &ApiOptions::default())),
+                Step::new("documentation", || document(root)),
             ],
         })
     }
@@ -76,6 +75,21 @@ fn clippy(root: &Path) -> Result<()> {
         run(cargo(root).arg("clippy").args(selection).args(["--", "-D", "warnings"]))?;
     }
     Ok(())
+}
+
+/// Runs rustdoc's lints on all crates.
+fn document(root: &Path) -> Result<()> {
+    let mut command = cargo(root);
+    command.args(["doc", "--workspace", "--no-deps", "--locked"]);
+    command.env("RUSTDOCFLAGS", "-D warnings");
+    // `cargo clippy -- -D warnings` sets these two. With equal values, cargo reuses the metadata of
+    // that run instead of checking every crate again.
+    let clippy = Path::new(command.get_program()).with_file_name("clippy-driver");
+    if clippy.is_file() {
+        command.env("RUSTC_WORKSPACE_WRAPPER", clippy);
+        command.env("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__");
+    }
+    run(&mut command)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Checks the parts of the released Rust API that the listing of `cargo xtask api` lacks.
+//! Checks that parts of the released Rust API still compile.
 #![expect(deprecated, reason = "former names are under test")]
 
 mod client;
