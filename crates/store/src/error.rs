@@ -130,7 +130,7 @@ pub enum OpenError {
     #[error(
         "{path}: {detail}: term and vote are lost, and possibly acknowledged entries; \
          {REJOIN_ADVICE}; if there is no other member, 'kvraft recover \
-         --force-new-cluster --start-revision now --data-dir DIR' continues with the remaining data"
+         --force-new-cluster --data-dir DIR' continues with the remaining data"
     )]
     HardStateLost {
         /// The file.

@@ -2,7 +2,7 @@
 
 mod check;
 
-use kvraft_base::{Entry, Index, WriteId};
+use kvraft_base::{DiskError, Entry, Index, WriteId};
 use kvraft_store::{Directories, Journal, RetentionBounds, SpaceMonitor};
 
 use self::check::Checks;
@@ -30,7 +30,7 @@ pub struct JournalLane {
     has_reported_replacement: bool,
     checks: Checks,
     deferred: Deferred,
-    /// Set at the first failure. The lane does no IO afterwards.
+    /// Set at the first failure, and at a stop. The lane does no IO afterwards.
     failed: bool,
 }
 
@@ -122,6 +122,17 @@ impl JournalLane {
         {
             self.fail(fatal, out);
         }
+    }
+
+    /// Records the end of the log at a clean stop. The lane does no IO afterwards.
+    ///
+    /// # Errors
+    /// Disk errors. The next start then treats the stop as a crash.
+    pub fn stop(&mut self) -> Result<(), DiskError> {
+        if std::mem::replace(&mut self.failed, true) {
+            return Ok(());
+        }
+        self.journal.record_clean_stop()
     }
 
     fn fail(&mut self, fatal: Fatal, out: &mut Vec<LaneOutput>) {

@@ -48,13 +48,13 @@ fn stop(world: &mut World, id: MemberId) {
     let Some(lanes) = world.servers.lanes(id) else { return };
     world.sometimes.stops += 1;
     if lanes.node.raft().role() != RoleName::Leader {
-        return world.kill(id);
+        return world.end_cleanly(id);
     }
     world.sometimes.stops_of_leaders += 1;
     let incarnation = world.servers[&id].incarnation;
     let ticket = world.ticket(id, move |world, _| {
         if world.servers[&id].incarnation == incarnation && world.stage == Stage::Faults {
-            world.kill(id);
+            world.end_cleanly(id);
         }
     });
     world.submit_untimed(id, ticket, ClientRequest::Transfer { to: None }, Caller::default());

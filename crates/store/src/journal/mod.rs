@@ -9,8 +9,8 @@
 //! Invariants:
 //! - a segment is synced before a later one exists, and appears atomically, by rename;
 //! - batches are sector-aligned, so writing one never touches the bytes of another;
-//! - a segment records its size as of its last sync and never shrinks, so a shorter file must have
-//!   been truncated externally;
+//! - each header records a durable size of its file that reaches beyond its own batch, and a file
+//!   never shrinks. Wherever another program cuts a segment, the last remaining header reveals it;
 //! - the journal never appends over unrecognized data: recovery starts a new segment instead, whose
 //!   header states how much of the earlier segments belongs to the log;
 //! - after a failure, all operations except reads are rejected;
@@ -21,6 +21,7 @@
 //! until its segment is released, which [`Journal::verify`] brings forward.
 
 mod bounds;
+mod clean_stop;
 mod configurations;
 mod detached;
 pub(crate) mod layout;
@@ -90,7 +91,8 @@ pub struct Journal {
     /// Locations of the entries from `released` to `last`, in order and without gaps.
     runs: VecDeque<Run>,
     bounds: Bounds,
-    /// Whether the active segment is bound, and its unwritten part is known to be blank.
+    /// Whether the active segment is bound, its unwritten part is known to be blank, and its
+    /// recorded size reaches beyond its last batch.
     has_current_format: bool,
     hard_state: HardState,
     /// The sequence number of the last batch.
@@ -113,6 +115,8 @@ pub struct Journal {
     zero_fill: ZeroFill,
     /// The value of `filled` at the last sync.
     durable_file_size: u64,
+    /// Size of the batches that were written since the last sync.
+    unsynced_size: u64,
     /// Buffer for the last batch and its trailing zeroes. Reused for the next batch.
     batch: Writer,
     /// Whether the disk is nearly full. If so, no entries are retained for lagging followers.
@@ -297,6 +301,7 @@ impl Journal {
         let attested = if truncates { self.attested.min(prev.index) } else { self.attested };
         let entry_count =
             u32::try_from(write.entries.len()).expect("a batch has fewer than 2^32 entries");
+        let padded_size = self.preallocate(size)?;
         let mut header = BatchHeader {
             body_size: 0,
             body_sum: 0,
@@ -310,7 +315,6 @@ impl Journal {
             entry_count,
             file_size: self.durable_file_size,
         };
-        let padded_size = self.preallocate(size)?;
         let active = self.segments.last_mut().expect("segments are never empty");
         encode_batch(active.number, self.end, &mut header, &write.entries, &mut self.batch);
         assert!(self.batch.len() as u64 == size, "the batch must have its computed size");
@@ -355,23 +359,30 @@ impl Journal {
             self.bounds.admit_members(&*self.disk, &members)?;
         }
         // An empty segment accepts a batch of any size, because a new one would fit it no better.
-        let is_full = self.end > SECTOR && self.segment_size_limit() < self.end + size;
+        let is_full = self.end > SECTOR && self.end + size >= self.segment_size_limit();
         if is_full || !self.has_current_format { self.rotate() } else { Ok(()) }
     }
 
     /// Makes room for a batch of `size` bytes. Returns its size with the zeroes to write after it.
     fn preallocate(&mut self, size: u64) -> Result<usize, DiskError> {
         let batch_end = self.end + size;
-        let old_file_size = self.filled;
-        // The file grows ahead of the log, so that its recorded size reveals a truncation.
-        if self.filled < batch_end {
-            let step_end = batch_end.next_multiple_of(self.fill_bytes()).min(self.segment_size);
-            self.filled = step_end.max(batch_end);
+        self.unsynced_size += size;
+        // The file grows ahead of the log, so that the sync of this batch also makes the size
+        // durable that the next batches need.
+        let step = self.fill_bytes();
+        let headroom = (2 * self.unsynced_size).max(step.min(batch_end));
+        let ahead = (batch_end + headroom).next_multiple_of(step).min(self.segment_size);
+        let wanted = ahead.max(batch_end + SECTOR);
+        if self.filled < wanted && self.filled < batch_end + headroom {
+            self.active().file.set_len(wanted)?;
+            self.filled = wanted;
+        }
+        // Otherwise a crash could end the file within or right after this batch, as a cut does.
+        if self.durable_file_size <= batch_end {
+            self.active().file.sync()?;
+            self.durable_file_size = self.filled;
         }
         let write_end = self.zero_fill.advance(&self.runs, batch_end, self.filled);
-        if self.filled > old_file_size.max(write_end) {
-            self.active().file.set_len(self.filled)?;
-        }
         Ok(usize::try_from(write_end - self.end).expect("segments fit in memory"))
     }
 
@@ -412,6 +423,7 @@ impl Journal {
             self.active().file.sync()?;
             self.synced = self.sequence;
             self.durable_file_size = self.filled;
+            self.unsynced_size = 0;
             // These entries may now be acknowledged. Later batches record that, so that recovery
             // can distinguish their loss from a torn write.
             self.attested = self.attested.max(self.last.index);

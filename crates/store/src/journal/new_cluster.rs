@@ -3,16 +3,16 @@
 //! A single segment is activated by one rename, so the journal is either the old one or the new
 //! one. Its kind is `Reset`, so recovery ignores the old cluster's segments.
 //!
-//! Invariant: the last batch records all earlier ones as durable, so damage to any entry is
-//! detected as damage and never truncated as a torn tail.
+//! Invariant: the last batch records all earlier ones as durable, and the header records the file's
+//! size, so the loss of any entry is detected as damage and never truncated as a torn tail.
 
 use kvraft_base::{Disk, DiskError, Entry, HardState, Index, Position, Writer};
 
 use super::{
-    DIR, Journal,
+    DIR, Journal, clean_stop,
     layout::{
-        BatchHeader, SECTOR, SegmentHeader, SegmentKind, encode_batch, new_cluster_segment_path,
-        segment_path,
+        BatchHeader, SECTOR, SegmentHeader, SegmentKind, batch_size, encode_batch,
+        new_cluster_segment_path, segment_path,
     },
     newest,
 };
@@ -37,6 +37,9 @@ impl Journal {
         // The newest segments may have been lost. Read the highest recorded segment number, so that
         // their numbers are not reused.
         let segment = last.max(newest::read(&*self.disk)?) + 1;
+        let batches = split_into_batches(log.entries);
+        let end = SECTOR + batches.iter().copied().map(batch_size).sum::<u64>();
+        let file_size = end + SECTOR;
         let header = SegmentHeader {
             owner: log.owner,
             segment,
@@ -48,7 +51,7 @@ impl Journal {
             // Store no configuration in the header: the old cluster's no longer applies, and the
             // new cluster's is in the log's last entry.
             members: None,
-            file_size: 0,
+            file_size,
             is_zeroed: true,
         };
         // The directory may have been lost too.
@@ -57,12 +60,9 @@ impl Journal {
         let file = self.disk.create(&new_cluster_segment_path(segment))?;
         file.write_at(0, &header.encode())?;
         let mut offset = SECTOR;
-        let mut sequence = self.sequence;
         let mut prev = log.prev;
-        let mut rest = log.entries;
         let mut bytes = Writer::new();
-        loop {
-            let (entries, later) = rest.split_at(batch_length(rest).min(rest.len()));
+        for (sequence, entries) in (self.sequence..).zip(batches) {
             let mut header = BatchHeader {
                 body_size: 0,
                 body_sum: 0,
@@ -77,17 +77,14 @@ impl Journal {
                 prev,
                 entry_count: u32::try_from(entries.len())
                     .expect("a batch has fewer than 2^32 entries"),
-                file_size: 0,
+                file_size,
             };
             encode_batch(segment, offset, &mut header, entries, &mut bytes);
             file.write_at(offset, bytes.as_slice())?;
-            // The final batch is empty, and exists only to record the others as durable.
-            let Some(last) = entries.last() else { break };
-            prev = last.position();
-            rest = later;
+            prev = entries.last().map_or(prev, Entry::position);
             offset += bytes.len() as u64;
-            sequence += 1;
         }
+        file.set_len(file_size)?;
         file.sync()?;
         self.disk.sync_dir(DIR)?;
         Ok(segment)
@@ -101,8 +98,22 @@ pub(crate) fn publish_new_cluster_segment(disk: &dyn Disk, segment: u64) -> Resu
     if disk.list(DIR)?.iter().any(|found| found == name) {
         disk.rename(&aside, &segment_path(segment))?;
     }
+    // If all segments were lost, the new one may have the number that this record names.
+    clean_stop::remove(disk)?;
     disk.sync_dir(DIR)?;
     newest::write(disk, segment)
+}
+
+/// Splits a log into batches. The final one is empty, and only records the others as durable.
+fn split_into_batches(mut entries: &[Entry]) -> Vec<&[Entry]> {
+    let mut batches = Vec::new();
+    while !entries.is_empty() {
+        let (batch, later) = entries.split_at(batch_length(entries));
+        batches.push(batch);
+        entries = later;
+    }
+    batches.push(&[]);
+    batches
 }
 
 /// Number of entries for the next batch: as many as fit the size limit, but at least one.

@@ -26,7 +26,7 @@
 use kvraft_base::{Disk, DiskError, DiskFile, HardState, Index, Members, Position};
 
 use super::{
-    DIR, Journal, Part, Scan,
+    DIR, Journal, Scan, clean_stop,
     layout::{
         HeaderFault, SECTOR, SECTOR_BYTES, SegmentHeader, SegmentKind, is_leftover,
         segment_of_name, segment_path,
@@ -87,7 +87,9 @@ pub(crate) fn inspect(
 ) -> Result<InspectedJournal, OpenError> {
     let (plan, obsolete) = plan(disk, identity)?;
     let mut lost_end = find_missing_segment(disk, &plan)?;
-    let mut replay = JournalReplay::new(covered.index);
+    let newest_number = plan.last().map_or(0, |planned| planned.number);
+    let clean_stop = clean_stop::read(disk, identity.directory, newest_number)?;
+    let mut replay = JournalReplay::new(covered.index, clean_stop);
     let mut tail_damage = None;
     for (at, planned) in plan.iter().enumerate().filter(|(_, planned)| !planned.void) {
         let is_newest = at + 1 == plan.len();
@@ -253,9 +255,7 @@ fn find_truncation(found: &Scan) -> Option<Loss> {
     if found.is_blank {
         return Some(Loss::new(&found.path, "the file was erased"));
     }
-    let of_header = found.header.as_ref().map_or(SECTOR, |header| header.file_size);
-    let of_batches = found.parts.iter().filter_map(Part::header).map(|header| header.file_size);
-    let size = of_batches.max().unwrap_or(0).max(of_header);
+    let size = found.recorded_size();
     let detail = format!("the file was truncated from {size} to {} bytes", found.size);
     (size > found.size).then(|| Loss::new(&found.path, detail))
 }

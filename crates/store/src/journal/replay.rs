@@ -7,6 +7,7 @@ use kvraft_base::{Disk, Entry, HardState, Index, Position, Term, Writer};
 use super::{
     Journal, Part, Run, Scan, Segment,
     bounds::Bounds,
+    clean_stop::CleanStop,
     configurations::Configurations,
     layout::{BatchHeader, HeaderFault, SECTOR, SegmentHeader, SegmentKind, segment_path},
     recover::SegmentPlan,
@@ -41,6 +42,7 @@ struct LogStop {
 pub(super) struct JournalReplay {
     /// The table covers all entries up to this index.
     covered: Index,
+    clean_stop: CleanStop,
     begun: bool,
     /// Whether the entries before the log's start were released normally, rather than lost to
     /// damage. This is assumed if no earlier segment exists. It is false if an earlier segment
@@ -76,14 +78,12 @@ pub(super) struct JournalReplay {
 }
 
 impl JournalReplay {
-    pub(super) fn new(covered: Index) -> Self {
-        Self { covered, ..Self::default() }
+    pub(super) fn new(covered: Index, clean_stop: CleanStop) -> Self {
+        Self { covered, clean_stop, ..Self::default() }
     }
 
     pub(super) fn replay_segment(&mut self, found: &Scan, bound: u64, newest: bool) {
         self.end = SECTOR;
-        let is_current = |it: &SegmentHeader| it.is_zeroed && it.owner.directory != UNBOUND;
-        self.has_current_format = found.header.as_ref().is_ok_and(is_current);
         // Sequence numbers may have been reused, so only a header proves that no batch is missing.
         let is_next = self.segments.last().is_some_and(|last| last.0 + 1 == found.segment);
         if found.header.is_err() || !is_next {
@@ -104,6 +104,9 @@ impl JournalReplay {
             }
         }
         self.apply_batches(found, bound, newest);
+        let is_current = |it: &SegmentHeader| it.is_zeroed && it.owner.directory != UNBOUND;
+        self.has_current_format =
+            found.header.as_ref().is_ok_and(is_current) && found.recorded_size() > self.end;
     }
 
     fn last(&self) -> Position {
@@ -216,7 +219,12 @@ impl JournalReplay {
         if bound != u64::MAX || !newest {
             return;
         }
-        self.tail_damage = tail::find_damage(found, self.end, self.seen);
+        self.tail_damage = tail::find_damage(found, self.end, self.seen, self.clean_stop.end);
+        // Unlike after a crash, the extent of the loss is known, so the log must be restored that
+        // far even if no peer has it.
+        if self.end < self.clean_stop.end {
+            self.attested = self.attested.max(self.clean_stop.last);
+        }
         // New batches go to a new segment, so that they never mix with the leftover bytes.
         self.needs_segment |= anomaly.is_some();
         if let Some((offset, detail)) = self.tail_damage.filter(|(offset, _)| *offset > 0) {
@@ -436,6 +444,7 @@ impl JournalReplay {
             // The whole size counts as durable, because the file is synced before anything is
             // appended.
             durable_file_size: filled,
+            unsynced_size: 0,
             zero_fill: ZeroFill::new(filled),
             batch: Writer::new(),
             is_scarce: false,

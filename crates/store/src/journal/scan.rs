@@ -46,6 +46,13 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
+    /// The largest durable size of the file that one of its headers records.
+    pub(super) fn recorded_size(&self) -> u64 {
+        let of_header = self.header.as_ref().map_or(SECTOR, |header| header.file_size);
+        let of_batches = self.parts.iter().filter_map(Part::header).map(|header| header.file_size);
+        of_batches.max().unwrap_or(0).max(of_header)
+    }
+
     /// Whether neither the header nor any batch is valid.
     pub(super) fn has_no_hard_state(&self) -> bool {
         self.header.is_err() && !self.parts.iter().any(|part| matches!(part, Part::Batch { .. }))

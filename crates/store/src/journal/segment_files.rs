@@ -3,6 +3,7 @@
 use kvraft_base::{Disk, DiskError, DiskFile, HardState, Position};
 
 use super::{
+    clean_stop,
     layout::{
         DIR, SECTOR, SECTOR_BYTES, SegmentHeader, SegmentKind, is_leftover, number_of_name,
         segment_path, temp_path,
@@ -105,7 +106,7 @@ pub(crate) fn read_binding(disk: &dyn Disk, number: u64) -> Option<Binding> {
 /// Whether the journal creates files with this name.
 pub(crate) fn is_own_name(name: &str) -> bool {
     let has_ending = |ending| number_of_name(name, ending).is_some();
-    name == newest::NAME
+    [newest::NAME, clean_stop::NAME].contains(&name)
         || is_leftover(name)
         || [".seg", ".term", ".member", ".lost"].into_iter().any(has_ending)
 }

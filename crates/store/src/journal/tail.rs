@@ -5,8 +5,9 @@
 //! torn batch has more blank sectors than its header states, or lacks its header or its end. It was
 //! never acknowledged, and neither was any batch after it. Every other defect is damage.
 //!
-//! Damage that zeroes a whole sector cannot be distinguished from a torn write. On a disk that
-//! tears sectors, a torn write may count as damage, which loses nothing.
+//! After a crash, damage that zeroes a whole sector cannot be distinguished from a torn write. After
+//! a [clean stop](super::clean_stop) it can. On a disk that tears sectors, a torn write may count
+//! as damage, which loses nothing.
 //!
 //! Treating every invalid last batch as acknowledged would leave a bare quorum without a leader
 //! after a power loss, and a commit record would need a second sync. The cost of relying on zeroes
@@ -25,8 +26,14 @@ use super::{
 };
 
 /// Returns the offset and a description of any damage at the end of the newest segment. The valid
-/// batches end at offset `end`, with the number `sequence`.
-pub(super) fn find_damage(found: &Scan, end: u64, sequence: u64) -> Option<(u64, &'static str)> {
+/// batches end at offset `end`, with the number `sequence`. At the last clean stop, they ended at
+/// `stopped_end`.
+pub(super) fn find_damage(
+    found: &Scan,
+    end: u64,
+    sequence: u64,
+    stopped_end: u64,
+) -> Option<(u64, &'static str)> {
     if let Some(offset) = found.bad_sectors.iter().find(|offset| **offset >= end) {
         return Some((*offset, "repeated read error"));
     }
@@ -35,6 +42,9 @@ pub(super) fn find_damage(found: &Scan, end: u64, sequence: u64) -> Option<(u64,
     }
     if found.parts.iter().filter_map(Part::header).any(|header| header.synced > sequence) {
         return Some((end, "a durable batch is missing"));
+    }
+    if end < stopped_end {
+        return Some((end, "a batch that was durable at the last stop is damaged or missing"));
     }
     // In a file that an older build has reused, a torn write leaves stale data.
     if found.header.as_ref().is_ok_and(|header| !header.is_zeroed) {

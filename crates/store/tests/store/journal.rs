@@ -59,15 +59,16 @@ fn truncation_within_a_batch_survives_reopening() {
     assert_eq!(read, Some(second));
 }
 
-/// A power loss during an append that extends the file may leave any file size. The batch is
-/// recovered only if it is complete, including its padding.
+/// A power loss during an append that extends the file may leave any file size. The batch lies
+/// within the old size, so it is still complete.
 #[test]
 fn a_growing_segment_may_end_anywhere() {
+    let options = Options { segment_size_bytes: 8192, ..OPTIONS };
     let disk = formatted();
-    let mut at = opened(&disk);
+    let mut at = open(&disk, &options, None).unwrap();
     let path = "journal/0000000000000001.seg";
     let before = disk.contents(path).len();
-    let first = vec![entry(1, 1, 6000)];
+    let first = vec![entry(1, 1, 2000)];
     at.journal.append(&write(hard_state(1, 1, 0), None, first)).unwrap();
     drop(at);
     let whole = disk.contents(path);
@@ -75,11 +76,9 @@ fn a_growing_segment_may_end_anywhere() {
     for size in (before..before + 600).chain(whole.len() - 600..=whole.len()) {
         let disk = disk.copy();
         disk.set_contents(path, &whole[..size]);
-        let mut at = opened(&disk);
-        let last = if size < whole.len() { Position::ZERO } else { position(1, 1) };
-        assert_eq!(at.recovered.last, last, "{size} bytes");
-        let next = vec![entry(1, last.index.0 + 1, 10)];
-        at.journal.append(&write(hard_state(1, 1, 0), None, next)).unwrap();
+        let mut at = open(&disk, &options, None).unwrap();
+        assert_eq!(at.recovered.last, position(1, 1), "{size} bytes");
+        at.journal.append(&write(hard_state(1, 1, 0), None, vec![entry(1, 2, 2000)])).unwrap();
     }
 }
 

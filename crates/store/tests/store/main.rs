@@ -13,6 +13,7 @@ mod false_clean;
 mod install;
 mod journal;
 mod last_copy;
+mod lost_end;
 mod members;
 mod new_cluster;
 mod rebuild;

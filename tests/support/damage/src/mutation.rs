@@ -42,13 +42,15 @@ pub(crate) fn exemption(case: &Case, damages: &[&Damage]) -> Option<Exemption> {
     let count_min = *counts.iter().min()?;
     let is_majority = counts.len() > case.setup.member_count / 2;
     match case.mutation {
-        Mutation::Zeroed if is_majority => Some(Exemption { name: "zeroed-tail", count_min }),
+        Mutation::Zeroed if is_majority && case.setup.is_killed => {
+            Some(Exemption { name: "zeroed-tail", count_min })
+        }
         // The table contradicts a journal that ends before it.
         Mutation::Outdated if is_majority => {
             Some(Exemption { name: "older-copy", count_min: count_min.max(CHECKPOINTED_COUNT) })
         }
         // No copy of the last batch is left. A sole member must refuse instead.
-        Mutation::Flipped if counts.len() == 3 => {
+        Mutation::Flipped if counts.len() == 3 && case.setup.is_killed => {
             Some(Exemption { name: "quorum-needs-data", count_min: *counts.iter().max()? })
         }
         _ => None,
@@ -244,6 +246,7 @@ mod tests {
         let name = |mutation, member_count, damaged_count| {
             let mut case = Case { mutation, ..Case::draw(0, true) };
             case.setup.member_count = member_count;
+            case.setup.is_killed = true;
             let damage =
                 Damage { path: String::new(), description: String::new(), intact_count: Some(20) };
             exemption(&case, &vec![&damage; damaged_count]).map(|exemption| exemption.name)

@@ -124,6 +124,12 @@ pub(super) fn run_journal(
             host.route(&mut outputs);
         }
     }
+    if let Err(error) = lane.stop() {
+        tracing::warn!(
+            %error,
+            "cannot record the end of the journal; the next start treats this stop as a crash"
+        );
+    }
 }
 
 fn entry_count(input: &JournalIn) -> usize {

@@ -1,8 +1,9 @@
 //! Damages a single server, or all members alike, and acts as their operator.
 //!
 //! No quorum survives such damage, so it would end a run. A trial therefore uses copies of the
-//! disks at the end of the run. It writes its own keys, cuts the power, damages one kind of file on
-//! every disk, and starts the servers twice. If they do not serve, it puts the files back.
+//! disks at the end of the run. It writes its own keys, sometimes stops the servers cleanly, cuts
+//! the power, damages one kind of file on every disk, and starts the servers twice. If they do not
+//! serve, it puts the files back.
 //!
 //! Invariants:
 //! - a read returns the acknowledged value, or fails;
@@ -158,7 +159,9 @@ impl Trial {
         let saved = self.salvaged_keys();
         self.check_log_is_salvaged(&saved)?;
         self.check_forced_cluster(&saved)?;
-        if let Some(attested) = attested {
+        if let Some(attested) = attested
+            && !self.harm.follows_clean_stop
+        {
             self.losable = self.losable_keys(members, &attested, &saved);
         }
         // In some trials, the journals can release their entries before a read finds the damage.
@@ -244,7 +247,10 @@ impl Trial {
                 }
             }
         }
-        for machine in self.cluster.machines.values() {
+        for machine in self.cluster.machines.values_mut() {
+            if self.harm.follows_clean_stop {
+                machine.stop_journal();
+            }
             cut_power(&machine.disk, &mut self.prng);
         }
         self.cluster.stop_all();

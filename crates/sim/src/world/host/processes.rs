@@ -166,6 +166,20 @@ impl World {
         }
     }
 
+    /// Ends a process after its journal has recorded the stop. A blocked journal cannot do that.
+    pub(crate) fn end_cleanly(&mut self, id: MemberId) {
+        let is_blocked = self.servers[&id].is_blocked(LaneId::Journal);
+        if !is_blocked && let Some(lanes) = self.servers.lanes_mut(id) {
+            // After a failure, the next start treats the stop as a crash.
+            drop(lanes.replica.journal.stop());
+            let (_, has_lost_power) = self.servers[&id].disk.end_step();
+            if has_lost_power {
+                return self.end_inside_write(id);
+            }
+        }
+        self.kill(id);
+    }
+
     /// Kills a server that will not start again.
     pub(crate) fn discard(&mut self, id: MemberId, lifecycle: Lifecycle) {
         self.kill(id);

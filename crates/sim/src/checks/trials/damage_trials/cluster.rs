@@ -67,6 +67,13 @@ impl Machine {
         status.is_some_and(|status| status.piece_counts[StoredPart::Records as usize] == 0)
     }
 
+    /// Records a clean stop in the journal.
+    pub(super) fn stop_journal(&mut self) {
+        if let Some(replica) = &mut self.replica {
+            replica.journal.stop().expect("the disk has no faults yet");
+        }
+    }
+
     fn stop(&mut self) {
         // Detach the disk first, because dropping a table would write to it.
         self.disk.sever();

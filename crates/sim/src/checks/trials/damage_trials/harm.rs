@@ -45,6 +45,8 @@ pub(super) struct Harm {
     mutation: Mutation,
     /// The free space at each start, if it is limited.
     free_bytes: Option<u64>,
+    /// Whether the servers stop cleanly before they lose power.
+    pub(super) follows_clean_stop: bool,
 }
 
 impl Harm {
@@ -55,6 +57,7 @@ impl Harm {
             target: prng.one_of(&targets),
             mutation: prng.one_of(&[Flip, Flip, Truncate, Zero, Delete, Outdate]),
             free_bytes: prng.one_of(&[None, None, None, Some(0), Some(256 << 10), Some(2 << 20)]),
+            follows_clean_stop: prng.chance(1, 3),
         }
     }
 
@@ -80,18 +83,21 @@ impl Harm {
         // These would remove the last batches, and look like a torn write.
         let is_hidden = self.target == Target::NewestSegment
             && match self.mutation {
-                Mutation::Zero => offset >= tail_offset(disk, &path),
+                Mutation::Zero => !self.follows_clean_stop && offset >= tail_offset(disk, &path),
                 // An older copy has zeroes in place of all later batches.
                 Mutation::Outdate => *outdated.get(&path)? != bytes,
-                Mutation::Truncate => offset >= recorded_size(&bytes, offset)?,
-                Mutation::Flip | Mutation::Delete => false,
+                Mutation::Flip | Mutation::Truncate | Mutation::Delete => false,
             };
         if out.counts.add_if(exemptions::ZEROED_TAIL, is_hidden) {
             return None;
         }
         match self.mutation {
             Mutation::Flip => bytes[offset] ^= 1 << prng.below(8),
-            Mutation::Truncate => bytes.truncate(offset),
+            Mutation::Truncate => {
+                // A file system or a copy cuts at a boundary, which may be an earlier size.
+                let unit = prng.one_of(&[1, SECTOR_SIZE_BYTES, 4096]);
+                bytes.truncate(offset - offset % unit);
+            }
             Mutation::Zero => {
                 bytes.chunks_mut(SECTOR_SIZE_BYTES).nth(offset / SECTOR_SIZE_BYTES)?.fill(0);
             }
@@ -188,20 +194,4 @@ fn stem(path: &str) -> &str {
 
 fn write(disk: &SimDisk, path: &str, bytes: &[u8]) {
     disk.set_contents(path, bytes).sync().expect("the disk is unlimited");
-}
-
-/// The largest size of a journal segment that its header, or a batch that survives a cut at
-/// `offset`, has recorded. Recovery must detect a cut below it.
-fn recorded_size(segment: &[u8], offset: usize) -> Option<usize> {
-    const SEGMENT_FIELD_OFFSET: usize = SECTOR_SIZE_BYTES - 8;
-    const BATCH_FIELD_OFFSET: usize = 92;
-    let size_at = |header: &[u8], at: usize| {
-        let sector_count = u32::from_le_bytes(*header.get(at..)?.first_chunk()?);
-        Some(sector_count as usize * SECTOR_SIZE_BYTES)
-    };
-    let sectors = segment[..offset].chunks(SECTOR_SIZE_BYTES);
-    // The last batch before the cut may be incomplete.
-    let batches = sectors.filter(|sector| sector.starts_with(b"kvBA")).rev().skip(1);
-    let of_batches = batches.filter_map(|header| size_at(header, BATCH_FIELD_OFFSET));
-    of_batches.chain(size_at(segment, SEGMENT_FIELD_OFFSET)).max()
 }
