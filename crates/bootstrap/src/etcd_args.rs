@@ -498,7 +498,7 @@ impl Translation {
     fn setting_value(&mut self, name: &str, given: Given) -> Result<Option<String>> {
         let Given { value, label, .. } = &given;
         Ok(Some(match name {
-            "peer-cert-allowed-cn" | "host-whitelist" => {
+            "peer-cert-allowed-cn" | "host-whitelist" | "cors" => {
                 format!("{:?}", list(value).collect::<Vec<_>>())
             }
             "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),

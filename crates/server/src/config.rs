@@ -16,6 +16,7 @@ mod listen;
 mod log_filter;
 pub(crate) mod memory;
 mod options;
+mod origin;
 mod problems;
 mod retention;
 mod settings;
@@ -55,6 +56,7 @@ pub(crate) use self::{
     ids::{is_derived_cluster, normalized_id, unsalted_cluster_id},
     listen::{ListenAddress, TlsMode, default_client_address},
     log_filter::parse_filter,
+    origin::{ANY_ORIGIN, normalize_origin},
 };
 
 /// The resolved configuration of a server. Further settings are in [`ServerOptions`].
@@ -93,6 +95,8 @@ pub struct ServerConfig {
     /// The host names accepted in plaintext HTTP requests, other than gRPC. If empty, all are
     /// accepted.
     pub host_whitelist: Vec<String>,
+    /// The origins of the web pages that may use the client and metrics ports, or `*` for all.
+    pub cors: Vec<String>,
     /// The main listen address for peers. May be [`LISTEN_OFF`].
     pub listen_peer: SocketAddr,
     /// Additional listen addresses for peers.
@@ -398,6 +402,7 @@ impl ServerConfig {
             return Err(ConfigError::Members("ids must be unique and positive"));
         }
         self.validate_addresses()?;
+        self.cors.iter().try_for_each(|origin| normalize_origin(origin).map(drop))?;
         if !(4..=31).contains(&self.bcrypt_cost) {
             return Err(ConfigError::BcryptCost(self.bcrypt_cost));
         }

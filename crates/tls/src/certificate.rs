@@ -78,6 +78,15 @@ impl Certificate {
         });
         hosts.collect()
     }
+
+    /// The hosts, as the object of "it lists" in a message.
+    pub(crate) fn quoted_hosts(&self) -> String {
+        let hosts: Vec<_> = self.hosts().iter().map(ToString::to_string).collect();
+        if hosts.is_empty() {
+            return "no host, and its common name does not count".to_owned();
+        }
+        quote(&hosts.join(", "))
+    }
 }
 
 /// A host that a certificate is valid for.

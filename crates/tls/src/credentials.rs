@@ -15,7 +15,9 @@ use tokio_rustls::rustls::{
 };
 
 use crate::{
-    TlsError, TlsSettings, files,
+    TlsError, TlsSettings,
+    certificate::Certificate,
+    files,
     reload::Reloading,
     revocation::RevocationLists,
     verifier::{TrustedCas, Verifier},
@@ -122,6 +124,12 @@ impl Credentials {
         config.alpn_protocols.clone_from(&self.protocols);
         config.resumption = Resumption::disabled();
         Ok(config)
+    }
+
+    /// Whether this side presents `certificate`.
+    pub(crate) fn is_own(&self, certificate: &Certificate) -> bool {
+        let own = self.identity.as_ref().map(Reloading::last_valid);
+        own.is_some_and(|own| own.cert.first() == Some(&certificate.der))
     }
 
     fn resolver(&self) -> Option<Arc<SingleCertAndKey>> {

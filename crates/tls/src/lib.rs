@@ -13,6 +13,7 @@
 
 mod certificate;
 mod chain;
+mod client_certificate;
 mod credentials;
 mod expiry;
 mod files;
@@ -44,6 +45,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, rustls::pki_types::ServerName};
 
 use self::{certificate::Certificate, credentials::Credentials, verifier::Verifier};
 pub use self::{
+    client_certificate::ClientCertificate,
     expiry::{EXPIRY_NOTICE, Expiry},
     https::https_config,
     profile::Purpose,
@@ -80,15 +82,17 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        Ok(self.accept_named(stream).await?.0)
+        Ok(self.accept_with_certificate(stream).await?.0)
     }
 
-    /// Performs the handshake. If the client has presented a trusted certificate, also returns its
-    /// common name, which may be empty.
+    /// Performs the handshake. If the client has presented a trusted certificate, also returns it.
     ///
     /// # Errors
     /// As [`Acceptor::accept`].
-    pub async fn accept_named<S>(&self, stream: S) -> io::Result<(Stream, Option<String>)>
+    pub async fn accept_with_certificate<S>(
+        &self,
+        stream: S,
+    ) -> io::Result<(Stream, Option<ClientCertificate>)>
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
@@ -96,7 +100,9 @@ impl Acceptor {
         let config = self.0.server_config(Arc::clone(&verifier)).map_err(io::Error::other)?;
         let stream =
             complete(&verifier, TlsAcceptor::from(Arc::new(config)).accept(stream)).await?;
-        Ok((Stream::open(stream), verifier.accepted().map(Certificate::common_name)))
+        let presented = verifier.accepted();
+        let presented = presented.map(|it| ClientCertificate::new(it.clone(), self.0.is_own(it)));
+        Ok((Stream::open(stream), presented))
     }
 }
 

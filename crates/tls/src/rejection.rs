@@ -26,6 +26,8 @@ pub enum Reason {
     Purpose,
     /// The certificate is for other hosts.
     Host,
+    /// A peer's certificate names neither its source address nor a member's host.
+    Source,
     /// The common name is not in the allow-list.
     CommonName,
     /// The certificate or one of its CAs is revoked.
@@ -46,6 +48,10 @@ impl Reason {
             Self::Constraint => "issue it from a CA that is permitted to sign it",
             Self::Purpose => "reissue it with extendedKeyUsage=serverAuth,clientAuth",
             Self::Host => "add the host to its subjectAltName, or use a host that it lists",
+            Self::Source => {
+                "if it belongs to a server, add that address to its subjectAltName, or list the \
+                 common names of all servers in peer-cert-allowed-cn"
+            }
             Self::CommonName => "add the name to peer-cert-allowed-cn if this peer is a member",
             Self::Revoked => "issue a new certificate",
             Self::RevocationUnknown => "repair the list (no restart is needed)",
@@ -59,7 +65,7 @@ impl Reason {
             Self::Expired => CertificateError::Expired,
             Self::UnknownCa => CertificateError::UnknownIssuer,
             Self::Purpose => CertificateError::InvalidPurpose,
-            Self::Host => CertificateError::NotValidForName,
+            Self::Host | Self::Source => CertificateError::NotValidForName,
             Self::CommonName | Self::RevocationUnknown => {
                 CertificateError::ApplicationVerificationFailure
             }

@@ -29,6 +29,8 @@ pub struct TlsSettings {
     pub crl_file: Option<PathBuf>,
     /// The common names that the other side's certificate may have. Empty allows any.
     pub allowed_cn: Vec<String>,
+    /// For a peer port: admit a certificate regardless of the hosts that it names.
+    pub skip_client_san_verification: bool,
     /// For a server without a certificate: generate one at start. It protects against
     /// eavesdropping, but not against impersonation.
     pub self_signed: bool,

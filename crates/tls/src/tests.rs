@@ -78,7 +78,10 @@ impl Pki {
 async fn connect(acceptor: &Acceptor, client: &TlsSettings) -> Result<Option<String>, [String; 2]> {
     let (near, far) = duplex(1 << 16);
     let connector = Connector::new(client, &[]).unwrap();
-    let accepting = async { acceptor.accept_named(near).await.map(|(_, name)| name) };
+    let accepting = async {
+        let accepted = acceptor.accept_with_certificate(near).await;
+        accepted.map(|(_, presented)| presented.map(|it| it.common_name()))
+    };
     let connecting = async { connector.connect("localhost:1", far).await?.read_u8().await };
     let (accepted, connected) = tokio::join!(accepting, connecting);
     accepted.map_err(|error| [error.to_string(), connected.unwrap_err().to_string()])

@@ -124,15 +124,10 @@ impl Verifier {
 }
 
 pub(crate) fn check_host(leaf: &Certificate, host: &str) -> Result<(), Rejection> {
-    let hosts = leaf.hosts();
-    if hosts.iter().any(|listed| listed.matches(host)) {
+    if leaf.hosts().iter().any(|listed| listed.matches(host)) {
         return Ok(());
     }
-    let listed = match hosts.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ") {
-        listed if listed.is_empty() => "no host, and its common name does not count".to_owned(),
-        listed => quote(&listed),
-    };
-    let predicate = format!("is not valid for {host}: it lists {listed}");
+    let predicate = format!("is not valid for {host}: it lists {}", leaf.quoted_hosts());
     Err(Rejection::new(Reason::Host, leaf, &predicate))
 }
 

@@ -122,6 +122,8 @@ fn ignored(key: &str, hint: Option<String>) -> String {
 fn flag_of(section: &str, key: &str) -> Option<String> {
     let security = SECURITY.iter().find(|(name, ..)| *name == key);
     match section {
+        // etcd checks a source address only on the peer port.
+        CLIENTS if key == "skip-client-san-verification" => None,
         CLIENTS => security.map(|(_, flag, _)| (*flag).to_owned()),
         PEERS => security.map(|(.., flag)| (*flag).to_owned()),
         "discovery-config" => Some(format!("discovery-{key}")),
@@ -131,6 +133,7 @@ fn flag_of(section: &str, key: &str) -> Option<String> {
 
 /// Names the section in which a top-level TLS key would take effect.
 fn section_of(key: &str) -> Option<String> {
+    let key = key.strip_prefix("experimental-").unwrap_or(key);
     SECURITY.iter().find_map(|(inner, client, peer)| {
         let sections = [(peer, PEERS), (client, CLIENTS)];
         let (_, section) = sections.into_iter().find(|(flag, _)| **flag == key)?;
@@ -142,6 +145,7 @@ fn section_of(key: &str) -> Option<String> {
 fn hint_in_section(key: &str) -> Option<String> {
     match key {
         "ca-file" => Some("to verify certificates, use 'trusted-ca-file'".to_owned()),
+        "skip-client-san-verification" => Some(format!("it applies only in '{PEERS}'")),
         "crl-file" | "client-crl-file" | "peer-crl-file" => Some(
             "to check revocation, set 'client-crl-file' or 'peer-crl-file' outside of any section"
                 .to_owned(),
@@ -243,6 +247,8 @@ mod tests {
             ("cert-file: a", "section 'client-transport-security', as 'cert-file'"),
             ("peer-auto-tls: true", "section 'peer-transport-security', as 'auto-tls'"),
             ("client-transport-security: {name: a}", "'client-transport-security: name' is"),
+            ("client-transport-security: {skip-client-san-verification: true}", "only in 'peer-"),
+            ("experimental-peer-skip-client-san-verification: true", "section 'peer-transport"),
             ("peer-transport-security: {ca-file: }", "use 'trusted-ca-file'"),
             ("peer-transport-security: {peer-client-cert-auth: true}", "as 'client-cert-auth'"),
         ] {

@@ -34,12 +34,8 @@ const SWITCHES: &[&str] = &[
 ];
 
 /// Values that match kvraft's fixed behaviour. They are accepted and ignored.
-const REDUNDANT_VALUES: &[(&str, &[&str])] = &[
-    ("cors", &["*"]),
-    ("log-outputs", &["default", "stderr"]),
-    ("logger", &["zap"]),
-    ("proxy", &["off"]),
-];
+const REDUNDANT_VALUES: &[(&str, &[&str])] =
+    &[("log-outputs", &["default", "stderr"]), ("logger", &["zap"]), ("proxy", &["off"])];
 
 /// etcd's boolean flags whose feature is always on in kvraft. Any other boolean flag without a
 /// translation is treated as always off.
@@ -104,7 +100,6 @@ const IGNORED: &[(&str, &str)] = &[
         "kvraft checks for corruption by comparing the servers' state hashes every minute",
     ),
     ("compaction-*", "kvraft chooses its own compaction batches"),
-    ("cors", "cross-origin requests are not served"),
     ("debug", "etcd has dropped it: use 'log-level'"),
     ("disable-log-sampling", "logs are not sampled"),
     ("discovery-*", "kvraft does not support cluster discovery"),
@@ -130,7 +125,6 @@ const IGNORED: &[(&str, &str)] = &[
     ("max-snapshots", "kvraft removes old files based on size, not on their number"),
     ("max-wals", "kvraft removes old files based on size, not on their number"),
     ("memory-mlock", "memory is not locked; turn the system's swap off instead"),
-    ("peer-skip-client-san-verification", "a peer's source address is never verified"),
     ("pre-vote", "it is always on"),
     ("proxy-*", "kvraft has no proxy mode"),
     ("raft-*-timeout", "peer connections have their own timeouts"),
@@ -181,6 +175,7 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("retained-size", "limits.retained-size"),
     ("enable-grpc-gateway", "enable-grpc-gateway"),
     ("host-whitelist", "host-whitelist"),
+    ("cors", "cors"),
     ("auto-tls", "auto-tls"),
     ("peer-auto-tls", "peer-auto-tls"),
     ("cert-file", "cert-file"),
@@ -194,6 +189,8 @@ pub(super) const SETTINGS: &[(&str, &str)] = &[
     ("peer-client-cert-auth", "peer-client-cert-auth"),
     ("peer-crl-file", "peer-crl-file"),
     ("peer-cert-allowed-cn", "peer-cert-allowed-cn"),
+    ("experimental-peer-skip-client-san-verification", "peer-skip-client-san-verification"),
+    ("peer-skip-client-san-verification", "peer-skip-client-san-verification"),
     ("cipher-suites", "cipher-suites"),
     ("tls-min-version", "tls-min-version"),
     ("tls-max-version", "tls-max-version"),

@@ -217,6 +217,10 @@ fn numbers_keep_their_meaning() {
         ("--grpc-keepalive-timeout 1us", "grpc-keepalive-timeout=1ms"),
         ("--auth-token-ttl 0", "etcd-cluster"),
         ("--enable-grpc-gateway=f", "enable-grpc-gateway=false"),
+        ("--cors http://a:1 --cors http://b:1,*", "cors=[\"http://b:1\", \"*\"]"),
+        ("--cors=", "etcd-cluster"),
+        ("--peer-skip-client-san-verification", "peer-skip-client-san-verification=true"),
+        ("--experimental-peer-skip-client-san-verification=1", "client-san-verification=true"),
         ("--host-whitelist a,b", "host-whitelist=[\"a\", \"b\"]"),
     ] {
         let flags = of(line, &[]).unwrap().flags;

@@ -134,9 +134,13 @@ pub(crate) struct ServerTls {
     /// Revocation list for the certificates of other servers
     #[arg(long, value_name = "FILE")]
     peer_crl_file: Option<PathBuf>,
-    /// Common names allowed in the certificates of other servers [default: any]
+    /// Common names allowed in the certificates of other servers. Without it, a certificate must
+    /// name its source address or a member's host
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     peer_cert_allowed_cn: Option<Vec<String>>,
+    /// As in etcd: admit any certificate of the CA as another server, even a client's
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    peer_skip_client_san_verification: Option<bool>,
     /// As in etcd: without --peer-cert-file, use TLS with other servers, and trust any certificate
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_auto_tls: Option<bool>,
@@ -158,5 +162,6 @@ impl ServerTls {
         overlay!(file, self; peer_cert_file, peer_key_file, peer_trusted_ca_file, peer_crl_file);
         overlay!(file, self; client_cert_auth, peer_client_cert_auth, auto_tls, peer_auto_tls);
         overlay!(file, self; peer_cert_allowed_cn, cipher_suites, tls_min_version, tls_max_version);
+        overlay!(file, self; peer_skip_client_san_verification);
     }
 }

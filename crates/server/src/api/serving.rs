@@ -29,6 +29,7 @@ use crate::{
             Endpoint,
             accept::{self, ClientTls, ConnectionPermits},
             connections, gateway,
+            web_guard::WebGuard,
         },
     },
     config::{ListenAddress, ServerConfig, ServerOptions, TlsMode},
@@ -48,6 +49,7 @@ pub(crate) struct Ports {
     pub(crate) client_address: SocketAddr,
     clients: Vec<(Port, TlsMode)>,
     metrics: Vec<(Port, TlsMode)>,
+    web_guard: Arc<WebGuard>,
     /// The token provider, which also handles peers' token usage frames.
     pub(crate) tokens: Arc<Tokens>,
     root_hash: Option<Bytes>,
@@ -68,7 +70,8 @@ impl Ports {
         let metrics = metrics.map(|(address, mode)| Ok((Port::bind("metrics", &address)?, mode)));
         let metrics = metrics.collect::<Result<_, StartError>>()?;
         let tokens = Arc::new(Tokens::new(config).map_err(StartError::Tokens)?);
-        Ok(Self { client_address, clients, metrics, tokens, root_hash: None })
+        let web_guard = Arc::new(WebGuard::new(config));
+        Ok(Self { client_address, clients, metrics, web_guard, tokens, root_hash: None })
     }
 
     /// With the hash of a password, clients must wait until `root` exists and authentication is on.
@@ -91,7 +94,7 @@ impl Ports {
         let clients = accept(self.clients, ConnectionPermits::new());
         let metrics = accept(self.metrics, ConnectionPermits::of_probes());
         let accepted = stream::select_all(clients.into_iter().chain(metrics));
-        connections::serve_unready(accepted, reason).await;
+        connections::serve_unready(accepted, self.web_guard, reason).await;
     }
 
     /// Serves until the server stops.
@@ -152,6 +155,7 @@ impl Ports {
             tokio::spawn(connections::serve_probes(
                 connections,
                 dispatcher.clone(),
+                Arc::clone(&self.web_guard),
                 stopping.clone(),
             ));
         }
@@ -163,7 +167,7 @@ impl Ports {
         });
         let keep_alive =
             KeepAlive::new(options.0.grpc_keepalive_interval, options.0.grpc_keepalive_timeout);
-        let endpoint = Endpoint { dispatcher, gateway, keep_alive };
+        let endpoint = Endpoint { dispatcher, gateway, web_guard: self.web_guard, keep_alive };
         tokio::spawn(connections::serve(clients, endpoint, stopping.clone()))
     }
 }

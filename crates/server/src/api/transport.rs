@@ -6,6 +6,7 @@ pub(super) mod accept;
 pub(crate) mod connections;
 pub(crate) mod gateway;
 mod socket_meter;
+pub(crate) mod web_guard;
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use tonic::{
     codegen::http::{HeaderValue, Request, Response, Version, header},
 };
 
+use self::web_guard::WebGuard;
 use crate::api::dispatch::Dispatcher;
 
 /// The request handler of a client port.
@@ -22,18 +24,24 @@ use crate::api::dispatch::Dispatcher;
 pub(super) struct Endpoint {
     pub(super) dispatcher: Dispatcher,
     pub(super) gateway: Arc<gateway::Settings>,
+    pub(super) web_guard: Arc<WebGuard>,
     pub(super) keep_alive: Option<KeepAlive>,
 }
 
 impl Endpoint {
     /// Serves a gRPC call, or passes any other request to the gateway.
     async fn serve(mut self, request: Request<Body>) -> Response<Body> {
+        let origin = match self.web_guard.admit(&request, self.dispatcher.client.is_secure()) {
+            Ok(origin) => origin,
+            Err(forbidden) if is_grpc(&request) => return forbidden.into_status().into_http(),
+            Err(forbidden) => return forbidden.into_response(),
+        };
         if is_grpc(&request) {
-            return self.dispatcher.call(request, self.dispatcher.new_permit()).await;
+            return origin.share(self.dispatcher.call(request, self.dispatcher.new_permit()).await);
         }
         // As in etcd, a certificate does not authenticate a gateway client.
         self.dispatcher.client = self.dispatcher.client.without_certificate();
-        gateway::serve(&self.dispatcher, &self.gateway, request).await
+        origin.share(gateway::serve(&self.dispatcher, &self.gateway, request).await)
     }
 }
 

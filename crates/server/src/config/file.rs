@@ -84,6 +84,9 @@ pub struct ConfigFile {
     /// The host names accepted in plaintext HTTP requests. If empty, all are accepted.
     #[serde(default)]
     pub host_whitelist: Vec<String>,
+    /// The origins of the web pages that may use the client and metrics ports, or `*` for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cors: Vec<String>,
     /// The main listen address for peers.
     #[serde(with = "address_or_off")]
     pub listen_peer: SocketAddr,
@@ -169,9 +172,13 @@ pub struct ConfigFile {
     /// The revocation list for peer certificates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_crl_file: Option<PathBuf>,
-    /// The allowed common names of peer certificates. If empty, all are allowed.
+    /// The allowed common names of peer certificates. If empty, a certificate must name its source
+    /// address or a member's host.
     #[serde(default)]
     pub peer_cert_allowed_cn: Vec<String>,
+    /// Whether a peer's certificate is admitted regardless of the hosts that it names.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub peer_skip_client_san_verification: bool,
     /// Uses TLS with unverified, self-signed certificates for peers, unless `peer-cert-file` is
     /// set.
     #[serde(default)]
@@ -254,7 +261,7 @@ macro_rules! with_shared_fields {
             $from => $type { $($own)* }
             data_dir listen_client listen_client_also listen_client_plain listen_metrics
             listen_metrics_tls listen_metrics_also listen_metrics_plain metrics enable_grpc_gateway
-            host_whitelist listen_peer listen_peer_also listen_peer_unix listen_client_unix
+            host_whitelist cors listen_peer listen_peer_also listen_peer_unix listen_client_unix
             listen_metrics_unix heartbeat_interval election_timeout request_timeout auto_compaction
             leader_priority auto_rejoin scrub_interval corrupt_check_interval
             slow_request_time
@@ -454,6 +461,7 @@ impl From<&ServerConfig> for ConfigFile {
             peer_client_cert_auth: config.peer_tls.trusted_ca_file.is_some(),
             peer_crl_file: config.peer_tls.crl_file.clone(),
             peer_cert_allowed_cn: config.peer_tls.allowed_cn.clone(),
+            peer_skip_client_san_verification: config.peer_tls.skip_client_san_verification,
             peer_auto_tls: config.peer_tls.self_signed,
             cipher_suites: config.client_tls.cipher_suites.clone(),
             tls_min_version: config.client_tls.min_version.map(|version| version.to_string()),

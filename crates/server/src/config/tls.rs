@@ -61,6 +61,7 @@ pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings
         trusted_ca_file: file.peer_trusted_ca_file.take(),
         crl_file: file.peer_crl_file.take(),
         allowed_cn: std::mem::take(&mut file.peer_cert_allowed_cn),
+        skip_client_san_verification: file.peer_skip_client_san_verification,
         ..protocol
     };
     let ports =

@@ -1,4 +1,5 @@
-//! Finds security settings that have no effect, and problems with this server's certificates.
+//! Finds security settings that have no effect or disable a check, and problems with this server's
+//! certificates.
 //!
 //! `--check-config` fails for a certificate problem. A starting server only logs it, as it may still
 //! be reachable under another name, and the files can be replaced without a restart.
@@ -11,7 +12,7 @@ use kvraft_tls::{
 };
 
 use crate::{
-    config::{AuthToken, ServerConfig},
+    config::{ANY_ORIGIN, AuthToken, ServerConfig},
     runtime::start_error::StartError,
 };
 
@@ -20,7 +21,7 @@ const AUTH_TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// Logs all warnings, and returns the first problem with this server's certificates.
 pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {
     let revocation_findings = [&config.client_tls, &config.peer_tls].map(revocation_warnings);
-    for warning in ineffective_settings(config).iter().chain(revocation_findings.iter().flatten()) {
+    for warning in setting_warnings(config).iter().chain(revocation_findings.iter().flatten()) {
         tracing::warn!("{warning}");
     }
     for (role, tls) in [("clients", &config.client_tls), ("peers", &config.peer_tls)] {
@@ -36,7 +37,7 @@ pub(crate) fn check(config: &ServerConfig) -> Result<(), StartError> {
 /// Neither affects open connections, so the problem would go unnoticed until a restart.
 pub(crate) async fn monitor(config: ServerConfig) {
     let errors = certificate_errors(&config).into_iter().map(|error| error.to_string());
-    for finding in ineffective_settings(&config).into_iter().chain(errors) {
+    for finding in setting_warnings(&config).into_iter().chain(errors) {
         tracing::warn!("{finding}");
     }
     loop {
@@ -55,6 +56,8 @@ pub(crate) async fn monitor(config: ServerConfig) {
     }
 }
 
+/// A peer certificate that is valid for this server's advertised hosts passes the other members'
+/// checks in both directions, whatever its source address is.
 fn certificate_errors(config: &ServerConfig) -> Vec<StartError> {
     let own = config.own_info();
     let server = &[Purpose::Server][..];
@@ -96,7 +99,7 @@ fn tls_address(advertised: &str) -> Option<&str> {
     (!address.contains("://") && !is_wildcard).then_some(address)
 }
 
-fn ineffective_settings(config: &ServerConfig) -> Vec<String> {
+fn setting_warnings(config: &ServerConfig) -> Vec<String> {
     let client = &config.client_tls;
     let peer = &config.peer_tls;
     let mut warnings = Vec::new();
@@ -137,6 +140,18 @@ fn ineffective_settings(config: &ServerConfig) -> Vec<String> {
                 && config.auth_token_ttl != AUTH_TOKEN_TTL_DEFAULT,
             "auth-token-ttl has no effect on JSON Web Tokens: set ttl= in auth-token",
         ),
+        (
+            config.cors.iter().any(|origin| origin == ANY_ORIGIN),
+            "cors lists *, so any web page can send requests through a browser that reaches this \
+             server. Remove it, or list the origins that need access",
+        ),
+        (
+            peer.skip_client_san_verification
+                && peer.cert_file.is_some()
+                && peer.allowed_cn.is_empty(),
+            "peer-skip-client-san-verification lets any certificate of peer-trusted-ca-file act as \
+             a server. If that CA also signs clients' certificates, set peer-cert-allowed-cn",
+        ),
     ];
     for (applies, warning) in conditional {
         if applies {
@@ -155,24 +170,30 @@ mod tests {
                             listen-peer = '127.0.0.1:3'\n";
 
     #[test]
-    fn settings_without_effect_cause_a_warning() {
+    fn ineffective_and_unsafe_settings_cause_a_warning() {
         let tls = "cert-file = 'c'\nkey-file = 'k'\n";
         let old_suite = "cipher-suites = ['TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256']\n";
         let plain = "listen-client-plain = ['127.0.0.1:1']\n";
         let unix = "listen-client-unix = ['unix://plain.sock', 'unixs://tls.sock']\n";
         let jwt = "auth-token = 'jwt,sign-method=HS256,priv-key=k'\n";
+        let peer = "peer-cert-file = 'c'\npeer-key-file = 'k'\npeer-trusted-ca-file = 'ca'\n";
+        let skip = "peer-skip-client-san-verification = true\n";
         for (settings, expected) in [
             (String::new(), None),
             (format!("{tls}{old_suite}{plain}{jwt}"), None),
             (format!("{tls}{plain}trusted-ca-file = 'ca'"), Some("connections to 127.0.0.1:1")),
             (format!("{tls}{unix}trusted-ca-file = 'ca'"), Some("plain.sock")),
+            ("cors = ['http://a']".to_owned(), None),
+            ("cors = ['*']".to_owned(), Some("any web page")),
+            (format!("{peer}{skip}"), Some("act as a server")),
+            (format!("{peer}{skip}peer-cert-allowed-cn = ['a']"), None),
             (old_suite.to_owned(), Some("all connections use plain text")),
             ("tls-min-version = 'TLS1.3'".to_owned(), Some("all connections use plain text")),
             (format!("{tls}{old_suite}tls-min-version = 'TLS1.3'"), Some("only TLS 1.2 suites")),
             (format!("{jwt}auth-token-ttl = '10s'"), Some("set ttl= in auth-token")),
         ] {
             let file = ConfigFile::parse(&format!("{REQUIRED}{settings}")).unwrap();
-            let warnings = ineffective_settings(&file.resolve().unwrap());
+            let warnings = setting_warnings(&file.resolve().unwrap());
             assert_eq!(warnings.len(), usize::from(expected.is_some()), "{settings}");
             assert!(warnings.concat().contains(expected.unwrap_or_default()), "{warnings:?}");
         }

@@ -8,9 +8,16 @@
 //! - a response that the name does not exist ends the fallback, because the addresses may then
 //!   belong to another host.
 
-use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    time::Duration,
+};
 
-use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo, lookup_addr};
+use kvraft_input::Limit;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time};
 
@@ -23,6 +30,7 @@ const NAME_COUNT_MAX: usize = 256;
 
 /// The resolver is a resource of the process, so all of its servers share the lookups.
 static LOOKUPS: Lookups = Lookups(Mutex::new(BTreeMap::new()));
+static REVERSE_LOOKUPS: Lookups<Vec<String>> = Lookups(Mutex::new(BTreeMap::new()));
 
 /// Resolves a `host:port`. The first lookup of a name has only the resolver's own timeouts.
 pub(crate) async fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
@@ -32,7 +40,29 @@ pub(crate) async fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     LOOKUPS.share(address, resolve).await
 }
 
-type Resolved = Result<Vec<SocketAddr>, LookupError>;
+/// Returns the names of an IP address in the hosts file, or else the resolver's name for it. Like
+/// Go, this reads the file itself, because the system's resolver omits its aliases.
+pub(crate) async fn reverse_lookup(ip: IpAddr) -> io::Result<Vec<String>> {
+    let resolve = move |_: &str| {
+        let hosts = Limit::CONFIG.read_text(Path::new("/etc/hosts")).unwrap_or_default();
+        let names = names_in_hosts_file(&hosts, ip);
+        Ok(if names.is_empty() { vec![lookup_addr(&ip)?] } else { names })
+    };
+    REVERSE_LOOKUPS.share(&ip.to_string(), resolve).await
+}
+
+fn names_in_hosts_file(text: &str, ip: IpAddr) -> Vec<String> {
+    let mut names = Vec::new();
+    for line in text.lines() {
+        let mut words = line.split_once('#').map_or(line, |(entry, _)| entry).split_whitespace();
+        if words.next().and_then(|address| address.parse().ok()) == Some(ip) {
+            names.extend(words.map(str::to_owned));
+        }
+    }
+    names
+}
+
+type Resolved<T = Vec<SocketAddr>> = Result<T, LookupError>;
 
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
@@ -48,31 +78,35 @@ impl LookupError {
     }
 }
 
+impl From<dns_lookup::LookupError> for LookupError {
+    fn from(error: dns_lookup::LookupError) -> Self {
+        let is_temporary = matches!(error.kind(), LookupErrorKind::Again | LookupErrorKind::System);
+        Self::new(&io::Error::from(error), is_temporary)
+    }
+}
+
 /// Calls the system's resolver. The standard library's call does not expose the kind of error.
 fn resolve(address: &str) -> Resolved {
     let (host, port) =
         address.rsplit_once(':').ok_or_else(|| LookupError::new("address has no port", false))?;
     let port = port.parse().map_err(|_| LookupError::new("invalid port", false))?;
     let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
-    let found = getaddrinfo(Some(host), None, Some(hints)).map_err(|error| {
-        let is_temporary = matches!(error.kind(), LookupErrorKind::Again | LookupErrorKind::System);
-        LookupError::new(&io::Error::from(error), is_temporary)
-    })?;
+    let found = getaddrinfo(Some(host), None, Some(hints))?;
     let mut addresses: Vec<_> = found.flatten().map(|info| info.sockaddr).collect();
     addresses.iter_mut().for_each(|address| address.set_port(port));
     Ok(addresses)
 }
 
-/// The latest result for each `host:port`. Its channel is open while a lookup is running.
-struct Lookups(Mutex<BTreeMap<String, watch::Receiver<Resolved>>>);
+/// The latest result for each address. Its channel is open while a lookup is running.
+struct Lookups<T = Vec<SocketAddr>>(Mutex<BTreeMap<String, watch::Receiver<Resolved<T>>>>);
 
-impl Lookups {
-    /// Waits for the lookup of `address`, but only briefly if its last addresses are known.
+impl<T: Clone + Send + Sync + 'static> Lookups<T> {
+    /// Waits for the lookup of `address`, but only briefly if an earlier result is known.
     async fn share(
         &self,
         address: &str,
-        resolve: impl FnOnce(&str) -> Resolved + Send + 'static,
-    ) -> io::Result<Vec<SocketAddr>> {
+        resolve: impl FnOnce(&str) -> Resolved<T> + Send + 'static,
+    ) -> io::Result<T> {
         let mut lookup = self.join_or_start(address, resolve);
         let has_fallback = lookup.borrow().is_ok();
         let finished = async { while lookup.changed().await.is_ok() {} };
@@ -88,9 +122,9 @@ impl Lookups {
     fn join_or_start(
         &self,
         address: &str,
-        resolve: impl FnOnce(&str) -> Resolved + Send + 'static,
-    ) -> watch::Receiver<Resolved> {
-        let is_running = |lookup: &watch::Receiver<Resolved>| lookup.has_changed().is_ok();
+        resolve: impl FnOnce(&str) -> Resolved<T> + Send + 'static,
+    ) -> watch::Receiver<Resolved<T>> {
+        let is_running = |lookup: &watch::Receiver<Resolved<T>>| lookup.has_changed().is_ok();
         let mut lookups = self.0.lock();
         let last = match lookups.get(address) {
             Some(lookup) if is_running(lookup) => return lookup.clone(),
@@ -177,6 +211,12 @@ mod tests {
             lookups.share(&format!("peer{number}:1"), |_| Ok(addresses(1))).await.unwrap();
         }
         assert!(lookups.0.lock().len() <= NAME_COUNT_MAX);
+    }
+
+    #[test]
+    fn hosts_file_yields_all_names_of_an_address() {
+        let text = "10.0.0.1 a b # c\n\n#10.0.0.1 d\n10.0.0.11 e\n10.0.0.1\tf";
+        assert_eq!(names_in_hosts_file(text, [10, 0, 0, 1].into()), ["a", "b", "f"]);
     }
 
     #[test]

@@ -19,12 +19,12 @@ use tokio_tungstenite::{
         self, Message,
         error::{CapacityError, ProtocolError},
         handshake::server::{Callback, ErrorResponse, Request, Response},
-        http::HeaderValue,
+        http::{HeaderValue, StatusCode, header},
     },
 };
 
 use super::{
-    CLOSE_TIMEOUT, Net, PeerTls,
+    CLOSE_TIMEOUT, Net, PeerTls, certificate_check,
     claims::admit_caller,
     connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, Step, StepTimeout},
     frame::{
@@ -173,7 +173,9 @@ async fn admit(
     stream: listener::Socket,
     source: Remote,
 ) -> Result<Connection, AcceptError> {
-    let (socket, hello) = read_hello(net.config.tls.as_deref(), stream, Some(net)).await?;
+    let tls = net.config.tls.as_deref();
+    let members = net.member_addresses();
+    let (socket, hello) = read_hello(tls, stream, source, &members, Some(net)).await?;
     // A greeting to member 0 is a query, which gets one response and opens no peer connection.
     let is_query = hello.to == MemberId::ZERO;
     if is_query && hello.features & FEATURE_REPLACE != 0 {
@@ -187,31 +189,45 @@ async fn admit(
     handshake(net, socket, hello, source).await
 }
 
-/// Reads the greeting. A running server passes `net`, and first sends its description on request.
+/// Checks the caller, and reads its greeting. `members` are the known members' peer addresses. A
+/// running server passes `net`, and first sends its description on request.
 pub(super) async fn read_hello(
     tls: Option<&PeerTls>,
     stream: listener::Socket,
+    source: Remote,
+    members: &[String],
     net: Option<&Net>,
 ) -> Result<(Socket, Hello), AcceptError> {
+    let mut upgrade = Upgrade { can_describe: net.is_some(), ..Upgrade::default() };
     let stream = match tls {
         Some(tls) => {
-            let secured = Step::Tls.run(STEP_TIMEOUT_MAX, tls.acceptor.accept(stream));
-            secured.await?.map_err(AcceptError::Tls)?
+            let secured = tls.acceptor.accept_with_certificate(stream);
+            let secured = Step::Tls.run(STEP_TIMEOUT_MAX, secured).await?;
+            let (stream, certificate) = secured.map_err(AcceptError::Tls)?;
+            // Only a port without a CA, as with `peer-auto-tls`, gets no certificate.
+            if let Some(certificate) = certificate.filter(|_| tls.checks_caller_hosts) {
+                let checked = certificate_check::check(&certificate, source, members).await;
+                upgrade.rejection = checked.err().map(|rejection| rejection.to_string());
+            }
+            stream
         }
         None => Stream::open(stream),
     };
     let config = Some(web_socket_config());
-    let mut offer = DescriptionOffer { is_available: net.is_some(), is_accepted: false };
-    let upgrade = tokio_tungstenite::accept_hdr_async_with_config(stream, &mut offer, config);
-    let mut socket = Step::Upgrade.run(STEP_TIMEOUT_MAX, upgrade).await??;
+    let upgraded = tokio_tungstenite::accept_hdr_async_with_config(stream, &mut upgrade, config);
+    let upgraded = Step::Upgrade.run(STEP_TIMEOUT_MAX, upgraded).await;
+    if let Some(reason) = upgrade.rejection {
+        return Err(AcceptError::Refused(reason));
+    }
+    let mut socket = upgraded??;
     if let Some(net) = net
-        && offer.is_accepted
+        && upgrade.is_described
     {
         send_response(&mut socket, &own_description(net)).await?;
     }
     let first = Step::Greeting.run(STEP_TIMEOUT_MAX, socket.next()).await?;
     // A dialer that wanted only the description closes the connection without a greeting.
-    if offer.is_accepted && !matches!(first, Some(Ok(Message::Binary(_)))) {
+    if upgrade.is_described && !matches!(first, Some(Ok(Message::Binary(_)))) {
         return Err(AcceptError::QueryServed);
     }
     let Some(Message::Binary(frame)) = first.transpose()? else {
@@ -223,20 +239,35 @@ pub(super) async fn read_hello(
     }
 }
 
-/// Negotiates [`DESCRIBE_HEADER`] in the WebSocket handshake.
-struct DescriptionOffer {
-    is_available: bool,
-    is_accepted: bool,
+/// Responds to the WebSocket handshake: rejects the caller, or negotiates [`DESCRIBE_HEADER`].
+#[derive(Default)]
+struct Upgrade {
+    /// The reason for rejecting the caller, which it receives with status 403.
+    rejection: Option<String>,
+    can_describe: bool,
+    is_described: bool,
 }
 
-impl Callback for &mut DescriptionOffer {
+impl Callback for &mut Upgrade {
     fn on_request(
         self,
         request: &Request,
         mut response: Response,
     ) -> Result<Response, ErrorResponse> {
-        self.is_accepted = self.is_available && request.headers().contains_key(DESCRIBE_HEADER);
-        if self.is_accepted {
+        // A browser lets any page open a WebSocket, but always names the page's origin.
+        if request.headers().contains_key(header::ORIGIN) {
+            let reason =
+                "the request has an Origin header, and web pages may not use the peer port";
+            self.rejection = Some(reason.to_owned());
+        }
+        if let Some(reason) = &self.rejection {
+            let mut response = ErrorResponse::new(Some(reason.clone()));
+            *response.status_mut() = StatusCode::FORBIDDEN;
+            response.headers_mut().insert(header::CONTENT_LENGTH, reason.len().into());
+            return Err(response);
+        }
+        self.is_described = self.can_describe && request.headers().contains_key(DESCRIBE_HEADER);
+        if self.is_described {
             response.headers_mut().insert(DESCRIBE_HEADER, HeaderValue::from_static("1"));
         }
         Ok(response)

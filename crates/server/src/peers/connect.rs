@@ -16,7 +16,11 @@ use tokio::{
     net::{TcpStream, UnixStream},
     time,
 };
-use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _, http::HeaderValue};
+use tokio_tungstenite::tungstenite::{
+    self, Message,
+    client::IntoClientRequest as _,
+    http::{HeaderValue, StatusCode},
+};
 use tokio_util::either::Either;
 
 use super::{
@@ -173,10 +177,8 @@ async fn open(
     let (stream, name, host) = match address.parse::<UnixUrl>() {
         Ok(url) => {
             let stream = Step::Connect.run(step_timeout, UnixStream::connect(url.path())).await?;
-            // As in etcd's client, the certificate must match the socket's file name. A path is not
-            // a valid host in a URL.
-            let name = url.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
-            (Either::Right(stream.map_err(DialError::Connect)?), name, "localhost")
+            // A path is not a valid host in a URL.
+            (Either::Right(stream.map_err(DialError::Connect)?), socket_name(&url), "localhost")
         }
         Err(_) => {
             let (named, targets) = resolve(address).await?;
@@ -197,11 +199,22 @@ async fn open(
     let config = Some(web_socket_config());
     let upgrade = tokio_tungstenite::client_async_with_config(request, stream, config);
     let upgraded = Step::Upgrade.run(step_timeout, upgrade).await?;
-    let (socket, response) = upgraded.map_err(|error| match tls {
-        None if is_tls_response(&error) => DialError::NeedsTls,
+    let (socket, response) = upgraded.map_err(|error| match error {
+        tungstenite::Error::Http(response) if response.status() == StatusCode::FORBIDDEN => {
+            let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
+            let reason = body.lines().next().unwrap_or("its log has the reason");
+            DialError::Refused(format!("HTTP 403: {reason}"))
+        }
+        _ if tls.is_none() && is_tls_response(&error) => DialError::NeedsTls,
         _ => error.into(),
     })?;
     Ok((socket, response.headers().contains_key(DESCRIBE_HEADER)))
+}
+
+/// The name for which the server at a Unix socket needs a certificate. As in etcd's client, it is
+/// the socket's file name.
+pub(super) fn socket_name(url: &UnixUrl) -> String {
+    url.path().file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// Returns the `HOST:PORT` of an address, and the socket addresses to connect to.

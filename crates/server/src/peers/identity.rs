@@ -110,6 +110,7 @@ pub(super) async fn check_callee(
     match own.check(&callee.identity, Contact::Dialed) {
         Verdict::Reject(mismatch) => Err(DialError::Refused(rejection(mismatch))),
         Verdict::Accept | Verdict::Unverified => {
+            net.record_reported_members(callee.introduction);
             Ok(Callee { incarnation: callee.identity.incarnation, socket })
         }
     }

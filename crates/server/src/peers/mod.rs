@@ -15,7 +15,8 @@
 //!   after [`PeerConfig::silence_max`];
 //! - a bulk connection outlives its control connection only while it makes progress;
 //! - peers can be added and removed at runtime (see `roster`), without affecting other connections;
-//! - with [`PeerConfig::tls`], nothing is sent or accepted in plaintext.
+//! - with [`PeerConfig::tls`], nothing is sent or accepted in plaintext;
+//! - a web page cannot open a connection, whatever `cors` allows on the client port.
 
 use std::{
     collections::BTreeMap,
@@ -47,6 +48,7 @@ use tokio_tungstenite::tungstenite::{self, protocol::WebSocketConfig};
 use tokio_util::sync::CancellationToken;
 
 mod accept;
+mod certificate_check;
 mod claims;
 mod connect;
 mod contact;
@@ -123,6 +125,8 @@ pub struct PeerConfig {
 pub struct PeerTls {
     acceptor: Acceptor,
     connector: Connector,
+    /// Whether callers must pass [`certificate_check`].
+    checks_caller_hosts: bool,
 }
 
 impl PeerTls {
@@ -135,7 +139,10 @@ impl PeerTls {
         // Peers cannot verify a self-signed certificate.
         let skip_verify = settings.skip_verify || settings.self_signed;
         let dial_settings = TlsSettings { skip_verify, ..settings.clone() };
-        Ok(Self { acceptor, connector: Connector::new(&dial_settings, &[])? })
+        let connector = Connector::new(&dial_settings, &[])?;
+        let checks_caller_hosts =
+            settings.allowed_cn.is_empty() && !settings.skip_client_san_verification;
+        Ok(Self { acceptor, connector, checks_caller_hosts })
     }
 }
 

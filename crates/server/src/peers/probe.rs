@@ -88,7 +88,8 @@ pub(crate) enum Responder {
     Adopting(Box<EtcdData>),
     Restoring(RestoreReport),
     Etcd,
-    /// A server that is paused, has other TLS settings, or is too old to serve a member list.
+    /// A server that is paused, has other TLS settings, rejects the hosts in this server's
+    /// certificate, or is too old to serve a member list.
     Unidentified,
     Silent,
 }
@@ -117,7 +118,9 @@ pub(crate) async fn identify(address: &str, member: MemberId, tls: Option<&PeerT
             Responder::Silent
         }
         Err(DialError::Timeout(timeout)) if timeout.is_after_connect() => Responder::Unidentified,
-        Ok(_) | Err(DialError::NeedsTls | DialError::Tls(_)) => Responder::Unidentified,
+        Ok(_) | Err(DialError::NeedsTls | DialError::Tls(_) | DialError::Refused(_)) => {
+            Responder::Unidentified
+        }
         Err(_) => Responder::Silent,
     }
 }

@@ -64,6 +64,8 @@ pub(super) struct Roster {
     /// This server's advertised addresses.
     pub(super) own_addresses: Vec<String>,
     pub(super) introduction: Introduction,
+    /// The newest member list that a dialled peer has reported.
+    reported: Introduction,
     id_max: MemberId,
     settled: Option<Index>,
 }
@@ -86,6 +88,30 @@ const GUEST_COUNT_MAX: usize = limits::VOTERS_MAX + limits::LEARNERS_MAX;
 impl Net {
     pub(super) fn peer(&self, id: MemberId) -> Option<Arc<Peer>> {
         self.roster.read().peers.get(&id).cloned()
+    }
+
+    /// The peer addresses of all members, including this server. None comes from a greeting.
+    pub(super) fn member_addresses(&self) -> Vec<String> {
+        let roster = self.roster.read();
+        let mut addresses = roster.own_addresses.clone();
+        // The leader may have joined while this server was away.
+        if roster.reported.index > roster.introduction.index {
+            let members = roster.reported.list.members.iter();
+            addresses.extend(members.flat_map(|member| member.peer_ur_ls.clone()));
+        }
+        // Release the roster lock before locking peers: the lock order is peer state, then roster.
+        let peers = roster.peers.clone();
+        drop(roster);
+        addresses.extend(peers.values().flat_map(|peer| peer.known_addresses()));
+        addresses
+    }
+
+    /// Remembers the member list of a peer that this server has dialled and verified.
+    pub(super) fn record_reported_members(&self, introduction: Introduction) {
+        let mut roster = self.roster.write();
+        if introduction.index > roster.reported.index {
+            roster.reported = introduction;
+        }
     }
 
     /// Adds, updates and removes peers.

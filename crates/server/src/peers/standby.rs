@@ -11,7 +11,7 @@ use tokio::{sync::watch, task::JoinSet};
 
 use super::{
     PeerTls,
-    accept::{read_hello, send_response},
+    accept::{AcceptError, read_hello, send_response},
     dial::Socket,
     frame::{FEATURE_FETCH, FEATURE_PROCESS, Hello, HelloResponse},
     process::ProcessInfo,
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     disk::{RealDisk, etcd::EtcdDirectory},
-    net::listener::{self, Listener, Port},
+    net::listener::{self, Listener, Port, RejectionLog, Remote},
     observe::logs::hex,
     os::wall_ms,
 };
@@ -31,8 +31,11 @@ const CONNECTION_COUNT_MAX: usize = 64;
 pub(crate) enum Standby {
     Adopting(Arc<EtcdDirectory>, watch::Receiver<EtcdData>),
     Restoring(watch::Sender<RestoreState>),
-    /// Reports only this incarnation. To any other query, the server appears to be down.
-    Rejoining(u64),
+    /// Reports only its incarnation. To any other query, the server appears to be down.
+    Rejoining {
+        incarnation: u64,
+        member_addresses: Vec<String>,
+    },
 }
 
 /// The state that a restoring server shares with its peer port.
@@ -57,31 +60,55 @@ impl Standby {
     /// Serves until the future is dropped.
     pub(crate) async fn serve(self, ports: Vec<Port>, tls: Option<Arc<PeerTls>>) {
         let mut listener = Listener::new(ports, "peers");
+        let rejections = Arc::new(RejectionLog::new("peer"));
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
                 Some(ended) = connections.join_next() => if let Ok(Err(error)) = ended {
                     tracing::debug!("peer connection failed: {error:#}");
                 },
-                (stream, _) = listener.accept(), if connections.len() < CONNECTION_COUNT_MAX => {
-                    connections.spawn(self.clone().respond(stream, tls.clone()));
+                (stream, from) = listener.accept(), if connections.len() < CONNECTION_COUNT_MAX => {
+                    let log = Arc::clone(&rejections);
+                    connections.spawn(self.clone().respond(stream, from, tls.clone(), log));
                 }
             }
+        }
+    }
+
+    /// The peer addresses of the members that this server knows so far.
+    fn member_addresses(&self) -> Vec<String> {
+        let of = |members: &Members| {
+            let infos = members.ids().into_iter().filter_map(|id| members.info(id));
+            infos.flat_map(|info| info.peer_addresses.clone()).collect()
+        };
+        match self {
+            Self::Adopting(_, data) => data.borrow().members.as_ref().map(of).unwrap_or_default(),
+            Self::Restoring(state) => of(&state.borrow().members),
+            Self::Rejoining { member_addresses, .. } => member_addresses.clone(),
         }
     }
 
     async fn respond(
         self,
         stream: listener::Socket,
+        source: Remote,
         tls: Option<Arc<PeerTls>>,
+        rejections: Arc<RejectionLog>,
     ) -> anyhow::Result<()> {
-        let (socket, hello) = read_hello(tls.as_deref(), stream, None).await?;
+        let members = self.member_addresses();
+        let greeted = read_hello(tls.as_deref(), stream, source, &members, None).await;
+        if let Err(error @ AcceptError::Refused(_)) = &greeted {
+            rejections.log(source, error);
+        }
+        let (socket, hello) = greeted?;
         match self {
             Self::Adopting(directory, data) => {
                 let data = data.borrow().clone();
                 respond_adopting(socket, &hello, &directory, data).await
             }
-            Self::Rejoining(incarnation) => respond_rejoining(socket, &hello, incarnation).await,
+            Self::Rejoining { incarnation, .. } => {
+                respond_rejoining(socket, &hello, incarnation).await
+            }
             Self::Restoring(state) => {
                 // Only a running server greets a specific member, so a cluster may already exist.
                 if hello.to != MemberId::ZERO {

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    LeaseKeepAliveRequest, WatchRequest, lease_client::LeaseClient, watch_client::WatchClient,
+    LeaseKeepAliveRequest, WatchRequest, kv_client::KvClient, lease_client::LeaseClient,
+    watch_client::WatchClient,
 };
 use kvraft_server::{Server, ServerConfig};
 use serde_json::{Value, json};
@@ -18,7 +19,8 @@ use tokio::{
 use tonic::codegen::http::Request;
 
 use super::{
-    apply, bounded_test, free_address, read_all, send_http, simulated_test, start_single, until,
+    apply, bounded_test, connect, free_address, put_request, read_all, send_http, simulated_test,
+    start_single, until,
 };
 
 async fn start() -> (Server, TempDir) {
@@ -354,5 +356,58 @@ async fn extra_ports_serve_only_their_routes() {
     let mut response = [0; 12];
     page.read_exact(&mut response).await.unwrap();
     assert_eq!(&response, b"HTTP/1.1 421");
+    server.stop().await;
+}
+
+/// Sends a request with further header lines, and returns the whole response.
+async fn fetch_with(address: SocketAddr, line: &str, headers: &str, body: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let size = body.len();
+    let request =
+        format!("{line} HTTP/1.1\r\nHost: x\r\n{headers}Content-Length: {size}\r\n\r\n{body}");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    read_all(stream).await
+}
+
+#[apply(bounded_test)]
+async fn web_pages_need_a_listed_origin_and_never_reach_the_peer_port() {
+    let metrics = free_address();
+    let (server, config, _directory) = start_single(|config| {
+        config.listen_metrics = Some(metrics);
+        config.cors = vec!["http://app.example".to_owned()];
+    })
+    .await;
+    let clients = config.listen_client;
+    let from = |origin: &str| format!("Origin: {origin}\r\nConnection: close\r\n");
+    let key = json!({ "key": "aw==" });
+    for origin in ["http://page.example", "http://x", "null", "http://app.example"] {
+        let stored = call(&server, "/v3/kv/range", &key).await;
+        assert_eq!(stored, (200, json!({})), "before {origin}");
+        let is_listed = origin == config.cors[0];
+        for (address, line, body) in [
+            (clients, "OPTIONS /v3/kv/put", ""),
+            (clients, "POST /v3/kv/put", &key.to_string()),
+            (metrics, "GET /version", ""),
+        ] {
+            let response = fetch_with(address, line, &from(origin), body).await;
+            let status = if is_listed { "HTTP/1.1 200" } else { "HTTP/1.1 403" };
+            assert!(response.starts_with(status), "{origin} {line}: {response}");
+            let header = format!("access-control-allow-origin: {origin}\r\n");
+            assert_eq!(response.contains(&header), is_listed, "{response}");
+        }
+        let upgrade = format!(
+            "Origin: {origin}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+             Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
+        );
+        let response = fetch_with(config.listen_peer, "GET /kvraft/peer", &upgrade, "").await;
+        assert!(response.starts_with("HTTP/1.1 403"), "{origin}: {response}");
+    }
+
+    // A gRPC-Web proxy passes the page's origin on.
+    let mut put = tonic::Request::new(put_request("k", "v"));
+    put.metadata_mut().insert("origin", "http://page.example".parse().unwrap());
+    let status = KvClient::new(connect(&server)).put(put).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::PermissionDenied, "{status}");
+    assert_eq!(call(&server, "/v3/kv/range", &key).await.1["kvs"][0]["version"], "1");
     server.stop().await;
 }

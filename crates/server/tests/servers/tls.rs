@@ -9,7 +9,12 @@ use std::{
 
 use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
-use kvraft_server::{Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer};
+use kvraft_proto::etcdserverpb::{
+    MemberAddRequest, MemberPromoteRequest, cluster_client::ClusterClient,
+};
+use kvraft_server::{
+    JoinInfo, Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer,
+};
 use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
@@ -22,8 +27,8 @@ use tokio::{
 };
 
 use super::{
-    TEST_TIME_MAX, apply, bounded_test, cluster_configs, free_address, run, run_all,
-    simulated_test, single_config, stop_all, until,
+    TEST_TIME_MAX, apply, bounded_test, cluster_configs, connect, free_address, run, run_all,
+    simulated_test, single_config, soon, stop_all, until,
 };
 
 /// Timeout for a client that is expected to be rejected.
@@ -50,7 +55,12 @@ impl Authority {
 
     /// Issues a certificate for 127.0.0.1 and returns the settings that use it.
     fn issue(&self, name: &str, serial: u64, last_year: i32) -> TlsSettings {
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        self.issue_for(&["127.0.0.1"], name, serial, last_year)
+    }
+
+    fn issue_for(&self, hosts: &[&str], name: &str, serial: u64, last_year: i32) -> TlsSettings {
+        let hosts: Vec<_> = hosts.iter().map(|host| (*host).to_owned()).collect();
+        let mut params = CertificateParams::new(hosts).unwrap();
         params.distinguished_name.push(DnType::OrganizationName, "example");
         params.distinguished_name.remove(DnType::CommonName);
         if !name.is_empty() {
@@ -408,6 +418,81 @@ async fn peers_are_verified_in_both_directions() {
     let cluster = configs[0].cluster;
     assert!(probe_peer(&address, cluster, MemberId(2), MemberId(1), TEST_TIME_MAX).await);
     stop_all([one, other]).await;
+}
+
+/// All connections come from 127.0.0.1. The member at 127.0.0.2 is not running.
+#[apply(bounded_test)]
+async fn peer_certificate_must_name_its_source_or_a_member() {
+    let (directory, ours) = authority();
+    let issue = |hosts: &[&str], name: &str| ours.issue_for(hosts, name, 1, YEAR_FAR);
+    let own = issue(&[], "own");
+    let mut config = cluster(&directory, 2, |_| (TlsSettings::default(), own.clone())).remove(0);
+    config.members[1].peer = format!("127.0.0.2:{}", free_address().port());
+    let address = config.listen_peer.to_string();
+    let ask = async |tls: &TlsSettings| {
+        ask_members(&address, &TlsSettings { skip_verify: true, ..tls.clone() }).await
+    };
+    let clients = [issue(&[], "web"), issue(&["192.0.2.9"], "far"), issue(&["*.invalid"], "wild")];
+
+    let server = run(&config).await;
+    ask(&own).await.unwrap();
+    for host in ["127.0.0.1", "localhost", "127.0.0.2"] {
+        ask(&issue(&["192.0.2.9", host], "server")).await.unwrap();
+    }
+    for client in &clients {
+        let error = ask(client).await.unwrap_err();
+        assert!(error.contains("names neither its source address 127.0.0.1"), "{error}");
+    }
+    server.stop().await;
+
+    let allowed_cn = ["web", "far", "wild"].map(str::to_owned).to_vec();
+    for peer_tls in [
+        TlsSettings { allowed_cn, ..own.clone() },
+        TlsSettings { skip_client_san_verification: true, ..own.clone() },
+    ] {
+        let server = run(&ServerConfig { peer_tls, ..config.clone() }).await;
+        for client in &clients {
+            ask(client).await.unwrap();
+        }
+        server.stop().await;
+    }
+}
+
+/// As behind NAT, no certificate names the source address, which is 127.0.0.1. The fifth member
+/// joins and becomes the leader while the fourth is stopped.
+#[cfg(target_os = "linux")]
+#[apply(bounded_test)]
+async fn members_behind_nat_found_join_and_catch_up() {
+    let (directory, ours) = authority();
+    let mut configs = cluster_configs(directory.path(), 5);
+    let mut members = configs[0].members.clone();
+    for (number, (config, member)) in (2..).zip(configs.iter_mut().zip(&mut members)) {
+        let host = format!("127.0.0.{number}");
+        config.peer_tls = ours.issue_for(&[&host], &member.name, 1, YEAR_FAR);
+        config.listen_peer.set_ip(host.parse().unwrap());
+        member.peer = config.listen_peer.to_string();
+    }
+    let joiner = configs.pop().unwrap();
+    configs.iter_mut().for_each(|config| config.members = members[..4].to_vec());
+    let mut servers = run_all(&configs).await;
+    let fourth = format!("http://{}", configs[3].listen_client);
+    put(&fourth, &TlsSettings::default()).await;
+    servers.pop().unwrap().stop().await;
+
+    let mut cluster = ClusterClient::new(connect(&servers[0]));
+    let peer_ur_ls = vec![format!("https://{}", joiner.listen_peer)];
+    let add = MemberAddRequest { peer_ur_ls, is_learner: true };
+    let added = soon(async || cluster.member_add(add.clone()).await.ok()).await.into_inner();
+    let id = added.member.unwrap().id;
+    let join = Some(JoinInfo::from_list(&added.members).unwrap());
+    let joiner = ServerConfig { member: MemberId(id), members: Vec::new(), join, ..joiner };
+    servers.push(run(&ServerConfig { leader_priority: 9, ..joiner }).await);
+    until(async || cluster.member_promote(MemberPromoteRequest { id }).await.is_ok()).await;
+    until(async || servers[3].is_leader()).await;
+
+    servers.push(run(&configs[3]).await);
+    put(&fourth, &TlsSettings::default()).await;
+    stop_all(servers).await;
 }
 
 /// A client without a TLS version in common with the server is rejected.

@@ -202,10 +202,10 @@ fn handshake(
         if mode == TlsMode::Optional && stream.fill_buf().await? != [TLS_HANDSHAKE] {
             return Ok(Stream::open(stream));
         }
-        let accepted = tls.acceptor.accept_named(stream).await;
-        let (stream, name) =
+        let accepted = tls.acceptor.accept_with_certificate(stream).await;
+        let (stream, certificate) =
             accepted.inspect_err(|error| tls.rejections.log_handshake_error(address, error))?;
-        client.on_handshake(name, tls.names_user);
+        client.on_handshake(certificate.map(|it| it.common_name()), tls.names_user);
         Ok(stream)
     })
 }

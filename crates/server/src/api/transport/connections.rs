@@ -34,7 +34,7 @@ use self::{
     closing::{Closing, ClosingLog},
     half_close::EofGate,
 };
-use super::{Endpoint, accept::Connection, gateway};
+use super::{Endpoint, accept::Connection, gateway, web_guard::WebGuard};
 use crate::api::dispatch::Dispatcher;
 
 /// Serves until shutdown, then waits for in-flight requests. Dropping the future aborts them.
@@ -51,24 +51,27 @@ pub(in crate::api) async fn serve(
 pub(in crate::api) async fn serve_probes(
     connections: impl Stream<Item = Connection>,
     dispatcher: Dispatcher,
+    guard: Arc<WebGuard>,
     stopping: CancellationToken,
 ) {
     let probe = move |request: Request<Body>| {
         let dispatcher = dispatcher.clone();
         async move { gateway::probe(&dispatcher, request).await }
     };
-    let serve = |connection| serve_http(connection, probe.clone(), stopping.clone());
+    let serve =
+        |connection| serve_http(connection, Arc::clone(&guard), probe.clone(), stopping.clone());
     spawn_each(connections, serve, &stopping).await;
 }
 
 /// Serves a port of a server that has no replica yet, until the future is dropped.
 pub(in crate::api) async fn serve_unready(
     connections: impl Stream<Item = Connection>,
+    guard: Arc<WebGuard>,
     reason: &'static str,
 ) {
     let never = CancellationToken::new();
     let probe = move |request| std::future::ready(respond_unready(&request, reason));
-    let serve = |connection| serve_http(connection, probe, never.clone());
+    let serve = |connection| serve_http(connection, Arc::clone(&guard), probe, never.clone());
     spawn_each(connections, serve, &never).await;
 }
 
@@ -166,11 +169,22 @@ async fn serve_client(
 /// Serves plain requests in any version of HTTP.
 async fn serve_http<F: Future<Output = Response<Body>> + Send + 'static>(
     mut connection: Connection,
+    guard: Arc<WebGuard>,
     probe: impl Fn(Request<Body>) -> F,
     stopping: CancellationToken,
 ) -> Result<(), Closing> {
     let Some(is_http2) = detect_http2(&mut connection, &stopping).await? else { return Ok(()) };
-    let Connection { stream, permit: _permit, .. } = connection;
+    let Connection { stream, client, permit: _permit, .. } = connection;
+    let probe = move |request: Request<Body>| {
+        let admitted = guard.admit(&request, client.is_secure());
+        let admitted = admitted.map(|origin| (origin, probe(request)));
+        async move {
+            match admitted {
+                Ok((origin, response)) => origin.share(response.await),
+                Err(forbidden) => forbidden.into_response(),
+            }
+        }
+    };
     if !is_http2 {
         return Ok(serve_http1(stream.into_duplex(), probe, stopping).await?);
     }

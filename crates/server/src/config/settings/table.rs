@@ -103,6 +103,12 @@ pub(super) const SERVER: &[Row] = &[
          served",
     ),
     fixed(
+        "cors",
+        "[]",
+        "origins of the [web pages](../guides/security.md#web-pages) that may send requests, such \
+         as `https://app.example.org`; `*` is every page",
+    ),
+    fixed(
         "heartbeat-interval",
         r#""100ms""#,
         "time between heartbeats, at most a third of `election-timeout`",
@@ -265,8 +271,14 @@ pub(super) const TLS: &[Row] = &[
     unset(
         "peer-cert-allowed-cn",
         r#"["kvraft"]"#,
-        "any",
-        "common names allowed in peer certificates",
+        "none",
+        "common names allowed in peer certificates; replaces the \
+         [check of their hosts](../guides/security.md#peer-certificates)",
+    ),
+    fixed(
+        "peer-skip-client-san-verification",
+        "false",
+        "admit any certificate of the CA as a peer, even a client's",
     ),
     fixed(
         "peer-auto-tls",

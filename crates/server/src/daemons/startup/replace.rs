@@ -71,7 +71,9 @@ impl Starter {
             // The leader dials the member's address, and expects this process there.
             let mut listener = JoinSet::new();
             if server.is_none() && peer.identity.is_current_leader {
-                let standby = Standby::Rejoining(incarnation);
+                let addresses = peer.members.iter().flat_map(|it| it.info.peer_addresses.clone());
+                let standby =
+                    Standby::Rejoining { incarnation, member_addresses: addresses.collect() };
                 listener.spawn(standby.serve(Port::bind_peers(config)?, self.queries.tls.clone()));
             }
             let addresses = settings.addresses_to_replace(peer, target.member);

@@ -17,7 +17,10 @@ use tokio::{
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, codegen::http::Request};
+use tonic::{
+    Status,
+    codegen::http::{Request, header},
+};
 
 use super::{
     closing::Closing,
@@ -152,9 +155,11 @@ fn settings(limits: RequestLimits, memory: &RequestMemory) -> Builder {
 }
 
 /// Compressed calls get a task, because decompression would delay the connection's other calls.
+/// So do calls from web pages, which [`Endpoint`] must check.
 fn is_served_inline(request: &Request<RequestBody>) -> bool {
     KvMethod::of(request.uri().path()).is_some()
         && is_grpc(request)
+        && !request.headers().contains_key(header::ORIGIN)
         && request.headers().get(&GRPC_ENCODING).is_none_or(|it| it == "identity")
 }
 

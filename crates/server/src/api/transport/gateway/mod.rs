@@ -7,8 +7,7 @@
 //! - a gateway call becomes an in-process gRPC call, so checks, limits and errors are the same;
 //! - JSON conversion uses the descriptors of the `.proto` files, with no per-message code.
 //!
-//! Not supported: WebSockets; CORS headers, so browsers hide responses from pages of other origins;
-//! stream requests sent after the first response.
+//! Not supported: WebSockets, and stream requests sent after the first response.
 
 mod call;
 #[cfg(any(test, fuzzing))]
@@ -47,8 +46,7 @@ use crate::api::{
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) is_enabled: bool,
-    /// The host names accepted without TLS. If empty, all are accepted. This prevents DNS rebinding
-    /// attacks by web pages (CVE-2018-5702).
+    /// The host names accepted without TLS. If empty, all are accepted.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -135,8 +133,17 @@ fn without_second_slash(request: &Request<Body>) -> Option<HeaderValue> {
 
 /// The request's host name, without the port.
 fn host(request: &Request<Body>) -> &str {
+    without_port(authority(request))
+}
+
+/// The request's host name, with the port if it has one.
+pub(super) fn authority<B>(request: &Request<B>) -> &str {
     let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = request.uri().authority().map(Authority::as_str).or(header).unwrap_or_default();
+    request.uri().authority().map(Authority::as_str).or(header).unwrap_or_default()
+}
+
+/// Removes the port, and the brackets of an IPv6 address.
+pub(super) fn without_port(host: &str) -> &str {
     let is_port = |port: &str| port.bytes().all(|byte| byte.is_ascii_digit());
     let host =
         host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |(host, _)| host);
@@ -171,7 +178,7 @@ pub(super) async fn probe(dispatcher: &Dispatcher, request: Request<Body>) -> Re
 }
 
 const JSON: &str = "application/json";
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The body of `/version`. Clients parse each dot-separated part of a version as a number.
@@ -182,7 +189,11 @@ fn version() -> String {
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
 }
 
-fn respond(status: StatusCode, content: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+pub(super) fn respond(
+    status: StatusCode,
+    content: &'static str,
+    body: impl Into<Bytes>,
+) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::new(body.into())));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content));
