@@ -42,7 +42,10 @@ pub use restore::{
     restore_with_overrides,
 };
 pub use salvage::{LostChange, SalvageReport, salvage};
-pub use start_revision::{check_start_revision, raise_revision};
+pub use start_revision::{
+    Raise, check_start_revision, finish_raise, last_revision, raise_revision, schedule_raise,
+    scheduled_raises,
+};
 pub use stopped::{Exported, export, stored_version};
 pub use verify::{verify, verify_with_progress, verify_without_hash};
 pub use write::{BackupMembers, member_url, stream_backup, write_backup};

@@ -64,8 +64,8 @@ pub(crate) enum Command {
     Log(data::log::LogArgs),
     Backup(data::backup::BackupArgs),
     Export(data::export::ExportArgs),
-    #[command(visible_alias = "import")]
     Restore(data::restore::RestoreArgs),
+    Import(data::restore::ImportArgs),
     Revert(data::revert::RevertArgs),
     Follow(data::follow::FollowArgs),
     Recover(data::recover::RecoverArgs),

@@ -20,7 +20,7 @@ use kvraft_backup::{
     BackupError, EtcdFile, NewCluster, RestoreOptions, Restored, restore_with_overrides,
 };
 use kvraft_bootstrap::group_members;
-use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig};
+use kvraft_server::{ConfigFile, IdSalt, MemberEntry, ServerConfig, choose_start_revision};
 
 pub use self::point::{RestorePoint, parse_time};
 use self::{source::Source, target::Target};
@@ -39,6 +39,9 @@ pub struct Options {
     pub approximate_auth: bool,
     /// Options that adjust the revision and the history of the restored data.
     pub revisions: RestoreOptions,
+    /// Start above all revisions that clients have seen, with all history compacted, unless
+    /// [`Overrides::start_revision`] is above the data's revision.
+    pub raises_revision: bool,
     /// Omit requests that are in etcd's WAL but not yet in its database.
     pub skip_wal: bool,
     /// Omit keys of the v2 API instead of failing.
@@ -106,7 +109,7 @@ pub fn check(
     reporter: &dyn Reporter,
 ) -> Result<()> {
     let request = Request { command: Command::Server, path, point: options.point };
-    with_checked_source(request, options, overrides, reporter, |_, _, _| Ok(()))
+    with_checked_source(request, options, overrides, reporter, |_, _, _, _| Ok(()))
 }
 
 fn restore(
@@ -119,36 +122,44 @@ fn restore(
 ) -> Result<RestoreReport> {
     // Lock and mark the data directory first, because reading the source can take minutes.
     let mut target = Target::claim(data_dir)?;
-    with_checked_source(request, options, overrides, reporter, |source, file, mut notes| {
-        let disk = target.begin_writing()?;
-        let size = file.size_bytes();
-        let mut progress = reporter.step("copying", size);
-        let restored = restore_with_overrides(
-            disk,
-            file,
-            cluster,
-            options.revisions,
-            overrides,
-            &mut progress,
-        );
-        let restored = restored.map_err(|error| source.explain(error))?;
-        // The amount of verification work is unknown, so it is shown as a full bar.
-        progress = reporter.step("verifying the copy", size);
-        ensure!(progress(size), "the restore was cancelled");
-        let hash = kvraft_backup::verify_with_progress(disk, &restored, &mut |_| progress(0))?.hash;
-        target.keep();
-        notes.push_str(&summary::differences(file, &restored, overrides));
-        Ok(RestoreReport { restored, hash, notes })
-    })
+    with_checked_source(
+        request,
+        options,
+        overrides,
+        reporter,
+        |source, file, overrides, mut notes| {
+            let disk = target.begin_writing()?;
+            let size = file.size_bytes();
+            let mut progress = reporter.step("copying", size);
+            let restored = restore_with_overrides(
+                disk,
+                file,
+                cluster,
+                options.revisions,
+                overrides,
+                &mut progress,
+            );
+            let restored = restored.map_err(|error| source.explain(error))?;
+            // The amount of verification work is unknown, so it is shown as a full bar.
+            progress = reporter.step("verifying the copy", size);
+            ensure!(progress(size), "the restore was cancelled");
+            let hash =
+                kvraft_backup::verify_with_progress(disk, &restored, &mut |_| progress(0))?.hash;
+            target.keep();
+            notes.push_str(&summary::differences(file, &restored, overrides));
+            Ok(RestoreReport { restored, hash, notes })
+        },
+    )
 }
 
-/// Opens and checks the requested state, and passes it to `read` with the notes so far.
+/// Opens and checks the requested state, and passes it to `read` with the final overrides and the
+/// notes so far.
 fn with_checked_source<T>(
     request: Request<'_>,
     options: &Options,
-    overrides: Overrides,
+    mut overrides: Overrides,
     reporter: &dyn Reporter,
-    read: impl FnOnce(&Source<'_>, &EtcdFile<'_>, String) -> Result<T>,
+    read: impl FnOnce(&Source<'_>, &EtcdFile<'_>, Overrides, String) -> Result<T>,
 ) -> Result<T> {
     let location = Location::open(request)?;
     let chosen = location.choose(options.approximate_auth)?;
@@ -161,6 +172,9 @@ fn with_checked_source<T>(
     let source_warnings = check_source(&source, &file, options, reporter)?;
     let base = file.revision().map_err(explain)?;
     let last = chosen.as_ref().map_or(base, |(changes, _)| changes.revision());
+    if options.raises_revision && overrides.start_revision.is_none_or(|start| start <= last) {
+        overrides.start_revision = Some(choose_start_revision(last));
+    }
     if let Some(start) = overrides.start_revision.filter(|start| *start <= last) {
         return Err(explain(BackupError::StartTooLow { start: start.0, revision: last.0 }));
     }
@@ -177,7 +191,7 @@ fn with_checked_source<T>(
         }
     }
     notes.push_str(&source_warnings);
-    read(&source, &file, notes)
+    read(&source, &file, overrides, notes)
 }
 
 /// Checks that the file is intact and complete. Returns a warning for each check that is skipped.

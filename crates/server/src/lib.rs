@@ -42,7 +42,7 @@ pub use daemons::server::{
 };
 pub use daemons::startup::{
     AdmissionError, BackupReader, DataLoss, FOUNDING_WARNING, Founder, Rejoiner, Restart,
-    RestoreJob, Starter,
+    RestoreJob, Starter, choose_start_revision,
 };
 pub use disk::etcd::ETCD_DIRECTORY;
 pub use disk::layout::holds_etcd_data;

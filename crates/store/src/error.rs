@@ -142,7 +142,7 @@ pub enum OpenError {
     #[error(
         "{path}: {detail}: acknowledged writes may be lost, and this is the only voter. \
          {PUT_BACK_ADVICE}, {SALVAGE_ADVICE}. To accept the loss and continue in this directory, \
-         run 'kvraft recover --force-new-cluster --start-revision now --data-dir DIR'"
+         run 'kvraft recover --force-new-cluster --data-dir DIR'"
     )]
     LogLost {
         /// The file.

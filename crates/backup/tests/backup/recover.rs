@@ -1,7 +1,8 @@
 //! Tests forcing a new cluster from one of three servers, on a simulated disk.
 
 use kvraft_backup::{
-    RecoverError, Survey, check_start_revision, export, force_new_cluster, raise_revision, survey,
+    Raise, RecoverError, Survey, check_start_revision, export, finish_raise, force_new_cluster,
+    raise_revision, schedule_raise, scheduled_raises, survey,
 };
 use kvraft_base::{
     ClusterId, Damage, Disk, Entry, EntryKind, HardState, Index, MemberId, MemberInfo, Members,
@@ -133,6 +134,41 @@ fn raising_the_revision_keeps_all_keys_at_every_crash_point() {
         let kv = replica.machine.kv();
         assert_eq!((kv.revision(), kv.compacted(), kv.stats().key_count), (start, start, 9));
         assert_eq!(replica.node.raft().status().role, RoleName::Leader);
+        if !has_lost_power {
+            break;
+        }
+    }
+}
+
+/// A server starts after the crash, without another attempt at the recovery.
+#[test]
+fn new_cluster_never_serves_the_old_revision_after_a_crash() {
+    let options = Options::default();
+    let mut prng = Prng::new(19);
+    let recover = |disk: &SimDisk| {
+        schedule_raise(disk, Some(Raise { cluster: NEW, start: Revision(500) })).ok()?;
+        force_new_cluster(disk, &options, NEW).ok()?;
+        finish_raise(disk, &options).ok()
+    };
+    let before = inspect(&survivor());
+    for change in 1.. {
+        let disk = survivor();
+        disk.set_crash_point(change);
+        let is_done = recover(&disk).is_some();
+        let has_lost_power = disk.has_lost_power();
+        let disk = crash(&disk, &mut prng);
+        let raised = finish_raise(&disk, &options).expect("the disk works");
+        assert_eq!(scheduled_raises(&disk).expect("the disk works"), []);
+        let found = inspect(&disk);
+        if found.cluster == OLD {
+            assert!(!is_done && raised.is_none(), "change {change}");
+            assert_eq!(found, Survey { notes: found.notes.clone(), ..before.clone() });
+        } else {
+            let replica = run_server(&disk, ME, NEW).expect("the server starts");
+            let kv = replica.machine.kv();
+            let state = (kv.revision().0, kv.compacted().0, kv.stats().key_count);
+            assert_eq!(state, (500, 500, 9), "change {change}");
+        }
         if !has_lost_power {
             break;
         }

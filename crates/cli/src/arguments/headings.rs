@@ -7,7 +7,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Key", &["put", "get", "del", "txn", "watch", "lease", "lock", "elect", "client"]),
     ("Monitoring", &["status", "ui", "top", "who", "usage", "log"]),
     ("Administration", &["member", "move-leader", "compact", "quota", "auth", "user", "role"]),
-    ("Backup and recovery", &["backup", "restore", "revert", "export", "follow", "recover"]),
+    (
+        "Backup and recovery",
+        &["backup", "restore", "revert", "export", "import", "follow", "recover"],
+    ),
     ("Testing", &["bench", "replication-test", "sim", "chaos", "check", "trace", "replay"]),
     ("Other", &["tour", "completion"]),
 ];
@@ -22,8 +25,7 @@ pub(super) fn group_commands(program: Command) -> Command {
     for (title, names) in GROUPS {
         template += &format!("\n{header}{title} commands:{header:#}\n");
         for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
-            let mut about = command.get_about().map(StyledStr::to_string).unwrap_or_default();
-            about.extend(command.get_visible_aliases().map(|alias| format!(" [alias: {alias}]")));
+            let about = command.get_about().map(StyledStr::to_string).unwrap_or_default();
             template += &line(command.get_name(), &about);
         }
     }

@@ -1,15 +1,14 @@
 //! Reads the backup that a server's option `restore-from` names.
 
-use std::{error::Error, path::Path, time::UNIX_EPOCH};
+use std::{error::Error, path::Path};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use kvraft_backup::RestoreOptions;
 use kvraft_base::Revision;
 use kvraft_migrate::{
     Progress, Reporter,
     restore::{Options, Overrides, RestorePoint, check, new_cluster, parse_time, run_for_server},
 };
-use kvraft_replica::startup::start_revision_at;
 use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
 
 const FROM: &str = "restore-from";
@@ -26,33 +25,35 @@ pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
 pub(super) fn check_backup(options: &ServerOptions) -> Result<()> {
     let source = given(options, FROM).unwrap_or_default();
     let context = "restore-from is unusable (remove it if the cluster is already running)";
-    let mut overrides = Overrides::default();
-    // As at a start, the setting only raises the revision that the clock gives.
-    let wall_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-    overrides.start_revision = u64::try_from(wall_ms).ok().and_then(start_revision_at);
-    if let Some(number) = given(options, "restore-start-revision") {
-        overrides.start_revision = overrides.start_revision.max(Some(Revision(number.parse()?)));
-    }
-    check(Path::new(&source), &restore_options(options)?, overrides, &Log(None)).context(context)
+    check(Path::new(&source), &restore_options(options)?, Overrides::default(), &Log(None))
+        .context(context)
 }
 
 /// A [`BackupReader`](kvraft_server::BackupReader).
-pub(super) fn read_backup(job: &RestoreJob) -> Result<String, Box<dyn Error + Send + Sync>> {
+pub(super) fn read_backup(
+    job: &RestoreJob,
+) -> Result<(Revision, String), Box<dyn Error + Send + Sync>> {
     restore(job).map_err(|error| format!("{error:#}").into())
 }
 
 fn restore_options(options: &ServerOptions) -> Result<Options> {
+    ensure!(
+        given(options, "keep-revisions").is_none(),
+        "{FROM} always raises the revision: remove keep-revisions, or restore with \
+         'kvraft restore BACKUP --keep-revisions'"
+    );
     Ok(Options {
         point: point(options)?,
         approximate_auth: given(options, APPROXIMATE_AUTH).is_some(),
         revisions: RestoreOptions::default(),
+        raises_revision: true,
         skip_wal: false,
         skip_v2: false,
         skip_hash_check: false,
     })
 }
 
-fn restore(job: &RestoreJob) -> Result<String> {
+fn restore(job: &RestoreJob) -> Result<(Revision, String)> {
     let options = restore_options(&job.options)?;
     let mut overrides = Overrides::default();
     overrides.start_revision = Some(job.start_revision);
@@ -64,14 +65,15 @@ fn restore(job: &RestoreJob) -> Result<String> {
     let report =
         run_for_server(source, &job.data_dir, &cluster, &options, overrides, &Log(Some(job)))?;
     let restored = report.restored;
-    Ok(format!(
+    let notes = format!(
         "read {} records, {} leases and {} users from {}\n{}",
         restored.record_count,
         restored.lease_count,
         restored.user_count,
         source.display(),
         report.notes
-    ))
+    );
+    Ok((restored.revision, notes))
 }
 
 fn point(options: &ServerOptions) -> Result<Option<RestorePoint>> {

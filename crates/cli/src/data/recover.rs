@@ -5,7 +5,7 @@
 //!   and the user or `--yes` has confirmed. Before that, the directory is only read;
 //! - recovery is rejected while a quorum responds, because the cluster can continue without it;
 //! - after any interruption, the directory is in either the old or the new state, and rerunning the
-//!   command completes the recovery.
+//!   command completes the recovery. A server that starts on the new state raises the revision.
 
 use std::{
     collections::BTreeSet,
@@ -17,21 +17,24 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::join_all;
-use kvraft_backup::{Survey, check_start_revision, force_new_cluster, raise_revision, survey};
+use kvraft_backup::{
+    Raise, Survey, check_start_revision, finish_raise, force_new_cluster, last_revision,
+    schedule_raise, survey,
+};
 use kvraft_base::{ClusterId, MemberId, Revision};
 use kvraft_bootstrap::{data_dir::refuse_other_folder, new_cluster_id, parse_id};
 use kvraft_client::Client;
-use kvraft_server::{RealDisk, probe_peer};
+use kvraft_server::{RealDisk, choose_start_revision, probe_peer};
 use kvraft_store::Options;
 
 use super::restore::parse_start;
 use crate::{common::tls_args::ClientTls, output::print};
 
-const HISTORY_LOSS: &str = "- the older revisions of all keys are deleted.\n";
+const HISTORY_LOSS: &str = "- the revision is raised and the history of all keys is dropped, so \
+    that watchers start over (--keep-revisions prevents this).\n";
 
-const REUSE_WARNING: &str = "warning: new writes reuse the revisions of any lost ones, so running \
-    watchers can miss changes without an error. Before you start the server, run this command again \
-    with --start-revision now, or restart all clients that watch or cache keys\n";
+const REVISION_REUSE: &str = "- new writes reuse the revisions of any lost ones, so running \
+    watchers can miss changes without an error: restart all clients that watch or cache keys.\n";
 
 /// Timeout for each server's response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,15 +49,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
   - writes that only the other servers had are lost, even if they were acknowledged
   - this server's uncommitted entries may become committed
   - the other servers' data directories must never be started with this one again
-  - without --start-revision, running watchers can miss changes
+  - the revision is raised and the history is dropped, unless you pass --keep-revisions
 
 Choose the server whose last entry has the highest Term and, among equals, the highest Index:
 `kvraft log DIR | tail -n 1` shows the last entry of each. If a log is damaged, follow 'Damaged logs
 block the election' in docs/guides/operations.md instead.
 
 Examples:
-  kvraft recover --force-new-cluster --data-dir ./data/server-1/data --start-revision now
-  kvraft recover --force-new-cluster --data-dir ./data --start-revision now --endpoints b:2379,c:2379")]
+  kvraft recover --force-new-cluster --data-dir ./data/server-1/data
+  kvraft recover --force-new-cluster --data-dir ./data --endpoints b:2379,c:2379")]
 pub(crate) struct RecoverArgs {
     /// Abandon the old cluster; this is the only recovery mode
     #[arg(long, required = true)]
@@ -69,10 +72,13 @@ pub(crate) struct RecoverArgs {
     /// The new cluster's id [default: random]
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     cluster_id: Option<u64>,
-    /// Continue at this revision, and mark all history as compacted, so that watchers start over.
-    /// `now` derives it from the clock, above the revisions that clients have seen
+    /// Continue at this revision, which must exceed all that clients have seen. `now` fails if the
+    /// clock is wrong [default: derived from the clock]
     #[arg(long, value_name = "now|REVISION", value_parser = parse_start)]
     start_revision: Option<Revision>,
+    /// Keep the revision and the history. Running watchers can then miss changes
+    #[arg(long, conflicts_with = "start_revision")]
+    keep_revisions: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -92,51 +98,61 @@ pub(crate) async fn run(args: RecoverArgs) -> Result<ExitCode> {
         let checked = check_start_revision(&disk, &options, start);
         checked.with_context(|| format!("cannot use --start-revision for {}", named()))?;
     }
-    // Skip recovery for a sole member only if its log is intact. Otherwise it needs recovery,
-    // because it has no peer to repair the log from.
-    let done = if found.is_alone() && found.is_whole() {
+    // A sole member with an intact log needs no new cluster. Its directory may still be an old
+    // copy, so its revision is raised, too. With a damaged log, it has no peer to repair it from.
+    let is_converted = found.is_alone() && found.is_whole();
+    let cluster = if is_converted {
         print(format!("{} is already a single-member cluster.\n", directory.display()).as_bytes())?;
-        if args.start_revision.is_some() {
-            print(format!("If you raise its revision:\n{HISTORY_LOSS}").as_bytes())?;
+        if !args.keep_revisions {
+            print(format!("If you continue:\n{HISTORY_LOSS}").as_bytes())?;
             confirm(&args)?;
         }
-        found
+        found.cluster
     } else {
-        form_cluster(&args, &disk, &found).await?
+        confirm_new_cluster(&args, &found).await?
     };
-    match args.start_revision {
-        Some(start) => {
-            let raised = raise_revision(&disk, &options, start);
-            raised.with_context(|| {
-                format!("{}: the revision was not raised; run this again", named())
-            })?;
-            print(format!("Its revision is {start}, and all history is compacted.\n").as_bytes())?;
-        }
-        None => eprint!("{REUSE_WARNING}"),
+    let start = start_revision(&args, &disk).with_context(named)?;
+    schedule_raise(&disk, start.map(|start| Raise { cluster, start }))?;
+    let done = match is_converted {
+        true => found,
+        false => force_new_cluster(&disk, &options, cluster).with_context(named)?,
+    };
+    let raised = finish_raise(&disk, &options)
+        .with_context(|| format!("{}: the revision was not raised; run this again", named()))?;
+    if !is_converted {
+        let directory = directory.display();
+        let last = done.last;
+        let text = format!("{directory} is now a single-member cluster; its log ends at {last}.\n");
+        print(text.as_bytes())?;
+    }
+    if let Some(start) = raised {
+        print(format!("Its revision is {start}, and all history is compacted.\n").as_bytes())?;
     }
     print(next_steps(&done).as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes the directory's server the only member of a new cluster, unless a quorum responds.
-async fn form_cluster(args: &RecoverArgs, disk: &RealDisk, found: &Survey) -> Result<Survey> {
-    let directory = &args.data_dir;
+/// Checks that no quorum responds, and has the recovery confirmed. Returns the new cluster's id.
+async fn confirm_new_cluster(args: &RecoverArgs, found: &Survey) -> Result<ClusterId> {
     let cluster = ClusterId(args.cluster_id.unwrap_or_else(new_cluster_id));
     ensure!(cluster != found.cluster, "--cluster-id {cluster:#x} is the old id: choose another");
     let reachable = probe_members(found, &args.endpoints, &args.tls).await?;
     reject_if_quorum(found, &reachable)?;
-    print(plan(directory, found, &reachable).as_bytes())?;
-    if args.start_revision.is_some() {
-        print(HISTORY_LOSS.as_bytes())?;
-    }
+    print(plan(&args.data_dir, found, &reachable).as_bytes())?;
+    print(if args.keep_revisions { REVISION_REUSE } else { HISTORY_LOSS }.as_bytes())?;
     confirm(args)?;
-    let directory = directory.display();
-    let done = force_new_cluster(disk, &Options::default(), cluster);
-    let done = done.with_context(|| format!("data directory {directory}"))?;
-    let text =
-        format!("{directory} is now a single-member cluster; its log ends at {}.\n", done.last);
-    print(text.as_bytes())?;
-    Ok(done)
+    Ok(cluster)
+}
+
+/// The revision at which the cluster continues, or `None` if it keeps its revision.
+fn start_revision(args: &RecoverArgs, disk: &RealDisk) -> Result<Option<Revision>> {
+    if args.keep_revisions || args.start_revision.is_some() {
+        return Ok(args.start_revision);
+    }
+    let last = last_revision(disk, &Options::default()).context(
+        "the revision cannot be raised (to continue without that, add --keep-revisions)",
+    )?;
+    Ok(Some(choose_start_revision(last)))
 }
 
 /// The other members of the old cluster that respond.

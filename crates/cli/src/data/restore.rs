@@ -1,4 +1,4 @@
-//! `kvraft restore`, alias `import`: creates a new cluster from a backup or from etcd's data.
+//! `kvraft restore` and `kvraft import`: create a new cluster from a backup or from etcd's data.
 
 mod members;
 
@@ -7,7 +7,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{ArgAction, builder::BoolishValueParser};
 use kvraft_backup::{NewCluster, RestoreOptions};
 use kvraft_base::{Revision, id_text, shell::quote};
@@ -17,23 +17,29 @@ use kvraft_replica::startup::{START_REVISION_MAX, start_revision_at};
 use self::members::MemberArgs;
 use super::Terminal;
 
-/// Restore a backup, or import etcd's data
+const HISTORY_LOSS: &str = "This restore raises the revision and drops the history of all keys, so \
+    that watchers start over. The backup is not changed.";
+
+/// Create a new cluster from a backup
 ///
 /// Accepts files from `kvraft backup`, `kvraft export` and `etcdctl snapshot save`, and the data
 /// directory of a stopped etcd, 3.4 to 3.7. A directory from `kvraft backup --continuous` is
-/// restored to its latest revision, or to the one selected by --at or --revision. Keys, revisions,
-/// leases and users are kept, but the result is a new cluster. For several servers, run it on each
-/// with the same file and members, and with that server's --name. All flags of `etcdutl snapshot
-/// restore` are accepted.
+/// restored to its latest revision, or to the one selected by --at or --revision. All flags of
+/// `etcdutl snapshot restore` are accepted.
+///
+/// Keys, leases and users are kept. The revision is raised and the history is dropped, so that
+/// clients that have seen later writes start over; --keep-revisions prevents that.
+///
+/// For several servers, run it on each with the same file and members, and with that server's
+/// --name. Pass `--start-revision now` on the first, and the revision that it prints on the others.
 #[derive(clap::Args, Debug)]
 #[command(
     args_override_self = true,
     after_help = "Examples:
-  kvraft restore monday.db --data-dir ./new --start-revision now
-  kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new --start-revision now
-  kvraft restore s3://backups/prod --data-dir ./new --start-revision now
-  kvraft import /var/lib/etcd --data-dir ./new
-  kvraft restore monday.db --data-dir ./a --name a \\
+  kvraft restore monday.db --data-dir ./new
+  kvraft restore ./backups --at 2026-12-20T14:05:00Z --data-dir ./new
+  kvraft restore s3://backups/prod --data-dir ./new
+  kvraft restore monday.db --data-dir ./a --name a --start-revision now \\
       --initial-cluster a=10.0.0.1:2380,b=10.0.0.2:2380,c=10.0.0.3:2380"
 )]
 pub(crate) struct RestoreArgs {
@@ -61,9 +67,12 @@ pub(crate) struct RestoreArgs {
     start_revision: Option<Revision>,
     /// Increase the revision by this amount, and mark all history as compacted. A second restore
     /// reuses the revisions of the first, so prefer --start-revision
-    #[arg(long, value_name = "COUNT", default_value_t = 0)]
-    bump_revision: u64,
-    /// Mark all history as compacted, so that watchers and caches start over
+    #[arg(long, value_name = "COUNT")]
+    bump_revision: Option<u64>,
+    /// Keep the revision and the history. Clients that have seen later writes can then miss changes
+    #[arg(long, conflicts_with_all = ["start_revision", "bump_revision"])]
+    keep_revisions: bool,
+    /// Mark all history as compacted, even if the revision is kept
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1)]
     #[arg(default_value_t = false, default_missing_value = "true", hide_default_value = true)]
     #[arg(require_equals = true, value_parser = BoolishValueParser::new())]
@@ -88,6 +97,31 @@ pub(crate) struct RestoreArgs {
     hold_cluster_version: Option<u32>,
     #[command(flatten)]
     unused: UnusedArgs,
+}
+
+impl RestoreArgs {
+    /// Whether a flag determines the new revision.
+    fn has_revision_flag(&self) -> bool {
+        self.keep_revisions || self.start_revision.is_some() || self.bump_revision.is_some()
+    }
+}
+
+/// Create a new cluster from etcd's data, with its revisions and history
+///
+/// Accepts a file from `etcdctl snapshot save`, and the data directory of a stopped etcd, 3.4 to
+/// 3.7. Keys, revisions, history, leases and users are kept, so that clients and `kvraft follow`
+/// continue where the data ends. If later writes are lost, use `kvraft restore` instead.
+///
+/// For several servers, run it on each with the same file and members, and with that server's
+/// --name.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:
+  kvraft import /var/lib/etcd --data-dir ./new
+  kvraft import etcd.db --data-dir ./a --name a \\
+      --initial-cluster a=10.0.0.1:2380,b=10.0.0.2:2380,c=10.0.0.3:2380")]
+pub(crate) struct ImportArgs {
+    #[command(flatten)]
+    restore: RestoreArgs,
 }
 
 /// The flags of etcdutl that have no effect here.
@@ -124,19 +158,42 @@ fn parse_hold(text: &str) -> Result<u32, &'static str> {
     }
 }
 
-pub(crate) fn run(args: RestoreArgs) -> Result<()> {
+pub(crate) fn run(args: &RestoreArgs) -> Result<()> {
+    create_cluster(args, !args.has_revision_flag())
+}
+
+pub(crate) fn import(args: &ImportArgs) -> Result<()> {
+    create_cluster(&args.restore, false)
+}
+
+/// With `raises_revision`, the command chooses the new revision.
+fn create_cluster(args: &RestoreArgs, raises_revision: bool) -> Result<()> {
     let default_dir = || format!("{}.etcd", args.members.name_or_default()).into();
     let data_dir = args.data_dir.clone().unwrap_or_else(default_dir);
     let cluster = args.members.resolve(&data_dir)?;
     if args.unused.wal_dir.as_ref().is_some_and(|path| !path.is_empty()) {
         eprintln!("--wal-dir has no effect: the journal is in the data directory");
     }
-    let RestoreArgs { bump_revision, mark_compacted, .. } = args;
+    // Each machine's clock would give another revision.
+    ensure!(
+        !raises_revision || cluster.members.ids().len() == 1,
+        "all members must start at the same revision: add --start-revision now on the first \
+         machine, and pass the revision that it prints on the others. This drops the history of \
+         all keys, so that watchers start over. If no client has seen writes that the backup \
+         lacks, add --keep-revisions on all machines instead"
+    );
+    let bump_revision = args.bump_revision.unwrap_or(0);
+    if raises_revision {
+        eprintln!("{HISTORY_LOSS} With --keep-revisions, the new cluster keeps both.");
+    } else if args.start_revision.is_some() || bump_revision > 0 {
+        eprintln!("{HISTORY_LOSS}");
+    }
     let revision = args.revision.map(Revision).map(RestorePoint::Revision);
     let options = Options {
         point: args.at.map(RestorePoint::Time).or(revision),
         approximate_auth: args.approximate_auth,
-        revisions: RestoreOptions { bump_revision, mark_compacted },
+        revisions: RestoreOptions { bump_revision, mark_compacted: args.mark_compacted },
+        raises_revision,
         skip_wal: args.skip_wal,
         skip_v2: args.skip_v2,
         skip_hash_check: args.skip_hash_check,
@@ -152,7 +209,7 @@ pub(crate) fn run(args: RestoreArgs) -> Result<()> {
         overrides,
         &Terminal::default(),
     )?;
-    print_report(&args, &data_dir, &cluster, &outcome);
+    print_report(args, &data_dir, &cluster, &outcome);
     Ok(())
 }
 

@@ -1,6 +1,8 @@
 //! Tests recovery from permanent loss of quorum: one of three servers continues alone with all its
 //! data and grows back to three. Also tests which member id a server with an empty directory gets.
 
+mod revisions;
+
 use std::{fs, process::Output};
 
 use kvraft_client::{EndpointId, NewMember};
@@ -30,8 +32,8 @@ fn recover(node: &Node, more: &[&str]) -> Output {
     run(&[&arguments, more].concat())
 }
 
-/// Recovery keeps every key and revision, is rejected while a quorum responds, asks for
-/// confirmation, locks out the old servers, and allows growing back to three.
+/// With `--keep-revisions`, recovery keeps every key and revision. It is rejected while a quorum
+/// responds, asks for confirmation, locks out the old servers, and allows growing back to three.
 #[test]
 fn single_survivor_recovers_the_cluster() {
     let mut nodes = nodes("recover", 5);
@@ -70,9 +72,9 @@ fn single_survivor_recovers_the_cluster() {
     });
     nodes[1].kill();
     fs::remove_dir_all(&nodes[1].data).unwrap();
-    let output = recover(&nodes[0], &["--yes", "--cluster-id", "4711"]);
-    assert_succeeds(&output, &["are lost, even if they were acknowledged"]);
-    let output = recover(&nodes[0], &["--yes"]);
+    let output = recover(&nodes[0], &["--yes", "--keep-revisions", "--cluster-id", "4711"]);
+    assert_succeeds(&output, &["are lost, even if they were acknowledged", "can miss changes"]);
+    let output = recover(&nodes[0], &["--keep-revisions"]);
     assert_succeeds(
         &output,
         &["already a single-member cluster", "as before, but with --cluster-id 0x1267"],

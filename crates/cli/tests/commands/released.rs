@@ -307,6 +307,7 @@ async fn bucket_restores_completely_and_to_an_earlier_revision() {
         for (node, flags) in nodes.iter_mut().zip([None, Some(&revision_flag)]) {
             let mut command = Command::new(KVRAFT);
             command.args(["restore", "s3://backups/prod", "--data-dir", text(&node.data)]);
+            command.arg("--keep-revisions");
             // Without keys and an endpoint, the command would contact a cloud.
             command.env_clear().env("AWS_ENDPOINT_URL", &endpoint);
             command.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
@@ -395,7 +396,11 @@ fn start_as_etcd(node: &Node, members: &str) -> Guard {
 }
 
 fn restore(source: &Path, flags: &[&str], node: &mut Node) {
-    success(&run(&[&["restore", text(source), "--data-dir", text(&node.data)], flags].concat()));
+    success(&run(&[
+        &["restore", text(source), "--keep-revisions", "--data-dir", text(&node.data)],
+        flags,
+    ]
+    .concat()));
     node.start(&[]);
 }
 

@@ -225,8 +225,10 @@ fn every_kind_of_member_list_and_restore_yields_ids_that_depend_on_addresses() {
             let (config, _) = found(&["server", "--print-config"], at, host);
             kvraft_server::ConfigFile::parse(&config).unwrap().cluster.unwrap()
         };
-        let restore =
-            |at, host| ids(found(&["restore", &path("backup.db")], at, host).1.as_ref()).0;
+        let restore = |at, host| {
+            let command = ["restore", &path("backup.db"), "--start-revision=500"];
+            ids(found(&command, at, host).1.as_ref()).0
+        };
         for cluster_id in [&server as &dyn Fn(usize, u16) -> u64, &restore] {
             let first = cluster_id(0, 2);
             assert_eq!(first, cluster_id(1, 2), "{own}");

@@ -15,6 +15,7 @@ const OPTIONS: Options = Options {
     point: None,
     approximate_auth: false,
     revisions: RestoreOptions { bump_revision: 1, mark_compacted: true },
+    raises_revision: false,
     skip_wal: false,
     skip_v2: false,
     skip_hash_check: false,

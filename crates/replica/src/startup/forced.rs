@@ -20,6 +20,19 @@ pub struct StoredMembers {
     pub is_whole: bool,
 }
 
+impl StoredMembers {
+    /// Whether the cluster may have acknowledged writes that the directory lacks. A learner never
+    /// has such a write, unless this member's log is damaged.
+    #[must_use]
+    pub fn may_lack_writes(&self) -> bool {
+        let mut voters = self.members.voters().iter().chain(self.members.voters_outgoing());
+        match self.member {
+            Some(member) => !self.is_whole || voters.any(|voter| *voter != member),
+            None => voters.count() > 1,
+        }
+    }
+}
+
 pub(super) fn decide(stored: &StoredMembers, responses: &Responses) -> Outcome {
     match check(stored, responses) {
         Err(refusal) => Outcome::Refuse(refusal),
@@ -60,4 +73,32 @@ fn responds(member: &ListedMember, cluster: Option<ClusterId>, responses: &Respo
         }
     }) || responses.adopting.iter().any(|(_, data)| data.ids.is_some_and(is_member))
         || unknown.any(|address| member.is_at(address))
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_base::MembersDraft;
+
+    use super::*;
+
+    #[test]
+    fn writes_may_be_lacking_unless_the_only_voter_has_its_whole_log() {
+        let may_lack = |voters: &[u64], learners: &[u64], member: Option<u64>, is_whole| {
+            let draft = MembersDraft {
+                voters: voters.iter().map(|id| MemberId(*id)).collect(),
+                learners: learners.iter().map(|id| (MemberId(*id), false)).collect(),
+                id_max: MemberId(9),
+                ..MembersDraft::default()
+            };
+            let members = draft.finish().unwrap();
+            StoredMembers { cluster: None, members, member: member.map(MemberId), is_whole }
+                .may_lack_writes()
+        };
+        assert!(!may_lack(&[1], &[2], Some(1), true));
+        assert!(!may_lack(&[1], &[], None, true));
+        assert!(may_lack(&[1], &[], Some(1), false));
+        assert!(may_lack(&[1], &[2], Some(2), true));
+        assert!(may_lack(&[1, 2], &[], Some(1), true));
+        assert!(may_lack(&[1, 2], &[], None, true));
+    }
 }

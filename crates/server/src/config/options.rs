@@ -310,12 +310,20 @@ declare_options! {
         help: "keep the data, and become the only member of a new cluster, unless a quorum \
                responds; acts again only after a start without it",
     }
-    force_new_cluster_raises_revision: bool {
+    force_new_cluster_raises_revision: Option<bool> {
         key: "force-new-cluster-raises-revision",
-        default: "false",
+        default: "auto",
         etcd_flag: Some("force-new-cluster-raises-revision"),
-        help: "with `force-new-cluster`, also raise the revision and compact all history, so that \
-               watchers start over",
+        help: "whether `force-new-cluster` raises the revision and drops all history, so that \
+               watchers start over. By default it does if it drops other voters, or if the log \
+               is damaged; `true` and `false` override that and `keep-revisions`",
+    }
+    keep_revisions: bool {
+        key: "keep-revisions",
+        default: "false",
+        etcd_flag: Some("keep-revisions"),
+        help: "with `force-new-cluster`, keep the revision and the history, as etcd does. Running \
+               watchers can then miss changes",
     }
     rejoin_if_added: bool {
         key: "rejoin-if-added",

@@ -12,6 +12,7 @@ mod rejoiner;
 mod replace;
 mod restore;
 mod restore_job;
+mod revision;
 mod waiting;
 
 use std::{
@@ -35,6 +36,7 @@ pub use self::{
     monitor::Restart,
     rejoiner::{DataLoss, Rejoiner},
     restore_job::{BackupReader, RestoreJob},
+    revision::choose_start_revision,
 };
 use self::{
     adopt::Adopter,
@@ -328,7 +330,7 @@ impl Starter {
                 replace::start_over(config, member, &responses.running[at]);
                 warn_of_founding(config);
             }
-            Outcome::Found(Founding::Forced) => directory::force_new_cluster(config).await?,
+            Outcome::Found(Founding::Forced) => self.force_new_cluster(config).await?,
             Outcome::Replace(targets) => {
                 return match self.request_replacement(targets, responses, config, None).await? {
                     Replacement::Granted(new) => {

@@ -266,6 +266,11 @@ impl EtcdDirectory {
         finish_copy(&disk, "")
     }
 
+    /// Opens the complete copy. The commit keeps the files that are added to it.
+    pub(crate) fn open_copy(&self) -> Result<RealDisk, DiskError> {
+        RealDisk::open(&self.member.join(STAGING))
+    }
+
     /// Replaces etcd's files with the copy.
     pub(crate) fn commit(&self) -> Result<(), DiskError> {
         self.check_location()?;

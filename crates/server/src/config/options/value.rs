@@ -109,6 +109,24 @@ impl Value for bool {
     }
 }
 
+/// A switch whose default depends on the situation.
+impl Value for Option<bool> {
+    const KIND: OptionKind = OptionKind::Switch;
+
+    fn parse(text: &str) -> Result<Self, String> {
+        match text.trim() {
+            "auto" => Ok(None),
+            other => {
+                other.parse().map(Some).map_err(|_| format!("{text:?} is not true, false or auto"))
+            }
+        }
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        self.map_or_else(|| "auto".into(), toml::Value::from)
+    }
+}
+
 impl Value for Option<Revision> {
     const KIND: OptionKind = OptionKind::Number;
 

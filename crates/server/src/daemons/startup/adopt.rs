@@ -3,12 +3,12 @@
 use std::{path::Path, sync::Arc};
 
 use kvraft_base::{ClusterId, DiskError, MemberId};
-use kvraft_replica::startup::{Adoption, Conversion, DiskState, EtcdData};
+use kvraft_replica::startup::{Adoption, Conversion, DiskState, EtcdData, StoredMembers};
 use kvraft_store::Identity;
 use tokio::{sync::watch, task::JoinSet, time};
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY_INTERVAL, Starter, Step, replace::set_ids, waiting::Obstacle};
+use super::{RETRY_INTERVAL, Starter, Step, replace::set_ids, revision, waiting::Obstacle};
 use crate::{
     api::serving::Ports,
     config::{JoinInfo, ServerConfig},
@@ -100,7 +100,12 @@ impl Adopter {
             Adoption::Convert(conversion) => {
                 return self.convert(*conversion, starter, config).await;
             }
-            Adoption::Commit => on_thread(move || directory.commit()).await?,
+            Adoption::Commit => {
+                if starter.startup.settings.force_new_cluster {
+                    self.schedule_raise(starter, config).await?;
+                }
+                on_thread(move || directory.commit()).await?;
+            }
             Adoption::AsLearner(cluster, member, members) => {
                 let members = JoinInfo { members }.first_members(member)?;
                 let identity = Identity { cluster, member, members, directory: random_u64() | 1 };
@@ -124,6 +129,22 @@ impl Adopter {
             );
         }
         Ok(Step::Ready)
+    }
+
+    /// Marks the copy of a forced adoption, if its revision must be raised before it serves.
+    async fn schedule_raise(
+        &self,
+        starter: &Starter,
+        config: &ServerConfig,
+    ) -> Result<(), DiskError> {
+        let EtcdData { ids, members, .. } = self.data.borrow().clone();
+        let (cluster, member) = ids.unzip();
+        let stored =
+            members.map(|members| StoredMembers { cluster, members, member, is_whole: true });
+        let is_wanted = revision::is_raise_wanted(&starter.options, stored.as_ref());
+        let cluster = cluster.unwrap_or(config.cluster);
+        let directory = Arc::clone(&self.directory);
+        on_thread(move || revision::schedule(&directory.open_copy()?, cluster, is_wanted)).await
     }
 
     /// Writes a new copy, and reports the result to the peers. A failed copy is deleted.

@@ -2,19 +2,19 @@
 
 use std::path::Path;
 
-use kvraft_backup::{raise_revision, stored_version, survey};
+use kvraft_backup::{stored_version, survey};
 use kvraft_base::{ClusterId, DiskError};
 use kvraft_kv::VERSION_MEMBER_DIRECTORY;
-use kvraft_replica::startup::{DiskState, Provenance, StoredMembers, start_revision_at};
+use kvraft_replica::startup::{DiskState, Provenance, StoredMembers};
 use kvraft_store::Options;
 
-use super::Starter;
+use super::{Starter, revision};
 use crate::{
     config::ServerConfig,
     daemons::server::read_identity,
     disk::{RealDisk, layout, old_data::read_provenance, refusal, staged_restore},
     observe::logs::hex,
-    os::{blocking::on_thread, random_u64, wall_ms},
+    os::{blocking::on_thread, random_u64},
     runtime::start_error::StartError,
 };
 
@@ -52,7 +52,8 @@ impl Starter {
         Ok(())
     }
 
-    /// Chooses or changes the layout, and records whether `force-new-cluster` is set.
+    /// Carries out a scheduled raise of the revision, chooses or changes the layout, and records
+    /// whether `force-new-cluster` is set.
     pub(super) async fn arrange_directory(&self, config: &ServerConfig) -> Result<(), DiskError> {
         let data_dir = config.data_dir.clone();
         let hold = self.options.0.version_hold;
@@ -61,13 +62,24 @@ impl Starter {
         let settings = &self.startup.settings;
         let wants_member_directory = settings.member_directory;
         let is_forced = settings.force_new_cluster;
-        let raises_revision = is_forced && self.options.0.force_new_cluster_raises_revision;
+        // A sole member forces no new cluster, but its operator may still ask for a raise.
+        let raised_cluster = match self.startup.disk() {
+            DiskState::Forceable(stored)
+                if revision::is_raise_wanted(&self.options, Some(stored)) =>
+            {
+                stored.cluster.filter(|cluster| *cluster == config.cluster)
+            }
+            _ => None,
+        };
         on_thread(move || {
             staged_restore::clean_up(&data_dir)?;
             // The marker is set last, so a start after a crash raises the revision again.
-            if raises_revision && !layout::was_forced(&data_dir)? {
-                raise_forced_revision(&data_dir)?;
+            if let Some(cluster) = raised_cluster
+                && !layout::was_forced(&data_dir)?
+            {
+                revision::schedule(&RealDisk::open(&data_dir)?, cluster, true)?;
             }
+            revision::finish(&data_dir)?;
             if creates_member_directory && matches!(read_identity(&data_dir), Ok(None)) {
                 layout::create_member_directory(&data_dir)?;
             }
@@ -78,24 +90,36 @@ impl Starter {
         })
         .await
     }
-}
 
-/// Raises the revision above all that clients have seen, if the server is its cluster's only member.
-fn raise_forced_revision(data_dir: &Path) -> Result<(), DiskError> {
-    if !matches!(read_identity(data_dir), Ok(Some(_))) {
-        return Ok(());
+    /// Makes this server the only member of a cluster with a new id, which rejects the old members.
+    pub(super) async fn force_new_cluster(
+        &self,
+        config: &mut ServerConfig,
+    ) -> Result<(), DiskError> {
+        let DiskState::Forceable(stored) = self.startup.disk() else {
+            unreachable!("only a forceable directory is forced")
+        };
+        let raises_revision = revision::is_raise_wanted(&self.options, Some(stored));
+        let data_dir = config.data_dir.clone();
+        let cluster = ClusterId(random_u64() >> 1 | 1);
+        let convert = move || {
+            let disk = RealDisk::open(&data_dir)?;
+            revision::schedule(&disk, cluster, raises_revision)?;
+            let converted = kvraft_backup::force_new_cluster(&disk, &Options::default(), cluster);
+            converted.map_err(|error| refusal(&data_dir, &error))
+        };
+        let found = on_thread(convert).await?;
+        config.cluster = cluster;
+        tracing::warn!(
+            cluster = format_args!("{cluster:x}"),
+            member = %hex(found.member),
+            last = %found.last,
+            "forced a new cluster with this server as its only member; remove force-new-cluster, \
+             and add the other servers with empty data directories. Without etcd's flags, later \
+             starts need --cluster-id {cluster:#x}"
+        );
+        Ok(())
     }
-    let disk = RealDisk::open(data_dir)?;
-    let options = Options::default();
-    let found = survey(&disk, &options).map_err(|error| refusal(data_dir, &error))?;
-    if !found.is_alone() || !found.is_whole() {
-        return Ok(());
-    }
-    let wrong_clock = || refusal(data_dir, &"the clock is wrong, so the revision cannot be raised");
-    let start = start_revision_at(wall_ms()).ok_or_else(wrong_clock)?;
-    raise_revision(&disk, &options, start).map_err(|error| refusal(data_dir, &error))?;
-    tracing::warn!(revision = start.0, "raised the revision, and compacted all history");
-    Ok(())
 }
 
 fn read_members(data_dir: &Path) -> Result<StoredMembers, DiskError> {
@@ -105,29 +129,6 @@ fn read_members(data_dir: &Path) -> Result<StoredMembers, DiskError> {
     let member = Some(found.member);
     let is_whole = found.is_whole();
     Ok(StoredMembers { cluster, members: found.members, member, is_whole })
-}
-
-/// Makes this server the only member of a cluster with a new id, which rejects the old members.
-pub(super) async fn force_new_cluster(config: &mut ServerConfig) -> Result<(), DiskError> {
-    let data_dir = config.data_dir.clone();
-    let cluster = ClusterId(random_u64() >> 1 | 1);
-    let convert = move || {
-        let disk = RealDisk::open(&data_dir)?;
-        let converted = kvraft_backup::force_new_cluster(&disk, &Options::default(), cluster);
-        converted.map_err(|error| refusal(&data_dir, &error))
-    };
-    let found = on_thread(convert).await?;
-    config.cluster = cluster;
-    tracing::warn!(
-        cluster = format_args!("{cluster:x}"),
-        member = %hex(found.member),
-        last = %found.last,
-        "forced a new cluster with this server as its only member; remove force-new-cluster, and \
-         add the other servers with empty data directories. Without etcd's flags, later starts \
-         need --cluster-id {cluster:#x}. Unless force-new-cluster-raises-revision is set, restart \
-         the clients that watch keys"
-    );
-    Ok(())
 }
 
 /// Moves a flat directory into `member` once the cluster version allows it, or else warns.

@@ -212,7 +212,7 @@ impl Restorer {
                     self.state.send_modify(|state| state.report.attempt = attempt);
                 }
                 RestoreStep::Read(revision) => {
-                    let founding = self.read(revision, &starter.options, read).await?;
+                    let (founding, revision) = self.read(revision, &starter.options, read).await?;
                     let cluster = self.restore.new_cluster_id(random_u64());
                     let copy = RestoredCopy { attempt: own.attempt, cluster, founding, revision };
                     self.finish_copy(copy, config)?;
@@ -237,13 +237,13 @@ impl Restorer {
         }
     }
 
-    /// Reads the backup into a new copy, and returns its founding id.
+    /// Reads the backup into a new copy, and returns its founding id and its revision.
     async fn read(
         &mut self,
         start_revision: Revision,
         options: &ServerOptions,
         read: BackupReader,
-    ) -> Result<u64, StartError> {
+    ) -> Result<(u64, Revision), StartError> {
         options.check_path("restore-from")?;
         self.discard_copy()?;
         tracing::info!(revision = start_revision.0, "restoring the backup");
@@ -254,7 +254,7 @@ impl Restorer {
         }
         let options = options.clone();
         let data_dir = self.staged.copy_path();
-        let notes = run_cancellable(move |cancelled| {
+        let reading = run_cancellable(move |cancelled| {
             read(&RestoreJob {
                 version_hold: options.0.version_hold.version(),
                 options,
@@ -264,8 +264,9 @@ impl Restorer {
             })
         });
         let failed = |error| ConfigError::of("restore-from failed", &error);
-        self.record_notes(&notes.await.map_err(failed)?)?;
-        Ok(run_blocking(|| read_provenance(&self.staged.copy_path()))?.founding)
+        let (revision, notes) = reading.await.map_err(failed)?;
+        self.record_notes(&notes)?;
+        Ok((run_blocking(|| read_provenance(&self.staged.copy_path()))?.founding, revision))
     }
 
     /// Replaces this server's copy with the files of the member at `source`.

@@ -7,8 +7,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{config::ServerOptions, disk::etcd::progress::track};
 
-/// Carries out a [`RestoreJob`] on a thread that may block. Returns lines for the log.
-pub type BackupReader = fn(&RestoreJob) -> Result<String, Box<dyn Error + Send + Sync>>;
+/// Carries out a [`RestoreJob`] on a thread that may block. Returns the revision at which the data
+/// starts, and lines for the log.
+pub type BackupReader = fn(&RestoreJob) -> Result<(Revision, String), Box<dyn Error + Send + Sync>>;
 
 /// A request to restore a backup as a cluster of one, with a random founding id.
 #[derive(Debug)]
@@ -18,7 +19,8 @@ pub struct RestoreJob {
     pub options: ServerOptions,
     /// The data directory to create.
     pub data_dir: PathBuf,
-    /// The revision at which the data must start, with all history compacted.
+    /// The revision at which the data must start, with all history compacted. If the backup has
+    /// reached it, the data must start above the backup's revision instead.
     pub start_revision: Revision,
     /// The highest cluster version that the data may have.
     pub version_hold: Option<u32>,

@@ -2,11 +2,13 @@
 //!
 //! Invariants:
 //! - the new cluster has the model's keys and leases, at the raised revision and without history;
+//! - a raise that is scheduled before the conversion survives every power loss;
 //! - its log cannot rebuild the state, because no entry describes the raise.
 
-use kvraft_backup::{BackupError, raise_revision};
+use kvraft_backup::{Raise, finish_raise, last_revision, raise_revision, schedule_raise};
 use kvraft_base::{Entry, Prng, Revision};
 use kvraft_kv::{Kv, Versions};
+use kvraft_replica::startup::start_revision_above;
 use kvraft_simdisk::SimDisk;
 use kvraft_store::Options;
 
@@ -28,6 +30,14 @@ pub(super) fn try_recovery(
 ) -> Tried {
     let options = Options::default();
     let mut disk = server.copy_disk();
+    // The clock is right or wrong.
+    let wall_ms = prng.one_of(&[0, 1_800_000_000_000]);
+    let above = Revision(last_revision(&disk, &options)?.0 + 1);
+    let start = prng.one_of(&[above, start_revision_above(above, wall_ms)]);
+    schedule_raise(&disk, Some(Raise { cluster: offline::FORCED_CLUSTER, start }))?;
+    if finish_raise(&disk.copy(), &options)?.is_some() {
+        return Err("it raises the revision of a member of the old cluster".into());
+    }
     let last = offline::force(&mut disk, prng, out)?.last;
     // At a raised revision, the model would include any later entries.
     if world.ledger.agreed().last().map(Entry::position) != Some(last) {
@@ -37,13 +47,9 @@ pub(super) fn try_recovery(
     if raise_revision(&disk.copy(), &options, Revision(state.revision)).is_ok() {
         return Err("it accepts a revision that clients have seen".into());
     }
-    let start = Revision(state.revision + prng.one_of(&[1, 1 << 40]));
-    if offline::interrupt(&mut disk, prng, |disk| Ok(raise_revision(disk, &options, start)?))? {
-        match raise_revision(&disk, &options, start) {
-            // The first attempt may have completed.
-            Ok(()) | Err(BackupError::StartTooLow { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
+    let finish = |disk: &SimDisk| Ok(finish_raise(disk, &options).map(drop)?);
+    if offline::interrupt(&mut disk, prng, finish)? {
+        finish(&disk)?;
     }
     out.counts.add(RAISED, 1);
     check_raised(world, &disk, &State { revision: start.0, compacted: start.0, ..state.clone() })
