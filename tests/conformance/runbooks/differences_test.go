@@ -56,6 +56,9 @@ var (
 	// kvraft gives the new cluster a new id, unless the data is still etcd's.
 	forceKeepsClusterID = difference{etcd: yes, kvraft: no}
 
+	// etcd reuses the revisions of writes that only the dropped voters had, so watchers miss changes.
+	forceReusesRevisions = difference{etcd: yes, kvraft: no}
+
 	// etcd drops the other members again at every restart.
 	forceActsAtEveryStart = difference{etcd: yes, kvraft: no}
 

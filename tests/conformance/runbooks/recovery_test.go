@@ -2,7 +2,10 @@ package runbooks
 
 // Runbooks for failed members and for the loss of quorum.
 
-import "testing"
+import (
+	"fmt"
+	"testing"
+)
 
 const force = "--force-new-cluster"
 
@@ -47,6 +50,29 @@ func (s *site) force(m *machine) {
 	s.expectMembers([]*machine{m})
 }
 
+// forceAndDropVoters forces a member of a larger cluster that had the saved state. It checks and
+// returns the new state.
+func (s *site) forceAndDropVoters(m *machine, saved []string) []string {
+	s.Helper()
+	s.force(m)
+	s.hasOwnRevisions = true
+	forced := s.state(m)
+	gap := s.revisionOf(forced) - s.revisionOf(saved)
+	s.expect(forceReusesRevisions, yesIf(gap < 1000))
+	if s.isKvraft() {
+		saved = raisedTo(s.revisionOf(forced), saved)
+	}
+	s.equal("the forced state", forced, saved)
+	return forced
+}
+
+func (s *site) revisionOf(state []string) (revision int64) {
+	s.Helper()
+	_, err := fmt.Sscanf(state[0], "revision %d", &revision)
+	s.check(err)
+	return revision
+}
+
 // unforce removes the flag that `force` has added, and restarts the server.
 func (s *site) unforce(m *machine) {
 	s.Helper()
@@ -64,7 +90,7 @@ func TestForceNewClusterAndGrow(t *testing.T) {
 			clusterID := s.clusterID(all[0])
 			s.kill(all[1:]...)
 			s.stop(all[0])
-			s.force(all[0])
+			saved = s.forceAndDropVoters(all[0], saved)
 			s.expect(forceKeepsClusterID, yesIf(s.clusterID(all[0]) == clusterID))
 			s.unforce(all[0])
 			s.grow(all)
@@ -79,7 +105,7 @@ func TestForceNewClusterLeftInTheUnit(t *testing.T) {
 		saved := s.state(all...)
 		s.kill(all[1:]...)
 		s.stop(all[0])
-		s.force(all[0])
+		saved = s.forceAndDropVoters(all[0], saved)
 		s.grow(all)
 		s.equal("the state", s.state(all...), saved)
 		s.stop(all...)
@@ -94,6 +120,35 @@ func TestForceNewClusterLeftInTheUnit(t *testing.T) {
 	})
 }
 
+func TestForceNewClusterKeepsRevisionsOnRequest(t *testing.T) {
+	compare(t, func(s *site) {
+		all := s.found(s.program, 3)
+		saved := s.state(all...)
+		s.kill(all[1:]...)
+		s.stop(all[0])
+		if s.isKvraft() {
+			all[0].unit = append(all[0].unit, "--keep-revisions")
+		}
+		s.force(all[0])
+		s.expectState(saved, all[0])
+	})
+}
+
+// A sole voter has every write, so the flag that etcd's unit still has drops no history.
+func TestForceNewClusterOnSoleMember(t *testing.T) {
+	compare(t, func(s *site) {
+		all := s.found(*etcd, 1)
+		saved := s.state(all...)
+		s.stop(all...)
+		s.install(s.program, all...)
+		s.force(all[0])
+		s.unforce(all[0])
+		s.stop(all...)
+		s.force(all[0])
+		s.expectState(saved, all...)
+	})
+}
+
 // Two members were only down, and boot on their old data after the third has been forced.
 func TestAbandonedMembersReturn(t *testing.T) {
 	compare(t, func(s *site) {
@@ -101,7 +156,7 @@ func TestAbandonedMembersReturn(t *testing.T) {
 		saved := s.state(all...)
 		s.kill(all[1:]...)
 		s.stop(all[0])
-		s.force(all[0])
+		saved = s.forceAndDropVoters(all[0], saved)
 		for _, m := range all[1:] {
 			s.launch(m)
 			m.process.mayExit = true
@@ -122,7 +177,7 @@ func TestForceNewClusterOnEtcdsData(t *testing.T) {
 		s.kill(all[1:]...)
 		s.stop(all[0])
 		s.install(s.program, all...)
-		s.force(all[0])
+		saved = s.forceAndDropVoters(all[0], saved)
 		s.equal("the ids", s.ids(all[0]), ids)
 		s.grow(all)
 		s.expectState(saved, all...)
@@ -135,7 +190,7 @@ func TestForceNewClusterAfterRestore(t *testing.T) {
 		all := s.found(s.program, 3)
 		saved := s.backUp(all)
 		s.restore("snapshot.db", all)
-		s.force(all[0])
+		saved = s.forceAndDropVoters(all[0], saved)
 		s.unforce(all[0])
 		s.expectRestored(saved, all[:1])
 	})

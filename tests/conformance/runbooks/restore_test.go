@@ -2,11 +2,7 @@ package runbooks
 
 // Runbooks around `etcdutl snapshot restore`.
 
-import (
-	"slices"
-	"strings"
-	"testing"
-)
+import "testing"
 
 // backUp saves snapshot.db, makes a write that a restore must undo, and stops the servers. It
 // returns the state in the snapshot.
@@ -103,11 +99,7 @@ func TestRestoreWithBumpedRevision(t *testing.T) {
 		s.equal("the saved revision", saved[0], "revision 14")
 		s.restore("snapshot.db", all, "--bump-revision=1000000000", "--mark-compacted")
 		s.start(all...)
-		want := slices.Clone(saved)
-		want[0] = "revision 1000000014"
-		want[slices.Index(want, "compacted at 7")] = "compacted at 1000000014"
-		isEvent := func(line string) bool { return strings.HasPrefix(line, "event") }
-		s.expectRestored(slices.DeleteFunc(want, isEvent), all)
+		s.expectRestored(raisedTo(1000000014, saved), all)
 	})
 }
 

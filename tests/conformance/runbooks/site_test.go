@@ -40,6 +40,8 @@ type site struct {
 	// hasWALDir gives each machine the separate directory `wal`.
 	hasWALDir bool
 	hasAuth   bool
+	// hasOwnRevisions is set after a step at which only kvraft raises the revision.
+	hasOwnRevisions bool
 }
 
 // A machine has a server's program, data and unit.

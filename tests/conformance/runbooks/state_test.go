@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/authpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -30,8 +32,43 @@ func (s *site) state(machines ...*machine) (first []string) {
 		}
 		s.equal("the state of "+m.name+" and of "+machines[0].name, lines, first)
 	}
-	s.observe(first...)
+	if s.hasOwnRevisions {
+		s.observe(withoutRevisions(first)...)
+	} else {
+		s.observe(first...)
+	}
 	return first
+}
+
+// isHistory reports whether a line of a state has its revision or a part of its history.
+func isHistory(line string) bool {
+	kind, _, _ := strings.Cut(line, " ")
+	return kind == "revision" || kind == "compacted" || kind == "event"
+}
+
+var keyRevisions = regexp.MustCompile(` created \d+ modified \d+`)
+
+// withoutRevisions returns the part of a state that does not depend on its revisions.
+func withoutRevisions(state []string) (lines []string) {
+	for _, line := range state {
+		if !isHistory(line) {
+			lines = append(lines, keyRevisions.ReplaceAllString(line, ""))
+		}
+	}
+	return lines
+}
+
+// raisedTo returns a compacted state after its revision was raised, which drops all history.
+func raisedTo(revision int64, state []string) []string {
+	lines := []string{fmt.Sprint("revision ", revision)}
+	for _, line := range state {
+		if strings.HasPrefix(line, "compacted at ") {
+			lines = append(lines, fmt.Sprint("compacted at ", revision))
+		} else if !isHistory(line) {
+			lines = append(lines, line)
+		}
+	}
+	return lines
 }
 
 // expectState checks that the machines have the wanted state, and then that each accepts a write.
