@@ -19,6 +19,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
+use kvraft_base::Escaped;
 use kvraft_client::proto::kvraft::v1::ChangesRequest;
 use tempfile::SpooledTempFile;
 
@@ -26,7 +27,7 @@ pub(super) use self::event::Event;
 use self::{
     event::Action,
     history::Leases,
-    lifetimes::Lifetimes,
+    lifetimes::{Gap, Lifetimes},
     line::{Key, Line, content_of, is_server_log, unescape},
 };
 use super::who::format_time;
@@ -40,6 +41,8 @@ const OTHER_SIZE_BYTES_MAX: usize = 256 << 20;
 const SPARE_EVENT_COUNT: usize = 10_000;
 /// The ends of leases beyond this size wait in a temporary file.
 const LEASE_ENDS_MEMORY_BYTES: usize = 16 << 20;
+/// Older gaps are only counted.
+const SHOWN_GAP_COUNT_MAX: usize = 10;
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 const NOT_A_LOG: &str =
     "not an audit log: expected one JSON object per line, in UTF-8, plain or gzipped";
@@ -277,6 +280,7 @@ impl Search {
         if self.may_miss_lease_ends {
             warnings.push("too many changes to show the end of every lease: name one key".into());
         }
+        warnings.extend(describe_gaps(&self.lifetimes.gaps)?);
         let crash_count = self.lifetimes.crash_count();
         if crash_count > 0 {
             warnings.push(format!("crashes or missing files, so lines may be lost: {crash_count}"));
@@ -291,6 +295,23 @@ impl Search {
         }
         Ok((rows, warnings))
     }
+}
+
+/// Returns the warnings about unclean stops, newest first.
+fn describe_gaps(gaps: &BTreeSet<Gap>) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for gap in gaps.iter().rev().take(SHOWN_GAP_COUNT_MAX) {
+        warnings.push(format!(
+            "gap after an unclean stop of {}: lines from {} to {} may be lost",
+            Escaped(gap.server.as_bytes()),
+            format_time(gap.start_ms)?,
+            format_time(gap.end_ms)?
+        ));
+    }
+    if gaps.len() > SHOWN_GAP_COUNT_MAX {
+        warnings.push(format!("older gaps: {}", gaps.len() - SHOWN_GAP_COUNT_MAX));
+    }
+    Ok(warnings)
 }
 
 /// Returns the action of a line that has ended a lease, or may have.

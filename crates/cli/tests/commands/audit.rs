@@ -14,7 +14,7 @@ use crate::{
     discovery::post,
     nodes::{
         KVRAFT, Node, TEST_TIME_MAX, assert_fails, assert_succeeds, block_on, folder, found, nodes,
-        run, spawn, stderr, success, text,
+        run, run_with_input, spawn, stderr, success, text,
     },
 };
 
@@ -79,7 +79,7 @@ fn each_acknowledged_write_has_one_line_across_leader_changes_and_restarts() {
     who.extend(["-w", "json"]);
     let output = run(&who);
     assert!(stderr(&output).contains("torn or of another format: 1"));
-    assert!(!stderr(&output).contains("crashes"));
+    assert!(!stderr(&output).contains("may be lost"), "{}", stderr(&output));
     let changes: Vec<Value> = serde_json::from_str(&success(&output)).unwrap();
     for (revision, key) in acknowledged {
         let found = changes.iter().filter(|it| it["key"] == key).map(|it| it["revision"].as_i64());
@@ -108,6 +108,46 @@ fn blocked_log_goes_to_standard_error_at_shutdown() {
     node.put("late", "");
     node.take_process().unwrap().stop("TERM", TEST_TIME_MAX).unwrap();
     assert!(node.log().contains(r#""key":"late","changed":true"#), "{}", node.log());
+
+    fs::remove_dir(&path).unwrap();
+    node.start(&[&format!("--set=audit-log={}", text(&path))]);
+    node.wait_for_text("Audit/Gap", || fs::read_to_string(&path).unwrap_or_default());
+}
+
+#[test]
+fn only_a_start_after_a_kill_marks_a_gap_and_who_reports_it() {
+    let mut nodes = nodes("audit-gap", 1);
+    nodes[0].flags.push("--set=audit-log=stdout".to_owned());
+    found(&mut nodes, &[]);
+    let node = &mut nodes[0];
+    node.put("k", "v");
+    for (signal, has_gap) in [("TERM", false), ("KILL", true), ("TERM", false)] {
+        node.signal(signal);
+        node.take_process().unwrap().wait_for_end(TEST_TIME_MAX).unwrap();
+        node.start(&[]);
+        node.put("k", "v");
+        let log = node.wait_for_text("KV/Put", || node.log());
+        assert_eq!(log.contains("Audit/Gap"), has_gap, "{log}");
+        let who = run_with_input(&["who", "k", "--from", "-"], log.as_bytes());
+        assert_succeeds(&who, &["put"]);
+        assert_eq!(stderr(&who).contains("gap after an unclean stop of s0"), has_gap, "{log}");
+    }
+}
+
+/// Scripts for etcd delete only `member`, and then restore into the empty data directory.
+#[test]
+fn marker_moves_into_the_member_directory() {
+    let mut nodes = nodes("audit-marker", 1);
+    nodes[0].flags.push("--set=audit-log=stdout".to_owned());
+    found(&mut nodes, &[]);
+    let node = &mut nodes[0];
+    node.put("k", "v");
+    node.signal("KILL");
+    node.take_process().unwrap().wait_for_end(TEST_TIME_MAX).unwrap();
+    node.start(&["--set=member-directory=true"]);
+    node.wait_for_text("Audit/Gap", || node.log());
+    let names = fs::read_dir(&node.data).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(Vec::from_iter(names), ["member"]);
 }
 
 #[test]

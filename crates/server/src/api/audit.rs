@@ -5,7 +5,7 @@
 //!
 //! Only the receiving server knows a client's address, reads and denials, so a complete record
 //! needs the logs of all members. A call does not wait for its line to be synced, so a crash loses
-//! the last lines.
+//! the last lines, and the next start reports the gap.
 //!
 //! Invariants:
 //! - an audited call gets one line, before its first message or its error is sent. If it is
@@ -97,7 +97,7 @@ impl AuditedCall {
         let is_probe = requests::is_probe(record) && error.is_some_and(lacks_user);
         if pending.is_some() || (outcome == Outcome::Denied && !is_probe) {
             record.error = error.map(|status| status.message().to_owned());
-            log.append(record, outcome, pending.take().unwrap_or(Admission::BestEffort));
+            log.append(record, outcome, pending.take());
         }
         // A transaction's keys would keep its request in memory while a large response is sent.
         if record.keys.len() > 1 {
@@ -144,9 +144,9 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        if let Some(admission) = self.pending {
+        if self.pending.is_some() {
             self.record.error = Some("cancelled or timed out".to_owned());
-            self.log.append(&mut self.record, Outcome::Unknown, admission);
+            self.log.append(&mut self.record, Outcome::Unknown, self.pending);
         }
     }
 }

@@ -118,7 +118,8 @@ pub(crate) fn exceeds_request_memory() -> Status {
 
 /// Strict mode has rejected the request. Another server may be able to log it.
 pub(crate) fn audit_blocked() -> Status {
-    let text = "kvraft: this server cannot write its audit log, and audit-log-strict is set";
+    let text = "kvraft: this server cannot write its audit log, and audit-log-strict rejects the \
+                request; use another endpoint, or repair the log's destination";
     with_certainty(Status::unavailable(text), Certainty::Failed)
 }
 

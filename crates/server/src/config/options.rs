@@ -381,11 +381,12 @@ declare_options! {
         help: "also audit reads and watches under these prefixes: a list, or text with commas; \
                `*` is all keys. Repeated flags accumulate",
     }
-    audit_log_strict: bool {
+    audit_log_strict: Option<bool> {
         key: "audit-log-strict",
-        default: "false",
+        default: "auto",
         etcd_flag: Some("audit-log-strict"),
-        help: "reject audited requests while the audit log is blocked, instead of dropping lines",
+        help: "reject audited requests while the audit log is blocked. `auto` does so wherever \
+               a log is configured, `true` also requires a log, and `false` drops lines instead",
     }
     audit_log_size: RotationSize {
         key: "audit-log-size",

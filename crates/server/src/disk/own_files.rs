@@ -29,8 +29,11 @@ use super::{
 /// The folders in which a server creates files.
 const FOLDERS: [&str; 4] = ["journal", "records", FLIGHT_DIRECTORY, HIDDEN_DIRECTORY];
 
+/// An empty file that exists while audit lines may be unwritten.
+pub(crate) const AUDIT_MARKER: &str = "audit-log.open";
+
 /// The server's files that outlast a member.
-const KEPT_AT_REJOIN: [&str; 3] = ["reserve", "probe", FORCED];
+const KEPT_AT_REJOIN: [&str; 4] = ["reserve", "probe", FORCED, AUDIT_MARKER];
 
 /// The creator of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,6 +179,7 @@ fn origin_of(folder: &Path, name: &str) -> io::Result<Origin> {
         // Opening the directory clears it, and it never moves.
         HIDDEN_DIRECTORY => None,
         FORCED => Some(Signature::Text(FORCED_TEXT)),
+        AUDIT_MARKER if is_empty_file(&folder.join(name)) => return Ok(Origin::Server),
         _ if FOLDERS.contains(&name) => return Ok(origin_of_folder(folder, name)),
         _ => Signature::of(name),
     };
@@ -191,6 +195,10 @@ fn origin_of(folder: &Path, name: &str) -> io::Result<Origin> {
         }
         Err(error) => Err(error),
     }
+}
+
+fn is_empty_file(path: &Path) -> bool {
+    path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0)
 }
 
 fn origin_of_folder(folder: &Path, name: &str) -> Origin {

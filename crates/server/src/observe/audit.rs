@@ -4,10 +4,12 @@
 //! - no request waits for the destination;
 //! - a line that does not fit into the queue is counted, and a later line reports the gap;
 //! - in strict mode, a line that [`AuditLog::admit`] has guaranteed is never dropped.
-//!   The queue can therefore exceed its limit by one line per request in flight.
+//!   The queue can therefore exceed its limit by one line per request in flight;
+//! - if a server ends before it has written all lines, the next start reports the gap.
 
 mod destination;
 mod expiries;
+mod marker;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -15,14 +17,14 @@ mod tests;
 use std::{
     io,
     sync::{Arc, mpsc},
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use kvraft_replica::{MemoryBudget, MemoryShare};
 use parking_lot::{Condvar, Mutex};
 use time::OffsetDateTime;
 
-use self::destination::Destination;
+use self::{destination::Destination, marker::Marker};
 pub(crate) use self::{
     expiries::ExpiryObserver,
     record::{ClientFields, KeyAccess, KeyLease, Operation, Outcome, Record, Revealed},
@@ -45,6 +47,9 @@ const WRITE_TIME_MAX: Duration = Duration::from_secs(3);
 /// The time that standard error gets to take the lines of a blocked log at shutdown.
 const STDERR_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// The time that admitted requests get to add their lines at shutdown.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// The version of the Elastic Common Schema that the fields follow.
 const ECS_VERSION: &str = "8.17.0";
 /// The classification of the lines about the log itself.
@@ -61,6 +66,8 @@ pub(crate) struct AuditLog {
     queue_size_bytes_max: usize,
     queue: Mutex<Queue>,
     changed: Condvar,
+    /// `None` if it could not be created.
+    marker: Option<Marker>,
 }
 
 #[derive(Default)]
@@ -75,6 +82,8 @@ struct Queue {
     head_ms: u64,
     /// The time of the first dropped line that the log does not report yet, and their number.
     gap: Option<(u64, u64)>,
+    /// The admitted requests that have not added their line yet.
+    in_flight_count: u64,
     writing_since: Option<Instant>,
     is_failing: bool,
     is_closed: bool,
@@ -104,7 +113,8 @@ pub(crate) fn check(options: &ServerOptions) -> Result<(), ConfigError> {
         return destination::check(path).map_err(|error| unusable(options, &error));
     }
     let has_prefixes = values.audit_log_reads.iter().next().is_some();
-    if values.audit_log == AuditTarget::Off && (values.audit_log_strict || has_prefixes) {
+    let needs_log = values.audit_log_strict == Some(true) || has_prefixes;
+    if values.audit_log == AuditTarget::Off && needs_log {
         let why = "audit-log-strict and audit-log-reads need it; name a file, or `stdout`";
         return Err(ConfigError::of("audit-log", &why));
     }
@@ -125,6 +135,8 @@ impl AuditWriter {
         is_disk_low: impl Fn() -> bool + Send + 'static,
     ) -> Result<Option<Self>, ConfigError> {
         check(options)?;
+        // Opening the file may change its end.
+        let lost_since = find_unclean_stop(config, &options.0.audit_log);
         let destination = match &options.0.audit_log {
             AuditTarget::Off => return Ok(None),
             AuditTarget::Stdout => Destination::stream(io::stdout()),
@@ -136,12 +148,24 @@ impl AuditWriter {
         let destination = destination.map_err(|error| unusable(options, &error))?;
         let mut queue = Queue { origin: origin_fields(config), ..Queue::default() };
         queue.push_own_event("Audit/Start");
+        if let Some(since) = lost_since {
+            queue.report_unclean_stop(since);
+        }
+        // A server on a full disk must start, so that an operator can free space.
+        let marker = Marker::create(&config.data_dir).inspect_err(|error| {
+            tracing::error!(
+                %error,
+                "cannot create the audit log's marker in the data directory, so a crash may leave \
+                 no Audit/Gap line; free space or repair the permissions, and restart this server"
+            );
+        });
         let log = Arc::new(AuditLog {
             read_prefixes: options.0.audit_log_reads.iter().map(str::to_owned).collect(),
-            is_strict: options.0.audit_log_strict,
+            is_strict: options.0.audit_log_strict.unwrap_or(true),
             queue_size_bytes_max: budget.cap(BUFFERS_SIZE_BYTES, MemoryShare::Backlog) / 2,
             queue: Mutex::new(queue),
             changed: Condvar::new(),
+            marker: marker.ok(),
         });
         let shared = Arc::clone(&log);
         let thread = std::thread::Builder::new().name("kvraft-audit".to_owned());
@@ -150,11 +174,26 @@ impl AuditWriter {
     }
 }
 
-fn origin_fields(config: &ServerConfig) -> String {
+/// The time from which the previous server may have lost lines, if it ended without its last one.
+fn find_unclean_stop(config: &ServerConfig, target: &AuditTarget) -> Option<SystemTime> {
+    Marker::find(&config.data_dir).or_else(|| {
+        // A file also shows the crash of a release without a marker, or with a lost data directory.
+        let AuditTarget::Path(path) = target else { return None };
+        let (line, written_at) = destination::read_last_line(path).ok()?;
+        let is_own = line.contains(&format!(r#""node":{}"#, node_field(config)));
+        (is_own && !line.contains(r#""action":"Audit/Stop""#)).then_some(written_at)
+    })
+}
+
+fn node_field(config: &ServerConfig) -> serde_json::Value {
     let name: String = config.own_info().name.chars().take(NAME_LENGTH_MAX).collect();
+    serde_json::json!({ "name": name })
+}
+
+fn origin_fields(config: &ServerConfig) -> String {
     let service = serde_json::json!({
         "id": format!("{:x}", config.member),
-        "node": { "name": name },
+        "node": node_field(config),
     });
     let labels = serde_json::json!({ "cluster_id": format!("{:x}", config.cluster.0) });
     format!(r#""ecs":{{"version":"{ECS_VERSION}"}},"service":{service},"labels":{labels}"#)
@@ -162,13 +201,21 @@ fn origin_fields(config: &ServerConfig) -> String {
 
 impl Drop for AuditWriter {
     fn drop(&mut self) {
-        let mut queue = self.0.queue.lock();
+        let log = &self.0;
+        let mut queue = log.queue.lock();
+        log.changed.wait_while_for(&mut queue, |queue| queue.in_flight_count > 0, DRAIN_TIME_MAX);
+        let unfinished_count = queue.in_flight_count;
+        queue.count_dropped(unfinished_count);
         queue.report_gap();
         queue.push_own_event("Audit/Stop");
         queue.is_closed = true;
         drop(queue);
-        self.0.changed.notify_all();
-        self.0.flush();
+        log.changed.notify_all();
+        if log.flush()
+            && let Some(marker) = &log.marker
+        {
+            marker.remove();
+        }
     }
 }
 
@@ -184,21 +231,21 @@ impl AuditLog {
         access.is_read() && self.read_prefixes.iter().any(|prefix| overlaps(prefix.as_bytes()))
     }
 
-    /// `is_essential` marks a request that an operator needs to free space.
+    /// `is_essential` marks a request that an operator needs to free space. Unless the request is
+    /// rejected, the caller must pass the result to [`Self::append`], once.
     pub(crate) fn admit(&self, is_essential: bool) -> Admission {
-        if !self.is_strict {
-            return Admission::BestEffort;
-        }
         let mut queue = self.queue.lock();
-        if !self.is_blocked(&queue) {
-            return Admission::Guaranteed;
-        }
-        if is_essential {
-            return Admission::BestEffort;
-        }
-        queue.rejected_count += 1;
-        queue.last_failure_at = Some(Instant::now());
-        Admission::Rejected
+        let admission = if self.is_strict && !self.is_blocked(&queue) {
+            Admission::Guaranteed
+        } else if !self.is_strict || is_essential {
+            Admission::BestEffort
+        } else {
+            queue.rejected_count += 1;
+            queue.last_failure_at = Some(Instant::now());
+            return Admission::Rejected;
+        };
+        queue.in_flight_count += 1;
+        admission
     }
 
     /// In strict mode, the second half of the queue is left for essential requests and denials.
@@ -209,48 +256,65 @@ impl AuditLog {
             || queue.writing_since.is_some_and(|since| since.elapsed() > WRITE_TIME_MAX)
     }
 
-    pub(crate) fn append(&self, record: &mut Record, outcome: Outcome, admission: Admission) {
+    /// `admission` is `None` for an event that cannot be rejected, such as a denial or an expiry.
+    pub(crate) fn append(
+        &self,
+        record: &mut Record,
+        outcome: Outcome,
+        admission: Option<Admission>,
+    ) {
         // A long line loses its last keys. Keep changes, then audited reads, then other writes.
         record.keys.sort_by_key(|it| {
             (!it.is_changed, it.is_skipped, !self.is_audited_read(it), it.is_read())
         });
         let fields = record.encode(outcome);
         let mut queue = self.queue.lock();
-        let is_full = queue.lines.len() >= self.queue_size_bytes_max;
-        if is_full && admission != Admission::Guaranteed {
-            queue.dropped_count += 1;
-            queue.last_failure_at = Some(Instant::now());
-            let (_, count) = queue.gap.get_or_insert_with(|| (wall_ms(), 0));
-            *count += 1;
+        queue.in_flight_count -= u64::from(admission.is_some());
+        // `Audit/Stop` stays the last line. The gap before it counts the requests then in flight.
+        if queue.is_closed {
             return;
         }
-        queue.push(&fields);
+        let is_full = queue.lines.len() >= self.queue_size_bytes_max;
+        if is_full && admission != Some(Admission::Guaranteed) {
+            queue.count_dropped(1);
+        } else {
+            queue.push(&fields);
+        }
         drop(queue);
         self.changed.notify_all();
     }
 
-    /// Waits until the queued lines are written. After a timeout, they go to standard error
-    /// instead. Call it before the process exits.
-    pub(crate) fn flush(&self) {
+    /// Waits until the queued lines are written. After a timeout, sends them to standard error
+    /// instead, and returns false. Call it before the process exits.
+    pub(crate) fn flush(&self) -> bool {
         let is_busy = |queue: &mut Queue| !queue.lines.is_empty() || queue.batch.is_some();
         let mut queue = self.queue.lock();
         if !self.changed.wait_while_for(&mut queue, is_busy, WRITE_TIME_MAX).timed_out() {
-            return;
+            return true;
         }
         let batch = queue.batch.take().unwrap_or_default();
         let lines = std::mem::take(&mut queue.lines);
+        // The log may continue after a fatal error, if this server rejoins its cluster.
+        queue.count_dropped(lines.split_inclusive(|byte| *byte == b'\n').count() as u64);
         drop(queue);
         tracing::error!("audit log is blocked at shutdown; writing its queue to standard error");
         write_to_stderr(batch, lines);
+        false
     }
 
     /// Writes batches until the log is closed, and retries failed writes.
     fn run(&self, mut destination: Destination) {
         let mut buffer = Vec::new();
-        let mut synced_at = Instant::now();
+        // The first batch is synced at once, because it may report a gap.
+        let mut sync_due_at = Instant::now();
+        // The time of the last batch with lines, until those are synced.
+        let mut unsynced_until = None;
         loop {
             let (batch, is_last) = self.take_batch(buffer);
-            let needs_sync = is_last || synced_at.elapsed() >= SYNC_INTERVAL;
+            if !batch.is_empty() {
+                unsynced_until = Some(SystemTime::now());
+            }
+            let needs_sync = is_last || Instant::now() >= sync_due_at;
             let mut rest = batch.as_slice();
             while let Err(error) = destination.write(&mut rest, needs_sync) {
                 let mut queue = self.queue.lock();
@@ -263,8 +327,15 @@ impl AuditLog {
                 drop(queue);
                 std::thread::sleep(RETRY_INTERVAL);
             }
+            // The unfinished batch makes the flush fail.
+            if is_last && !destination.wait_until_read() {
+                return;
+            }
             if needs_sync {
-                synced_at = Instant::now();
+                sync_due_at = Instant::now() + SYNC_INTERVAL;
+                if let (Some(marker), Some(time)) = (&self.marker, unsynced_until.take()) {
+                    marker.advance(time);
+                }
             }
             let mut queue = self.queue.lock();
             queue.writing_since = None;
@@ -348,6 +419,25 @@ impl Queue {
     /// Adds a line about the log itself.
     fn push_own_event(&mut self, action: &str) {
         self.push(format!(r#""event":{{"action":"{action}",{OWN_EVENT}}}"#).as_bytes());
+    }
+
+    /// Counts lost lines for the metrics, and for the next [`Self::report_gap`].
+    fn count_dropped(&mut self, count: u64) {
+        if count > 0 {
+            self.dropped_count += count;
+            self.last_failure_at = Some(Instant::now());
+            let (_, unreported) = self.gap.get_or_insert_with(|| (wall_ms(), 0));
+            *unreported += count;
+        }
+    }
+
+    /// Adds a line for the unknown number of lines that the previous server may have lost.
+    fn report_unclean_stop(&mut self, since: SystemTime) {
+        let since_ms = since.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let start = format_time(u64::try_from(since_ms).unwrap_or(0));
+        tracing::warn!(since = start, "audit log may have lost lines in an unclean stop");
+        let gap = format!(r#""action":"Audit/Gap","reason":"unclean stop","start":"{start}""#);
+        self.push(format!(r#""event":{{{gap},{OWN_EVENT}}}"#).as_bytes());
     }
 
     /// Adds a line for the lines that were dropped since the last report, if any.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::line::Line;
 
-/// Later marks and clusters are ignored, which bounds the memory.
+/// Later marks, gaps and clusters are ignored, which bounds the memory.
 const COUNT_MAX: usize = 100_000;
 
 /// In the order in which they can occur within one millisecond.
@@ -16,8 +16,18 @@ enum Mark {
     Stop,
 }
 
+/// A period in which a server may have lost lines, because it stopped uncleanly.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Gap {
+    pub(super) end_ms: u64,
+    pub(super) start_ms: u64,
+    pub(super) server: String,
+}
+
 #[derive(Default)]
 pub(super) struct Lifetimes {
+    /// The gaps that the servers have reported, oldest first.
+    pub(super) gaps: BTreeSet<Gap>,
     /// By server and time.
     marks: BTreeSet<(String, u64, Mark)>,
     /// The servers that have a line in the current file.
@@ -37,7 +47,7 @@ impl Lifetimes {
     }
 
     pub(super) fn add(&mut self, line: &Line, time_ms: u64) {
-        if self.marks.len() + self.clusters.len() >= COUNT_MAX {
+        if self.marks.len() + self.clusters.len() + self.gaps.len() >= COUNT_MAX {
             return;
         }
         let cluster = &line.labels.cluster_id;
@@ -45,6 +55,9 @@ impl Lifetimes {
             self.clusters.insert(cluster.clone(), time_ms);
         }
         let server = line.server();
+        if let Some(start_ms) = line.unclean_stop_ms() {
+            self.gaps.insert(Gap { end_ms: time_ms, start_ms, server: server.to_owned() });
+        }
         self.track_revisions(line, time_ms);
         let mark = match line.event.action.as_str() {
             "Audit/Start" => Mark::Start,

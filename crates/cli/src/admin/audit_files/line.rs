@@ -30,6 +30,8 @@ pub(super) struct Line {
 pub(super) struct EventFields {
     pub(super) action: String,
     pub(super) outcome: String,
+    /// The beginning of a gap.
+    start: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -92,8 +94,13 @@ pub(super) struct Key {
 
 impl Line {
     pub(super) fn time_ms(&self) -> Option<u64> {
-        let time = OffsetDateTime::parse(&self.time, &Rfc3339).ok()?;
-        u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok()
+        parse_time_ms(&self.time)
+    }
+
+    /// The time from which lines may be lost, if this line reports an unclean stop.
+    pub(super) fn unclean_stop_ms(&self) -> Option<u64> {
+        let is_uncounted = self.event.action == "Audit/Gap" && self.kvraft.dropped_lines == 0;
+        is_uncounted.then(|| parse_time_ms(&self.event.start).unwrap_or(0))
     }
 
     /// Identifies the server. Its name outlasts its id, which changes when it rejoins.
@@ -106,6 +113,11 @@ impl Line {
     pub(super) fn certificate(&self) -> &str {
         self.tls["client"]["x509"]["subject"]["common_name"][0].as_str().unwrap_or_default()
     }
+}
+
+fn parse_time_ms(text: &str) -> Option<u64> {
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok()
 }
 
 impl Client {

@@ -110,6 +110,20 @@ fn crash_is_found_across_files() {
 }
 
 #[test]
+fn gaps_are_reported_once_and_only_the_newest_in_full() {
+    let gap = |second| {
+        let mut gap = line(second, A, "Audit/Gap", &json!({}));
+        gap["event"]["start"] = "2027-01-02T03:00:00.000Z".into();
+        gap
+    };
+    let gaps = Vec::from_iter((1..=12).map(gap));
+    let (_, warnings) = search(&[&gaps, &gaps]);
+    let newest = "gap after an unclean stop of a: lines from 2027-01-02T03:00:00Z to \
+                  2027-01-02T03:00:12Z may be lost\n";
+    assert!(warnings.starts_with(newest) && warnings.ends_with("older gaps: 2"), "{warnings}");
+}
+
+#[test]
 fn unknown_outcome_names_its_user() {
     let mut unknown = line(1, A, "KV/Put", &json!({ "keys": [{ "op": "put", "key": "k" }] }));
     unknown["event"]["outcome"] = "unknown".into();

@@ -8,17 +8,23 @@
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
-    io::{self, ErrorKind, Write as _},
+    io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _},
     os::{
         fd::AsFd,
-        unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+        unix::fs::{
+            DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _,
+            OpenOptionsExt as _,
+        },
     },
     path::{Path, PathBuf, absolute},
-    time::Duration,
+    time::{Duration, Instant, SystemTime},
 };
 
 use kvraft_replica::DiskShare;
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::{
+    fs::{Access, AtFlags, CWD, accessat},
+    io::ioctl_fionread,
+};
 
 use crate::{
     config::{ServerConfig, ServerOptions},
@@ -31,9 +37,18 @@ const ATOMIC_SIZE_BYTES: usize = 4096;
 /// The time that `logrotate` gets to create the next file. It fails if that file exists.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 
+/// The time that the reader of a named pipe gets to take the last lines.
+const READ_TIME_MAX: Duration = Duration::from_secs(2);
+const READ_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// No line is longer.
+const LINE_SIZE_BYTES_MAX: u64 = 64 << 10;
+
 pub(super) enum Destination {
-    /// Standard output, a pipe or a device.
+    /// Standard output or a device.
     Stream(File),
+    /// A named pipe, which accepts lines even without a reader.
+    Pipe(File),
     File(LogFile),
 }
 
@@ -74,6 +89,22 @@ pub(super) fn check(path: &str) -> io::Result<()> {
     Ok(accessat(CWD, existing, Access::WRITE_OK, AtFlags::EACCESS)?)
 }
 
+/// Returns the last whole line of a regular file, and the time of the last write.
+pub(super) fn read_last_line(path: &str) -> io::Result<(String, SystemTime)> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() {
+        return Err(ErrorKind::InvalidInput.into());
+    }
+    let mut file = File::open(path)?;
+    file.seek(SeekFrom::Start(metadata.len().saturating_sub(LINE_SIZE_BYTES_MAX)))?;
+    let mut tail = Vec::new();
+    file.take(LINE_SIZE_BYTES_MAX).read_to_end(&mut tail)?;
+    let tail = String::from_utf8_lossy(&tail);
+    // A torn line may end before the fields that identify it.
+    let line = tail.lines().rfind(|line| line.ends_with("}}")).unwrap_or_default();
+    Ok((line.to_owned(), metadata.modified()?))
+}
+
 impl Destination {
     pub(super) fn stream(stream: impl AsFd) -> io::Result<Self> {
         Ok(Self::Stream(stream.as_fd().try_clone_to_owned()?.into()))
@@ -88,7 +119,9 @@ impl Destination {
         let path = absolute(path)?;
         if path.exists() && !path.is_file() {
             // Without read access, opening a named pipe would wait for its reader.
-            return Ok(Self::Stream(OpenOptions::new().read(true).write(true).open(path)?));
+            let file = OpenOptions::new().read(true).write(true).open(path)?;
+            let is_pipe = file.metadata()?.file_type().is_fifo();
+            return Ok(if is_pipe { Self::Pipe(file) } else { Self::Stream(file) });
         }
         let file = open_private(&path)?;
         let data = RealDisk::inspect(&config.data_dir).map_err(io::Error::other)?;
@@ -126,16 +159,31 @@ impl Destination {
     /// Whether a sync has failed since the last call. Lines may be lost even if a retry succeeds.
     pub(super) fn take_sync_failure(&mut self) -> bool {
         match self {
-            Self::Stream(_) => false,
+            Self::Stream(_) | Self::Pipe(_) => false,
             Self::File(file) => std::mem::take(&mut file.has_sync_failed),
         }
+    }
+
+    /// Returns false if lines remain in a named pipe, because closing it may discard them.
+    pub(super) fn wait_until_read(&self) -> bool {
+        let Self::Pipe(pipe) = self else { return true };
+        let deadline = Instant::now() + READ_TIME_MAX;
+        while ioctl_fionread(pipe) != Ok(0) {
+            if Instant::now() >= deadline {
+                return false;
+            }
+            std::thread::sleep(READ_POLL_INTERVAL);
+        }
+        true
     }
 
     /// Writes `lines`. After an error, they are the part that remains.
     pub(super) fn write(&mut self, lines: &mut &[u8], needs_sync: bool) -> io::Result<()> {
         while !lines.is_empty() {
             let size = match self {
-                Self::Stream(stream) => stream.write(first_lines(lines, ATOMIC_SIZE_BYTES))?,
+                Self::Stream(stream) | Self::Pipe(stream) => {
+                    stream.write(first_lines(lines, ATOMIC_SIZE_BYTES))?
+                }
                 Self::File(file) => file.append(lines)?,
             };
             *lines = &lines[size..];

@@ -8,7 +8,7 @@ use kvraft_base::{Entry, EntryKind, Index, LeaseId, MemberId};
 use kvraft_kv::{Command, Kv, Request, is_lease_upkeep};
 use kvraft_replica::{LaneOutput, MachineIn, Node};
 
-use super::{Admission, AuditLog, Outcome, Record};
+use super::{AuditLog, Outcome, Record};
 
 pub(crate) struct ExpiryObserver {
     member: MemberId,
@@ -48,7 +48,7 @@ impl ExpiryObserver {
                 let action = "Lease/Expire".into();
                 let mut record = Record { action, revision, ..Record::default() };
                 record.set_id("lease", lease.0.cast_unsigned());
-                log.append(&mut record, Outcome::Success, Admission::BestEffort);
+                log.append(&mut record, Outcome::Success, None);
             }
         }
     }

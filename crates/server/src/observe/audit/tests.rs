@@ -2,6 +2,7 @@ use std::{
     fs,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
+    process::Command,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -24,7 +25,7 @@ fn start(folder: &Path, settings: &[(&str, &str)], is_low: Arc<AtomicBool>) -> A
     AuditWriter::start(&config, &options, MemoryBudget::new(64 << 20), is_low).unwrap().unwrap()
 }
 
-fn append(log: &AuditLog, revision: i64, admission: Admission) {
+fn append(log: &AuditLog, revision: i64, admission: Option<Admission>) {
     let mut record = Record { action: "x".repeat(1000).into(), revision, ..Record::default() };
     log.append(&mut record, Outcome::Success, admission);
 }
@@ -39,12 +40,16 @@ fn numbers(folder: &Path, name: &str, field: &str) -> Vec<i64> {
 #[apply(bounded_test)]
 async fn full_queue_drops_only_unguaranteed_lines_and_reports_the_gap() {
     let folder = tempfile::tempdir().unwrap();
-    let is_low = Arc::new(AtomicBool::new(true));
+    let is_low = Arc::new(AtomicBool::new(false));
     let writer = start(folder.path(), &[], Arc::clone(&is_low));
+    let admitted_before = writer.0.admit(false);
+    assert_eq!(admitted_before, Admission::Guaranteed);
+    is_low.store(true, Ordering::Relaxed);
+    append(&writer.0, 1, None);
     until(async || writer.0.queue.lock().is_failing).await;
     assert!(!writer.0.queue.lock().has_recent_failure(Instant::now()));
-    (1..3000).for_each(|revision| append(&writer.0, revision, writer.0.admit(false)));
-    append(&writer.0, 3000, Admission::Guaranteed);
+    (2..3000).for_each(|revision| append(&writer.0, revision, Some(writer.0.admit(true))));
+    append(&writer.0, 3000, Some(admitted_before));
     is_low.store(false, Ordering::Relaxed);
     until(async || !numbers(folder.path(), "log", "dropped_lines").is_empty()).await;
     let dropped = writer.0.queue.lock().dropped_count.cast_signed();
@@ -56,16 +61,76 @@ async fn full_queue_drops_only_unguaranteed_lines_and_reports_the_gap() {
 }
 
 #[apply(bounded_test)]
+async fn blocked_log_rejects_requests_unless_strict_mode_is_off() {
+    for (settings, expected) in [
+        (&[][..], Admission::Rejected),
+        (&[("audit-log-strict", "true")], Admission::Rejected),
+        (&[("audit-log-strict", "false")], Admission::BestEffort),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let is_low = Arc::new(AtomicBool::new(true));
+        let writer = start(folder.path(), settings, Arc::clone(&is_low));
+        until(async || writer.0.queue.lock().is_failing).await;
+        assert_eq!(writer.0.admit(false), expected, "{settings:?}");
+        is_low.store(false, Ordering::Relaxed);
+        until(async || !writer.0.queue.lock().is_failing).await;
+    }
+}
+
+#[test]
+fn request_that_outlasts_the_log_is_counted_in_a_gap() {
+    let folder = tempfile::tempdir().unwrap();
+    let writer = start(folder.path(), &[], Arc::default());
+    let log = Arc::clone(&writer.0);
+    let admission = log.admit(false);
+    drop(writer);
+    append(&log, 1, Some(admission));
+    assert_eq!(numbers(folder.path(), "log", "dropped_lines"), [1]);
+}
+
+#[test]
+fn lines_that_remain_in_a_named_pipe_cause_a_gap() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("log");
+    assert!(Command::new("mkfifo").arg(&path).status().unwrap().success());
+    drop(start(folder.path(), &[], Arc::default()));
+    fs::remove_file(&path).unwrap();
+    drop(start(folder.path(), &[], Arc::default()));
+    assert!(fs::read_to_string(path).unwrap().contains("unclean stop"));
+}
+
+#[test]
+fn file_without_a_stop_line_causes_a_gap_even_without_a_marker() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("log");
+    drop(start(folder.path(), &[], Arc::default()));
+    let clean = fs::read_to_string(&path).unwrap();
+    let first_line_size = clean.find('\n').unwrap() + 1;
+    let of_other_server = clean[..first_line_size].replace(r#""name":""#, r#""name":"other"#);
+    for (text, has_gap) in [
+        (clean.as_str(), false),
+        (&clean[..first_line_size], true),
+        (&clean[..first_line_size + 9], true),
+        (&of_other_server, false),
+    ] {
+        fs::write(&path, text).unwrap();
+        drop(start(folder.path(), &[], Arc::default()));
+        assert_eq!(fs::read_to_string(&path).unwrap().contains("Audit/Gap"), has_gap, "{text}");
+    }
+}
+
+#[apply(bounded_test)]
 async fn rotation_keeps_the_newest_lines_in_private_files() {
     let folder = tempfile::tempdir().unwrap();
     let settings = [("audit-log-size", "16KiB"), ("audit-log-files", "2")];
     let writer = start(folder.path(), &settings, Arc::default());
-    (1..=81).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
+    (1..=81).for_each(|revision| append(&writer.0, revision, None));
     let revisions = |name| numbers(folder.path(), name, "revision");
     until(async || revisions("log").contains(&81)).await;
     let kept = ["log.2", "log.1", "log"].map(revisions).concat();
     assert_eq!(kept, Vec::from_iter(kept[0]..=81));
     assert_eq!(revisions("log.1").len(), 13);
+    drop(writer);
     let modes = fs::read_dir(&folder).unwrap().map(|it| it.unwrap().metadata().unwrap().mode());
     assert_eq!(Vec::from_iter(modes), [0o100_600; 3]);
 }
@@ -77,10 +142,10 @@ async fn log_that_cannot_be_rotated_continues() {
     fs::create_dir(folder.path().join("log.1")).unwrap();
     let settings = [("audit-log-size", "16KiB"), ("audit-log-files", "1")];
     let writer = start(folder.path(), &settings, Arc::default());
-    (1..=50).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
+    (1..=50).for_each(|revision| append(&writer.0, revision, None));
     until(async || numbers(folder.path(), "log", "revision") == Vec::from_iter(1..=50)).await;
     fs::remove_dir(folder.path().join("log.1")).unwrap();
-    (51..=60).for_each(|revision| append(&writer.0, revision, Admission::BestEffort));
+    (51..=60).for_each(|revision| append(&writer.0, revision, None));
     until(async || numbers(folder.path(), "log.1", "revision").contains(&50)).await;
 }
 
@@ -90,7 +155,7 @@ async fn log_continues_after_a_torn_line_a_rename_and_a_truncation() {
     let path = folder.path().join("log");
     let writer = start(folder.path(), &[], Arc::default());
     let expect = async |revision| {
-        append(&writer.0, revision, Admission::BestEffort);
+        append(&writer.0, revision, None);
         until(async || numbers(folder.path(), "log", "revision") == [revision]).await;
     };
     expect(1).await;
@@ -114,7 +179,7 @@ async fn long_line_keeps_changes_and_audited_reads_and_reports_its_cuts() {
     record.add_key(Operation::Put, &"p".into(), &"".into());
     record.add_key(Operation::Delete, &"d".into(), &"".into());
     record.keys[99].is_changed = true;
-    writer.0.append(&mut record, Outcome::Success, Admission::BestEffort);
+    writer.0.append(&mut record, Outcome::Success, None);
     until(async || !numbers(folder.path(), "log", "cut_keys").is_empty()).await;
     let text = fs::read_to_string(folder.path().join("log")).unwrap();
     assert!(text.len() < 48 << 10);
