@@ -89,6 +89,8 @@ tests:
       - {series: 'etcd_server_quota_backend_bytes{job="etcd", cluster="prod", instance="b"}', values: 930x4 915x5}
       - {series: 'kvraft_prefix_used_bytes{job="etcd", cluster="prod", instance="a", prefix="p/"}', values: 7x4 9x5}
       - {series: 'kvraft_prefix_quota_bytes{job="etcd", cluster="prod", instance="a", prefix="p/"}', values: 10x10}
+      - {series: 'kvraft_prefix_used_bytes{job="etcd", cluster="auth", instance="c", prefix="(quota 1)"}', values: 7x4 9x5}
+      - {series: 'kvraft_prefix_quota_bytes{job="etcd", cluster="auth", instance="c", prefix="(quota 1)"}', values: 10x10}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 4m
@@ -100,7 +102,7 @@ tests:
           - {labels: '{alertname="KvraftLowSpace", instance="b"}', value: 1}
           - {labels: '{alertname="KvraftOutOfSpace", instance="a"}', value: 1}
           - {labels: '{alertname="KvraftQuotaNearlyFull", instance="b"}', value: 1}
-          - {labels: '{alertname="KvraftPrefixQuotaNearlyFull"}', value: 1}
+          - {labels: '{alertname="KvraftPrefixQuotaNearlyFull"}', value: 2}
 
   - name: history grows until a client compacts it
     interval: 1m

@@ -136,7 +136,7 @@ groups:
         labels: {severity: warning, finding: quota}
         annotations:
           runbook: docs/guides/overload.md#quotas
-          summary: "The keys under {{ $labels.prefix }} are near their quota."
+          summary: "The keys under {{ $labels.prefix }} are near their quota; see `kvraft quota list`."
 
       - alert: KvraftUncompactedHistory
         expr: >-

@@ -361,13 +361,33 @@ fn expiring_certificates_are_reported_until_they_are_replaced() {
 }
 
 #[test]
+fn full_prefix_is_reported_but_not_named_without_a_login() {
+    let mut nodes = nodes("findings-hidden-prefix", 1);
+    found(&mut nodes, &["--set=bcrypt-cost=4"]);
+    let mut monitor = Monitor::of(&nodes[0]);
+    nodes[0].put("secret/k", &"v".repeat(900));
+    for words in [
+        "quota set secret/ 1000",
+        "quota set other/ 1000",
+        "user add root:r",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        success(&monitor.run(words));
+    }
+    monitor.flags.push("--user=root:r".to_owned());
+    monitor.expect("WARNING quota: The keys under prefix number 2 of the quota list take");
+    let quotas = success(&monitor.run("quota list -w simple"));
+    assert!(quotas.lines().nth(1).unwrap().starts_with("secret/"), "{quotas}");
+    let page = crate::reference::fetch_metrics(&nodes[0].client).unwrap();
+    assert!(!page.contains("secret/") && !page.contains("other/"), "{page}");
+}
+
+#[test]
 fn blocked_audit_log_is_reported_and_so_is_its_recent_rejection() {
     let mut nodes = nodes("findings-audit", 1);
     let path = nodes[0].data.with_extension("audit");
-    found(
-        &mut nodes,
-        &[&format!("--set=audit-log={}", text(&path)), "--set=audit-log-strict=true"],
-    );
+    found(&mut nodes, &[&format!("--set=audit-log={}", text(&path))]);
     let monitor = Monitor::of(&nodes[0]);
     nodes[0].put("k", "v");
     monitor.wait_until_healthy();

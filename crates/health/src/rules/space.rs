@@ -110,14 +110,25 @@ fn prefix_quotas(cluster: &Cluster<'_>, member: &Observation) -> Vec<Finding> {
     full.filter_map(|(quota, used)| {
         let prefix = quota.label("prefix")?;
         let share = format_share(used.value, quota.value);
-        // The server has escaped the prefix for display, and then as a label.
-        let shown = prefix.replace("\\\"", "\"").replace(r"\\", r"\").replace(char::is_control, "");
-        let cause = format!("The keys under \"{shown}\" take {share}.");
+        let (shown, words) = describe_prefix(prefix);
+        let cause = format!("The keys under {shown} take {share}.");
         let advice = "Find keys to delete, or raise the quota with `kvraft quota set`.";
-        let words = format!("kvraft usage {}", if is_plain(prefix) { prefix } else { "" });
         Some(Finding::new(Kind::Quota, &[], cause, advice, cluster.command(words.trim_end())))
     })
     .collect()
+}
+
+/// Returns the text for a `prefix` label, and the command that shows more about it.
+fn describe_prefix(label: &str) -> (String, String) {
+    // With authentication, the server replaces each prefix by its position.
+    let number = label.strip_prefix("(quota ").and_then(|rest| rest.strip_suffix(')'));
+    if let Some(number) = number.and_then(|number| number.parse::<u64>().ok()) {
+        return (format!("prefix number {number} of the quota list"), "kvraft quota list".into());
+    }
+    // The server has escaped the prefix for display, and then as a label.
+    let shown = label.replace("\\\"", "\"").replace(r"\\", r"\").replace(char::is_control, "");
+    let argument = if is_plain(label) { label } else { "" };
+    (format!("\"{shown}\""), format!("kvraft usage {argument}"))
 }
 
 /// A client such as Kubernetes may compact instead of the servers, so this also requires that most

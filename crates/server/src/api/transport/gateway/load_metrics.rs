@@ -2,6 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
+use bytes::Bytes;
 use kvraft_base::Escaped;
 use kvraft_kv::Quota;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -22,21 +23,34 @@ const QUOTAS_TIME_MAX: Duration = Duration::from_millis(500);
 pub(super) async fn collect(dispatcher: &Dispatcher) -> Registry {
     let mut r = Registry::default();
     let edge = &dispatcher.state().edge;
-    // Anyone can scrape without a login, so hide the key prefixes of queued requests unless
-    // authentication is known to be disabled.
+    let quotas = tokio::time::timeout(QUOTAS_TIME_MAX, dispatcher.service.local_quotas()).await;
+    let quotas = quotas.ok().and_then(Result::ok).unwrap_or_default();
+    // Anyone can scrape without a login, so hide key prefixes unless authentication is known to be
+    // disabled.
     let shows_prefixes = edge.gate.auth_status().is_some_and(|status| !status.enabled);
     collect_scheduler(&mut r, &edge.scheduler.status(), shows_prefixes);
     dispatcher.request_memory().clients.collect(&mut r);
-    let quotas = tokio::time::timeout(QUOTAS_TIME_MAX, dispatcher.service.local_quotas()).await;
-    let quotas = quotas.ok().and_then(Result::ok).unwrap_or_default();
+    collect_quotas(&mut r, &quotas, shows_prefixes);
+    r
+}
+
+fn collect_quotas(r: &mut Registry, quotas: &[(Bytes, Quota)], shows_prefixes: bool) {
+    // A hash would let a scraper confirm a guessed prefix. The position in `kvraft quota list` does
+    // not, and is the same on all members.
+    let label = |number: u64, prefix: &Bytes| match shows_prefixes {
+        true => Escaped(prefix).to_string(),
+        false => format!("(quota {number})"),
+    };
     let series = |value: fn(&Quota) -> u64| {
-        quotas.iter().map(move |(prefix, quota)| gauge("prefix", Escaped(prefix), value(quota)))
+        (1..).zip(quotas).map(move |(number, (prefix, quota))| {
+            gauge("prefix", label(number, prefix), value(quota))
+        })
     };
     let limits = series(|quota| quota.size_bytes_max);
-    r.family("kvraft_prefix_quota_bytes", "The storage quota of a prefix", limits);
+    let help = "The storage quota of a prefix. With authentication, a number replaces the prefix";
+    r.family("kvraft_prefix_quota_bytes", help, limits);
     let help = "Size of the live keys and values under a prefix that has a quota";
     r.family("kvraft_prefix_used_bytes", help, series(|quota| quota.used_bytes));
-    r
 }
 
 fn collect_scheduler(r: &mut Registry, status: &SchedulerStatus, shows_prefixes: bool) {
