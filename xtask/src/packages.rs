@@ -47,7 +47,13 @@ pub(crate) fn packages(root: &Path, kvraft: &Path) -> Result<()> {
     }
     let unit = system.path("/usr/lib/systemd/system/kvraft.service");
     let verify = ["verify", "--recursive-errors=no", "--root"];
-    run(Command::new("systemd-analyze").args(verify).arg(&system.root).arg(&unit))?;
+    let mut analyze = Command::new("systemd-analyze");
+    // At this level, it prints the unit as systemd has loaded it.
+    analyze.env("SYSTEMD_LOG_LEVEL", "debug");
+    let loaded = output(analyze.args(verify).arg(&system.root).arg(&unit))?;
+    for setting in ["LogRateLimitIntervalSec: ", "LogRateLimitBurst: "] {
+        ensure!(loaded.contains(setting), "the unit keeps the journal's rate limit: {loaded}");
+    }
     system.serve(&fs::read_to_string(&unit)?)?;
 
     let data = system.path("/var/lib/kvraft/data");
