@@ -34,8 +34,10 @@ WORKDIR /var/lib/kvraft
 VOLUME /var/lib/kvraft
 ENV ETCD_DATA_DIR=/var/lib/kvraft/data
 ENV ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379
-ENV ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380
+# A server uses this once it lists peers or advertises a peer URL, and loopback until then.
+ENV ETCD_CLUSTER_LISTEN_PEER_URLS=http://0.0.0.0:2380
 EXPOSE 2379 2380
+# Fails without a quorum.
 # With TLS, set KVRAFT_ENDPOINTS=https://localhost:2379 and KVRAFT_CACERT. It needs no user.
-HEALTHCHECK --start-period=1m CMD ["kvraft", "status", "-w", "simple"]
+HEALTHCHECK --start-period=1m CMD ["kvraft", "status", "--ready"]
 CMD ["etcd"]

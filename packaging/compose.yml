@@ -9,6 +9,7 @@ x-server: &server
   pull_policy: never
   restart: on-failure
   environment:
+    ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
     ETCD_INITIAL_CLUSTER: a=http://a:2380,b=http://b:2380,c=http://c:2380
     ETCD_INITIAL_CLUSTER_TOKEN: compose
     # A server with an empty or damaged volume replaces its old member.

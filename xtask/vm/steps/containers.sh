@@ -26,6 +26,9 @@ for shard in 1 2; do
 done
 kvraft sim --merge shard-*.json
 
+section "a single server listens for peers only on loopback"
+docker run --rm --network none kvraft etcd --check-config | grep 'peers at 127.0.0.1:2380'
+
 section "Compose"
 compose up --detach --no-build --wait
 export KVRAFT_ENDPOINTS=${endpoints[a]},${endpoints[b]},${endpoints[c]}

@@ -5,7 +5,7 @@ use kvraft_base::limits::MEMBER_ADDRESSES_MAX;
 
 use super::{
     Given, Translation,
-    values::{Url, urls},
+    values::{Url, members, urls},
 };
 use crate::is_local_address;
 
@@ -85,9 +85,9 @@ impl Translation {
     }
 
     fn listen_for_peers(&mut self) {
-        let Some((mut all, label)) = self.take_listen_urls("listen-peer-urls", PEER_TLS) else {
-            return;
-        };
+        let given = self.take_listen_urls("listen-peer-urls", PEER_TLS);
+        let fallback = self.take_cluster_listen_urls();
+        let Some((mut all, label)) = given.or(fallback) else { return };
         if self.has_any(PEER_TLS) && all.iter().any(|url| !url.has_tls) {
             self.out.notes.push(format!("{label}: with a peer certificate, all addresses use TLS"));
         }
@@ -96,6 +96,37 @@ impl Translation {
         self.listen("listen-peer", &mut also);
         self.add_list("listen-peer-also", &also);
         self.add_list("listen-peer-unix", &unix(&all));
+    }
+
+    /// Takes the image's default for `listen-peer-urls`. A server without peers uses the same ports
+    /// on loopback, because an open peer port without TLS bypasses authentication.
+    fn take_cluster_listen_urls(&mut self) -> Option<(Vec<Url>, String)> {
+        let (mut all, label) = self.take_listen_urls("cluster-listen-peer-urls", PEER_TLS)?;
+        if !self.expects_remote_peers() {
+            for url in all.iter_mut().filter(|url| !url.is_unix) {
+                let port = url.address.rsplit(':').next().unwrap_or_default();
+                url.address = format!("127.0.0.1:{port}");
+            }
+        }
+        Some((all, label))
+    }
+
+    /// Whether the flags or the data directory have a peer address that other machines can reach.
+    /// A single server that advertises one invites others to join.
+    fn expects_remote_peers(&self) -> bool {
+        let mut addresses = Vec::new();
+        // The later steps report invalid lists.
+        if let Some(Ok(own)) = self.given.get("initial-advertise-peer-urls").map(urls) {
+            addresses.extend(own.into_iter().map(|url| url.address));
+        }
+        if let Some(Ok(listed)) = self.given.get("initial-cluster").map(members) {
+            addresses.extend(listed.into_iter().map(|(_, address)| address));
+        }
+        if let Some(stored) = self.identity.as_ref().map(|identity| &identity.members) {
+            let infos = stored.ids().into_iter().filter_map(|id| stored.info(id));
+            addresses.extend(infos.flat_map(|info| info.peer_addresses.clone()));
+        }
+        addresses.iter().any(|address| !is_local_address(address))
     }
 
     /// Removes the first of `addresses` and sets `key` to it, or sets `key` to `off` if none

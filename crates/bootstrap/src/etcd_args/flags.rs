@@ -144,6 +144,7 @@ const TRANSLATED: &[&str] = &[
     "auto-compaction-mode",
     "auto-compaction-retention",
     "check-config",
+    "cluster-listen-peer-urls",
     "config-file",
     "corrupt-check-time",
     "data-dir",

@@ -4,6 +4,7 @@
 //! JSON may have further keys.
 
 mod examine;
+mod ready;
 
 use std::{process::ExitCode, time::Duration};
 
@@ -42,10 +43,12 @@ const TIME_MAX: Duration = Duration::MAX;
   kvraft status
   kvraft status --check
   kvraft status --check -w json
+  kvraft status --ready
   kvraft status --endpoints 10.0.0.1:2379 -w json
 
 Exit codes: 0 if all of --endpoints respond, even by rejecting this user; 1 otherwise.
-With --check: 0 if the cluster is healthy; 100 with a finding; 1 if a member cannot be checked.")]
+With --check: 0 if the cluster is healthy; 100 with a finding; 1 if a member cannot be checked.
+With --ready: 0 if all of --endpoints are ready; 1 otherwise.")]
 pub(crate) struct StatusArgs {
     /// Query every member, whatever the output format
     #[arg(long)]
@@ -53,6 +56,10 @@ pub(crate) struct StatusArgs {
     /// For monitoring: print only the findings, unless -w is given, and fail if there is one
     #[arg(long)]
     check: bool,
+    /// For health checks: fail unless all of --endpoints pass /readyz, which needs a quorum but no
+    /// user
+    #[arg(long, conflicts_with_all = ["cluster", "check", "write_out"])]
+    ready: bool,
     #[command(flatten)]
     output: ListOutput,
     #[command(flatten)]
@@ -61,6 +68,9 @@ pub(crate) struct StatusArgs {
 
 pub(crate) async fn run(args: StatusArgs) -> Result<ExitCode> {
     let client = args.connection.client()?;
+    if args.ready {
+        return ready::check_ready(&client, &args.connection).await.map(|()| ExitCode::SUCCESS);
+    }
     if args.check {
         return check(&client, &args.connection, args.output).await;
     }

@@ -119,18 +119,56 @@ fn the_compose_file_makes_a_cluster() {
     assert_eq!(servers.len(), 3);
     assert_is_a_cluster(&servers);
 
-    // The image's `HEALTHCHECK` passes for a running server even if the other servers are down.
+    // The image's `HEALTHCHECK` needs a quorum, but no user.
     let image = read("packaging/Dockerfile");
     let check = image.lines().find(|line| line.starts_with("HEALTHCHECK")).unwrap();
     let (_, check) = check.split_once("CMD ").unwrap();
     let check = texts(&serde_json::from_str(check).unwrap());
     let mut check: Vec<&str> = check[1..].iter().map(String::as_str).collect();
     let (server, client) = servers.remove(0);
-    servers.clear();
     check.extend(["--endpoints", &client]);
-    kvraft(&check).unwrap();
+    for words in ["user add root:r", "user grant-role root root", "auth enable"] {
+        let flags = ["--endpoints", &client, "--command-timeout=60s"];
+        kvraft(&Vec::from_iter(words.split(' ').chain(flags))).unwrap();
+    }
+    server.wait_for(|| kvraft(&check));
+    servers.clear();
+    assert!(kvraft(&check).unwrap_err().contains("is not ready"));
     drop(server);
     kvraft(&check).unwrap_err();
+}
+
+#[test]
+fn image_listens_for_peers_on_loopback_until_it_has_peers() {
+    let folder = folder("image-peer-port");
+    let check = |flags: &str| {
+        let line = format!("etcd --data-dir data --check-config {flags}");
+        let launch = Launch { variables: variables_of_image(), ..Launch::new(&line, &[]) };
+        let output = launch.to_command(&folder).output().unwrap();
+        assert!(output.status.success(), "{flags}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    for (flags, address) in [
+        ("", "127.0.0.1"),
+        ("--advertise-client-urls http://a:2379", "127.0.0.1"),
+        ("--initial-advertise-peer-urls http://localhost:2380", "127.0.0.1"),
+        ("--initial-advertise-peer-urls http://a:2380", "0.0.0.0"),
+        ("--name a --initial-cluster a=http://a:2380,b=http://b:2380", "0.0.0.0"),
+        ("--listen-peer-urls http://0.0.0.0:2380", "0.0.0.0"),
+    ] {
+        let printed = check(flags);
+        assert!(printed.contains(&format!("peers at {address}:2380")), "{flags}: {printed}");
+    }
+
+    // The addresses in the data directory count too.
+    let first = free_ports(2).unwrap();
+    let line = format!(
+        "etcd --data-dir data --name a --listen-client-urls http://127.0.0.1:{first} \
+         --listen-peer-urls http://127.0.0.1:{} --initial-advertise-peer-urls http://a:2380",
+        first + 1
+    );
+    Launch::new(&line, &[]).start(&folder, "a").wait_for_log("ready to serve client requests");
+    assert!(check("--name a").contains("peers at 0.0.0.0:2380"));
 }
 
 #[test]
