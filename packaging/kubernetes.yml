@@ -5,6 +5,29 @@
 #   kubectl apply -f packaging/kubernetes.yml
 #
 # Set `image` to where you have pushed the image. There is no TLS: let in only pods that you trust.
+# If your own NetworkPolicies protect the servers, remove the one below, which admits all clients.
+# Only the servers may connect to the peer port, where no password applies. Policies add up, so the
+# second rule also admits clients that another policy would exclude.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kvraft-peers
+  labels: {app: kvraft}
+spec:
+  podSelector:
+    matchLabels: {app: kvraft}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - {port: 2380}
+      from:
+        - podSelector:
+            matchLabels: {app: kvraft}
+    - ports:
+        - {port: 2379}
+        # For metrics, and for sidecars.
+        - {port: 2381, endPort: 65535}
+---
 # Node drains evict one server at a time, which preserves the quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

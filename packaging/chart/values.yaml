@@ -59,8 +59,14 @@ audit:
   log: ""
   # Prefixes whose reads and watches are logged too.
   reads: []
-  # Rejects audited requests while the log is blocked, instead of dropping lines.
-  strict: false
+  # While the log is blocked, the servers reject audited requests. `false` drops lines instead.
+  # strict: true
+
+# Admits only the servers to the peer port. Your network plugin must enforce NetworkPolicies.
+networkPolicy:
+  # The sources that may reach the other ports, as in a policy's `from`. The default is all.
+  clients: []
+  disabled: false
 
 s3:
   # A Secret with the AWS_ variables for backups and restores.

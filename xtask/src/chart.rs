@@ -23,6 +23,7 @@ const MANIFEST_HEADER: &str = "\
 #   kubectl apply -f packaging/kubernetes.yml
 #
 # Set `image` to where you have pushed the image. There is no TLS: let in only pods that you trust.
+# If your own NetworkPolicies protect the servers, remove the one below, which admits all clients.
 ";
 
 /// Checks the chart, its version, and that the manifest is current.

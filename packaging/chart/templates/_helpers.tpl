@@ -101,6 +101,25 @@ securityContext:
 {{- toYaml $resources }}
 {{- end }}
 
+{{/*
+Fails if another NetworkPolicy may restrict the servers' clients, because the chart's policy would
+admit them all. Without a cluster, as in `helm template`, this finds nothing.
+*/}}
+{{- define "kvraft.refuseToWidenPolicies" -}}
+{{- $name := include "kvraft.name" . }}
+{{- range (lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace "").items }}
+{{- $maySelect := and (ne .metadata.name (print $name "-peers")) (has "Ingress" .spec.policyTypes) }}
+{{- range $key, $value := (.spec.podSelector).matchLabels }}
+{{- /* Kubernetes adds labels of its own to the pods. */}}
+{{- $mayMatch := or (and (eq $key "app") (eq $value $name)) (regexMatch "^(statefulset|apps)[.]kubernetes[.]io/" $key) }}
+{{- $maySelect = and $maySelect $mayMatch }}
+{{- end }}
+{{- if $maySelect }}
+{{- fail (printf "the NetworkPolicy %s may restrict access to the servers, and the chart's policy would admit all clients: list them in networkPolicy.clients, or set networkPolicy.disabled and protect port 2380 yourself" .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* Rejects the combinations of values that the schema cannot explain well. */}}
 {{- define "kvraft.validate" -}}
 {{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" (include "kvraft.name" .)) }}

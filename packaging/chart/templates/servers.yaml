@@ -83,12 +83,11 @@ spec:
             {{- end }}
             {{- with (.Values.audit).log }}
             - {{ print "--audit-log=" . | quote }}
+            {{- /* Images differ in their default. A missing value means true. */}}
+            - --audit-log-strict={{ ne (toString $.Values.audit.strict) "false" }}
             {{- end }}
             {{- with (.Values.audit).reads }}
             - {{ print "--audit-log-reads=" (join "," .) | quote }}
-            {{- end }}
-            {{- if (.Values.audit).strict }}
-            - --audit-log-strict
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}

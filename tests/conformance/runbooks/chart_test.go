@@ -52,6 +52,32 @@ func updateReleasedManifest(t *testing.T) {
 	n.output("kubectl apply --dry-run=server -f work/packaging/simulation-job.yml")
 }
 
+// Policies add up, so the chart's would undo another one that excludes clients.
+func TestChartWidensNoNetworkPolicy(t *testing.T) {
+	c := startControlPlane(newSite(t, *kvraft, claimPorts(t)))
+	c.link("../../../packaging", "packaging")
+	c.output("kubectl config set-context --current --namespace=default")
+	const install = "helm upgrade --install kvraft packaging/chart --set image=kvraft"
+	applyPolicy := func(spec string) {
+		c.writeFile("policy.yaml", `{"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+			"metadata": {"name": "other"}, "spec": {`+spec+"}}")
+		c.output("kubectl apply -f policy.yaml")
+	}
+	for _, harmless := range []string{
+		`"podSelector": {"matchLabels": {"app": "web"}}`,
+		`"podSelector": {}, "policyTypes": ["Egress"]`,
+	} {
+		applyPolicy(harmless)
+		c.output(install)
+	}
+	for _, selector := range []string{`{}`, `{"matchLabels": {"app": "kvraft"}}`} {
+		applyPolicy(`"policyTypes": ["Ingress"], "podSelector": ` + selector)
+		c.expectFailure(install, "networkPolicy.clients")
+	}
+	c.output(install + " --set networkPolicy.clients[0].podSelector.matchLabels.app=web")
+	c.output(install + " --set networkPolicy.disabled=true")
+}
+
 // The guide's cluster loses all its volumes, and is restored from its bucket. Then it loses its
 // quorum.
 func TestChartRestoresItsBackup(t *testing.T) { inOwnNetwork(t, restoreChartBackup) }
@@ -104,7 +130,7 @@ func (n *node) loseAndRecoverQuorum() {
 	n.Log("a permanent loss of quorum")
 	n.output("kubectl delete pvc/data-kvraft-0 pvc/data-kvraft-2 pod/kvraft-0 pod/kvraft-2")
 	n.runPodsUntil("the loss of quorum", func() bool { return !n.isReady("kvraft-1") })
-	n.until(n.inPod("kvraft-1", "backup /var/lib/kvraft/saved.db"+asRoot))
+	n.until(n.inPod("kvraft-1", "backup --allow-stale /var/lib/kvraft/saved.db"+asRoot))
 	n.output(n.inPod("kvraft-1", "log /var/lib/kvraft/data | tail -n 1 | grep Term="))
 	n.followGuide("--replicas=0")
 	n.followGuide("ETCD_FORCE_NEW_CLUSTER=true")

@@ -79,22 +79,44 @@ func TestChartRendersPodSettings(t *testing.T) {
 	c := newChartSite(t)
 	manifest := c.render(currentChart, `{image: a, backup: {location: "s3://a"}, tls: null,
 		omitUserIds: true, priorityClassName: high, autoCompactionRetention: 1000000,
-		audit: {log: stdout, reads: [/a/, /b/], strict: true},
+		audit: {log: stdout, reads: [/a/, /b/]},
 		podAnnotations: {team: a, prometheus.io/scrape: "false"},
 		restore: {location: "s3://b", revision: 9000000000001}}`)
 	for text, count := range map[string]int{
 		"runAsUser": 0, "Group:": 0, "runAsNonRoot: true": 2, `priorityClassName: "high"`: 2,
 		"team: a": 2, `scrape: "false"`: 2, `scrape: "true"`: 0, "retention=1000000 ": 1, "e+": 0,
-		"--audit-log=stdout": 1, "--audit-log-reads=/a/,/b/": 1, "--audit-log-strict": 1,
+		"--audit-log=stdout": 1, "--audit-log-reads=/a/,/b/": 1, "--audit-log-strict=true": 1,
 	} {
 		c.expectCount(manifest, text, count)
 	}
 }
 
+func TestChartPassesAuditStrictness(t *testing.T) {
+	c := newChartSite(t)
+	for _, value := range []string{"true", "false"} {
+		manifest := c.render(currentChart, "{image: a, audit: {log: stdout, strict: "+value+"}}")
+		c.expectCount(manifest, "--audit-log-strict="+value, 1)
+	}
+	c.expectCount(c.render(currentChart, "{image: a, audit: {strict: false}}"), "--audit-log", 0)
+}
+
+func TestChartRestrictsThePeerPort(t *testing.T) {
+	c := newChartSite(t)
+	const peers = "- ports: - {port: 2380} from: - podSelector: matchLabels: {app: kvraft} - ports:"
+	open := c.render(currentChart, "image: a")
+	c.expectCount(open, peers, 1)
+	c.expectCount(open, " from:", 1)
+	closed := c.render(currentChart, "{image: a, networkPolicy: {clients: [{podSelector: {}}]}}")
+	c.expectCount(closed, peers, 1)
+	c.expectCount(closed, `values: [kvraft, kvraft-backup]} - {"podSelector":{}}`, 1)
+	disabled := c.render(currentChart, "{image: a, networkPolicy: {disabled: true}}")
+	c.expectCount(disabled, "NetworkPolicy", 0)
+}
+
 func TestChartAcceptsMissingValues(t *testing.T) {
 	c := newChartSite(t)
 	defaults := c.render(currentChart, "image: a")
-	const empty = "image: a\ntls:\nrootPassword:\ns3:\nbackup:\nrestore:\nmonitoring:\n"
+	const empty = "image: a\ntls:\nrootPassword:\ns3:\nbackup:\nrestore:\nmonitoring:\nnetworkPolicy:\n"
 	c.equal("with empty sections", c.render(currentChart, empty), defaults)
 	// `helm upgrade --reuse-values` replaces the defaults by those of the installed chart.
 	c.shell("cp -r " + currentChart + " kvraft; tar -xf " + releasedChart + " kvraft/values.yaml")
