@@ -114,6 +114,11 @@ admit them all. Without a cluster, as in `helm template`, this finds nothing.
 {{- $mayMatch := or (and (eq $key "app") (eq $value $name)) (regexMatch "^(statefulset|apps)[.]kubernetes[.]io/" $key) }}
 {{- $maySelect = and $maySelect $mayMatch }}
 {{- end }}
+{{- range (.spec.podSelector).matchExpressions }}
+{{- if and (eq .operator "In") (not (regexMatch "^(statefulset|apps)[.]kubernetes[.]io/" .key)) }}
+{{- $maySelect = and $maySelect (eq .key "app") (has $name .values) }}
+{{- end }}
+{{- end }}
 {{- if $maySelect }}
 {{- fail (printf "the NetworkPolicy %s may restrict access to the servers, and the chart's policy would admit all clients: list them in networkPolicy.clients, or set networkPolicy.disabled and protect port 2380 yourself" .metadata.name) }}
 {{- end }}

@@ -65,6 +65,7 @@ func TestChartWidensNoNetworkPolicy(t *testing.T) {
 	}
 	for _, harmless := range []string{
 		`"podSelector": {"matchLabels": {"app": "web"}}`,
+		`"podSelector": {"matchExpressions": [{"key": "app", "operator": "In", "values": ["web"]}]}`,
 		`"podSelector": {}, "policyTypes": ["Egress"]`,
 	} {
 		applyPolicy(harmless)
