@@ -50,7 +50,8 @@ impl Reason {
             Self::Host => "add the host to its subjectAltName, or use a host that it lists",
             Self::Source => {
                 "if it belongs to a server, add that address to its subjectAltName, or list the \
-                 common names of all servers in peer-cert-allowed-cn"
+                 common names of all servers in peer-cert-allowed-cn. If that server was removed \
+                 from the cluster, stop it"
             }
             Self::CommonName => "add the name to peer-cert-allowed-cn if this peer is a member",
             Self::Revoked => "issue a new certificate",
