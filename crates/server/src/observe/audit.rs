@@ -16,7 +16,8 @@ mod tests;
 
 use std::{
     io,
-    sync::{Arc, mpsc},
+    path::PathBuf,
+    sync::{Arc, OnceLock, mpsc},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -66,8 +67,9 @@ pub(crate) struct AuditLog {
     queue_size_bytes_max: usize,
     queue: Mutex<Queue>,
     changed: Condvar,
-    /// `None` if it could not be created.
-    marker: Option<Marker>,
+    /// Empty until it can be created in `data_dir`.
+    marker: OnceLock<Marker>,
+    data_dir: PathBuf,
 }
 
 #[derive(Default)]
@@ -156,7 +158,7 @@ impl AuditWriter {
             tracing::error!(
                 %error,
                 "cannot create the audit log's marker in the data directory, so a crash may leave \
-                 no Audit/Gap line; free space or repair the permissions, and restart this server"
+                 no Audit/Gap line; retrying. Free space, or repair the permissions"
             );
         });
         let log = Arc::new(AuditLog {
@@ -165,7 +167,8 @@ impl AuditWriter {
             queue_size_bytes_max: budget.cap(BUFFERS_SIZE_BYTES, MemoryShare::Backlog) / 2,
             queue: Mutex::new(queue),
             changed: Condvar::new(),
-            marker: marker.ok(),
+            marker: marker.map_or_else(|_| OnceLock::new(), OnceLock::from),
+            data_dir: config.data_dir.clone(),
         });
         let shared = Arc::clone(&log);
         let thread = std::thread::Builder::new().name("kvraft-audit".to_owned());
@@ -212,7 +215,7 @@ impl Drop for AuditWriter {
         drop(queue);
         log.changed.notify_all();
         if log.flush()
-            && let Some(marker) = &log.marker
+            && let Some(marker) = log.marker.get()
         {
             marker.remove();
         }
@@ -333,9 +336,7 @@ impl AuditLog {
             }
             if needs_sync {
                 sync_due_at = Instant::now() + SYNC_INTERVAL;
-                if let (Some(marker), Some(time)) = (&self.marker, unsynced_until.take()) {
-                    marker.advance(time);
-                }
+                self.update_marker(unsynced_until.take());
             }
             let mut queue = self.queue.lock();
             queue.writing_since = None;
@@ -353,6 +354,18 @@ impl AuditLog {
                 return;
             }
             std::thread::sleep(BATCH_INTERVAL);
+        }
+    }
+
+    /// Creates the marker if the start could not, and advances it to the lines that are now synced.
+    fn update_marker(&self, synced_until: Option<SystemTime>) {
+        if self.marker.get().is_none()
+            && let Ok(marker) = Marker::create(&self.data_dir)
+        {
+            self.marker.get_or_init(|| marker);
+        }
+        if let Some((marker, time)) = self.marker.get().zip(synced_until) {
+            marker.advance(time);
         }
     }
 

@@ -120,6 +120,17 @@ fn file_without_a_stop_line_causes_a_gap_even_without_a_marker() {
 }
 
 #[apply(bounded_test)]
+async fn marker_is_created_once_that_becomes_possible() {
+    let folder = tempfile::tempdir().unwrap();
+    let marker = folder.path().join(crate::disk::own_files::AUDIT_MARKER);
+    // A folder of that name makes the creation fail, as a full disk would.
+    fs::create_dir(&marker).unwrap();
+    let _writer = start(folder.path(), &[], Arc::default());
+    fs::remove_dir(&marker).unwrap();
+    until(async || marker.is_file()).await;
+}
+
+#[apply(bounded_test)]
 async fn rotation_keeps_the_newest_lines_in_private_files() {
     let folder = tempfile::tempdir().unwrap();
     let settings = [("audit-log-size", "16KiB"), ("audit-log-files", "2")];
