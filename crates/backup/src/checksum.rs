@@ -9,26 +9,18 @@ use crate::bolt::Bolt;
 
 const SUM_SIZE_BYTES: usize = 32;
 
-/// The kind of a file that [`verify_checksum`] accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Checksum {
-    /// A snapshot whose checksum matches.
-    Verified,
-    /// etcd's working database file, which never has a checksum.
-    RawDatabase,
-}
-
-/// Verifies a snapshot of kvraft or etcd, or recognises a raw etcd database.
+/// Verifies a snapshot of kvraft or etcd.
 ///
 /// `sha256` hashes the given number of bytes from the start of the file. The caller supplies it,
 /// because the fast implementations are in libraries that a deterministic crate cannot use.
 ///
 /// # Errors
-/// [`BackupError::WrongChecksum`], [`BackupError::NoChecksum`], and errors of the file.
+/// [`BackupError::WrongChecksum`], [`BackupError::NoChecksum`], [`BackupError::RawDatabase`], and
+/// errors of the file.
 pub fn verify_checksum(
     file: &dyn DiskFile,
     sha256: impl FnOnce(u64) -> Result<[u8; SUM_SIZE_BYTES], BackupError>,
-) -> Result<Checksum, BackupError> {
+) -> Result<(), BackupError> {
     let bolt = Bolt::open(file)?;
     let size = bolt.size_bytes();
     let page_size = bolt.page_size_bytes();
@@ -37,14 +29,14 @@ pub fn verify_checksum(
     let (stored, padding) = tail.split_at(tail.len().min(SUM_SIZE_BYTES));
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
     if !is_zero(stored) && sha256(size)? == stored {
-        return Ok(Checksum::Verified);
+        return Ok(());
     }
     // No checksum matches, so this may be a raw etcd database. Its data is followed by whole
     // preallocated pages, which hold zeroes or an unfinished transaction.
     let is_page = stored.starts_with(&(size / page_size).to_le_bytes()) || !is_zero(padding);
     let may_be_raw = file_size.is_multiple_of(page_size) && !bolt.is_from_writer();
     if may_be_raw && (is_zero(stored) || is_page) {
-        return Ok(Checksum::RawDatabase);
+        return Err(BackupError::RawDatabase);
     }
     match is_zero(stored) || stored.len() < SUM_SIZE_BYTES {
         true => Err(BackupError::NoChecksum),

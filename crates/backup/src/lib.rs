@@ -12,7 +12,8 @@
 //! | `meta` | applied position, compaction, configuration, storage version |
 //! | `members`, `members_removed`, `cluster` | members and cluster version; ignored by a restore |
 //! | `auth`, `authRoles`, `authUsers` | users, roles, and whether authentication is enabled |
-//! | `alarm` | empty in a backup; only an adoption keeps etcd's alarms |
+//! | `alarm` | the `CORRUPT` alarms that apply to the saved member; only an adoption keeps alarms |
+//! | `kvraftQuotas` | prefix quotas; etcd ignores it |
 //!
 //! Sessions are not included, because they end with their cluster.
 //!
@@ -25,6 +26,7 @@ mod checksum;
 mod etcd;
 mod force_new_cluster;
 mod protobuf;
+mod quotas;
 mod restore;
 mod salvage;
 mod start_revision;
@@ -32,11 +34,12 @@ mod stopped;
 mod verify;
 mod write;
 
-pub use checksum::{Checksum, verify_checksum};
+pub use checksum::verify_checksum;
 pub use etcd::{
     Digest, MemberSummary, Missing, WalDamage, missing_in_wal, summarize_member, v2_keys,
 };
 pub use force_new_cluster::{RecoverError, Survey, force_new_cluster, survey};
+pub use quotas::QuotaLimits;
 pub use restore::{
     EtcdFile, NewCluster, Overrides, RestoreOptions, Restored, adopt, restore,
     restore_with_overrides,
@@ -95,6 +98,18 @@ pub enum BackupError {
     /// The file was written with a checksum, which is gone.
     #[error("the file is truncated or damaged: the checksum at its end is missing")]
     NoChecksum,
+    /// The file is a copy of etcd's working database, which never has a checksum.
+    #[error("the file cannot be verified: it is a copy of etcd's database, which has no checksum")]
+    RawDatabase,
+    /// The member that the data is from may have diverged from the others.
+    #[error("a CORRUPT alarm applies to the data, so it may differ from that of the other members")]
+    CorruptAlarm,
+    /// A stopped server's log lacks entries that were once durable.
+    #[error("part of this server's log is lost, possibly with acknowledged writes")]
+    LogIncomplete,
+    /// A stopped server had detected this damage to its table.
+    #[error("{0}, so keys may be missing")]
+    TableDamaged(String),
     /// The file is a database, but not etcd's.
     #[error("the file has no bucket {0}: it is not an etcd v3 database")]
     NoBucket(&'static str),
@@ -169,11 +184,15 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    /// Whether the cause is damage to a data directory, from which [`salvage()`] may save more.
+    /// Whether the cause is a damaged or diverged data directory, from which [`salvage()`] may
+    /// save more.
     #[must_use]
     pub fn is_damaged_directory(&self) -> bool {
         let error = match self {
-            Self::State(StateError::Damage(_))
+            Self::CorruptAlarm
+            | Self::LogIncomplete
+            | Self::TableDamaged(_)
+            | Self::State(StateError::Damage(_))
             | Self::Recover(RecoverError::StateMissing { .. }) => return true,
             Self::Recover(RecoverError::Open(error)) => error,
             _ => return false,

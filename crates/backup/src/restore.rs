@@ -28,6 +28,7 @@ use super::{
     accounts::{AUTH_ENABLED, AUTH_REVISION, read_accounts, require_root},
     archive::{Accuracy, ArchiveError, Chosen},
     protobuf::{Field, fields, numbers_and_bytes},
+    quotas::quota_rows,
     row_error,
     write::LEASE_REMAINING_FIELD,
 };
@@ -127,6 +128,15 @@ impl<'f> EtcdFile<'f> {
             Ok(())
         })?;
         Ok(alarms)
+    }
+
+    /// Whether the data may be that of a diverged member. A file of etcd does not name its member,
+    /// so an alarm for any member counts.
+    ///
+    /// # Errors
+    /// [`BackupError`] when the file is damaged.
+    pub fn has_corrupt_alarm(&self) -> Result<bool, BackupError> {
+        Ok(self.alarms()?.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt))
     }
 
     /// Whether kvraft wrote the file. Such a file is always written with a checksum.
@@ -320,6 +330,8 @@ pub struct Restored {
     pub user_count: usize,
     /// The number of roles.
     pub role_count: usize,
+    /// The number of prefix quotas.
+    pub quota_count: usize,
     /// Whether authentication is on.
     pub has_auth: bool,
     /// CRC-32C over all records, computed like etcd's `Hash`.
@@ -392,6 +404,11 @@ fn fill(
     identify: impl FnOnce(StateHeader, [u32; 3]) -> (Identity, u64),
 ) -> Result<Restored, BackupError> {
     let cluster_version = start.overrides.cluster_version();
+    // This comes first, so that it does not need its memory together with the new table.
+    let quotas = match cluster_version {
+        ..VERSION_STORAGE => Vec::new(),
+        VERSION_STORAGE.. => quota_rows(file, progress)?,
+    };
     let filling = match cluster_version {
         ..VERSION_STORAGE => RestoreWriter::begin_without_segments(disk)?,
         VERSION_STORAGE.. => RestoreWriter::begin(disk)?,
@@ -420,7 +437,9 @@ fn fill(
     let user_count = accounts.users.len();
     let role_count = accounts.roles.len();
     let accounts_sum = copy.accounts(&accounts)?;
-    let (identity, seed) = identify(values, [copy.sum, accounts_sum, copy.lease_sum]);
+    let quota_count = quotas.len();
+    let metadata_sum = quotas.into_iter().try_fold(accounts_sum, |sum, row| copy.add(sum, row))?;
+    let (identity, seed) = identify(values, [copy.sum, metadata_sum, copy.lease_sum]);
     for row in values.rows_at(seed, cluster_version).into_iter().chain(alarms_row(start.alarms)) {
         copy.filling.add(row)?;
     }
@@ -435,6 +454,7 @@ fn fill(
         lost_lease_count: lost,
         user_count,
         role_count,
+        quota_count,
         has_auth: accounts.status.enabled,
         sum: copy.sum,
         keys_size_bytes: copy.keys_size_bytes,

@@ -13,11 +13,11 @@ use bytes::Bytes;
 use kvraft_base::{
     Disk, DiskFile, MemberId, Members, MemoryTable, Position, Records, Revision, TableId,
 };
-use kvraft_kv::{Accounts, DamagedRecordName, Record, StateHeader, read_lease_row};
+use kvraft_kv::{Accounts, DamagedRecordName, Record, StateHeader, read_alarms, read_lease_row};
 use kvraft_store::Loss;
 
 use self::replay::Replay;
-use crate::{BackupError, BackupMembers, Progress, stopped::Changed, write_backup};
+use crate::{BackupError, BackupMembers, Progress, stopped::Changed, write::accuses, write_backup};
 
 /// A change to a key that is not in the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,8 +80,13 @@ pub fn salvage(
         state = Changed::new(&found.table, header.rows(0).into());
     }
     let alone = || Members::new([MemberId(1)]).expect("one member is a valid configuration");
+    let source = found.identity.as_ref().map(|identity| identity.member);
+    if read_alarms(&state)?.into_iter().any(|alarm| accuses(alarm, source)) {
+        report.problems.insert("a CORRUPT alarm applies to this data, which may be wrong".into());
+    }
     let members = found.identity.map_or_else(alone, |identity| identity.members);
-    let members = BackupMembers { members, peer_scheme: schemes.0, client_scheme: schemes.1 };
+    let members =
+        BackupMembers { source, members, peer_scheme: schemes.0, client_scheme: schemes.1 };
     report.size_bytes = write_backup(&state, &members, file, progress)?;
     Ok(report)
 }
@@ -121,7 +126,7 @@ impl SalvageReport {
                 "users or roles are missing, and AUTHENTICATION MAY BE OFF after a restore"
             }
             Some(TableId::Meta) => {
-                "the compaction revision is missing, so old revisions may be incomplete"
+                "quotas or the compaction revision may be missing, and old revisions incomplete"
             }
             // A backup contains neither sessions nor the key index, so their damage matters only to
             // the replay.

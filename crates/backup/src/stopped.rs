@@ -16,7 +16,10 @@ use kvraft_kv::{Command, HashKvResponse, Kv, Request, StateHeader, Versions};
 use kvraft_store::{Note, Options};
 
 use super::{BackupError, BackupMembers, Progress, verify::newest_hash, write_backup};
-use crate::force_new_cluster::{open, survey_opened};
+use crate::{
+    force_new_cluster::{open, survey_opened},
+    write::accuses,
+};
 
 /// A summary of a stopped server's backup.
 #[derive(Clone, Debug)]
@@ -33,6 +36,25 @@ pub struct Exported {
     pub is_whole: bool,
     /// Table damage that the server detected while running. Rows may be missing.
     pub table_damage: Option<String>,
+    /// Whether a `CORRUPT` alarm applies to this server's data.
+    pub is_accused: bool,
+}
+
+impl Exported {
+    /// Checks that nothing is known to be missing or wrong in the backup.
+    ///
+    /// # Errors
+    /// [`BackupError::LogIncomplete`], [`BackupError::TableDamaged`] and
+    /// [`BackupError::CorruptAlarm`].
+    pub fn check_complete(&self) -> Result<(), BackupError> {
+        if !self.is_whole {
+            return Err(BackupError::LogIncomplete);
+        }
+        if let Some(damage) = &self.table_damage {
+            return Err(BackupError::TableDamaged(damage.clone()));
+        }
+        if self.is_accused { Err(BackupError::CorruptAlarm) } else { Ok(()) }
+    }
 }
 
 /// Writes the state of a data directory into an empty file, without syncing it.
@@ -59,6 +81,7 @@ pub fn export(
     }
     let hash = newest_hash(&kv, &table)?;
     let members = BackupMembers {
+        source: Some(opened.identity.member),
         members: opened.identity.members.clone(),
         peer_scheme: schemes.0,
         client_scheme: schemes.1,
@@ -75,7 +98,8 @@ pub fn export(
     let is_table_damage =
         |note: &&Note| matches!(note, Note::Damaged { path, .. } if path == "table");
     let table_damage = opened.recovered.notes.iter().find(is_table_damage).map(Note::to_string);
-    Ok(Exported { size_bytes, hash, last, uncommitted, is_whole, table_damage })
+    let is_accused = kv.alarms().any(|alarm| accuses(alarm, Some(member)));
+    Ok(Exported { size_bytes, hash, last, uncommitted, is_whole, table_damage, is_accused })
 }
 
 /// Returns the cluster version that a build needs to serve a data directory, without changing it.

@@ -2,23 +2,27 @@
 //!
 //! Backups have this format so that etcd's tools can restore them.
 
-use std::{cell::Cell, ops::ControlFlow};
+use std::{cell::Cell, collections::BTreeSet, ops::ControlFlow};
 
-use kvraft_base::{Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, Members, Records, TableId};
-use kvraft_kv::{LeaseTime, StateHeader, read_lease_row};
+use kvraft_base::{
+    Damage, DiskError, DiskFile, LeaseId, META_MEMBERS, MemberId, Members, Records, TableId,
+};
+use kvraft_kv::{Alarm, AlarmKind, LeaseTime, StateHeader, read_alarms, read_lease_row};
 use kvraft_store::TableView;
 use serde::Serialize;
 
 use super::{
-    BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress, RowSink,
+    ALARM, BackupError, CONSISTENT_INDEX, FINISHED_COMPACTION, KEY, LEASE, META, Progress, RowSink,
     SCHEDULED_COMPACTION, STORAGE_VERSION, accounts::write_accounts, protobuf::put_number,
-    row_error,
+    quotas::write_quotas, row_error,
 };
 use crate::bolt::{BoltWriter, META_SIZE_BYTES};
 
-/// The cluster membership, recorded for operators who inspect the file.
+/// The saved member, and the cluster membership for operators who inspect the file.
 #[derive(Clone, Debug)]
 pub struct BackupMembers {
+    /// The member whose state is saved, if it is known.
+    pub source: Option<MemberId>,
     /// The members to record if the state has no configuration.
     pub members: Members,
     /// The scheme of peer URLs: `http` or `https`.
@@ -114,12 +118,13 @@ fn write_state<R: Records>(
         None => members.members.clone(),
     };
     // Buckets are written in name order.
-    writer.bucket("alarm")?;
+    write_alarms(&mut writer, records, members.source)?;
     write_accounts(&mut writer, records)?;
     writer.bucket("cluster")?;
     writer.put(b"clusterVersion", STORAGE_VERSION.as_bytes())?;
     writer.bucket(KEY)?;
     fill_keys(records, &mut writer, progress)?;
+    write_quotas(&mut writer, records)?;
     writer.bucket(LEASE)?;
     copy(records, TableId::Leases, progress, &mut |key, row| {
         let (lease, time) = read_lease_row(key, row).map_err(row_error(LEASE, key))?;
@@ -129,6 +134,32 @@ fn write_state<R: Records>(
     writer.bucket("members_removed")?;
     write_meta(&mut writer, values, &effective)?;
     Ok(writer.finish()?)
+}
+
+/// Saves the alarms that cast doubt on the data of `source`. The others concern only the old
+/// cluster, and would stop the writes of an etcd that is restored from the file.
+fn write_alarms(
+    writer: &mut BoltWriter<'_>,
+    records: &dyn Records,
+    source: Option<MemberId>,
+) -> Result<(), BackupError> {
+    let encode = |alarm: Alarm| {
+        let mut key = Vec::new();
+        put_number(&mut key, 1, alarm.member.0);
+        put_number(&mut key, 2, alarm.kind as u64);
+        key
+    };
+    let alarms = read_alarms(records)?.into_iter().filter(|alarm| accuses(*alarm, source));
+    // The key is etcd's `AlarmMember`, whose encoding sorts differently from the ids.
+    let keys: BTreeSet<Vec<u8>> = alarms.map(encode).collect();
+    writer.bucket(ALARM)?;
+    Ok(keys.iter().try_for_each(|key| writer.put(key, &[]))?)
+}
+
+/// Whether this is a `CORRUPT` alarm that may name `source`. One without a member applies to all.
+pub(crate) fn accuses(alarm: Alarm, source: Option<MemberId>) -> bool {
+    let is_named = source.is_none_or(|source| alarm.member == source);
+    alarm.kind == AlarmKind::Corrupt && (is_named || alarm.member == MemberId::ZERO)
 }
 
 /// Passes each row of a table to `take`, and stops at the first error.

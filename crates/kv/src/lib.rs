@@ -84,7 +84,7 @@ pub use read::{
     range_stream::RangeStream, stored_pairs::StoredPairs,
 };
 pub use state::{
-    alarms::alarms_row,
+    alarms::{alarms_row, read_alarms},
     auth::AUTH_SIZE_BYTES_MAX,
     backup_rows::{DamagedRecordName, Record, StateHeader, lease_row, read_lease_row, record_key},
     leases::{LEASE_COUNT_MAX, LEASE_TTL_S_MAX, LeaseTime},

@@ -100,9 +100,15 @@ impl Request<'_> {
     pub(crate) fn explain(self, error: BackupError) -> anyhow::Error {
         let is_server = self.command == Command::Server;
         let advice = match &error {
-            BackupError::WrongChecksum | BackupError::NoChecksum => format!(
-                "Use another backup. To accept data that may be corrupt, {}",
-                self.advise_flag("--skip-hash-check")
+            BackupError::WrongChecksum | BackupError::NoChecksum | BackupError::RawDatabase => {
+                format!(
+                    "Use another backup. To accept data that may be corrupt, {}",
+                    self.advise_flag("--skip-hash-check")
+                )
+            }
+            BackupError::CorruptAlarm => format!(
+                "Use an earlier backup, or one of an unaffected member. To accept this data, {}",
+                self.advise_flag("--allow-corrupt")
             ),
             BackupError::Wal(_) => format!(
                 "The database may be out of date. To use it anyway, {}",

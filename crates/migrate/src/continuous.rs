@@ -43,7 +43,11 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::metrics::Metrics;
 use self::{
-    bases::Bases, destination::Destination, lag::LagReport, poll::Poller, shutdown::Shutdown,
+    bases::Bases,
+    destination::Destination,
+    lag::LagReport,
+    poll::{Poller, Sample},
+    shutdown::Shutdown,
     watch::KeyWatch,
 };
 use crate::{Reporter, read_header, wall_ms};
@@ -170,11 +174,13 @@ async fn save(
                 writer = start(backup, Some(writer)).await.with_context(name)?;
             }
             End::Stopped { has_caught_up } => {
+                let quotas = if has_caught_up { bases.save_quotas().await } else { Ok(()) };
                 backup.destination.clone().stop().await?;
                 let stopped = format!("{}: stopped after revision {newest}", name());
                 let is_restorable = !bases.is_missing() && !bases.has_losses(&writer.file_name());
                 ensure!(is_restorable, "{stopped}, without a base for it: start the backup again");
                 ensure!(has_caught_up, "{stopped}, but the cluster may have later changes");
+                quotas.with_context(|| format!("{stopped}, but the quotas may be outdated"))?;
                 return backup.reporter.info(&stopped);
             }
         }
@@ -261,13 +267,9 @@ async fn save_changes(
                 end = (!is_contiguous).then_some(End::Compacted);
             }
             Some(sample) = samples.next(), if sequencer.accepts_updates() && is_polling => {
-                let sample = sample?;
-                ensure!(sample.cluster == cluster, ArchiveError::OtherCluster);
-                if let Err(error) = sequencer.add_update(sample.update, sample.wall_ms) {
-                    let name = || backup.destination.describe();
-                    history::check(backup, &durable).await.with_context(name)?;
-                    return Err(error.into());
-                }
+                let mut sample = sample?;
+                bases.on_quotas(sample.quotas.take());
+                add_sample(backup, &mut sequencer, &durable, sample).await?;
                 bases.start_if_due(sequencer.metadata())?;
                 shutdown.on_sample(bases.is_missing());
             }
@@ -290,6 +292,9 @@ async fn save_changes(
         backup.metrics.set(lag.durable(), bases.usable_since());
         let stopped = shutdown.outcome(sequencer.is_watch_behind(), Instant::now().into_std());
         end = end.or_else(|| stopped.map(|has_caught_up| End::Stopped { has_caught_up }));
+        if end.is_some() {
+            sequencer.mark_latest_poll();
+        }
         let is_urgent = end.is_some() || !sequencer.accepts_changes();
         is_write_due = is_urgent || Instant::now() >= next_write;
         if !is_write_due {
@@ -305,6 +310,21 @@ async fn save_changes(
             (None, None) => idle_writer = Some(writer),
         }
     }
+}
+
+/// Passes a poll to the sequencer. `durable` is the end of the saved changes.
+async fn add_sample(
+    backup: &Backup,
+    sequencer: &mut Sequencer,
+    durable: &Place,
+    sample: Sample,
+) -> Result<()> {
+    ensure!(sample.cluster == durable.cluster, ArchiveError::OtherCluster);
+    if let Err(error) = sequencer.add_update(sample.update, sample.wall_ms) {
+        history::check(backup, durable).await.with_context(|| backup.destination.describe())?;
+        return Err(error.into());
+    }
+    Ok(())
 }
 
 /// Missed ticks are not made up for, because a burst of them would look like a stalled watch.

@@ -25,6 +25,7 @@
 mod advice;
 mod bucket;
 pub mod continuous;
+mod download;
 mod file;
 pub mod follow;
 mod location;

@@ -79,7 +79,7 @@ impl<'a> Location<'a> {
         let problem = format!("{lost} is missing, so the backup may lack its newest changes");
         let choice =
             choice.map_err(|error| anyhow!("{problem}. Without that object: {error:#}"))?;
-        if choice.is_open_ended {
+        if self.request.point.is_none() {
             let advice = self.request.advise_revision(choice.changes.revision());
             bail!("{problem}. Put that object back, or {advice}");
         }

@@ -62,8 +62,7 @@ pub(crate) fn read(
     let chosen = location.choose(true)?;
     let source = location.source(chosen.as_ref().map(|(changes, _)| changes.base()), reporter)?;
     let mut file = EtcdFile::open(&*source.file).with_context(name)?;
-    source.verify_checksum(&file, reporter)?.inspect(|note| reporter.warn(note.trim_end()));
-    source.check_wal(&file)?;
+    source.check(&file, reporter)?;
     let first = file.compacted.0.max(1);
     let last = file.revision().with_context(name)?.0;
     let wanted = match (&chosen, request.point) {

@@ -48,6 +48,8 @@ pub struct Options {
     pub skip_v2: bool,
     /// Accept a file whose checksum is wrong or missing.
     pub skip_hash_check: bool,
+    /// Accept data to which a `CORRUPT` alarm applies.
+    pub allow_corrupt: bool,
 }
 
 /// The result of a restore.
@@ -204,7 +206,10 @@ fn check_source(
     let mut warnings = String::new();
     match options.skip_hash_check {
         true => warnings.push_str("Warning: the checksum was not verified.\n"),
-        false => warnings.extend(source.verify_checksum(file, reporter)?),
+        false => source.verify_checksum(file, reporter)?,
+    }
+    if !options.allow_corrupt {
+        source.check_alarms(file)?;
     }
     match options.skip_wal {
         true => warnings.extend(source.describe_skipped_wal(file)),

@@ -76,8 +76,14 @@ fn check_snapshot(
     let source = location.source(base.map(base_name), reporter)?;
     let name = || source.path.display().to_string();
     let file = EtcdFile::open(&*source.file).with_context(name)?;
-    source.verify_checksum(&file, reporter)?.inspect(|note| reporter.warn(note.trim_end()));
-    source.check_wal(&file)?;
+    source.check(&file, reporter)?;
+    ensure!(
+        !source.is_etcd_directory(&file),
+        "{} cannot be verified, because etcd's data directory has no checksum: start etcd, and run \
+         'etcdctl snapshot save FILE'",
+        name()
+    );
+    file.quotas().with_context(name)?;
     file.metadata().with_context(name)?;
     let revision = file.revision().with_context(name)?;
     let is_named_so = base.is_none_or(|base| base == revision);

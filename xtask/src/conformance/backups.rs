@@ -21,6 +21,8 @@ pub(crate) fn round_trip<'a>(go: &'a Go, kvraft: &'a Path) -> Step<'a> {
         let folder = folder.path();
         let mut cluster = Cluster::start(kvraft, folder, 0, &[])?;
         fill(&cluster.endpoints())?;
+        // etcd must ignore the bucket that holds the quotas.
+        cluster.kvraft(&["quota", "set", "key", "1MiB"])?;
         let hash = hash_of(&cluster.servers[0].client)?;
         let saved = folder.join("etcdctl.db");
         output(etcdctl(&cluster.servers[0].client).args(["snapshot", "save"]).arg(&saved))?;

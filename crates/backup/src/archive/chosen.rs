@@ -8,7 +8,7 @@ use kvraft_kv::{Accounts, Metadata, record_key};
 
 use super::{
     Archive, ArchiveError, Broken, BrokenKind, Mark, Place, Row, TimeError, base_name,
-    frame::Frames, item::Item, log_name, marks::MARK_INTERVAL_MS_MAX, timeline::Timeline,
+    frame::Frames, item::Item, log_name, timeline::Timeline,
 };
 use crate::{AUTH, BackupError, RowSink, row_error};
 
@@ -22,8 +22,6 @@ pub struct Chosen<'a> {
     pub(crate) base: Revision,
     revision: Revision,
     mark: Option<Mark>,
-    /// The incomplete last frame of a legacy file, if any.
-    broken: Option<Broken>,
     accuracy: Accuracy,
     pub(crate) accepts_approximate_auth: bool,
     /// Accounts, and the TTL of each lease. If `None`, they are read from the base.
@@ -50,17 +48,6 @@ pub enum Accuracy {
     /// The changes are in the legacy format. Users, roles and keyless leases are taken from the
     /// base.
     Legacy,
-}
-
-/// The result of [`Archive::choose_at`].
-#[derive(Debug)]
-pub struct ChosenAt<'a> {
-    /// The state.
-    pub chosen: Chosen<'a>,
-    /// The last time mark at or before the requested time.
-    pub mark: Mark,
-    /// Whether the backup ends before the requested time.
-    pub is_after_end: bool,
 }
 
 /// The last revision that the changes after a base (a full backup) reach, and why they end there.
@@ -92,20 +79,21 @@ impl Archive {
         Ok(chosen)
     }
 
-    /// Selects the last state that was observed up to a time, in milliseconds since 1970.
+    /// Selects the last state that was observed up to a time, in milliseconds since 1970. Fails
+    /// for a time after the last mark, because the state may have changed by then.
     ///
     /// # Errors
     /// A [`BackupError`], usually one that wraps an [`ArchiveError`].
-    pub fn choose_at(&self, wall_ms: u64) -> Result<ChosenAt<'_>, BackupError> {
-        let (mark, is_after_end) = self.find_mark(wall_ms)?;
-        if is_after_end {
+    pub fn choose_at(&self, wall_ms: u64) -> Result<Chosen<'_>, BackupError> {
+        let (mark, is_last) = self.find_mark(wall_ms)?;
+        if is_last {
             // This call also returns an error if the end of the backup is damaged or missing.
-            let newest = self.choose(None)?;
-            if mark.metadata_version.is_none() {
-                return Ok(ChosenAt { chosen: newest, mark, is_after_end });
-            }
-            if newest.revision > mark.revision && wall_ms - mark.wall_ms > MARK_INTERVAL_MS_MAX {
-                let error = TimeError::NotRunning { before: mark, after: None };
+            let newest = self.choose(None)?.revision;
+            if wall_ms > mark.wall_ms {
+                let error = match newest > mark.revision {
+                    true => TimeError::NotRunning { before: mark, after: None },
+                    false => TimeError::AfterEnd(mark),
+                };
                 return Err(ArchiveError::from(error).into());
             }
         }
@@ -117,7 +105,7 @@ impl Archive {
         } else {
             chosen.accuracy = Accuracy::Legacy;
         }
-        Ok(ChosenAt { chosen, mark, is_after_end })
+        Ok(chosen)
     }
 
     fn choose_keys(&self, wanted: Option<Revision>) -> Result<Chosen<'_>, BackupError> {
@@ -138,8 +126,7 @@ impl Archive {
             return Err(ArchiveError::Missing { wanted, base, reached, broken, next }.into());
         }
         // Damage after the wanted revision does not matter.
-        let mut broken = if wanted.is_some() { None } else { broken };
-        if let Some(broken) = broken.take_if(|broken| broken.kind != BrokenKind::TornOrTruncated) {
+        if let (Some(broken), None) = (broken, wanted) {
             return Err(ArchiveError::Damaged { broken, reached }.into());
         }
         Ok(Chosen {
@@ -147,7 +134,6 @@ impl Archive {
             base,
             revision: reached,
             mark,
-            broken,
             accuracy: Accuracy::Exact,
             accepts_approximate_auth: false,
             metadata: None,
@@ -300,12 +286,6 @@ impl Chosen<'_> {
     #[must_use]
     pub fn accuracy(&self) -> Accuracy {
         self.accuracy
-    }
-
-    /// The incomplete frame at the end of a legacy backup, if the newest state was requested.
-    #[must_use]
-    pub fn broken(&self) -> Option<&Broken> {
-        self.broken.as_ref()
     }
 
     /// The TTL for a lease that is attached to a key but missing from the metadata.

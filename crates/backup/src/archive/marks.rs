@@ -4,7 +4,7 @@ use super::{Archive, ArchiveError, BrokenKind, Mark, frame::Frames, item::Item, 
 
 /// A running backup writes a mark at least every second. If two marks are further apart than this,
 /// the backup was stopped or could not reach any server.
-pub(super) const MARK_INTERVAL_MS_MAX: u64 = 3000;
+const MARK_INTERVAL_MS_MAX: u64 = 3000;
 
 /// The reason why no state can be selected for a requested time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -15,6 +15,9 @@ pub enum TimeError {
     /// The requested time is before the backup's first time mark, which this variant holds.
     #[error("the time is before the start of the backup")]
     BeforeStart(Mark),
+    /// The requested time is after the backup's last time mark, which this variant holds.
+    #[error("the time is after the end of the backup")]
+    AfterEnd(Mark),
     /// The clock was set back, so the requested time occurred once after each of these marks.
     #[error("the requested time occurred more than once, because the clock was set back")]
     Ambiguous(Vec<Mark>),

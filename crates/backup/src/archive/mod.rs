@@ -26,7 +26,7 @@ mod writer;
 use std::fmt;
 
 pub use check::Coverage;
-pub use chosen::{Accuracy, Chosen, ChosenAt};
+pub use chosen::{Accuracy, Chosen};
 pub use end::End;
 pub use item::Row;
 pub use marks::TimeError;

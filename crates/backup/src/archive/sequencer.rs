@@ -32,6 +32,8 @@ pub struct Sequencer {
     /// The cluster's revision and metadata as of the latest poll.
     polled: Timeline,
     last_mark: Mark,
+    /// The mark of the latest poll, if it was omitted because the cluster is idle.
+    omitted_mark: Option<Mark>,
     is_first_update: bool,
     /// The newest revision that has been returned in a batch.
     released: Revision,
@@ -49,6 +51,7 @@ impl Sequencer {
         Self {
             polled: written.after_gap(),
             last_mark,
+            omitted_mark: None,
             is_first_update: true,
             released: written.revision,
             changes: VecDeque::new(),
@@ -150,11 +153,19 @@ impl Sequencer {
             self.push(revision, Item::Resumed);
         }
         let is_due = wall_ms.abs_diff(self.last_mark.wall_ms) >= IDLE_MARK_INTERVAL_MS;
+        self.omitted_mark = Some(mark);
         if is_due || !mark.is_same_state(self.last_mark) {
-            self.last_mark = mark;
-            self.push(revision, Item::Mark(mark));
+            self.mark_latest_poll();
         }
         Ok(())
+    }
+
+    /// Records the time of the latest poll, up to which the backup can then be restored.
+    pub fn mark_latest_poll(&mut self) {
+        if let Some(mark) = self.omitted_mark.take() {
+            self.last_mark = mark;
+            self.push(mark.revision, Item::Mark(mark));
+        }
     }
 
     fn push(&mut self, after: Revision, item: Item) {

@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, io::Read as _, ops::ControlFlow};
 
 use bytes::Bytes;
 use kvraft_backup::{
-    BackupError, Checksum, Digest, EtcdFile, Missing, NewCluster, Overrides, RestoreOptions,
-    Restored,
+    BackupError, Digest, EtcdFile, Missing, NewCluster, Overrides, RestoreOptions, Restored,
     bolt::{Bolt, BoltWriter},
     export, missing_in_wal, restore, restore_with_overrides, stored_version, summarize_member,
     verify, verify_checksum,
@@ -494,16 +493,16 @@ fn checksum_is_verified_wherever_the_file_ends() {
         // Unused space in a meta page, which only the checksum covers.
         damaged[1000] ^= 1;
         for padded in [size, size + 1, size.next_multiple_of(512), pages, pages + 8192] {
-            assert_eq!(check(&whole, padded).expect("it is intact"), Checksum::Verified);
+            check(&whole, padded).expect("it is intact");
             assert!(matches!(check(&damaged, padded), Err(BackupError::WrongChecksum)), "{padded}");
         }
         for cut in [1, 31, 33] {
             assert!(check(&whole, size - cut).is_err(), "{cut}");
         }
         for raw_size in [size - 32, pages] {
-            match check(&whole[..size - 32], raw_size) {
-                Ok(kind) => assert!(is_etcds && kind == Checksum::RawDatabase),
-                Err(error) => assert!(!is_etcds && matches!(error, BackupError::NoChecksum)),
+            match check(&whole[..size - 32], raw_size).expect_err("it has no checksum") {
+                BackupError::RawDatabase => assert!(is_etcds),
+                error => assert!(!is_etcds && matches!(error, BackupError::NoChecksum)),
             }
         }
     }

@@ -40,7 +40,8 @@ fn restore_values(key_size: usize, values: &[Vec<u8>], hold: Option<u32>) -> (Si
 #[test]
 fn streamed_backup_equals_the_written_one() {
     let members = Members::new([MemberId(1)]).unwrap();
-    let members = BackupMembers { members, peer_scheme: "http", client_scheme: "http" };
+    let members =
+        BackupMembers { source: None, members, peer_scheme: "http", client_scheme: "http" };
     for seed in 0..60 {
         let mut prng = Prng::new(seed);
         let count = *prng.pick(&[0, 1, 5, 40, 250]).unwrap();

@@ -50,6 +50,7 @@ fn restore_options(options: &ServerOptions) -> Result<Options> {
         skip_wal: false,
         skip_v2: false,
         skip_hash_check: false,
+        allow_corrupt: false,
     })
 }
 

@@ -23,8 +23,9 @@ use crate::common::{connection::Connection, signals::Stop, units::parse_duration
 
 /// Save the data of a running cluster to a file or to S3
 ///
-/// The file is in etcd's snapshot format, so `etcdutl snapshot restore` also accepts it. It is
-/// taken from the leader or, if there is none, from the first server that responds. For S3, set
+/// The file is in etcd's snapshot format, so `etcdutl snapshot restore` also accepts it. It has
+/// every write that was acknowledged before the command began. The command tries the leader and
+/// then the other endpoints, and skips a member that has no quorum or a CORRUPT alarm. For S3, set
 /// AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for a compatible store also
 /// AWS_ENDPOINT_URL.
 #[derive(clap::Args, Debug)]
@@ -59,6 +60,12 @@ pub(crate) struct BackupArgs {
     /// Overwrite the file if it exists
     #[arg(long)]
     overwrite: bool,
+    /// If no endpoint has a quorum, save a member's own state, which may lack acknowledged writes
+    #[arg(long, conflicts_with_all = ["continuous", "verify"])]
+    allow_stale: bool,
+    /// If a CORRUPT alarm applies to every endpoint, save data that may be wrong
+    #[arg(long, conflicts_with_all = ["continuous", "verify"])]
+    allow_corrupt: bool,
     #[command(flatten)]
     connection: Connection,
 }
@@ -74,8 +81,9 @@ pub(crate) async fn run(args: BackupArgs) -> Result<()> {
     // Prompt for the password before installing signal handlers, so that Ctrl-C still exits.
     connection.user.login()?;
     let mut stop = Stop::listen().and_hangup();
+    let accept = snapshot::Accept { stale: args.allow_stale, corrupt: args.allow_corrupt };
     let save = async |client: &Client| {
-        snapshot::save(client, file, *overwrite, &Terminal::default()).await
+        snapshot::save(client, file, *overwrite, accept, &Terminal::default()).await
     };
     tokio::select! {
         saved = connection.ask(save) => saved,

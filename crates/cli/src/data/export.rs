@@ -14,7 +14,8 @@ use super::Terminal;
 
 /// Save the data of a stopped server to a file that etcd can restore
 ///
-/// For a running cluster, use `kvraft backup`.
+/// For a running cluster, use `kvraft backup`. If the directory is damaged or has lost a part of
+/// its log, the export fails and writes no file.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft export data.db --data-dir ./data/server-1/data
@@ -72,13 +73,6 @@ pub(crate) fn run(args: &ExportArgs) -> Result<()> {
             "Log entries {first} to {last} may not have been committed, but are included in \
              the exported file."
         );
-    }
-    let advice = "If another server is available, export its data instead.";
-    if !done.is_whole {
-        println!("Part of this server's log is LOST, possibly with acknowledged writes. {advice}");
-    }
-    if let Some(damage) = done.table_damage {
-        println!("{damage}. The remaining data was readable, but keys may be missing. {advice}");
     }
     Ok(())
 }

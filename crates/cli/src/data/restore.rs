@@ -90,6 +90,9 @@ pub(crate) struct RestoreArgs {
     #[arg(require_equals = true, value_parser = BoolishValueParser::new())]
     #[arg(hide_possible_values = true)]
     skip_hash_check: bool,
+    /// Restore data that was saved with a CORRUPT alarm, and may be wrong
+    #[arg(long)]
+    allow_corrupt: bool,
     /// Create the cluster at this cluster version, so that an older release can serve it; 0 is the
     /// newest
     #[arg(long, env = "KVRAFT_HOLD_CLUSTER_VERSION", value_name = "VERSION")]
@@ -197,6 +200,7 @@ fn create_cluster(args: &RestoreArgs, raises_revision: bool) -> Result<()> {
         skip_wal: args.skip_wal,
         skip_v2: args.skip_v2,
         skip_hash_check: args.skip_hash_check,
+        allow_corrupt: args.allow_corrupt,
     };
     let mut overrides = Overrides::default();
     overrides.start_revision = args.start_revision;

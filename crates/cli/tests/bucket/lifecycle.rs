@@ -89,7 +89,8 @@ fn lost_objects_are_reported_and_replaced() {
         backup.stop();
         assert!(backup.log().contains("is lost or damaged"), "{}", backup.log());
         assert_eq!(site.restore(&url), revision);
-        assert_eq!(site.restore(&format!("{url} --at 2100-01-01T00:00:00Z")), revision);
+        let late = site.run(&format!("restore {url} --at 2100-01-01T00:00:00Z --data-dir late"));
+        assert_fails(&late, &[&format!("the backup ends with revision {revision} ")]);
     }
 }
 

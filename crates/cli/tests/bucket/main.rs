@@ -103,7 +103,8 @@ impl Site {
 
     /// Restores, compares the hash of all history with the cluster's, and returns the revision.
     fn restore(&self, arguments: &str) -> i64 {
-        let printed = success(&self.run(&format!("restore {arguments} --data-dir new")));
+        let printed =
+            success(&self.run(&format!("restore {arguments} --keep-revisions --data-dir new")));
         fs::remove_dir_all(self.folder.join("new")).unwrap();
         let revision = number_after("revision ", &printed).unwrap();
         let endpoint = self.client.endpoints().next().unwrap().0;
@@ -224,7 +225,9 @@ fn one_writer_outlasts_an_outage_and_is_fenced_after_a_takeover() {
     let bases = || site.store.list("prod/base-").len();
     site.server.wait_for_text("[1]", || format!("[{}]", bases()));
     let newest = second.wait_for("revision", site.change(5));
-    assert_eq!(site.restore(&format!("{PREFIX} --at 2100-01-01T00:00:00Z")), newest);
+    assert_eq!(site.restore(PREFIX), newest);
+    let late = site.run(&format!("restore {PREFIX} --at 2100-01-01T00:00:00Z --data-dir late"));
+    assert_fails(&late, &[&format!("--revision {newest} ")]);
     success(&site.run("del large"));
     success(&site.run(&format!("revert large --from {PREFIX} --to {revision} --yes")));
     assert_succeeds(&site.run("get large --keys-only"), &["large"]);

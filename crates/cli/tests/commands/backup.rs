@@ -1,5 +1,7 @@
 //! Tests backups of real servers, and the import of real etcd data.
 
+mod completeness;
+
 use std::{
     fs,
     io::{Read as _, Write as _},
@@ -171,8 +173,13 @@ fn etcd_data_directory_is_imported() {
     fs::write(&copy, &bytes[..bytes.len() - 32]).unwrap();
     let new = nodes[0].data.with_extension("new");
     let members = ["--name", "a", "--initial-cluster", "a=127.0.0.1:2380,b=127.0.0.2:2380"];
-    let notes = ["has no checksum", "for each other member, too, with its own --name"];
-    assert_succeeds(&load("import", &copy, &new, &members), &notes);
+    let refusal = ["has no checksum", "--skip-hash-check"];
+    assert_fails(&load("import", &copy, &new, &members), &refusal);
+    assert_fails(&run(&["backup", "--verify", text(&copy)]), &refusal);
+    assert_fails(&run(&["usage", "--from", text(&copy)]), &refusal);
+    let notes = ["not verified", "for each other member, too, with its own --name"];
+    let flags = [&members[..], &["--skip-hash-check"]].concat();
+    assert_succeeds(&load("import", &copy, &new, &flags), &notes);
     unpack(samples.1, &etcd.join("member/wal/0.wal"));
     let summary = ["revision 17", "hash 3779582133", "Users: 2, roles: 1; authentication is off"];
     assert_succeeds(&run(&import), &summary);
@@ -204,6 +211,7 @@ fn compressed_snapshot_is_verified_and_restored_under_a_hold() {
     node.environment.push(("KVRAFT_HOLD_CLUSTER_VERSION".to_owned(), "7".to_owned()));
     let mut restore = Command::new(KVRAFT);
     restore.args(["restore", GZIPPED, "--data-dir", text(&node.data), "--name", "s0"]);
+    restore.arg("--keep-revisions");
     let output = restore.envs(node.environment.clone()).output().unwrap();
     assert_succeeds(&output, &["hash 3779582133"]);
     node.start(&[]);
@@ -253,7 +261,8 @@ fn import_refuses_to_drop_v2_keys() {
     let copy = etcd.with_extension("db");
     let new = etcd.with_extension("new");
     fs::copy(database, &copy).unwrap();
-    assert_succeeds(&load("import", &copy, &new, &[]), &["cannot hold keys of the v2 API"]);
+    let output = load("import", &copy, &new, &["--skip-hash-check"]);
+    assert_succeeds(&output, &["cannot hold keys of the v2 API"]);
 }
 
 #[test]

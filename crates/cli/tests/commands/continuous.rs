@@ -120,8 +120,8 @@ async fn change(client: &Client, prng: &mut Prng, count: u32, states: &mut State
 async fn compare(folder: &Path, target: &mut Node, revision: i64, states: &States) {
     drop(fs::remove_dir_all(&target.data));
     let data = text(&target.data).to_owned();
-    let output =
-        run(&["restore", text(folder), "--revision", &revision.to_string(), "--data-dir", &data]);
+    let point = format!("--revision={revision}");
+    let output = run(&["restore", text(folder), &point, "--keep-revisions", "--data-dir", &data]);
     let (kvs, hash) = &states[&revision];
     assert_succeeds(
         &output,
@@ -190,15 +190,17 @@ async fn any_saved_revision_can_be_restored() {
     let data = text(&target[0].data).to_owned();
     drop(fs::remove_dir_all(&data));
     let lost = (last + 1).to_string();
-    let restore =
-        |flag: &str, at: &str| run(&["restore", text(&folder), flag, at, "--data-dir", &data]);
+    let restore = |flag: &str, at: &str| {
+        run(&["restore", text(&folder), flag, at, "--keep-revisions", "--data-dir", &data])
+    };
     let saved = format!("to {last}, and those from {gone} on");
     assert_fails(&restore("--revision", &lost), &[&saved]);
     let spans = format!("verified; revisions 2 to {last} and {gone} to {newest}, bases: 3");
     assert_succeeds(&run(&["backup", "--verify", text(&folder)]), &[&spans]);
     let begin = "the backup begins with revision 2 at 20";
     assert_fails(&restore("--at", "2020-01-01T00:00:00Z"), &[begin]);
-    assert_succeeds(&restore("--at", "2100-01-01T00:00:00Z"), &[&format!("revision {newest}, ")]);
+    let advice = format!("use --revision {newest} instead of --at");
+    assert_fails(&restore("--at", "2100-01-01T00:00:00Z"), &[&advice]);
 
     // A restarted backup deletes expired full backups right away, because a full disk may prevent
     // it from saving a new one first.
@@ -225,6 +227,32 @@ fn deleted_files_are_replaced_and_sigterm_saves_the_last_write() {
     backup.running.signal("CONT").unwrap();
     assert!(backup.running.wait_for_end(TEST_TIME_MAX).unwrap().success(), "{}", backup.log());
     assert_succeeds(&run(&["backup", "--verify", text(&folder)]), &["revisions 2 to 3"]);
+}
+
+#[test]
+fn change_of_a_quota_is_saved_while_running_and_at_a_stop() {
+    let mut nodes = nodes("continuous-quotas", 2);
+    found(&mut nodes[..1], &[]);
+    let server = &nodes[0];
+    server.put("first", "1");
+    let folder = server.data.with_extension("backups");
+    let mut backup = Backup::start(&folder, server);
+    server.wait_for_text("saved from", || backup.log());
+    server.put("a/key", "1");
+    server.wait(&["quota", "set", "a/", "1MiB"], |_| true);
+    backup.wait(server, |archive| archive.bases().len() > 1);
+    backup.running.signal("STOP").unwrap();
+    server.wait(&["quota", "set", "b/", "2MiB"], |_| true);
+    server.put("b/key", "1");
+    backup.running.signal("TERM").unwrap();
+    backup.running.signal("CONT").unwrap();
+    assert!(backup.running.wait_for_end(TEST_TIME_MAX).unwrap().success(), "{}", backup.log());
+
+    let restore = ["restore", text(&folder), "--data-dir", text(&nodes[1].data)];
+    assert_succeeds(&run(&restore), &["Prefix quotas restored: 2"]);
+    nodes[1].start(&[]);
+    let quotas = |node: &Node| node.wait(&["quota", "list"], |_| true);
+    assert_eq!(quotas(&nodes[1]), quotas(&nodes[0]));
 }
 
 /// Both histories have the same cluster id, and lack the key before and after revision 3.

@@ -1,14 +1,20 @@
 //! Streams a server's state as an etcd backend file.
 
 use kvraft_proto::{
-    etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient},
+    etcdserverpb::{
+        RangeRequest, SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient,
+    },
     kvraft::v1::{MetadataRequest, MetadataResponse, backup_client::BackupClient},
 };
 use kvraft_session::{EndpointId, Kind};
 use tonic::{Streaming, transport::Channel};
 
 use crate::{
-    connection::{call::rpc, client::Client, transport::describe},
+    connection::{
+        call::rpc,
+        client::{Client, kv},
+        transport::describe,
+    },
     error::Error,
 };
 
@@ -20,6 +26,17 @@ pub struct Snapshot {
 }
 
 impl Client {
+    /// Waits until the given server has applied every write that was acknowledged before this call,
+    /// and returns its revision. A later [`Self::snapshot`] of that server has those writes.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn linearizable_revision(&self, endpoint: EndpointId) -> Result<i64, Error> {
+        let request = RangeRequest { key: "\0".into(), count_only: true, ..Default::default() };
+        let response = self.inner.call_on(Kind::Repeatable, endpoint, request, rpc!(kv, range));
+        Ok(response.await?.header.unwrap_or_default().revision)
+    }
+
     /// Requests a backup of the given server's state, which needs no quorum. The concatenated
     /// chunks form a file that `etcdutl` can restore. The last chunk is the SHA-256 of all earlier
     /// ones.

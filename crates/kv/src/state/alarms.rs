@@ -39,6 +39,14 @@ pub fn alarms_row(alarms: BTreeSet<Alarm>) -> Option<TableOp> {
     Some(TableOp::Put { table: TableId::Meta, key: Bytes::from_static(ROW_KEY), value })
 }
 
+/// Reads the raised alarms from a table.
+///
+/// # Errors
+/// [`Damage`].
+pub fn read_alarms(records: &dyn Records) -> Result<BTreeSet<Alarm>, Damage> {
+    Ok(Alarms::load(records)?.0)
+}
+
 impl Alarms {
     pub(crate) fn iter(&self) -> impl Iterator<Item = Alarm> {
         self.0.iter().copied()

@@ -22,7 +22,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use kvraft_base::{Damage, DecodeError, Index, Reader, Records, TableId, Writer, checksum, mix};
+use kvraft_base::{
+    Damage, DecodeError, Index, Reader, Records, TableId, TableOp, Writer, checksum, mix,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -35,7 +37,23 @@ use crate::{
 const ROWS_FIRST: &[u8] = b"quota/";
 const ROWS_END: &[u8] = b"quota0";
 
+fn row_key(prefix: &[u8]) -> Bytes {
+    [ROWS_FIRST, prefix].concat().into()
+}
+
 impl Quota {
+    /// The row of a new state in which `prefix` has this quota.
+    #[must_use]
+    pub fn row(self, prefix: &[u8]) -> TableOp {
+        TableOp::Put { table: TableId::Meta, key: row_key(prefix), value: self.encode() }
+    }
+
+    fn encode(self) -> Bytes {
+        let mut row = Writer::new();
+        row.u64(self.size_bytes_max).u64(self.used_bytes);
+        row.finish()
+    }
+
     fn decode(row: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(Bytes::copy_from_slice(row));
         let size_bytes_max = reader.u64("quota")?;
@@ -61,6 +79,16 @@ pub struct Quotas {
 }
 
 impl Quotas {
+    /// Creates quotas with these limits and no usage.
+    #[must_use]
+    pub fn with_limits(limits: &BTreeMap<Bytes, u64>) -> Self {
+        let mut quotas = Self::default();
+        for (prefix, &size_bytes_max) in limits {
+            quotas.replace(prefix, Some(Quota { size_bytes_max, used_bytes: 0 }));
+        }
+        quotas
+    }
+
     /// Whether there is no quota.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -85,12 +113,13 @@ impl Quotas {
     }
 
     /// Iterates over the prefixes of `key` that have a quota, longest first.
-    pub(crate) fn covering(&self, key: &[u8]) -> impl Iterator<Item = &Bytes> {
+    pub fn covering(&self, key: &[u8]) -> impl Iterator<Item = &Bytes> {
         covering(&self.by_prefix, key)
     }
 
     /// Whether any quota applies to `key`.
-    pub(crate) fn covers(&self, key: &[u8]) -> bool {
+    #[must_use]
+    pub fn covers(&self, key: &[u8]) -> bool {
         !self.is_empty() && covering(&self.by_prefix, key).next().is_some()
     }
 
@@ -129,11 +158,9 @@ impl Quotas {
         overlay: &mut Overlay,
     ) {
         self.replace(prefix, quota);
-        let key = Bytes::from([ROWS_FIRST, prefix].concat());
+        let key = row_key(prefix);
         let Some(quota) = quota else { return overlay.delete(index, TableId::Meta, key) };
-        let mut row = Writer::new();
-        row.u64(quota.size_bytes_max).u64(quota.used_bytes);
-        overlay.put(index, TableId::Meta, key, row.finish());
+        overlay.put(index, TableId::Meta, key, quota.encode());
     }
 
     pub(crate) fn replace(&mut self, prefix: &[u8], quota: Option<Quota>) {
@@ -146,7 +173,11 @@ impl Quotas {
         self.digest = self.digest.wrapping_sub(digest(before)).wrapping_add(digest(quota));
     }
 
-    pub(crate) fn load(records: &dyn Records) -> Result<Self, Damage> {
+    /// Reads the quotas from a table.
+    ///
+    /// # Errors
+    /// [`Damage`].
+    pub fn load(records: &dyn Records) -> Result<Self, Damage> {
         let mut quotas = Self::default();
         let mut outcome = Ok(());
         records.scan(TableId::Meta, ROWS_FIRST, Some(ROWS_END), &mut |key, row| {

@@ -431,7 +431,7 @@ fn restore_downloads_its_changes_once() {
     }
     let disk = BucketDisk::inspect_copy(&store).unwrap().with_spool().unwrap();
     let archive = Archive::open(&disk).unwrap();
-    let chosen = archive.choose_at(100).unwrap().chosen;
+    let chosen = archive.choose(None).unwrap();
     assert_eq!(chosen.revision(), Revision(11));
     let base = folder.open(&chosen.base()).unwrap();
     let file = kvraft_backup::EtcdFile::open(&*base).unwrap().with_changes(&chosen).unwrap();
@@ -585,5 +585,12 @@ fn interrupted_upload_leaves_the_old_or_the_whole_new_object() {
 }
 
 /// Callers may spawn this future.
-const _: fn(&kvraft_client::Client) -> Box<dyn Send + '_> =
-    |client| Box::new(crate::snapshot::save(client, "".as_ref(), false, &()));
+const _: fn(&kvraft_client::Client) -> Box<dyn Send + '_> = |client| {
+    Box::new(crate::snapshot::save(
+        client,
+        "".as_ref(),
+        false,
+        crate::snapshot::Accept::default(),
+        &(),
+    ))
+};

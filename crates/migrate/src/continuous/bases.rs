@@ -7,24 +7,24 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_backup::{
-    EtcdFile,
+    EtcdFile, QuotaLimits,
     archive::{Archive, base_name},
 };
 use kvraft_base::{DiskFile, Revision, units::format_size};
-use kvraft_client::Error;
 use kvraft_kv::Metadata;
 use tokio::task::JoinSet;
 
-use super::{Backup, Policy, TICK, is_transient, poll::ACCOUNTS_FILE};
-use crate::{advice::quote, snapshot};
+use super::{
+    Backup, Policy, TICK, is_transient,
+    poll::{ACCOUNTS_FILE, read_quotas},
+};
+use crate::{advice::quote, download::Accept};
 
 /// Delay before retrying a failed full backup (base), if the changes can still be restored from an
 /// older one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Without a usable full backup (base), the command exits after this many consecutive failures.
 const FAILURE_COUNT_MAX: u32 = 3;
-/// How often a download is checked for progress.
-const STALL_INTERVAL: Duration = Duration::from_secs(10);
 /// A new full backup (base) is due when the changes saved since the last one reach both that
 /// backup's size and this minimum.
 const CHANGES_SIZE_BYTES_MIN: u64 = 256 << 20;
@@ -40,13 +40,15 @@ pub(super) struct Base {
     /// The auth revision, and whether authentication is enabled. A later value of this pair always
     /// compares greater, because disabling authentication increases the revision.
     auth: (u64, bool),
+    quotas: QuotaLimits,
 }
 
 impl Base {
     fn read(file: &dyn DiskFile, saved: SystemTime) -> Result<Self> {
         let etcd = EtcdFile::open(file)?;
         let auth = (etcd.auth_revision.max(1), etcd.has_auth);
-        Ok(Self { revision: etcd.revision()?, size_bytes: file.size()?, saved, auth })
+        let quotas = etcd.quotas()?.unwrap_or_default();
+        Ok(Self { revision: etcd.revision()?, size_bytes: file.size()?, saved, auth, quotas })
     }
 
     /// Returns the new base, and a message for the operator.
@@ -60,8 +62,14 @@ impl Base {
         let Backup { destination, reporter, .. } = backup.clone();
         let file = destination.stage(PARTIAL_FILE)?;
         let server = download(backup, &*file).await?;
+        // A server of an older release omits its quotas, which must not make every base outdated.
+        let omitted_quotas = match EtcdFile::open(&*file)?.quotas()? {
+            Some(_) => QuotaLimits::new(),
+            None => read_quotas(&backup.client).await?,
+        };
         let install = move || {
-            let base = Self::read(&*file, started)?;
+            let mut base = Self::read(&*file, started)?;
+            base.quotas.extend(omitted_quotas);
             let name = base_name(base.revision);
             let size = format_size(base.size_bytes);
             let path = destination.install(PARTIAL_FILE, &*file, &name, &*reporter)?;
@@ -71,30 +79,9 @@ impl Base {
     }
 }
 
-/// Downloads a snapshot, and returns the server's name.
-///
-/// A healthy server can take minutes to send the first byte, so a timeout would not work. Instead,
-/// the download fails if it makes no progress and another server is the leader.
+/// Downloads a current snapshot, and returns the server's name.
 pub(super) async fn download(backup: &Backup, file: &dyn DiskFile) -> Result<String> {
-    let Backup { client, reporter, .. } = backup;
-    let (endpoint, name) = snapshot::choose_server(client).await?;
-    let stalled = async {
-        loop {
-            let size = file.size().ok();
-            tokio::time::sleep(STALL_INTERVAL).await;
-            let leader = client.find_leader().await;
-            if leader.is_some_and(|leader| leader != endpoint) && size == file.size().ok() {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        saved = snapshot::download(client, endpoint, file, &**reporter) => saved.map(|_| name),
-        () = stalled => {
-            let cause = "the snapshot has stalled, and another server is the leader".to_owned();
-            Err(Error::Unavailable { endpoint: name, cause }.into())
-        }
-    }
+    crate::download::download(&backup.client, Accept::default(), file, &*backup.reporter).await
 }
 
 pub(super) struct Bases {
@@ -112,6 +99,8 @@ pub(super) struct Bases {
     is_disk_full: bool,
     /// Whether a file was lost since the last base was saved.
     is_replacement_due: bool,
+    /// The cluster's quotas, once they have been polled.
+    quotas: Option<QuotaLimits>,
 }
 
 impl Bases {
@@ -132,6 +121,7 @@ impl Bases {
             changes_size_bytes: 0,
             is_disk_full: false,
             is_replacement_due: false,
+            quotas: None,
         }
     }
 
@@ -182,6 +172,31 @@ impl Bases {
         names.filter(|name| self.backup.destination.lacks(name)).collect()
     }
 
+    /// Notes the result of a poll, if it has read the quotas.
+    pub(super) fn on_quotas(&mut self, quotas: Option<QuotaLimits>) {
+        self.quotas = quotas.or(self.quotas.take());
+    }
+
+    /// Whether the quotas have changed since the newest base. The changes files do not hold them.
+    fn lacks_quotas(&self) -> bool {
+        let both = self.newest.as_ref().zip(self.quotas.as_ref());
+        both.is_some_and(|(base, quotas)| base.quotas != *quotas)
+    }
+
+    /// Saves a last base before the backup stops, if the newest one lacks a change of the quotas.
+    pub(super) async fn save_quotas(&mut self) -> Result<()> {
+        self.quotas = Some(read_quotas(&self.backup.client).await?);
+        if self.lacks_quotas()
+            && let Some(saved) = self.join_saving().await
+        {
+            self.on_saved(saved)?;
+        }
+        if self.lacks_quotas() {
+            self.on_saved(Ok(Base::save(self.backup.clone()).await?))?;
+        }
+        Ok(())
+    }
+
     pub(super) fn on_changes_written(&mut self, size_bytes: u64) {
         self.changes_size_bytes += size_bytes;
     }
@@ -207,6 +222,7 @@ impl Bases {
         let auth = metadata.map(Metadata::auth_status).transpose()?;
         let is_outdated = |base: &Base| {
             self.is_replacement_due
+                || self.lacks_quotas()
                 || auth.is_some_and(|auth| (auth.revision, auth.enabled) > base.auth)
                 || base.saved.elapsed().unwrap_or_default() >= self.policy.base_every
                 || self.changes_size_bytes >= base.size_bytes.max(CHANGES_SIZE_BYTES_MIN)

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
-use kvraft_backup::EtcdFile;
+use kvraft_backup::{EtcdFile, QuotaLimits};
 use kvraft_base::{Index, LeaseId, Revision};
 use kvraft_client::{Client, Error};
 use kvraft_kv::{Accounts, AuthStatus, Metadata, MetadataContent, MetadataUpdate};
@@ -35,12 +35,23 @@ pub(super) async fn check_permission(client: &Client) -> Result<()> {
     }
 }
 
+/// Reads the prefix quotas. etcd has none.
+pub(super) async fn read_quotas(client: &Client) -> Result<QuotaLimits, Error> {
+    match client.quotas().await {
+        Ok(quotas) => Ok(quotas.into_iter().map(|it| (it.prefix, it.size_bytes_max)).collect()),
+        Err(Error::Refused { code: Code::Unimplemented, .. }) => Ok(QuotaLimits::new()),
+        Err(error) => Err(error),
+    }
+}
+
 /// The result of one poll.
 pub(super) struct Sample {
     pub(super) cluster: u64,
     pub(super) update: MetadataUpdate,
     /// The wall-clock time, read after the response, so every change in the update precedes it.
     pub(super) wall_ms: u64,
+    /// The prefix quotas, which are read only once per [`TICK`].
+    pub(super) quotas: Option<QuotaLimits>,
 }
 
 pub(super) struct Poller {
@@ -49,11 +60,13 @@ pub(super) struct Poller {
     /// The metadata as of the previous poll.
     known: Metadata,
     due: Instant,
+    quotas_due: Instant,
 }
 
 impl Poller {
     pub(super) fn new(backup: &Backup, cursor: Index, known: Metadata) -> Self {
-        Self { backup: backup.clone(), cursor, known, due: Instant::now() }
+        let now = Instant::now();
+        Self { backup: backup.clone(), cursor, known, due: now, quotas_due: now }
     }
 
     pub(super) fn into_stream(self) -> impl Stream<Item = Result<Sample>> {
@@ -86,6 +99,11 @@ impl Poller {
 
     async fn poll(&mut self) -> Result<Option<Sample>> {
         let start = Instant::now();
+        let mut quotas = None;
+        if start >= self.quotas_due {
+            quotas = Some(read_quotas(&self.backup.client).await?);
+            self.quotas_due = start + TICK;
+        }
         let (cluster, update) = match self.backup.client.backup_metadata(self.cursor.0).await {
             Ok(response) => {
                 self.due = start + INTERVAL;
@@ -106,7 +124,7 @@ impl Poller {
                 changes.iter().for_each(|change| self.known.apply(&change.edits));
             }
         }
-        Ok(Some(Sample { cluster, update, wall_ms: wall_ms() }))
+        Ok(Some(Sample { cluster, update, wall_ms: wall_ms(), quotas }))
     }
 
     /// Assembles the metadata from etcd's API. Returns `None` if the poll must be repeated.

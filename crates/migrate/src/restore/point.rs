@@ -3,7 +3,7 @@
 use anyhow::{Result, anyhow};
 use kvraft_backup::{
     BackupError,
-    archive::{Accuracy, Archive, ArchiveError, Chosen, ChosenAt, Mark, TimeError},
+    archive::{Accuracy, Archive, ArchiveError, Chosen, Mark, TimeError},
 };
 use kvraft_base::Revision;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
@@ -24,8 +24,6 @@ pub(crate) struct Choice<'a> {
     pub(crate) changes: Chosen<'a>,
     /// Warnings for the operator, one per line.
     pub(crate) notes: String,
-    /// Whether a longer backup could give another state.
-    pub(crate) is_open_ended: bool,
 }
 
 pub(crate) fn choose<'a>(
@@ -33,44 +31,26 @@ pub(crate) fn choose<'a>(
     request: Request<'_>,
     approximate_auth: bool,
 ) -> Result<Choice<'a>> {
-    let by_revision = |revision: Option<Revision>| {
-        let changes = archive.choose(revision).map_err(|error| request.explain(error))?;
-        anyhow::Ok(Choice { changes, notes: String::new(), is_open_ended: revision.is_none() })
-    };
-    let mut choice = match request.point {
+    let by_revision = |revision| archive.choose(revision).map_err(|error| request.explain(error));
+    let mut changes = match request.point {
         Some(RestorePoint::Time(wall_ms)) => choose_at(archive, wall_ms, request)?,
         Some(RestorePoint::Revision(revision)) => by_revision(Some(revision))?,
         None => by_revision(None)?,
     };
     if approximate_auth {
-        choice.changes.accept_approximate_auth();
+        changes.accept_approximate_auth();
     }
-    choice.notes.extend(accuracy_note(choice.changes.accuracy()));
-    if let Some(broken) = choice.changes.broken() {
-        choice.notes.push_str(&format!(
-            "Warning: {broken}, by a crash or an incomplete copy. Changes may be missing.\n"
-        ));
-    }
-    Ok(choice)
+    let notes = accuracy_note(changes.accuracy()).unwrap_or_default();
+    Ok(Choice { changes, notes })
 }
 
-fn choose_at<'a>(archive: &'a Archive, wall_ms: u64, request: Request<'_>) -> Result<Choice<'a>> {
-    let ChosenAt { chosen, mark, is_after_end } = match archive.choose_at(wall_ms) {
-        Ok(chosen) => chosen,
+fn choose_at<'a>(archive: &'a Archive, wall_ms: u64, request: Request<'_>) -> Result<Chosen<'a>> {
+    match archive.choose_at(wall_ms) {
         Err(BackupError::Archive(ArchiveError::Time(error))) => {
-            return Err(explain(error, archive, wall_ms, request));
+            Err(explain(error, archive, wall_ms, request))
         }
-        Err(error) => return Err(request.explain(error)),
-    };
-    let notes = match is_after_end {
-        true => format!(
-            "Warning: the backup ends at {}, before the requested time. Later changes are \
-             missing.\n",
-            format_time(mark.wall_ms)
-        ),
-        false => String::new(),
-    };
-    Ok(Choice { changes: chosen, notes, is_open_ended: is_after_end })
+        chosen => chosen.map_err(|error| request.explain(error)),
+    }
 }
 
 fn explain(
@@ -86,6 +66,12 @@ fn explain(
             anyhow!("{error}. For the newest base, {}", request.advise_revision(base))
         }
         TimeError::BeforeStart(first) => anyhow!("the backup begins with {}", describe(first)),
+        TimeError::AfterEnd(last) => anyhow!(
+            "the state at {wanted} is unknown, because the backup ends with {}. If it is still \
+             running, try again. For its last state, {}",
+            describe(last),
+            request.advise_revision(last.revision)
+        ),
         TimeError::Ambiguous(marks) => anyhow!(
             "the clock was set back and passed {wanted} more than once: after {}. To choose one, \
              {}",

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kvraft_backup::{BackupError, Checksum, EtcdFile, missing_in_wal, v2_keys, verify_checksum};
+use kvraft_backup::{BackupError, EtcdFile, missing_in_wal, v2_keys, verify_checksum};
 use kvraft_base::{Disk as _, DiskFile};
 use kvraft_bootstrap::data_dir::is_data_directory;
 use kvraft_server::RealDisk;
@@ -19,8 +19,6 @@ use crate::{
 };
 
 const V2_KEYS_SHOWN: usize = 10;
-const NO_CHECKSUM: &str = "Warning: the file has no checksum, so it is a copy of etcd's database \
-    and not a snapshot. If etcd was running or had been killed, data may be missing.\n";
 const NO_V2_IN_SNAPSHOT: &str = "Warning: this file is from etcd 3.5 or older, and cannot hold \
     keys of the v2 API. If that etcd ran with --enable-v2, import its data directory instead.\n";
 
@@ -86,23 +84,38 @@ impl<'a> Source<'a> {
         Self { path: url.into(), file, modified_ms, request, wal: None, _lock: None }
     }
 
-    /// Verifies the checksum, and returns a warning if the file legitimately has none.
+    /// Whether this is the database in an etcd data directory, which has no checksum.
+    pub(crate) fn is_etcd_directory(&self, file: &EtcdFile<'_>) -> bool {
+        self.wal.is_some() && !file.is_kvraft_backup()
+    }
+
+    /// Verifies the checksum. An etcd data directory is read as etcd would read it, without one.
     pub(crate) fn verify_checksum(
         &self,
         file: &EtcdFile<'_>,
         reporter: &dyn Reporter,
-    ) -> Result<Option<&'static str>> {
-        // A database in an etcd data directory has no checksum. Its WAL shows whether it is
-        // complete.
-        if self.wal.is_some() && !file.is_kvraft_backup() {
-            return Ok(None);
+    ) -> Result<()> {
+        if self.is_etcd_directory(file) {
+            return Ok(());
         }
         let mut progress = reporter.step("checksum", file.size_bytes());
-        match verify_checksum(&*self.file, |size| file::sha256(&*self.file, size, &mut progress)) {
-            Ok(Checksum::Verified) => Ok(None),
-            Ok(Checksum::RawDatabase) => Ok(Some(NO_CHECKSUM)),
-            Err(error) => Err(self.explain(error)),
+        verify_checksum(&*self.file, |size| file::sha256(&*self.file, size, &mut progress))
+            .map_err(|error| self.explain(error))
+    }
+
+    /// Fails if the data may be that of a diverged member.
+    pub(crate) fn check_alarms(&self, file: &EtcdFile<'_>) -> Result<()> {
+        match file.has_corrupt_alarm().map_err(|error| self.explain(error))? {
+            true => Err(self.explain(BackupError::CorruptAlarm)),
+            false => Ok(()),
         }
+    }
+
+    /// Runs the checks of a command that has no flags to skip them.
+    pub(crate) fn check(&self, file: &EtcdFile<'_>, reporter: &dyn Reporter) -> Result<()> {
+        self.verify_checksum(file, reporter)?;
+        self.check_wal(file)?;
+        self.check_alarms(file)
     }
 
     /// Adds the file's name and the fix to an error.

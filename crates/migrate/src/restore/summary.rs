@@ -7,7 +7,7 @@ use kvraft_backup::{
     archive::{Archive, Chosen, Mark},
 };
 use kvraft_base::{Revision, units::format_age};
-use kvraft_kv::AlarmKind;
+use kvraft_kv::{AlarmKind, VERSION_STORAGE};
 
 use super::point::format_time;
 use crate::wall_ms;
@@ -75,13 +75,21 @@ pub(super) fn differences(
     overrides: Overrides,
 ) -> String {
     let mut notes = String::new();
-    if file.is_kvraft_backup() {
-        notes.push_str("Backups omit sessions and prefix quotas: set any quotas again.\n");
+    match (file.quotas().ok().flatten().map(|quotas| quotas.len()), restored.quota_count) {
+        (None, _) if file.is_kvraft_backup() => notes.push_str(
+            "This backup is from a release that omitted prefix quotas: set any quotas again.\n",
+        ),
+        (None | Some(0), _) => {}
+        (Some(count), 0) => notes.push_str(&format!(
+            "Warning: prefix quotas left out: {count}. They need cluster version \
+             {VERSION_STORAGE}.\n"
+        )),
+        (Some(_), count) => notes.push_str(&format!("Prefix quotas restored: {count}.\n")),
     }
     match file.alarms() {
         Ok(alarms) if alarms.is_empty() => {}
         Ok(alarms) if alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt) => {
-            notes.push_str("Warning: etcd's CORRUPT alarm was left out. The data may be wrong.\n");
+            notes.push_str("Warning: the CORRUPT alarm was left out. The data may be wrong.\n");
         }
         Ok(_) => notes.push_str("Warning: etcd's NOSPACE alarm was left out.\n"),
         Err(error) => notes.push_str(&format!("Warning: cannot read etcd's alarms: {error}.\n")),

@@ -19,6 +19,7 @@ const OPTIONS: Options = Options {
     skip_wal: false,
     skip_v2: false,
     skip_hash_check: false,
+    allow_corrupt: false,
 };
 
 pub(crate) fn polled(revision: Revision) -> MetadataUpdate {
@@ -115,7 +116,7 @@ fn notes_give_the_end_of_the_data_and_the_omitted_changes() {
     let last = "revision 5, as of 1970-01-01T00:00:00.005Z";
     for (point, end) in [
         (None, last),
-        (Some(RestorePoint::Time(9)), last),
+        (Some(RestorePoint::Time(5)), last),
         (Some(RestorePoint::Time(0)), "revision 1, as of 1970-01-01T00:00:00Z"),
         (Some(RestorePoint::Revision(Revision(3))), "revision 3, written after 1970-01-01"),
     ] {

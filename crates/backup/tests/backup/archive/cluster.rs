@@ -129,8 +129,12 @@ impl Cluster {
 
     pub(crate) fn save_base(&mut self, folder: &SimDisk) -> Result<(), BackupError> {
         self.checkpoint();
-        let members =
-            BackupMembers { members: alone(), peer_scheme: "http", client_scheme: "http" };
+        let members = BackupMembers {
+            source: None,
+            members: alone(),
+            peer_scheme: "http",
+            client_scheme: "http",
+        };
         let file = folder.create("base.part")?;
         write_backup(&self.table, &members, &*file, &mut |_| true)?;
         file.sync()?;

@@ -62,9 +62,28 @@ fn time_within_a_short_stop_is_refused_if_the_state_changed() {
     let error = archive.choose_at(enabled_ms).unwrap_err().to_string();
     assert!(error.contains("was not running"), "{error}");
     for wall_ms in [stopped_ms, cluster.now_ms] {
-        let chosen = archive.choose_at(wall_ms).unwrap().chosen;
+        let chosen = archive.choose_at(wall_ms).unwrap();
         assert_eq!(&restore_state(&folder, &chosen).unwrap(), cluster.state_at(wall_ms));
     }
+}
+
+#[test]
+fn time_after_the_last_poll_is_refused() {
+    let (mut cluster, folder, mut backup) = sample();
+    let choose =
+        |wall_ms| Archive::open(&folder).unwrap().choose_at(wall_ms).map(|it| it.revision());
+    // An idle cluster's poll gets no mark of its own until the backup stops.
+    backup.catch_up(&mut cluster);
+    assert!(choose(cluster.now_ms).is_err());
+    backup.sequencer.mark_latest_poll();
+    backup.write().unwrap();
+    assert_eq!(choose(cluster.now_ms).unwrap(), Revision(40));
+    let error = choose(cluster.now_ms + 1).unwrap_err().to_string();
+    assert!(error.contains("after the end"), "{error}");
+
+    cluster.now_ms += 60_000;
+    Backup::open(&mut cluster, &folder).unwrap().catch_up(&mut cluster);
+    assert_eq!(choose(cluster.now_ms - 30_000).unwrap(), Revision(40), "nothing has changed");
 }
 
 #[test]
@@ -191,7 +210,7 @@ fn expiry_keeps_every_time_after_the_first_base() {
     assert!(logs(&folder).last().unwrap().ends_with("040.log"));
     let mut archive = Archive::open(&folder).unwrap();
     archive.remove_before(Revision(40)).unwrap();
-    assert_eq!(archive.choose_at(saved_ms).unwrap().chosen.revision(), Revision(40));
+    assert_eq!(archive.choose_at(saved_ms).unwrap().revision(), Revision(40));
 }
 
 #[test]
@@ -263,6 +282,10 @@ fn legacy_folder_is_restored_and_continued() {
     let legacy_end = cluster.state_at(cluster.now_ms).clone();
     assert_eq!(Archive::open(&folder).unwrap().choose(None).unwrap().accuracy(), Accuracy::Legacy);
     assert_eq!(restored(&folder, None).unwrap(), legacy_end);
+    // A torn write looks like a truncated copy, so the caller must name the revision.
+    file.write_at(file.size().unwrap(), &size).unwrap();
+    assert!(refusal(&folder, None).contains("has an incomplete frame"));
+    assert_eq!(restored(&folder, Some(4)).unwrap(), legacy_end);
 
     enable_auth(&mut cluster);
     (5..=6).for_each(|_| cluster.apply(put("secret", 0)));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvraft_backup::{
     BackupError,
-    archive::{Accuracy, Archive, ArchiveError, ChosenAt},
+    archive::{Accuracy, Archive, ArchiveError},
 };
 use kvraft_base::{Index, LeaseId, Prng, Revision};
 use kvraft_kv::{
@@ -195,7 +195,7 @@ impl Run<'_> {
         // Pick a time near a request, because uniform times would mostly fall into the long pauses.
         let (request_ms, _) = self.prng.pick(&self.cluster.history).expect("it is not empty");
         let wall_ms = request_ms + self.prng.one_of(&[0, 5, 10, 30, 2500]);
-        let ChosenAt { chosen, mark, is_after_end } = match archive.choose_at(wall_ms) {
+        let chosen = match archive.choose_at(wall_ms) {
             Ok(chosen) => chosen,
             Err(BackupError::Archive(
                 ArchiveError::Time(_)
@@ -204,12 +204,13 @@ impl Run<'_> {
             )) => return self.count("time refused"),
             Err(error) => panic!("{error}"),
         };
+        let mark = chosen.mark().expect("a time selects a mark");
         let restored = restore_state(&self.folder, &chosen).expect("a mark is exact");
         assert_eq!(&restored, self.cluster.state_at(mark.wall_ms));
         let wanted = self.cluster.state_at(wall_ms);
         let is_same = (&wanted.keys, &wanted.auth) == (&restored.keys, &restored.auth);
         assert!(mark.wall_ms <= wall_ms);
-        assert!(is_same || is_after_end || wall_ms - mark.wall_ms <= 3000);
+        assert!(is_same || wall_ms - mark.wall_ms <= 3000);
         self.count(if restored.auth[0].contains("true") { "auth on" } else { "time" });
     }
 

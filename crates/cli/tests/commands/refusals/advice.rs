@@ -55,6 +55,14 @@ fn word_after<'a>(text: &'a str, start: &str) -> Option<&'a str> {
     text.split_once(start)?.1.split_whitespace().next()
 }
 
+/// Removes a flag or a setting, with its value.
+fn without_option(line: &str, option: &str) -> String {
+    let line = line.replace(&format!("{option} "), &format!("{option}="));
+    let is_option =
+        |word: &str| word.trim_start_matches("--set=").starts_with(&format!("{option}="));
+    Vec::from_iter(line.split(' ').filter(|word| !is_option(word))).join(" ")
+}
+
 /// Runs a command, and follows each refusal until it succeeds.
 fn follow(site: &Site, mut line: String, run: &dyn Fn(&str) -> Result<String, String>) -> String {
     for _ in 0..4 {
@@ -69,8 +77,7 @@ fn follow(site: &Site, mut line: String, run: &dyn Fn(&str) -> Result<String, St
         }
         for start in ["instead of ", ", without ", ", remove "] {
             if let Some(option) = word_after(&refusal, start) {
-                line = line.replace(&format!("--set={option}={LATE}"), "");
-                line = line.replace(&format!("{option}={LATE}"), "");
+                line = without_option(&line, option);
             }
         }
         if let Some(file) = word_after(&refusal, "`kvraft export ") {

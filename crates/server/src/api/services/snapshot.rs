@@ -134,12 +134,16 @@ impl Service {
     ) -> Result<(), Status> {
         let begin = async {
             let slot = self.0.snapshot_slots.acquire().await;
+            // The published index can trail the last response by one turn of the core. A query
+            // takes a turn, so the snapshot has everything that this server has responded with.
+            Self::as_server(self.query(Query::CheckAccess(Action::Any), false)).await?;
             let raft = self.published_status().raft;
             self.table_request(TableRequest::Checkpointed(raft.applied)).await?;
             let view = self.0.driver.begin_backup().await.ok_or_else(stopped)?;
             let view = view.map_err(|damage| errors::backup_failed(&damage.into()))?;
             self.permit_view(&view, by).await?;
             let members = BackupMembers {
+                source: Some(self.0.member),
                 members: (*raft.membership.members).clone(),
                 peer_scheme: self.0.schemes.peer,
                 client_scheme: self.0.schemes.client,

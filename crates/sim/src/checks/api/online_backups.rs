@@ -76,6 +76,7 @@ impl Downloading {
 
     fn restore(&self, to: &SimDisk) -> Result<(Kv, Table), BackupError> {
         let members = BackupMembers {
+            source: Some(self.id),
             members: initial_members(1),
             peer_scheme: "http",
             client_scheme: "http",

@@ -28,7 +28,7 @@ pub(crate) fn contrast(found: &impl Debug, expected: &impl Debug) -> String {
 /// The queries that reveal everything that a backup preserves.
 fn queries(state: &State) -> Vec<Query> {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let mut queries = vec![Query::HashKv { revision: Revision(0) }, Query::Leases];
+    let mut queries = vec![Query::HashKv { revision: Revision(0) }, Query::Leases, Query::Quotas];
     for (revision, limit) in
         [(0, 0), (0, 1), (state.compacted.max(1), 0), (state.compacted.max(1), 1)]
     {

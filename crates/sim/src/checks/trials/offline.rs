@@ -117,7 +117,7 @@ pub(super) fn prune(prng: &mut Prng, out: &mut Findings) -> Tried {
     let archive = Archive::open(&disk)?;
     let oldest = archive.bases().iter().copied().fold(bases[0], Revision::min);
     for at in oldest.0..=LAST.into() {
-        if archive.choose_at(at.cast_unsigned())?.chosen.revision() != Revision(at) {
+        if archive.choose_at(at.cast_unsigned())?.revision() != Revision(at) {
             return Err(format!("revision {at} is lost").into());
         }
     }
