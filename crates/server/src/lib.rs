@@ -23,6 +23,7 @@ mod peers;
 mod runtime;
 
 pub use api::transport::connections::CLIENT_STREAMS_MAX;
+pub use api::transport::web_guard::{AllowedOrigin, Forbidden, WebGuard};
 pub use compat::Lane;
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, Fallback, IdSalt, JoinInfo,

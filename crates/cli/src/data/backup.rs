@@ -5,8 +5,9 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use anyhow::{Context as _, Result, bail};
 use axum::{
     Router,
-    extract::{RawQuery, State},
+    extract::{RawQuery, Request, State},
     http::StatusCode,
+    middleware::{self, Next},
     response::{IntoResponse as _, Response},
     routing::get,
 };
@@ -15,6 +16,7 @@ use kvraft_migrate::{
     continuous::{self, Metrics},
     read_header, snapshot, verify,
 };
+use kvraft_server::WebGuard;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -124,8 +126,16 @@ async fn serve_metrics(address: SocketAddr, metrics: Metrics) -> Result<()> {
         listener.with_context(|| format!("--listen-metrics: cannot listen on {address}"))?;
     let router =
         Router::new().route("/metrics", get(metrics_page)).route("/readyz", get(readiness));
-    tokio::spawn(axum::serve(listener, router.with_state(metrics)).into_future());
+    let guard = middleware::from_fn_with_state(Arc::default(), reject_web_pages);
+    tokio::spawn(axum::serve(listener, router.layer(guard).with_state(metrics)).into_future());
     Ok(())
+}
+
+async fn reject_web_pages(guard: State<Arc<WebGuard>>, request: Request, next: Next) -> Response {
+    match guard.admit(&request, false) {
+        Ok(_) => next.run(request).await,
+        Err(forbidden) => forbidden.into_response().into_response(),
+    }
 }
 
 async fn metrics_page(metrics: State<Metrics>, RawQuery(query): RawQuery) -> Response {

@@ -29,7 +29,7 @@ const ORIGIN_CHARS_MAX: usize = 200;
 
 /// Decides which web pages may use an HTTP port. The default allows none.
 #[derive(Debug, Default)]
-pub(crate) struct WebGuard {
+pub struct WebGuard {
     origins: Vec<String>,
     /// This server's host names, which no foreign page can have.
     hosts: Vec<String>,
@@ -38,11 +38,11 @@ pub(crate) struct WebGuard {
 
 /// The origin of an admitted request, if it has one.
 #[derive(Debug)]
-pub(crate) struct AllowedOrigin(Option<HeaderValue>);
+pub struct AllowedOrigin(Option<HeaderValue>);
 
 /// The reason why a request was rejected, and the fix.
 #[derive(Debug)]
-pub(crate) struct Forbidden(String);
+pub struct Forbidden(String);
 
 impl WebGuard {
     pub(crate) fn new(config: &ServerConfig) -> Self {
@@ -59,7 +59,7 @@ impl WebGuard {
     ///
     /// # Errors
     /// [`Forbidden`], which is also logged at a bounded rate.
-    pub(crate) fn admit<B>(
+    pub fn admit<B>(
         &self,
         request: &Request<B>,
         is_secure: bool,
@@ -155,7 +155,7 @@ impl AllowedOrigin {
 impl Forbidden {
     /// The response with status 403.
     #[must_use]
-    pub(crate) fn into_response(self) -> Response<Body> {
+    pub fn into_response(self) -> Response<Body> {
         gateway::respond(StatusCode::FORBIDDEN, gateway::TEXT, format!("kvraft: {}\n", self.0))
     }
 
