@@ -4,6 +4,8 @@ use kvraft_base::{
     ClusterId, DecodeError, Index, MemberId, Members, Position, Reader, Term, Writer,
 };
 
+use super::forced::StoredMembers;
+
 /// A summary of etcd's files in a data directory. A server that waits to adopt them reports it to
 /// its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +48,15 @@ pub struct EtcdState {
 }
 
 impl EtcdData {
+    /// The members that a forced adoption leaves, or `None` if the files list none. The adoption
+    /// drops the requests that only the WAL has, and etcd may have acknowledged those.
+    #[must_use]
+    pub fn stored_members(&self) -> Option<StoredMembers> {
+        let (cluster, member) = self.ids.unzip();
+        let is_whole = self.last_request <= self.state.index;
+        Some(StoredMembers { cluster, members: self.members.clone()?, member, is_whole })
+    }
+
     /// Appends the encoded summary to `writer`.
     pub fn encode(&self, writer: &mut Writer) {
         let (cluster, member) = self.ids.unwrap_or_default();

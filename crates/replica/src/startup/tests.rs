@@ -461,6 +461,17 @@ fn forced_adoption_keeps_the_ids_and_every_committed_request() {
 }
 
 #[test]
+fn forced_adoption_of_a_sole_member_may_lack_the_requests_in_its_wal() {
+    let may_lack_writes = |last_request| {
+        let members = Members::new([MemberId(1)]).ok();
+        let data = EtcdData { members, last_request, ..etcd(1, 5) };
+        data.stored_members().unwrap().may_lack_writes()
+    };
+    assert!(!may_lack_writes(0));
+    assert!(may_lack_writes(6));
+}
+
+#[test]
 fn etcd_data_survives_its_encoding() {
     let full = EtcdData { staged: Some(3), last_request: 7, has_v2_keys: true, ..etcd(1, 5) };
     let full = EtcdData { has_corrupt_alarm: true, is_contradicted: true, ..full };

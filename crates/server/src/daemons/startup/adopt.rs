@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use kvraft_base::{ClusterId, DiskError, MemberId};
-use kvraft_replica::startup::{Adoption, Conversion, DiskState, EtcdData, StoredMembers};
+use kvraft_replica::startup::{Adoption, Conversion, DiskState, EtcdData};
 use kvraft_store::Identity;
 use tokio::{sync::watch, task::JoinSet, time};
 use tokio_util::sync::CancellationToken;
@@ -137,12 +137,9 @@ impl Adopter {
         starter: &Starter,
         config: &ServerConfig,
     ) -> Result<(), DiskError> {
-        let EtcdData { ids, members, .. } = self.data.borrow().clone();
-        let (cluster, member) = ids.unzip();
-        let stored =
-            members.map(|members| StoredMembers { cluster, members, member, is_whole: true });
+        let stored = self.data.borrow().stored_members();
         let is_wanted = revision::is_raise_wanted(&starter.options, stored.as_ref());
-        let cluster = cluster.unwrap_or(config.cluster);
+        let cluster = self.data.borrow().ids.map_or(config.cluster, |(cluster, _)| cluster);
         let directory = Arc::clone(&self.directory);
         on_thread(move || revision::schedule(&directory.open_copy()?, cluster, is_wanted)).await
     }
