@@ -33,13 +33,13 @@ pub(crate) fn write_quotas(
 }
 
 impl EtcdFile<'_> {
-    /// The prefix quotas, or `None` if the file is from etcd or from a release that omitted them.
+    /// The prefix quotas, or `None` if the file has no record of them. `etcdutl` and etcd keep the
+    /// record of a backup that they restore.
     ///
     /// # Errors
     /// [`BackupError`] if the file is damaged.
     pub fn quotas(&self) -> Result<Option<QuotaLimits>, BackupError> {
-        // etcd keeps the bucket of a restored backup, but its keys have outgrown those quotas.
-        if !self.is_kvraft_backup() || self.bolt.bucket(QUOTAS).is_none() {
+        if self.bolt.bucket(QUOTAS).is_none() {
             return Ok(None);
         }
         let mut limits = QuotaLimits::new();

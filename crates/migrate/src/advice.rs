@@ -64,7 +64,10 @@ impl Request<'_> {
             None => String::new(),
         };
         let path = quote(self.path);
-        let restore = format!("run `kvraft restore {path}{point} {flag} --data-dir rescued`");
+        // These two read the history, which a raise of the revision would drop.
+        let keeps_history = matches!(self.command, Command::Revert | Command::Usage);
+        let keep = if keeps_history { " --keep-revisions" } else { "" };
+        let restore = format!("run `kvraft restore {path}{point} {flag}{keep} --data-dir rescued`");
         let last_step = match self.command {
             Command::Restore => return format!("add {flag}"),
             Command::Verify => return restore,

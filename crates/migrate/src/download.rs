@@ -62,12 +62,23 @@ enum Failure {
     Other(String),
 }
 
+/// A failure after which no other endpoint is tried.
 #[derive(Debug)]
-struct Cancelled;
+enum Abort {
+    Cancelled,
+    CorruptEtcd,
+}
 
-impl std::fmt::Display for Cancelled {
+impl std::fmt::Display for Abort {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("the backup was cancelled")
+        out.write_str(match self {
+            Self::Cancelled => "the backup was cancelled",
+            Self::CorruptEtcd => {
+                "etcd has a CORRUPT alarm, which the snapshots of all its members hold. Resolve \
+                 the alarm. To accept data that may be wrong, take a single backup with \
+                 --allow-corrupt"
+            }
+        })
     }
 }
 
@@ -161,6 +172,8 @@ impl<'a> Download<'a> {
         // The alarm may be newer than the status, and etcd also saves those of other members.
         let is_corrupt = *is_accused || snapshot.has_corrupt_alarm()?;
         if is_corrupt && !self.accept.corrupt {
+            // Every snapshot of etcd has the alarm, so further downloads would be in vain.
+            ensure!(snapshot.is_kvraft_backup(), Abort::CorruptEtcd);
             return Ok(Some(Failure::Corrupt));
         }
         if !is_current {
@@ -190,7 +203,7 @@ impl<'a> Download<'a> {
             self.file.write_at(size, &part.blob)?;
             size += part_size;
             let start = || self.reporter.step("saving", part.remaining_bytes + size);
-            ensure!(progress.get_or_insert_with(start)(part_size), Cancelled);
+            ensure!(progress.get_or_insert_with(start)(part_size), Abort::Cancelled);
             unhashed.send(part.blob).await?;
         }
         drop(unhashed);
@@ -251,7 +264,7 @@ fn describe_retryable(error: anyhow::Error) -> Result<String> {
             ..
         }) => Err(error),
         Some(Error::Unavailable { cause, .. }) => Ok(cause.clone()),
-        _ if error.is::<DiskError>() || error.is::<Cancelled>() => Err(error),
+        _ if error.is::<DiskError>() || error.is::<Abort>() => Err(error),
         _ => Ok(format!("{error:#}")),
     }
 }

@@ -74,6 +74,7 @@ impl Tools {
         })?;
         let report = self.kvraft(&["import", &text(etcd), "--data-dir", &text(again)])?;
         ensure!(report.contains(&changed), "expected etcd's {changed} in {report:?}");
+        ensure!(report.contains("Prefix quotas restored: 1."), "no quota in {report:?}");
         let mut server = Command::new(&self.kvraft);
         server.args(["server", "--data-dir"]).arg(again);
         server.args(["--listen-client", &client, "--listen-peer", &peer]);

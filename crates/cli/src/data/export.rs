@@ -106,8 +106,7 @@ fn print_salvaged(file: &Path, report: &SalvageReport) {
     if !report.lost.is_empty() {
         println!(
             "The key names above were read from damaged bytes and may be misspelled. Another \
-             server's data may still have these keys. Add --start-revision now to \
-             'kvraft restore', so that clients drop their caches."
+             server's data may still have these keys."
         );
     }
 }

@@ -47,7 +47,9 @@ impl Base {
     fn read(file: &dyn DiskFile, saved: SystemTime) -> Result<Self> {
         let etcd = EtcdFile::open(file)?;
         let auth = (etcd.auth_revision.max(1), etcd.has_auth);
-        let quotas = etcd.quotas()?.unwrap_or_default();
+        // etcd reports no quotas, even if it was restored from a backup that has some.
+        let recorded = if etcd.is_kvraft_backup() { etcd.quotas()? } else { None };
+        let quotas = recorded.unwrap_or_default();
         Ok(Self { revision: etcd.revision()?, size_bytes: file.size()?, saved, auth, quotas })
     }
 
