@@ -196,7 +196,11 @@ fn own_steps(binary: &Path) -> Vec<Step<'_>> {
         Step::new("the README's cluster stops cleanly and starts again", || readme_cluster(binary)),
         Step::new("etcdctl: keys, transactions, endpoints, errors", || {
             let program = Path::new("etcdctl");
-            on_cluster(binary, 0, &[], |cluster| Etcdctl { cluster, program }.check_commands())
+            on_cluster(binary, 0, &[], |cluster| {
+                let etcdctl = Etcdctl { cluster, program };
+                etcdctl.check_commands()?;
+                etcdctl.check_truncated_input(binary)
+            })
         }),
         Step::new("two leaders are killed under load", || {
             on_cluster(binary, 0, &[], |cluster| kill_leaders(binary, cluster))

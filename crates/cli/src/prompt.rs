@@ -6,7 +6,8 @@
 //! Invariants:
 //! - all writes of a prompt belong to one session, and are numbered from 1;
 //! - if standard input is not a terminal, it prints only results to standard output, continues
-//!   after errors, and then exits non-zero.
+//!   after errors, and then exits non-zero;
+//! - a truncated line or transaction is never run.
 
 mod connect;
 mod editor;
@@ -17,13 +18,14 @@ use std::{
     path::PathBuf, time::Duration,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use clap::{
     Parser,
     error::{ContextKind, ContextValue},
 };
 use futures::StreamExt as _;
 use kvraft_client::{Client, EndpointId, Error};
+use kvraft_input::Limit;
 use tonic::Code;
 
 use self::{
@@ -42,8 +44,9 @@ use crate::{
         usage::brief,
     },
     keys::kv::{
-        CompactOptions, DelOptions, GetOptions, PutOptions, Reply, Sections, compact_with,
-        del_with, get_with, put_with, txn_with, warn_of_range, words,
+        CompactOptions, DelOptions, DelWarning, GetOptions, PutOptions, Reply, Sections,
+        Transaction, compact_with, del_with, get_with, put_with, txn_with, warn_of_deletions,
+        words,
     },
     output::{WriteOut, print},
 };
@@ -58,7 +61,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Writes are numbered within a session, so a write whose response was lost is retried and still
 /// applied only once. Type `help` at the prompt for the commands; Tab completes, and the arrow keys
-/// recall earlier lines.
+/// recall earlier lines. In a script, every line must end with a newline.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft client
@@ -138,6 +141,17 @@ impl std::fmt::Display for Interrupted {
     }
 }
 
+/// The context of an error in reading the input. It ends the prompt, because the rest of a line or
+/// of a transaction would run as separate commands.
+#[derive(Debug)]
+struct Unreadable;
+
+impl std::fmt::Display for Unreadable {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("the rest of the input was not run")
+    }
+}
+
 /// The state of a running prompt.
 struct Prompt {
     client: Client,
@@ -204,7 +218,7 @@ pub(crate) async fn run(args: ClientArgs, program: clap::Command) -> Result<()> 
 impl Prompt {
     async fn run(&mut self) -> Result<()> {
         loop {
-            let text = match self.editor.read("kvraft> ").await? {
+            let text = match self.read("kvraft> ", Limit::REQUEST).await? {
                 Line::Text(text)
                     if text.trim().is_empty() || text.trim_start().starts_with('#') =>
                 {
@@ -217,6 +231,7 @@ impl Prompt {
             match self.execute(&text).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
+                Err(error) if error.is::<Unreadable>() => return Err(error),
                 Err(error) if error.is::<Interrupted>() => {
                     self.editor.discard_pending()?;
                     eprintln!("error: {error}");
@@ -239,6 +254,10 @@ impl Prompt {
                 tokio::time::sleep(interval).await;
             }
         }
+    }
+
+    async fn read(&mut self, prompt: &'static str, limit: Limit) -> Result<Line> {
+        self.editor.read(prompt, limit).await.context(Unreadable)
     }
 
     /// Executes one line. Returns false to exit.
@@ -274,19 +293,17 @@ impl Prompt {
             Command::Put(options) => self.wait_for_reply(put_with(&client, options)).await?,
             Command::Get(options) => self.wait_for_reply(get_with(&client, options)).await?,
             Command::Del(options) => {
-                tokio::select! {
-                    () = warn_of_range(&options) => {}
-                    _ = ctrl_c(), if self.is_terminal => {
-                        bail!(Interrupted("nothing was deleted"));
-                    }
-                }
+                self.warn(options.warning().as_slice()).await?;
                 self.wait_for_reply(del_with(&client, options)).await?
             }
             Command::Compact(options) => {
                 self.wait_for_reply(compact_with(&client, options)).await?
             }
             Command::Txn => match self.read_txn().await? {
-                Some(request) => self.wait_for_reply(txn_with(&client, request)).await?,
+                Some(Transaction { request, warnings }) => {
+                    self.warn(&warnings).await?;
+                    self.wait_for_reply(txn_with(&client, request)).await?
+                }
                 None => return Ok(true),
             },
         };
@@ -309,6 +326,15 @@ impl Prompt {
             }
         }
         Ok(None)
+    }
+
+    /// Warns of deletions. Ctrl-C during the pause cancels the command.
+    async fn warn(&self, warnings: &[DelWarning]) -> Result<()> {
+        tokio::select! {
+            biased;
+            () = warn_of_deletions(warnings) => Ok(()),
+            () = ctrl_c(), if self.is_terminal => bail!(Interrupted("nothing was changed")),
+        }
     }
 
     /// Waits for a reply, and reports if it is slow. Ctrl-C cancels the wait.
@@ -335,14 +361,15 @@ impl Prompt {
     }
 
     /// Reads the three parts of a transaction; `None` if it was cancelled.
-    async fn read_txn(&mut self) -> Result<Option<kvraft_client::proto::etcdserverpb::TxnRequest>> {
+    async fn read_txn(&mut self) -> Result<Option<Transaction>> {
         let mut sections = Sections::default();
         let mut failure = None;
         loop {
             if sections.is_at_start() && self.is_terminal {
                 println!("{}  (an empty line ends this part)", sections.title());
             }
-            let is_over = match self.editor.read("...> ").await? {
+            let limit = sections.next_limit().context(Unreadable)?;
+            let is_over = match self.read("...> ", limit).await? {
                 Line::Cancelled => return Ok(None),
                 Line::End if self.is_terminal => return Ok(None),
                 Line::End => true,
@@ -376,7 +403,7 @@ impl Prompt {
     /// conditions.
     async fn confirm_partial_txn(&mut self) -> Result<bool> {
         let question = "run it without the rejected lines? (yes/no) ";
-        let Line::Text(line) = self.editor.read(question).await? else { return Ok(false) };
+        let Line::Text(line) = self.read(question, Limit::REQUEST).await? else { return Ok(false) };
         match line.trim() {
             "yes" | "y" => return Ok(true),
             "no" | "n" => {}

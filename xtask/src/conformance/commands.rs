@@ -1,5 +1,11 @@
 //! Checks the output and errors of `etcdctl` for keys, transactions and endpoints.
 
+use std::{
+    io::Write as _,
+    path::Path,
+    process::{Command, Stdio},
+};
+
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
@@ -42,7 +48,7 @@ impl Etcdctl<'_> {
     /// Runs a transaction that `etcdctl` reads from its input.
     fn run_txn(&self, script: &str) -> Result<String> {
         let mut file = tempfile::tempfile()?;
-        std::io::Write::write_all(&mut file, script.as_bytes())?;
+        file.write_all(script.as_bytes())?;
         std::io::Seek::rewind(&mut file)?;
         output(self.command(&["txn"]).stdin(file))
     }
@@ -54,6 +60,26 @@ impl Etcdctl<'_> {
             ensure!(printed.starts_with(outcome) && printed.contains(line), "txn: {printed:?}");
         }
         self.expect(&["get", "a"], "a\n6")
+    }
+
+    /// Cuts inputs at every byte, and checks that `kvraft` accepts the same ones as `etcdctl`.
+    pub(super) fn check_truncated_input(&self, kvraft: &Path) -> Result<()> {
+        let transfer = "value(\"a\") = \"10\"\n\nput a 90\nput b \"1 1\"\n\ndel c\n\n";
+        let padded = transfer.replace('\n', " \r\n");
+        let inputs = [(&["put", "a"][..], "10"), (&["txn"], transfer), (&["txn"], &padded)];
+        for (arguments, input) in inputs {
+            for cut in (0..=input.len()).map(|size| &input[..size]) {
+                let mut ours = Command::new(kvraft);
+                ours.args(arguments).args(["--endpoints", &self.cluster.endpoints()]);
+                let before = self.cluster.revision()?;
+                let is_accepted = accepts(&mut ours, cut)?;
+                let is_unchanged = self.cluster.revision()? == before;
+                ensure!(is_accepted || is_unchanged, "the rejected input {cut:?} changed a key");
+                let expected = accepts(&mut self.command(arguments), cut)?;
+                ensure!(is_accepted == expected, "kvraft and etcdctl disagree on {cut:?}");
+            }
+        }
+        Ok(())
     }
 
     fn compaction(&self) -> Result<()> {
@@ -96,4 +122,12 @@ impl Etcdctl<'_> {
         self.expect_error(&["lease", "revoke", "1"], "requested lease not found")?;
         self.expect_error(&["role", "get", "missing"], "role name not found")
     }
+}
+
+/// Whether the command succeeds with this input.
+fn accepts(command: &mut Command, input: &str) -> Result<bool> {
+    let (reader, mut writer) = std::io::pipe()?;
+    writer.write_all(input.as_bytes())?;
+    drop(writer);
+    Ok(command.stdin(reader).stdout(Stdio::null()).stderr(Stdio::null()).status()?.success())
 }

@@ -11,29 +11,30 @@ mod simple;
 mod txn_text;
 mod words;
 
-use std::{
-    io::{IsTerminal as _, Read as _},
-    time::Duration,
-};
+use std::{io::IsTerminal as _, time::Duration};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use kvraft_client::{Client, proto::etcdserverpb::TxnRequest};
 use kvraft_input::Limit;
 
 pub(crate) use self::{
     options::{
-        CompactOptions, DelOptions, GetOptions, PutOptions, Show, Span, WatchOptions, parse_lease,
+        CompactOptions, DelOptions, DelWarning, GetOptions, PutOptions, Show, Span, WatchOptions,
+        parse_lease,
     },
     reply::{MemberStatus, Reply},
-    txn_text::Sections,
+    txn_text::{Sections, Transaction},
     words::{in_quotes, words},
 };
 use crate::{common::connection::Common, output::print};
 
+/// Time in which the user can cancel a deletion after its warning, as in etcdctl.
+const DEL_PAUSE: Duration = Duration::from_secs(2);
+
 /// Write a key
 ///
-/// Without a value, the value is read from standard input.
+/// Without a value, the value is read from standard input, which must not be empty.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft put color blue
@@ -86,6 +87,8 @@ pub(crate) struct DelArgs {
 /// operations to run if all hold, and the operations to run otherwise. A comparison is
 /// TARGET("KEY") OP "VALUE" with TARGET one of value, version, create, mod, lease (or val, ver, c,
 /// m) and OP one of = != < >. An operation is put, get or del with its options.
+///
+/// If the input ends before the third empty line, nothing is run.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:
   kvraft txn <<'END'
@@ -124,9 +127,12 @@ pub(crate) async fn put(args: PutArgs) -> Result<()> {
     let mut options = args.options;
     if options.wants_value() {
         let value = Limit::REQUEST.read_stream(std::io::stdin()).context("reading the value")?;
-        if value.is_empty() {
-            eprintln!("warning: standard input is empty, so the value is empty");
-        }
+        // A program that fails before its first output leaves the pipe empty.
+        ensure!(
+            !value.is_empty(),
+            "the key was not changed, because standard input is empty; to write an empty value, \
+             pass '' as the value"
+        );
         options.set_value(value);
     }
     show(args.common, async |client| put_with(client, options).await).await
@@ -165,7 +171,7 @@ fn decode(value: &mut Bytes) -> bool {
 }
 
 pub(crate) async fn del(args: DelArgs) -> Result<()> {
-    warn_of_range(&args.options).await;
+    warn_of_deletions(args.options.warning().as_slice()).await;
     show(args.common, async |client| del_with(client, args.options).await).await
 }
 
@@ -175,40 +181,20 @@ pub(crate) async fn txn(args: TxnArgs) -> Result<()> {
     if is_prompting {
         println!("{}", sections.title());
     }
-    let mut is_complete = false;
-    let mut size_bytes = 0;
-    while let Some(line) = read_txn_line().context("reading the transaction")? {
-        size_bytes += line.len() as u64 + 1;
-        Limit::REQUEST.check(size_bytes).context("reading the transaction")?;
-        is_complete = sections.push(&line)?;
-        if is_complete {
+    let read_line = |sections: &Sections| {
+        anyhow::Ok(sections.next_limit()?.read_complete_line(std::io::stdin().lock())?)
+    };
+    while let Some(line) = read_line(&sections).context("the transaction was not run")? {
+        if sections.push(&line)? {
             break;
         }
         if is_prompting && sections.is_at_start() {
             println!("{}", sections.title());
         }
     }
-    // At a terminal, an early Ctrl-D aborts the transaction. Piped input may omit the last
-    // sections.
-    if !is_complete && std::io::stdin().is_terminal() {
-        bail!("the transaction is incomplete and was not run");
-    }
-    let request = sections.finish()?;
+    let Transaction { request, warnings } = sections.finish()?;
+    warn_of_deletions(&warnings).await;
     show(args.common, async |client| txn_with(client, request).await).await
-}
-
-/// Reads a line of a transaction, and warns if the input ends before the line does.
-fn read_txn_line() -> std::io::Result<Option<String>> {
-    // This newline is consumed only if the input ends first.
-    let mut newline = &b"\n"[..];
-    let line = Limit::REQUEST.read_line(std::io::stdin().lock().chain(&mut newline))?;
-    if newline.is_empty() {
-        if line.as_deref() == Some("") {
-            return Ok(None);
-        }
-        eprintln!("warning: the input ends without a newline, so its last line may be truncated");
-    }
-    Ok(line)
 }
 
 pub(crate) async fn compact(args: CompactArgs) -> Result<()> {
@@ -230,13 +216,20 @@ pub(crate) async fn get_with(client: &Client, options: GetOptions) -> Result<Rep
     Ok(Reply::Range(client.range(options.request()?).await?, show))
 }
 
-/// Warns and pauses before a range deletion, like etcdctl. Only at a terminal.
-pub(crate) async fn warn_of_range(options: &DelOptions) {
-    if let Some(warning) = options.warning()
-        && std::io::stdin().is_terminal()
-    {
-        eprintln!("{warning}");
-        tokio::time::sleep(Duration::from_secs(2)).await;
+/// Prints the warnings, and pauses so that the user can cancel.
+pub(crate) async fn warn_of_deletions(warnings: &[DelWarning]) {
+    for warning in warnings {
+        let scope = match warning {
+            DelWarning::Range { key, end } => format!(" from {key} up to {end} (exclusive)"),
+            DelWarning::AllKeys => String::new(),
+        };
+        eprintln!("warning: this deletes ALL keys{scope}; if that is intended, add --range");
+    }
+    // etcdctl pauses only for a range, so a script that clears a store must not become slower.
+    let is_terminal = std::io::stdin().is_terminal();
+    if warnings.iter().any(|warning| is_terminal || *warning != DelWarning::AllKeys) {
+        eprintln!("Press Ctrl-C within {} seconds to cancel.", DEL_PAUSE.as_secs());
+        tokio::time::sleep(DEL_PAUSE).await;
     }
 }
 

@@ -7,6 +7,7 @@
 use std::{
     convert::Infallible,
     ffi::{OsStr, OsString},
+    io::IsTerminal as _,
     os::unix::ffi::{OsStrExt as _, OsStringExt as _},
     process::Stdio,
     time::Duration,
@@ -132,33 +133,45 @@ async fn report_outages(client: &Client, connection: &Connection) -> Infallible 
     }
 }
 
-/// Starts a watch for each input line. Runs until the input ends or a watch fails.
+/// Starts a watch for each input line. Runs until the input ends or a watch fails. A script
+/// then fails if one of its lines was rejected.
 async fn follow_lines(client: &Client, write_out: WriteOut) -> Result<()> {
-    let read_line = || spawn_blocking(|| Limit::REQUEST.read_line(std::io::stdin().lock()));
+    let read_line =
+        || spawn_blocking(|| Limit::REQUEST.read_complete_line(std::io::stdin().lock()));
     let mut next_line = read_line();
     let mut watches = JoinSet::new();
+    let mut rejected_count = 0_u64;
     loop {
         tokio::select! {
             line = &mut next_line => {
-                let Some(line) = line?.context("reading standard input")? else { return Ok(()) };
+                let Some(line) = line?.context("reading standard input")? else { break };
                 next_line = read_line();
                 if line.trim().is_empty() {
                     continue;
                 }
                 if watches.len() == WATCH_COUNT_MAX {
                     eprintln!("error: {line}: the limit of {WATCH_COUNT_MAX} watches is reached");
+                    rejected_count += 1;
                     continue;
                 }
                 match start(client, &line).await {
                     Ok((watch, command)) => {
                         watches.spawn(async move { follow(watch, &command, write_out).await });
                     }
-                    Err(error) => eprintln!("error: {line}: {error:#}"),
+                    Err(error) => {
+                        eprintln!("error: {line}: {error:#}");
+                        rejected_count += 1;
+                    }
                 }
             }
             Some(ended) = watches.join_next() => ended.context("a watch task failed")??,
         }
     }
+    ensure!(
+        rejected_count == 0 || std::io::stdin().is_terminal(),
+        "{rejected_count} of the watches did not start"
+    );
+    Ok(())
 }
 
 /// Opens the watch that a line describes, and returns it with its command.

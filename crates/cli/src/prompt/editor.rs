@@ -13,6 +13,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
+use kvraft_input::Limit;
 use parking_lot::Mutex;
 use rustyline::{
     Config, Context, ExternalPrinter, Helper, completion::Completer, error::ReadlineError,
@@ -69,7 +70,8 @@ impl Editor {
         self.printer.clone()
     }
 
-    pub(super) async fn read(&mut self, prompt: &'static str) -> Result<Line> {
+    /// Reads the next line. `limit` applies to a script.
+    pub(super) async fn read(&mut self, prompt: &'static str, limit: Limit) -> Result<Line> {
         if let Some(line) = self.pending.pop_front() {
             // Echo the pasted line, to show which command the following output belongs to.
             println!("{prompt}{line}");
@@ -77,8 +79,8 @@ impl Editor {
         }
         if !io::stdin().is_terminal() {
             // Bypass rustyline for piped input, because it does not limit the length of a line.
-            let read = || kvraft_input::Limit::REQUEST.read_line(io::stdin().lock());
-            let line = tokio::task::spawn_blocking(read).await?.context("reading a line")?;
+            let read = move || limit.read_complete_line(io::stdin().lock());
+            let line = tokio::task::spawn_blocking(read).await??;
             return Ok(line.map_or(Line::End, Line::Text));
         }
         let mut editor = self.editor.take().context("the previous read was cancelled")?;
@@ -92,7 +94,7 @@ impl Editor {
             Ok(input) => input,
             Err(ReadlineError::Interrupted) => return Ok(Line::Cancelled),
             Err(ReadlineError::Eof) => return Ok(Line::End),
-            Err(error) => return Err(error).context("reading a line"),
+            Err(error) => return Err(error.into()),
         };
         for line in input.split('\n') {
             editor.add_history_entry(line).context("updating the history")?;

@@ -9,19 +9,20 @@ fn set_suggests_put_only_as_a_command() {
 }
 
 #[test]
-fn empty_or_unterminated_input_works_with_a_warning() {
-    let node = cluster("hints-input", 1).remove(0);
+fn range_deletion_warns_in_scripts_too() {
+    let node = cluster("hints-del", 1).remove(0);
     let warns = |arguments: &[&str], input: &str| {
         let output =
             node.execute_with_input(&[arguments, &["--command-timeout=4m"]].concat(), input);
-        assert_succeeds(&output, &["OK"]);
-        stderr(&output).contains("warning")
+        success(&output);
+        stderr(&output).contains("warning: this deletes ALL keys")
     };
-    assert!(warns(&["put", "k"], ""));
-    assert!(!warns(&["put", "k"], "v"));
-    assert!(!warns(&["put", "k", ""], ""));
-    assert!(warns(&["txn"], "\nput k v"));
-    assert!(!warns(&["txn"], "\nput k v\n"));
+    assert!(warns(&["del", "a", "d"], ""));
+    assert!(warns(&["txn"], "\ndel a d\n\n\n"));
+    assert!(warns(&["client"], "del a d\n"));
+    assert!(warns(&["del", "", "--prefix"], ""));
+    assert!(!warns(&["del", "a", "d", "--range"], ""));
+    assert!(!warns(&["del", "a", "--prefix"], ""));
 }
 
 #[test]

@@ -75,13 +75,21 @@ pub(crate) struct GetOptions {
 pub(crate) struct DelOptions {
     #[command(flatten)]
     span: Span,
-    /// Skip the warning and the pause of 2 seconds that precede deleting a range or all keys at a
-    /// terminal
+    /// Skip the warning and the pause of 2 seconds that precede deleting a range or all keys
     #[arg(long)]
     range: bool,
     /// Also return the deleted keys and values
     #[arg(long)]
     prev_kv: bool,
+}
+
+/// The scope of a deletion that is likely a mistake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DelWarning {
+    /// Two arguments delete a whole range, and not just two keys. Both bounds are quoted.
+    Range { key: String, end: String },
+    /// An empty prefix may come from an unset shell variable.
+    AllKeys,
 }
 
 /// Options of `compact`.
@@ -246,24 +254,19 @@ impl GetOptions {
 }
 
 impl DelOptions {
-    /// Returns a warning if the deletion is likely a mistake: two arguments, which delete a whole
-    /// range and not just two keys, or an empty prefix, perhaps from an unset shell variable.
-    pub(crate) fn warning(&self) -> Option<String> {
+    /// Returns a warning if the deletion is likely a mistake.
+    pub(crate) fn warning(&self) -> Option<DelWarning> {
         let Span { key, range_end, prefix, from_key } = &self.span;
         let end = range_end.as_ref().filter(|end| !end.is_empty());
-        let which = match (*prefix || *from_key, end) {
-            _ if self.range => return None,
-            (true, None) if key.is_empty() => "ALL keys".to_owned(),
+        match (*prefix || *from_key, end) {
+            _ if self.range => None,
+            (true, None) if key.is_empty() => Some(DelWarning::AllKeys),
             (false, Some(end)) => {
                 let [key, end] = [key, end].map(|key| in_quotes(key.as_bytes()));
-                format!("ALL keys from {key} up to {end} (exclusive)")
+                Some(DelWarning::Range { key, end })
             }
-            _ => return None,
-        };
-        Some(format!(
-            "This deletes {which} in 2 seconds. Press Ctrl-C to cancel, or use --range to skip the \
-             pause."
-        ))
+            _ => None,
+        }
     }
 
     pub(crate) fn request(self) -> Result<DeleteRangeRequest> {

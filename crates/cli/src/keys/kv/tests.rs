@@ -6,7 +6,11 @@ use kvraft_client::proto::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 
-use super::{Reply, Sections, in_quotes, options::Show, words};
+use super::{
+    Reply, Sections, in_quotes,
+    options::{DelWarning, Show},
+    words,
+};
 use crate::output::WriteOut;
 
 fn parse(text: &str) -> anyhow::Result<TxnRequest> {
@@ -16,7 +20,7 @@ fn parse(text: &str) -> anyhow::Result<TxnRequest> {
             break;
         }
     }
-    sections.finish()
+    Ok(sections.finish()?.request)
 }
 
 fn refusal(text: &str) -> String {
@@ -92,9 +96,10 @@ fn deleting_a_range_warns() {
         options: super::DelOptions,
     }
     let warning = |text: &str| Line::parse_from(text.split(' ')).options.warning();
-    assert!(warning("del a c").unwrap().contains("from \"a\" up to \"c\""));
+    let range = DelWarning::Range { key: "\"a\"".to_owned(), end: "\"c\"".to_owned() };
+    assert_eq!(warning("del a c"), Some(range));
     for text in ["del  --prefix", "del  --from-key"] {
-        assert!(warning(text).unwrap().contains("deletes ALL keys in 2 seconds"), "{text}");
+        assert_eq!(warning(text), Some(DelWarning::AllKeys), "{text}");
     }
     for text in ["del a", "del --range a c", "del a --prefix", "del  --prefix --range"] {
         assert_eq!(warning(text), None, "{text}");
@@ -114,6 +119,16 @@ fn transaction_errors_quote_the_line_and_give_the_reason() {
     assert!(refusal("\nput").contains("not provided: <KEY>"));
     assert_eq!(refusal("\nput k"), "bad operation: put k: put needs a key and a value");
     assert!(refusal("\nget k --prefix --from-key").contains("at the same time"));
+}
+
+#[test]
+fn size_limit_covers_all_lines_of_a_transaction() {
+    let mut sections = Sections::default();
+    sections.push(&" ".repeat((128 << 20) - 4)).unwrap();
+    let mut input = &b"put key value\n"[..];
+    let error = sections.next_limit().unwrap().read_complete_line(&mut input).unwrap_err();
+    assert_eq!(error.to_string(), "input is larger than 128 MiB, the limit for a request");
+    assert_eq!(input, b"key value\n");
 }
 
 #[test]

@@ -1,18 +1,23 @@
 //! A transaction as text: three sections, each ended by an empty line.
+//!
+//! Invariant: no proper prefix of a transaction's text is a transaction, so a writer that fails
+//! changes nothing.
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Parser as _;
+use kvraft_base::limits::TXN_OPS_CEILING;
 use kvraft_client::proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest,
     compare::{CompareResult, CompareTarget, TargetUnion},
     request_op::Request,
 };
+use kvraft_input::Limit;
 
 use super::{
-    options::{DelOptions, GetOptions, PutOptions, parse_lease},
+    options::{DelOptions, DelWarning, GetOptions, PutOptions, parse_lease},
     words::{quoted, words},
 };
 use crate::common::usage::brief;
@@ -25,6 +30,17 @@ pub(crate) struct Sections {
     section: usize,
     /// Number of lines read in the current section.
     line_count: usize,
+    /// Size of the lines read in all sections.
+    size_bytes: u64,
+    warnings: Vec<DelWarning>,
+}
+
+/// A complete transaction.
+#[derive(Debug)]
+pub(crate) struct Transaction {
+    pub(crate) request: TxnRequest,
+    /// The warnings about its deletions.
+    pub(crate) warnings: Vec<DelWarning>,
 }
 
 /// One operation of a branch.
@@ -51,8 +67,21 @@ impl Sections {
         self.line_count == 0
     }
 
+    /// The size limit for the next line.
+    ///
+    /// # Errors
+    /// The current section has more lines than any server accepts.
+    pub(crate) fn next_limit(&self) -> Result<Limit> {
+        ensure!(
+            self.line_count <= TXN_OPS_CEILING,
+            "input has more than {TXN_OPS_CEILING} lines, the limit for a section of a transaction"
+        );
+        Ok(Limit::REQUEST.after(self.size_bytes))
+    }
+
     /// Parses a line. Returns true if it ended the last section.
     pub(crate) fn push(&mut self, line: &str) -> Result<bool> {
+        self.size_bytes += line.len() as u64 + 1;
         let line = line.trim();
         if line.is_empty() {
             self.section += 1;
@@ -62,19 +91,25 @@ impl Sections {
         self.line_count += 1;
         match self.section {
             0 => self.request.compare.push(compare(line)?),
-            1 => self.request.success.push(operation(line)?),
-            _ => self.request.failure.push(operation(line)?),
+            1 => self.request.success.push(operation(line, &mut self.warnings)?),
+            _ => self.request.failure.push(operation(line, &mut self.warnings)?),
         }
         Ok(false)
     }
 
-    /// The transaction; sections that were not given are empty.
-    pub(crate) fn finish(self) -> Result<TxnRequest> {
+    /// Returns the transaction, unless it is incomplete or empty.
+    pub(crate) fn finish(self) -> Result<Transaction> {
+        ensure!(
+            self.section > 2,
+            "the transaction was not run, because the input ended in section {} of 3; end each \
+             section with an empty line, even if it has no other lines",
+            self.section + 1
+        );
         let TxnRequest { compare, success, failure } = &self.request;
         if compare.is_empty() && success.is_empty() && failure.is_empty() {
             bail!("the transaction is empty: see `kvraft txn --help` for an example");
         }
-        Ok(self.request)
+        Ok(Transaction { request: self.request, warnings: self.warnings })
     }
 }
 
@@ -122,8 +157,8 @@ fn compare(line: &str) -> Result<Compare> {
     })
 }
 
-/// Reads `put …`, `get …` or `del …`.
-fn operation(line: &str) -> Result<RequestOp> {
+/// Reads `put …`, `get …` or `del …`, and adds any warning about it to `warnings`.
+fn operation(line: &str, warnings: &mut Vec<DelWarning>) -> Result<RequestOp> {
     let bad = || format!("bad operation: {line}");
     let words = words(line).with_context(bad)?.into_iter().map(OsString::from_vec);
     let parsed = Line::try_parse_from(words);
@@ -131,7 +166,10 @@ fn operation(line: &str) -> Result<RequestOp> {
     let request = match parsed {
         Line::Put(options) => Request::RequestPut(options.request().with_context(bad)?),
         Line::Get(options) => Request::RequestRange(options.request().with_context(bad)?),
-        Line::Del(options) => Request::RequestDeleteRange(options.request().with_context(bad)?),
+        Line::Del(options) => {
+            warnings.extend(options.warning());
+            Request::RequestDeleteRange(options.request().with_context(bad)?)
+        }
     };
     Ok(RequestOp { request: Some(request) })
 }
