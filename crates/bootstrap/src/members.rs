@@ -1,5 +1,6 @@
 //! Ids and member lists, as written in `--initial-cluster`.
 
+use kvraft_client::diagnosis::without_credentials;
 use kvraft_server::{MemberEntry, UnixUrl};
 
 /// Parses `ID=HOST:PORT` or `NAME=HOST:PORT`.
@@ -16,6 +17,7 @@ pub fn parse_member(text: &str) -> Result<MemberEntry, String> {
     if let Ok(url) = peer.parse::<UnixUrl>() {
         return Ok(MemberEntry { id, name, peer: url.into(), client: String::new() });
     }
+    let peer = &without_credentials(peer);
     let schemeless = ["http://", "https://"].iter().find_map(|scheme| peer.strip_prefix(scheme));
     let peer = schemeless.unwrap_or(peer);
     let port = peer.rsplit_once(':').map(|(_, port)| port.parse::<u16>());

@@ -31,3 +31,53 @@ pub fn without_scheme(url: &str) -> &str {
         .map_or(url, |(_, rest)| rest)
         .trim_end_matches('/')
 }
+
+/// Removes `USER:PASSWORD@` from an address or URL. As in etcd, credentials in an address have no
+/// effect, and they must not appear in errors or logs.
+#[must_use]
+pub fn without_credentials(address: &str) -> String {
+    let (scheme, rest) = address.split_at(address.find("://").map_or(0, |at| at + "://".len()));
+    match rest.rsplit_once('@') {
+        // The path of a socket may contain `@`.
+        Some((credentials, host)) if credentials.contains(':') && !scheme.starts_with("unix") => {
+            format!("{scheme}{host}")
+        }
+        _ => address.to_owned(),
+    }
+}
+
+/// Removes `USER:PASSWORD@` from each URL in a message.
+#[must_use]
+pub fn remove_url_credentials(message: &str) -> String {
+    let mut parts = message.split("://");
+    let mut cleaned = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (address, rest) = part.split_at(part.find(char::is_whitespace).unwrap_or(part.len()));
+        cleaned.extend(["://", &without_credentials(address), rest]);
+    }
+    cleaned
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{remove_url_credentials, without_credentials};
+
+    #[test]
+    fn credentials_are_removed_from_addresses() {
+        for (address, expected) in [
+            ("https://root:p@ss/w ord@host:1", "https://host:1"),
+            ("root:secret@[::1]:1", "[::1]:1"),
+            ("http://host:1", "http://host:1"),
+            ("unix:///run/a:b@1.sock", "unix:///run/a:b@1.sock"),
+        ] {
+            assert_eq!(without_credentials(address), expected);
+        }
+    }
+
+    #[test]
+    fn credentials_are_removed_from_each_url_of_a_message() {
+        let message = "not 'http://a:b@one:1,https://c:d@two:2': see me@example";
+        let expected = "not 'http://one:1,https://two:2': see me@example";
+        assert_eq!(remove_url_credentials(message), expected);
+    }
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use kvraft_base::units::parse_duration;
+use kvraft_client::diagnosis::without_credentials;
 use kvraft_server::UnixUrl;
 
 use super::Given;
@@ -53,10 +54,10 @@ fn url(label: &str, text: &str) -> Result<Url> {
         "http" => false,
         _ => return Err(invalid_url(label, text)),
     };
-    let address = rest.trim_end_matches('/');
+    let address = without_credentials(rest.trim_end_matches('/'));
     match address.rsplit_once(':') {
         Some((_, port)) if port.parse::<u16>().is_ok() => {
-            Ok(Url { address: address.to_owned(), has_tls, is_unix: false })
+            Ok(Url { address, has_tls, is_unix: false })
         }
         _ => Err(invalid_url(label, text)),
     }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use kvraft_client::{Builder, Client, LeaderWatch, TlsSettings};
+use kvraft_client::{Builder, Client, LeaderWatch, TlsSettings, diagnosis::without_credentials};
 use kvraft_control::ClusterStatus;
 
 use crate::{
@@ -49,6 +49,7 @@ pub(crate) struct Connection {
     #[arg(
         long,
         env = "KVRAFT_ENDPOINTS",
+        hide_env_values = true,
         value_name = "ADDRESSES",
         value_delimiter = ',',
         help_heading = "Connection"
@@ -58,6 +59,7 @@ pub(crate) struct Connection {
     #[arg(
         long,
         env = "KVRAFT_COORD",
+        hide_env_values = true,
         value_name = "HOST:PORT",
         value_parser = parse_service,
         help_heading = "Connection"
@@ -262,10 +264,10 @@ fn is_from(variable: &str, value: &str) -> bool {
     std::env::var(variable).is_ok_and(|it| it == value)
 }
 
-/// Trims whitespace and drops empty entries, such as one after a trailing comma.
+/// Removes whitespace, credentials and empty entries, such as one after a trailing comma.
 pub(crate) fn addresses(written: &[String]) -> Vec<String> {
     let addresses = written.iter().map(|address| address.trim());
-    addresses.filter(|address| !address.is_empty()).map(ToOwned::to_owned).collect()
+    addresses.filter(|address| !address.is_empty()).map(without_credentials).collect()
 }
 
 /// Warns an interactive user that `ETCDCTL_ENDPOINTS` is ignored. If kvraft honoured that variable,
@@ -324,9 +326,10 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(future))
 }
 
-/// Parses `host:port`, stripping an optional `http://`.
+/// Parses `host:port`, stripping an optional `http://` and any credentials.
 pub(crate) fn parse_address(text: &str) -> Result<String, String> {
-    let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+    let text = without_credentials(text);
+    let address = text.strip_prefix("http://").unwrap_or(&text).trim_end_matches('/');
     match address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>())) {
         Some((host, Ok(port))) if !host.is_empty() && port != 0 => Ok(address.to_owned()),
         _ => Err(format!("{text:?} is not HOST:PORT")),

@@ -69,6 +69,7 @@ pub(crate) struct BenchArgs {
     #[arg(
         long,
         env = "KVRAFT_ENDPOINTS",
+        hide_env_values = true,
         value_name = "ADDRESSES",
         value_delimiter = ',',
         default_value = "127.0.0.1:2379"

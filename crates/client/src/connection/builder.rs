@@ -23,6 +23,7 @@ use crate::{
         tracer::Tracer,
         transport::{Server, needs_tls},
     },
+    diagnosis::without_credentials,
     error::Error,
 };
 
@@ -138,7 +139,8 @@ impl Builder {
         I: IntoIterator<Item = S>,
         S: Into<String>,
     {
-        self.endpoints = endpoints.into_iter().map(Into::into).collect();
+        let endpoints = endpoints.into_iter();
+        self.endpoints = endpoints.map(|endpoint| without_credentials(&endpoint.into())).collect();
         self
     }
 
@@ -151,7 +153,8 @@ impl Builder {
         I: IntoIterator<Item = S>,
         S: Into<String>,
     {
-        let expected = addresses.into_iter().map(|address| (address.into(), cluster.clone()));
+        let addresses = addresses.into_iter().map(|address| without_credentials(&address.into()));
+        let expected = addresses.map(|address| (address, cluster.clone()));
         self.expected_clusters.extend(expected);
         self
     }
@@ -165,7 +168,7 @@ impl Builder {
     /// pending requests that it may repeat. It does not use an endpoint that leads to another
     /// cluster.
     pub fn coordinator(mut self, address: impl Into<String>) -> Self {
-        self.coordinator = Some(address.into());
+        self.coordinator = Some(without_credentials(&address.into()));
         self
     }
 
@@ -268,7 +271,7 @@ impl Builder {
     /// [`Builder::exactly_once`], because traces identify all operations, including reads, by their
     /// sequence numbers.
     pub fn trace_to(mut self, address: impl Into<String>, identity: impl Into<String>) -> Self {
-        self.tracing = Some((address.into(), identity.into()));
+        self.tracing = Some((without_credentials(&address.into()), identity.into()));
         self.exactly_once()
     }
 
