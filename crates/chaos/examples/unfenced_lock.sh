@@ -6,7 +6,8 @@
 
 work() {
     for turn in 1 2 3 4; do
-        until kvraft lock locks/report --ttl 2 -- kvraft put report "$1, turn $turn" >/dev/null; do
+        until kvraft lock locks/report --ttl 2 --keep-running-when-lost -- \
+            kvraft put report "$1, turn $turn" >/dev/null; do
             sleep 1
         done
     done

@@ -14,7 +14,9 @@ use std::{
 use clap::{
     Arg, Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     builder::Resettable,
+    error::{ContextKind, ContextValue},
 };
+use kvraft_client::diagnosis::{remove_url_credentials, without_credentials};
 
 use crate::{access, admin, common::connection::Common, daemons, data, keys, prompt, testing};
 
@@ -87,6 +89,8 @@ pub(crate) enum Command {
     #[command(hide = true)]
     UnderLock(keys::lock::UnderLockArgs),
     #[command(hide = true)]
+    LockGuard(keys::lock::GuardArgs),
+    #[command(hide = true)]
     NoopServer(testing::noop_server::NoopServerArgs),
 }
 
@@ -100,7 +104,6 @@ impl Command {
             | Self::Lock(_)
             | Self::Elect(_)
             | Self::Top(_)
-            | Self::Client(_)
             | Self::Follow(_) => true,
             _ => false,
         }
@@ -158,7 +161,19 @@ fn exit_with(error: clap::Error, words: &[OsString]) -> ! {
     }
     let program = without_environment(headings::group_commands(Arguments::command()));
     let plain = program.try_get_matches_from(words).err();
-    hints::add(plain.filter(|plain| plain.kind() == error.kind()).unwrap_or(error), words).exit()
+    let error = plain.filter(|plain| plain.kind() == error.kind()).unwrap_or(error);
+    let error = hints::add(error, words);
+    // The error repeats the argument, which may be an address with a password.
+    let text = error.to_string();
+    let mut cleaned = remove_url_credentials(&text);
+    if let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue) {
+        cleaned = cleaned.replace(value, &without_credentials(value));
+    }
+    if cleaned == text {
+        error.exit();
+    }
+    crate::output::to_stderr(format_args!("{cleaned}"));
+    std::process::exit(error.exit_code())
 }
 
 fn without_environment(command: clap::Command) -> clap::Command {

@@ -23,6 +23,7 @@ use std::{path::Path, process::ExitCode};
 
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
+use kvraft_client::diagnosis::remove_url_credentials;
 
 use self::arguments::{Arguments, Command, CompletionArgs};
 
@@ -47,7 +48,7 @@ fn main() -> ExitCode {
 /// Formats an error with its causes. Advice about a data directory gets the directory's path, so
 /// that it can be copied.
 fn describe(error: &anyhow::Error) -> String {
-    let text = format!("{error:#}");
+    let text = remove_url_credentials(&format!("{error:#}"));
     let Some(kvraft_bootstrap::Error::DataDir(path, _)) = error.downcast_ref() else { return text };
     let path = kvraft_base::shell::quote(&path.to_string_lossy());
     text.replace("--data-dir DIR", &format!("--data-dir {path}"))
@@ -67,6 +68,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Lease(args) => block_on(done(keys::lease::run(args))),
         Command::Lock(args) => block_on(keys::lock::run(args)),
         Command::UnderLock(args) => keys::lock::run_under_lock(&args),
+        Command::LockGuard(args) => keys::lock::run_guard(&args),
         Command::Elect(args) => block_on(done(keys::elect::run(args))),
         Command::Ui(args) => block_on(done(admin::ui::run(args))),
         Command::Status(args) => block_on(admin::status::run(args)),

@@ -71,23 +71,26 @@ pub(crate) async fn acquire<T>(
     }
 }
 
-/// Prints the key of the acquired lock or leadership, and holds it until a signal arrives.
+/// Prints the key of the acquired lock or leadership, and holds it until a signal arrives. Fails
+/// once `lost` completes.
 pub(crate) async fn hold_until_signal(
     client: &Client,
-    lease: &Lease,
     key: &Bytes,
+    lost: impl Future<Output = ()>,
     output: Output,
     stop: &mut Stop,
 ) -> Result<()> {
-    let lost = async {
+    let hold = async {
         let reply = Reply::key(client, key.clone()).await?;
         print(&reply.render(output.write_out)?)?;
-        lease.lost().await;
+        lost.await;
         let key = String::from_utf8_lossy(key);
-        bail!("{key} was lost: no server responded in time, or its lease was revoked")
+        bail!(
+            "{key} was lost: no server responded in time, its lease was revoked, or it was deleted"
+        )
     };
     tokio::select! {
-        lost = lost => lost,
+        failed = hold => failed,
         _ = stop.recv() => Ok(()),
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 ///
 /// A candidate waits until it is elected, prints its key and value, and leads until Ctrl-C. With
 /// --listen, the key and value of each leader are printed. Every key with the prefix NAME/ is a
-/// candidate; the oldest is the leader.
+/// candidate; the oldest is the leader. A leader that loses its lease or its key exits with 1.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft elect scheduler 10.0.0.7:80
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: ElectArgs) -> Result<()> {
         let work = async |lease: &Lease, stop: &mut Stop| {
             let campaign = election.campaign(lease, proposal.into_vec());
             let leadership = acquire(client, lease, &name, campaign, stop).await?;
-            hold_until_signal(client, lease, leadership.key(), output, stop).await
+            hold_until_signal(client, leadership.key(), leadership.lost(), output, stop).await
         };
         let ((), closed) = with_lease(client, args.ttl, work).await?;
         closed.context("cannot resign; another candidate will be elected when the lease expires")

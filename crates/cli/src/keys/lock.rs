@@ -1,27 +1,39 @@
 //! `kvraft lock`: holds a lock while a command runs, or until a signal arrives.
 //!
-//! Invariant: if the command ran, its exit code is returned, except that 0 becomes 125 if the lock
-//! was lost.
+//! Invariants:
+//! - if the command ran, its exit code is returned, except that 0 becomes 125 if the lock was lost;
+//! - once the lock is lost, the command and its descendants are stopped, unless the user opts out.
 
 mod command;
+mod guard;
+mod processes;
 
 use std::{
     ffi::OsString,
     os::unix::{ffi::OsStrExt as _, process::ExitStatusExt as _},
+    pin::pin,
     process::{ExitCode, ExitStatus},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
-use kvraft_client::{Client, Lease};
-use rustix::process::Signal;
+use kvraft_client::{Client, Lease, Lock};
+use tokio::task::spawn_blocking;
 
-use self::command::Running;
-pub(crate) use self::command::{UnderLockArgs, run as run_under_lock};
+use self::{
+    command::Running,
+    guard::Guard,
+    processes::{Processes, new_marker},
+};
+pub(crate) use self::{
+    command::{UnderLockArgs, run as run_under_lock},
+    guard::{GuardArgs, run as run_guard},
+};
 use crate::{
     common::{
         connection::Common,
         signals::{Received, Stop},
-        units::parse_ttl,
+        units::{parse_duration, parse_ttl},
     },
     keys::claims::{acquire, hold_until_signal, with_lease},
 };
@@ -36,10 +48,13 @@ const EXIT_FAILED: u8 = 125;
 /// prefix NAME/ counts as a holder, and older keys go first.
 ///
 /// The command receives the lock's key in ETCD_LOCK_KEY, and in ETCD_LOCK_REV a fencing token that
-/// increases with every holder. If the lock is lost, the command keeps running alongside the next
-/// holder; with --stop-when-lost it gets SIGTERM, but may still write before it exits. It should
-/// therefore change keys only in transactions that require ETCD_LOCK_KEY to exist, and pass
-/// ETCD_LOCK_REV to other systems so that they can reject lower numbers than they have seen.
+/// increases with every holder.
+///
+/// The lock is lost if no server responds within the TTL, its lease is revoked, its key is deleted,
+/// or this process is killed. The command and the processes that it has started then get SIGTERM,
+/// and SIGKILL after --kill-after. Until they exit, they may overlap with the next holder. The
+/// command should therefore change keys only in transactions that require ETCD_LOCK_KEY to exist,
+/// and pass ETCD_LOCK_REV to other systems so that they can reject outdated tokens.
 ///
 /// SIGINT, SIGTERM and SIGHUP are forwarded to the command and, when not run from a terminal, to
 /// its child processes. systemd also sends them SIGTERM, unless the unit has KillMode=mixed.
@@ -57,13 +72,19 @@ pub(crate) struct LockArgs {
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     /// Time until the lock is released if this process is killed: a number of seconds, or a
-    /// duration with a unit. COMMAND then gets SIGTERM, but its child processes do not
+    /// duration with a unit
     #[arg(long, value_name = "TTL", value_parser = parse_ttl, default_value = "10")]
     ttl: i64,
-    /// Send SIGTERM to COMMAND if the lock is lost because no server responded in time or its lease
-    /// was revoked
+    /// Stop COMMAND if the lock is lost; this is the default
     #[arg(long)]
     stop_when_lost: bool,
+    /// Time from SIGTERM to SIGKILL after the lock is lost
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "3s")]
+    kill_after: Duration,
+    /// Let COMMAND keep running alongside the next holder if the lock is lost, as etcdctl does. It
+    /// still gets SIGTERM if this process is killed
+    #[arg(long, conflicts_with_all = ["stop_when_lost", "kill_after"])]
+    keep_running_when_lost: bool,
     #[command(flatten)]
     common: Common,
 }
@@ -102,41 +123,61 @@ async fn hold(
     let name = args.name.as_bytes();
     let lock = acquire(client, lease, name, lease.lock(name), stop).await?;
     if args.command.is_empty() {
-        hold_until_signal(client, lease, lock.key(), args.common.output, stop).await?;
+        hold_until_signal(client, lock.key(), lock.lost(), args.common.output, stop).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    let running = Running::start(&lock, &args.command)?;
-    supervise(lease, running, args, stop).await
+    let (code, is_lost) = supervise(&lock, args, stop).await?;
+    if code == 0 && (is_lost || lease.is_lost() || is_deleted(client, &lock).await) {
+        bail!("the lock was lost before {} exited", args.command[0].display());
+    }
+    Ok(ExitCode::from(code))
 }
 
-/// Waits for the command, and forwards signals to it instead of exiting.
-async fn supervise(
-    lease: &Lease,
-    mut running: Running,
-    args: &LockArgs,
-    stop: &mut Stop,
-) -> Result<ExitCode> {
+/// Runs the command, and forwards signals to it instead of exiting. Returns its exit code, and
+/// whether the loss of the lock was noticed meanwhile.
+async fn supervise(lock: &Lock, args: &LockArgs, stop: &mut Stop) -> Result<(u8, bool)> {
     let name = args.command[0].display();
-    let mut is_loss_reported = false;
+    let marker = new_marker();
+    let stops = !args.keep_running_when_lost;
+    let mut guard = stops.then(|| Guard::start(&marker, args.kill_after)).transpose()?;
+    let mut running = Running::start(lock, &args.command, &marker)?;
+    if let Some(guard) = &mut guard {
+        guard.watch(running.root).await;
+    }
+    let mut lost = pin!(lock.lost());
+    let mut is_lost = false;
+    let mut stopping = None;
     let ended = loop {
         tokio::select! {
             ended = running.child.wait() => break ended,
-            () = lease.lost(), if !is_loss_reported => {
-                is_loss_reported = true;
-                eprintln!("the lock was lost while {name} is running: another client may hold it \
-                           now");
-                if args.stop_when_lost {
-                    running.send(Signal::TERM);
+            () = &mut lost, if !is_lost => {
+                is_lost = true;
+                if stops {
+                    let processes = Processes::new(running.root, &marker);
+                    let kill_after = args.kill_after;
+                    stopping = Some(spawn_blocking(move || processes.stop(kill_after)));
                 }
+                let action = if stops { "stopping it" } else { "another client may hold it now" };
+                eprintln!("the lock was lost while {name} is running: {action}");
             }
             Received(signal) = stop.recv() => running.forward(signal),
         }
     };
-    let code = exit_code(ended.with_context(|| format!("waiting for {name}"))?);
-    if code == 0 && lease.is_lost() {
-        bail!("the lock was lost before {name} exited");
+    // The command may exit before the processes that it has started.
+    if let Some(stopping) = stopping
+        && let Err(error) = stopping.await?
+    {
+        eprintln!("error: {error:#}");
     }
-    Ok(ExitCode::from(code))
+    if let Some(guard) = guard {
+        guard.dismiss().await;
+    }
+    Ok((exit_code(ended.with_context(|| format!("waiting for {name}"))?), is_lost))
+}
+
+/// Whether the lock's key is known to be deleted. The command may exit before the watch reports it.
+async fn is_deleted(client: &Client, lock: &Lock) -> bool {
+    matches!(client.get(lock.key().clone()).await, Ok(None))
 }
 
 /// The command's exit code, or 128 plus the signal number, as in a shell.

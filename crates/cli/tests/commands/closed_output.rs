@@ -25,6 +25,19 @@ fn violations_keep_their_exit_code() {
 }
 
 #[test]
+fn script_runs_to_its_end() {
+    let node = &cluster("closed-output-script", 1)[0];
+    let script = node.data.with_extension("script");
+    fs::write(&script, "put a 1\nput b 2\nput c 3\n").unwrap();
+    let (reader, writer) = io::pipe().unwrap();
+    drop(reader);
+    let mut command = Command::new(KVRAFT);
+    command.args(["client", "--ch-capacity=1", "--endpoints", &node.client]).stdout(writer);
+    assert!(command.stdin(fs::File::open(script).unwrap()).status().unwrap().success());
+    assert_eq!(node.wait(&["get", "c"], |_| true), "c\n3\n");
+}
+
+#[test]
 fn streams_end_and_other_commands_finish() {
     let node = &cluster("closed-output", 1)[0];
     let run = |line: &str| {

@@ -35,6 +35,9 @@ use crate::{
 /// The delay before retrying when no server is available.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The delay before a holder checks its key again after the servers have rejected the check.
+const REJECTED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// An exclusive reservation of a key for one claim. All claims with the same name and lease use the
 /// same key, so without this, releasing one would release the others.
 #[derive(Debug)]
@@ -100,13 +103,10 @@ impl Claim {
         claim.wait_for_older(&key_prefix).await?;
 
         // This claim's own key may have been deleted during the wait.
-        let own = RangeRequest { key: claim.key.clone(), ..RangeRequest::default() };
-        let response = read(lease.client(), own).await?;
-        let exists = response.kvs.first().is_some_and(|own| own.create_revision == claim.created);
-        if !exists || lease.is_lost() {
-            return Err(claim.lost());
+        match claim.held_at().await? {
+            Some(revision) if !lease.is_lost() => claim.revision = revision,
+            _ => return Err(claim.lost()),
         }
-        claim.revision = revision(&response);
         Ok(claim)
     }
 
@@ -157,6 +157,35 @@ impl Claim {
             let after = revision(&response) + 1;
             client.watch(older.key).start_revision(after).without_puts().changed().await?;
         }
+    }
+
+    /// The store's current revision, or `None` if this claim's key has been deleted.
+    async fn held_at(&self) -> Result<Option<i64>, Error> {
+        let own = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
+        let response = read(self.lease.client(), own).await?;
+        let exists = response.kvs.first().is_some_and(|own| own.create_revision == self.created);
+        Ok(exists.then(|| revision(&response)))
+    }
+
+    /// Waits until the lease is lost or the key is deleted. Either one admits the next holder.
+    pub(crate) async fn wait_until_lost(&self) {
+        let deleted = async {
+            while self.wait_until_deleted().await.is_err() {
+                tokio::time::sleep(REJECTED_RETRY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = self.lease.lost() => {}
+            () = deleted => {}
+        }
+    }
+
+    async fn wait_until_deleted(&self) -> Result<(), Error> {
+        while let Some(revision) = self.held_at().await? {
+            let watch = self.lease.client().watch(self.key.clone());
+            watch.start_revision(revision + 1).without_puts().changed().await?;
+        }
+        Ok(())
     }
 
     /// A comparison that succeeds while the key exists with this claim's create revision.

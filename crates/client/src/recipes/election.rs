@@ -133,6 +133,11 @@ impl Leadership {
         self.claim.revision
     }
 
+    /// Waits until the leadership is lost, because its lease is lost or its key was deleted.
+    pub async fn lost(&self) {
+        self.claim.wait_until_lost().await;
+    }
+
     /// Replaces the leader's value.
     ///
     /// # Errors

@@ -35,7 +35,7 @@ impl Lease {
     /// let lease = client.lease(Duration::from_secs(10)).await?;
     /// let lock = lease.lock("backup").await?;
     /// tokio::select! {
-    ///     () = lease.lost() => println!("another client may hold the lock now: stop"),
+    ///     () = lock.lost() => println!("another client may hold the lock now: stop"),
     ///     () = back_up() => lock.unlock().await?,
     /// }
     /// # Ok(())
@@ -68,6 +68,11 @@ impl Lock {
     #[must_use]
     pub fn held(&self) -> Compare {
         self.claim.holds()
+    }
+
+    /// Waits until the lock is lost, because its lease is lost or its key was deleted.
+    pub async fn lost(&self) {
+        self.claim.wait_until_lost().await;
     }
 
     /// Releases the lock. The lease stays alive.

@@ -7,8 +7,7 @@
 //! At a terminal, the command stays in this process's group, so that it can read input, and Ctrl-C
 //! and Ctrl-Z reach both.
 //!
-//! Limitation: at a terminal, or if this process is killed, only the command gets SIGTERM, not its
-//! children. On systems other than Linux, it gets no signal if this process is killed.
+//! Limitation: at a terminal, a forwarded SIGTERM reaches only the command, not its children.
 
 use std::{
     ffi::OsString,
@@ -21,54 +20,52 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use kvraft_client::Lock;
 use rustix::{
-    process::{Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group},
+    process::{Pid, Signal, getpgrp, getpid, getppid},
     termios::tcgetpgrp,
 };
 use tokio::process::Child;
 
+use super::processes::{MARKER_VARIABLE, Root};
+
 pub(super) struct Running {
     pub(super) child: Child,
-    pid: Pid,
-    /// Whether the command has its own process group, which includes its children.
-    leads_group: bool,
+    pub(super) root: Root,
+}
+
+/// Returns a command that runs this program.
+pub(super) fn own_program() -> Result<tokio::process::Command> {
+    let program = match cfg!(target_os = "linux") {
+        // This path works even if the executable has been replaced on disk.
+        true => "/proc/self/exe".into(),
+        false => std::env::current_exe().context("cannot find the program's own path")?,
+    };
+    Ok(tokio::process::Command::new(program))
 }
 
 impl Running {
-    pub(super) fn start(lock: &Lock, command: &[OsString]) -> Result<Self> {
+    pub(super) fn start(lock: &Lock, command: &[OsString], marker: &str) -> Result<Self> {
         let leads_group = !is_job();
-        let program = match cfg!(target_os = "linux") {
-            // This path works even if the executable has been replaced on disk.
-            true => "/proc/self/exe".into(),
-            false => std::env::current_exe().context("cannot find the program's own path")?,
-        };
-        let mut under_lock = tokio::process::Command::new(program);
+        let mut under_lock = own_program()?;
         under_lock.args(["under-lock", &getpid().to_string(), "--"]).args(command);
         under_lock.env("ETCD_LOCK_KEY", OsString::from_vec(lock.key().to_vec()));
         under_lock.env("ETCD_LOCK_REV", lock.revision().to_string());
+        under_lock.env(MARKER_VARIABLE, marker);
         if leads_group {
             under_lock.process_group(0);
         }
         let child = under_lock.spawn().context("cannot start a process")?;
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         let pid = pid.context("the process has no id")?;
-        Ok(Self { child, pid, leads_group })
+        Ok(Self { child, root: Root { pid, leads_group } })
     }
 
     /// Forwards a signal that this process received.
     pub(super) fn forward(&self, signal: Signal) {
         // Do not forward SIGINT or SIGHUP to a command in the foreground process group: the
         // terminal has already sent it the signal.
-        if signal == Signal::TERM || self.leads_group || !is_in_foreground() {
-            self.send(signal);
+        if signal == Signal::TERM || self.root.leads_group || !is_in_foreground() {
+            self.root.signal(signal);
         }
-    }
-
-    pub(super) fn send(&self, signal: Signal) {
-        // Ignore errors: the command may have just exited.
-        let _ = match self.leads_group {
-            true => kill_process_group(self.pid, signal),
-            false => kill_process(self.pid, signal),
-        };
     }
 }
 
