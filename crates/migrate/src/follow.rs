@@ -18,7 +18,7 @@ mod verify;
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use kvraft_client::Client;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -45,8 +45,21 @@ pub enum Cutover {
     Unguarded,
 }
 
+impl Cutover {
+    /// The result of a stop that arrives before any cutover is complete.
+    pub fn interrupted(self) -> Result<()> {
+        ensure!(
+            self == Self::Never,
+            "interrupted before the cutover was complete; run this command again before clients \
+             use the new cluster"
+        );
+        Ok(())
+    }
+}
+
 /// Replicates `source` to `target` until the cutover is complete or `stop` is cancelled. `target`
-/// must be connected with [`kvraft_client::Builder::only_session`].
+/// must be connected with [`kvraft_client::Builder::only_session`]. Fails if `stop` interrupts a
+/// cutover.
 pub async fn run(
     source: Client,
     target: &Client,
@@ -60,13 +73,13 @@ pub async fn run(
     let (etcd, lock) = tokio::select! {
         ready = prepare => ready?,
         error = leases::keep_alive(target) => return Err(error),
-        () = stop.cancelled() => return Ok(()),
+        () = stop.cancelled() => return cutover.interrupted(),
     };
     let outcome = tokio::select! {
         outcome = follow(&etcd, target, cutover) => outcome,
         error = leases::keep_alive(target) => Err(error),
         error = lock.hold() => Err(error),
-        () = stop.cancelled() => Ok(()),
+        () = stop.cancelled() => if etcd.is_replaced() { Ok(()) } else { cutover.interrupted() },
     };
     if lock.is_lost().await {
         // The new lock holder may have completed the cutover, so etcd must keep rejecting puts.

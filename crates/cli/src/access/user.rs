@@ -15,6 +15,8 @@ use crate::{
     },
 };
 
+const EMPTY_PASSWORD: &str = "the password is empty: nothing was changed";
+
 /// Add, change and delete users, and grant them roles
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
@@ -98,6 +100,8 @@ struct GetArgs {
 }
 
 /// Change a user's password
+///
+/// A user that was added without a password cannot get one.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft user passwd alice
@@ -192,6 +196,8 @@ async fn add(args: AddArgs) -> Result<()> {
         },
     };
     ensure!(!name.is_empty(), "the user name is empty");
+    // An unset shell variable would otherwise create a user as whom anyone can log in.
+    ensure!(password.as_ref().is_none_or(|password| !password.0.is_empty()), EMPTY_PASSWORD);
     let add = async |client: &Client| {
         let auth = client.auth();
         Ok(match password {
@@ -245,7 +251,7 @@ impl PasswordInput {
         } else {
             read_password()?
         };
-        ensure!(!password.0.is_empty(), "the password is empty: nothing was changed");
+        ensure!(!password.0.is_empty(), EMPTY_PASSWORD);
         Ok(password)
     }
 }

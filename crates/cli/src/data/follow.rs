@@ -85,13 +85,15 @@ async fn copy_changes(args: FollowArgs) -> Result<()> {
         probe.await.context("connecting to etcd (--from)")?;
         connect(&args.connection).await
     };
-    let Some(target) = stop.run_until_cancelled(connect_both).await else { return Ok(()) };
-    let source = from.long_timeout_builder()?.request_timeout(REQUEST_TIMEOUT).build()?;
     let cutover = match (args.finish, args.unguarded) {
         (false, _) => Cutover::Never,
         (true, false) => Cutover::Guarded,
         (true, true) => Cutover::Unguarded,
     };
+    let Some(target) = stop.run_until_cancelled(connect_both).await else {
+        return cutover.interrupted();
+    };
+    let source = from.long_timeout_builder()?.request_timeout(REQUEST_TIMEOUT).build()?;
     follow::run(source, &target?, cutover, &Terminal::default(), &stop).await
 }
 

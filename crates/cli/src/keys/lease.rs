@@ -2,9 +2,9 @@
 
 mod render;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Subcommand;
 use kvraft_client::{Client, Error, proto::etcdserverpb::LeaseGrantRequest};
 use tonic::Code;
@@ -80,6 +80,8 @@ struct TimeToLiveArgs {
 }
 
 /// Renew a lease at intervals of a third of its TTL, until it ends
+///
+/// Fails if the lease does not exist, or if it ends after its TTL has passed without a renewal.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft lease keep-alive 694d82c1a2c0f508
@@ -123,23 +125,30 @@ pub(crate) async fn run(args: LeaseArgs) -> Result<()> {
 /// Keeps renewing a lease, and prints each response. After the first renewal, keeps retrying during
 /// an outage: even after the TTL has passed, a new leader may have extended the lease.
 async fn keep_alive(client: &Client, id: i64, once: bool, write_out: WriteOut) -> Result<()> {
-    let mut has_renewed = false;
+    // The time at which the last successful renewal was sent, and its TTL.
+    let mut renewed: Option<(Instant, Duration)> = None;
     loop {
+        let sent_at = Instant::now();
         let response = match client.lease_keep_alive(id).await {
             Ok(response) => response,
             Err(Error::Refused { code: Code::NotFound, .. }) if !once => {
-                let text = format!("lease {id:016x} expired or revoked.\n");
-                return if write_out == WriteOut::Simple { print(text.as_bytes()) } else { Ok(()) };
+                if write_out == WriteOut::Simple {
+                    print(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;
+                }
+                // A lease that ends within its TTL was revoked, which is a regular end.
+                let is_revoked = renewed.is_some_and(|(at, ttl)| at.elapsed() < ttl);
+                ensure!(is_revoked, "lease {id:016x} was not kept alive: it no longer exists");
+                return Ok(());
             }
-            Err(Error::Unavailable { .. }) if has_renewed => continue,
+            Err(Error::Unavailable { .. }) if renewed.is_some() => continue,
             Err(error) => return Err(error.into()),
         };
-        has_renewed = true;
-        let pause = Duration::from_secs(u64::try_from(response.ttl).unwrap_or(0)) / 3;
+        let ttl = Duration::from_secs(u64::try_from(response.ttl).unwrap_or(0));
+        renewed = Some((sent_at, ttl));
         print(&LeaseReply::KeptAlive(response).render(write_out)?)?;
         if once {
             return Ok(());
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(ttl / 3).await;
     }
 }

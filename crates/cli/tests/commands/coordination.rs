@@ -109,7 +109,7 @@ fn watch_prints_events_and_runs_commands() {
     store.succeed(&["put", "bb", "3"]);
     assert_eq!(watches.next(9)[6..], ["PUT", "bb", "3"]);
     drop(stdin);
-    assert!(watches.running.child.wait().unwrap().success());
+    assert_eq!(watches.running.child.wait().unwrap().code(), Some(1), "one line was invalid");
 }
 
 /// A watch that starts in compacted history reports the earliest available revision.
@@ -147,7 +147,7 @@ fn a_lease_is_granted_renewed_and_revoked() {
         format!("lease {id} already expired\n")
     );
     let gone = format!("lease {id} expired or revoked.\n");
-    assert_eq!(store.succeed(&["lease", "keep-alive", id]), gone);
+    assert_fails(&store.execute(&["lease", "keep-alive", id]), &[&gone, "was not kept alive"]);
     for arguments in [["lease", "revoke", id], ["lease", "grant", "0"], ["lease", "revoke", "xyz"]]
     {
         assert!(!store.execute(&arguments).status.success(), "{arguments:?}");
@@ -198,17 +198,81 @@ fn lock_forwards_signals_to_its_command() {
 fn losing_the_lock_terminates_the_command() {
     let store = store("lost");
     let script = busy("echo $ETCD_LOCK_KEY; trap 'echo signalled; exit 0' TERM");
-    let arguments = ["lock", "l", "--ttl", "10", "--stop-when-lost", "--", "sh", "-c", &script];
-    let mut revoked = store.follow(&arguments);
-    let lease = revoked.next(2)[0].replace("l/", "");
-    store.succeed(&["lease", "revoke", &lease]);
-    assert_eq!(revoked.next(1), ["signalled"]);
-    assert_eq!(revoked.running.child.wait().unwrap().code(), Some(125));
+    for flags in [&[][..], &["--stop-when-lost"]] {
+        let command = ["--kill-after", "4m", "--", "sh", "-c", &script];
+        let mut revoked = store.follow(&[&["lock", "l"], flags, &command].concat());
+        let lease = revoked.next(2)[0].replace("l/", "");
+        store.succeed(&["lease", "revoke", &lease]);
+        assert_eq!(revoked.next(1), ["signalled"]);
+        assert_eq!(revoked.running.child.wait().unwrap().code(), Some(125));
+    }
 
-    let mut killed = store.follow(&arguments);
+    let mut killed = store.follow(&["lock", "l", "--", "sh", "-c", &script]);
     killed.next(2);
     killed.running.child.kill().unwrap();
     assert_eq!(killed.next(1), ["signalled"]);
+}
+
+/// Each process holds the output pipe, so the end of the output shows that all have exited.
+#[cfg(target_os = "linux")]
+#[test]
+fn losing_the_lock_kills_all_processes_that_ignore_sigterm() {
+    let store = store("lost-tree");
+    let script = r#"
+        work='trap "" TERM; echo up; sleep 200; echo survived'
+        (env -i /bin/sh -c "$work" &)
+        (setsid sh -c "$work" &)
+        (trap "" TERM; setsid env -i /bin/sh -c "$work" & wait) &
+        wait"#;
+    for name in ["deleted", "killed"] {
+        let mut lock = store.follow(&["lock", name, "--kill-after=100ms", "sh", "-c", script]);
+        assert_eq!(lock.next(3), ["up"; 3]);
+        if name == "deleted" {
+            store.succeed(&["del", "deleted/", "--prefix"]);
+            assert_eq!(lock.running.child.wait().unwrap().code(), Some(143));
+        } else {
+            lock.running.child.kill().unwrap();
+        }
+        assert_eq!(lock.lines.next().transpose().unwrap(), None, "{name}");
+    }
+}
+
+#[test]
+fn command_may_be_allowed_to_outlive_its_lock() {
+    let store = store("lost-allowed");
+    let script = "echo up; read line; echo $line";
+    let mut lock = store.follow(&["lock", "l", "--keep-running-when-lost", "sh", "-c", script]);
+    lock.next(1);
+    store.succeed(&["del", "l/", "--prefix"]);
+    let mut errors = BufReader::new(lock.running.child.stderr.take().unwrap()).lines();
+    assert!(errors.any(|line| line.unwrap().starts_with("the lock was lost")));
+    lock.running.child.stdin.take().unwrap().write_all(b"alive\n").unwrap();
+    assert_eq!(lock.next(1), ["alive"]);
+    assert_eq!(lock.running.child.wait().unwrap().code(), Some(125));
+}
+
+#[test]
+fn background_process_survives_a_regular_release() {
+    let store = store("background");
+    let script = "exec 3<&0; (read line <&3; echo $line) &";
+    let mut lock = store.follow(&["lock", "l", "sh", "-c", script]);
+    let mut stdin = lock.running.child.stdin.take().unwrap();
+    assert!(lock.running.child.wait().unwrap().success());
+    stdin.write_all(b"alive\n").unwrap();
+    assert_eq!(lock.next(1), ["alive"]);
+}
+
+/// The lease stays alive, but the next waiter takes over.
+#[test]
+fn holder_fails_when_its_key_is_deleted() {
+    let store = store("deleted");
+    for arguments in [&["lock", "l"][..], &["elect", "l", "me"]] {
+        let mut holder = store.follow(arguments);
+        store.succeed(&["del", &holder.next(1)[0]]);
+        assert_eq!(holder.running.wait_for_end(TEST_TIME_MAX).unwrap().code(), Some(1));
+    }
+    let output = store.execute(&["lock", "l", "--", KVRAFT, "del", "l/", "--prefix"]);
+    assert_fails(&output, &["the lock was lost"]);
 }
 
 /// A command run by `kvraft lock` can read stdin. The exit code is the command's, or 125 to 127 if

@@ -1,13 +1,27 @@
 //! Tests `kvraft follow` with kvraft as its source. `cargo xtask conformance` follows a real etcd.
 
-use std::{fs, process::Command};
+use std::{fs, net::TcpListener, process::Command};
 
 use crate::{
     doubles::{STATUS, proxy_without},
     nodes::{
-        KVRAFT, TEST_TIME_MAX, assert_fails, nodes, run, server_with_client, spawn, success, text,
+        KVRAFT, TEST_TIME_MAX, assert_fails, folder, nodes, run, server_with_client, spawn,
+        success, text,
     },
 };
+
+#[test]
+fn interrupted_cutover_fails() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let log = folder("follow-interrupted").join("log");
+    let follow = ["follow", "--finish", "--from", &address, "--endpoints", &address];
+    let mut running = spawn(Command::new(KVRAFT).args(follow), &log);
+    let _connection = listener.accept().unwrap();
+    running.signal("TERM").unwrap();
+    assert_eq!(running.wait_for_end(TEST_TIME_MAX).unwrap().code(), Some(1));
+    assert!(fs::read_to_string(log).unwrap().contains("before the cutover was complete"));
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cutover_outlasts_a_lost_lock_and_copies_deletions_until_a_client_writes() {

@@ -2,10 +2,14 @@
 
 use std::{process::Command, time::Duration};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::TryStreamExt as _;
 use kvraft_client::{
     Client, Error, prefix_end,
-    proto::authpb::{Permission, permission::Type},
+    proto::{
+        authpb::{Permission, permission::Type},
+        etcdserverpb::{AuthUserChangePasswordRequest, auth_client::AuthClient},
+    },
 };
 
 use crate::nodes::{KVRAFT, Node, client_builder, cluster, nodes, stderr, success, text};
@@ -101,6 +105,38 @@ fn refusal(node: &Node, arguments: &[&str], input: &str) -> String {
 
 fn client(node: &Node, user: &str, password: &str) -> Client {
     client_builder(&node.client).user(user, password).build().unwrap()
+}
+
+#[test]
+fn password_that_cannot_log_in_is_rejected() {
+    let node = node("unusable");
+    succeed(&node, &["user", "add", "bob", "--no-password"], "");
+    let before = succeed(&node, &["auth", "status"], "");
+    let error = refusal(&node, &["user", "passwd", "bob"], "new\n");
+    assert!(error.contains("a no-password user"), "{error}");
+    for arguments in [&["user", "add", "eve:"][..], &["user", "add", "eve", "--new-user-password="]]
+    {
+        assert!(refusal(&node, arguments, "").contains("the password is empty"));
+    }
+    assert_eq!(succeed(&node, &["auth", "status"], ""), before);
+}
+
+#[tokio::test]
+async fn password_can_be_changed_to_a_hash() {
+    let node = node("hash");
+    succeed(&node, &["user", "add", "root:old"], "");
+    let mut auth = AuthClient::connect(format!("http://{}", node.client)).await.unwrap();
+    let mut change = async |hash: &str| {
+        let name = "root".to_owned();
+        let hashed_password = STANDARD.encode(hash);
+        let request = AuthUserChangePasswordRequest { name, hashed_password, ..Default::default() };
+        auth.user_change_password(request).await
+    };
+    assert_eq!(change("plain").await.unwrap_err().code(), tonic::Code::InvalidArgument);
+    // The hash of `new`.
+    change("$2a$04$abcdefghijklmnopqrstuusf96eeUQLgQWR72RBesvIE8CjOJNM9O").await.unwrap();
+    succeed(&node, &["auth", "enable"], "");
+    succeed(&node, &["--user", "root:new", "get", "first"], "");
 }
 
 #[test]

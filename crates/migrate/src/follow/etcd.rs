@@ -151,6 +151,11 @@ impl<'a> Etcd<'a> {
         *self.puts.lock() = Puts::Replaced;
     }
 
+    /// Whether the cutover is complete.
+    pub(super) fn is_replaced(&self) -> bool {
+        *self.puts.lock() == Puts::Replaced
+    }
+
     /// Gives up on disarming etcd's NOSPACE alarm, and warns if it may still be active.
     pub(super) fn abandon_alarm(&self) {
         if *self.puts.lock() == Puts::Rejected {

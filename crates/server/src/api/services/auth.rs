@@ -2,6 +2,7 @@
 //!
 //! Passwords never leave this layer. Only their hashes are replicated and written to the log.
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use kvraft_kv::{
     Action, Answer, AuthAnswer, AuthQuery, AuthRequest, Password, Permission, PermissionKind,
@@ -15,9 +16,12 @@ use kvraft_replica::policy::tokens::{LoginError, expected_password};
 use tonic::Status;
 
 use super::{GrpcRequest, GrpcResult, Service, errors, expect_reply};
-use crate::api::{
-    audit,
-    auth::{HashError, Tokens},
+use crate::{
+    api::{
+        audit,
+        auth::{HashError, Tokens},
+    },
+    runtime::request_memory::Urgency,
 };
 
 type Header = Option<pb::ResponseHeader>;
@@ -50,6 +54,28 @@ impl Service {
         self.permit(Action::Admin).await?;
         self.0.passwords.hash(password).await.map_err(hash_error)
     }
+
+    /// Fails if the user logs in only with a certificate. The state machine, like etcd's, accepts a
+    /// new password for such a user and discards it.
+    async fn check_password_user(&self, name: Bytes) -> Result<(), Status> {
+        self.permit(Action::Admin).await?;
+        let login = self.login(name, Urgency::Ordinary).await?;
+        if login.user.is_some_and(|(password, _)| password.none) {
+            return Err(Status::failed_precondition(
+                "kvraft: a no-password user logs in only with a certificate, and cannot get a \
+                 password; add a user with a password, and grant it the same roles",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Decodes a hash that the client has computed. As in etcd, it is base64, and may be empty.
+fn decode_hash(encoded: &str) -> Result<Bytes, Status> {
+    let is_bcrypt = |hash: &String| hash.is_empty() || hash.parse::<bcrypt::HashParts>().is_ok();
+    let hash = STANDARD.decode(encoded).ok().and_then(|hash| String::from_utf8(hash).ok());
+    let invalid = || Status::invalid_argument("kvraft: hashedPassword is not a base64 bcrypt hash");
+    hash.filter(is_bcrypt).map(Bytes::from).ok_or_else(invalid)
 }
 
 pub(super) fn random_token_key() -> Result<Bytes, Status> {
@@ -180,10 +206,18 @@ impl Auth for Service {
         &self,
         request: GrpcRequest<pb::AuthUserChangePasswordRequest>,
     ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
-        let pb::AuthUserChangePasswordRequest { name, password, .. } = request.into_inner();
-        // As in etcd, an empty password disables password login.
-        let hash = if password.is_empty() { Bytes::new() } else { self.hash(password).await? };
-        let request = AuthRequest::ChangePassword { name: name.into(), hash };
+        let pb::AuthUserChangePasswordRequest { name, password, hashed_password } =
+            request.into_inner();
+        let name = Bytes::from(name);
+        // As in etcd, a request with neither a password nor a hash disables password login.
+        let hash = match password.is_empty() {
+            true => decode_hash(&hashed_password)?,
+            false => self.hash(password).await?,
+        };
+        if !hash.is_empty() {
+            self.check_password_user(name.clone()).await?;
+        }
+        let request = AuthRequest::ChangePassword { name, hash };
         let header = self.change_auth(request).await?;
         Ok(tonic::Response::new(pb::AuthUserChangePasswordResponse { header }))
     }
