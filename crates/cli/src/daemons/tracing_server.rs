@@ -18,9 +18,9 @@ use crate::common::{
 /// Collect the traces of servers and clients in two files
 ///
 /// Every process started with --tracing-server sends its actions here. They are written as JSON
-/// lines and for ShiViz, with a vector clock per node. The files are overwritten at every start.
-/// They lag by at most three seconds, and are complete after a clean stop. The ShiViz log is valid
-/// at all times, also after a process was killed or restarted.
+/// lines and for ShiViz, with a vector clock per node. The files lag by at most three seconds, and
+/// are complete after a clean stop. The ShiViz log is valid at all times, also after a process was
+/// killed or restarted. Each start renames existing files, as in trace_output.old-1.log.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft tracing-server

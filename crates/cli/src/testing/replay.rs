@@ -210,7 +210,7 @@ fn redact(folder: &Path, servers: Vec<Server>, redaction: Redaction) -> Result<V
 fn write_segment(folder: &Path, segment: &Segment, bytes: Vec<u8>) -> Result<NamedSegment> {
     let path = folder.join(flight_file_name(segment.header.number));
     let name = path.display().to_string();
-    std::fs::write(&path, &bytes).with_context(|| format!("cannot write {name}"))?;
+    kvraft_input::write_private(&path, &bytes).with_context(|| format!("cannot write {name}"))?;
     let segment = Segment::read(&bytes.into()).with_context(|| format!("cannot read {name}"))?;
     Ok(NamedSegment { name, segment })
 }
@@ -248,7 +248,8 @@ fn show(args: &ReplayArgs, viewed: &[Viewed]) -> Result<()> {
     }
     if let Some(path) = &args.html {
         let page = kvraft_trace::run::page(&[&run]);
-        std::fs::write(path, page).with_context(|| format!("cannot write {}", path.display()))?;
+        kvraft_input::write_private(path, page)
+            .with_context(|| format!("cannot write {}", path.display()))?;
         eprintln!("wrote {}: {} events", path.display(), run.events.len());
     }
     match args.to {

@@ -58,7 +58,7 @@ struct ConvertArgs {
     /// The trace file
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Output file; standard output if not given
+    /// Output file, readable only by its owner; standard output if not given
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Maximum number of events per ShiViz window
@@ -182,9 +182,8 @@ fn convert(args: &ConvertArgs, mut log: Log) -> Result<ExitCode> {
 
 fn write(path: Option<&Path>, text: &str) -> Result<()> {
     match path {
-        Some(path) => {
-            std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
-        }
+        Some(path) => kvraft_input::write_private(path, text)
+            .with_context(|| format!("cannot write {}", path.display())),
         None => print(text.as_bytes()),
     }
 }

@@ -2,10 +2,11 @@
 
 use std::{
     fs,
+    os::unix::fs::PermissionsExt as _,
     process::{Command, Output},
 };
 
-use crate::nodes::{KVRAFT, assert_fails, folder, run, stdout, success};
+use crate::nodes::{KVRAFT, assert_fails, folder, run, stdout, success, text};
 
 fn trace(arguments: &[&str]) -> Output {
     run(&[&["trace"], arguments].concat())
@@ -54,6 +55,20 @@ fn traces_are_converted() {
     let perfetto = stdout(&trace(&["convert", "--to", "perfetto", file]));
     let json: serde_json::Value = serde_json::from_str(&perfetto).unwrap();
     assert!(json["traceEvents"].as_array().unwrap().len() > 10);
+}
+
+#[test]
+fn converted_trace_is_private_even_if_the_file_exists() {
+    let dir = folder("trace-private");
+    let [input, new, existing] = ["input", "new", "existing"].map(|name| dir.join(name));
+    fs::write(&input, log(1)).unwrap();
+    fs::write(&existing, log(9)).unwrap();
+    fs::set_permissions(&existing, fs::Permissions::from_mode(0o644)).unwrap();
+    for output in [new, existing] {
+        success(&trace(&["convert", "--to", "json", text(&input), "-o", text(&output)]));
+        assert_eq!(fs::metadata(&output).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_to_string(output).unwrap(), log(1));
+    }
 }
 
 /// If standard output is a closed pipe, as with `| head`, the command exits with 0 and no error.

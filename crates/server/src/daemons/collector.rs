@@ -12,7 +12,7 @@
 //! - a node that sends invalid data is disconnected, without affecting the others.
 //!
 //! Limitations: nodes are not authenticated unless client certificates are required, so the server
-//! listens on loopback by default. A restart truncates the files and resets the known clocks.
+//! listens on loopback by default. A restart begins new files and resets the known clocks.
 
 mod files;
 mod nodes;
@@ -33,7 +33,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{
-    files::{Output, write_records},
+    files::{Output, keep_earlier_traces, write_records},
     nodes::{Batch, Nodes},
 };
 use crate::{
@@ -91,6 +91,14 @@ pub enum CollectorError {
         /// The OS error.
         error: io::Error,
     },
+    /// The trace of an earlier run cannot be renamed.
+    #[error("cannot rename the earlier trace {path}: {error}; move it, or choose another file")]
+    Rename {
+        /// The file.
+        path: PathBuf,
+        /// The OS error.
+        error: io::Error,
+    },
     /// A file cannot be written.
     #[error("cannot write {path}: {error}")]
     File {
@@ -120,7 +128,7 @@ const BATCHES_MAX: usize = 64;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Collector {
-    /// Starts the server on the current runtime. Existing files are overwritten.
+    /// Starts the server on the current runtime. Existing traces are renamed.
     ///
     /// # Errors
     /// [`CollectorError`].
@@ -151,6 +159,7 @@ impl Collector {
         let address = config.listen;
         let port = ServicePort::bind("node", address, tls);
         let port = port.map_err(|error| CollectorError::Listen { address, error })?;
+        keep_earlier_traces([&config.output_file, &config.shiviz_output_file])?;
         let json = Output::create(config.output_file, "")?;
         let shiviz = Output::create(config.shiviz_output_file, &format!("{}\n\n", shiviz::HEADER))?;
         let (to_files, batches) = mpsc::channel(BATCHES_MAX);

@@ -22,7 +22,7 @@ pub(super) struct ServiceArgs {
         value_parser = parse_listen_address
     )]
     pub(super) coord: Option<SocketAddr>,
-    /// Also run a tracing server at this address, which overwrites trace_output.log and
+    /// Also run a tracing server at this address, which writes trace_output.log and
     /// shiviz_output.log in the current directory [default: 127.0.0.1:23000]
     #[arg(
         long,

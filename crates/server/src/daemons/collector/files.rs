@@ -1,10 +1,9 @@
 //! The two files of a tracing server.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{self, BufWriter, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -17,6 +16,35 @@ use super::{CollectorError, nodes::Batch};
 /// half of that. It is also the length of a tick of [`LiveLog`].
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Renames the traces of an earlier run from `NAME.log` to `NAME.old-N.log`. All get the same
+/// number, the lowest that is free. Devices, pipes and empty files stay.
+pub(super) fn keep_earlier_traces(paths: [&Path; 2]) -> Result<(), CollectorError> {
+    // Resolve links, so that they lead to the new trace.
+    let paths = paths.map(|path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()));
+    let mut number = 1;
+    while paths.iter().any(|path| old_path(path, number).symlink_metadata().is_ok()) {
+        number += 1;
+    }
+    for path in paths {
+        if path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0) {
+            let old = old_path(&path, number);
+            fs::rename(&path, &old).map_err(|error| CollectorError::Rename { path, error })?;
+            tracing::info!(path = %old.display(), "renamed an earlier trace");
+        }
+    }
+    Ok(())
+}
+
+fn old_path(path: &Path, number: u64) -> PathBuf {
+    let mut name = path.file_stem().unwrap_or_default().to_owned();
+    name.push(format!(".old-{number}"));
+    if let Some(extension) = path.extension() {
+        name.push(".");
+        name.push(extension);
+    }
+    path.with_file_name(name)
+}
+
 /// One output file. Its errors name the path.
 pub(super) struct Output {
     path: PathBuf,
@@ -24,13 +52,10 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// Creates or truncates the file, and writes `header` to it. A new file is private, because
-    /// traces contain values.
+    /// Creates the file, and writes `header` to it. It is private, because traces contain values.
     pub(super) fn create(path: PathBuf, header: &str) -> Result<Self, CollectorError> {
         let failed = |error| CollectorError::File { path: path.clone(), error };
-        let opened =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
-        let mut file = opened.map_err(failed)?;
+        let mut file = kvraft_input::create_private(&path).map_err(failed)?;
         file.write_all(header.as_bytes()).map_err(failed)?;
         Ok(Self { path, file: BufWriter::new(file) })
     }

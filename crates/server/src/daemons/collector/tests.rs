@@ -229,3 +229,21 @@ async fn shiviz_log_of_a_running_cluster_is_valid_before_the_stop() {
     };
     tokio::join!(check(false), check(true));
 }
+
+#[tokio::test]
+async fn start_renames_the_traces_of_earlier_runs() {
+    let (fixture, first) = Fixture::start().await;
+    first.stop().await.unwrap();
+    let CollectorConfig { output_file, shiviz_output_file, .. } = &fixture.config;
+    for run in ["first", "second"] {
+        std::fs::write(output_file, run).unwrap();
+        std::fs::write(shiviz_output_file, run).unwrap();
+        Collector::start(fixture.config.clone()).await.unwrap().stop().await.unwrap();
+    }
+    let read = |name: &str| std::fs::read_to_string(output_file.with_file_name(name)).unwrap();
+    assert_eq!(read("trace_output.log"), "");
+    for stem in ["trace_output", "shiviz_output"] {
+        assert_eq!(read(&format!("{stem}.old-1.log")), "first");
+        assert_eq!(read(&format!("{stem}.old-2.log")), "second");
+    }
+}
