@@ -3,6 +3,7 @@
 use std::{fmt, fs, path::Path, sync::Arc};
 
 use anyhow::{Context as _, Result, ensure};
+use kvraft_input::write_private;
 use kvraft_sim::{Check, Fault};
 use tokio::time::Instant;
 
@@ -105,14 +106,14 @@ fn save(report: &Report, cluster: &Cluster, out: &Path) -> Result<()> {
         }
         match &report.command {
             Some(command) if command.output.is_empty() => {}
-            Some(command) => fs::write(directory.join("command.log"), &command.output)?,
+            Some(command) => write_private(&directory.join("command.log"), &command.output)?,
             None => fs::write(directory.join("history.jsonl"), report.history.to_jsonl())?,
         }
         if !report.requests.is_empty() {
             let lines: String = report.requests.iter().map(|it| format!("{it}\n")).collect();
-            fs::write(directory.join("requests.log"), lines)?;
+            write_private(&directory.join("requests.log"), lines)?;
         }
-        fs::write(directory.join("report.json"), serde_json::to_vec_pretty(report)?)?;
+        write_private(&directory.join("report.json"), serde_json::to_vec_pretty(report)?)?;
         fs::write(directory.join("run.plan"), report.plan.to_string())
     };
     write().with_context(|| format!("cannot write to {}", directory.display()))

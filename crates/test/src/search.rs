@@ -28,7 +28,10 @@ use crate::{
     settings::{PLAN_VARIABLE, SEEDS_VARIABLE, Settings, Test},
 };
 
-/// The failure of the lowest seed that failed. Its text is the whole report.
+/// The failure of a sweep in which no seed injected a fault.
+const NO_FAULT_INJECTED: &str = "no-fault-injected";
+
+/// The failure of the lowest seed that failed, or of the whole sweep. Its text is the whole report.
 pub struct Failure {
     name: String,
     plan: String,
@@ -156,6 +159,9 @@ impl Search {
             }
             Some(SeedResult::Passed(_)) | None => {}
         }
+        if self.settings.needs_fault() && sweep.effects.injected.is_empty() {
+            return Ok(Some(self.report_no_fault(&sweep.effects)));
+        }
         for warning in sweep.warnings(&self.settings) {
             // The harness would hide the output of `eprintln!`, because the test passes.
             writeln!(io::stderr(), "warning: {}: {warning}", self.test.name)?;
@@ -202,6 +208,18 @@ impl Search {
 
     fn directory(&self, run: &Run, suffix: &str) -> PathBuf {
         self.test.directory().join(format!("seed-{}{suffix}", run.plan.seed))
+    }
+
+    fn report_no_fault(&self, effects: &Effects) -> Failure {
+        let report = format!(
+            "No seed injected a fault, so nothing was tested. Let the program run longer, add \
+             `seeds`, or select other `faults`. To run without faults, call `faults(\"none\")`.\n\n\
+             {}\n",
+            summary::describe(effects)
+        );
+        let plan = self.settings.plan(self.settings.seeds().start).to_string();
+        let name = NO_FAULT_INJECTED.to_owned();
+        Failure { name, plan, report, directory: self.test.directory() }
     }
 
     fn report_divergence(&self, [first, second]: &[Run; 2], difference: &str) -> Result<Failure> {

@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use kvraft_base::shell::quote;
 use kvraft_chaos::{FaultSelection, Options, Plan};
+use kvraft_input::Limit;
 
 use crate::cluster::{Cluster, ProgramResult};
 
@@ -54,6 +55,8 @@ pub(crate) struct Settings {
     pub(crate) workload: Workload,
     pub(crate) check: Option<Program>,
     pub(crate) is_strict: bool,
+    /// Whether the environment selects a single seed, as the command in a report does.
+    pub(crate) is_replay: bool,
     pub(crate) repetition: Repetition,
     pub(crate) shrink_run_count_max: usize,
     pub(crate) allowed_panics: Vec<String>,
@@ -67,7 +70,7 @@ impl Settings {
     pub(crate) fn read_environment(&mut self) -> Result<()> {
         if let Some(path) = env::var_os(PLAN_VARIABLE) {
             let context = || format!("cannot read {PLAN_VARIABLE}={}", path.display());
-            let text = std::fs::read_to_string(&path).with_context(context)?;
+            let text = Limit::PLAN.read_text(path.as_ref()).with_context(context)?;
             self.plan = Some(text.parse::<Plan>().with_context(context)?);
             self.seeds = None;
             // A replay overrides the test on purpose.
@@ -78,6 +81,7 @@ impl Settings {
             let seeds = text.to_str().and_then(parse_seeds).with_context(|| {
                 format!("{SEEDS_VARIABLE} must be a seed such as 7, or a range such as 0..100")
             })?;
+            self.is_replay = !text.to_string_lossy().contains("..");
             self.seeds = Some(seeds);
         }
         if let Some(text) = env::var_os(SHRINK_VARIABLE) {
@@ -95,6 +99,12 @@ impl Settings {
             (None, Some(plan)) => plan.seed..plan.seed.saturating_add(1),
             (None, None) => 0..10,
         }
+    }
+
+    /// Whether a pass requires that some seed has injected a fault. A plan or a single seed replays
+    /// a failure, and the corrected program may no longer trigger its faults.
+    pub(crate) fn needs_fault(&self) -> bool {
+        self.plan.is_none() && !self.is_replay && !self.faults.is_empty()
     }
 
     pub(crate) fn is_repeated(&self, seed: u64) -> bool {

@@ -32,7 +32,8 @@ pub fn is_supported() -> bool {
 ///
 /// A method that has the name of a flag of `kvraft chaos` has that flag's meaning. All times are
 /// virtual. A method panics if its argument is invalid. A pass warns about faults, limits and
-/// allowances that had no effect.
+/// allowances that had no effect. If faults are selected but no seed injects any, the test fails as
+/// `no-fault-injected`, unless it runs a [plan](Self::plan).
 ///
 /// Each run starts the test again in a new process. So a `#[test]` can run only one simulation, the
 /// code before it is repeated for each run, and the code after it sees none of the program's state.
@@ -62,6 +63,7 @@ impl Simulation {
             workload: Workload::BuiltIn,
             check: None,
             is_strict: false,
+            is_replay: false,
             repetition: Repetition::FirstSeed,
             shrink_run_count_max: 50,
             allowed_panics: Vec::new(),

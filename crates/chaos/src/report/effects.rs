@@ -16,6 +16,12 @@ impl Report {
         self.faults.iter().filter_map(cluster_kind).chain(requests).collect()
     }
 
+    /// Whether any fault took effect. Repairs do not count.
+    #[must_use]
+    pub fn has_fault(&self) -> bool {
+        !self.injected_kinds().is_empty()
+    }
+
     /// Whether any timed fault took effect.
     #[must_use]
     pub fn has_cluster_fault(&self) -> bool {

@@ -53,6 +53,11 @@ pub fn text(report: &Report, repeat: &str) -> String {
         lines.extend(report.findings.iter().filter(|it| it.is_proven == is_proven).map(finding));
     }
     lines.push(match is_clean {
+        true if report.faults.is_empty() && report.plan.fault_count() > 0 => format!(
+            "untested: no planned fault was injected in {:.1} s{}",
+            report.elapsed.as_secs_f64(),
+            judged_share(&report.coverage)
+        ),
         true => format!(
             "clean: {} faults and repairs injected in {:.1} s{}",
             report.faults.len(),

@@ -17,7 +17,7 @@ use kvraft_chaos::{
     CommandOutput, DURATION_DEFAULT, DURATION_MAX, FaultSelection, Interrupted, Options, Plan,
     Report, RequestOptions, SERVER_COUNT_MAX, ServerProgram, Verdict, Waiver, text as report,
 };
-use kvraft_input::Limit;
+use kvraft_input::{Limit, write_private};
 use serde_json::json;
 
 use crate::{
@@ -30,6 +30,20 @@ use crate::{
 /// The exit code if the user's command failed, timed out or never connected.
 const EXIT_COMMAND_FAILED: u8 = 101;
 
+/// The exit code if nothing failed, but none of the selected faults was injected.
+const EXIT_NO_FAULT: u8 = 102;
+
+/// The number of seeds to try if the user names none. Among this many consecutive ones, some have
+/// cluster faults.
+const RANDOM_SEED_COUNT_MAX: u64 = 6;
+
+/// The combined result of all runs of an invocation.
+struct Outcome {
+    /// The worst verdict.
+    verdict: Verdict,
+    has_fault: bool,
+}
+
 /// Inject seeded faults into real servers, to test them or your own program
 ///
 /// Starts a temporary cluster on free loopback ports, and removes it at the end. Without a command,
@@ -39,13 +53,14 @@ const EXIT_COMMAND_FAILED: u8 = 101;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:
   kvraft chaos -n 5 --seed 42                  test the servers
-  kvraft chaos --seed 42 -- pytest tests/      test a program
+  kvraft chaos --seeds 0..10 -- pytest tests/  test a program
   kvraft chaos --seeds 0..10 --jobs 2 --until-judged --replicas 2 -- ./service --etcd {endpoints}
   kvraft chaos --plan run.plan --shrink -- ./app
   kvraft chaos -n 1 --faults none -- go test -count=1 ./...      only provide a cluster
 
 Exit codes: 0 clean or only suspicious, 100 a proven mistake, a violated check or a failed --check,
-101 the command failed, timed out or never connected, 1 the run could not be carried out.")]
+101 the command failed, timed out or never connected, 102 no selected fault was injected in any run,
+except with --plan, 1 the run could not be carried out.")]
 pub(crate) struct ChaosArgs {
     /// Number of servers, 1 to 7
     #[arg(
@@ -174,7 +189,7 @@ impl ChaosArgs {
         Ok(Options {
             command: self.command.clone(),
             output,
-            inspects_requests: !self.faults.as_ref().is_some_and(FaultSelection::is_empty),
+            inspects_requests: self.selects_faults(),
             requests: RequestOptions {
                 writable_prefixes: self.allow_writes.clone(),
                 waivers: self.allow.clone(),
@@ -190,6 +205,10 @@ impl ChaosArgs {
             out: self.out.clone(),
             ..defaults
         })
+    }
+
+    fn selects_faults(&self) -> bool {
+        !self.faults.as_ref().is_some_and(FaultSelection::is_empty)
     }
 
     fn draw(&self, seed: u64, options: &Options) -> Plan {
@@ -250,7 +269,7 @@ pub(crate) async fn run(args: ChaosArgs) -> Result<ExitCode> {
         }
     });
     let signal = tokio::select! {
-        verdict = &mut work => return Ok(exit_code(verdict?, args.strict)),
+        outcome = &mut work => return Ok(exit_code(&outcome?, &args)),
         signal = stop.recv() => signal,
     };
     options.cancel.cancel();
@@ -265,44 +284,76 @@ pub(crate) async fn run(args: ChaosArgs) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::try_from(128 + signal.0.as_raw()).unwrap_or(u8::MAX)))
 }
 
-fn exit_code(verdict: Verdict, is_strict: bool) -> ExitCode {
-    match verdict {
-        Verdict::Suspicious if is_strict => ExitCode::from(EXIT_VIOLATION),
+fn exit_code(outcome: &Outcome, args: &ChaosArgs) -> ExitCode {
+    // A plan replays a failure, and the corrected program may no longer trigger its faults.
+    let needs_fault = args.plan.is_none() && args.selects_faults();
+    match outcome.verdict {
+        Verdict::Suspicious if args.strict => ExitCode::from(EXIT_VIOLATION),
+        Verdict::Clean | Verdict::Suspicious if needs_fault && !outcome.has_fault => {
+            eprintln!(
+                "error: no fault was injected, so nothing was tested. Let the test run longer, try \
+                 --seeds 0..10, or select other --faults. To only provide a cluster, pass \
+                 --faults none"
+            );
+            ExitCode::from(EXIT_NO_FAULT)
+        }
         Verdict::Clean | Verdict::Suspicious => ExitCode::SUCCESS,
         Verdict::CommandFailed => ExitCode::from(EXIT_COMMAND_FAILED),
         Verdict::Mistake | Verdict::Violation => ExitCode::from(EXIT_VIOLATION),
     }
 }
 
-async fn run_once(args: &ChaosArgs, options: &Options) -> Result<Verdict> {
-    let plan = match &args.plan {
-        Some(path) => {
-            let name = path.display();
-            let text =
-                Limit::PLAN.read_text(path).with_context(|| format!("cannot read {name}"))?;
-            text.parse().map_err(|error| anyhow!("{name}: {error}"))?
-        }
-        None => args.draw(args.seed.unwrap_or_else(|| kvraft_server::random_u64() >> 32), options),
-    };
-    if let Some(path) = &args.write_plan {
-        write(path, &plan.to_string())?;
-    }
+async fn run_once(args: &ChaosArgs, options: &Options) -> Result<Outcome> {
     // With a command, standard output belongs to that command.
     let show = |text: &str| match args.json || !args.command.is_empty() {
         true => output::to_stderr(format_args!("{text}")),
         false => print!("{text}"),
     };
-    if !args.json {
-        show(&report::heading(&plan, options.program.version()));
-    }
-    let report = kvraft_chaos::run(options, &plan).await?;
-    let repeat = args.repeat_command(plan.seed, args.plan.as_deref());
+    let run = async |plan: Plan| {
+        if let Some(path) = &args.write_plan {
+            write(path, &plan.to_string())?;
+        }
+        if !args.json {
+            show(&report::heading(&plan, options.program.version()));
+        }
+        kvraft_chaos::run(options, &plan).await
+    };
+    let report = match (&args.plan, args.seed) {
+        (Some(path), _) => run(read_plan(path)?).await?,
+        (None, Some(seed)) => run(args.draw(seed, options)).await?,
+        (None, None) => {
+            let first = kvraft_server::random_u64() >> 32;
+            let mut report = run(args.draw(first, options)).await?;
+            for seed in first + 1..first + RANDOM_SEED_COUNT_MAX {
+                if !is_unsuitable_seed(&report) {
+                    break;
+                }
+                show("no fault of this seed applies to the program; trying the next seed\n");
+                report = run(args.draw(seed, options)).await?;
+            }
+            report
+        }
+    };
+    let repeat = args.repeat_command(report.plan.seed, args.plan.as_deref());
     match args.json {
         true => print_json(&report, &repeat)?,
         false => show(&report::text(&report, &repeat)),
     }
     follow_up(args, options, &report, show).await?;
-    Ok(report.verdict())
+    Ok(Outcome { verdict: report.verdict(), has_fault: report.has_fault() })
+}
+
+/// Whether the seed has only faults for requests that the program did not send. A correct program
+/// must not fail because such a seed was chosen for it.
+fn is_unsuitable_seed(report: &Report) -> bool {
+    let has_only_request_faults = report.plan.faults.is_empty() && !report.plan.requests.is_empty();
+    has_only_request_faults && report.verdict() == Verdict::Clean && !report.has_fault()
+}
+
+fn read_plan(path: &Path) -> Result<Plan> {
+    let name = path.display();
+    let text = Limit::PLAN.read_text(path).with_context(|| format!("cannot read {name}"))?;
+    text.parse().map_err(|error| anyhow!("{name}: {error}"))
 }
 
 /// Writes the page of a run and shrinks its plan, if the flags ask for that.
@@ -313,7 +364,8 @@ async fn follow_up(
     show: impl Fn(&str),
 ) -> Result<()> {
     if let Some(path) = &args.html {
-        write(path, &report.page(&args.repeat_command(report.plan.seed, args.plan.as_deref())))?;
+        let page = report.page(&args.repeat_command(report.plan.seed, args.plan.as_deref()));
+        write_private(path, page).with_context(|| format!("cannot write {}", path.display()))?;
         show(&format!("wrote {} for seed {}\n", path.display(), report.plan.seed));
     }
     if args.shrink && report.verdict() != Verdict::Clean {

@@ -167,6 +167,26 @@ fn failing_commands_are_explained() {
 }
 
 #[test]
+fn invocation_without_an_injected_fault_fails_unless_it_is_a_replay() {
+    let root = folder("chaos-no-fault");
+    let script = Some("\"$KVRAFT\" put k v --command-timeout 5m");
+    for seeds in ["--seed 0 --write-plan plan", "--seeds 0..2"] {
+        let output = finish(&root, &format!("-n 1 --faults break-watch {seeds}"), script, 102);
+        assert_fails(&output, &["no fault was injected"]);
+    }
+    finish(&root, "--plan plan", script, 0);
+}
+
+#[test]
+fn sweep_passes_if_some_seeds_inject_a_fault() {
+    let root = folder("chaos-some-faults");
+    let script = "mkdir first || exec \"$KVRAFT\" get k --command-timeout 5m
+        for n in $(seq 20); do \"$KVRAFT\" put k$n v; done; true";
+    let output = finish(&root, "-n 1 --faults lose-response --seeds 0..2", Some(script), 0);
+    assert_succeeds(&output, &["faults were injected in 1 seed", "2 seeds: 2 clean"]);
+}
+
+#[test]
 fn shrinking_removes_irrelevant_faults() {
     let root = folder("chaos-shrink");
     fs::write(root.join("plan"), "set servers 1\nat 0s heal\nat 0s resume 1").unwrap();

@@ -82,6 +82,19 @@ fn saved_plan_replays_the_same_trace() {
 }
 
 #[test]
+fn sweep_without_an_injected_fault_fails_unless_it_is_a_replay() {
+    let simulation = Simulation::new().seeds(0..2).servers(1).faults("break-watch");
+    let result = simulation.try_run(async |it| Ok(connect(&it).put("k", "v").await.map(drop)?));
+    if std::env::var("KVRAFT_TEST_SEEDS").is_ok_and(|seeds| !seeds.contains("..")) {
+        return result.unwrap();
+    }
+    assert_eq!(result.unwrap_err().name(), "no-fault-injected");
+    let mut replay =
+        test_command("failures::sweep_without_an_injected_fault_fails_unless_it_is_a_replay");
+    assert!(replay.env("KVRAFT_TEST_SEEDS", "1").output().unwrap().status.success());
+}
+
+#[test]
 fn panic_in_a_task_fails_a_supervised_replica() {
     let result = without_faults().replicas(1).shrink_runs(0).try_run(async |cluster| {
         connect(&cluster).put("k", "v").await?;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use futures::{StreamExt as _, stream};
 use kvraft_chaos::{Coverage, Interrupted, NotStarted, Options, Report, Verdict};
 
-use super::{ChaosArgs, follow_up, print_json, report};
+use super::{ChaosArgs, Outcome, follow_up, print_json, report};
 use crate::{common::progress, output};
 
 /// The number of seeds that the summary lists for one kind of failure.
@@ -22,6 +22,8 @@ const SKIPPED_COUNT_MAX: usize = 2;
 #[derive(Default)]
 struct Summary {
     clean_count: u64,
+    /// The number of seeds that injected a fault.
+    faulted_count: u64,
     /// The seeds of each kind of failure.
     failures: BTreeMap<(Verdict, &'static str), Vec<u64>>,
     /// The seeds whose cluster did not start.
@@ -34,9 +36,8 @@ struct Summary {
     first_failure: Option<Report>,
 }
 
-/// Runs the seeds, and returns the worst verdict. Prints the summary even after an interruption or
-/// an error.
-pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) -> Result<Verdict> {
+/// Runs the seeds. Prints the summary even after an interruption or an error.
+pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) -> Result<Outcome> {
     let bar = progress::bar(seeds.end - seeds.start, "{bar:30} {pos}/{len} seeds{msg}, {eta} left");
     bar.tick();
     let seeds = seeds.take_while(|_| !options.cancel.is_cancelled());
@@ -92,7 +93,7 @@ pub(super) async fn run(args: &ChaosArgs, options: &Options, seeds: Range<u64>) 
     let has_failed = worst > Verdict::Suspicious || (worst == Verdict::Suspicious && args.strict);
     match last_error {
         Some(error) if is_aborted || !has_failed => Err(error),
-        _ => Ok(worst),
+        _ => Ok(Outcome { verdict: worst, has_fault: summary.faulted_count > 0 }),
     }
 }
 
@@ -107,6 +108,7 @@ async fn run_seed(args: &ChaosArgs, options: &Options, seed: u64) -> Result<Repo
 
 impl Summary {
     fn add(&mut self, report: Report) {
+        self.faulted_count += u64::from(report.has_fault());
         if self.coverage.is_empty() {
             self.coverage = report.coverage.iter().map(|it| (0, it.clone())).collect();
         }
@@ -148,6 +150,7 @@ impl Summary {
         if let Some(table) = report::coverage_table(rows) {
             println!("{table}");
         }
+        println!("faults were injected in {}", report::count(self.faulted_count, "seed"));
         println!("{}: {} clean", report::count(total, "seed"), self.clean_count);
         for ((verdict, name), seeds) in self.failures.iter().rev() {
             let doubt = if *verdict == Verdict::Suspicious { " (suspicious)" } else { "" };
