@@ -20,6 +20,7 @@ mod observation;
 mod report;
 mod rules;
 mod scraper;
+mod split;
 #[cfg(test)]
 mod tests;
 
@@ -30,4 +31,5 @@ pub use self::{
     observation::Observation,
     report::{Finding, Kind, Latency, Report, Severity, format_latency},
     scraper::{Scraper, uses_tls},
+    split::EndpointGroup,
 };

@@ -71,6 +71,8 @@ pub enum Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Kind {
+    /// The endpoints belong to several clusters.
+    SeparateClusters,
     /// The cluster has no leader, or is about to lose it.
     NoQuorum,
     /// A member does not respond.
@@ -114,6 +116,7 @@ impl Kind {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
+            Self::SeparateClusters => "separate-clusters",
             Self::NoQuorum => "no-quorum",
             Self::MemberDown => "member-down",
             Self::Damage => "damage",

@@ -5,13 +5,14 @@
 
 mod examine;
 mod ready;
+mod split;
 
 use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Result, bail, ensure};
 use kvraft_base::units::format_size;
 use kvraft_client::{Client, diagnosis::without_scheme};
-use kvraft_health::{Report, format_latency};
+use kvraft_health::{Kind, Report, format_latency};
 use serde_json::json;
 
 use self::examine::examine;
@@ -182,6 +183,10 @@ fn format_table(probes: &[Probe], report: &Report) -> String {
         "errors",
     ];
     let mut text = table(header, probes.iter().map(|one| row(one, report)));
+    // Separate clusters have no common leader or revision.
+    if report.findings.iter().any(|finding| finding.kind == Kind::SeparateClusters) {
+        return text + &format_findings(report);
+    }
     let headers = probes.iter().filter_map(|one| one.status.as_ref().ok()?.header);
     let Some(revision) = headers.map(|header| header.revision).max() else {
         return format!("{text}{}\n", describe(probes));

@@ -75,10 +75,10 @@ fn missing_initial_members(cluster: &Cluster<'_>, down: &[&Observation]) -> Opti
         "The running servers have no data yet, and wait for the other initial members: {}.",
         names(down)
     );
-    let advice = "Start those servers. A new cluster needs a majority of its initial members or, \
-                  with auto-rejoin, all of them. If the cluster is not new, mount the volumes of \
-                  the running servers; if those are lost, see \"Failures\" in \
-                  docs/guides/operations.md.";
+    let advice = "Start those servers. A new cluster needs all of its initial members, or a \
+                  majority with etcd's flags and without auto-rejoin. If the cluster is not new, \
+                  mount the volumes of the running servers; if those are lost, see \"Failures\" \
+                  in docs/guides/operations.md.";
     Some(Finding::new(Kind::NoQuorum, down, cause, advice, command).critical())
 }
 

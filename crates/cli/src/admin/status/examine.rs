@@ -6,6 +6,7 @@ use futures::future::join_all;
 use kvraft_client::{Client, TlsSettings};
 use kvraft_health::{ConnectionFlags, Examiner, LocalCluster, Observation, Report, Scraper};
 
+use super::split::find_split;
 use crate::common::{
     connection::Connection,
     diagnosis::Probe,
@@ -17,6 +18,9 @@ const SCRAPE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Takes two seconds if a member lags or runs etcd, and otherwise usually one scrape.
 pub(super) async fn examine(client: &Client, connection: &Connection, probes: &[Probe]) -> Report {
+    if let Some(report) = find_split(client, connection, probes).await {
+        return report;
+    }
     // Several endpoints may lead to one member.
     let mut members: Vec<&Probe> = probes.iter().filter(|one| one.member.is_some()).collect();
     members.sort_by_key(|one| (one.id(), one.status.is_err()));
