@@ -64,9 +64,12 @@ impl Bootstrap {
         decide(directory, |fact| match fact {
             Fact::RestoreFrom => self.is_set("restore-from"),
             Fact::Force => self.is_set("force-new-cluster"),
+            // `restore-from` is an explicit request, and never founds an empty cluster.
+            Fact::Join if self.overridden.is_some() && self.is_set("restore-from") => false,
             Fact::Join => self.origin == Origin::Cluster,
             Fact::Coordinator => matches!(self.origin, Origin::Coordinator(_)),
             Fact::AutoRejoin => config.auto_rejoin,
+            Fact::Listed if self.overridden.is_some() => true,
             Fact::Listed => config.members.iter().any(|member| member.id == config.member),
             // The resolved list of a joining server has placeholders.
             Fact::ListedWithOthers if self.origin == Origin::Cluster => {

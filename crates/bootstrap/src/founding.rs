@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 
-use kvraft_server::{ConfigFile, IdSalt, Server, ServerConfig, Starter};
+use kvraft_server::{ConfigFile, IdSalt, PendingJoin, Server, ServerConfig, Starter};
 use kvraft_store::Identity;
 
 use crate::{Bootstrap, Error, Flags, Origin, identity, join, settings::Stage};
@@ -44,6 +44,7 @@ impl Bootstrap {
         self.report_unused_restore(plan)?;
         match self.origin {
             Origin::Cluster => {
+                self.record_join()?;
                 let mut starter = self.starter();
                 // The id in a file may be a placeholder, which the cluster's id overrides.
                 let stated = if self.flags.has_cluster { self.file.cluster } else { None };
@@ -60,6 +61,23 @@ impl Bootstrap {
         Ok(())
     }
 
+    /// Ensures that a later start continues this join, even without its settings.
+    fn record_join(&self) -> Result<(), Error> {
+        let data_dir = &self.config.data_dir;
+        let record = PendingJoin::of(data_dir);
+        if self.overridden.is_none() {
+            let written = record.write(&self.file);
+            return written.map_err(|error| Error::in_data_dir(error.into(), data_dir));
+        }
+        tracing::warn!(
+            join = %self.file.join.join(","),
+            "continuing the join that an earlier start began; to found a new cluster instead, \
+             stop this server and delete {}",
+            record.path().display()
+        );
+        Ok(())
+    }
+
     /// Joins the cluster if necessary, and starts the server with a [`Starter`]. If this is
     /// cancelled, the data directory is left as after a crash. A server waits here until its member
     /// is replaced if it has lost its data, and until all voters run if it adopts etcd's data.
@@ -69,6 +87,10 @@ impl Bootstrap {
         let mut config = self.config;
         let server = starter.start(&mut config).await;
         let server = server.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
+        // The file has no effect while the directory has an identity, and each start tries again.
+        if let Err(error) = PendingJoin::of(&config.data_dir).remove() {
+            tracing::warn!(%error, "cannot remove the record of the finished join");
+        }
         Ok(Running { server, config, starter })
     }
 

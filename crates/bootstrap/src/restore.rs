@@ -62,8 +62,9 @@ impl Bootstrap {
     /// The settings with which a server restores even if it has `join`. Initial members get that
     /// setting after their first start, so that they never found an empty cluster.
     pub(crate) fn as_initial_member(&self) -> Result<Self, Error> {
-        let file = ConfigFile { join: Vec::new(), ..self.file.clone() };
-        let founder = Self::with_flags(file, &self.flags)?;
+        let given = self.overridden.as_ref().unwrap_or(&self.file);
+        let file = ConfigFile { join: Vec::new(), ..given.clone() };
+        let founder = Self::resolve(file, &self.flags)?;
         Ok(Self { options: self.options.clone(), ..founder })
     }
 

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::anyhow;
 use kvraft_base::{MemberId, id_text};
 use kvraft_server::{
-    ConfigError, ConfigFile, ServerConfig, ServerOptions, StartError, check_layout, holds_etcd_data,
+    ConfigError, ConfigFile, PendingJoin, ServerConfig, ServerOptions, StartError, check_layout,
+    holds_etcd_data,
 };
 
 use crate::{
@@ -74,6 +75,8 @@ pub struct Bootstrap {
     pub(crate) file: ConfigFile,
     pub(crate) flags: Flags,
     pub(crate) stage: Stage,
+    /// The settings as they were given, if `file` has those of an interrupted join instead.
+    pub(crate) overridden: Option<ConfigFile>,
     /// Credentials for joining a cluster.
     pub login: Login,
     /// The settings that a [`ConfigFile`] lacks. Initially they have their defaults.
@@ -91,6 +94,21 @@ impl Bootstrap {
 
     /// As [`Self::new`], for settings to which command-line flags have been applied.
     pub fn with_flags(file: ConfigFile, flags: &Flags) -> Result<Self, Error> {
+        let data_dir = &file.data_dir;
+        let is_new = matches!(kvraft_server::read_identity(data_dir), Ok(None))
+            && !holds_etcd_data(data_dir);
+        if is_new && file.join.is_empty() {
+            let mut joining = file.clone();
+            let is_pending = PendingJoin::of(data_dir).apply(&mut joining);
+            if is_pending.map_err(|error| Error::in_data_dir(error.into(), data_dir))? {
+                return Ok(Self { overridden: Some(file), ..Self::resolve(joining, flags)? });
+            }
+        }
+        Self::resolve(file, flags)
+    }
+
+    /// As [`Self::with_flags`], but disregards an interrupted join.
+    pub(crate) fn resolve(file: ConfigFile, flags: &Flags) -> Result<Self, Error> {
         // Treat an unreadable data directory as one with data, not as a new server's. The read
         // error is reported at startup.
         let identity = kvraft_server::read_identity(&file.data_dir);
@@ -137,6 +155,7 @@ impl Bootstrap {
             file,
             flags: flags.clone(),
             stage: Stage::Resolved,
+            overridden: None,
             login: Login::default(),
             options: ServerOptions::default(),
         };

@@ -22,6 +22,7 @@ pub(crate) mod layout;
 pub(crate) mod old_data;
 pub(crate) mod own_files;
 pub(crate) mod page_cache;
+pub(crate) mod pending_join;
 pub(crate) mod pending_root;
 mod root;
 pub(crate) mod staged_restore;

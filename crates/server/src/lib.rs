@@ -48,6 +48,7 @@ pub use daemons::startup::{
 pub use disk::etcd::ETCD_DIRECTORY;
 pub use disk::layout::holds_etcd_data;
 pub use disk::old_data::REPLACED_DIRECTORY;
+pub use disk::pending_join::PendingJoin;
 pub use disk::staged_restore::RESTORE_DIRECTORY;
 pub use disk::volatile::VolatileDisk;
 pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};

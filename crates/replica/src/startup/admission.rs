@@ -48,7 +48,8 @@ pub enum Denial {
         "cluster token mismatch: the settings lead to the running cluster {0:x}, which does not \
          have this server's cluster-token (--initial-cluster-token). To join it, use the token of \
          its members, or none if they have none. For a separate cluster, remove its addresses \
-         from `join`, `join-peers` and `members` (with etcd's flags: from --initial-cluster)"
+         from `join`, `join-peers` and `members` (with etcd's flags: from --initial-cluster), and \
+         delete any file 'join.pending' in the data directory"
     )]
     Token(ClusterId),
     /// No member has reported its token. A later attempt may succeed.
