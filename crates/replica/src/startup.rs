@@ -210,6 +210,8 @@ pub struct Startup {
     has_found_cluster: bool,
     /// Whether a peer has shown that this server belongs to an etcd cluster.
     has_found_etcd_data: bool,
+    /// Set once a cluster with unrelated ids has shown that it lists this sole initial member.
+    listing: Option<Refusal>,
     id_change_count: u32,
     /// The number of decisions since the state of the data directory was last recorded.
     decision_count: u32,
@@ -228,6 +230,7 @@ impl Startup {
             disk,
             has_found_cluster,
             has_found_etcd_data,
+            listing: None,
             id_change_count,
             decision_count,
         }
@@ -349,9 +352,14 @@ impl Startup {
             self.id_change_count += 1;
             return Outcome::Found(Founding::WithIds(cluster));
         }
-        let outcome = match derived.and_then(|ids| ids.find_etcd_member(responses)) {
+        // An adopted, restored or recovered cluster has ids that the settings do not yield.
+        if settings.role == Role::SoleFounder && self.listing.is_none() {
+            self.listing = responses.find_listing(settings);
+        }
+        let started = derived.and_then(|ids| ids.find_etcd_member(responses)).map(Refusal::Started);
+        let outcome = match started.or_else(|| self.listing.clone()) {
             _ if settings.auto_rejoin => self.local_data().next_step(reports),
-            Some(member) => Outcome::Refuse(Refusal::Started(member)),
+            Some(refusal) => Outcome::Refuse(refusal),
             None => Outcome::Start,
         };
         let is_late = reports.iter().any(|it| !it.is_new_founder && it.cluster == settings.ids.0);

@@ -292,6 +292,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     }
     if args.is_from_etcd {
         options.set("member-directory", "true")?;
+        options.set("founds-with-majority", "true")?;
     }
     if let Some(version) = args.hold_cluster_version.as_deref().filter(|it| !it.is_empty()) {
         options.set("hold-cluster-version", version)?;

@@ -1,6 +1,7 @@
 //! Tests that a start carries out its settings or refuses them, and that `--check-config` agrees.
 
 mod checks;
+mod second_clusters;
 mod spares;
 mod table;
 

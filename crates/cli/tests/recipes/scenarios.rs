@@ -111,6 +111,9 @@ async fn put_and_get(client: &Client, number: usize) {
 #[apply(bounded_test)]
 async fn a_client_waits_until_all_have_joined() {
     let mut cluster = Cluster::new("join", 3);
+    for server in &mut cluster.servers {
+        server.flags.push("--set=founds-with-majority=true".to_owned());
+    }
     cluster.start(0);
     cluster.start(1);
     let other = cluster.builder().connect().await.unwrap();

@@ -13,6 +13,9 @@
 //! 4. Otherwise, a member that connects is verified by dialing its listed address, where the same
 //!    server must answer. An added member skips this for a peer that has moved to a new address.
 //!
+//! One exception to rule 1: a leader greets a server that has [founded its cluster a second
+//! time](PeerIdentity::is_lost_member_of), so that this server stops.
+//!
 //! This costs an extra handshake for each connection, and initial members need the same list.
 //!
 //! Invariant: a connection affects nothing before its verdict is [`Verdict::Accept`]. It delivers
@@ -152,6 +155,10 @@ impl PeerIdentity {
     #[must_use]
     pub fn check(&self, peer: &Self, contact: Contact) -> Verdict {
         if self.has_other_founding(peer) {
+            // The peer rejects the connection itself, once it has seen this server's identity.
+            if contact == Contact::Dialed && peer.is_lost_member_of(self) {
+                return Verdict::Unverified;
+            }
             return Verdict::Reject(Mismatch::Founding);
         }
         // Directory ids are random, so one common id proves a common history.
@@ -202,12 +209,35 @@ impl PeerIdentity {
 
     /// Whether this server, which has no data yet, is a member of the cluster of `peer` and may
     /// adopt that cluster's ids. Returns false if any address conflicts.
+    ///
+    /// An initial member that was removed counts as listed. It needs the ids to learn of its
+    /// removal, and could otherwise found another cluster.
     #[must_use]
     pub fn is_listed_by(&self, peer: &Self, contact: Contact) -> bool {
         let is_proven = |id| contact == Contact::Dialed && id == peer.member;
-        self.check(peer, contact) == Verdict::Accept
-            && (contact == Contact::Dialed || peer.members.contains(&self.member))
+        let is_listed = match contact {
+            Contact::Dialed => peer.addresses.contains_key(&self.member),
+            Contact::Inbound => peer.members.contains(&self.member),
+        };
+        is_listed
+            && self.check(peer, contact) == Verdict::Accept
             && self.compare_addresses(peer).all(|(id, agrees)| agrees || is_proven(id))
+    }
+
+    /// Whether this server is a cluster of one, while `leader` leads a cluster with the same id that
+    /// knows this member by another data directory. Both clusters then accept writes.
+    ///
+    /// Only a leader counts, so that the remains of an abandoned cluster cannot stop its successor.
+    #[must_use]
+    pub fn is_lost_member_of(&self, leader: &Self) -> bool {
+        let known = leader.directories.get(&self.member);
+        let is_same_address = |(id, agrees)| id == self.member && agrees;
+        self.is_lone_founder()
+            && leader.is_current_leader
+            && leader.member != self.member
+            && leader.members.contains(&self.member)
+            && known.is_some_and(|known| self.directories.get(&self.member) != Some(known))
+            && self.compare_addresses(leader).any(is_same_address)
     }
 
     /// Whether `caller`, which has another cluster id, is a member that this server has left behind

@@ -79,6 +79,23 @@ pub enum Fatal {
         /// The peer that reported it.
         peer: MemberId,
     },
+    /// This server is a cluster of one, but the leader of a cluster with the same ids knows its
+    /// member by another data directory.
+    #[error(
+        "member {leader:x} leads a cluster that knows this member, {member:x}, by another data \
+         directory, so this server runs a second cluster with the same ids. If the old directory \
+         still exists (is the volume mounted?), start with that one. Otherwise save this \
+         server's writes with 'kvraft export', run 'kvraft member remove {member:#x}' on the \
+         other cluster, and then 'kvraft server --join ENDPOINTS' (with etcd's flags: \
+         --initial-cluster-state=existing) with an empty data directory. To keep this cluster \
+         instead, stop the servers of the other one"
+    )]
+    SecondCluster {
+        /// This server.
+        member: MemberId,
+        /// The leader of the other cluster.
+        leader: MemberId,
+    },
     /// This server's log ends before a position that it once acknowledged to a peer: the data
     /// directory was replaced with an older copy.
     #[error(

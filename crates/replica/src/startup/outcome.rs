@@ -116,6 +116,20 @@ pub enum Refusal {
          --initial-cluster-state=existing"
     )]
     Started(MemberId),
+    /// The only initial member is empty, but a running cluster has a member at its address.
+    #[error(
+        "it would found a second cluster: the running server at {address} lists this server as \
+         member {member:x}. If the old data directory still exists (is the volume mounted?), \
+         start with that one. Otherwise run `kvraft member remove {member:#x}` on that cluster, \
+         empty this data directory, and start with --join ENDPOINTS (with etcd's flags: \
+         --initial-cluster-state=existing). To create a separate cluster, only remove that member"
+    )]
+    Listed {
+        /// The address of a server of that cluster.
+        address: String,
+        /// The member at this server's address.
+        member: MemberId,
+    },
     /// Another member has the name of a joining server.
     #[error("the name {name} is already used by member {member:x} at {addresses}: choose another")]
     NameTaken {
@@ -245,7 +259,7 @@ impl Outcome {
             self,
             Self::Found(_)
                 | Self::Wait(Missing::EtcdData)
-                | Self::Refuse(Refusal::Started(_) | Refusal::Restoring)
+                | Self::Refuse(Refusal::Started(_) | Refusal::Listed { .. } | Refusal::Restoring)
         )
     }
 }

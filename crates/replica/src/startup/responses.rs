@@ -7,7 +7,7 @@ use kvraft_base::{
 };
 use kvraft_store::Directories;
 
-use super::{EtcdData, RestoreReport, Settings};
+use super::{EtcdData, Refusal, RestoreReport, Settings};
 use crate::{identity::PeerIdentity, policy::share_address};
 
 /// The result of querying peer addresses. A peer with several addresses responds several times.
@@ -80,11 +80,6 @@ impl Responses {
     /// One report for each element of `running`.
     #[must_use]
     pub fn reports(&self, settings: &Settings) -> Vec<PeerReport> {
-        let name = &settings.name;
-        let is_own = |ListedMember { info, .. }: &&ListedMember| {
-            settings.has_address_of(info)
-                && (name.is_empty() || info.name.is_empty() || info.name == *name)
-        };
         let report = |RunningPeer { cluster, identity, members, .. }: &RunningPeer| PeerReport {
             member: identity.member,
             cluster: *cluster,
@@ -94,9 +89,18 @@ impl Responses {
             is_current_leader: identity.is_current_leader,
             members: members.iter().map(|it| it.id).collect(),
             voters: members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect(),
-            own_member: members.iter().find(is_own).map(|it| it.id),
+            own_member: settings.find_own(members),
         };
         self.running.iter().map(report).collect()
+    }
+
+    /// The refusal to found a cluster, if a caller with data lists this server.
+    pub(super) fn find_listing(&self, settings: &Settings) -> Option<Refusal> {
+        let mut callers = self.callers.iter().filter(|caller| !caller.identity.is_empty);
+        callers.find_map(|caller| {
+            let member = settings.find_own(&caller.members)?;
+            Some(Refusal::Listed { address: caller.address.clone(), member })
+        })
     }
 
     /// Whether a peer waits to adopt the data of an etcd cluster that lists this server, or runs
@@ -157,6 +161,15 @@ impl Settings {
         let listed =
             peer.members.iter().find(|it| it.id == member).map(|it| &it.info.peer_addresses);
         listed.filter(|listed| !share_address(listed, &self.addresses)).unwrap_or(&self.addresses)
+    }
+
+    /// The member that has this server's address, and no other name.
+    fn find_own(&self, members: &[ListedMember]) -> Option<MemberId> {
+        let is_own = |ListedMember { info, .. }: &&ListedMember| {
+            self.has_address_of(info)
+                && (self.name.is_empty() || info.name.is_empty() || info.name == self.name)
+        };
+        members.iter().find(is_own).map(|member| member.id)
     }
 
     /// Whether a member has one of this server's addresses. If it has this server's name, the host

@@ -204,6 +204,23 @@ fn peer_of_another_cluster_does_not_hide_a_founding() {
 }
 
 #[test]
+fn sole_founder_stops_if_a_caller_with_unrelated_ids_lists_it() {
+    let unused = DiskState::Unused(ClusterId(8), MemberId(81));
+    let listed = Outcome::Refuse(Refusal::Listed { address: address(2), member: MemberId(1) });
+    for (name, founding, expected) in
+        [("a", 70, listed), ("x", 70, Outcome::Start), ("a", 0, Outcome::Start)]
+    {
+        let settings = Settings { name: name.into(), role: Role::SoleFounder, ..settings() };
+        let mut startup = Startup::new(settings, unused.clone());
+        let called = Responses { callers: vec![peer(2, founding)], ..Responses::default() };
+        // The decision is repeated without the caller, once the server has stopped.
+        for responses in [called, Responses::default()] {
+            assert_eq!(startup.decide(&responses), expected, "{name} {founding}");
+        }
+    }
+}
+
+#[test]
 fn unused_founder_rejoins_a_cluster_with_other_ids() {
     let responses = running([peer(2, 70)]);
     for (cluster, member, is_replaced) in

@@ -79,6 +79,11 @@ impl ServerConfig {
         self.tcp_peer_addresses().any(|address| !address.ip().is_loopback())
     }
 
+    /// Whether peers that knew an earlier process can connect. They cannot know a random port.
+    pub(crate) fn has_fixed_peer_address(&self) -> bool {
+        !self.listen_peer_unix.is_empty() || self.tcp_peer_addresses().any(|it| it.port() != 0)
+    }
+
     /// Every address to bind, with the kind of traffic that it serves.
     pub(crate) fn listeners_by_role(&self) -> Vec<(&'static str, ListenAddress)> {
         let mut all = Vec::new();

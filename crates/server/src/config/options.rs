@@ -296,6 +296,14 @@ declare_options! {
         help: "keep all data in the folder `member` of the data directory, as etcd does, and adopt \
                etcd's data there; on with etcd's flags",
     }
+    founds_with_majority: bool {
+        key: "founds-with-majority",
+        default: "false",
+        etcd_flag: Some("founds-with-majority"),
+        help: "found a new cluster once a majority of the initial members is empty, instead of all \
+               of them, so unmounted volumes can found a second one; on with etcd's flags, and \
+               ignored with `auto-rejoin`",
+    }
     etcd_wal_dir: String {
         key: "etcd-wal-dir",
         default: "",

@@ -79,6 +79,12 @@ impl PeerListener for PeerEvents {
         }
     }
 
+    fn on_second_cluster(&self, leader: MemberId) {
+        if let Some(edge) = self.edge.upgrade() {
+            edge.on_fatal(Fatal::SecondCluster { member: self.identity.member, leader });
+        }
+    }
+
     fn ends_abandoned_members(&self) -> bool {
         self.ends_abandoned_members
     }

@@ -63,6 +63,12 @@ const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 /// How long a removed server still waits for the results of pending requests.
 const REMOVED_GRACE: Duration = Duration::from_millis(100);
 
+/// The time within which a running peer on another machine redials: twice its longest backoff.
+const REMOTE_REDIAL_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// The same for a peer on this machine, which redials every 100 ms.
+const LOCAL_REDIAL_TIME_MAX: Duration = Duration::from_millis(500);
+
 /// A running server.
 pub struct Server {
     client_address: SocketAddr,
@@ -461,7 +467,8 @@ fn open_options(
             // timeout, so that the client gets a definite failure instead of an unknown outcome.
             parked_time_max: config.request_time_max() * 7 / 8,
             clock_drift_ppm_max: config.clock_drift_max,
-            lone_founder_waits: config.accepts_remote_peers(),
+            founding_delay: founding_delay(config),
+            founds_with_majority: options.0.founds_with_majority,
             auto_rejoin: config.auto_rejoin,
             ..config.limits.node()
         },
@@ -476,6 +483,17 @@ fn open_options(
         cluster: config.cluster,
         incarnation,
         seed: random_u64(),
+    }
+}
+
+/// The time within which the peers of an earlier data directory connect, if they are running.
+fn founding_delay(config: &ServerConfig) -> Duration {
+    if config.accepts_remote_peers() {
+        REMOTE_REDIAL_TIME_MAX.max(config.election_timeout * 2)
+    } else if config.has_fixed_peer_address() {
+        LOCAL_REDIAL_TIME_MAX
+    } else {
+        Duration::ZERO
     }
 }
 

@@ -42,6 +42,10 @@ const UNIDENTIFIED_REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// small part of the outage so far, even if no event reports its end.
 const BACKOFF_GROWTH_DIVISOR: u32 = 16;
 
+/// Divides the longest backoff for a stopped peer on this machine. If that peer returns with an
+/// empty disk, it waits only briefly for this server before it founds a cluster.
+const LOCAL_BACKOFF_DIVISOR: u32 = 10;
+
 /// The reason why an outgoing connection failed or closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
@@ -191,8 +195,11 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         // change. A change does not close a working connection, because the new addresses may be
         // wrong.
         let has_waited = matches!(problem, DialError::Timeout(_));
-        let wait =
-            if has_more_addresses || has_waited { Duration::ZERO } else { backoff.next_delay() };
+        let wait = if has_more_addresses || has_waited {
+            Duration::ZERO
+        } else {
+            backoff.next_delay(&problem)
+        };
         // A returning peer dials this server. Dialling back before its handshake has identified it
         // lets both directions connect at the same time.
         let may_have_returned = async {
@@ -342,6 +349,8 @@ async fn handshake(
 struct Backoff {
     min: Duration,
     max: Duration,
+    /// The longest delay while the peer may be down.
+    max_while_down: Duration,
     next: Duration,
     prng: Prng,
 }
@@ -350,9 +359,11 @@ impl Backoff {
     fn new(net: &Net, peer: &Peer, kind: ConnectionKind) -> Self {
         let config = &net.config;
         let seed = config.incarnation ^ config.me.0.rotate_left(21) ^ peer.id.0.rotate_left(42);
+        let divisor = if config.listen.ip().is_loopback() { LOCAL_BACKOFF_DIVISOR } else { 1 };
         Self {
             min: config.backoff_min,
             max: config.backoff_max,
+            max_while_down: config.backoff_max / divisor,
             next: config.backoff_min,
             prng: Prng::new(seed).fork(kind.name()),
         }
@@ -363,8 +374,9 @@ impl Backoff {
     }
 
     /// Returns a delay between half and all of the current backoff, then raises the backoff.
-    fn next_delay(&mut self) -> Duration {
-        let wait = self.next;
+    fn next_delay(&mut self, problem: &DialError) -> Duration {
+        let limit = if problem.peer_may_be_down() { self.max_while_down } else { self.max };
+        let wait = self.next.min(limit);
         self.next = (wait + wait / BACKOFF_GROWTH_DIVISOR).min(self.max);
         self.prng.duration(wait / 2, wait)
     }

@@ -350,6 +350,10 @@ pub(crate) trait PeerListener: Send + Sync + 'static {
     /// member. This shows that the cluster already exists.
     fn on_later_member(&self, _peer: MemberId) {}
 
+    /// Called if this server [is a lost member](PeerIdentity::is_lost_member_of) of the cluster of
+    /// a leader that connects.
+    fn on_second_cluster(&self, _leader: MemberId) {}
+
     /// Whether the members that this server has left behind by forcing a new cluster must exit.
     fn ends_abandoned_members(&self) -> bool {
         false

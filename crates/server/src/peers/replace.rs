@@ -79,14 +79,16 @@ pub(super) async fn respond(net: &Net, hello: &Hello) -> HelloResponse {
 
 /// Notifies the listener if this server is an initial member with an empty log, and a peer with
 /// data connects that is not in its member list. That peer must have joined this cluster after it
-/// was founded, so this server has lost its disk.
+/// was founded, so this server has lost its disk. Also reports such a peer that connects too late.
 pub(super) fn report_later_member(net: &Net, hello: &Hello) {
-    let has_data = hello.identity.as_ref().is_some_and(|caller| !caller.is_empty);
-    if has_data
-        && hello.cluster == net.config.cluster
-        && net.events.is_new_founder()
-        && net.events.identity().is_some_and(|own| !own.members.contains(&hello.from))
-    {
+    let Some(caller) = hello.identity.as_ref().filter(|caller| !caller.is_empty) else { return };
+    let Some(own) = net.events.identity() else { return };
+    if hello.cluster != net.config.cluster || own.members.contains(&hello.from) {
+        return;
+    }
+    if net.events.is_new_founder() {
         net.events.on_later_member(hello.from);
+    } else if own.is_lost_member_of(caller) {
+        net.events.on_second_cluster(hello.from);
     }
 }

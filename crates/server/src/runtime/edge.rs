@@ -299,10 +299,30 @@ impl ServerEdge {
     }
 
     pub(crate) fn on_event(&self, event: &Event) {
-        log_event(event);
+        match event {
+            Event::AdmissionAwaited { silent } => self.log_admission_wait(silent),
+            _ => log_event(event),
+        }
         if let Some(tracer) = &self.tracer {
             tracer.on_event(event);
         }
+    }
+
+    fn log_admission_wait(&self, silent: &[MemberId]) {
+        let addresses = silent.iter().filter_map(|id| self.configured.get(id)).flatten();
+        tracing::warn!(
+            addresses = %addresses.cloned().collect::<Vec<_>>().join(", "),
+            "data directory is new; waiting for members {} to confirm that they do not know this \
+             member with a different one. Start them with the same member list: a new cluster \
+             needs all initial members, or a majority with founds-with-majority. If the cluster \
+             is not new, check that the right volume is mounted. If they were removed or lost, \
+             remove this member too, and start it on an empty directory with --join instead of \
+             --initial-cluster (with etcd's flags: --initial-cluster-state=existing); without a \
+             quorum, see 'kvraft recover --help'. If they are running and the cluster has never \
+             served a request, a volume was recreated during the first start: empty the data \
+             directories of all initial members",
+            silent.iter().map(hex).collect::<Vec<_>>().join(", ")
+        );
     }
 
     /// Handles a membership configuration that took effect or was committed. The first `Core::turn`
@@ -432,28 +452,15 @@ fn log_event(event: &Event) {
         Event::Admitted => tracing::info!(
             "joined the cluster; no peer knows this member with a different data directory"
         ),
-        Event::AdmissionAwaited { silent } => log_admission_wait(silent),
         Event::StrangerMet { peer, is_other_state } => log_foreign_peer(*peer, *is_other_state),
-        // `on_members` logs configuration changes.
+        // `ServerEdge` logs configuration changes, and the wait for admission.
         Event::ConflictFound { .. }
+        | Event::AdmissionAwaited { .. }
         | Event::MembersChanged { .. }
         | Event::MembersCommitted { .. }
         | Event::AppendLost { .. }
         | Event::Ignored { .. } => tracing::debug!("{event:?}"),
     }
-}
-
-fn log_admission_wait(silent: &[MemberId]) {
-    tracing::warn!(
-        "data directory is new; waiting for members {} to confirm that they do not know this \
-         member with a different one. Start them, and check that the right volume is mounted. \
-         If they were removed or lost, remove this member too, and start it on an empty directory \
-         with --join instead of --initial-cluster (with etcd's flags: \
-         --initial-cluster-state=existing); without a quorum, see 'kvraft recover --help'. If \
-         they are running and the cluster has never served a request, a volume was recreated \
-         during the first start: empty the data directories of all initial members",
-        silent.iter().map(hex).collect::<Vec<_>>().join(", ")
-    );
 }
 
 fn log_foreign_peer(peer: MemberId, is_other_state: bool) {

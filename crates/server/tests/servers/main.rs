@@ -108,6 +108,12 @@ async fn run_all(configs: &[ServerConfig]) -> Vec<Server> {
     futures::future::join_all(configs.iter().map(run)).await
 }
 
+/// Starts some of the initial members, which found the cluster without the others.
+async fn run_majority(configs: &[ServerConfig]) -> Vec<Server> {
+    let run = |config| run_with(config, &[("founds-with-majority", "true")]);
+    futures::future::join_all(configs.iter().map(run)).await
+}
+
 async fn stop_all(servers: impl IntoIterator<Item = Server>) {
     for server in servers {
         server.stop().await;

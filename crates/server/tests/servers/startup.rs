@@ -8,7 +8,7 @@ use kvraft_server::{ConfigFile, Founder, IdSalt, Rejoiner, Server, ServerConfig}
 use kvraft_wait::soon;
 
 use super::{
-    apply, bounded_test, cluster_configs, connect, put_request, range_request, run, run_all,
+    apply, bounded_test, cluster_configs, connect, put_request, range_request, run, run_majority,
     stop_all,
 };
 
@@ -55,7 +55,7 @@ async fn founder_takes_the_ids_of_a_cluster_with_another_salt() {
     assert_ne!(config.cluster, expected.cluster);
 
     let early = run(&config).await;
-    let others = run_all(&[unsalted(&files[0]), unsalted(&files[1])]).await;
+    let others = run_majority(&[unsalted(&files[0]), unsalted(&files[1])]).await;
     let cluster = founder.find_cluster(&early, &config).await.unwrap();
     early.stop().await;
     let mut late = ServerConfig { data_dir: directory.path().join("late"), ..config.clone() };
@@ -82,7 +82,7 @@ async fn founder_with_a_used_directory_joins_after_its_files_are_moved_away() {
     let mut config = salted(&files[2]);
     let own_cluster = config.cluster;
     let early = run(&config).await;
-    let others = run_all(&[unsalted(&files[0]), unsalted(&files[1])]).await;
+    let others = run_majority(&[unsalted(&files[0]), unsalted(&files[1])]).await;
     let cluster = founder.find_cluster(&early, &config).await.unwrap();
     early.stop().await;
     fs::write(config.data_dir.join("table.damaged"), "").unwrap();

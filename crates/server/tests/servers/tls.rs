@@ -389,7 +389,7 @@ async fn peers_are_verified_in_both_directions() {
         (tls.clone(), TlsSettings { allowed_cn, crl_file: ours.revoke(7), ..tls })
     });
     let third = TcpListener::bind(configs[2].listen_peer).await.unwrap();
-    let one = run(&configs[0]).await;
+    let one = crate::run_majority(&configs[..1]).await.remove(0);
     let client = ours.issue("client", 9, YEAR_FAR);
     let url = format!("https://{}", one.local_addr());
     let address = configs[0].listen_peer.to_string();
@@ -408,7 +408,7 @@ async fn peers_are_verified_in_both_directions() {
     drop(third);
     ask_members(&address, &configs[1].peer_tls).await.unwrap();
 
-    let other = run(&configs[1]).await;
+    let other = crate::run_majority(&configs[1..2]).await.remove(0);
     put(&url, &client).await;
     assert!(one.is_leader() || other.is_leader());
     let list = Client::builder().endpoints([url]).tls(client).build().unwrap().member_list().await;

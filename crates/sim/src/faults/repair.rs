@@ -240,6 +240,10 @@ fn mend(world: &mut World, id: MemberId) {
     world.connect_all();
 }
 
+fn awaits_admission(world: &World, id: MemberId) -> bool {
+    world.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission())
+}
+
 /// Acts as the operator, who gives up an initial member that cannot be admitted to the running
 /// cluster. Too few other initial members are left to confirm that it has never voted with another
 /// disk, so it is right to keep waiting. With `auto-rejoin`, it must replace itself.
@@ -249,15 +253,15 @@ fn abandon_stranded_founders(world: &mut World) {
     }
     let founders = (1..=world.config.servers).map(MemberId);
     for id in founders.clone() {
-        if world.ledger.has_log(id)
-            || !world.servers.lanes(id).is_some_and(|it| it.node.raft().awaits_admission())
-        {
+        if world.ledger.has_log(id) || !awaits_admission(world, id) {
             continue;
         }
         let members = world.members_in_use();
         let count = founders.clone().count();
         let can_confirm = |peer: &MemberId| {
-            *peer != id && members.contains(peer) && world.repairs.is_repaired(*peer)
+            // With `all-founders`, a peer that awaits admission itself confirms nothing.
+            let counts = !world.config.all_founders || !awaits_admission(world, *peer);
+            *peer != id && members.contains(peer) && world.repairs.is_repaired(*peer) && counts
         };
         if members.contains(&id)
             && founders.clone().filter(can_confirm).count() <= count - majority(count)

@@ -100,6 +100,7 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
     draw_timing(&mut config, choices, kinds, &mut root.fork("timing"));
     draw_storage(&mut config, kinds, &mut root.fork("storage"));
     draw_additions(&mut config, kinds, &mut root.fork("additions"));
+    config.all_founders = root.fork("founders").chance(1, 2);
     economize(&mut config, &mut root.fork("economy"));
     let mix = ClientMix {
         keys: prng.between(1, 6),

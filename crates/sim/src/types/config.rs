@@ -156,6 +156,9 @@ pub struct ClusterConfig {
     pub coordinator: bool,
     /// Whether servers that lose their data rejoin automatically. Operators then change no members.
     pub auto_rejoin: bool,
+    /// Whether a new cluster needs all initial members, as with `kvraft server`. Otherwise it needs
+    /// a majority, as with etcd's flags.
+    pub all_founders: bool,
     /// The leader priorities of servers 1, 2 and so on. The list repeats for later servers. If it
     /// is empty, all have the default.
     pub leader_priorities: Vec<u8>,
@@ -274,6 +277,7 @@ impl ClusterConfig {
                 parked_time_max: self.election_timeout.max(Duration::from_millis(500)) * 7 / 8,
                 version_interval: self.election_timeout,
                 auto_rejoin: self.auto_rejoin,
+                founds_with_majority: !self.all_founders,
                 clock_drift_ppm_max: self.clock_drift_ppm_max(),
                 ..NodeOptions::default()
             },

@@ -62,6 +62,7 @@ settings! {
     "accounts": accounts = false, "yes or no", |_| true;
     "coordinator": coordinator = false, "yes or no", |_| true;
     "auto-rejoin": auto_rejoin = false, "yes or no", |_| true;
+    "all-founders": all_founders = false, "yes or no", |_| true;
     "priorities": leader_priorities = Vec::new(), "`none` or numbers up to 255, such as 2,1,0",
         |_| true;
     "election-timeout": election_timeout = Duration::from_millis(300),

@@ -58,7 +58,10 @@ const SIZES: &[Size] = &[
     }),
     ("snapshot-rate", &[256 << 10, 64 << 20], |it, size| it.node.snapshot_rate = size as u64),
     ("request-bytes", &[2 << 20], |it, size| it.node.request_limits.size_bytes_max = size),
-    ("lone-founder-waits", &[0, 1], |it, size| it.node.lone_founder_waits = size > 0),
+    ("lone-founder-waits", &[0, 1], |it, size| {
+        it.node.founding_delay =
+            if size > 0 { it.raft.election_timeout * 2 } else { Duration::ZERO }
+    }),
     ("watch-stall-ms", &[150, 1_000], |it, size| {
         it.watch.stall_timeout = Duration::from_millis(size as u64)
     }),

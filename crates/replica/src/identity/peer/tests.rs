@@ -170,6 +170,37 @@ fn ids_are_taken_only_from_a_cluster_without_conflicting_addresses() {
 }
 
 #[test]
+fn ids_are_not_taken_from_a_cluster_that_has_never_listed_this_server() {
+    let own = founder(3, 30, "abc");
+    for list in ["a", "ab"] {
+        for peer in [list_only(1, list), with_state(founder(1, 10, list), 7)] {
+            assert!(!own.is_listed_by(&peer, Contact::Dialed), "{peer:?}");
+        }
+    }
+}
+
+#[test]
+fn only_the_leader_of_its_former_cluster_stops_a_cluster_of_one() {
+    let own = with_state(founder(1, 10, "a"), 8);
+    let knowing = |directory, list| {
+        let mut leader = PeerIdentity { is_current_leader: true, ..joiner(2, 20, list) };
+        leader.directories.insert(own.member, directory);
+        leader
+    };
+    let leader = knowing(11, "abc");
+    assert!(own.is_lost_member_of(&leader));
+    assert_eq!(leader.check(&own, Contact::Dialed), Verdict::Unverified);
+    for (one, other) in [(&own, &leader), (&leader, &own)] {
+        assert_eq!(one.check(other, Contact::Inbound), Verdict::Reject(Mismatch::Founding));
+    }
+    let follower = PeerIdentity { is_current_leader: false, ..leader.clone() };
+    for caller in [follower, knowing(10, "abc"), knowing(11, "xbc")] {
+        assert!(!own.is_lost_member_of(&caller), "{caller:?}");
+    }
+    assert!(!with_state(founder(1, 10, "ad"), 8).is_lost_member_of(&leader));
+}
+
+#[test]
 fn an_identity_survives_its_encoding() {
     let identity = joiner(4, 40, "abcd");
     let mut writer = Writer::new();

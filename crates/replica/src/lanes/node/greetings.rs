@@ -8,19 +8,18 @@
 //! Each directory gets a random id when it is created. Servers exchange these ids in a greeting
 //! when they connect, persist the peer's id, and respond with the id they have on record. A founder
 //! with an empty disk neither votes nor responds to its peers until either:
-//! - enough peers have recorded its directory as the first one they know for this member. A
-//!   majority, including the server itself, records each directory before its first vote, so one of
-//!   these peers would know of an earlier directory; or
-//! - the server and the responding peers form a majority, all of them are new, and the remaining
-//!   peers have had time to respond. The cluster is then being founded.
+//! - enough peers that have taken part in consensus have recorded its directory as the first one
+//!   they know for this member. A majority, including the server itself, records each directory
+//!   before its first vote, so one of these peers would know of an earlier directory; or
+//! - all initial members are connected and new, and any members that were added later have had
+//!   time to connect. The cluster is then being founded.
 //!
-//! If a majority of the disks is lost at once, the second rule founds the cluster a second time.
-//! The new state has a different founding id, and servers with different founding ids ignore each
-//! other.
+//! A greeting from a member that was added later proves that the cluster exists.
 //!
-//! With `auto_rejoin`, empty disks are expected, so both rules are stricter. The first counts only
-//! peers that have taken part in consensus, and the second requires all initial members. A greeting
-//! from any other member proves that the cluster exists.
+//! With `founds_with_majority`, both rules are weaker, as in etcd. The first also counts empty
+//! peers, and the second needs only a majority. If a majority of the disks is lost at once, the
+//! cluster is then founded a second time. The new state has a different founding id, and servers
+//! with different founding ids ignore each other.
 //!
 //! Invariants:
 //! - a greeting reports only durable state;
@@ -28,9 +27,8 @@
 //!   except greetings are ignored.
 //!
 //! Limitations: nothing detects an added member that is started in an empty directory without
-//! `--join`, if no peer has recorded its directory yet. A sole founder that is started on an empty
-//! disk has no peer to ask. It waits two election timeouts for a peer that knows it, and otherwise
-//! founds another cluster.
+//! `--join`, if no peer has recorded its directory yet. If all initial members are empty, and no
+//! member that was added later connects within `founding_delay`, they found another cluster.
 
 mod first_start;
 
@@ -47,7 +45,10 @@ use serde::{Deserialize, Serialize};
 use super::context::Context;
 use crate::messages::{ConnectionKind, DiskIdentity, Fatal, Frame, JournalIn, LaneOutput, send};
 
-/// The interval at which a server reports that it is still waiting for admission.
+/// The time after which a server first reports that it is waiting for admission.
+const FIRST_REMINDER_DELAY: Duration = Duration::from_secs(5);
+
+/// The interval at which it repeats that report.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The peers' known data directories, and this server's admission status.
@@ -82,7 +83,7 @@ struct AdmissionAnswers {
     /// known to exist, so that this server never founds another.
     since: Instant,
     remind_at: Instant,
-    /// The peers that know this server by its current directory, and the state of each.
+    /// The initial members that know this server by its current directory, and the state of each.
     answers: BTreeMap<MemberId, PeerState>,
     /// Whether a cluster may be founded only while all initial members are connected.
     needs_all_founders: bool,
@@ -95,8 +96,8 @@ enum PeerState {
     Established,
     /// The peer has no term and no log, so it may have lost its records of other directories.
     Empty,
-    /// With `auto_rejoin`: the peer has taken part in consensus, but has no founding id yet. That
-    /// lasts until the cluster version is first raised, which one stopped member can prevent.
+    /// With `needs_all_founders`: the peer has taken part in consensus, but has no founding id yet.
+    /// That lasts until the cluster version is first raised, which one stopped member can prevent.
     Founding,
 }
 
@@ -138,13 +139,19 @@ impl Greetings {
 
     /// Records the position that a peer acknowledges as durable. If the peer later returns with
     /// less, its directory was replaced with an older copy.
-    pub(super) fn on_message(&mut self, message: &Message) {
+    pub(super) fn on_message(&mut self, now: Instant, message: &Message) {
         assert!(!self.is_stranger(message.from), "no message of a rejected peer reaches Raft");
         if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
         | Body::HeartbeatAnswer { matched, .. } = &message.body
         {
             let known = self.confirmed.entry(message.from).or_insert(Position::ZERO);
             *known = (*known).max(*matched);
+        }
+        // A leader's voters are no longer new, so they can now admit this server. Ask them at once:
+        // if one of them failed first, too few might be left to confirm.
+        let awaits_witnesses = self.admission.as_ref().is_some_and(|it| it.needs_all_founders);
+        if awaits_witnesses && matches!(message.body, Body::Append { .. }) {
+            self.greet_at = Some(now);
         }
     }
 
@@ -163,9 +170,8 @@ impl Greetings {
         founding: u64,
         is_new: bool,
     ) {
-        let lone_founder_waits = cx.options.lone_founder_waits;
-        let waits =
-            cx.founding_members().is_some_and(|it| it.voters().len() > 1 || lone_founder_waits);
+        let has_delay = !cx.options.founding_delay.is_zero();
+        let waits = cx.founding_members().is_some_and(|it| it.voters().len() > 1 || has_delay);
         // A server records its own id in `persisted` when it is admitted, so that it need not wait
         // again after a restart with the same disk.
         let is_admitted = persisted.contains_key(&cx.me);
@@ -173,9 +179,9 @@ impl Greetings {
             cx.raft.await_admission();
             AdmissionAnswers {
                 since: now,
-                remind_at: now + REMINDER_INTERVAL,
+                remind_at: now + FIRST_REMINDER_DELAY,
                 answers: BTreeMap::new(),
-                needs_all_founders: cx.options.auto_rejoin,
+                needs_all_founders: cx.options.auto_rejoin || !cx.options.founds_with_majority,
             }
         });
         let greet_at = admission.is_some().then_some(now);
@@ -204,11 +210,10 @@ impl Greetings {
         }
     }
 
-    /// Whether `peer` is not an initial member, while this server awaits admission with
-    /// `auto_rejoin`. Such a peer proves that the cluster already exists and must not be founded
-    /// again.
+    /// Whether `peer` is not an initial member, while this server awaits admission. Such a peer
+    /// proves that the cluster already exists and must not be founded again.
     fn is_later_member(&self, cx: &Context, peer: MemberId) -> bool {
-        cx.options.auto_rejoin && self.admission.is_some() && !cx.bootstrap.contains(peer)
+        self.admission.is_some() && !cx.bootstrap.contains(peer)
     }
 
     fn greet(&self, cx: &Context, to: MemberId, wants_answer: bool, out: &mut Vec<LaneOutput>) {
@@ -247,11 +252,9 @@ impl Greetings {
         for peer in &silent {
             self.greet(cx, *peer, true, out);
         }
-        // With `auto_rejoin`, also greet the peers that have already responded: a peer that counted
-        // as new responds differently once it has the cluster's state.
-        if cx.options.auto_rejoin
-            && let Some(admission) = &self.admission
-        {
+        // Also greet the peers that have already responded: a peer that counted as new responds
+        // differently once it has the cluster's state.
+        if let Some(admission) = self.admission.as_ref().filter(|it| it.needs_all_founders) {
             for peer in admission.answers.keys() {
                 self.greet(cx, *peer, true, out);
             }
@@ -294,7 +297,10 @@ impl Greetings {
             return;
         }
         let is_rejected = knows_another && (self.admission.is_some() || is_restored);
-        if is_rejected || self.is_later_member(cx, from) {
+        // One of several initial members may merely be late. Without `auto_rejoin`, which would
+        // replace it, it waits for the others to confirm that.
+        let may_be_late = !cx.options.auto_rejoin && cx.bootstrap.voters().len() > 1;
+        if is_rejected || (self.is_later_member(cx, from) && !may_be_late) {
             let fatal = Fatal::DiskReplaced { member: cx.me, peer: from };
             return self.fail(fatal, out);
         }
@@ -336,18 +342,33 @@ impl Greetings {
         } else if greeting.wants_answer {
             self.greet(cx, from, false, out);
         }
+        self.record_answer(cx, now, from, greeting, out);
+    }
+
+    /// Counts an accepted greeting towards the admission, if this server awaits one.
+    fn record_answer(
+        &mut self,
+        cx: &mut Context,
+        now: Instant,
+        from: MemberId,
+        greeting: &DiskIdentity,
+        out: &mut Vec<LaneOutput>,
+    ) {
         let Some(admission) = &mut self.admission else { return };
-        // With `auto_rejoin`, a server founds a cluster only if all its peers are new. A peer that
-        // has merely voted in the first election must not block that, so it is established only
-        // once it has a founding id, which proves that a majority has committed one.
-        let state = if greeting.is_new {
+        let is_initial_member = cx.bootstrap.contains(from);
+        // If all initial members are needed, one that has merely voted in the first election must
+        // not block the founding. So it is established only once it has a founding id, which proves
+        // that a majority has committed one.
+        let state = if !is_initial_member {
+            PeerState::Established
+        } else if greeting.is_new {
             PeerState::Empty
-        } else if cx.options.auto_rejoin && greeting.founding == 0 {
+        } else if admission.needs_all_founders && greeting.founding == 0 {
             PeerState::Founding
         } else {
             PeerState::Established
         };
-        if greeting.knows == own {
+        if is_initial_member && greeting.knows == self.directory {
             admission.answers.insert(from, state);
             self.decide_admission(cx, now, out);
         } else if state == PeerState::Established {
@@ -430,7 +451,7 @@ impl Greetings {
         assert!(cx.raft.awaits_admission(), "an empty server does not vote before its admission");
         let voters = cx.bootstrap.voters();
         let answers = &admission.answers;
-        let answered = voters.iter().filter(|id| answers.contains_key(id)).count();
+        let answered = answers.len();
         let majority = majority(voters.len());
         let (witnesses, founders_min) = if admission.needs_all_founders {
             (answers.values().filter(|state| **state != PeerState::Empty).count(), voters.len())
@@ -440,14 +461,23 @@ impl Greetings {
         // If this member had an earlier data directory, a majority recorded it. So require enough
         // responses to include at least one peer from every majority.
         let is_known_enough = voters.len() - majority < witnesses;
+        let mut delay = cx.options.founding_delay;
+        // A silent initial member may have data. With `auto_rejoin`, empty disks are routine, so a
+        // member that was added later is likely to have data.
+        if answered + 1 < voters.len() || cx.options.auto_rejoin {
+            delay = delay.max(cx.raft.election_timeout() * 2);
+        }
         let is_founding = answers.values().all(|state| *state != PeerState::Established)
             && founders_min <= answered + 1
-            && admission.since + cx.raft.election_timeout() * 2 <= now;
+            && admission.since + delay <= now;
         if is_known_enough || is_founding {
             self.admission = None;
             cx.raft.admit();
-            self.known.insert(cx.me, self.directory);
-            out.push(LaneOutput::Journal(JournalIn::Remember(self.known.clone())));
+            // A sole initial member leads at once, and so never awaits admission again.
+            if voters.len() > 1 {
+                self.known.insert(cx.me, self.directory);
+                out.push(LaneOutput::Journal(JournalIn::Remember(self.known.clone())));
+            }
             out.push(LaneOutput::Event(Event::Admitted));
         }
     }

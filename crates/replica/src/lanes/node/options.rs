@@ -31,12 +31,15 @@ pub struct NodeOptions {
     /// The interval at which a leader that supports a newer cluster version queries the members'
     /// supported versions.
     pub version_interval: Duration,
-    /// Whether a server that is the only initial member and has an empty disk waits briefly before
-    /// it starts a cluster. If it ran before, members that were added then can report that its disk
-    /// was replaced. Waiting is pointless if no peer can connect.
-    pub lone_founder_waits: bool,
-    /// Whether this server rejoins automatically if it has lost its disk. It then founds a cluster
-    /// only together with all other initial members.
+    /// The time that an empty initial member waits before it founds a cluster. If it ran before,
+    /// the members that were added then connect in this time, and report that its disk was
+    /// replaced. 0 if no peer can connect.
+    pub founding_delay: Duration,
+    /// Whether a majority of empty initial members founds a cluster, as in etcd. Otherwise all of
+    /// them must be empty.
+    pub founds_with_majority: bool,
+    /// Whether this server rejoins automatically if it has lost its disk. It overrides
+    /// `founds_with_majority`.
     pub auto_rejoin: bool,
     /// The configured request limits. The cluster uses the highest of all members.
     pub request_limits: RequestLimits,
@@ -53,7 +56,8 @@ impl Default for NodeOptions {
             snapshot_rate: 512 << 20,
             clock_drift_ppm_max: 500,
             version_interval: Duration::from_secs(2),
-            lone_founder_waits: false,
+            founding_delay: Duration::ZERO,
+            founds_with_majority: false,
             auto_rejoin: false,
             request_limits: RequestLimits::DEFAULT,
         }

@@ -317,7 +317,7 @@ impl Node {
                 if let Body::Append { commit, .. } = message.body {
                     self.leader_commit = self.leader_commit.max(commit);
                 }
-                self.greetings.on_message(&message);
+                self.greetings.on_message(now, &message);
                 self.cx.raft.step(now, Input::Receive(message));
             } else {
                 self.frames_refused += 1;

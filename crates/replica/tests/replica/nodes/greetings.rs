@@ -58,8 +58,8 @@ fn new_servers_are_admitted_once_all_respond() {
 /// Two of three servers with empty disks are a majority, but they wait in case the third reports an
 /// existing cluster.
 #[test]
-fn new_majority_is_admitted_after_a_delay() {
-    let mut group = greeted_group();
+fn new_majority_is_admitted_after_a_delay_with_etcds_rule() {
+    let mut group = met_with(NodeOptions { founds_with_majority: true, ..NodeOptions::default() });
     group.nodes.clear();
     for id in [A, B] {
         start_empty(&mut group, id, 10 + id.0);
@@ -74,7 +74,12 @@ fn new_majority_is_admitted_after_a_delay() {
 }
 
 fn empty_with_auto_rejoin(ids: &[MemberId]) -> Group {
-    let mut group = met_with(NodeOptions { auto_rejoin: true, ..NodeOptions::default() });
+    let founds_with_majority = true;
+    empty_with(NodeOptions { auto_rejoin: true, founds_with_majority, ..Default::default() }, ids)
+}
+
+fn empty_with(options: NodeOptions, ids: &[MemberId]) -> Group {
+    let mut group = met_with(options);
     group.nodes.clear();
     for id in ids {
         start_empty(&mut group, *id, 10 + id.0);
@@ -83,16 +88,35 @@ fn empty_with_auto_rejoin(ids: &[MemberId]) -> Group {
 }
 
 #[test]
-fn auto_rejoin_founds_a_cluster_only_with_all_initial_members() {
-    let mut group = empty_with_auto_rejoin(&[A, B]);
-    connect(&mut group, &[(A, B)]);
+fn cluster_is_founded_only_with_all_initial_members_by_default_and_with_auto_rejoin() {
+    for mut group in [empty_with(NodeOptions::default(), &[A, B]), empty_with_auto_rejoin(&[A, B])]
+    {
+        connect(&mut group, &[(A, B)]);
+        group.advance(Duration::from_secs(60));
+        assert!(!is_admitted(&group, A) && !is_admitted(&group, B), "C may have data");
+        assert!(group.events.contains(&(A, Event::AdmissionAwaited { silent: vec![C] })));
+        start_empty(&mut group, C, 13);
+        connect(&mut group, &[(A, C), (B, C)]);
+        group.advance(Duration::from_secs(5));
+        assert!([A, B, C].iter().all(|id| is_admitted(&group, *id)));
+        assert!(group.status(C).leader.is_some());
+    }
+}
+
+/// The cluster has grown, and all initial members have lost their disks. The later member has never
+/// met A.
+#[test]
+fn empty_initial_members_found_no_cluster_after_a_later_member_has_connected() {
+    let options = NodeOptions { founding_delay: Duration::from_secs(2), ..NodeOptions::default() };
+    let mut group = empty_with(options, &[A, B, C]);
+    connect(&mut group, &[(A, B), (A, C), (B, C)]);
+    group.advance(Duration::from_secs(1));
+    group.start(D, &founders());
+    group.introduce(D, 14, 0, false);
+    connect(&mut group, &[(A, D), (B, D), (C, D)]);
     group.advance(Duration::from_secs(60));
-    assert!(!is_admitted(&group, A) && !is_admitted(&group, B), "C may have data");
-    start_empty(&mut group, C, 13);
-    connect(&mut group, &[(A, C), (B, C)]);
-    group.advance(Duration::from_secs(5));
-    assert!([A, B, C].iter().all(|id| is_admitted(&group, *id)));
-    assert!(group.status(C).leader.is_some());
+    assert!(![A, B, C].iter().any(|id| is_admitted(&group, *id)));
+    assert!(!group.noted.contains(&D), "the empty disks must not be recorded");
 }
 
 #[test]
@@ -204,7 +228,7 @@ fn peer_is_accepted_again_after_a_delayed_greeting_from_another_disk() {
 /// them connects, that member starts a new cluster.
 #[test]
 fn sole_founder_waits_briefly_for_peers() {
-    let options = NodeOptions { lone_founder_waits: true, ..NodeOptions::default() };
+    let options = NodeOptions { founding_delay: Duration::from_secs(2), ..NodeOptions::default() };
     let mut group = met_with(options);
     let start_alone = |group: &mut Group| {
         group.insert(A, &Members::new([A]).expect("one member is a cluster"));
@@ -334,7 +358,7 @@ fn greetings_of_a_removed_server_are_not_persisted() {
 /// members, but do not start a new cluster, because A's greeting shows that A already has data.
 #[test]
 fn removed_servers_with_empty_disks_found_no_cluster() {
-    let mut group = greeted_group();
+    let mut group = met_with(NodeOptions { founds_with_majority: true, ..NodeOptions::default() });
     group.change_and_settle(A, vec![Change::Remove { id: B }, Change::Remove { id: C }]);
     group.advance(Duration::from_secs(3));
     assert_eq!(group.members(A), "(1)");

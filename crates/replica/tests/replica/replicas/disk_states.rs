@@ -1,11 +1,11 @@
-//! Starts three machines on every combination of disk states, with and without `auto-rejoin`.
+//! Starts three machines on every combination of disk states, under each rule for founding.
 
 mod world;
 
 use kvraft_base::Disk as _;
 use kvraft_simdisk::SimDisk;
 
-use self::world::{ETCD_REVISION, Served, Volume, World, etcd_data};
+use self::world::{ETCD_REVISION, Mode, Served, Volume, World, etcd_data};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -36,7 +36,8 @@ struct Stopped {
 
 impl Stopped {
     fn new(seed: u64) -> Self {
-        let mut world = World::new(seed, false, [Volume::Empty, Volume::Empty, Volume::Empty]);
+        let mut world =
+            World::new(seed, Mode::Default, [Volume::Empty, Volume::Empty, Volume::Empty]);
         world.run();
         let outdated = world.copy_disks();
         world.put();
@@ -80,8 +81,9 @@ fn check_safety(states: [State; 3], world: &World, own: &Stopped, foreign: &Stop
             replaceable.push(State::Foreign);
         }
         Some(served) if served.revision == 1 => {
-            // Without `auto-rejoin`, a majority founds a cluster unless a peer knows better.
-            assert!(count(&[State::Empty]) >= if world.auto_rejoin { 3 } else { 2 });
+            // With etcd's rule, a majority founds a cluster unless a peer knows better.
+            let empty_count_min = if world.mode == Mode::FoundsWithMajority { 2 } else { 3 };
+            assert!(count(&[State::Empty]) >= empty_count_min);
             assert_eq!(count(&[State::Empty, State::Damaged, State::Copied]), 3);
         }
         Some(served) => assert_eq!((count(&[State::Etcd]), served.revision), (3, ETCD_REVISION)),
@@ -101,14 +103,15 @@ fn check_liveness(states: [State; 3], world: &World) {
     if count(&[State::Intact]) >= 2 {
         let mut intact = states.iter().zip(&world.machines).filter(|it| *it.0 == State::Intact);
         assert!(intact.all(|(_, machine)| machine.replica.is_some()), "an original has exited");
-        let is_replaceable = count(&[State::Empty, State::Damaged]) == 1 && world.auto_rejoin;
+        let is_replaceable =
+            count(&[State::Empty, State::Damaged]) == 1 && world.mode == Mode::AutoRejoin;
         let is_whole = count(&[State::Intact, State::Outdated]) == 3;
         assert!(world.is_complete() || !(is_whole || is_replaceable));
     }
     assert!(world.is_complete() || !is_uniform);
 }
 
-fn explore(auto_rejoin: bool) {
+fn explore(mode: Mode) {
     let own = Stopped::new(1);
     let foreign = Stopped::new(2);
     assert_ne!(own.served.founding, foreign.served.founding);
@@ -117,7 +120,7 @@ fn explore(auto_rejoin: bool) {
         // The output of a failed test ends with its case.
         println!("{states:?}");
         let volumes = [0, 1, 2].map(|at| volume(states[at], at, &own, &foreign));
-        let mut world = World::new(3 + number as u64, auto_rejoin, volumes);
+        let mut world = World::new(3 + number as u64, mode, volumes);
         world.run();
         check_safety(states, &world, &own, &foreign);
         check_liveness(states, &world);
@@ -126,10 +129,15 @@ fn explore(auto_rejoin: bool) {
 
 #[test]
 fn every_combination_is_safe_and_serves_if_it_can() {
-    explore(false);
+    explore(Mode::Default);
+}
+
+#[test]
+fn every_combination_is_safe_and_serves_if_it_can_with_etcds_rule() {
+    explore(Mode::FoundsWithMajority);
 }
 
 #[test]
 fn every_combination_is_safe_and_serves_if_it_can_with_auto_rejoin() {
-    explore(true);
+    explore(Mode::AutoRejoin);
 }

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     apply, bounded_test, cluster_configs, connect, free_address, http_get, put_request, run,
-    run_all, run_with, soon, stop_all, until, watch_request, with_token,
+    run_majority, run_with, soon, stop_all, until, watch_request, with_token,
 };
 
 /// The size of the keys that precede `auth enable`, and a part of it.
@@ -269,7 +269,7 @@ async fn first_start_of_an_initial_member_that_is_late() {
     for config in &mut configs {
         config.members[2].peer.clone_from(&front);
     }
-    let others = run_all(&configs).await;
+    let others = run_majority(&configs).await;
     load(&others[0]).await;
     let (_, revoked) = restrict(&others[0]).await;
     link.allow(PART_SIZE_BYTES);

@@ -131,6 +131,7 @@ fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
         | Fatal::Import(_)
         | Fatal::Superseded { .. }
         | Fatal::FounderRemoved { .. }
+        | Fatal::SecondCluster { .. }
         | Fatal::DiskOlder { .. }
         | Fatal::OthersOlder { .. }
         | Fatal::DirectoryLost(_) => false,

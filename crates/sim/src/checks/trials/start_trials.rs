@@ -34,9 +34,10 @@ const RESTORED: &str = "trial restore completed";
 const TRIED: &str = "trial start";
 pub(crate) const COUNTERS: &[&str] = &[TRIED, ADOPTED, RESTORED];
 
-const TRIALS: [Trial; 6] = [
+const TRIALS: [Trial; 7] = [
     founders::try_empty,
     founders::try_sole,
+    founders::try_unlisted,
     founders::try_damaged,
     founders::try_forced,
     joiners::try_joining,

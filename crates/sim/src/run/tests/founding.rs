@@ -15,7 +15,8 @@ use kvraft_simdisk::SimDisk;
 use crate::{
     faults::{Machines, Volume, new_startup},
     run::{scenario::Scenario, simulation::Simulation},
-    world::{CLUSTER, TICK, World, first_directory, segments},
+    types::{Check, Violation},
+    world::{CLUSTER, Lifecycle, TICK, World, first_directory, segments},
 };
 
 const MEMBERS: [MemberId; 3] = [MemberId(1), MemberId(2), MemberId(3)];
@@ -143,6 +144,42 @@ fn query_peers(world: &mut World, id: MemberId) -> Responses {
 
 fn next_step(world: &mut World, id: MemberId, data: &DiskState) -> Outcome {
     new_startup(id, 3, data.clone()).decide(&query_peers(world, id))
+}
+
+/// After a power cut, all servers but `intact` start on unmounted volumes, and `intact` stays down.
+/// Returns the first violation.
+fn unmount_all_but(intact: MemberId, server_count: u64, all_founders: &str) -> Option<Violation> {
+    let plan = format!(
+        "set servers {server_count}\nset all-founders {all_founders}\nset first-phase 600s"
+    );
+    let mut run = Simulation::new(&plan.parse().unwrap(), false).unwrap();
+    run.must_step();
+    let ids = || (1..=server_count).map(MemberId);
+    assert!(run.run_until(|world| ids().all(|id| world.ledger.has_log(id))));
+    ids().for_each(|id| run.world.kill(id));
+    for id in ids().filter(|id| *id != intact) {
+        assert!(run.world.empty_disk(id));
+        run.world.server(id).lifecycle = Lifecycle::DataLost;
+        run.world.start(id);
+    }
+    let end = run.world.now + TIME_MAX;
+    while run.world.now < end {
+        if let Err(violation) = run.step() {
+            return Some(violation);
+        }
+    }
+    None
+}
+
+#[test]
+fn unmounted_volumes_found_a_second_cluster_only_with_etcds_rule() {
+    for server_count in [3, 4, 5] {
+        for intact in (1..=server_count).map(MemberId) {
+            assert_eq!(unmount_all_but(intact, server_count, "yes"), None);
+            let violation = unmount_all_but(intact, server_count, "no");
+            assert_eq!(violation.map(|it| it.check), Some(Check::LostDiskIsSilent));
+        }
+    }
 }
 
 #[test]

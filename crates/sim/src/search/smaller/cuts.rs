@@ -23,7 +23,7 @@ const ACTIVITIES: [&[&str]; 8] = [
     &["watchers"],
     &["accounts"],
     &["network-loss", "network-duplicate", "network-corrupt", "network-fifo"],
-    &["leave-broken", "coordinator", "priorities", "interrupt-snapshots"],
+    &["leave-broken", "coordinator", "priorities", "interrupt-snapshots", "all-founders"],
     &["free-disks", "network-delay", "network-delay-extra", "network-kib-ns"],
 ];
 

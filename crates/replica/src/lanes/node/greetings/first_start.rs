@@ -1,4 +1,4 @@
-//! With `auto_rejoin`, lets a first start complete although a founder's volume was recreated.
+//! Lets a first start that needs all founders complete although one's volume was recreated.
 //!
 //! The other founders know that member by its earlier directory, and no cluster exists yet that
 //! could replace it. They therefore forget that directory, provided that no leader can have been

@@ -63,8 +63,16 @@ pub(super) struct Served {
     pub(super) revision: i64,
 }
 
+/// The setting that all machines have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Default,
+    FoundsWithMajority,
+    AutoRejoin,
+}
+
 pub(super) struct World {
-    pub(super) auto_rejoin: bool,
+    pub(super) mode: Mode,
     pub(super) machines: [Machine; 3],
     /// The pairs of connected machines, in both orders.
     links: BTreeSet<(usize, usize)>,
@@ -199,12 +207,13 @@ impl Drop for Machine {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, auto_rejoin: bool, volumes: [Volume; 3]) -> Self {
+    pub(super) fn new(seed: u64, mode: Mode, volumes: [Volume; 3]) -> Self {
+        let auto_rejoin = mode == Mode::AutoRejoin;
         let mut numbers = 0..;
         let machine = |volume| Machine::new(numbers.next().unwrap_or(0), auto_rejoin, volume);
         let machines = volumes.map(machine);
         let now = Instant(seed * 1_000_000_000);
-        Self { auto_rejoin, machines, links: BTreeSet::new(), prng: Prng::new(seed), now }
+        Self { mode, machines, links: BTreeSet::new(), prng: Prng::new(seed), now }
     }
 
     pub(super) fn run(&mut self) {
@@ -349,7 +358,8 @@ impl World {
         };
         let incarnation = seed | 1;
         let mut options = OpenOptions { incarnation, seed, ..OpenOptions::new(member, cluster) };
-        options.node.auto_rejoin = self.auto_rejoin;
+        options.node.auto_rejoin = self.mode == Mode::AutoRejoin;
+        options.node.founds_with_majority = self.mode == Mode::FoundsWithMajority;
         options.store.segment_size_bytes = 16 << 10;
         machine.replica =
             Some(kvraft_replica::open(disk, options, now).expect("the disk is intact"));

@@ -3,15 +3,20 @@
 use std::collections::BTreeSet;
 
 use kvraft_base::{ClusterId, MemberId, Members, MembersDraft, Prng};
-use kvraft_replica::startup::{
-    DerivedIds, DiskState, EtcdData, ExpectedCluster, Founding, Missing, Outcome, Provenance,
-    Query, Refusal, Responses, RunningPeer, SALT_MASK, Settings, Startup, StoredMembers, Target,
+use kvraft_replica::{
+    PeerIdentity,
+    startup::{
+        DerivedIds, DiskState, EtcdData, ExpectedCluster, Founding, Missing, Outcome, Provenance,
+        Query, Refusal, Responses, RunningPeer, SALT_MASK, Settings, Startup, StoredMembers,
+        Target,
+    },
 };
+use kvraft_store::{Directories, Identity};
 
 use super::scene::{OTHER_CLUSTER, Scene, info_of, settings_of, with_infos};
 use crate::{
     wording::plain,
-    world::{CLUSTER, initial_members},
+    world::{CLUSTER, first_directory, initial_members},
 };
 
 /// Decides with the responses that the state machine asks for.
@@ -109,22 +114,61 @@ pub(super) fn try_empty(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String
     judge(!has_etcd || !matches!(outcome, Outcome::Found(_)), &startup, &outcome)
 }
 
-/// A sole initial member that has lost its disk learns its cluster's ids from the members that were
-/// added later, when they connect.
+/// An empty server whose member list adds it to the initial members takes no ids from the cluster.
+/// With others like it, it would found a twin that no comparison of ids reveals.
+pub(super) fn try_unlisted(scene: &Scene<'_>, _: &mut Prng) -> Result<(), String> {
+    let own = MemberId(1 << 20);
+    let ids = scene.founders.ids().into_iter().chain([own]);
+    let Some(grown) = Members::new(ids) else { return Ok(()) };
+    let derived = derive(CLUSTER, &with_infos(&grown), own, SALT_MASK);
+    let mut startup = empty_founder(settings_of(own, grown.voters().len()), derived);
+    let outcome = decide(&mut startup, &scene.responses());
+    judge(outcome == Outcome::Found(Founding::New), &startup, &outcome)
+}
+
+/// A sole initial member that has lost its disk learns of its cluster from the members that were
+/// added later, when they connect. It takes their ids if its settings yield them, and otherwise
+/// stops.
 pub(super) fn try_sole(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String> {
     let own = MemberId(1);
     let cluster = prng.one_of(&[CLUSTER, CLUSTER, OTHER_CLUSTER]);
     let mut callers = scene.peers.clone();
     callers.retain(|it| it.identity.member != own);
     callers.iter_mut().for_each(|it| it.identity.is_founder = false);
-    let is_listed =
-        callers.iter().any(|it| !it.identity.is_empty && it.identity.members.contains(&own));
-    let expected =
-        if is_listed && cluster == CLUSTER { Founding::WithIds(CLUSTER) } else { Founding::New };
+    let witness =
+        callers.iter().find(|it| !it.identity.is_empty && it.identity.members.contains(&own));
+    let expected = match witness {
+        Some(_) if cluster == CLUSTER => Outcome::Found(Founding::WithIds(CLUSTER)),
+        Some(peer) => {
+            Outcome::Refuse(Refusal::Listed { address: peer.address.clone(), member: own })
+        }
+        None => Outcome::Found(Founding::New),
+    };
+    try_second_cluster(scene)?;
     let derived = derive(cluster, &with_infos(&initial_members(1)), own, SALT_MASK);
     let mut startup = empty_founder(settings_of(own, 1), derived);
     let outcome = decide(&mut startup, &Responses { callers, ..Responses::default() });
-    judge(outcome == Outcome::Found(expected), &startup, &outcome)
+    judge(outcome == expected, &startup, &outcome)
+}
+
+/// If no peer has connected in time, the sole initial member has founded a second cluster. It stops
+/// exactly when it meets the leader of a cluster that still lists it.
+fn try_second_cluster(scene: &Scene<'_>) -> Result<(), String> {
+    let member = MemberId(1);
+    let members = with_infos(&initial_members(1));
+    let directory = !first_directory(member);
+    let stored = Identity { cluster: CLUSTER, member, members: members.clone(), directory };
+    let own = PeerIdentity::new(&stored, &members, false, (directory, &Directories::new()));
+    for mut peer in
+        scene.peers.iter().map(|it| it.identity.clone()).filter(|it| it.member != member)
+    {
+        peer.directories.insert(member, first_directory(member));
+        let must_stop = peer.is_current_leader && peer.members.contains(&member);
+        if own.is_lost_member_of(&peer) != must_stop {
+            return Err(format!("a second cluster misjudges its former peer: {}", plain(&peer)));
+        }
+    }
+    Ok(())
 }
 
 /// Damaged data is given up only with `auto-rejoin`, only in its own cluster, and without a
