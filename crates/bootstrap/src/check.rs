@@ -69,6 +69,7 @@ impl Bootstrap {
             Fact::Join => self.origin == Origin::Cluster,
             Fact::Coordinator => matches!(self.origin, Origin::Coordinator(_)),
             Fact::AutoRejoin => config.auto_rejoin,
+            // The list was resolved for the join. A restore checks the given one.
             Fact::Listed if self.overridden.is_some() => true,
             Fact::Listed => config.members.iter().any(|member| member.id == config.member),
             // The resolved list of a joining server has placeholders.

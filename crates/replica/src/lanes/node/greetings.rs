@@ -12,7 +12,7 @@
 //!   they know for this member. A majority, including the server itself, records each directory
 //!   before its first vote, so one of these peers would know of an earlier directory; or
 //! - all initial members are connected and new, and any members that were added later have had
-//!   time to connect. The cluster is then being founded.
+//!   time to connect to one of them. The cluster is then being founded.
 //!
 //! A greeting from a member that was added later proves that the cluster exists.
 //!
@@ -87,6 +87,8 @@ struct AdmissionAnswers {
     answers: BTreeMap<MemberId, PeerState>,
     /// Whether a cluster may be founded only while all initial members are connected.
     needs_all_founders: bool,
+    /// Whether all initial members have been connected at once, before the cluster was established.
+    has_met_all_founders: bool,
 }
 
 /// The state of a peer that has responded. Flight recordings store the variant's position.
@@ -147,10 +149,8 @@ impl Greetings {
             let known = self.confirmed.entry(message.from).or_insert(Position::ZERO);
             *known = (*known).max(*matched);
         }
-        // A leader's voters are no longer new, so they can now admit this server. Ask them at once:
-        // if one of them failed first, too few might be left to confirm.
-        let awaits_witnesses = self.admission.as_ref().is_some_and(|it| it.needs_all_founders);
-        if awaits_witnesses && matches!(message.body, Body::Append { .. }) {
+        // The sender takes part in consensus, so its next response may admit this server.
+        if self.admission.as_ref().is_some_and(|admission| admission.has_met_all_founders) {
             self.greet_at = Some(now);
         }
     }
@@ -182,6 +182,7 @@ impl Greetings {
                 remind_at: now + FIRST_REMINDER_DELAY,
                 answers: BTreeMap::new(),
                 needs_all_founders: cx.options.auto_rejoin || !cx.options.founds_with_majority,
+                has_met_all_founders: false,
             }
         });
         let greet_at = admission.is_some().then_some(now);
@@ -447,7 +448,7 @@ impl Greetings {
     }
 
     fn decide_admission(&mut self, cx: &mut Context, now: Instant, out: &mut Vec<LaneOutput>) {
-        let Some(admission) = &self.admission else { return };
+        let Some(admission) = &mut self.admission else { return };
         assert!(cx.raft.awaits_admission(), "an empty server does not vote before its admission");
         let voters = cx.bootstrap.voters();
         let answers = &admission.answers;
@@ -467,10 +468,15 @@ impl Greetings {
         if answered + 1 < voters.len() || cx.options.auto_rejoin {
             delay = delay.max(cx.raft.election_timeout() * 2);
         }
-        let is_founding = answers.values().all(|state| *state != PeerState::Established)
+        let may_found = answers.values().all(|state| *state != PeerState::Established)
             && founders_min <= answered + 1
-            && admission.since + delay <= now;
-        if is_known_enough || is_founding {
+            && admission.since != Instant::NEVER;
+        let is_founding = may_found && admission.since + delay <= now;
+        // A peer that started earlier ends its delay earlier. This server then follows it, so that
+        // the cluster tolerates a failure from its first election on.
+        admission.has_met_all_founders |= may_found && admission.needs_all_founders;
+        let follows_peer = admission.has_met_all_founders && witnesses > 0;
+        if is_known_enough || is_founding || follows_peer {
             self.admission = None;
             cx.raft.admit();
             // A sole initial member leads at once, and so never awaits admission again.

@@ -103,6 +103,25 @@ fn cluster_is_founded_only_with_all_initial_members_by_default_and_with_auto_rej
     }
 }
 
+/// C starts last, so the others elect a leader while its delay still runs.
+#[test]
+fn cluster_tolerates_the_loss_of_its_first_leader_at_once() {
+    let options = NodeOptions { founding_delay: Duration::from_secs(30), ..NodeOptions::default() };
+    let mut group = empty_with(options, &[A, B]);
+    connect(&mut group, &[(A, B)]);
+    group.advance(Duration::from_secs(30));
+    start_empty(&mut group, C, 13);
+    connect(&mut group, &[(A, C), (B, C)]);
+    group.pass = Box::new(|sent| sent.to != C);
+    group.advance(Duration::from_secs(5));
+    let (leader, survivor) = if group.leads(A) { (A, B) } else { (B, A) };
+    assert!(group.leads(leader) && !is_admitted(&group, C));
+    group.isolate(leader);
+    group.input(C, vec![NodeIn::Disconnected(leader)]);
+    group.advance(Duration::from_secs(10));
+    assert!(group.leads(survivor) || group.leads(C));
+}
+
 /// The cluster has grown, and all initial members have lost their disks. The later member has never
 /// met A.
 #[test]
