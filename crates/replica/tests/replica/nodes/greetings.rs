@@ -111,8 +111,11 @@ fn cluster_tolerates_the_loss_of_its_first_leader_at_once() {
     connect(&mut group, &[(A, B)]);
     group.advance(Duration::from_secs(30));
     start_empty(&mut group, C, 13);
+    // C learns that the others are empty, and nothing of their election.
+    group.pass = Box::new(|sent| {
+        sent.to != C || matches!(&sent.frame, Frame::DiskIdentity(greeting) if greeting.is_new)
+    });
     connect(&mut group, &[(A, C), (B, C)]);
-    group.pass = Box::new(|sent| sent.to != C);
     group.advance(Duration::from_secs(5));
     let (leader, survivor) = if group.leads(A) { (A, B) } else { (B, A) };
     assert!(group.leads(leader) && !is_admitted(&group, C));
