@@ -37,7 +37,7 @@ fn a_peer_that_stays_unreachable_is_reported_after_a_grace_period() {
     node.start(&[&founding[..], &["--heartbeat-interval", "20ms"]].concat());
     let lines = node.wait_for(|| {
         let log = node.log();
-        let is_about_peer = |line: &&str| line.contains(&absent) && !line.contains("waiting for");
+        let is_about_peer = |line: &&str| line.contains(&absent) && !line.contains("is new");
         let about_peer = log.lines().filter(is_about_peer);
         let lines: Vec<_> = about_peer.map(str::to_owned).collect();
         if lines.iter().any(|line| line.contains("WARN")) { Ok(lines) } else { Err(log) }
