@@ -31,9 +31,9 @@ impl Report {
             groups.len(),
             groups.iter().map(describe).collect::<Vec<_>>().join("; ")
         );
-        let advice = "If an endpoint is wrong, remove it from all clients. If a cluster was founded \
-                      by accident, back up its writes, stop its servers, and add them to the right \
-                      cluster with empty data directories. Compare the members first.";
+        let advice = "If an endpoint is wrong, remove it from all clients. If a cluster was \
+                      founded by accident, back up its writes, stop its servers, and add them to \
+                      the right cluster with empty data directories. Compare the members first.";
         let command = format!("kvraft member list{flags}");
         let finding = Finding::new(Kind::SeparateClusters, &[], cause, advice, command).critical();
         Self { findings: vec![finding], ..Self::default() }

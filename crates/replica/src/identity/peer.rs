@@ -224,8 +224,8 @@ impl PeerIdentity {
             && self.compare_addresses(peer).all(|(id, agrees)| agrees || is_proven(id))
     }
 
-    /// Whether this server is a cluster of one, while `leader` leads a cluster with the same id that
-    /// knows this member by another data directory. Both clusters then accept writes.
+    /// Whether this server is a cluster of one, while `leader` leads a cluster with the same id
+    /// that knows this member by another data directory. Both clusters then accept writes.
     ///
     /// Only a leader counts, so that the remains of an abandoned cluster cannot stop its successor.
     #[must_use]
