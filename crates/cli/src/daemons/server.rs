@@ -282,6 +282,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     } else if !args.join_peers.is_empty() {
         file.join_peers.clone_from(&args.join_peers);
     }
+    file.join = crate::common::connection::addresses(&file.join);
     file.learner |= args.learner;
     file.auto_rejoin |= args.auto_rejoin;
     args.tls.apply(&mut file);
