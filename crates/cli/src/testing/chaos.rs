@@ -60,7 +60,7 @@ struct Outcome {
 
 Exit codes: 0 clean or only suspicious, 100 a proven mistake, a violated check or a failed --check,
 101 the command failed, timed out or never connected, 102 no selected fault was injected in any run,
-except with --plan, 1 the run could not be carried out.")]
+except with --plan or --replay, 1 the run could not be carried out.")]
 pub(crate) struct ChaosArgs {
     /// Number of servers, 1 to 7
     #[arg(
@@ -74,6 +74,9 @@ pub(crate) struct ChaosArgs {
     /// The seed of one run [default: random, and printed]
     #[arg(long)]
     seed: Option<u64>,
+    /// Repeat the run of --seed, which passes even if the program no longer triggers its faults
+    #[arg(long, requires = "seed")]
+    replay: bool,
     /// Run these seeds: FIRST..END, END excluded
     #[arg(long, value_parser = parse_seeds, conflicts_with_all = ["seed", "write_plan"])]
     seeds: Option<Range<u64>>,
@@ -249,7 +252,11 @@ impl ChaosArgs {
         words.extend(
             flags.into_iter().filter_map(|(flag, it)| Some(format!("{flag} {}", quote(&it?)))),
         );
-        let switches = [("--until-judged", self.until_judged), ("--strict", self.strict)];
+        let switches = [
+            ("--replay", plan.is_none()),
+            ("--until-judged", self.until_judged),
+            ("--strict", self.strict),
+        ];
         words.extend(switches.iter().filter(|it| it.1).map(|it| it.0.to_owned()));
         words.extend(self.command.first().map(|_| "--".to_owned()));
         words.extend(self.command.iter().map(|word| quote(&word.to_string_lossy())));
@@ -285,8 +292,9 @@ pub(crate) async fn run(args: ChaosArgs) -> Result<ExitCode> {
 }
 
 fn exit_code(outcome: &Outcome, args: &ChaosArgs) -> ExitCode {
-    // A plan replays a failure, and the corrected program may no longer trigger its faults.
-    let needs_fault = args.plan.is_none() && args.selects_faults();
+    // A corrected program may no longer trigger the faults of the failure that is replayed.
+    let is_replay = args.replay || args.plan.is_some();
+    let needs_fault = !is_replay && args.selects_faults();
     match outcome.verdict {
         Verdict::Suspicious if args.strict => ExitCode::from(EXIT_VIOLATION),
         Verdict::Clean | Verdict::Suspicious if needs_fault && !outcome.has_fault => {

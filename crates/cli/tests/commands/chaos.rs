@@ -175,6 +175,7 @@ fn invocation_without_an_injected_fault_fails_unless_it_is_a_replay() {
         assert_fails(&output, &["no fault was injected"]);
     }
     finish(&root, "--plan plan", script, 0);
+    finish(&root, "-n 1 --faults break-watch --seed 0 --replay", script, 0);
 }
 
 #[test]
