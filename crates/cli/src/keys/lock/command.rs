@@ -25,7 +25,7 @@ use rustix::{
 };
 use tokio::process::Child;
 
-use super::processes::{MARKER_VARIABLE, Root};
+use super::processes::Root;
 
 pub(super) struct Running {
     pub(super) child: Child,
@@ -49,7 +49,7 @@ impl Running {
         under_lock.args(["under-lock", &getpid().to_string(), "--"]).args(command);
         under_lock.env("ETCD_LOCK_KEY", OsString::from_vec(lock.key().to_vec()));
         under_lock.env("ETCD_LOCK_REV", lock.revision().to_string());
-        under_lock.env(MARKER_VARIABLE, marker);
+        under_lock.env(marker, "");
         if leads_group {
             under_lock.process_group(0);
         }

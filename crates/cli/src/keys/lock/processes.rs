@@ -21,17 +21,15 @@ use rustix::process::{
     Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
 };
 
-/// The environment variable that holds the marker.
-pub(super) const MARKER_VARIABLE: &str = "KVRAFT_LOCK_MARKER";
-
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time for which SIGKILL is repeated. A process may start another just before it is killed.
 const KILL_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Returns a unique marker. A lock's key would not do, because two clusters can have the same one.
+/// Returns a marker: a unique name for an empty environment variable. With one name for all locks,
+/// a nested lock would overwrite it. A lock's key would not do, because two clusters can share it.
 pub(super) fn new_marker() -> String {
-    format!("{}-{:x}", process::id(), kvraft_server::random_u64())
+    format!("KVRAFT_LOCK_MARKER_{}_{:X}", process::id(), kvraft_server::random_u64())
 }
 
 /// The command's first process.
@@ -72,7 +70,7 @@ pub(super) struct Processes {
 
 impl Processes {
     pub(super) fn new(root: Root, marker: &str) -> Self {
-        let entry = format!("{MARKER_VARIABLE}={marker}").into_bytes();
+        let entry = format!("{marker}=").into_bytes();
         let members = BTreeSet::from([root.pid.as_raw_pid()]);
         Self { root, entry, members, is_root_terminated: false }
     }
