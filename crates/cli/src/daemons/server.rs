@@ -24,6 +24,7 @@ use super::{restore, root_password, tuning::Tuning};
 use crate::{
     common::{
         config_file::{ConfigArgs, overlay},
+        connection::addresses,
         connection::{parse_client_address, parse_member_address, parse_service},
         panics,
         signals::Stop,
@@ -282,7 +283,8 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     } else if !args.join_peers.is_empty() {
         file.join_peers.clone_from(&args.join_peers);
     }
-    file.join = crate::common::connection::addresses(&file.join);
+    file.join = addresses(&file.join);
+    file.join_peers = addresses(&file.join_peers);
     file.learner |= args.learner;
     file.auto_rejoin |= args.auto_rejoin;
     args.tls.apply(&mut file);
