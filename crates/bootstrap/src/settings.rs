@@ -97,7 +97,9 @@ impl Bootstrap {
         let data_dir = &file.data_dir;
         let is_new = matches!(kvraft_server::read_identity(data_dir), Ok(None))
             && !holds_etcd_data(data_dir);
-        if is_new && file.join.is_empty() {
+        // Such a server founds a cluster only if all the listed members are empty.
+        let asks_peers = file.auto_rejoin && file.members.len() > 1;
+        if is_new && file.join.is_empty() && !asks_peers {
             let mut joining = file.clone();
             let is_pending = PendingJoin::of(data_dir).apply(&mut joining);
             if is_pending.map_err(|error| Error::in_data_dir(error.into(), data_dir))? {

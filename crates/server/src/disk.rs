@@ -25,6 +25,7 @@ pub(crate) mod page_cache;
 pub(crate) mod pending_join;
 pub(crate) mod pending_root;
 mod root;
+pub(crate) mod second_cluster;
 pub(crate) mod staged_restore;
 mod uncached;
 pub(crate) mod volatile;

@@ -88,7 +88,8 @@ pub enum Fatal {
          server's writes with 'kvraft export', run 'kvraft member remove {member:#x}' on the \
          other cluster, and then 'kvraft server --join ENDPOINTS' (with etcd's flags: \
          --initial-cluster-state=existing) with an empty data directory. To keep this cluster \
-         instead, stop the servers of the other one"
+         instead, stop the servers of the other one, and delete the file 'second-cluster' from \
+         this data directory"
     )]
     SecondCluster {
         /// This server.

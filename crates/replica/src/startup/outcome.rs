@@ -122,7 +122,8 @@ pub enum Refusal {
          member {member:x}. If the old data directory still exists (is the volume mounted?), \
          start with that one. Otherwise run `kvraft member remove {member:#x}` on that cluster, \
          empty this data directory, and start with --join ENDPOINTS (with etcd's flags: \
-         --initial-cluster-state=existing). To create a separate cluster, only remove that member"
+         --initial-cluster-state=existing). To create a separate cluster, only remove that member, \
+         or stop the servers of that cluster"
     )]
     Listed {
         /// The address of a server of that cluster.

@@ -6,7 +6,12 @@
 //!
 //! Settings cannot be changed at runtime.
 
-use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kvraft_base::{ClusterId, Disk, Instant};
@@ -30,7 +35,7 @@ use crate::{
     disk::{
         FLIGHT_DIRECTORY, RealDisk,
         guard::{self, Form},
-        layout, total_size,
+        layout, second_cluster, total_size,
         volatile::VolatileDisk,
     },
     net::{
@@ -158,7 +163,7 @@ impl Server {
             let trace_id = random_u64() >> 1;
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
-        let on_fatal = on_fatal.unwrap_or_else(|| Arc::new(exit_process));
+        let on_fatal = fatal_handler(on_fatal, disk.path().to_owned());
         let hold = options.0.version_hold;
         let edge = Arc::new(ServerEdge::new(&config, hold, budget, tracer, on_fatal));
         edge.directory.get_or_init(|| replica.identity.directory);
@@ -353,6 +358,20 @@ async fn abandon_when_removed(driver: Arc<Driver>, status_cache: Arc<StatusCache
     driver.abandon();
 }
 
+/// Returns a handler that records what the next start must know in the server's `folder`. It then
+/// calls `custom`, or else ends the process.
+fn fatal_handler(custom: Option<FatalHandler>, folder: PathBuf) -> FatalHandler {
+    let end = custom.unwrap_or_else(|| Arc::new(exit_process));
+    Arc::new(move |fatal| {
+        if matches!(fatal, Fatal::SecondCluster { .. })
+            && let Err(error) = second_cluster::record(&folder)
+        {
+            tracing::error!(%error, "cannot mark the second cluster; do not restart this server");
+        }
+        end(fatal);
+    })
+}
+
 /// Ends the process. As in etcd, a removed server exits with 0, so that a supervisor that restarts
 /// on failure leaves it stopped.
 pub(super) fn exit_process(fatal: &Fatal) {
@@ -408,6 +427,7 @@ fn open(
         let real = RealDisk::open(&config.data_dir)?;
         (real.clone(), Box::new(real))
     };
+    second_cluster::check(&config.data_dir, real.path())?;
     let hold = options.0.version_hold;
     let is_flat = real.path() == config.data_dir;
     if !kvraft_store::is_formatted(disk.as_ref())? {

@@ -23,7 +23,7 @@ use super::{
     FLIGHT_DIRECTORY, HIDDEN_DIRECTORY, LOCK_FILE, RealDisk, failure,
     layout::{FORCED, FORCED_TEXT, MOVING, exists, has_data},
     old_data::STAGING_DIRECTORY,
-    parent_of, refusal, sync_directory,
+    parent_of, refusal, second_cluster, sync_directory,
 };
 
 /// The folders in which a server creates files.
@@ -179,7 +179,9 @@ fn origin_of(folder: &Path, name: &str) -> io::Result<Origin> {
         // Opening the directory clears it, and it never moves.
         HIDDEN_DIRECTORY => None,
         FORCED => Some(Signature::Text(FORCED_TEXT)),
-        AUDIT_MARKER if is_empty_file(&folder.join(name)) => return Ok(Origin::Server),
+        AUDIT_MARKER | second_cluster::MARKER if is_empty_file(&folder.join(name)) => {
+            return Ok(Origin::Server);
+        }
         _ if FOLDERS.contains(&name) => return Ok(origin_of_folder(folder, name)),
         _ => Signature::of(name),
     };

@@ -138,6 +138,15 @@ fn server_founds_a_cluster_after_its_join_is_given_up_as_advised() {
 }
 
 #[test]
+fn empty_members_with_auto_rejoin_found_a_cluster_after_a_failed_join() {
+    let site = &Site::new("second-failed-join", 2);
+    configure(site, 1, &[&join(site)]).start().wait_for_log("cannot join");
+    let settings = [&*members(site, &[0, 1]), "auto-rejoin = true"];
+    let servers = [0, 1].map(|server| configure(site, server, &settings).start());
+    put_color(site, 1, &servers[1], "new");
+}
+
+#[test]
 fn sole_initial_member_of_a_grown_cluster_stops_after_losing_its_disk() {
     let site = &Site::new("second-sole", 3);
     let original = configure(site, 0, &[&members(site, &[0])]);
@@ -154,6 +163,7 @@ fn sole_initial_member_of_a_grown_cluster_stops_after_losing_its_disk() {
     let twin = original.serve("");
     let others = [1, 2].map(|server| configure(site, server, &[&join(site)]).start());
     twin.assert_fails("runs a second cluster");
+    original.start().assert_fails("holds a second cluster");
 
     others[0].wait_for(|| site.run(1, "member remove m0"));
     lose_volume(site, 0);
