@@ -34,7 +34,7 @@ WORKDIR /var/lib/kvraft
 VOLUME /var/lib/kvraft
 ENV ETCD_DATA_DIR=/var/lib/kvraft/data
 ENV ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379
-# A server uses this once it lists peers or advertises a peer URL, and loopback until then.
+# A server uses this if it lists or advertises a remote peer URL. Otherwise it uses loopback.
 ENV ETCD_CLUSTER_LISTEN_PEER_URLS=http://0.0.0.0:2380
 EXPOSE 2379 2380
 # Fails without a quorum.

@@ -51,7 +51,7 @@ struct Candidate<'a> {
     name: &'a str,
     /// The revision of its linearizable read, or the reason why it has served none.
     confirmed: Result<Revision, String>,
-    is_accused: bool,
+    is_under_alarm: bool,
     applied_index: u64,
 }
 
@@ -104,12 +104,12 @@ impl<'a> Download<'a> {
                 Err(error) => {
                     self.failures.push((name, Failure::Other(describe_retryable(error)?)));
                 }
-                Ok(it) if it.confirmed.is_err() || it.is_accused => doubtful.push(it),
+                Ok(it) if it.confirmed.is_err() || it.is_under_alarm => doubtful.push(it),
                 Ok(candidate) if self.try_candidate(&candidate).await? => return Ok(name.into()),
                 Ok(_) => {}
             }
         }
-        doubtful.sort_by_key(|it| (it.is_accused, Reverse(it.applied_index)));
+        doubtful.sort_by_key(|it| (it.is_under_alarm, Reverse(it.applied_index)));
         for candidate in doubtful {
             if self.try_candidate(&candidate).await? {
                 return Ok(candidate.name.to_owned());
@@ -133,9 +133,9 @@ impl<'a> Download<'a> {
         };
         // The status follows the read, so that it lists every alarm that was raised before.
         let status = self.client.status(endpoint).await?;
-        let is_accused = is_accused(&status);
+        let is_under_alarm = is_under_alarm(&status);
         let applied_index = status.raft_applied_index;
-        Ok(Candidate { endpoint, name, confirmed, is_accused, applied_index })
+        Ok(Candidate { endpoint, name, confirmed, is_under_alarm, applied_index })
     }
 
     /// Returns whether the file now has an acceptable snapshot. Otherwise records the failure.
@@ -151,8 +151,8 @@ impl<'a> Download<'a> {
 
     /// Returns the defect that rules the snapshot out, if any. Warns of accepted defects.
     async fn fetch(&self, candidate: &Candidate<'_>) -> Result<Option<Failure>> {
-        let Candidate { endpoint, name, confirmed, is_accused, .. } = candidate;
-        if *is_accused && !self.accept.corrupt {
+        let Candidate { endpoint, name, confirmed, is_under_alarm, .. } = candidate;
+        if *is_under_alarm && !self.accept.corrupt {
             return Ok(Some(Failure::Corrupt));
         }
         if let (Err(cause), false) = (confirmed, self.accept.stale) {
@@ -170,9 +170,9 @@ impl<'a> Download<'a> {
             return Ok(Some(Failure::Stale(format!("its snapshot ends at revision {revision}"))));
         }
         // The alarm may be newer than the status, and etcd also saves those of other members.
-        let is_corrupt = *is_accused || snapshot.has_corrupt_alarm()?;
+        let is_corrupt = *is_under_alarm || snapshot.has_corrupt_alarm()?;
         if is_corrupt && !self.accept.corrupt {
-            // Every snapshot of etcd has the alarm, so further downloads would be in vain.
+            // Every snapshot of etcd has the alarm, so another endpoint would fail too.
             ensure!(snapshot.is_kvraft_backup(), Abort::CorruptEtcd);
             return Ok(Some(Failure::Corrupt));
         }
@@ -270,7 +270,7 @@ fn describe_retryable(error: anyhow::Error) -> Result<String> {
 }
 
 /// Whether a `CORRUPT` alarm names this member, or no member because no majority agrees.
-fn is_accused(status: &StatusResponse) -> bool {
+fn is_under_alarm(status: &StatusResponse) -> bool {
     let own = format!("memberID:{}", status.header.as_ref().map_or(0, |header| header.member_id));
     // etcd's protobuf library varies the spaces.
     let named = status.errors.iter().filter_map(|text| text.trim().strip_suffix("alarm:CORRUPT"));
@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarm_accuses_the_named_member_or_else_all() {
+    fn alarm_applies_to_the_named_member_or_else_all() {
         for (error, expected) in [
             ("memberID:12 alarm:CORRUPT", true),
             ("memberID:12  alarm:CORRUPT ", true),
@@ -306,7 +306,7 @@ mod tests {
             let header = Some(ResponseHeader { member_id: 12, ..Default::default() });
             let status =
                 StatusResponse { header, errors: vec![error.into()], ..Default::default() };
-            assert_eq!(is_accused(&status), expected, "{error}");
+            assert_eq!(is_under_alarm(&status), expected, "{error}");
         }
     }
 }

@@ -394,7 +394,7 @@ pub struct Plan {
     pub(crate) policies: Vec<Policy>,
     /// The valid lines of workloads and faults that define their own syntax.
     pub(crate) extras: Vec<String>,
-    /// The validated name in the `rule` line. A new field in `Scenario` would break its API.
+    /// The validated name in the `rule` line.
     pub(crate) rule: Option<String>,
 }
 

@@ -49,7 +49,7 @@ pub(crate) struct TracingServerArgs {
     tls: ServiceTls,
 }
 
-/// The configuration file. `CollectorConfig` cannot gain fields, so this repeats its keys.
+/// The configuration file. It repeats the keys of `CollectorConfig`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 struct FileSettings {

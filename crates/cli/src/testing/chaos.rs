@@ -33,8 +33,8 @@ const EXIT_COMMAND_FAILED: u8 = 101;
 /// The exit code if nothing failed, but none of the selected faults was injected.
 const EXIT_NO_FAULT: u8 = 102;
 
-/// The number of seeds to try if the user names none. Among this many consecutive ones, some have
-/// cluster faults.
+/// The number of seeds to try if the user names none. Any range of this many seeds includes some
+/// with cluster faults.
 const RANDOM_SEED_COUNT_MAX: u64 = 6;
 
 /// The combined result of all runs of an invocation.

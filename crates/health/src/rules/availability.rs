@@ -76,9 +76,9 @@ fn missing_initial_members(cluster: &Cluster<'_>, down: &[&Observation]) -> Opti
         names(down)
     );
     let advice = "Start those servers. A new cluster needs all of its initial members, or a \
-                  majority with etcd's flags and without auto-rejoin. If the cluster is not new, \
-                  mount the volumes of the running servers; if those are lost, see \"Failures\" \
-                  in docs/guides/operations.md.";
+                  majority with etcd's flags or founds-with-majority, and without auto-rejoin. If \
+                  the cluster is not new, mount the volumes of the running servers; if those are \
+                  lost, see \"Failures\" in docs/guides/operations.md.";
     Some(Finding::new(Kind::NoQuorum, down, cause, advice, command).critical())
 }
 

@@ -1,5 +1,4 @@
-//! The settings that are not fields of [`ServerConfig`], which cannot gain a
-//! field without breaking the programs that construct it.
+//! The settings that are not fields of [`ServerConfig`]. A new setting belongs here.
 //!
 //! Each option is declared once, at the end of this file. The configuration file, `--set`,
 //! `--print-config`, etcd's flags and the documents all derive from that declaration.

@@ -17,7 +17,7 @@ pub enum UnitError {
     Size(String),
 }
 
-/// Finds the reason again, because the frozen [`UnitError`] has no field for it.
+/// Finds the reason again, because [`UnitError`] has no field for it.
 fn size_error(text: &str) -> SizeError {
     units::parse_size(text).err().unwrap_or(SizeError::Invalid)
 }

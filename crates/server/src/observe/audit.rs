@@ -234,7 +234,7 @@ impl AuditLog {
         access.is_read() && self.read_prefixes.iter().any(|prefix| overlaps(prefix.as_bytes()))
     }
 
-    /// `is_essential` marks a request that an operator needs to free space. Unless the request is
+    /// `is_essential` marks a login, or a request that frees space. Unless the request is
     /// rejected, the caller must pass the result to [`Self::append`], once.
     pub(crate) fn admit(&self, is_essential: bool) -> Admission {
         let mut queue = self.queue.lock();

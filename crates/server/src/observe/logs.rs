@@ -28,8 +28,7 @@ pub const LOG_COLOUR_VARIABLE: &str = "KVRAFT_LOG_COLOUR";
 
 static STYLE: OnceLock<LogStyle> = OnceLock::new();
 
-/// The format of a process's log. It extends [`LogFormat`], where a new variant would break the
-/// released API.
+/// The format of a process's log. It extends [`LogFormat`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LogStyle {

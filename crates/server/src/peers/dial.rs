@@ -42,8 +42,9 @@ const UNIDENTIFIED_REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// small part of the outage so far, even if no event reports its end.
 const BACKOFF_GROWTH_DIVISOR: u32 = 16;
 
-/// Divides the longest backoff for a stopped peer on this machine. If that peer returns with an
-/// empty disk, it waits only briefly for this server before it founds a cluster.
+/// The factor by which the maximum backoff is shorter for a stopped peer on the same host. If that
+/// peer restarts with an empty disk, it waits only briefly for this server before it founds a
+/// cluster.
 const LOCAL_BACKOFF_DIVISOR: u32 = 10;
 
 /// The reason why an outgoing connection failed or closed.

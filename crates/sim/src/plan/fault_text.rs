@@ -1,7 +1,7 @@
 //! The text form of faults: name, target and parameters.
 //!
-//! It is here because `stage` and `kvraft chaos` use it too, and `Fault` is frozen. Newer faults
-//! define their lines in their own files.
+//! It is here because `stage` and `kvraft chaos` use it too. A fault that is not a variant of
+//! `Fault` defines its lines in its own file.
 
 use std::{any::Any, fmt, time::Duration};
 

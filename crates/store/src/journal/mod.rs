@@ -367,8 +367,8 @@ impl Journal {
     fn preallocate(&mut self, size: u64) -> Result<usize, DiskError> {
         let batch_end = self.end + size;
         self.unsynced_size += size;
-        // The file grows ahead of the log, so that the sync of this batch also makes the size
-        // durable that the next batches need.
+        // Grow the file ahead of the log. The sync of this batch then also persists the file size
+        // that the next batches need.
         let step = self.fill_bytes();
         let headroom = (2 * self.unsynced_size).max(step.min(batch_end));
         let ahead = (batch_end + headroom).next_multiple_of(step).min(self.segment_size);
@@ -377,7 +377,7 @@ impl Journal {
             self.active().file.set_len(wanted)?;
             self.filled = wanted;
         }
-        // Otherwise a crash could end the file within or right after this batch, as a cut does.
+        // The durable file size must exceed the batch's end, or a crash could look like truncation.
         if self.durable_file_size <= batch_end {
             self.active().file.sync()?;
             self.durable_file_size = self.filled;

@@ -298,8 +298,8 @@ impl Greetings {
             return;
         }
         let is_rejected = knows_another && (self.admission.is_some() || is_restored);
-        // One of several initial members may merely be late. Without `auto_rejoin`, which would
-        // replace it, it waits for the others to confirm that.
+        // If there are several initial members, this server may merely have started late. It waits
+        // for the others to confirm that, unless `auto_rejoin` replaces it.
         let may_be_late = !cx.options.auto_rejoin && cx.bootstrap.voters().len() > 1;
         if is_rejected || (self.is_later_member(cx, from) && !may_be_late) {
             let fatal = Fatal::DiskReplaced { member: cx.me, peer: from };

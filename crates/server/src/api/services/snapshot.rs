@@ -134,8 +134,9 @@ impl Service {
     ) -> Result<(), Status> {
         let begin = async {
             let slot = self.0.snapshot_slots.acquire().await;
-            // The published index can trail the last response by one turn of the core. A query
-            // takes a turn, so the snapshot has everything that this server has responded with.
+            // The published index can trail the last response by one turn of the core. This query
+            // waits for the next turn, so the snapshot has every write that this server has
+            // acknowledged or returned.
             Self::as_server(self.query(Query::CheckAccess(Action::Any), false)).await?;
             let raft = self.published_status().raft;
             self.table_request(TableRequest::Checkpointed(raft.applied)).await?;

@@ -1,4 +1,4 @@
-//! The descriptions of the keys of [`ConfigFile`](super::ConfigFile), which is frozen. A new
+//! The descriptions of the keys of [`ConfigFile`](super::ConfigFile). A new
 //! setting is declared and described in `options.rs`.
 
 use super::{Fallback, Setting};

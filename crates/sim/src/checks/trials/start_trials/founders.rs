@@ -114,8 +114,8 @@ pub(super) fn try_empty(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), String
     judge(!has_etcd || !matches!(outcome, Outcome::Found(_)), &startup, &outcome)
 }
 
-/// An empty server whose member list adds it to the initial members takes no ids from the cluster.
-/// With others like it, it would found a twin that no comparison of ids reveals.
+/// An empty server takes no ids from a cluster that does not list it as an initial member.
+/// Otherwise several such servers could found a second cluster with the same ids.
 pub(super) fn try_unlisted(scene: &Scene<'_>, _: &mut Prng) -> Result<(), String> {
     let own = MemberId(1 << 20);
     let ids = scene.founders.ids().into_iter().chain([own]);
