@@ -141,6 +141,11 @@ fn marker_moves_into_the_member_directory() {
     nodes[0].flags.push("--set=audit-log=stdout".to_owned());
     found(&mut nodes, &[]);
     let node = &mut nodes[0];
+    // The first cluster versions do not allow the member layout.
+    node.wait(&["status", "-w", "json"], |status| {
+        let status: Value = serde_json::from_str(status).unwrap();
+        status[0]["Status"]["kvraftClusterVersion"].as_u64() > Some(1)
+    });
     node.put("k", "v");
     node.signal("KILL");
     node.take_process().unwrap().wait_for_end(TEST_TIME_MAX).unwrap();

@@ -16,7 +16,8 @@ use crate::{
 /// Invariants:
 /// - `Durable(id)` is sent only after an fsync that covers every write up to `id`;
 /// - the number of fsyncs per batch does not grow with the number of its inputs. Otherwise each
-///   batch on a slow disk would leave a longer backlog than the one before.
+///   batch on a slow disk would leave a longer backlog than the one before. Only a new segment,
+///   or a burst that outgrows a segment's file, adds fsyncs.
 #[derive(Debug)]
 pub struct JournalLane {
     journal: Journal,

@@ -480,7 +480,7 @@ fn forced_adoption_keeps_the_ids_and_every_committed_request() {
 #[test]
 fn forced_adoption_of_a_sole_member_may_lack_the_requests_in_its_wal() {
     let may_lack_writes = |last_request| {
-        let members = Members::new([MemberId(1)]).ok();
+        let members = Members::new([MemberId(1)]);
         let data = EtcdData { members, last_request, ..etcd(1, 5) };
         data.stored_members().unwrap().may_lack_writes()
     };

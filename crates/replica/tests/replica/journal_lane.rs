@@ -29,23 +29,27 @@ fn inputs(number: u64) -> [JournalIn; 4] {
 
 #[test]
 fn syncs_per_batch_do_not_grow_with_the_backlog() {
-    let sync_count = |backlog: u64| {
-        let disk = formatted_disk(A, founders(), 1);
-        let options = kvraft_replica::OpenOptions::new(A, CLUSTER);
-        let mut lane = kvraft_replica::open(&disk, options, Now::default()).unwrap().journal;
-        let before = disk.stats().sync_count;
-        let mut outputs = Vec::new();
-        lane.persist(&mut (1..=backlog).flat_map(inputs).collect(), &mut outputs);
-        assert!(matches!(outputs[..], [LaneOutput::Node(NodeIn::Durable(id))] if id.0 == backlog));
-        assert_eq!(disk.stats().sync_count - before, 1);
-        lane.maintain(&mut outputs);
-        assert!(outputs.iter().any(
-            |it| matches!(it, LaneOutput::Node(NodeIn::Remembered(met)) if met[&B] == backlog)
-        ));
-        assert!(outputs.iter().any(|it| matches!(it, LaneOutput::Node(NodeIn::Released(_)))));
-        disk.stats().sync_count - before
-    };
-    assert_eq!(sync_count(20), sync_count(1));
+    let sync_count =
+        |backlog: u64| {
+            let disk = formatted_disk(A, founders(), 1);
+            let options = kvraft_replica::OpenOptions::new(A, CLUSTER);
+            let mut lane = kvraft_replica::open(&disk, options, Now::default()).unwrap().journal;
+            // These writes make the first segment grow from its few KiB to the usual size.
+            lane.step(Now::default(), &mut (1..=5).flat_map(inputs).collect(), &mut Vec::new());
+            let last = 5 + backlog;
+            let before = disk.stats().sync_count;
+            let mut outputs = Vec::new();
+            lane.persist(&mut (6..=last).flat_map(inputs).collect(), &mut outputs);
+            assert!(matches!(outputs[..], [LaneOutput::Node(NodeIn::Durable(id))] if id.0 == last));
+            assert_eq!(disk.stats().sync_count - before, 1);
+            lane.maintain(&mut outputs);
+            assert!(outputs.iter().any(
+                |it| matches!(it, LaneOutput::Node(NodeIn::Remembered(met)) if met[&B] == last)
+            ));
+            assert!(outputs.iter().any(|it| matches!(it, LaneOutput::Node(NodeIn::Released(_)))));
+            disk.stats().sync_count - before
+        };
+    assert_eq!(sync_count(1000), sync_count(1));
 }
 
 #[test]

@@ -359,7 +359,7 @@ impl Journal {
             self.bounds.admit_members(&*self.disk, &members)?;
         }
         // An empty segment accepts a batch of any size, because a new one would fit it no better.
-        let is_full = self.end > SECTOR && self.end + size >= self.segment_size_limit();
+        let is_full = self.end > SECTOR && self.segment_size_limit() < self.end + size;
         if is_full || !self.has_current_format { self.rotate() } else { Ok(()) }
     }
 

@@ -126,6 +126,23 @@ fn crash_while_a_segment_grows_is_not_a_cut() {
 }
 
 #[test]
+fn steady_writes_need_no_sync_for_growth() {
+    let options = Options { segment_size_bytes: 64 << 20, ..OPTIONS };
+    for size in [10_000, 1_500_000] {
+        let disk = sole_member();
+        let mut at = open(&disk, &options, None).unwrap();
+        let mut append = |index| {
+            append_synced(&mut at, hard_state(1, 1, 0), None, vec![entry(1, index, size)]);
+        };
+        append(1);
+        let before = disk.stats().sync_count;
+        let count = (6 << 20) / size as u64;
+        (2..2 + count).for_each(append);
+        assert_eq!(disk.stats().sync_count - before, count, "{size} bytes");
+    }
+}
+
+#[test]
 fn zeroes_anywhere_are_detected_after_a_clean_stop() {
     for seed in 0..6 {
         let mut prng = Prng::new(seed);

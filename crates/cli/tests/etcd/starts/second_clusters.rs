@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use serde_json::Value;
+
 use super::{assert_color, configure, join, member_ids, members};
 use crate::{
     launch::{Launch, Process, kvraft},
@@ -161,6 +163,12 @@ fn sole_initial_member_of_a_grown_cluster_stops_after_losing_its_disk() {
     drop(others);
     lose_volume(site, 0);
     let twin = original.serve("");
+    // Until its cluster version has risen, it lacks a founding id, and exits as a lost member.
+    twin.wait_for(|| {
+        let status: Value = serde_json::from_str(&site.run(0, "status -w json")?).unwrap();
+        let version = status[0]["Status"]["kvraftClusterVersion"].as_u64();
+        if version > Some(1) { Ok(()) } else { Err(format!("version {version:?}")) }
+    });
     let others = [1, 2].map(|server| configure(site, server, &[&join(site)]).start());
     twin.assert_fails("runs a second cluster");
     original.start().assert_fails("holds a second cluster");

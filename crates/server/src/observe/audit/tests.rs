@@ -2,7 +2,6 @@ use std::{
     fs,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
-    process::Command,
     sync::atomic::{AtomicBool, Ordering},
 };
 
@@ -88,11 +87,14 @@ fn request_that_outlasts_the_log_is_counted_in_a_gap() {
     assert_eq!(numbers(folder.path(), "log", "dropped_lines"), [1]);
 }
 
+// rustix has no `mkfifoat` on macOS.
+#[cfg(target_os = "linux")]
 #[test]
 fn lines_that_remain_in_a_named_pipe_cause_a_gap() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("log");
-    assert!(Command::new("mkfifo").arg(&path).status().unwrap().success());
+    // A child process would briefly inherit the locks of other tests' data directories.
+    rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
     drop(start(folder.path(), &[], Arc::default()));
     fs::remove_file(&path).unwrap();
     drop(start(folder.path(), &[], Arc::default()));
