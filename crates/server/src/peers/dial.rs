@@ -42,9 +42,8 @@ const UNIDENTIFIED_REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// small part of the outage so far, even if no event reports its end.
 const BACKOFF_GROWTH_DIVISOR: u32 = 16;
 
-/// The factor by which the maximum backoff is shorter for a stopped peer on the same host. If that
-/// peer restarts with an empty disk, it waits only briefly for this server before it founds a
-/// cluster.
+/// The factor by which the maximum backoff is shorter for a peer on the same host. If that peer
+/// restarts with an empty disk, it waits only briefly for this server before it founds a cluster.
 const LOCAL_BACKOFF_DIVISOR: u32 = 10;
 
 /// The reason why an outgoing connection failed or closed.
@@ -196,11 +195,8 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         // change. A change does not close a working connection, because the new addresses may be
         // wrong.
         let has_waited = matches!(problem, DialError::Timeout(_));
-        let wait = if has_more_addresses || has_waited {
-            Duration::ZERO
-        } else {
-            backoff.next_delay(&problem)
-        };
+        let wait =
+            if has_more_addresses || has_waited { Duration::ZERO } else { backoff.next_delay() };
         // A returning peer dials this server. Dialling back before its handshake has identified it
         // lets both directions connect at the same time.
         let may_have_returned = async {
@@ -350,8 +346,6 @@ async fn handshake(
 struct Backoff {
     min: Duration,
     max: Duration,
-    /// The longest delay while the peer may be down.
-    max_while_down: Duration,
     next: Duration,
     prng: Prng,
 }
@@ -363,8 +357,7 @@ impl Backoff {
         let divisor = if config.listen.ip().is_loopback() { LOCAL_BACKOFF_DIVISOR } else { 1 };
         Self {
             min: config.backoff_min,
-            max: config.backoff_max,
-            max_while_down: config.backoff_max / divisor,
+            max: (config.backoff_max / divisor).max(config.backoff_min),
             next: config.backoff_min,
             prng: Prng::new(seed).fork(kind.name()),
         }
@@ -375,9 +368,8 @@ impl Backoff {
     }
 
     /// Returns a delay between half and all of the current backoff, then raises the backoff.
-    fn next_delay(&mut self, problem: &DialError) -> Duration {
-        let limit = if problem.peer_may_be_down() { self.max_while_down } else { self.max };
-        let wait = self.next.min(limit);
+    fn next_delay(&mut self) -> Duration {
+        let wait = self.next;
         self.next = (wait + wait / BACKOFF_GROWTH_DIVISOR).min(self.max);
         self.prng.duration(wait / 2, wait)
     }
