@@ -46,7 +46,7 @@ impl EtcdFile<'_> {
         self.rows(QUOTAS, &mut |prefix, row| {
             let is_valid = (1..=QUOTA_PREFIX_SIZE_BYTES_MAX).contains(&prefix.len())
                 && limits.len() < QUOTA_COUNT_MAX;
-            let limit = row.try_into().ok().filter(|_| is_valid).map(u64::from_be_bytes);
+            let limit = if is_valid { row.try_into().ok().map(u64::from_be_bytes) } else { None };
             let invalid = DecodeError::Unknown { what: "quota", value: limits.len() as u64 };
             let limit = limit.ok_or(invalid).map_err(row_error(QUOTAS, prefix))?;
             limits.insert(Bytes::copy_from_slice(prefix), limit);

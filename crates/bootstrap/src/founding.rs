@@ -89,7 +89,7 @@ impl Bootstrap {
         let server = server.map_err(|error| Error::in_data_dir(error, &config.data_dir))?;
         // The file has no effect while the directory has an identity, and each start tries again.
         if let Err(error) = PendingJoin::of(&config.data_dir).remove() {
-            tracing::warn!(%error, "cannot remove join.pending after the join");
+            tracing::warn!(%error, "cannot remove the marker file of the finished join");
         }
         Ok(Running { server, config, starter })
     }

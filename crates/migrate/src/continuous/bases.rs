@@ -176,7 +176,9 @@ impl Bases {
 
     /// Notes the result of a poll, if it has read the quotas.
     pub(super) fn on_quotas(&mut self, quotas: Option<QuotaLimits>) {
-        self.quotas = quotas.or(self.quotas.take());
+        if quotas.is_some() {
+            self.quotas = quotas;
+        }
     }
 
     /// Whether the quotas have changed since the newest base. The changes files do not hold them.

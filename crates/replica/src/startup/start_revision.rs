@@ -43,7 +43,7 @@ pub fn start_revision_at(wall_ms: u64) -> Option<Revision> {
 pub fn start_revision_above(last: Revision, wall_ms: u64) -> Revision {
     let bump = FALLBACK_BUMP_MIN + wall_ms % FALLBACK_PERIOD_MS * REVISIONS_PER_MS;
     let by_clock = start_revision_at(wall_ms).filter(|start| *start > last);
-    by_clock.unwrap_or(Revision(last.0.saturating_add_unsigned(bump)))
+    by_clock.unwrap_or_else(|| Revision(last.0.saturating_add_unsigned(bump)))
 }
 
 #[cfg(test)]

@@ -205,7 +205,9 @@ pub(super) async fn read_hello(
             let secured = Step::Tls.run(STEP_TIMEOUT_MAX, secured).await?;
             let (stream, certificate) = secured.map_err(AcceptError::Tls)?;
             // Only a port without a CA, as with `peer-auto-tls`, gets no certificate.
-            if let Some(certificate) = certificate.filter(|_| tls.checks_caller_hosts) {
+            if tls.checks_caller_hosts
+                && let Some(certificate) = certificate
+            {
                 let checked = certificate_check::check(&certificate, source, members).await;
                 upgrade.rejection = checked.err().map(|rejection| rejection.to_string());
             }

@@ -28,7 +28,8 @@ fn member_id(node: &Node) -> u64 {
 }
 
 fn raise_corrupt_alarm(node: &Node, member_id: u64) {
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Corrupt.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Corrupt.into();
     block_on(async { node.connect().alarm(AlarmRequest { action, member_id, alarm }).await })
         .unwrap();
 }
