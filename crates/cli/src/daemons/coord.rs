@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Result, anyhow};
 use kvraft_client::TlsSettings;
+use kvraft_client::diagnosis::without_credentials;
 use kvraft_server::{CoordConfig, CoordServer, LogFormat, parse_listen_address};
 
 use crate::common::{
@@ -91,6 +92,7 @@ fn resolve(args: CoordArgs) -> Result<(CoordConfig, TlsSettings)> {
     let (mut config, tls) = config_file::read_secure::<CoordConfig>(path.as_deref())?;
     overlay!(config, args; num_servers, lost_msgs_thresh, listen_servers, listen_clients);
     overlay!(config, args; tracing_server, lie_interval_ms);
+    config.tracing_server = config.tracing_server.as_deref().map(without_credentials);
     config.validate().map_err(|error| anyhow!(error))?;
     Ok((config, args.tls.or(tls)))
 }

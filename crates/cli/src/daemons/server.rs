@@ -13,6 +13,7 @@ use std::{
 use anyhow::{Result, ensure};
 use kvraft_base::id_text;
 use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members, parse_id, parse_member};
+use kvraft_client::diagnosis::without_credentials;
 use kvraft_server::{
     ConfigFile, MemberEntry, ServerConfig, ServerOptions, Severity, UnixUrl, describe_listen,
     log_unfiltered, parse_listen_address, parse_time,
@@ -283,8 +284,6 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     } else if !args.join_peers.is_empty() {
         file.join_peers.clone_from(&args.join_peers);
     }
-    file.join = addresses(&file.join);
-    file.join_peers = addresses(&file.join_peers);
     file.learner |= args.learner;
     file.auto_rejoin |= args.auto_rejoin;
     args.tls.apply(&mut file);
@@ -301,6 +300,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         options.set("hold-cluster-version", version)?;
     }
     args.tuning.apply(&mut file, &mut options)?;
+    remove_credentials(&mut file);
     root_password::apply_variables(&mut options)?;
     restore::check_options(&options)?;
     let flags = Flags {
@@ -318,6 +318,14 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     let mut bootstrap = Bootstrap::with_flags(file, &flags)?;
     bootstrap.options = options;
     Ok(bootstrap)
+}
+
+/// Removes any password from the addresses that the server dials, because it logs them.
+fn remove_credentials(file: &mut ConfigFile) {
+    file.join = addresses(&file.join);
+    file.join_peers = addresses(&file.join_peers);
+    file.coord = file.coord.as_deref().map(without_credentials);
+    file.tracing_server = file.tracing_server.as_deref().map(without_credentials);
 }
 
 /// The defaults: a single server on etcd's ports.

@@ -22,6 +22,8 @@ fn password_in_an_address_is_not_repeated() {
         "follow --from URL",
         "member add a --peer URLx",
         "server --listen-client URLx",
+        "server --print-config --set coord=URL --set tracing-server=URL",
+        "server --print-config --join URL --join-peers URL",
         "etcd --advertise-client-urls URLx",
         "URL",
     ] {
