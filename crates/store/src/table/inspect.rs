@@ -25,7 +25,7 @@ pub(crate) fn is_used(disk: &dyn Disk) -> Result<bool, TableError> {
     if found(disk.open(TABLE_PATH))?.is_none() {
         return Ok(false);
     }
-    let store = Store::inspect(disk, &TEMP_OPTIONS, None)?;
+    let store = Store::inspect(disk, TABLE_PATH, &TEMP_OPTIONS, None)?;
     Ok(store.applied()? != Position::ZERO)
 }
 
@@ -33,11 +33,12 @@ impl Store {
     /// Opens the table with its writes held. They bind an unbound table to `owner`.
     fn inspect(
         disk: &dyn Disk,
+        path: &str,
         options: &Options,
         owner: Option<Binding>,
     ) -> Result<Self, TableError> {
-        let hold = Hold::new(disk.open(TABLE_PATH)?)?;
-        let blocks = Blocks::open(Box::new(hold.clone()), TABLE_PATH)?;
+        let hold = Hold::new(disk.open(path)?)?;
+        let blocks = Blocks::open(Box::new(hold.clone()), path)?;
         blocks.bind(blocks.binding().or(owner));
         let mut store = Self::of_blocks(disk, blocks, options, false)?;
         store.hold = Some(hold);
@@ -53,7 +54,8 @@ impl Table {
         options: &Options,
         owner: Binding,
     ) -> Result<Self, TableError> {
-        let table = Self::new(Store::inspect(disk, options, Some(owner))?, options).loaded()?;
+        let table =
+            Self::new(Store::inspect(disk, TABLE_PATH, options, Some(owner))?, options).loaded()?;
         for (number, path) in table.set_aside_segments()? {
             table.use_segment(number, &path)?;
         }
@@ -134,14 +136,32 @@ impl Table {
         &mut self,
         replacement: Option<Replacement>,
     ) -> Result<Vec<String>, DiskError> {
-        let has_import = found(self.store.disk.open(PARTIAL_PATH))?.is_some();
-        if let Some(proof) = replacement
-            && !has_import
-        {
-            return self.remove_unlisted_segments(proof);
+        let import = found(self.store.disk.open(PARTIAL_PATH))?;
+        match (replacement, import) {
+            (Some(proof), None) => self.remove_unlisted_segments(proof),
+            (Some(proof), Some(import)) => {
+                self.has_leftovers = true;
+                // A killed process may have left the import's last commit unsynced.
+                import.sync()?;
+                self.remove_segments_beside_import(proof)
+            }
+            (None, import) => {
+                self.has_leftovers = import.is_some() || self.has_unlisted_segments()?;
+                Ok(Vec::new())
+            }
         }
-        self.has_leftovers = has_import || self.has_unlisted_segments()?;
-        Ok(Vec::new())
+    }
+
+    /// Removes the segments that neither this table nor the interrupted import lists.
+    fn remove_segments_beside_import(&self, proof: Replacement) -> Result<Vec<String>, DiskError> {
+        let disk = &*self.store.disk;
+        let import = Store::inspect(disk, PARTIAL_PATH, &TEMP_OPTIONS, None)
+            .and_then(|store| Self::new(store, &TEMP_OPTIONS).loaded());
+        // An unreadable import keeps all segments, until it expires or the next transfer begins.
+        let Ok(import) = import else { return Ok(Vec::new()) };
+        let mut lengths = import.segment_lengths();
+        lengths.extend(self.segment_lengths());
+        files::trim(disk, &lengths, &self.segment_files(), proof)
     }
 
     /// Whether the start has kept an interrupted import, or other unlisted segments. They take disk

@@ -414,6 +414,20 @@ fn interrupted_transfer_resumes_with_a_newer_compacted_snapshot() {
     assert!(3 * sizes[0] < sizes[sizes.len() - 1], "held values are not sent again: {sizes:?}");
 }
 
+#[test]
+fn start_removes_a_leftover_segment_beside_an_interrupted_transfer() {
+    let source = filled().1;
+    let disk = with_log();
+    let mut import = begin_import(&disk, &opened(&disk).table, &source).unwrap();
+    transfer(&source, &mut import, usize::MAX).unwrap();
+    assert!(import.suspend().unwrap());
+    let kept = disk.paths();
+    // A checkpoint that a crash interrupts leaves such a file.
+    disk.set_contents("records/00000000000000ff.rec", b"uncommitted");
+    assert!(opened(&disk).table.has_leftovers());
+    assert_eq!(disk.paths(), kept);
+}
+
 /// A table with more than three segments of records of random sizes, and its model.
 fn random_source(options: &Options, prng: &mut Prng) -> (Table, Model) {
     let mut table = open(&with_log(), options, None).unwrap().table;
