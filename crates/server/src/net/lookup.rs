@@ -4,7 +4,10 @@
 //! is no response in time (RFC 8767).
 //!
 //! Invariants:
-//! - at most one lookup per name is running, so retries cannot exhaust the blocking threads;
+//! - a lookup that hangs does not keep a later one from finding the name's new addresses;
+//! - apart from [`EXTRA_LOOKUP_COUNT_MAX`] such lookups, one per name is running, so retries cannot
+//!   exhaust the blocking threads;
+//! - a result never replaces that of a lookup which started later;
 //! - a response that the name does not exist ends the fallback, because the addresses may then
 //!   belong to another host.
 
@@ -13,7 +16,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     path::Path,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo, lookup_addr};
@@ -23,6 +26,13 @@ use tokio::{sync::watch, time};
 
 /// The wait for the resolver before the last known addresses are used.
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
+
+/// The age from which a running lookup may have lost its query. The system's resolver would repeat
+/// the query only after 5 s.
+const REPEAT_DELAY: Duration = Duration::from_secs(1);
+
+/// The limit of lookups that run beside an earlier one of their name, in the whole process.
+const EXTRA_LOOKUP_COUNT_MAX: usize = 8;
 
 /// Finished lookups are dropped when there are this many names, failed ones first. Callers of the
 /// peer port choose some of the names.
@@ -97,57 +107,113 @@ fn resolve(address: &str) -> Resolved {
     Ok(addresses)
 }
 
-/// The latest result for each address. Its channel is open while a lookup is running.
-struct Lookups<T = Vec<SocketAddr>>(Mutex<BTreeMap<String, watch::Receiver<Resolved<T>>>>);
+/// The lookups of each address.
+struct Lookups<T = Vec<SocketAddr>>(Mutex<BTreeMap<String, Name<T>>>);
+
+struct Name<T> {
+    /// Each running lookup holds a clone, and notifies the receivers when it ends.
+    latest: watch::Sender<Finished<T>>,
+    /// The start of the newest lookup.
+    started_at: Option<Instant>,
+}
+
+/// The result of the newest lookup that has finished.
+struct Finished<T> {
+    resolved: Resolved<T>,
+    started_at: Option<Instant>,
+}
+
+impl<T> Name<T> {
+    fn new() -> Self {
+        let resolved = Err(LookupError::new("name lookup was cancelled", true));
+        let latest = watch::Sender::new(Finished { resolved, started_at: None });
+        Self { latest, started_at: None }
+    }
+
+    fn running_count(&self) -> usize {
+        self.latest.sender_count() - 1
+    }
+
+    /// Whether the newest lookup is running, and may still respond soon.
+    fn has_recent_lookup(&self) -> bool {
+        self.latest.borrow().started_at != self.started_at
+            && self.started_at.is_some_and(|at| at.elapsed() < REPEAT_DELAY)
+    }
+}
+
+impl<T> Finished<T> {
+    fn record(&mut self, address: &str, started_at: Instant, resolved: Resolved<T>) {
+        if self.started_at > Some(started_at) {
+            return;
+        }
+        self.started_at = Some(started_at);
+        match resolved {
+            Err(error) if error.is_temporary && self.resolved.is_ok() => {
+                tracing::debug!(%address, %error, "name lookup failed; keeping the last addresses");
+            }
+            resolved => self.resolved = resolved,
+        }
+    }
+}
 
 impl<T: Clone + Send + Sync + 'static> Lookups<T> {
-    /// Waits for the lookup of `address`, but only briefly if an earlier result is known.
+    /// Waits for a lookup of `address`, but only briefly if an earlier result is known.
     async fn share(
         &self,
         address: &str,
-        resolve: impl FnOnce(&str) -> Resolved<T> + Send + 'static,
+        resolve: impl Fn(&str) -> Resolved<T> + Clone + Send + 'static,
     ) -> io::Result<T> {
-        let mut lookup = self.join_or_start(address, resolve);
-        let has_fallback = lookup.borrow().is_ok();
-        let finished = async { while lookup.changed().await.is_ok() {} };
+        let mut latest = self.join_or_start(address, resolve.clone());
+        // `borrow` leaves a result that has just arrived unseen.
+        let has_fallback = latest.borrow().resolved.is_ok();
         if has_fallback {
-            drop(time::timeout(FALLBACK_DELAY, finished).await);
+            drop(time::timeout(FALLBACK_DELAY, latest.changed()).await);
         } else {
-            finished.await;
+            while time::timeout(FALLBACK_DELAY, latest.changed()).await.is_err() {
+                self.join_or_start(address, resolve.clone());
+            }
         }
-        lookup.borrow().clone().map_err(io::Error::other)
+        latest.borrow().resolved.clone().map_err(io::Error::other)
     }
 
-    /// Returns the channel of a running lookup, which holds the previous result until it ends.
+    /// Starts a lookup unless a running one suffices. The returned channel holds the previous
+    /// result until a lookup ends.
     fn join_or_start(
         &self,
         address: &str,
         resolve: impl FnOnce(&str) -> Resolved<T> + Send + 'static,
-    ) -> watch::Receiver<Resolved<T>> {
-        let is_running = |lookup: &watch::Receiver<Resolved<T>>| lookup.has_changed().is_ok();
-        let mut lookups = self.0.lock();
-        let last = match lookups.get(address) {
-            Some(lookup) if is_running(lookup) => return lookup.clone(),
-            Some(lookup) => lookup.borrow().clone(),
-            None => Err(LookupError::new("name lookup was cancelled", true)),
-        };
-        // Evict failed lookups first, and successful ones only if that is not enough.
-        if lookups.len() >= NAME_COUNT_MAX {
-            lookups.retain(|_, lookup| is_running(lookup) || lookup.borrow().is_ok());
+    ) -> watch::Receiver<Finished<T>> {
+        let mut names = self.0.lock();
+        Self::evict(&mut names);
+        let extra_count: usize =
+            names.values().map(|name| name.running_count().saturating_sub(1)).sum();
+        let name = names.entry(address.to_owned()).or_insert_with(Name::new);
+        let latest = name.latest.subscribe();
+        if name.running_count() > 0
+            && (name.has_recent_lookup() || extra_count >= EXTRA_LOOKUP_COUNT_MAX)
+        {
+            return latest;
         }
-        if lookups.values().filter(|lookup| !is_running(lookup)).count() >= NAME_COUNT_MAX {
-            lookups.retain(|_, lookup| is_running(lookup));
-        }
-        let (sender, lookup) = watch::channel(last);
+        let started_at = Instant::now();
+        name.started_at = Some(started_at);
+        let sender = name.latest.clone();
         let address = address.to_owned();
-        lookups.insert(address.clone(), lookup.clone());
-        tokio::task::spawn_blocking(move || match resolve(&address) {
-            Err(error) if error.is_temporary && sender.borrow().is_ok() => {
-                tracing::debug!(%address, %error, "name lookup failed; keeping the last addresses");
-            }
-            resolved => drop(sender.send_replace(resolved)),
+        tokio::task::spawn_blocking(move || {
+            let resolved = resolve(&address);
+            sender.send_modify(|finished| finished.record(&address, started_at, resolved));
         });
-        lookup
+        latest
+    }
+
+    /// Evicts failed lookups first, and successful ones only if that is not enough.
+    fn evict(names: &mut BTreeMap<String, Name<T>>) {
+        let is_running = |name: &Name<T>| name.running_count() > 0;
+        if names.len() >= NAME_COUNT_MAX {
+            names.retain(|_, name| is_running(name) || name.latest.borrow().resolved.is_ok());
+        }
+        if names.values().filter(|name| !is_running(name)).count() >= NAME_COUNT_MAX {
+            names.retain(|_, name| is_running(name));
+        }
     }
 }
 
@@ -155,7 +221,7 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
 mod tests {
     use std::sync::mpsc;
 
-    use futures::FutureExt as _;
+    use kvraft_wait::{TEST_TIME_MAX, until};
 
     use super::*;
 
@@ -165,21 +231,59 @@ mod tests {
 
     /// Runs a lookup to its end, however long that takes, and returns the name's result.
     async fn complete(lookups: &Lookups, response: Resolved) -> Option<Vec<SocketAddr>> {
-        let mut lookup = lookups.join_or_start("peer:1", move |_| response);
-        while lookup.changed().await.is_ok() {}
-        lookup.borrow().clone().ok()
+        let mut latest = lookups.join_or_start("peer:1", move |_| response);
+        latest.changed().await.unwrap();
+        latest.borrow().resolved.clone().ok()
+    }
+
+    /// Starts a lookup that returns the addresses sent to the returned channel.
+    fn start_hanging(lookups: &Lookups) -> mpsc::Sender<Vec<SocketAddr>> {
+        let (respond, response) = mpsc::channel();
+        lookups.join_or_start("peer:1", move |_| Ok(response.recv().unwrap_or_default()));
+        respond
+    }
+
+    fn running_count(lookups: &Lookups) -> usize {
+        lookups.0.lock()["peer:1"].running_count()
+    }
+
+    /// Sets the start of the newest lookup, to keep the tests independent of the clock.
+    fn set_start(lookups: &Lookups, at: Instant) {
+        lookups.0.lock().get_mut("peer:1").unwrap().started_at = Some(at);
     }
 
     #[tokio::test]
-    async fn retry_joins_the_running_lookup() {
+    async fn retry_joins_a_recent_lookup() {
         let lookups = Lookups(Mutex::default());
-        let (respond, response) = mpsc::channel();
-        let abandoned = lookups.share("peer:1", move |_| Ok(response.recv().unwrap()));
-        assert!(abandoned.now_or_never().is_none());
+        let respond = start_hanging(&lookups);
+        set_start(&lookups, Instant::now() + TEST_TIME_MAX);
         let mut retry = Box::pin(lookups.share("peer:1", |_| Ok(addresses(2))));
         assert!(futures::poll!(&mut retry).is_pending());
         respond.send(addresses(1)).unwrap();
         assert_eq!(retry.await.unwrap(), addresses(1));
+    }
+
+    #[tokio::test]
+    async fn hanging_lookup_neither_blocks_nor_overwrites_a_later_one() {
+        let lookups = Lookups(Mutex::default());
+        let respond = start_hanging(&lookups);
+        let found = time::timeout(TEST_TIME_MAX, lookups.share("peer:1", |_| Ok(addresses(2))));
+        assert_eq!(found.await.unwrap().unwrap(), addresses(2));
+        respond.send(addresses(1)).unwrap();
+        until(async || running_count(&lookups) == 0).await;
+        let failure = Err(LookupError::new("failed", true));
+        assert_eq!(complete(&lookups, failure).await, Some(addresses(2)));
+    }
+
+    #[tokio::test]
+    async fn number_of_hanging_lookups_is_bounded() {
+        let lookups = Lookups(Mutex::default());
+        let mut hanging = Vec::new();
+        for _ in 0..EXTRA_LOOKUP_COUNT_MAX * 2 {
+            hanging.push(start_hanging(&lookups));
+            set_start(&lookups, Instant::now().checked_sub(REPEAT_DELAY).unwrap());
+        }
+        assert_eq!(running_count(&lookups), 1 + EXTRA_LOOKUP_COUNT_MAX);
     }
 
     #[tokio::test]
@@ -198,8 +302,9 @@ mod tests {
     async fn silent_resolver_does_not_block_a_known_name() {
         let lookups = Lookups(Mutex::default());
         complete(&lookups, Ok(addresses(1))).await;
-        let (respond, response) = mpsc::channel();
-        let found = lookups.share("peer:1", move |_| Ok(response.recv().unwrap())).await;
+        let respond = start_hanging(&lookups);
+        set_start(&lookups, Instant::now() + TEST_TIME_MAX);
+        let found = lookups.share("peer:1", |_| Ok(addresses(3))).await;
         assert_eq!(found.unwrap(), addresses(1));
         respond.send(addresses(2)).unwrap();
     }
@@ -209,6 +314,8 @@ mod tests {
         let lookups = Lookups(Mutex::default());
         for number in 0..=NAME_COUNT_MAX {
             lookups.share(&format!("peer{number}:1"), |_| Ok(addresses(1))).await.unwrap();
+            // A lookup ends shortly after it has published its result.
+            until(async || lookups.0.lock().values().all(|name| name.running_count() == 0)).await;
         }
         assert!(lookups.0.lock().len() <= NAME_COUNT_MAX);
     }

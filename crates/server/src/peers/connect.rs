@@ -27,7 +27,7 @@ use super::{
     CLOSE_TIMEOUT, PeerTls,
     dial::{DialError, Socket},
     frame::{DESCRIBE_HEADER, Hello, HelloResponse, seal, unseal},
-    is_tls_response, source_address, web_socket_config,
+    is_tls_response, source_address, tcp, web_socket_config,
 };
 use crate::{config::UnixUrl, net::lookup::lookup};
 
@@ -41,9 +41,6 @@ pub(super) const STEP_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The timeout of a name lookup. The resolver normally gives up earlier. A lookup continues after
 /// this timeout, and the next attempt uses its result.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The interval at which a TCP connection is attempted again while the first attempt is pending.
-const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A step of the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,8 +178,8 @@ async fn open(
             (Either::Right(stream.map_err(DialError::Connect)?), socket_name(&url), "localhost")
         }
         Err(_) => {
-            let (named, targets) = resolve(address).await?;
-            (Either::Left(connect_tcp(targets, step_timeout).await?), named.to_owned(), named)
+            let named = source_address::split(address).map_or(address, |(named, _)| named);
+            (Either::Left(connect_tcp(address, step_timeout).await?), named.to_owned(), named)
         }
     };
     let stream = match tls {
@@ -217,48 +214,16 @@ pub(super) fn socket_name(url: &UnixUrl) -> String {
     url.path().file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Returns the `HOST:PORT` of an address, and the socket addresses to connect to.
-async fn resolve(address: &str) -> Result<(&str, Vec<SocketAddr>), DialError> {
-    if let Some((named, target)) = source_address::split(address) {
-        return Ok((named, vec![target]));
+/// Returns the socket addresses to connect to.
+async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    match source_address::split(address) {
+        Some((_, target)) => Ok(vec![target]),
+        None => lookup(address).await,
     }
-    let found = Step::Lookup.run(LOOKUP_TIMEOUT, lookup(address)).await?;
-    Ok((address, found.map_err(DialError::Connect)?))
 }
 
-/// Tries the addresses of a host in order. Each gets the whole `timeout`, so that a silent one does
-/// not hide the others.
-async fn connect_tcp(targets: Vec<SocketAddr>, timeout: Duration) -> Result<TcpStream, DialError> {
-    let mut problem = DialError::Connect(io::Error::other("the name has no address"));
-    for address in targets {
-        problem = match Step::Connect.run(timeout, connect_with_retries(address)).await {
-            Ok(Ok(stream)) => {
-                stream.set_nodelay(true).map_err(DialError::Connect)?;
-                return Ok(stream);
-            }
-            Ok(Err(error)) => DialError::Connect(error),
-            Err(timeout) => timeout.into(),
-        };
-    }
-    Err(problem)
-}
-
-/// Connects to `address`. The kernel repeats a lost SYN only after seconds, so short further
-/// attempts detect the end of a partition. The first attempt continues, for a distant peer.
-async fn connect_with_retries(address: SocketAddr) -> io::Result<TcpStream> {
-    let retries = async {
-        time::sleep(CONNECT_RETRY_INTERVAL).await;
-        loop {
-            let next = time::Instant::now() + CONNECT_RETRY_INTERVAL;
-            if let Ok(Ok(stream)) = time::timeout_at(next, TcpStream::connect(address)).await {
-                return stream;
-            }
-            time::sleep_until(next).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        first = TcpStream::connect(address) => first,
-        stream = retries => Ok(stream),
-    }
+async fn connect_tcp(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
+    let targets = Step::Lookup.run(LOOKUP_TIMEOUT, resolve(address)).await?;
+    let connecting = tcp::connect(targets.map_err(DialError::Connect)?, || resolve(address));
+    Step::Connect.run(timeout, connecting).await?.map_err(DialError::Connect)
 }

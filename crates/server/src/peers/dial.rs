@@ -1,5 +1,8 @@
 //! The outgoing side: keeps one connection to one peer open.
 //!
+//! An attempt that hangs at an address that the peer has left is abandoned, once the peer connects
+//! or its addresses change.
+//!
 //! If another process runs as this member, this server retries briefly before it exits. That
 //! process may be about to exit itself, because it is shutting down or its data is outdated.
 
@@ -21,7 +24,7 @@ use super::{
     connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, StepTimeout, Timeouts, exchange_hello, greet},
     frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE},
     identity::check_callee,
-    link::Peer,
+    link::{Peer, Redial},
     outgoing,
     problem_log::ProblemLog,
     queue::Queue,
@@ -37,6 +40,10 @@ const START_GRACE_FACTOR: u32 = 5;
 /// The shortest interval between attempts that unidentified callers trigger. Two servers whose
 /// handshakes fail would otherwise trigger each other without a pause.
 const UNIDENTIFIED_REDIAL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The time that a pending attempt still has after a [`Redial`] event. Both servers often dial at
+/// once, and restarting an attempt that is about to succeed would cost several round trips.
+const PENDING_ATTEMPT_GRACE: Duration = Duration::from_millis(500);
 
 /// Each failure adds `backoff / BACKOFF_GROWTH_DIVISOR` to the backoff. The delay thus stays a
 /// small part of the outage so far, even if no event reports its end.
@@ -87,6 +94,8 @@ pub(super) enum DialError {
     Claim(#[from] ClaimError),
     #[error("another process now runs as the peer")]
     Displaced,
+    #[error("abandoned a pending attempt, because the peer may have moved")]
+    Interrupted,
 }
 
 impl DialError {
@@ -144,22 +153,13 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     loop {
         // These also receive the notifications that arrive during the attempt.
         let aborted = peer.aborted.notified();
-        let redial = peer.redial.notified();
+        let mut redial = peer.redial.subscribe();
         let accepted = net.accepted.notified();
         let began = time::Instant::now();
-        let mut addresses_changed = peer.addresses_changed.subscribe();
         let addresses = peer.addresses();
         let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
         let mut has_more_addresses = false;
-        let opened = tokio::select! {
-            opened = handshake(net, peer, kind, address, step_timeout) => opened,
-            // The attempt may wait for seconds at an address that the peer has left.
-            () = peer.accepted_away_from(address) => {
-                attempt = 0;
-                continue;
-            }
-        };
-        let problem = match opened {
+        let problem = match handshake(net, peer, kind, address, step_timeout).await {
             Ok((socket, incarnation)) => {
                 tracing::info!(
                     peer = %hex(peer.id), lane = kind.name(), %address, incarnation,
@@ -171,6 +171,11 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 peer.contact.lock().on_connected();
                 claims = ExitClaims::default();
                 use_connection(net, peer, kind, socket, incarnation, aborted).await
+            }
+            Err(DialError::Interrupted) => {
+                let reason = *redial.borrow();
+                attempt = peer.address_index_after(reason);
+                continue;
             }
             Err(problem) => {
                 if problem.is_permanent() {
@@ -204,10 +209,16 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
             time::sleep_until(began + UNIDENTIFIED_REDIAL_INTERVAL).await;
         };
         tokio::select! {
+            biased;
+            Ok(()) = redial.changed() => {
+                let reason = *redial.borrow();
+                attempt = peer.address_index_after(reason);
+                if reason == Redial::AddressesChanged {
+                    backoff.reset();
+                }
+            }
             () = time::sleep(wait) => {}
-            () = redial => {}
             () = may_have_returned, if problem.peer_may_be_down() => {}
-            _ = addresses_changed.changed() => backoff.reset(),
         }
     }
 }
@@ -279,7 +290,8 @@ async fn handshake(
     if address.is_empty() {
         return Err(DialError::NoAddress);
     }
-    let callee = check_callee(net, peer.id, address, step_timeout).await?;
+    let checking = check_callee(net, peer.id, address, step_timeout);
+    let callee = unless_interrupted(peer, checking).await?;
     // A peer without an incarnation may be an older build, which cannot detect that this process is
     // a duplicate. This server then checks that itself.
     if let Some(incarnation) = callee.incarnation {
@@ -300,10 +312,11 @@ async fn handshake(
     let timeouts = Timeouts::with_dial_back(step_timeout);
     let (socket, answer) = match callee.socket {
         Some(mut socket) => {
-            let answer = greet(&mut socket, &hello, timeouts.response).await?;
+            let greeting = greet(&mut socket, &hello, timeouts.response);
+            let answer = unless_displaced(peer, callee.incarnation, greeting).await?;
             (socket, answer)
         }
-        None => exchange_hello(address, tls, &hello, timeouts).await?,
+        None => unless_interrupted(peer, exchange_hello(address, tls, &hello, timeouts)).await?,
     };
     match answer {
         HelloResponse::Welcome { protocol, .. }
@@ -339,6 +352,38 @@ async fn handshake(
         | HelloResponse::Database(_) => {
             Err(DecodeError::Unknown { what: "answer", value: answer.encode()[0].into() }.into())
         }
+    }
+}
+
+/// Runs a step that opens a connection. Gives up soon after a [`Redial`] event, because the step
+/// could otherwise wait for seconds at an address that the peer has left.
+async fn unless_interrupted<T>(
+    peer: &Peer,
+    step: impl Future<Output = Result<T, DialError>>,
+) -> Result<T, DialError> {
+    let mut redial = peer.redial.subscribe();
+    let interrupted = async {
+        // `changed` cannot fail, because `peer` holds the sender.
+        drop(redial.changed().await);
+        time::sleep(PENDING_ATTEMPT_GRACE).await;
+    };
+    tokio::select! {
+        biased;
+        ended = step => ended,
+        () = interrupted => Err(DialError::Interrupted),
+    }
+}
+
+/// Runs a step with the process that has this `incarnation`, until another one acts as the peer.
+async fn unless_displaced<T>(
+    peer: &Peer,
+    incarnation: Option<u64>,
+    step: impl Future<Output = Result<T, DialError>>,
+) -> Result<T, DialError> {
+    let Some(incarnation) = incarnation else { return step.await };
+    tokio::select! {
+        ended = step => ended,
+        () = peer.displaced(incarnation) => Err(DialError::Displaced),
     }
 }
 

@@ -37,8 +37,8 @@ pub(super) struct Peer {
     pub(super) id: MemberId,
     pub(super) status: watch::Sender<PeerStatus>,
     addresses: Mutex<Addresses>,
-    /// Changes when the addresses change, so that dialers retry.
-    pub(super) addresses_changed: watch::Sender<u64>,
+    /// The latest reason for the dialers to try again without waiting for a timeout.
+    pub(super) redial: watch::Sender<Redial>,
     events: Events,
     queues: [Queue; 2],
     state: Mutex<State>,
@@ -53,8 +53,6 @@ pub(super) struct Peer {
     /// Notified when the outgoing control connection, or an attempt to open it, fails.
     pub(super) control_failed: Notify,
     pub(super) contact: Mutex<Contact>,
-    /// Notified when the peer connects, to trigger an immediate dial.
-    pub(super) redial: Notify,
     /// Traffic counters. This lock is last in the lock order, and is held only briefly.
     pub(super) counts: Mutex<PeerCounts>,
     /// Ping round-trip times on the control connection.
@@ -70,6 +68,14 @@ pub(super) struct Addresses {
     /// The addresses from the peer's own greeting. They are dialled too, since `known` may be wrong
     /// or stale.
     pub(super) advertised: Vec<String>,
+}
+
+/// An event after which a new attempt to connect is likely to succeed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Redial {
+    AddressesChanged,
+    /// An incoming connection of the peer was accepted.
+    PeerConnected,
 }
 
 /// A peer's membership status.
@@ -128,17 +134,13 @@ impl State {
     }
 }
 
-fn source_address_of(arbiter: &Arbiter) -> Option<&str> {
-    arbiter.holder_address().filter(|address| source_address::split(address).is_some())
-}
-
 impl Peer {
     pub(super) fn new(id: MemberId, addresses: Addresses, status: PeerStatus, net: &Net) -> Self {
         Self {
             id,
             status: watch::Sender::new(status),
             addresses: Mutex::new(addresses),
-            addresses_changed: watch::Sender::new(0),
+            redial: watch::Sender::new(Redial::AddressesChanged),
             events: Arc::clone(&net.events),
             queues: Default::default(),
             state: Mutex::default(),
@@ -148,7 +150,6 @@ impl Peer {
             aborted: Notify::new(),
             control_failed: Notify::new(),
             contact: Mutex::default(),
-            redial: Notify::new(),
             counts: Mutex::default(),
             // As etcd: up to 3 seconds.
             round_trips: Histogram::doubling(Duration::from_micros(100), 16),
@@ -165,18 +166,20 @@ impl Peer {
 
     /// The holder's address, if it was found only at the source of its connection.
     fn source_address(&self) -> Option<String> {
-        source_address_of(&self.arbiter.borrow()).map(str::to_owned)
+        self.holder_address().filter(|address| source_address::split(address).is_some())
     }
 
-    /// Waits until a process is newly accepted at a source address other than `address`.
-    pub(super) async fn accepted_away_from(&self, address: &str) {
-        let mut arbiter = self.arbiter.subscribe();
-        // `changed` cannot fail, because `self` holds the sender.
-        while arbiter.changed().await.is_ok() {
-            if source_address_of(&arbiter.borrow()).is_some_and(|source| source != address) {
-                return;
-            }
+    fn holder_address(&self) -> Option<String> {
+        self.arbiter.borrow().holder_address().map(str::to_owned)
+    }
+
+    /// The index in [`Self::addresses`] at which to dial after `reason`.
+    pub(super) fn address_index_after(&self, reason: Redial) -> usize {
+        if reason == Redial::AddressesChanged {
+            return 0;
         }
+        let holder = self.holder_address();
+        self.addresses().iter().position(|address| Some(address) == holder.as_ref()).unwrap_or(0)
     }
 
     /// The addresses from the member list and the settings, without those that the peer advertises.
@@ -199,7 +202,7 @@ impl Peer {
         let before = addresses.clone();
         change(&mut addresses);
         if *addresses != before {
-            self.addresses_changed.send_modify(|count| *count += 1);
+            self.redial.send_replace(Redial::AddressesChanged);
         }
     }
 
@@ -366,7 +369,7 @@ impl Peer {
             self.report_connected(&mut state);
         }
         drop(state);
-        self.redial.notify_waiters();
+        self.redial.send_replace(Redial::PeerConnected);
         Some(connection)
     }
 

@@ -67,6 +67,7 @@ mod replace;
 mod roster;
 mod source_address;
 mod standby;
+mod tcp;
 mod transfer;
 mod writer;
 
@@ -83,7 +84,7 @@ pub(crate) use standby::{RestoreState, Standby};
 pub(crate) use transfer::{FetchError, fetch_database, fetch_restored};
 
 use crate::{
-    net::listener::{Port, tcp},
+    net::listener::{self, Port},
     observe::{logs::hex, metrics::Histogram},
 };
 
@@ -462,7 +463,7 @@ impl PeerNet {
         let address = config.listen;
         Handle::try_current().map_err(|_| PeerError::NoRuntime)?;
         let (listener, _) =
-            tcp::bind(address).map_err(|source| PeerError::Listen { address, source })?;
+            listener::tcp::bind(address).map_err(|source| PeerError::Listen { address, source })?;
         Self::start_with_ports(vec![Port::Tcp(listener)], config, events)
     }
 

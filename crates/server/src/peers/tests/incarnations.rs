@@ -38,7 +38,7 @@ impl PeerListener for Identified {
 
 /// Starts a process that advertises its own address after the `listed` one. Without an identity, it
 /// behaves like an older build.
-fn start_process(
+pub(super) fn start_process(
     (me, incarnation): (MemberId, u64),
     listener: TcpListener,
     listed: &[(MemberId, SocketAddr)],

@@ -22,6 +22,7 @@ mod handshake;
 mod incarnations;
 mod lease;
 mod members;
+mod moves;
 mod proxy;
 mod traffic;
 #[path = "../../../tests/servers/virtual_time.rs"]
