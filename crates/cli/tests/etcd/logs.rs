@@ -1,4 +1,4 @@
-//! Tests that a collector for etcd's log can parse every line.
+//! Tests that programs which read etcd's log can parse every line, and find the ones they await.
 
 use serde_json::Value;
 
@@ -30,6 +30,25 @@ fn early_warnings_events_and_fatal_errors_are_json() {
             let lines = parse(&site.refusal(&format!("{format} {mistake}"), &[]));
             assert_eq!(lines.last().unwrap()["level"], fatal, "{mistake}");
         }
+    }
+}
+
+#[test]
+fn peer_of_another_cluster_is_logged_with_the_level_and_message_of_etcd() {
+    const MESSAGE: &str = "request sent was ignored due to cluster ID mismatch";
+    let site = Site::new("mismatch-log", 2);
+    let servers = [0, 1].map(|at| site.spawn(at, &format!("--initial-cluster-token t{at}"), &[]));
+    let lines = servers.each_ref().map(|server| {
+        server.wait_for(|| {
+            let found = parse(&server.log()).into_iter().find(|line| line["msg"] == MESSAGE);
+            found.ok_or_else(|| "no mismatch is logged".to_owned())
+        })
+    });
+    for (own, other) in [(&lines[0], &lines[1]), (&lines[1], &lines[0])] {
+        assert_eq!(own["level"], "error");
+        assert_eq!(own["remote-peer-cluster-id"], other["local-member-cluster-id"]);
+        assert_ne!(own["remote-peer-cluster-id"], own["local-member-cluster-id"]);
+        assert!(own["error"].as_str().unwrap().contains("the same token"), "{own}");
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvraft_base::{DecodeError, Index, Prng};
+use kvraft_base::{ClusterId, DecodeError, Index, Prng};
 use kvraft_replica::ClaimError;
 use kvraft_tls::Stream;
 use tokio::time;
@@ -66,6 +66,9 @@ pub(super) enum DialError {
     Socket(#[from] tungstenite::Error),
     #[error("refused: {0}")]
     Refused(String),
+    /// The peer belongs to another cluster.
+    #[error("refused: {reason}")]
+    OtherCluster { cluster: ClusterId, reason: String },
     #[error("malformed handshake response: {0}")]
     HelloResponse(#[from] DecodeError),
     #[error(transparent)]
@@ -117,6 +120,7 @@ impl DialError {
         matches!(
             self,
             Self::Refused(_)
+                | Self::OtherCluster { .. }
                 | Self::Superseded { .. }
                 | Self::Removed(_)
                 | Self::Abandoned
@@ -145,7 +149,8 @@ impl Drop for CloseOnDrop<'_> {
 /// Dials, writes until the connection ends, backs off, and repeats.
 async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut backoff = Backoff::new(net, peer, kind);
-    let mut problems = ProblemLog::new(net.config.silence_max * START_GRACE_FACTOR);
+    let mut problems =
+        ProblemLog::new(net.config.cluster, net.config.silence_max * START_GRACE_FACTOR);
     let mut claims = ExitClaims::default();
     // The index of the address to try.
     let mut attempt = 0;
@@ -330,7 +335,10 @@ async fn handshake(
             Ok((socket, incarnation))
         }
         HelloResponse::Refused { reason } | HelloResponse::OtherTerms { reason } => {
-            Err(DialError::Refused(reason))
+            Err(match callee.other_cluster {
+                Some(cluster) => DialError::OtherCluster { cluster, reason },
+                None => DialError::Refused(reason),
+            })
         }
         // An older build prefers the later process, even a copy. The next attempt checks that.
         HelloResponse::Superseded { .. }

@@ -86,6 +86,8 @@ fn rejection(mismatch: Mismatch) -> String {
 pub(super) struct Callee {
     /// Its incarnation, unless its build omits it.
     pub(super) incarnation: Option<u64>,
+    /// Its cluster id, if that is not this server's.
+    pub(super) other_cluster: Option<ClusterId>,
     /// The connection on which it was checked, if that still accepts a greeting.
     pub(super) socket: Option<Socket>,
 }
@@ -104,14 +106,19 @@ pub(super) async fn check_callee(
     // Check only a server with the expected cluster id and member id. Any other server rejects the
     // handshake itself, and logs the reason.
     let has_same_ids = |it: &Description| it.has_ids(net.config.cluster, member);
-    let Some(callee) = description_in(member, response).filter(has_same_ids) else {
-        return Ok(Callee { incarnation: None, socket });
+    let described = description_in(member, response);
+    let other_cluster =
+        described.as_ref().map(|it| it.cluster).filter(|id| *id != net.config.cluster);
+    let Some(callee) = described.filter(has_same_ids) else {
+        return Ok(Callee { incarnation: None, other_cluster, socket });
     };
     match own.check(&callee.identity, Contact::Dialed) {
-        Verdict::Reject(mismatch) => Err(DialError::Refused(rejection(mismatch))),
+        Verdict::Reject(mismatch) => {
+            Err(DialError::OtherCluster { cluster: callee.cluster, reason: rejection(mismatch) })
+        }
         Verdict::Accept | Verdict::Unverified => {
             net.record_reported_members(callee.introduction);
-            Ok(Callee { incarnation: callee.identity.incarnation, socket })
+            Ok(Callee { incarnation: callee.identity.incarnation, other_cluster, socket })
         }
     }
 }

@@ -8,13 +8,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvraft_base::{MemberId, limits::MEMBER_ADDRESSES_MAX};
+use kvraft_base::{ClusterId, MemberId, limits::MEMBER_ADDRESSES_MAX};
 
 use super::{ConnectionKind, dial::DialError};
 use crate::observe::logs::hex;
 
 /// The problems of one outgoing connection.
 pub(super) struct ProblemLog {
+    own_cluster: ClusterId,
     /// End of the grace period. `None` once the peer has been reached.
     grace_until: Option<Instant>,
     /// The last message for each address, and whether it was a warning.
@@ -22,8 +23,8 @@ pub(super) struct ProblemLog {
 }
 
 impl ProblemLog {
-    pub(super) fn new(grace: Duration) -> Self {
-        Self { grace_until: Some(Instant::now() + grace), last: BTreeMap::new() }
+    pub(super) fn new(own_cluster: ClusterId, grace: Duration) -> Self {
+        Self { own_cluster, grace_until: Some(Instant::now() + grace), last: BTreeMap::new() }
     }
 
     pub(super) fn on_connected(&mut self) {
@@ -49,7 +50,16 @@ impl ProblemLog {
             tracing::debug!(%peer, lane, %address, error = %problem, "peer connection failed");
             return;
         }
-        if !may_be_starting {
+        if let DialError::OtherCluster { cluster, .. } = problem {
+            // Programs that start etcd match this level and message. The ids have etcd's keys.
+            tracing::error!(
+                "remote-peer-id" = %peer,
+                "remote-peer-cluster-id" = %hex(*cluster),
+                "local-member-cluster-id" = %hex(self.own_cluster),
+                lane, %address, error = %problem,
+                "request sent was ignored due to cluster ID mismatch"
+            );
+        } else if !may_be_starting {
             tracing::warn!(%peer, lane, %address, error = %problem, "peer connection failed");
         } else if kind == ConnectionKind::Control {
             tracing::info!(%peer, %address, error = %problem, "waiting for peer to start");
