@@ -122,8 +122,13 @@ impl System {
     }
 }
 
+/// Receives the next notification, apart from those that a slow start sends.
 fn notification(systemd: &UnixDatagram) -> Result<String> {
     let mut buffer = [0; 256];
-    let size = systemd.recv(&mut buffer).context("waiting for a systemd notification")?;
-    Ok(String::from_utf8_lossy(&buffer[..size]).into_owned())
+    loop {
+        let size = systemd.recv(&mut buffer).context("waiting for a systemd notification")?;
+        if !buffer[..size].starts_with(b"EXTEND_TIMEOUT_USEC=") {
+            return Ok(String::from_utf8_lossy(&buffer[..size]).into_owned());
+        }
+    }
 }

@@ -18,7 +18,6 @@ use kvraft_server::{
     ConfigFile, MemberEntry, ServerConfig, ServerOptions, Severity, UnixUrl, describe_listen,
     log_unfiltered, parse_listen_address, parse_time,
 };
-use sd_notify::NotifyState;
 use tokio::io::AsyncReadExt as _;
 
 use super::{restore, root_password, tuning::Tuning};
@@ -214,7 +213,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     };
     let running = tokio::select! {
         running = start => running?,
-        never = systemd::extend_start_timeout(), if awaits_members => match never {},
+        never = systemd::extend_start_timeout() => match never {},
         _ = stop.recv() => {
             ensure!(awaits_members, "stopped while starting");
             return Ok(ExitCode::SUCCESS);
@@ -227,7 +226,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
             _ = stop.recv() => {}
             () = stdin_closed(), if args.stop_on_stdin_close => {}
         }
-        systemd::notify(NotifyState::Stopping);
+        systemd::notify_stopping();
     };
     running.run_until(shutdown).await?;
     Ok(ExitCode::SUCCESS)

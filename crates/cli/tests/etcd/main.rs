@@ -23,4 +23,5 @@ mod shell;
 mod site;
 mod start_scripts;
 mod starts;
+mod systemd;
 mod version_hold;

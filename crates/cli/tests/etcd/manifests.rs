@@ -1,10 +1,13 @@
 //! A static pod of kubeadm, and the systemd unit of Debian's etcd.
 
-use std::{fs, os::unix::net::UnixDatagram, path::Path, time::Duration};
+use std::{fs, path::Path};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use crate::launch::{Launch, folder, free_ports, get, kvraft};
+use crate::{
+    launch::{Launch, folder, free_ports, get, kvraft},
+    systemd::Systemd,
+};
 
 /// The command that kubeadm 1.36 generates for the first control plane server.
 const KUBEADM: &str = "etcd
@@ -104,9 +107,7 @@ fn the_systemd_unit_of_debian_starts() {
     let folder = folder("debian");
     let port = free_ports(2).unwrap();
     let [client, peer] = [port, port + 1].map(|port| format!("http://127.0.0.1:{port}"));
-    let socket = folder.join("notify");
-    let systemd = UnixDatagram::bind(&socket).unwrap();
-    systemd.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    let systemd = Systemd::listen_in(&folder);
     let variables = [
         ("DAEMON_ARGS", ""),
         ("ETCD_NAME", "myhost"),
@@ -114,11 +115,9 @@ fn the_systemd_unit_of_debian_starts() {
         ("ETCD_LISTEN_CLIENT_URLS", &client),
         ("ETCD_ADVERTISE_CLIENT_URLS", &client),
         ("ETCD_LISTEN_PEER_URLS", &peer),
-        ("NOTIFY_SOCKET", socket.to_str().unwrap()),
+        systemd.variable(),
     ];
     let server = Launch::new("/usr/bin/etcd", &variables).start(&folder, "server");
-    let mut buffer = [0; 64];
-    let size = systemd.recv(&mut buffer).unwrap();
-    assert_eq!(&buffer[..size], b"READY=1\n");
+    assert_eq!(systemd.next_state(), "READY=1\n");
     server.wait_for(|| kvraft(&["put", "k", "v", "--endpoints", &client]));
 }

@@ -10,6 +10,8 @@ use std::{
 
 use kvraft_replica::startup::{Missing, Responses, Role, Settings, is_quorum_responding};
 
+use crate::daemons::acceptance::RejectedStart;
+
 /// The interval at which an unchanged reason for waiting is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -22,12 +24,36 @@ pub(super) enum Obstacle {
     Fetch(String),
 }
 
-/// Logs the reason for waiting when it changes, and again from time to time.
+impl Obstacle {
+    /// Whether peers refuse this server, as opposed to being absent or busy.
+    fn is_rejection(&self, responses: &Responses) -> bool {
+        // A handshake fails, usually because the TLS settings differ.
+        let has_failed_handshake = !responses.unidentified.is_empty();
+        match self {
+            Self::Rejections(_) | Self::Missing(Missing::Listing) => true,
+            Self::Missing(Missing::Proof | Missing::Removal) => {
+                has_failed_handshake || !responses.running.is_empty()
+            }
+            Self::Missing(Missing::Cluster | Missing::EtcdData | Missing::Members(_)) => {
+                has_failed_handshake
+            }
+            Self::Fetch(_) => false,
+        }
+    }
+}
+
+/// Logs the reason for waiting when it changes, and again from time to time. Also marks the start
+/// as rejected for as long as that is the reason.
 #[derive(Default)]
-pub(super) struct WaitLog(Option<(String, Instant)>);
+pub(super) struct WaitLog {
+    /// The reason that was logged last, and the time.
+    last: Option<(String, Instant)>,
+    rejected: Option<RejectedStart>,
+}
 
 impl WaitLog {
     pub(super) fn log(&mut self, obstacle: &Obstacle, responses: &Responses, settings: &Settings) {
+        self.rejected = obstacle.is_rejection(responses).then(RejectedStart::begin);
         let Responses { running, etcd, unidentified, silent, .. } = responses;
         let waiting = Waiting {
             obstacle,
@@ -61,16 +87,16 @@ impl WaitLog {
 
     /// Whether `reason` differs from the one that was logged last.
     pub(super) fn is_new(&self, reason: &str) -> bool {
-        self.0.as_ref().is_none_or(|(last, _)| last != reason)
+        self.last.as_ref().is_none_or(|(last, _)| last != reason)
     }
 
     /// Whether to log `reason` now. If so, records it as logged.
     fn is_due(&mut self, reason: &str) -> bool {
         let is_repeated =
             |(last, at): &(String, Instant)| last == reason && at.elapsed() < REMINDER_INTERVAL;
-        let is_due = !self.0.as_ref().is_some_and(is_repeated);
+        let is_due = !self.last.as_ref().is_some_and(is_repeated);
         if is_due {
-            self.0 = Some((reason.to_owned(), Instant::now()));
+            self.last = Some((reason.to_owned(), Instant::now()));
         }
         is_due
     }
@@ -185,6 +211,25 @@ mod tests {
             assert!(text.starts_with("b:1 responded, but not c:1. "), "{text}");
             assert!(text.contains("kvraft recover"), "{text}");
         }
+    }
+
+    #[test]
+    fn start_is_rejected_only_while_peers_refuse_the_server() {
+        let silent = Responses { silent: vec!["b:1".to_owned()], ..Responses::default() };
+        let other_tls = Responses { unidentified: vec!["b:1".to_owned()], ..Responses::default() };
+        let mut log = WaitLog::default();
+        for (obstacle, responses, is_rejected) in [
+            (Obstacle::Missing(Missing::Cluster), &other_tls, true),
+            (Obstacle::Missing(Missing::Cluster), &silent, false),
+            (Obstacle::Missing(Missing::Proof), &silent, false),
+            (Obstacle::Fetch("it was interrupted".to_owned()), &silent, false),
+            (Obstacle::Rejections(vec!["b:1: it cannot reach it".to_owned()]), &silent, true),
+        ] {
+            log.log(&obstacle, responses, &Settings::default());
+            assert_eq!(crate::Server::is_start_rejected(), is_rejected, "{responses:?}");
+        }
+        drop(log);
+        assert!(!crate::Server::is_start_rejected());
     }
 
     #[test]
