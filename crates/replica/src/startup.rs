@@ -320,10 +320,9 @@ impl Startup {
     /// return to an older build needs the flat layout, because that build reads no other.
     #[must_use]
     pub fn creates_member_directory(&self, responses: &Responses) -> bool {
-        // An older build reports version 0. A cluster gets its founding id with its first version.
+        // A cluster gets its founding id with its first version.
         let is_older = |RunningPeer { identity, .. }: &RunningPeer| {
-            identity.version < VERSION_MEMBER_DIRECTORY
-                && (identity.version == 0 || identity.founding != 0)
+            identity.version < VERSION_MEMBER_DIRECTORY && identity.founding != 0
         };
         self.settings.member_directory
             && !responses.running.iter().any(is_older)

@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     /// Requests the member list from each peer, and returns the newest. Returns `None` if there are
-    /// no peers, or if they run a version that does not provide the list.
+    /// no peers, or if they all wait to adopt etcd's data.
     async fn list_of_peers(&self, peers: &[String]) -> Result<Option<MemberListResponse>, Failure> {
         let answers = join_all(peers.iter().map(|peer| ask_members(peer, &self.peer_tls))).await;
         let mut responses = Vec::new();

@@ -19,8 +19,7 @@
 //! Invariant: only the holder exchanges frames with this server, or advertises addresses to it.
 //!
 //! Limits: after the grace period, a copy of a stopped or unreachable server passes for a moved
-//! one. Probes cannot distinguish the processes of older builds, so among those the connected one
-//! stays until this server dials another at an earlier address.
+//! one.
 
 use std::time::Duration;
 
@@ -36,8 +35,8 @@ pub enum Occupant {
     Absent,
     /// The port accepts connections but does not respond, as that of a starting or paused server.
     Unresponsive,
-    /// A process of this member responds, with its incarnation unless it runs an older build.
-    Process(Option<u64>),
+    /// A process of this member responds, with this incarnation.
+    Process(u64),
 }
 
 /// A process's claim to a member id, and the evidence about it.
@@ -45,8 +44,6 @@ pub enum Occupant {
 pub struct Claim<'a> {
     /// The claimant's incarnation.
     pub incarnation: u64,
-    /// Whether the claimant's responses to probes include its incarnation.
-    pub is_identifiable: bool,
     /// See [`PeerIdentity::is_standalone`](crate::PeerIdentity::is_standalone).
     pub is_standalone: bool,
     /// The member's addresses in the membership, followed by those in this server's settings.
@@ -63,7 +60,7 @@ pub enum ClaimError {
     /// Another process takes precedence, so the claimant must exit.
     #[error("another process runs as this member")]
     Duplicate {
-        /// The other process's incarnation, or 0 if it is unknown.
+        /// The other process's incarnation.
         incarnation: u64,
     },
     /// The claimant responds at none of the addresses.
@@ -133,7 +130,7 @@ impl Arbiter {
     /// [`ClaimError`]. The holder is then unchanged.
     pub fn decide(&mut self, now: Instant, claim: &Claim<'_>) -> Result<(), ClaimError> {
         let first = first_process(claim.probes);
-        let address = first.filter(|it| it.1 == Some(claim.incarnation)).map(|it| it.0.to_owned());
+        let address = first.filter(|it| it.1 == claim.incarnation).map(|it| it.0.to_owned());
         if self.holder == Some(claim.incarnation) {
             self.address = address.or_else(|| self.address.take());
             return Ok(());
@@ -142,15 +139,7 @@ impl Arbiter {
         let waiting = self.waiting.take();
         match (first, &address) {
             (_, Some(address)) => self.check_address(now, claim, address, waiting)?,
-            (None | Some((_, None)), _) if !claim.is_identifiable => {
-                let is_ahead = self.precedes_holder(claim.listed, first.map(|it| it.0));
-                if claim.is_holder_connected && !is_ahead {
-                    return Err(ClaimError::Duplicate { incarnation: self.holder.unwrap_or(0) });
-                }
-            }
-            (Some((_, other)), _) => {
-                return Err(ClaimError::Duplicate { incarnation: other.unwrap_or(0) });
-            }
+            (Some((_, incarnation)), _) => return Err(ClaimError::Duplicate { incarnation }),
             (None, _) => return Err(ClaimError::Unreachable),
         }
         self.holder = Some(claim.incarnation);
@@ -197,24 +186,10 @@ impl Arbiter {
         };
         rank(address) < rank(self.address.as_deref())
     }
-
-    /// Applies rule 1 to this server, given the `probes` of its own addresses. Peers of older
-    /// builds prefer the process that started later, so a copy must not greet them.
-    ///
-    /// # Errors
-    /// [`ClaimError::Duplicate`].
-    pub fn check_own(incarnation: u64, probes: &[(String, Occupant)]) -> Result<(), ClaimError> {
-        match first_process(probes) {
-            Some((_, other)) if other != Some(incarnation) => {
-                Err(ClaimError::Duplicate { incarnation: other.unwrap_or(0) })
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
 }
 
 /// The address and incarnation of the first process that has responded.
-fn first_process(probes: &[(String, Occupant)]) -> Option<(&str, Option<u64>)> {
+fn first_process(probes: &[(String, Occupant)]) -> Option<(&str, u64)> {
     probes.iter().find_map(|(address, occupant)| match occupant {
         Occupant::Process(incarnation) => Some((address.as_str(), *incarnation)),
         Occupant::Absent | Occupant::Unresponsive => None,

@@ -22,9 +22,8 @@
 //! no frame, replaces no connection and changes no address.
 //!
 //! Limits: servers of different clusters pass rule 4 if their dials are misrouted to each other in
-//! both directions and their lists agree on all other members. For a build that sends no identity,
-//! only rule 3 applies. Copied data directories pass rule 2, and are left to the
-//! [`Arbiter`](crate::Arbiter).
+//! both directions and their lists agree on all other members. Copied data directories pass rule 2,
+//! and are left to the [`Arbiter`](crate::Arbiter).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,19 +49,18 @@ pub struct PeerIdentity {
     pub is_founder: bool,
     /// Whether the server's log is empty.
     pub is_empty: bool,
-    /// See [`Node::is_current_leader`](crate::Node::is_current_leader). Earlier builds omit it.
+    /// See [`Node::is_current_leader`](crate::Node::is_current_leader).
     pub is_current_leader: bool,
-    /// The incarnation of the server's process. Earlier builds omit it.
-    pub incarnation: Option<u64>,
+    /// The incarnation of the server's process.
+    pub incarnation: u64,
     /// Whether the server's settings describe another server than its data directory does: they
     /// give it a different name, and list no other member.
     pub is_standalone: bool,
-    /// The cluster version of the server's state, or 0 for an earlier build, which omits it.
+    /// The cluster version of the server's state.
     pub version: u32,
     /// The current members.
     pub members: BTreeSet<MemberId>,
-    /// The directory ids of this server and of the peers that it has connected to. Empty for a
-    /// build that sends no identity.
+    /// The directory ids of this server and of the peers that it has connected to.
     pub directories: Directories,
     /// Initial, current and configured peer addresses.
     pub addresses: BTreeMap<MemberId, BTreeSet<String>>,
@@ -129,7 +127,7 @@ impl PeerIdentity {
             is_founder: stored.founding_members().is_some(),
             is_empty,
             is_current_leader: false,
-            incarnation: None,
+            incarnation: 0,
             is_standalone: false,
             version: 0,
             members: current.ids(),
@@ -177,7 +175,7 @@ impl PeerIdentity {
         }
         let has_address = self.addresses.get(&peer.member).is_some_and(|known| !known.is_empty());
         let can_dial = self.members.contains(&peer.member) && has_address;
-        let needs_proof = contact == Contact::Inbound && !peer.is_list_only();
+        let needs_proof = contact == Contact::Inbound;
         // Any server can claim a member's id. Dialing that member's address tests the claim.
         if needs_proof && can_dial && !self.is_moved_member(peer) {
             return Verdict::Unverified;
@@ -269,13 +267,6 @@ impl PeerIdentity {
         self.is_founder && self.members.len() == 1
     }
 
-    /// Whether this identity holds only a member list, because the peer runs an older build that
-    /// sends no identity.
-    #[must_use]
-    pub fn is_list_only(&self) -> bool {
-        self.directories.is_empty()
-    }
-
     /// The initial members of one cluster start with the same member list, so any difference proves
     /// that the clusters differ. The two servers' own entries are exempt: a server may advertise
     /// another address than the listed one.
@@ -292,8 +283,7 @@ impl PeerIdentity {
         {
             return Some(Mismatch::Founders);
         }
-        let is_strict = peer.is_founder || (self.is_empty && peer.is_list_only());
-        if !is_strict {
+        if !peer.is_founder {
             return None;
         }
         let is_third = |id| id != self.member && id != peer.member;
@@ -307,7 +297,7 @@ impl PeerIdentity {
         let is_dialed = contact == Contact::Dialed;
         // If both servers are initial members, `compare_founders` has checked the other members'
         // addresses, and the peer verifies this server's address by dialing it.
-        if is_dialed && self.is_founder && peer.is_founder && !peer.is_list_only() {
+        if is_dialed && self.is_founder && peer.is_founder {
             return None;
         }
         let (agreeing, conflicting): (Vec<_>, Vec<_>) = self

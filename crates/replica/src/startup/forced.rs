@@ -65,13 +65,8 @@ fn responds(member: &ListedMember, cluster: Option<ClusterId>, responses: &Respo
     let mut with_log = responses.running.iter().filter(|peer| !peer.identity.is_empty);
     // A server that cannot be identified may be the member. Assuming so avoids a split cluster.
     let mut unknown = responses.etcd.iter().chain(&responses.unidentified);
-    with_log.any(|peer| {
-        if peer.identity.is_list_only() {
-            member.is_at(&peer.address) && is_member((peer.cluster, member.id))
-        } else {
-            is_member((peer.cluster, peer.identity.member))
-        }
-    }) || responses.adopting.iter().any(|(_, data)| data.ids.is_some_and(is_member))
+    with_log.any(|peer| is_member((peer.cluster, peer.identity.member)))
+        || responses.adopting.iter().any(|(_, data)| data.ids.is_some_and(is_member))
         || unknown.any(|address| member.is_at(address))
 }
 

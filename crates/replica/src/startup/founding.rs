@@ -69,17 +69,16 @@ impl DerivedIds {
     /// Finds a cluster with another salt that lists this server.
     pub(super) fn find_cluster(&self, responses: &Responses) -> Option<ClusterId> {
         let own = self.identity_in(self.cluster)?;
-        let listed_at = |peer: &RunningPeer| {
+        let is_at_listed_address = |peer: &&RunningPeer| {
             let mut others = own.addresses.iter().filter(|(id, _)| **id != self.member);
-            others.find(|(_, addresses)| addresses.contains(&peer.address)).map(|(id, _)| *id)
+            others.any(|(_, addresses)| addresses.contains(&peer.address))
         };
-        let dialed =
-            responses.running.iter().filter_map(|it| Some((it, listed_at(it)?, Contact::Dialed)));
+        let listed = responses.running.iter().filter(is_at_listed_address);
+        let dialed = listed.map(|peer| (peer, Contact::Dialed));
         let callers = if own.members.len() == 1 { responses.callers.as_slice() } else { &[] };
-        let inbound = callers.iter().map(|it| (it, it.identity.member, Contact::Inbound));
-        let mut peers = dialed.chain(inbound);
-        let found = peers.find(|(peer, member, contact)| self.is_listed(peer, *member, *contact));
-        found.map(|(peer, ..)| peer.cluster)
+        let inbound = callers.iter().map(|peer| (peer, Contact::Inbound));
+        let found = dialed.chain(inbound).find(|(peer, contact)| self.is_listed(peer, *contact));
+        found.map(|(peer, _)| peer.cluster)
     }
 
     /// Finds this server's member in a cluster that has adopted etcd's data, and so has etcd's ids.
@@ -88,19 +87,16 @@ impl DerivedIds {
         self.etcd_member.filter(|id| listed.any(|member| member.id == *id))
     }
 
-    /// Whether `peer`, which is expected to be `member`, lists this server under another salt.
-    fn is_listed(&self, peer: &RunningPeer, member: MemberId, contact: Contact) -> bool {
+    /// Whether `peer` lists this server under another salt.
+    fn is_listed(&self, peer: &RunningPeer, contact: Contact) -> bool {
         // Two servers without data must not take each other's salt. So if the peer has no data,
-        // take its salt only if that is 0, the only one that older builds support.
+        // take its salt only if that is 0, as in a directory that an older build created.
         let has_priority = !peer.identity.is_empty || peer.cluster == self.unsalted_cluster;
-        let mut identity = peer.identity.clone();
-        if identity.is_list_only() {
-            // An older build does not send its member id.
-            identity.member = self.member_in(peer.cluster, member);
-        }
         peer.cluster != self.cluster
             && has_priority
-            && self.identity_in(peer.cluster).is_some_and(|it| it.is_listed_by(&identity, contact))
+            && self
+                .identity_in(peer.cluster)
+                .is_some_and(|it| it.is_listed_by(&peer.identity, contact))
     }
 
     /// The identity that this server would have in `cluster`.

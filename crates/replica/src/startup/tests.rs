@@ -258,7 +258,6 @@ fn new_directory_is_flat_while_the_cluster_may_return_to_an_older_build() {
     for (role, responses, is_created) in [
         (Role::Founder, Responses::default(), true),
         (Role::Founder, at(1, 0), true),
-        (Role::Founder, at(0, 0), false),
         (Role::Joiner, at(VERSION_MEMBER_DIRECTORY, 70), true),
         (Role::Joiner, at(VERSION_MEMBER_DIRECTORY - 1, 70), false),
         (Role::Joiner, Responses::default(), false),

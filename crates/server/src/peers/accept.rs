@@ -29,8 +29,7 @@ use super::{
     connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, Step, StepTimeout},
     frame::{
         ConnectionKind, DESCRIBE_HEADER, FEATURE_PROCESS, FEATURE_REPLACE, FEATURES, Hello,
-        HelloError, HelloResponse, LeaseTerms, MESSAGE_SIZE_BYTES_MAX, PROTOCOL_LEASE,
-        PROTOCOL_MAX, PROTOCOL_MEMBERS, seal, unseal,
+        HelloError, HelloResponse, LeaseTerms, MESSAGE_SIZE_BYTES_MAX, PROTOCOL, seal, unseal,
     },
     identity::{record_rejected_caller, verify_caller},
     link::Peer,
@@ -309,21 +308,14 @@ async fn handshake(
         return refuse(socket, reason).await;
     }
     if let Err(reason) = check_lease_terms(net, &hello) {
-        let response = match hello.protocol_max {
-            PROTOCOL_LEASE.. => HelloResponse::OtherTerms { reason: reason.clone() },
-            _ => HelloResponse::Refused { reason: reason.clone() },
-        };
+        let response = HelloResponse::OtherTerms { reason: reason.clone() };
         return respond_and_close(socket, &response, AcceptError::Refused(reason)).await;
     }
     let peer = match net.admit(&hello) {
         Admission::Welcome(peer) => peer,
         Admission::Removed(index) => {
             let removed = AcceptError::Removed { member: hello.from, index };
-            let response = match hello.protocol_max {
-                PROTOCOL_MEMBERS.. => HelloResponse::Removed { index },
-                _ => HelloResponse::Refused { reason: removed.to_string() },
-            };
-            return respond_and_close(socket, &response, removed).await;
+            return respond_and_close(socket, &HelloResponse::Removed { index }, removed).await;
         }
         Admission::Refused(reason) => return refuse(socket, reason).await,
     };
@@ -338,9 +330,8 @@ async fn handshake(
     if !hello.addresses.is_empty() {
         peer.set_advertised_addresses(hello.addresses);
     }
-    let protocol = hello.protocol_max.min(PROTOCOL_MAX);
     let incarnation = net.config.incarnation;
-    let welcome = HelloResponse::Welcome { protocol, incarnation, features: FEATURES };
+    let welcome = HelloResponse::Welcome { protocol: PROTOCOL, incarnation, features: FEATURES };
     send_response(&mut socket, &welcome).await?;
     // Recreate the socket with a higher frame size limit, which only accepted peers get. No
     // buffered input is lost, because a peer sends nothing between its greeting and the response.
@@ -390,9 +381,9 @@ pub(super) async fn send_response(
     Ok(Step::Greeting.run(STEP_TIMEOUT_MAX, send).await??)
 }
 
-/// Whether the caller is a former member that must exit, and that runs a build which would.
+/// Whether the caller is a former member that must exit.
 fn is_abandoned(net: &Net, hello: &Hello) -> bool {
-    let Some(caller) = hello.identity.as_ref().filter(|it| it.version > 0) else { return false };
+    let Some(caller) = &hello.identity else { return false };
     hello.cluster != net.config.cluster
         && hello.to == net.config.me
         && net.events.ends_abandoned_members()
@@ -425,10 +416,7 @@ fn check_lease_terms(net: &Net, hello: &Hello) -> Result<(), String> {
     if hello.lease == net.config.lease {
         return Ok(());
     }
-    let theirs = match hello.protocol_max {
-        PROTOCOL_LEASE.. => LeaseTerms::describe(hello.lease),
-        older => format!("protocol {older}, which does not support lease-reads"),
-    };
+    let theirs = LeaseTerms::describe(hello.lease);
     let own = LeaseTerms::describe(net.config.lease);
     let from = hello.from;
     Err(format!("member {from:x} has {theirs}; this server has {own}: the settings must match"))

@@ -1,10 +1,11 @@
-//! Probes a member's addresses, for the [`Arbiter`] that decides which process acts as the member.
+//! Probes a member's addresses, for the [`Arbiter`](kvraft_replica::Arbiter) that decides which
+//! process acts as the member.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use futures::{StreamExt, stream::FuturesOrdered};
 use kvraft_base::MemberId;
-use kvraft_replica::{Arbiter, Claim, ClaimError, Contact, Occupant, Verdict};
+use kvraft_replica::{Claim, ClaimError, Contact, Occupant, Verdict};
 use tokio::time;
 
 use super::{
@@ -31,15 +32,9 @@ pub(super) async fn admit_caller(
         () = peer.held_by(hello.incarnation) => return Ok(()),
         probes = probe_caller(net, peer, hello, source) => probes,
     };
-    // A transport without an identity has probed nothing, so it cannot use the caller's.
-    let identity = match &hello.identity {
-        Some(identity) if net.identity().is_some() => Some(identity),
-        _ => None,
-    };
     peer.decide(&Claim {
         incarnation: hello.incarnation,
-        is_identifiable: identity.is_some_and(|it| it.incarnation.is_some()),
-        is_standalone: identity.is_some_and(|it| it.is_standalone),
+        is_standalone: hello.identity.as_ref().is_some_and(|it| it.is_standalone),
         listed: &peer.known_addresses(),
         probes: &probes,
         is_holder_connected: peer.is_holder_connected(),
@@ -54,6 +49,11 @@ async fn probe_caller(
     source: Remote,
 ) -> Vec<(String, Occupant)> {
     let addresses = peer.addresses_to_probe(&hello.addresses);
+    // A transport without an identity cannot probe, so it assumes the first address.
+    if net.identity().is_none() {
+        let address = addresses.into_iter().next().unwrap_or_default();
+        return vec![(address, Occupant::Process(hello.incarnation))];
+    }
     let mut probes = probe_in_order(net, peer.id, addresses, STEP_TIMEOUT_MIN).await;
     if probes.iter().all(|(_, occupant)| *occupant == Occupant::Absent) {
         let addresses = source_address::candidates(&hello.addresses, source);
@@ -76,28 +76,15 @@ pub(super) async fn admit_callee(
         let earlier = peer.addresses_to_probe(&[]).into_iter().take_while(|it| it != address);
         probes = probe_in_order(net, peer.id, earlier.collect(), step_timeout).await;
     }
-    probes.push((address.to_owned(), Occupant::Process(Some(incarnation))));
+    probes.push((address.to_owned(), Occupant::Process(incarnation)));
     peer.decide(&Claim {
         incarnation,
-        is_identifiable: true,
         // This server dials an unlisted address only after it has accepted a process there.
         is_standalone: false,
         listed: &peer.known_addresses(),
         probes: &probes,
         is_holder_connected: peer.is_holder_connected(),
     })
-}
-
-/// Checks that no other process runs at this server's address. A success is remembered, because
-/// some networks let a server's connections to its own address time out.
-pub(super) async fn check_own_address(net: &Net) -> Result<(), ClaimError> {
-    if !net.is_own_address_checked.load(Ordering::Relaxed) {
-        let own = net.roster.read().own_addresses.clone();
-        let probes = probe_in_order(net, net.config.me, own, STEP_TIMEOUT_MIN).await;
-        Arbiter::check_own(net.config.incarnation, &probes)?;
-        net.is_own_address_checked.store(true, Ordering::Relaxed);
-    }
-    Ok(())
 }
 
 /// Probes `addresses` concurrently, and returns the results in order, up to the first process. A
@@ -110,7 +97,7 @@ async fn probe_in_order(
 ) -> Vec<(String, Occupant)> {
     let Some(own) = &net.identity() else { return Vec::new() };
     let probe = |address: String| async move {
-        let described = describe(&address, member, net.config.tls.as_deref(), step_timeout);
+        let described = describe(&address, net.config.tls.as_deref(), step_timeout);
         let is_member = |it: &Description| {
             it.has_ids(net.config.cluster, member)
                 && !matches!(own.check(&it.identity, Contact::Dialed), Verdict::Reject(_))

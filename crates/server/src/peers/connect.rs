@@ -122,7 +122,7 @@ pub(super) async fn exchange_hello(
 }
 
 /// Connects to a peer port, and requests the server's members and identity. Also returns the socket
-/// if it still accepts a greeting, which is not the case with a waiting server or an older build.
+/// if it still accepts a greeting, which is not the case with a waiting server.
 pub(super) async fn open_described(
     address: &str,
     tls: Option<&PeerTls>,

@@ -8,7 +8,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -20,9 +20,9 @@ use tokio_tungstenite::{WebSocketStream, tungstenite};
 
 use super::{
     Net, PeerEvent,
-    claims::{admit_callee, check_own_address},
+    claims::admit_callee,
     connect::{STEP_TIMEOUT_MAX, STEP_TIMEOUT_MIN, StepTimeout, Timeouts, exchange_hello, greet},
-    frame::{ConnectionKind, Hello, HelloResponse, PROTOCOL_LEASE},
+    frame::{ConnectionKind, Hello, HelloError, HelloResponse, PROTOCOL},
     identity::check_callee,
     link::{Peer, Redial},
     outgoing,
@@ -32,10 +32,6 @@ use super::{
 use crate::observe::logs::hex;
 
 pub(super) type Socket = WebSocketStream<Stream>;
-
-/// The grace period in which a new peer may be unreachable without a warning, as a multiple of
-/// `silence_max`. This gives 5 s by default.
-const START_GRACE_FACTOR: u32 = 5;
 
 /// The shortest interval between attempts that unidentified callers trigger. Two servers whose
 /// handshakes fail would otherwise trigger each other without a pause.
@@ -72,6 +68,8 @@ pub(super) enum DialError {
     #[error("malformed handshake response: {0}")]
     HelloResponse(#[from] DecodeError),
     #[error(transparent)]
+    Handshake(#[from] HelloError),
+    #[error(transparent)]
     Timeout(#[from] StepTimeout),
     #[error("peer was unresponsive for {0:?}")]
     Unresponsive(Duration),
@@ -81,8 +79,6 @@ pub(super) enum DialError {
     Closed,
     #[error("the peer sent a frame in the wrong direction")]
     UnexpectedFrame,
-    #[error("lease-reads is enabled, but the peer's protocol {protocol} does not support it")]
-    NoLeaseReads { protocol: u32 },
     #[error("this server was removed from the cluster at log index {0}")]
     Removed(Index),
     #[error("the peer has forced a new cluster without this server")]
@@ -125,7 +121,7 @@ impl DialError {
                 | Self::Removed(_)
                 | Self::Abandoned
                 | Self::NoAddress
-                | Self::NoLeaseReads { .. }
+                | Self::Handshake(HelloError::Outdated)
         )
     }
 }
@@ -149,8 +145,7 @@ impl Drop for CloseOnDrop<'_> {
 /// Dials, writes until the connection ends, backs off, and repeats.
 async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
     let mut backoff = Backoff::new(net, peer, kind);
-    let mut problems =
-        ProblemLog::new(net.config.cluster, net.config.silence_max * START_GRACE_FACTOR);
+    let mut problems = ProblemLog::new(&net.config);
     let mut claims = ExitClaims::default();
     // The index of the address to try.
     let mut attempt = 0;
@@ -178,8 +173,7 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
                 use_connection(net, peer, kind, socket, incarnation, aborted).await
             }
             Err(DialError::Interrupted) => {
-                let reason = *redial.borrow();
-                attempt = peer.address_index_after(reason);
+                attempt = peer.address_index();
                 continue;
             }
             Err(problem) => {
@@ -216,9 +210,8 @@ async fn stay_connected(net: &Net, peer: &Peer, kind: ConnectionKind) {
         tokio::select! {
             biased;
             Ok(()) = redial.changed() => {
-                let reason = *redial.borrow();
-                attempt = peer.address_index_after(reason);
-                if reason == Redial::AddressesChanged {
+                attempt = peer.address_index();
+                if *redial.borrow() == Redial::AddressesChanged {
                     backoff.reset();
                 }
             }
@@ -297,12 +290,8 @@ async fn handshake(
     }
     let checking = check_callee(net, peer.id, address, step_timeout);
     let callee = unless_interrupted(peer, checking).await?;
-    // A peer without an incarnation may be an older build, which cannot detect that this process is
-    // a duplicate. This server then checks that itself.
     if let Some(incarnation) = callee.incarnation {
         admit_callee(net, peer, address, incarnation, step_timeout).await?;
-    } else if let Err(ClaimError::Duplicate { incarnation }) = check_own_address(net).await {
-        return Err(DialError::Superseded { incarnation });
     }
     let addresses = net.roster.read().own_addresses.clone();
     let hello = Hello {
@@ -324,13 +313,11 @@ async fn handshake(
         None => unless_interrupted(peer, exchange_hello(address, tls, &hello, timeouts)).await?,
     };
     match answer {
-        HelloResponse::Welcome { protocol, .. }
-            if protocol < PROTOCOL_LEASE && net.config.lease.is_some() =>
-        {
-            Err(DialError::NoLeaseReads { protocol })
+        HelloResponse::Welcome { protocol, .. } if protocol < PROTOCOL => {
+            Err(HelloError::Outdated.into())
         }
         HelloResponse::Welcome { incarnation, .. } => {
-            // An older build reveals its incarnation only now.
+            // A server that was still waiting during the check reveals its incarnation only now.
             admit_callee(net, peer, address, incarnation, step_timeout).await?;
             Ok((socket, incarnation))
         }
@@ -339,13 +326,6 @@ async fn handshake(
                 Some(cluster) => DialError::OtherCluster { cluster, reason },
                 None => DialError::Refused(reason),
             })
-        }
-        // An older build prefers the later process, even a copy. The next attempt checks that.
-        HelloResponse::Superseded { .. }
-            if callee.incarnation.is_none() && hello.identity.is_some() =>
-        {
-            net.is_own_address_checked.store(false, Ordering::Relaxed);
-            Err(DialError::Refused("a later process runs as this member; stop it".to_owned()))
         }
         HelloResponse::Superseded { incarnation } => Err(DialError::Superseded { incarnation }),
         HelloResponse::Removed { index } => Err(DialError::Removed(index)),

@@ -9,18 +9,17 @@
 //! HELLO    u32 magic "kvrp" | u32 protocol min | u32 protocol max | u64 cluster | u64 from |
 //!          u64 to
 //!          | u64 incarnation | u8 kind of connection | u64 features
-//!          | u32 count | count times: u32 length | host:port       from protocol 2 on
+//!          | u32 count | count times: u32 length | host:port
 //!          | u8 reads by lease: 0, or 1 and u64 election timeout in ns | u32 drift in ppm
-//!                                                                  from protocol 3 on
-//!          | u8 has identity | the server's `PeerIdentity`            from protocol 4 on
+//!          | u8 has identity | the server's `PeerIdentity`
 //!                                                  (later versions append; ignored here)
 //! answer   u8 0 | u32 protocol | u64 incarnation | u64 features         welcome
 //!          u8 1 | u32 length | text                                     refused
 //!          u8 2 | u64 incarnation             another process runs as this member
-//!          u8 3 | u64 index      the dialer was removed; from protocol 2 on
-//!          u8 4 | u32 length | text   other terms for reads by lease; only from protocol 3 on
+//!          u8 3 | u64 index      the dialer was removed
+//!          u8 4 | u32 length | text   other terms for reads by lease
 //!          u8 5 | u64 index | u32 length | MemberListResponse      only to greetings to member 0
-//!               | u8 has identity | `PeerIdentity`                  from protocol 4 on
+//!               | u8 has identity | `PeerIdentity`
 //!          u8 6 | u64 new member | u64 index | u32 length | MemberListResponse
 //!                                                  only to a request to replace a member
 //!          u8 16 | `EtcdData`       in place of 5, from a server that waits to adopt etcd's data
@@ -33,7 +32,7 @@
 //!                                   only to a request for the acceptor's process
 //! ```
 //! All numbers are little-endian. A greeting to member 0 requests the member list, for joining.
-//! Earlier builds reject it.
+//! Queries and probes have no identity.
 //!
 //! If the WebSocket request and its response both have [`DESCRIBE_HEADER`], the acceptor first
 //! sends answer 5 unasked, also with sequence number 0. The dialer checks it, and then greets.
@@ -55,16 +54,11 @@ use prost::Message as _;
 
 use super::{Introduction, Replaced, process::ProcessInfo};
 
-/// The oldest supported protocol version.
-const PROTOCOL_MIN: u32 = 1;
-/// The newest supported protocol version.
-pub(super) const PROTOCOL_MAX: u32 = PROTOCOL_IDENTITY;
-/// The first version in which a dialer sends its addresses and understands the "removed" answer.
-pub(super) const PROTOCOL_MEMBERS: u32 = 2;
-/// The first version in which a dialer sends its lease read settings.
-pub(super) const PROTOCOL_LEASE: u32 = 3;
-/// The protocol in which servers exchange their [`PeerIdentity`].
-const PROTOCOL_IDENTITY: u32 = 4;
+/// The only supported protocol version.
+pub(super) const PROTOCOL: u32 = 4;
+/// The lowest version that a greeting offers. A probe must find a live server of any release, so
+/// that a recovery does not abandon it.
+const PROTOCOL_OFFERED_MIN: u32 = 1;
 /// The feature flags of a connection between peers. None are defined yet.
 pub(super) const FEATURES: u64 = 0;
 /// In a greeting to member 0: requests that the sending member be replaced.
@@ -97,12 +91,10 @@ pub(super) struct Hello {
     pub(super) kind: ConnectionKind,
     pub(super) features: u64,
     /// The dialer's addresses, so that a peer that does not know the dialer yet can dial it back.
-    /// Empty in protocol versions before [`PROTOCOL_MEMBERS`].
     pub(super) addresses: Vec<String>,
-    /// The lease read settings, if enabled. `None` in protocol versions before [`PROTOCOL_LEASE`].
+    /// The lease read settings, if enabled.
     pub(super) lease: Option<LeaseTerms>,
-    /// The data that identifies the dialer's cluster. `None` in protocol versions before
-    /// [`PROTOCOL_IDENTITY`].
+    /// The data that identifies the dialer's cluster. `None` in a query or a probe.
     pub(super) identity: Option<Box<PeerIdentity>>,
 }
 
@@ -131,11 +123,15 @@ impl LeaseTerms {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HelloError {
-    #[error(
-        "the peer offers protocol versions {min} to {max}, but this server supports \
-         {PROTOCOL_MIN} to {PROTOCOL_MAX}"
-    )]
+    #[error("the peer offers protocol versions {min} to {max}, but this server has {PROTOCOL}")]
     Version { min: u32, max: u32 },
+    /// Both servers log this text.
+    #[error(
+        "kvraft {} cannot share a cluster with a release before 0.3.1: run 0.3.1 on every member \
+         first, and then upgrade as docs/guides/upgrades.md describes",
+        env!("CARGO_PKG_VERSION")
+    )]
+    Outdated,
     #[error("malformed handshake: {0}")]
     Malformed(#[from] DecodeError),
 }
@@ -145,8 +141,8 @@ impl Hello {
     /// running server.
     pub(super) fn new(cluster: ClusterId, from: MemberId, to: MemberId) -> Self {
         Self {
-            protocol_min: PROTOCOL_MIN,
-            protocol_max: PROTOCOL_MAX,
+            protocol_min: PROTOCOL_OFFERED_MIN,
+            protocol_max: PROTOCOL,
             cluster,
             from,
             to,
@@ -170,18 +166,12 @@ impl Hello {
         writer.u64(self.incarnation);
         writer.u8(self.kind.number());
         writer.u64(self.features);
-        if self.protocol_max >= PROTOCOL_MEMBERS {
-            writer.count(self.addresses.len());
-            for address in &self.addresses {
-                writer.bytes(address.as_bytes());
-            }
+        writer.count(self.addresses.len());
+        for address in &self.addresses {
+            writer.bytes(address.as_bytes());
         }
-        if self.protocol_max >= PROTOCOL_LEASE {
-            encode_lease(&mut writer, self.lease);
-        }
-        if self.protocol_max >= PROTOCOL_IDENTITY {
-            encode_identity(&mut writer, self.identity.as_deref());
-        }
+        encode_lease(&mut writer, self.lease);
+        encode_identity(&mut writer, self.identity.as_deref());
         writer.finish()
     }
 
@@ -194,9 +184,11 @@ impl Hello {
         }
         let min = reader.u32("protocol min")?;
         let max = reader.u32("protocol max")?;
-        if max < PROTOCOL_MIN || min > PROTOCOL_MAX {
-            // Stop here, because an unsupported version may encode the remaining fields
-            // differently.
+        // Stop here, because an unsupported version may encode the remaining fields differently.
+        if max < PROTOCOL {
+            return Err(HelloError::Outdated);
+        }
+        if min > PROTOCOL {
             return Err(HelloError::Version { min, max });
         }
         Ok(Self {
@@ -215,18 +207,9 @@ impl Hello {
                 }
             },
             features: reader.u64("features")?,
-            addresses: match max {
-                PROTOCOL_MEMBERS.. => decode_addresses(&mut reader)?,
-                _ => Vec::new(),
-            },
-            lease: match max {
-                PROTOCOL_LEASE.. => decode_lease(&mut reader)?,
-                _ => None,
-            },
-            identity: match max {
-                PROTOCOL_IDENTITY.. => decode_identity(&mut reader)?,
-                _ => None,
-            },
+            addresses: decode_addresses(&mut reader)?,
+            lease: decode_lease(&mut reader)?,
+            identity: decode_identity(&mut reader)?,
         })
     }
 }
@@ -238,11 +221,16 @@ fn encode_identity(writer: &mut Writer, identity: Option<&PeerIdentity>) {
     }
 }
 
-fn decode_identity(reader: &mut Reader) -> Result<Option<Box<PeerIdentity>>, DecodeError> {
-    if !reader.bool("has identity")? {
+/// The frame has passed its checksum, so an identity that ends early is that of an old build.
+fn decode_identity(reader: &mut Reader) -> Result<Option<Box<PeerIdentity>>, HelloError> {
+    let classify = |error| match error {
+        DecodeError::Short { .. } => HelloError::Outdated,
+        other => HelloError::Malformed(other),
+    };
+    if !reader.bool("has identity").map_err(classify)? {
         return Ok(None);
     }
-    Ok(Some(Box::new(PeerIdentity::decode(reader)?)))
+    Ok(Some(Box::new(PeerIdentity::decode(reader).map_err(classify)?)))
 }
 
 fn encode_lease(writer: &mut Writer, lease: Option<LeaseTerms>) {
@@ -357,7 +345,7 @@ impl HelloResponse {
         writer.finish()
     }
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
+    pub(super) fn decode(bytes: Bytes) -> Result<Self, HelloError> {
         let mut reader = Reader::new(bytes);
         match reader.u8("answer")? {
             0 => Ok(Self::Welcome {
@@ -370,13 +358,7 @@ impl HelloResponse {
             3 => Ok(Self::Removed { index: Index(reader.u64("index")?) }),
             4 => Ok(Self::OtherTerms { reason: decode_reason(&mut reader)? }),
             5 => {
-                let introduction = decode_introduction(&mut reader)?;
-                // Before protocol 4, the response ends here.
-                let identity = match reader.remaining() {
-                    0 => None,
-                    _ => decode_identity(&mut reader)?,
-                };
-                Ok(Self::Members(introduction, identity))
+                Ok(Self::Members(decode_introduction(&mut reader)?, decode_identity(&mut reader)?))
             }
             6 => Ok(Self::Replaced(Replaced {
                 member: MemberId(reader.u64("new member")?),
@@ -394,7 +376,7 @@ impl HelloResponse {
                 cluster: ClusterId(reader.u64("cluster")?),
                 token: Some(reader.u64("token")?).filter(|hash| *hash != 0).map(ClusterId),
             })),
-            other => Err(DecodeError::Unknown { what: "answer", value: u64::from(other) }),
+            other => Err(DecodeError::Unknown { what: "answer", value: u64::from(other) }.into()),
         }
     }
 }

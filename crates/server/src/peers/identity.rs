@@ -1,11 +1,9 @@
 //! Exchanges and checks [`PeerIdentity`], to reject peers of another cluster with the same ids.
-//!
-//! Older builds send no identity, so their member list is checked instead.
 
 use std::time::Duration;
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use kvraft_base::{ClusterId, Index, MemberId};
+use kvraft_base::{ClusterId, MemberId};
 use kvraft_replica::{Contact, Mismatch, PeerIdentity, Verdict};
 
 use super::{
@@ -16,10 +14,6 @@ use super::{
     probe::ask_description,
 };
 
-/// Timeout for querying the addresses in the greeting of a build without a `PeerIdentity`. That
-/// build abandons its handshake after 2 s, which leaves 1 s to query the known addresses.
-const OLDER_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// A server's response to a member list request.
 pub(crate) struct Description {
     pub(crate) cluster: ClusterId,
@@ -28,52 +22,25 @@ pub(crate) struct Description {
 }
 
 impl Description {
+    /// Returns `None` for the response of a server that is waiting or stopping.
+    pub(super) fn from_response(response: HelloResponse) -> Option<Self> {
+        let HelloResponse::Members(introduction, Some(identity)) = response else { return None };
+        let cluster = ClusterId(introduction.list.header.map_or(0, |header| header.cluster_id));
+        Some(Self { cluster, identity: *identity, introduction })
+    }
+
     pub(super) fn has_ids(&self, cluster: ClusterId, member: MemberId) -> bool {
         self.cluster == cluster && self.identity.member == member
     }
 }
 
-/// Fetches the identity of the server at `address`, which is expected to be `member`. Returns
-/// `None` if its build is too old to serve a member list.
+/// Fetches the identity of the server at `address`, if that is running.
 pub(super) async fn describe(
     address: &str,
-    member: MemberId,
     tls: Option<&PeerTls>,
     step_timeout: Duration,
 ) -> Result<Option<Description>, DialError> {
-    let response = ask_description(address, tls, step_timeout).await?;
-    Ok(description_in(member, response))
-}
-
-fn description_in(member: MemberId, response: HelloResponse) -> Option<Description> {
-    let HelloResponse::Members(introduction, identity) = response else { return None };
-    Some(description(member, introduction, identity))
-}
-
-pub(super) fn description(
-    member: MemberId,
-    introduction: Introduction,
-    identity: Option<Box<PeerIdentity>>,
-) -> Description {
-    let cluster = ClusterId(introduction.list.header.map_or(0, |header| header.cluster_id));
-    let identity = identity.map_or_else(|| identity_from_list(member, &introduction), |it| *it);
-    Description { cluster, identity, introduction }
-}
-
-/// Derives a partial identity from the member list of an older build, which sends none.
-fn identity_from_list(
-    member: MemberId,
-    Introduction { index, list }: &Introduction,
-) -> PeerIdentity {
-    // At index 0, the list is the server's initial membership. A server that joined lists itself as
-    // a learner, so a list without learners comes from an initial member.
-    let is_founder = *index == Index::ZERO && list.members.iter().all(|it| !it.is_learner);
-    let mut identity = PeerIdentity { member, is_founder, ..PeerIdentity::default() };
-    for listed in &list.members {
-        identity.members.insert(MemberId(listed.id));
-        identity.add_addresses(MemberId(listed.id), listed.peer_ur_ls.clone());
-    }
-    identity
+    ask_description(address, tls, step_timeout).await.map(Description::from_response)
 }
 
 /// The text of a rejection, for the logs of both servers.
@@ -84,7 +51,7 @@ fn rejection(mismatch: Mismatch) -> String {
 /// A server that has passed [`check_callee`].
 #[derive(Default)]
 pub(super) struct Callee {
-    /// Its incarnation, unless its build omits it.
+    /// Its incarnation, if it has described itself as the expected member.
     pub(super) incarnation: Option<u64>,
     /// Its cluster id, if that is not this server's.
     pub(super) other_cluster: Option<ClusterId>,
@@ -92,8 +59,7 @@ pub(super) struct Callee {
     pub(super) socket: Option<Socket>,
 }
 
-/// Checks the identity of the server at `address` before sending it a greeting. An older build in
-/// another cluster with the same ids would otherwise accept this server as its own member.
+/// Checks the identity of the server at `address` before sending it a greeting.
 pub(super) async fn check_callee(
     net: &Net,
     member: MemberId,
@@ -106,7 +72,7 @@ pub(super) async fn check_callee(
     // Check only a server with the expected cluster id and member id. Any other server rejects the
     // handshake itself, and logs the reason.
     let has_same_ids = |it: &Description| it.has_ids(net.config.cluster, member);
-    let described = description_in(member, response);
+    let described = Description::from_response(response);
     let other_cluster =
         described.as_ref().map(|it| it.cluster).filter(|id| *id != net.config.cluster);
     let Some(callee) = described.filter(has_same_ids) else {
@@ -118,21 +84,15 @@ pub(super) async fn check_callee(
         }
         Verdict::Accept | Verdict::Unverified => {
             net.record_reported_members(callee.introduction);
-            Ok(Callee { incarnation: callee.identity.incarnation, other_cluster, socket })
+            Ok(Callee { incarnation: Some(callee.identity.incarnation), other_cluster, socket })
         }
     }
 }
 
-/// Whether a member list that omits this server comes from another cluster.
-pub(super) fn is_foreign_cluster(
-    net: &Net,
-    member: MemberId,
-    introduction: &Introduction,
-    identity: Option<Box<PeerIdentity>>,
-) -> bool {
-    let identity = identity.map_or_else(|| identity_from_list(member, introduction), |it| *it);
-    let verdict = net.events.identity().map(|own| own.check(&identity, Contact::Inbound));
-    matches!(verdict, Some(Verdict::Reject(_)))
+/// Whether a member list that omits this server may come from another cluster.
+pub(super) fn may_be_foreign_cluster(net: &Net, identity: Option<&PeerIdentity>) -> bool {
+    let Some(own) = net.events.identity() else { return false };
+    identity.is_none_or(|peer| matches!(own.check(peer, Contact::Inbound), Verdict::Reject(_)))
 }
 
 /// Remembers the sender of `hello` if it has another cluster id, so that it can be queried later. A
@@ -163,7 +123,8 @@ async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
     let Some(own) = net.events.identity() else { return Verdict::Accept };
     let known = net.peer(hello.from).map(|peer| peer.known_addresses()).unwrap_or_default();
     let Some(caller) = &hello.identity else {
-        return check_older_caller(net, hello, &own, &known).await;
+        // `probe_peer` only tests whether this server is alive, and sends no frames.
+        return if hello.incarnation == 0 { Verdict::Accept } else { Verdict::Unverified };
     };
     let verdict = own.check(caller, Contact::Inbound);
     if verdict != Verdict::Unverified {
@@ -171,50 +132,12 @@ async fn check_caller(net: &Net, hello: &Hello) -> Verdict {
     }
     let tls = net.config.tls.as_deref();
     let mut answers: FuturesUnordered<_> =
-        known.iter().map(|address| describe(address, hello.from, tls, STEP_TIMEOUT_MIN)).collect();
+        known.iter().map(|address| describe(address, tls, STEP_TIMEOUT_MIN)).collect();
     while let Some(answer) = answers.next().await {
         let Ok(Some(answer)) = answer else { continue };
         let verdict = own.confirm(caller, &answer.identity);
         if verdict != Verdict::Unverified {
             return verdict;
-        }
-    }
-    Verdict::Unverified
-}
-
-/// Checks a connecting peer whose build is too old to send a `PeerIdentity`, by fetching its member
-/// list. The addresses in its `Hello` are tried first, because if the peer is from another cluster,
-/// the `known` addresses would reach this cluster's member with the same id instead.
-async fn check_older_caller(
-    net: &Net,
-    hello: &Hello,
-    own: &PeerIdentity,
-    known: &[String],
-) -> Verdict {
-    // `probe_peer` only tests whether this server is alive, and sends no frames.
-    if hello.incarnation == 0 {
-        return Verdict::Accept;
-    }
-    let tls = net.config.tls.as_deref();
-    for addresses in [&hello.addresses[..], known] {
-        let mut answers: FuturesUnordered<_> = addresses
-            .iter()
-            .map(|address| describe(address, hello.from, tls, STEP_TIMEOUT_MIN))
-            .map(|described| tokio::time::timeout(OLDER_CALLER_TIMEOUT, described))
-            .collect();
-        while let Some(answer) = answers.next().await {
-            let Ok(answer) = answer else { continue };
-            match answer {
-                // That build serves no member list, so there is nothing to check.
-                Ok(None) => return Verdict::Accept,
-                Ok(Some(caller))
-                    if caller.has_ids(hello.cluster, hello.from)
-                        && caller.identity.is_list_only() =>
-                {
-                    return own.check(&caller.identity, Contact::Inbound);
-                }
-                Ok(Some(_)) | Err(_) => {}
-            }
         }
     }
     Verdict::Unverified

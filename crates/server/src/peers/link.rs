@@ -173,9 +173,9 @@ impl Peer {
         self.arbiter.borrow().holder_address().map(str::to_owned)
     }
 
-    /// The index in [`Self::addresses`] at which to dial after `reason`.
-    pub(super) fn address_index_after(&self, reason: Redial) -> usize {
-        if reason == Redial::AddressesChanged {
+    /// The index in [`Self::addresses`] at which to dial after the latest [`Redial`] event.
+    pub(super) fn address_index(&self) -> usize {
+        if *self.redial.borrow() == Redial::AddressesChanged {
             return 0;
         }
         let holder = self.holder_address();

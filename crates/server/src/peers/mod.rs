@@ -24,7 +24,7 @@ use std::{
     net::{SocketAddr, TcpListener},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -397,8 +397,6 @@ struct Net {
     rejected_caller: Mutex<Option<(MemberId, Vec<String>)>>,
     /// The last time at which a caller sent data that was not a valid TLS handshake.
     caller_failed_tls_at: Mutex<Option<time::Instant>>,
-    /// Set once no other process was found at this server's address.
-    is_own_address_checked: AtomicBool,
     /// Notified when the peer port accepts a connection, which may come from a returning peer.
     accepted: Notify,
     stop: CancellationToken,
@@ -410,7 +408,7 @@ struct Net {
 impl Net {
     /// The identity that this process presents to its peers.
     fn identity(&self) -> Option<PeerIdentity> {
-        let incarnation = Some(self.config.incarnation);
+        let incarnation = self.config.incarnation;
         self.events.identity().map(|identity| PeerIdentity { incarnation, ..identity })
     }
 
@@ -513,7 +511,6 @@ impl PeerNet {
             roster: RwLock::default(),
             rejected_caller: Mutex::default(),
             caller_failed_tls_at: Mutex::default(),
-            is_own_address_checked: AtomicBool::new(false),
             accepted: Notify::new(),
             stop: CancellationToken::new(),
             runtime,

@@ -23,8 +23,8 @@ use super::{
     Description, Introduction, Net, PeerEvent, PeerTls,
     connect::{STEP_TIMEOUT_MIN, Timeouts, close, exchange_hello, open_described},
     dial::DialError,
-    frame::{Hello, HelloResponse},
-    identity::{description, is_foreign_cluster},
+    frame::{Hello, HelloError, HelloResponse},
+    identity::may_be_foreign_cluster,
 };
 
 /// Whether member `to` of `cluster` answers a greeting from member `from` at `address`. `patience`
@@ -52,8 +52,8 @@ pub async fn probe_peer(
     }
 }
 
-/// Returns the member list of the server whose peer port is `address`, or `None` if it runs an
-/// earlier build that does not support this.
+/// Returns the member list of the server whose peer port is `address`, or `None` if it waits to
+/// adopt etcd's data.
 ///
 /// # Errors
 /// A description of why there was no answer.
@@ -66,7 +66,7 @@ pub async fn ask_members(address: &str, tls: &TlsSettings) -> Result<Option<Intr
 }
 
 /// Returns the data directory ids that the server whose peer port is `address` has recorded. They
-/// distinguish clusters with equal ids. Empty if it does not respond, or runs an earlier build.
+/// distinguish clusters with equal ids. Empty if it does not respond.
 pub async fn ask_directories(address: &str, tls: &TlsSettings) -> Vec<u64> {
     match request_members(address, tls).await {
         Ok(HelloResponse::Members(_, Some(peer))) => peer.directories.into_values().collect(),
@@ -89,17 +89,18 @@ pub(crate) enum Responder {
     Restoring(RestoreReport),
     Etcd,
     /// A server that is paused, has other TLS settings, rejects the hosts in this server's
-    /// certificate, or is too old to serve a member list.
+    /// certificate, or runs an outdated build.
     Unidentified,
     Silent,
 }
 
-/// Queries the server at `address`, which is expected to be `member`.
-pub(crate) async fn identify(address: &str, member: MemberId, tls: Option<&PeerTls>) -> Responder {
+/// Queries the server at `address`.
+pub(crate) async fn identify(address: &str, tls: Option<&PeerTls>) -> Responder {
     match ask_description(address, tls, STEP_TIMEOUT_MIN).await {
-        Ok(HelloResponse::Members(introduction, identity)) => {
-            Responder::Running(Box::new(description(member, introduction, identity)))
-        }
+        Ok(response @ HelloResponse::Members(..)) => match Description::from_response(response) {
+            Some(description) => Responder::Running(Box::new(description)),
+            None => Responder::Unidentified,
+        },
         Ok(HelloResponse::Adopting(data)) => Responder::Adopting(data),
         Ok(HelloResponse::Restoring(report)) => Responder::Restoring(report),
         // etcd's peer port serves HTTP, but not the path of kvraft's WebSocket.
@@ -118,9 +119,13 @@ pub(crate) async fn identify(address: &str, member: MemberId, tls: Option<&PeerT
             Responder::Silent
         }
         Err(DialError::Timeout(timeout)) if timeout.is_after_connect() => Responder::Unidentified,
-        Ok(_) | Err(DialError::NeedsTls | DialError::Tls(_) | DialError::Refused(_)) => {
-            Responder::Unidentified
-        }
+        Ok(_)
+        | Err(
+            DialError::NeedsTls
+            | DialError::Tls(_)
+            | DialError::Refused(_)
+            | DialError::Handshake(HelloError::Outdated),
+        ) => Responder::Unidentified,
         Err(_) => Responder::Silent,
     }
 }
@@ -140,7 +145,7 @@ pub(super) async fn ask_if_replaced(net: &Net, greeting: &Hello) {
         let is_listed = introduction.list.members.iter().any(|member| member.id == config.me.0);
         // The list at index 0 has not gone through consensus, so it proves no removal.
         let is_removed = index > Index::ZERO && !is_listed;
-        if is_removed && !is_foreign_cluster(net, greeting.from, &introduction, identity) {
+        if is_removed && !may_be_foreign_cluster(net, identity.as_deref()) {
             net.events.on_event(PeerEvent::Removed { peer: greeting.from, index });
             return;
         }

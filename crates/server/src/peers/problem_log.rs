@@ -3,15 +3,16 @@
 //! Servers of a cluster never start at the same instant, so a peer that is not listening yet causes
 //! no warning during a grace period. Rejections and lost connections always do.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Instant};
 
 use kvraft_base::{ClusterId, MemberId, limits::MEMBER_ADDRESSES_MAX};
 
-use super::{ConnectionKind, dial::DialError};
+use super::{ConnectionKind, PeerConfig, dial::DialError};
 use crate::observe::logs::hex;
+
+/// The grace period in which a new peer may be unreachable without a warning, as a multiple of
+/// `silence_max`. This gives 5 s by default.
+const START_GRACE_FACTOR: u32 = 5;
 
 /// The problems of one outgoing connection.
 pub(super) struct ProblemLog {
@@ -23,8 +24,13 @@ pub(super) struct ProblemLog {
 }
 
 impl ProblemLog {
-    pub(super) fn new(own_cluster: ClusterId, grace: Duration) -> Self {
-        Self { own_cluster, grace_until: Some(Instant::now() + grace), last: BTreeMap::new() }
+    pub(super) fn new(config: &PeerConfig) -> Self {
+        let grace = config.silence_max * START_GRACE_FACTOR;
+        Self {
+            own_cluster: config.cluster,
+            grace_until: Some(Instant::now() + grace),
+            last: BTreeMap::new(),
+        }
     }
 
     pub(super) fn on_connected(&mut self) {

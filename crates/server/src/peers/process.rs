@@ -13,7 +13,6 @@ use super::{
 /// The response to a greeting with [`FEATURE_PROCESS`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProcessInfo {
-    /// 0 for an earlier build.
     pub(crate) incarnation: u64,
     /// 0 for a server that is not a member yet.
     pub(crate) cluster: ClusterId,
@@ -37,11 +36,6 @@ pub(crate) async fn ask_process(address: &str, tls: Option<&PeerTls>) -> Option<
     let hello = Hello { features: FEATURE_PROCESS, ..hello };
     match ask(address, tls, &hello, Timeouts::each(STEP_TIMEOUT_MIN)).await.ok()? {
         HelloResponse::Process(process) => Some(process),
-        // An earlier build ignores the flag.
-        HelloResponse::Members(introduction, _) => {
-            let cluster = ClusterId(introduction.list.header?.cluster_id);
-            Some(ProcessInfo { cluster, ..ProcessInfo::default() })
-        }
         _ => None,
     }
 }

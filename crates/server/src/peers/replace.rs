@@ -1,8 +1,7 @@
 //! Sends and handles requests to replace a member whose server has lost its data.
 //!
 //! The request is a greeting to member 0 with [`FEATURE_REPLACE`], sent as the member to replace.
-//! It needs no user, since peer TLS authenticates servers. An earlier build ignores the flag and
-//! responds with its member list.
+//! It needs no user, since peer TLS authenticates servers.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ pub(crate) struct ReplaceRequest<'a> {
     pub(crate) member: MemberId,
     /// The peer addresses of the requesting server.
     pub(crate) addresses: &'a [String],
-    /// The incarnation that it reports on its peer port. An earlier build sends 0.
+    /// The incarnation that it reports on its peer port. Release 0.3.1 sends 0.
     pub(crate) incarnation: u64,
 }
 
@@ -55,7 +54,7 @@ pub(crate) async fn request_replacement(
     match ask(address, tls, &hello, Timeouts { step: STEP_TIMEOUT_MIN, response: timeout }).await {
         Ok(HelloResponse::Replaced(replaced)) => Ok(replaced),
         Ok(HelloResponse::Refused { reason }) => Err(reason),
-        Ok(_) => Err("its build does not support auto-rejoin".to_owned()),
+        Ok(_) => Err("it does not replace members".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }

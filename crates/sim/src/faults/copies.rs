@@ -117,9 +117,7 @@ impl Copies {
         {
             Some(it) if it.paused => Occupant::Unresponsive,
             // Even and odd numbers keep originals and copies apart.
-            Some(_) => {
-                Occupant::Process(Some(2 * self.started_at.get(&member).map_or(0, |at| at.0)))
-            }
+            Some(_) => Occupant::Process(2 * self.started_at.get(&member).map_or(0, |at| at.0)),
             None => Occupant::Absent,
         }
     }
@@ -138,21 +136,20 @@ impl Copies {
         let is_running =
             copy.at <= world.now && !world.network.is_offline(Endpoint::Server(server));
         let second =
-            if is_running { Occupant::Process(Some(2 * copy.at.0 + 1)) } else { Occupant::Absent };
+            if is_running { Occupant::Process(2 * copy.at.0 + 1) } else { Occupant::Absent };
         let listed = [ORIGINAL_ADDRESS.to_owned()];
         let mut is_duplicate = false;
         for (occupant, address) in [(original, ORIGINAL_ADDRESS), (second, COPY_ADDRESS)] {
-            let Occupant::Process(Some(incarnation)) = occupant else { continue };
+            let Occupant::Process(incarnation) = occupant else { continue };
             let addresses = view.arbiter.addresses_to_probe(&listed, &[address.to_owned()]);
             let probe = |it: String| if it == COPY_ADDRESS { (it, second) } else { (it, original) };
             let probes: Vec<_> = addresses.into_iter().map(probe).collect();
-            let is_holder_connected =
-                [original, second].contains(&Occupant::Process(view.arbiter.holder()));
+            let holder = view.arbiter.holder().map(Occupant::Process);
+            let is_holder_connected = holder.is_some_and(|it| [original, second].contains(&it));
             let copy = (address == COPY_ADDRESS).then_some(copy.is_standalone);
             let is_standalone = copy == Some(true);
             let claim = Claim {
                 incarnation,
-                is_identifiable: true,
                 is_standalone,
                 listed: &listed,
                 probes: &probes,

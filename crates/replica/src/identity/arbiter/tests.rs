@@ -17,7 +17,6 @@ struct View {
     listed: Vec<String>,
     occupants: BTreeMap<String, Occupant>,
     is_holder_connected: bool,
-    is_identifiable: bool,
     is_standalone: bool,
 }
 
@@ -33,14 +32,13 @@ impl View {
             listed: addresses(listed),
             occupants: BTreeMap::new(),
             is_holder_connected: false,
-            is_identifiable: true,
             is_standalone: false,
         }
     }
 
     /// Starts a process at `address`, and decides on its claim.
     fn start(&mut self, incarnation: u64, address: &str) -> Result<(), ClaimError> {
-        let occupant = Occupant::Process(self.is_identifiable.then_some(incarnation));
+        let occupant = Occupant::Process(incarnation);
         self.occupants.insert(address.to_owned(), occupant);
         self.claim(incarnation, address)
     }
@@ -53,7 +51,6 @@ impl View {
         let order = self.arbiter.addresses_to_probe(&self.listed, &addresses(advertised));
         let claim = Claim {
             incarnation,
-            is_identifiable: self.is_identifiable,
             is_standalone: self.is_standalone,
             listed: &self.listed,
             probes: &order.into_iter().map(probe).collect::<Vec<_>>(),
@@ -136,7 +133,7 @@ fn sign_of_the_original_restarts_the_grace_period() {
     let signs: [fn(&mut View); 3] = [
         |view| view.is_holder_connected = true,
         |view| view.occupants.extend([("a".to_owned(), Occupant::Unresponsive)]),
-        |view| view.occupants.extend([("a".to_owned(), Occupant::Process(None))]),
+        |view| view.occupants.extend([("a".to_owned(), Occupant::Process(5))]),
     ];
     for sign in signs {
         let mut view = View::new("a");
@@ -156,33 +153,6 @@ fn standalone_copy_needs_a_listed_address() {
     assert_eq!(view.insist(9, "x"), Err(Standalone));
     view.listed = addresses("x");
     assert_eq!(view.claim(9, "x"), Ok(()));
-}
-
-#[test]
-fn connected_process_of_an_older_build_stays_unless_its_address_is_outranked() {
-    let mut view = View { is_identifiable: false, ..View::new("a") };
-    assert_eq!(view.start(9, "x"), Ok(()));
-    view.is_holder_connected = true;
-    assert_eq!(view.start(10, "y"), Err(Duplicate { incarnation: 9 }));
-    assert_eq!(view.start(5, "a"), Ok(()));
-    // Dialing the address reveals the incarnation.
-    view.occupants.insert("a".to_owned(), Occupant::Process(Some(5)));
-    assert_eq!(view.claim(5, "a"), Ok(()));
-    view.occupants.insert("a".to_owned(), Occupant::Process(None));
-    assert_eq!(view.claim(9, "x"), Err(Duplicate { incarnation: 5 }));
-    view.is_holder_connected = false;
-    assert_eq!(view.start(6, "a"), Ok(()), "a restart");
-}
-
-#[test]
-fn server_finds_another_process_at_its_own_address() {
-    let check = |first| {
-        let own = ("x".to_owned(), Occupant::Process(Some(9)));
-        Arbiter::check_own(9, &[("a".to_owned(), first), own])
-    };
-    assert_eq!(check(Occupant::Process(Some(5))), Err(Duplicate { incarnation: 5 }));
-    assert_eq!(check(Occupant::Process(None)), Err(Duplicate { incarnation: 0 }));
-    assert_eq!(check(Occupant::Absent), Ok(()));
 }
 
 /// The original restarts at random, with any clock, and is never absent for a whole grace period.

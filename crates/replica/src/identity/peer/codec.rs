@@ -5,9 +5,7 @@
 //! | u32 count | count times: u64 member
 //! | u32 count | count times: u64 member | u64 directory
 //! | u32 count | count times: u64 member | u32 count | count times: u32 length | address
-//! | u8 is current leader                    absent in earlier builds, which ignore it
-//! | u64 incarnation, or 0 | u8 is standalone                                  likewise
-//! | u32 cluster version                                                       likewise
+//! | u8 is current leader | u64 incarnation | u8 is standalone | u32 cluster version
 //! ```
 
 use kvraft_base::{DecodeError, MemberId, Reader, Writer};
@@ -37,11 +35,11 @@ impl PeerIdentity {
             }
         }
         writer.bool(self.is_current_leader);
-        writer.u64(self.incarnation.unwrap_or(0)).bool(self.is_standalone);
+        writer.u64(self.incarnation).bool(self.is_standalone);
         writer.u32(self.version);
     }
 
-    /// Decodes an identity, which must be the last item of its message.
+    /// Decodes an identity.
     ///
     /// # Errors
     /// Any [`DecodeError`].
@@ -58,13 +56,10 @@ impl PeerIdentity {
             addresses: decode_list(reader, |reader| {
                 Ok((decode_id(reader)?, decode_list(reader, decode_address)?))
             })?,
-            is_current_leader: reader.remaining() > 0 && reader.bool("is current leader")?,
-            incarnation: match reader.remaining() {
-                0 => None,
-                _ => Some(reader.u64("incarnation")?).filter(|it| *it != 0),
-            },
-            is_standalone: reader.remaining() > 0 && reader.bool("is standalone")?,
-            version: if reader.remaining() > 0 { reader.u32("cluster version")? } else { 0 },
+            is_current_leader: reader.bool("is current leader")?,
+            incarnation: reader.u64("incarnation")?,
+            is_standalone: reader.bool("is standalone")?,
+            version: reader.u32("cluster version")?,
         })
     }
 }

@@ -27,11 +27,6 @@ fn joiner(member: u64, directory: u64, list: &str) -> PeerIdentity {
     PeerIdentity { is_founder: false, ..with_state(founder(member, directory, list), 7) }
 }
 
-/// A member of a build that sends no identity.
-fn list_only(member: u64, list: &str) -> PeerIdentity {
-    PeerIdentity { founding: 0, directories: [].into(), ..joiner(member, 0, list) }
-}
-
 fn other_address(member: u64) -> Verdict {
     Verdict::Reject(Mismatch::Address(MemberId(member)))
 }
@@ -148,22 +143,10 @@ fn a_lone_founder_with_a_large_id_recognizes_many_added_members() {
 }
 
 #[test]
-fn older_builds_are_judged_by_their_member_list() {
-    let empty = founder(3, 30, "abc");
-    let running = with_state(founder(3, 30, "abc"), 7);
-    for contact in [Contact::Dialed, Contact::Inbound] {
-        assert_eq!(empty.check(&list_only(1, "abc"), contact), Verdict::Accept);
-        assert_eq!(empty.check(&list_only(1, "axc"), contact), other_address(2));
-        assert_eq!(running.check(&list_only(1, "axc"), contact), Verdict::Accept);
-    }
-    assert_eq!(running.check(&list_only(1, "xyc"), Contact::Inbound), other_address(1));
-}
-
-#[test]
 fn ids_are_taken_only_from_a_cluster_without_conflicting_addresses() {
     let own = founder(3, 30, "abc");
     for (list, is_listed) in [("abc", true), ("Abcd", true), ("axc", false), ("abx", false)] {
-        for peer in [list_only(1, list), with_state(founder(1, 10, list), 7)] {
+        for peer in [joiner(1, 10, list), with_state(founder(1, 10, list), 7)] {
             assert_eq!(own.is_listed_by(&peer, Contact::Dialed), is_listed, "{peer:?}");
         }
     }
@@ -173,7 +156,7 @@ fn ids_are_taken_only_from_a_cluster_without_conflicting_addresses() {
 fn ids_are_not_taken_from_a_cluster_that_has_never_listed_this_server() {
     let own = founder(3, 30, "abc");
     for list in ["a", "ab"] {
-        for peer in [list_only(1, list), with_state(founder(1, 10, list), 7)] {
+        for peer in [joiner(1, 10, list), with_state(founder(1, 10, list), 7)] {
             assert!(!own.is_listed_by(&peer, Contact::Dialed), "{peer:?}");
         }
     }
@@ -202,21 +185,14 @@ fn only_the_leader_of_its_former_cluster_stops_a_cluster_of_one() {
 
 #[test]
 fn an_identity_survives_its_encoding() {
-    let identity = joiner(4, 40, "abcd");
+    let identity = PeerIdentity {
+        is_current_leader: true,
+        incarnation: 9,
+        is_standalone: true,
+        version: 10,
+        ..joiner(4, 40, "abcd")
+    };
     let mut writer = Writer::new();
     identity.encode(&mut writer);
     assert_eq!(PeerIdentity::decode(&mut Reader::new(writer.finish())), Ok(identity));
-}
-
-#[test]
-fn identity_of_an_earlier_build_is_not_that_of_a_leader() {
-    let follower = joiner(4, 40, "abcd");
-    let mut writer = Writer::new();
-    let leader = PeerIdentity { is_current_leader: true, version: 10, ..follower.clone() };
-    let leader = PeerIdentity { incarnation: Some(9), is_standalone: true, ..leader };
-    leader.encode(&mut writer);
-    let bytes = writer.finish();
-    let earlier = bytes.slice(..bytes.len() - 14);
-    assert_eq!(PeerIdentity::decode(&mut Reader::new(bytes)), Ok(leader));
-    assert_eq!(PeerIdentity::decode(&mut Reader::new(earlier)), Ok(follower));
 }

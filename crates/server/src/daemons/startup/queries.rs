@@ -103,10 +103,10 @@ impl Queries {
         }
         let known = self.configured.iter().chain(self.discovered.iter().flatten());
         for address in known.cloned().collect::<Vec<_>>() {
-            self.spawn(address, MemberId::ZERO, Contact::Dialed);
+            self.spawn(address, Contact::Dialed);
         }
-        let (member, addresses) = caller.unwrap_or_default();
-        addresses.into_iter().for_each(|address| self.spawn(address, member, Contact::Inbound));
+        let (_, addresses) = caller.unwrap_or_default();
+        addresses.into_iter().for_each(|address| self.spawn(address, Contact::Inbound));
         let mut ended = Vec::new();
         let collect = async {
             while let Some(Ok(response)) = self.tasks.join_next().await {
@@ -132,11 +132,11 @@ impl Queries {
     }
 
     /// Starts a query, unless one for this address is unfinished.
-    fn spawn(&mut self, address: String, member: MemberId, contact: Contact) {
+    fn spawn(&mut self, address: String, contact: Contact) {
         if self.pending.insert(address.clone()) {
             let tls = self.tls.clone();
             self.tasks.spawn(async move {
-                let responder = identify(&address, member, tls.as_deref()).await;
+                let responder = identify(&address, tls.as_deref()).await;
                 (address, contact, responder)
             });
         }

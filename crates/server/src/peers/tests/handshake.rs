@@ -8,7 +8,7 @@ use kvraft_base::{
     ClusterId, Disk as _, Index, MemberId, Members, Revision, limits::FRAME_SIZE_BYTES_CEILING,
 };
 use kvraft_fuzzing::read_mutated;
-use kvraft_proto::etcdserverpb::{Member, MemberListResponse, ResponseHeader};
+use kvraft_proto::etcdserverpb::{Member, MemberListResponse};
 use kvraft_replica::{
     PeerIdentity,
     startup::{RestoreReport, RestoredCopy},
@@ -25,12 +25,12 @@ use super::{
     lease::TERMS, listener, pair, proxy::Proxy, start, until,
 };
 use crate::peers::{
-    FetchError, Introduction, PeerConfig, PeerListener, PeerNet, ReplaceRequest, RestoreState,
-    Standby, ask_members, ask_process,
+    FetchError, Introduction, PeerConfig, PeerListener, PeerNet, Reachability, ReplaceRequest,
+    Responder, RestoreState, Standby, ask_members, ask_process,
     connect::{self, Timeouts, exchange_hello, open_described},
     fetch_restored,
     frame::{Hello, HelloError, HelloResponse, seal, unseal},
-    request_replacement,
+    identify, probe_peer, request_replacement,
 };
 use crate::{disk::RealDisk, net::listener::Port};
 
@@ -41,7 +41,7 @@ pub(super) type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
 pub(super) fn hello() -> Hello {
     let kind = ConnectionKind::Control;
-    Hello { protocol_max: 1, incarnation: 9, kind, ..Hello::new(CLUSTER, B, A) }
+    Hello { incarnation: 9, kind, ..Hello::new(CLUSTER, B, A) }
 }
 
 pub(super) async fn greet(at: SocketAddr, hello: &Hello) -> (Socket, Option<HelloResponse>) {
@@ -72,7 +72,7 @@ async fn invalid_handshakes_are_rejected_with_a_reason() {
     let (_b, b_at) = listener();
     let _a = start(a, config(A, &[(B, b_at)]));
     let identity = Some(Box::new(PeerIdentity { version: 1, ..PeerIdentity::default() }));
-    let identified = Hello { protocol_max: 4, identity, ..hello() };
+    let identified = Hello { identity, ..hello() };
     let cases = [
         (Hello { cluster: ClusterId(0xbad), ..identified }, "belongs to cluster bad"),
         (Hello { cluster: ClusterId(0xbad), ..hello() }, "belongs to cluster bad"),
@@ -179,21 +179,67 @@ impl PeerListener for IdentityChecker {
 }
 
 #[tokio::test]
-async fn older_build_is_accepted_if_its_own_address_is_silent() {
+async fn only_a_probe_may_greet_without_an_identity() {
     let (a, at) = listener();
-    let (b, b_at) = listener();
-    let (_silent, silent_at) = listener();
-    let mut older = config(B, &[]);
-    let header = ResponseHeader { cluster_id: CLUSTER.0, ..ResponseHeader::default() };
-    older.peers.introduction.list.header = Some(header);
-    let _b = start(b, older);
+    let (_closed, b_at) = closed_port();
     let _a = PeerNet::start_with(a, config(A, &[(B, b_at)]), IdentityChecker).unwrap();
-    let hello = Hello { protocol_max: 3, addresses: vec![silent_at.to_string()], ..hello() };
-    // Retries as a peer does, since a handshake can time out on a busy machine.
-    let is_welcome =
-        |answer: Option<HelloResponse>| matches!(answer, Some(HelloResponse::Welcome { .. }));
-    let accepted = async { while !is_welcome(greet(at, &hello).await.1) {} };
-    tokio::time::timeout(TEST_TIME_MAX, accepted).await.expect("the listed address answers");
+    let (_, answer) = greet(at, &hello()).await;
+    assert!(matches!(answer, Some(HelloResponse::Refused { .. })), "{answer:?}");
+    assert!(probe_peer(&at.to_string(), CLUSTER, B, A, TEST_TIME_MAX).await);
+}
+
+const UPGRADE_ADVICE: &str = "run 0.3.1 on every member first";
+
+/// Removes the cluster version, which ends an identity, and which old builds omit.
+fn without_version(message: &Bytes) -> Bytes {
+    message.slice(..message.len() - 4)
+}
+
+#[tokio::test]
+async fn outdated_caller_is_told_how_to_upgrade() {
+    let (a, at) = listener();
+    let (_closed, b_at) = closed_port();
+    let _a = start(a, config(A, &[(B, b_at)]));
+    let old_protocol = Hello { protocol_max: 3, ..hello() }.encode();
+    let identified = Hello { identity: Some(Box::default()), ..hello() }.encode();
+    for greeting in [old_protocol, without_version(&identified)] {
+        let (mut socket, answer) = send_first(at, seal(0, &greeting)).await;
+        let Some(HelloResponse::Refused { reason }) = answer else { panic!("{answer:?}") };
+        assert!(reason.contains(UPGRADE_ADVICE), "{reason}");
+        assert_closed(&mut socket).await;
+    }
+}
+
+/// Sends `response` to every greeting.
+async fn respond_always(listener: std::net::TcpListener, response: Bytes) {
+    listener.set_nonblocking(true).unwrap();
+    let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+    loop {
+        let (stream, _) = listener.accept().await.unwrap();
+        let Ok(mut socket) = tokio_tungstenite::accept_async(stream).await else { continue };
+        socket.next().await;
+        socket.send(Message::Binary(seal(0, &response))).await.ok();
+    }
+}
+
+/// A starting server must not take such a peer for a stopped one, which it could abandon.
+#[tokio::test]
+async fn outdated_callee_counts_as_alive_and_rejecting() {
+    let members = |identity| HelloResponse::Members(Introduction::default(), identity).encode();
+    let list_only = members(None).slice(..members(None).len() - 1);
+    let old_protocol = HelloResponse::Welcome { protocol: 3, incarnation: 9, features: 0 };
+    let short_identity = without_version(&members(Some(Box::default())));
+    for response in [old_protocol.encode(), list_only, short_identity] {
+        let (b, b_at) = listener();
+        tokio::spawn(respond_always(b, response));
+        let a =
+            PeerNet::start_with(listener().0, config(A, &[(B, b_at)]), IdentityChecker).unwrap();
+        until(async || {
+            matches!(a.reachability(), Reachability::Rejected(why) if why.contains(UPGRADE_ADVICE))
+        })
+        .await;
+        assert!(matches!(identify(&b_at.to_string(), None).await, Responder::Unidentified));
+    }
 }
 
 /// Non-WebSocket bytes and empty connections do not affect other peers.
@@ -232,7 +278,7 @@ async fn bad_frames_close_the_connection() {
     let count = bad.len() as u64;
     for message in bad {
         let (mut socket, answer) = greet(at, &hello()).await;
-        assert!(matches!(answer, Some(HelloResponse::Welcome { protocol: 1, .. })), "{answer:?}");
+        assert!(matches!(answer, Some(HelloResponse::Welcome { protocol: 4, .. })), "{answer:?}");
         socket.send(Message::Binary(good.clone())).await.unwrap();
         // The other side may close before everything is written.
         socket.send(message).await.ok();
@@ -247,19 +293,18 @@ async fn bad_frames_close_the_connection() {
 #[test]
 fn hello_round_trips() {
     let addresses = vec!["one:1".to_owned(), "two:2".to_owned()];
-    let newer = Hello { protocol_max: 2, addresses, ..hello() };
-    let with_lease = |lease| Hello { protocol_max: 3, lease, ..hello() };
-    for hello in [hello(), newer, with_lease(None), with_lease(Some(TERMS))] {
+    let addressed = Hello { addresses, ..hello() };
+    for hello in [hello(), addressed, Hello { lease: Some(TERMS), ..hello() }] {
         assert_eq!(Hello::decode(hello.encode()).unwrap(), hello);
         let extended = [&hello.encode()[..], b"later"].concat();
         assert_eq!(Hello::decode(Bytes::from(extended)).unwrap(), hello);
         for size in 0..hello.encode().len() {
             let cut = Hello::decode(hello.encode().slice(..size));
-            assert!(matches!(cut, Err(HelloError::Malformed(_))), "{size}");
+            assert!(cut.is_err(), "{size}");
         }
     }
     for addresses in [vec!["x".repeat(262)], vec![String::new(); 9]] {
-        let large = Hello { protocol_max: 2, addresses, ..hello() };
+        let large = Hello { addresses, ..hello() };
         assert!(matches!(Hello::decode(large.encode()), Err(HelloError::Malformed(_))));
     }
 }
@@ -274,7 +319,7 @@ fn mutated_handshakes_are_rejected_or_round_trip() {
         addresses: [(B, addresses.iter().cloned().collect())].into(),
         ..PeerIdentity::default()
     }));
-    let greeting = Hello { protocol_max: 4, addresses, lease: Some(TERMS), identity, ..hello() };
+    let greeting = Hello { addresses, lease: Some(TERMS), identity, ..hello() };
     assert_eq!(Hello::decode(greeting.encode()), Ok(greeting.clone()));
     read_mutated(&[greeting.encode(), hello().encode()], 10_000, |bytes| {
         if let Ok(greeting) = Hello::decode(Bytes::copy_from_slice(bytes)) {
@@ -289,7 +334,7 @@ fn mutated_handshakes_are_rejected_or_round_trip() {
             introduction: Introduction { index: Index(3), list: list.clone() },
         }),
         HelloResponse::Members(Introduction { index: Index(3), list }, greeting.identity),
-        HelloResponse::Welcome { protocol: 3, incarnation: 1, features: 0 },
+        HelloResponse::Welcome { protocol: 4, incarnation: 1, features: 0 },
         HelloResponse::Refused { reason: "another cluster".into() },
         HelloResponse::OtherTerms { reason: "why".into() },
         HelloResponse::Removed { index: Index(9) },

@@ -36,13 +36,11 @@ impl PeerListener for Identified {
     }
 }
 
-/// Starts a process that advertises its own address after the `listed` one. Without an identity, it
-/// behaves like an older build.
+/// Starts a process that advertises its own address after the `listed` one.
 pub(super) fn start_process(
     (me, incarnation): (MemberId, u64),
     listener: TcpListener,
     listed: &[(MemberId, SocketAddr)],
-    has_identity: bool,
 ) -> Server {
     let backoff_max = Duration::from_millis(50);
     let mut config = PeerConfig { incarnation, backoff_max, ..config(me, listed) };
@@ -54,9 +52,6 @@ pub(super) fn start_process(
         // A short timeout, so that the copy soon treats the rejection as permanent.
         config.silence_max = Duration::from_millis(100);
     }
-    if !has_identity {
-        return start(listener, config);
-    }
     let (sender, events) = unbounded_channel();
     let net = PeerNet::start_with(listener, config, Identified(me, sender)).unwrap();
     Server { net: Arc::new(net), events }
@@ -67,25 +62,22 @@ const COPY: u64 = 8;
 
 /// A later process with the same id gets no connection, changes no address, and must exit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copy_does_not_disturb_the_original_with_any_builds() {
-    for builds in 0..8 {
-        let [peer_is_new, original_is_new, copy_is_new] = [1, 2, 4].map(|bit| builds & bit != 0);
-        let (a, a_at) = listener();
-        let (b, b_at) = listener();
-        let (other, _) = listener();
-        let listed = [(A, a_at), (B, b_at)];
-        let mut a = start_process((A, 1), a, &listed, peer_is_new);
-        let original = start_process((B, ORIGINAL), b, &listed, original_is_new);
-        until(async || a.net.counts()[&B].connects >= 2).await;
-        until(async || original.net.counts()[&A].connects >= 2).await;
-        let mut copy = start_process((B, COPY), other, &listed, copy_is_new);
-        assert!(matches!(copy.event().await, PeerEvent::Superseded { peer: A, .. }), "{builds}");
-        original.send(A, b"from the original").await;
-        a.wait_for(&frame(B, b"from the original")).await;
-        let connects = [(&a, B), (&original, A), (&copy, A)];
-        assert_eq!(connects.map(|(at, to)| at.net.counts()[&to].connects), [2, 2, 0], "{builds}");
-        assert_eq!(a.net.net.peer(B).unwrap().addresses(), [b_at.to_string()], "{builds}");
-    }
+async fn copy_does_not_disturb_the_original() {
+    let (a, a_at) = listener();
+    let (b, b_at) = listener();
+    let (other, _) = listener();
+    let listed = [(A, a_at), (B, b_at)];
+    let mut a = start_process((A, 1), a, &listed);
+    let original = start_process((B, ORIGINAL), b, &listed);
+    until(async || a.net.counts()[&B].connects >= 2).await;
+    until(async || original.net.counts()[&A].connects >= 2).await;
+    let mut copy = start_process((B, COPY), other, &listed);
+    assert!(matches!(copy.event().await, PeerEvent::Superseded { peer: A, .. }));
+    original.send(A, b"from the original").await;
+    a.wait_for(&frame(B, b"from the original")).await;
+    let connects = [(&a, B), (&original, A), (&copy, A)];
+    assert_eq!(connects.map(|(at, to)| at.net.counts()[&to].connects), [2, 2, 0]);
+    assert_eq!(a.net.net.peer(B).unwrap().addresses(), [b_at.to_string()]);
 }
 
 /// A process that was accepted at another address loses its connections to the listed one.
@@ -94,13 +86,13 @@ async fn original_displaces_a_copy_when_it_returns() {
     let (a, a_at) = listener();
     let (b, b_at) = listener();
     let (other, other_at) = listener();
-    let mut a = start_process((A, 1), a, &[(A, a_at), (B, other_at)], true);
-    let mut copy = start_process((B, COPY), other, &[(A, a_at), (B, other_at)], true);
+    let mut a = start_process((A, 1), a, &[(A, a_at), (B, other_at)]);
+    let mut copy = start_process((B, COPY), other, &[(A, a_at), (B, other_at)]);
     a.connected(B).await;
     let listed = [(A, a_at), (B, b_at)];
     let introduction = a.net.net.roster.read().introduction.clone();
     a.net.set_peers(Peers { introduction, ..peers_at(&listed) });
-    let mut original = start_process((B, ORIGINAL), b, &listed, true);
+    let mut original = start_process((B, ORIGINAL), b, &listed);
     copy.wait_for(&PeerEvent::Superseded { peer: A, incarnation: ORIGINAL }).await;
     a.send(B, b"to the original").await;
     original.wait_for(&frame(A, b"to the original")).await;

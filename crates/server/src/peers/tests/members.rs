@@ -176,28 +176,22 @@ async fn stale_removal_claim_is_ignored() {
     assert_eq!(b.event().await, PeerEvent::Connected { peer: A });
 }
 
-/// A removed dialer gets `Removed`, or a generic rejection with an explanatory text if it uses
-/// protocol version 1. An uncommitted removal is never reported.
 #[tokio::test]
-async fn only_committed_removal_is_reported_in_the_dialers_protocol() {
+async fn only_committed_removal_is_reported() {
     let (a, at) = listener();
     let a = start(a, config(A, &[(A, at)]));
     let peers = Peers { settled: Some(Index(5)), id_max: B, ..peers_at(&[(A, at)]) };
     a.net.set_peers(peers.clone());
-    let newer = Hello { protocol_max: 2, ..hello() };
-    let (mut socket, answer) = greet(at, &newer).await;
+    let (mut socket, answer) = greet(at, &hello()).await;
     assert_eq!(answer, Some(HelloResponse::Removed { index: Index(5) }));
     assert_closed(&mut socket).await;
-    let (_, answer) = greet(at, &hello()).await;
-    let Some(HelloResponse::Refused { reason }) = answer else { panic!("{answer:?}") };
-    assert!(reason.contains("member 2 was removed from the cluster"), "{reason}");
     a.net.set_peers(Peers { settled: None, ..peers });
-    let (_, answer) = greet(at, &newer).await;
+    let (_, answer) = greet(at, &hello()).await;
     let Some(HelloResponse::Refused { reason }) = answer else { panic!("{answer:?}") };
     assert!(reason.contains("is unknown"), "{reason}");
     // Accept an unknown dialer with an address: it may be the leader, which must overwrite this
     // server's uncommitted configuration.
-    let reachable = Hello { addresses: vec!["127.0.0.1:1".to_owned()], ..newer };
+    let reachable = Hello { addresses: vec!["127.0.0.1:1".to_owned()], ..hello() };
     let (_, answer) = greet(at, &reachable).await;
     assert!(matches!(answer, Some(HelloResponse::Welcome { .. })), "{answer:?}");
 }
@@ -276,7 +270,7 @@ async fn unknown_member_is_admitted_as_a_guest() {
     a.wait_for(&PeerEvent::Disconnected { peer: C }).await;
     until(async || a.net.counts().is_empty()).await;
     a.net.set_peers(Peers { id_max: C, settled: Some(Index(9)), ..peers_at(&[(A, a_at)]) });
-    let late = Hello { from: C, protocol_max: 2, addresses: vec![c_at.to_string()], ..hello() };
+    let late = Hello { from: C, addresses: vec![c_at.to_string()], ..hello() };
     let (_, answer) = greet(a_at, &late).await;
     assert_eq!(answer, Some(HelloResponse::Removed { index: Index(9) }));
 }

@@ -18,7 +18,7 @@ use crate::peers::connect::STEP_TIMEOUT_MIN;
 
 /// Starts A, and returns just after it has begun an attempt with the longest timeout.
 async fn dial_silent_address(a: TcpListener, silent_at: SocketAddr) -> Server {
-    let a = start_process((A, 1), a, &[(B, silent_at)], true);
+    let a = start_process((A, 1), a, &[(B, silent_at)]);
     sleep(STEP_TIMEOUT_MIN * 3 + Duration::from_millis(100)).await;
     a
 }
@@ -29,7 +29,7 @@ async fn updated_address_ends_an_attempt_at_the_previous_one() {
     let mut a = dial_silent_address(listener().0, silent_at).await;
     let (b, b_at) = listener();
     // B cannot connect to A, so only the update reveals its address.
-    let _b = start_process((B, 2), b, &[(A, silent_at)], true);
+    let _b = start_process((B, 2), b, &[(A, silent_at)]);
     let introduction = a.net.net.roster.read().introduction.clone();
     a.net.set_peers(Peers { introduction, ..peers_at(&[(B, b_at)]) });
     timeout(STEP_TIMEOUT_MIN, a.connected(B)).await.unwrap();
@@ -44,6 +44,6 @@ async fn returning_peer_ends_a_handshake_on_a_dead_connection() {
     proxy.freeze();
     let mut a = dial_silent_address(a, proxy.address).await;
     proxy.forget_connections();
-    let _b = start_process((B, 2), b, &[(A, a_at)], true);
+    let _b = start_process((B, 2), b, &[(A, a_at)]);
     timeout(STEP_TIMEOUT_MIN, a.connected(B)).await.unwrap();
 }

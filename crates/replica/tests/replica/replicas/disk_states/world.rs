@@ -458,13 +458,12 @@ impl World {
         let arbiters = &mut self.machines[at].arbiters;
         let arbiter = arbiters.entry(member).or_insert_with(|| Arbiter::new(MOVE_GRACE));
         let probe = |address: String| {
-            let found = occupant(&address).map(|it| Occupant::Process(Some(incarnations[it])));
+            let found = occupant(&address).map(|it| Occupant::Process(incarnations[it]));
             (address, found.unwrap_or(Occupant::Absent))
         };
         let addresses = arbiter.addresses_to_probe(&listed, &[address(from)]);
         let claim = Claim {
             incarnation: incarnations[from],
-            is_identifiable: true,
             is_standalone: false,
             listed: &listed,
             probes: &addresses.into_iter().map(probe).collect::<Vec<_>>(),
