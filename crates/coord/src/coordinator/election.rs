@@ -75,10 +75,7 @@ impl Coordinator {
 
     fn has_expired(&self, now: Instant, round: &Round) -> bool {
         round.choice.is_some_and(|(id, hinted_at)| {
-            // Release 0.3.0, which reports no priority, discards a hint that arrives too early.
-            let remembers_hint = self.servers[&id].hello.leader_priority.is_some();
-            let intervals = if remembers_hint { ROUND_INTERVALS } else { 1 };
-            let duration = self.report_interval_of(id).saturating_mul(intervals);
+            let duration = self.report_interval_of(id).saturating_mul(ROUND_INTERVALS);
             !self.servers[&id].is_alive || now.since(hinted_at) >= duration
         })
     }

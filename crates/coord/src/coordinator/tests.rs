@@ -333,27 +333,24 @@ fn member(id: u64) -> Hello {
     Hello { member: Some(id), cluster: Some(7), ..hello(id * 10) }
 }
 
-/// A server of release 0.3.0 reports no priority, and discards a hint that arrives too early.
 #[test]
-fn hint_is_repeated_soon_only_for_an_older_server() {
-    for (leader_priority, expected) in [(Some(1), 1), (None, 2)] {
-        let mut harness = Harness::new(3);
-        for link in 1..=3 {
-            harness.join(link, Hello { leader_priority, ..hello(link * 10) });
-        }
-        for link in 1..=3 {
-            harness.report(link, 1, link == 1, (1, 1));
-        }
-        let mut out = harness.step(Input::Closed(LinkId(1)));
-        // The failure is detected after the first interval.
-        for _ in 0..3 {
-            for link in 2..=3 {
-                out.extend(harness.log_state(link, 1, (1, 1)));
-            }
-            out.extend(harness.advance(INTERVAL));
-        }
-        assert_eq!(hints(&out).len(), expected);
+fn hint_is_not_repeated_while_the_chosen_server_may_still_campaign() {
+    let mut harness = Harness::new(3);
+    for link in 1..=3 {
+        harness.join(link, hello(link * 10));
     }
+    for link in 1..=3 {
+        harness.report(link, 1, link == 1, (1, 1));
+    }
+    let mut out = harness.step(Input::Closed(LinkId(1)));
+    // The failure is detected after the first interval.
+    for _ in 0..3 {
+        for link in 2..=3 {
+            out.extend(harness.log_state(link, 1, (1, 1)));
+        }
+        out.extend(harness.advance(INTERVAL));
+    }
+    assert_eq!(hints(&out).len(), 1);
 }
 
 #[test]
