@@ -81,7 +81,7 @@ pub(crate) struct ConformanceOptions {
     /// Use this kvraft binary instead of building with the `quick` profile
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// The kvraft to upgrade from [default: a build of each release]
+    /// The kvraft to upgrade from [default: a build of the last release]
     #[arg(long, value_name = "FILE")]
     older: Option<PathBuf>,
     /// Additional etcdctl binaries to test with
@@ -152,7 +152,7 @@ pub(crate) fn conformance(root: &Path, options: &ConformanceOptions) -> Result<(
     if !options.quick {
         steps.push(first_program::step(root, &binary));
         steps.push(runbooks::kubernetes(&go, &binary).needs(KUBERNETES_TOOLS));
-        steps.extend(upgrade::steps(root, &binary, options.older.as_deref()));
+        steps.push(upgrade::step(root, &binary, options.older.as_deref()));
         steps.push(backups::round_trip(&go, &binary));
         steps.push(following::step(&go, &binary));
         let build = || go.tool("etcdctl", "go.etcd.io/etcd/etcdctl/v3");

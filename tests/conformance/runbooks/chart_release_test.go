@@ -19,7 +19,7 @@ const (
 	currentImage     = "current"
 	releasedImage    = "released"
 	// releasedVersion is the newest cluster version of the released image.
-	releasedVersion = 11
+	releasedVersion = 12
 )
 
 // A chartRevision is an entry of `helm history`.
@@ -56,11 +56,6 @@ func (r chartRevision) values() string {
 
 func (r chartRevision) servers() []string { return serverPods[:r.replicas] }
 
-// hasInitContainer reports whether each pod restores by itself.
-func (r chartRevision) hasInitContainer() bool {
-	return r.chart == releasedChart && r.restore != nil
-}
-
 func (s *sequence) secret(name string) map[string][]byte {
 	if name == "root" {
 		return map[string][]byte{"password": []byte(sequencePassword)}
@@ -86,9 +81,6 @@ func (s *sequence) record(r chartRevision) {
 	s.Log("  ", r.chart, r.values())
 	s.current = r
 	s.revisions = append(s.revisions, r)
-	if r.image == currentImage {
-		s.isConverted[r.backup] = true
-	}
 	if s.templates[r] != nil {
 		return
 	}

@@ -45,8 +45,6 @@ type sequence struct {
 	points     []*restorePoint
 	// backupOwners holds the cluster that each prefix was created for.
 	backupOwners map[string]*lifetime
-	// isConverted holds the prefixes that the released image cannot continue.
-	isConverted map[string]bool
 }
 
 type pendingProbe struct {
@@ -96,7 +94,6 @@ func newSequence(t *testing.T, seed uint64, subnet string) *sequence {
 		lossCounts:   map[string]int{},
 		probes:       map[string]*pendingProbe{},
 		backupOwners: map[string]*lifetime{},
-		isConverted:  map[string]bool{},
 	}
 	s.podRunner = newPodRunner(newChartSite(t), subnet, s)
 	s.link(*kvraft, "kvraft")

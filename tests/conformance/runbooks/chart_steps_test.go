@@ -40,7 +40,7 @@ func (s *sequence) installEmpty() {
 // startEmptyPods starts a cluster that needs all its members. Some are late, and one may crash.
 func (s *sequence) startEmptyPods() {
 	servers := s.current.servers()
-	if !s.current.hasInitContainer() && draw(s, true, false) {
+	if draw(s, true, false) {
 		late := s.drawServers(len(servers) - 1)
 		crashed := s.drawServers(1)
 		s.Log("   late:", late, "crashed:", crashed)
@@ -103,19 +103,13 @@ func (s *sequence) rollBack() bool {
 	return true
 }
 
-// forgetInitContainers rules out rollbacks to pods that would reject a volume of the current chart.
-func (s *sequence) forgetInitContainers() {
-	s.revisions = slices.DeleteFunc(s.revisions, chartRevision.hasInitContainer)
-}
-
 func (s *sequence) scale() bool {
 	r := s.current
 	r.replicas = draw(s, 1, 2, 3, 3, 5)
-	if r.replicas == s.current.replicas || r.hasInitContainer() {
+	if r.replicas == s.current.replicas {
 		return false
 	}
 	s.Log("step: scale")
-	s.forgetInitContainers()
 	for _, name := range except(r.servers(), s.current.servers()...) {
 		r.state = "existing"
 		if draw(s, true, false) {
@@ -170,8 +164,7 @@ func (s *sequence) takeSnapshot() {
 // provideBackup sets a new prefix if there is none, or if the guide requires one.
 func (s *sequence) provideBackup() {
 	r := s.current
-	isTooNew := r.image == releasedImage && s.isConverted[r.backup]
-	if isTooNew || s.backupOwners[r.backup] != s.model.lifetime {
+	if s.backupOwners[r.backup] != s.model.lifetime {
 		r.backup = s.newLocation()
 		s.backupOwners[r.backup] = s.model.lifetime
 		s.apply(r)
@@ -208,8 +201,7 @@ func (s *sequence) awaitBackup() int64 {
 func (s *sequence) restoreBackup() bool {
 	s.Log("step: restore")
 	r := s.current
-	// The released chart restores correctly only once, and only its own program's formats.
-	if r.chart != releasedChart || len(s.model.clusterIDs) > 1 || len(s.points) > 1 {
+	if r.chart != releasedChart || draw(s, true, false) {
 		r.chart = currentChart
 		r.image = currentImage
 		r.hasPassword = s.drawPassword()
@@ -236,11 +228,10 @@ func (s *sequence) expectRestore() {
 
 func (s *sequence) failMinority() bool {
 	failed := s.drawServers((s.current.replicas - 1) / 2)
-	if len(failed) == 0 || s.current.hasInitContainer() {
+	if len(failed) == 0 {
 		return false
 	}
 	s.Log("step: lose volumes of a running cluster:", failed)
-	s.forgetInitContainers()
 	s.deletePods(syscall.SIGKILL, failed...)
 	s.loseVolumes(failed...)
 	s.write(except(s.current.servers(), failed...)[0])
@@ -250,14 +241,10 @@ func (s *sequence) failMinority() bool {
 
 // failAll kills all servers. Any of them may lag, lose their volumes, or return late.
 func (s *sequence) failAll() bool {
-	if s.current.hasInitContainer() {
-		return false
-	}
 	servers := s.current.servers()
 	lost := s.drawServers(len(servers))
 	late := s.drawServers(len(servers) - 1)
 	intact := except(servers, lost...)
-	s.forgetInitContainers()
 	lagging := s.drawServers((len(servers) - 1) / 2)
 	s.deletePods(syscall.SIGKILL, lagging...)
 	s.write(except(servers, lagging...)[0])
@@ -295,7 +282,7 @@ func (s *sequence) loseAllVolumes() {
 	s.Log("step: lose all volumes")
 	s.loseVolumes(serverPods...)
 	switch r := s.current; {
-	case r.restore != nil && r.image == currentImage:
+	case r.restore != nil:
 		s.expectRestore()
 	case r.restore == nil && r.state == "new":
 		// The empty cluster has the old id, so it must not inherit a backup's prefix.

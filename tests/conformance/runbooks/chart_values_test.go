@@ -10,7 +10,7 @@ import (
 
 const (
 	currentChart = "packaging/chart"
-	// releasedChart is the chart of 526a2295.
+	// releasedChart is the chart of the last release.
 	releasedChart = "testdata/released-chart.tgz"
 )
 

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::go::{Go, score};
 use super::histories;
-use super::upgrade::build_chart_release;
+use super::upgrade::build_last_release;
 use crate::run::Step;
 
 /// The runbooks of a quick run. They avoid membership changes, for which etcd waits five seconds.
@@ -74,7 +74,7 @@ pub(crate) fn chart_sequences<'a>(
     Step::new("chart-sequences: operations and failures in any order", move || {
         let older = match older {
             Some(older) => older.canonicalize()?,
-            None => build_chart_release(root)?,
+            None => build_last_release(root)?,
         };
         let older = format!("-older={}", older.display());
         let daily = histories::daily_seeds(DAILY_SEQUENCE_COUNT)?;

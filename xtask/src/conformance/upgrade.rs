@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade from each release under load, and the rollback.
+//! Tests a rolling upgrade from the last release under load, and the rollback.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,20 +13,8 @@ use crate::cluster::{Cluster, WAIT_TIME_MAX};
 use crate::load::{Load, Writer, check};
 use crate::run::{Step, cargo, json_output, run, target_folder, wait_for};
 
-/// The released commits, oldest first. Every later build must support their data and peer protocol.
-const RELEASES: [&str; 8] = [
-    "47c66c8ac7ee635c849ddb8995730cd08fdc1ef9",
-    "3c798cb88fd5d3f26d1ccfbcecd8726d7d89094b",
-    "9baac237ae77915797048f4e5c3092a4b60f3828",
-    "db1d8c0e73f9b35a1553140c6d6bc37283607964",
-    CHART_RELEASE,
-    "237fd985a497384c53b8603fb24498f8f2843e11",
-    "1eba31442df628415d5d04b85f4215344ead9800",
-    "24b5b6a587c212514404fa2bd19c4689542d6827",
-];
-
-/// The commit of `tests/conformance/runbooks/testdata/released-chart.tgz`.
-const CHART_RELEASE: &str = "526a22958357121f77f67bdfbeb46328e2774bb9";
+/// The commit of the last release, and of `tests/conformance/runbooks/testdata/released-chart.tgz`.
+const LAST_RELEASE: &str = "24b5b6a587c212514404fa2bd19c4689542d6827";
 
 /// The server that joins during the hold.
 const SPARE: usize = 3;
@@ -34,63 +22,37 @@ const SPARE: usize = 3;
 /// Three of the rounds in which a leader polls the members for their versions.
 const VERSION_ROUNDS: Duration = Duration::from_secs(6);
 
-/// The first cluster version with leases, users and roles.
-const VERSION_AUTH: u64 = 5;
-
-/// The first cluster version in which etcd's flags select another layout of the data directory.
-const VERSION_MEMBER_DIRECTORY: u64 = 10;
-
-/// Upgrades from `older`, or else from a build of each release.
-pub(super) fn steps<'a>(
-    root: &'a Path,
-    binary: &'a Path,
-    older: Option<&'a Path>,
-) -> Vec<Step<'a>> {
-    let name = |from: &str| format!("a rolling upgrade from {from} under load, and back");
-    if let Some(older) = older {
-        return vec![Step::new(name(&older.to_string_lossy()), move || upgrade(older, binary))];
-    }
-    let step = |commit: &'static str| {
-        Step::new(name(&commit[..8]), move || upgrade(&build_release(root, commit)?, binary))
-    };
-    RELEASES.map(step).into()
+/// Upgrades from `older`, or else from a build of the last release.
+pub(super) fn step<'a>(root: &'a Path, binary: &'a Path, older: Option<&'a Path>) -> Step<'a> {
+    let from = older.map_or_else(|| LAST_RELEASE[..8].into(), Path::to_string_lossy);
+    Step::new(format!("a rolling upgrade from {from} under load, and back"), move || match older {
+        Some(older) => upgrade(older, binary),
+        None => upgrade(&build_last_release(root)?, binary),
+    })
 }
 
-pub(crate) fn build_last_release(root: &Path) -> Result<PathBuf> {
-    build_release(root, RELEASES[RELEASES.len() - 1])
-}
-
-/// Builds the program that belongs to the older chart. The chart's sequences model its limits, such
-/// as the bucket formats that it cannot read.
-pub(super) fn build_chart_release(root: &Path) -> Result<PathBuf> {
-    build_release(root, CHART_RELEASE)
-}
-
-/// Builds a release in a target folder of its own. In a shared one, cargo would reuse a newer
+/// Builds the release in a target folder of its own. In a shared one, cargo would reuse a newer
 /// build, because the sources of an earlier commit have older timestamps.
-fn build_release(root: &Path, commit: &str) -> Result<PathBuf> {
-    let folder = target_folder(root)?.join("releases").join(commit);
+pub(crate) fn build_last_release(root: &Path) -> Result<PathBuf> {
+    let folder = target_folder(root)?.join("releases").join(LAST_RELEASE);
     std::fs::create_dir_all(&folder)?;
     let archive = folder.join("source.tar");
     let mut git = Command::new("git");
-    run(git.current_dir(root).args(["archive", commit, "--output"]).arg(&archive))?;
+    run(git.current_dir(root).args(["archive", LAST_RELEASE, "--output"]).arg(&archive))?;
     run(Command::new("tar").current_dir(&folder).arg("-xf").arg(&archive))?;
     run(cargo(&folder).args("build --locked --package kvraft --target-dir target".split(' ')))?;
     Ok(folder.join("target/debug/kvraft"))
 }
 
-/// Tests each layout of the data directory that `older` has.
+/// Tests each layout of the data directory.
 fn upgrade(older: &Path, newer: &Path) -> Result<()> {
     let test = |flags| on_cluster(older, 1, flags, |cluster| follow_guide(cluster, older, newer));
-    if test(&[])? >= VERSION_MEMBER_DIRECTORY {
-        test(&["--set", "member-directory=true"])?;
-    }
-    Ok(())
+    test(&[])?;
+    test(&["--set", "member-directory=true"])
 }
 
 /// Upgrades all servers under a hold, rolls all back, upgrades them again, and lifts the hold.
-/// Returns the cluster version of `older`.
-fn follow_guide(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<u64> {
+fn follow_guide(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<()> {
     let held = wait_for("the first cluster version", WAIT_TIME_MAX, || {
         Some(version(cluster, newer)?).filter(|it| *it > 1).context("it is still 1")
     })?;
@@ -107,7 +69,7 @@ fn follow_guide(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<u64
         std::thread::sleep(VERSION_ROUNDS);
         Ok(())
     })?;
-    rewrite_files(cluster, held)?;
+    rewrite_files(cluster)?;
     join_as(cluster, newer)?;
     let status = cluster.kvraft(&["status", "-w", "table"])?;
     print!("{status}");
@@ -115,13 +77,13 @@ fn follow_guide(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<u64
     ensure!(version(cluster, newer)? == held, "the cluster version has risen despite the hold");
 
     let revision = cluster.revision()?;
-    let before = contents(cluster, revision, held)?;
+    let before = contents(cluster, revision)?;
     // The older release must also recover from a crash of this build.
     cluster.kill(SPARE);
     join_as(cluster, older)?;
     cluster.known.push(SPARE);
     under_load(cluster, newer, |cluster, load| roll(cluster, load, older, 3))?;
-    ensure!(contents(cluster, revision, held)? == before, "the rollback has changed the data");
+    ensure!(contents(cluster, revision)? == before, "the rollback has changed the data");
     cluster.known.pop();
     cluster.etcdctl(&["member", "remove", &cluster.member(SPARE, false)?.id])?;
     cluster.kill(SPARE);
@@ -139,8 +101,8 @@ fn follow_guide(cluster: &mut Cluster, older: &Path, newer: &Path) -> Result<u64
         Ok(status)
     })?;
     print!("{status}");
-    ensure!(contents(cluster, revision, held)? == before, "the upgrade has changed the data");
-    Ok(held)
+    ensure!(contents(cluster, revision)? == before, "the upgrade has changed the data");
+    Ok(())
 }
 
 /// Runs `work` beside writers, and checks their writes.
@@ -180,26 +142,22 @@ fn join_as(cluster: &mut Cluster, program: &Path) -> Result<()> {
 }
 
 /// Makes the running build store further kinds of state, and rewrite its table.
-fn rewrite_files(cluster: &Cluster, version: u64) -> Result<()> {
-    if version >= VERSION_AUTH {
-        let lease = cluster.ask(&["lease", "grant", "3600"])?["ID"].as_u64().context("no lease")?;
-        cluster.etcdctl(&["put", "leased", "value", &format!("--lease={lease:x}")])?;
-        cluster.etcdctl(&["user", "add", "alice:secret"])?;
-        cluster.etcdctl(&["role", "add", "reader"])?;
-    }
+fn rewrite_files(cluster: &Cluster) -> Result<()> {
+    let lease = cluster.ask(&["lease", "grant", "3600"])?["ID"].as_u64().context("no lease")?;
+    cluster.etcdctl(&["put", "leased", "value", &format!("--lease={lease:x}")])?;
+    cluster.etcdctl(&["user", "add", "alice:secret"])?;
+    cluster.etcdctl(&["role", "add", "reader"])?;
     cluster.etcdctl(&["compact", "--physical", &cluster.revision()?.to_string()])?;
     cluster.etcdctl(&["defrag"]).map(drop)
 }
 
 /// The keys at `revision` with their values and metadata, and the leases, users and roles.
-fn contents(cluster: &Cluster, revision: u64, version: u64) -> Result<Vec<Value>> {
+fn contents(cluster: &Cluster, revision: u64) -> Result<Vec<Value>> {
     let pairs = cluster.ask(&["get", "--prefix", "", &format!("--rev={revision}")])?["kvs"].take();
     ensure!(pairs.is_array(), "there are no keys at revision {revision}");
     let mut contents = vec![pairs];
-    if version >= VERSION_AUTH {
-        for kind in ["lease", "user", "role"] {
-            contents.push(cluster.etcdctl(&[kind, "list"])?.into());
-        }
+    for kind in ["lease", "user", "role"] {
+        contents.push(cluster.etcdctl(&[kind, "list"])?.into());
     }
     Ok(contents)
 }

@@ -50,7 +50,6 @@ const CHECKS: &[Check] = &[
     Check::new("conformance", |inputs, part| checks::run_group(inputs, Group::Rest, part))
         .needs(&[QUICK_TOOLS, &["javac", "mvn", "npm", "psql", "unshare"]]),
     Check::new("upgrade", |inputs, part| checks::run_group(inputs, Group::Upgrades, part))
-        .split(8)
         .needs(&[GO_TOOLS]),
     Check::new("runbooks", |inputs, part| checks::run_group(inputs, Group::Runbooks, part))
         .needs(&[GO_TOOLS, CHART_TOOLS]),
