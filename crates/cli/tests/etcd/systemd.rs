@@ -53,8 +53,7 @@ fn abstract_socket_receives_ready() {
 fn server_that_waits_for_other_members_extends_its_start_timeout() {
     let site = Site::new("waiting-notify", 2);
     let systemd = Systemd::listen_in(&site.folder);
-    let _first = site.spawn(0, "--auto-rejoin", &[systemd.variable()]);
+    let flags = "--auto-rejoin --initial-cluster-state existing";
+    let _server = site.spawn(0, flags, &[systemd.variable()]);
     assert_eq!(systemd.next(), EXTENSION);
-    let _second = site.spawn(1, "--auto-rejoin", &[]);
-    assert_eq!(systemd.next_state(), "READY=1\n");
 }

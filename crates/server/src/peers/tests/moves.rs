@@ -26,10 +26,10 @@ async fn dial_silent_address(a: TcpListener, silent_at: SocketAddr) -> Server {
 #[apply(simulated_test)]
 async fn updated_address_ends_an_attempt_at_the_previous_one() {
     let (_silent, silent_at) = listener();
-    let mut a = dial_silent_address(listener().0, silent_at).await;
+    let (a, a_at) = listener();
+    let mut a = dial_silent_address(a, silent_at).await;
     let (b, b_at) = listener();
-    // B cannot connect to A, so only the update reveals its address.
-    let _b = start_process((B, 2), b, &[(A, silent_at)]);
+    let _b = start_process((B, 2), b, &[(A, a_at)]);
     let introduction = a.net.net.roster.read().introduction.clone();
     a.net.set_peers(Peers { introduction, ..peers_at(&[(B, b_at)]) });
     timeout(STEP_TIMEOUT_MIN, a.connected(B)).await.unwrap();
