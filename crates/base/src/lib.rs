@@ -12,7 +12,6 @@
 pub mod blank;
 mod checksum;
 mod codec;
-mod compat;
 mod disk;
 mod entry;
 mod escaped;

@@ -50,6 +50,8 @@
 
 mod api;
 mod connection;
+// Shared with kvraft's own tools, and not part of the library's API.
+#[doc(hidden)]
 pub mod diagnosis;
 mod error;
 mod recipes;

@@ -524,3 +524,17 @@ async fn quota_change_rejected_after_leader_change_has_unknown_outcome() {
     let error = client.set_quota("a/", Some(1)).await.unwrap_err();
     assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
 }
+
+/// Programs spawn the client's futures, so this function must compile.
+fn _futures_are_send(builder: Builder, pipeline: crate::Pipeline) {
+    tokio::spawn(async move {
+        let Ok(client) = builder.connect().await else { return Ok(()) };
+        client.put("key", "value").await?;
+        client.get("key").await?;
+        client.delete("key").await?;
+        client.txn(TxnRequest::default()).await?;
+        client.member_add(["127.0.0.1:2380"], crate::NewMember::Voter).await?;
+        let _ = pipeline.put("key", "value").await;
+        Ok::<(), Error>(())
+    });
+}

@@ -22,7 +22,6 @@
 //! `watch`.
 
 mod api;
-mod compat;
 mod index;
 mod machine;
 mod read;

@@ -68,7 +68,6 @@ mod log;
 #[cfg(test)]
 mod tables;
 
-mod compat;
 mod config;
 mod input;
 mod message;

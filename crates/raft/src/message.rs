@@ -348,7 +348,7 @@ impl AppendOutcome {
     }
 }
 
-pub(crate) fn decode_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
+fn decode_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
     let count = reader.count("entry count", Entry::OVERHEAD_BYTES)?;
     (0..count).map(|_| Entry::decode(reader)).collect()
 }

@@ -261,14 +261,13 @@ fn costs_accumulate() {
 }
 
 #[test]
-#[expect(deprecated, reason = "also covers the former names")]
 fn full_disk_refuses_growth() {
     let disk = disk();
     disk.set_capacity(Some(100));
     let file = put(&disk, "a", &[1; 100]);
     assert_eq!(file.write_at(99, &[2; 2]).unwrap_err().kind, DiskErrorKind::Full);
     assert_eq!(file.set_len(101).unwrap_err().kind, DiskErrorKind::Full);
-    assert!(file.set_len(101).unwrap_err().is_want_of_room());
+    assert!(file.set_len(101).unwrap_err().is_out_of_space());
     file.write_at(50, &[3; 50]).unwrap();
     file.set_len(10).unwrap();
     assert_eq!(content(&disk, "a").unwrap(), [1; 10]);

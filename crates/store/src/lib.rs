@@ -36,7 +36,6 @@
 //!
 //! The crate deliberately has no threads and no clock, and treats entries and rows as opaque.
 
-mod compat;
 mod directory;
 mod error;
 mod journal;

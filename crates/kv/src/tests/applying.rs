@@ -91,7 +91,6 @@ fn transaction_with_many_ranges_is_sliced() {
 /// During a compaction, reads of the newest revision proceed, and reads of data that it may remove
 /// wait until it ends.
 #[test]
-#[expect(deprecated, reason = "also covers the former names")]
 fn only_old_revisions_wait_for_a_compaction() {
     let mut machine = filled();
     machine.request(Request::DeleteRange(delete_all(false)));
@@ -99,7 +98,7 @@ fn only_old_revisions_wait_for_a_compaction() {
     let old = Query::Range(RangeRequest { revision: Revision(revision.0 - 1), ..range_all() });
     let mut begun = ReadCursor::new(old.clone());
     let mut budget = WorkBudget::of_bytes(1);
-    assert_eq!(machine.kv.read_on(&machine.memory, &mut begun, &mut budget).unwrap(), None);
+    assert_eq!(machine.kv.read_within(&machine.memory, &mut begun, &mut budget).unwrap(), None);
     let entry = next(&machine, compact(revision));
     let (_, count) = machine.apply_in_slices(&entry, 4 << 10, |machine| {
         assert!(machine.kv.can_read(&ReadCursor::new(Query::Range(range_all()))));

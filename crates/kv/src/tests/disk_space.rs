@@ -8,7 +8,8 @@ use super::{
     script::parse_request,
 };
 use crate::{
-    Command, Origin, RequestError, Response, VERSION_DELETION_LIMITS, WorkBudget, types::disk_cost,
+    Command, Origin, RequestError, Response, VERSION_DELETION_LIMITS, WorkBudget,
+    deletion_bytes_within, types::disk_cost,
 };
 
 /// A store with the keys `a1` to `a9`, attached to lease 7.
@@ -59,13 +60,18 @@ fn deletion_over_its_limit_changes_nothing_and_names_a_part() {
 }
 
 #[test]
-#[expect(deprecated, reason = "the former names are under test")]
-fn former_methods_limit_a_deletion_and_complete_a_checkpoint() {
+fn deletion_limit_applies_only_without_room_and_admits_the_largest_lease() {
+    let kv = nine_keys(VERSION_DELETION_LIMITS).kv;
+    assert_eq!(kv.deletion_memory_max(1 << 20), None);
+    let bytes_max = deletion_bytes_within(kv.deletion_memory_max(0).unwrap(), u64::MAX);
+    assert!(bytes_max >= 9 * disk_cost::deletion(b"a1"));
+}
+
+#[test]
+fn completed_checkpoint_leaves_nothing_pending() {
     let mut kv = nine_keys(VERSION_DELETION_LIMITS).kv;
-    assert_eq!(kv.deletion_bytes_within(1 << 20), None);
-    assert!(kv.deletion_bytes_within(0) >= Some(9 * disk_cost::deletion(b"a1")), "leased keys fit");
-    kv.settle(kv.applied());
-    assert!(kv.checkpoint(usize::MAX).is_none());
+    kv.on_checkpointed(kv.applied());
+    assert!(kv.pending_checkpoint(usize::MAX).is_none());
 }
 
 #[test]

@@ -32,7 +32,6 @@ fn closed_connections_of_non_members_are_forgotten() {
 
 /// A read index below the follower's commit index at the time of the request is invalid.
 #[test]
-#[expect(deprecated, reason = "also covers the former names")]
 fn read_index_below_the_known_commit_is_ignored() {
     let now = Instant::ZERO + Duration::from_secs(1);
     let position = Position { term: Term(1), index: Index(5) };
@@ -67,9 +66,9 @@ fn read_index_below_the_known_commit_is_ignored() {
     assert!(out.reads.is_empty() && out.events.contains(&refused), "{:?}", out.events);
     let out = receive(&mut raft, Body::ReadAnswer { context, index: Some(Index(5)) });
     assert_eq!(out.reads, [(Ticket(1), Ok(Index(5)))]);
-    assert!(!raft.is_hollow() && !raft.is_in_step(MemberId(2)));
-    let mut copy = raft.thinned();
-    copy.thaw();
+    assert!(!raft.is_state_missing() && !raft.is_up_to_date(MemberId(2)));
+    let mut copy = raft.with_blank_payloads();
+    copy.recompute_checksums();
     assert_eq!(copy, raft, "the log has no payloads");
 }
 

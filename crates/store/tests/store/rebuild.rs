@@ -98,11 +98,10 @@ fn a_damaged_table_is_set_aside() {
 /// Damage found at runtime is persisted, so the next start rejects the table even if it would not
 /// detect the damage itself.
 #[test]
-#[expect(deprecated, reason = "also covers the former names")]
 fn damage_detected_at_runtime_is_persisted() {
     let (disk, _) = used(&[1, 2, 3], 0);
     let at = opened(&disk);
-    at.table.reader().condemn(&lost_row());
+    at.table.reader().mark_damaged(&lost_row());
     drop(at);
     let disk = disk.after_crash(Loss::All);
     let accepting = Options { accepts_damaged_table: true, ..OPTIONS };

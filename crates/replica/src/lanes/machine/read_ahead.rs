@@ -5,10 +5,9 @@
 
 use std::fmt;
 
-use bytes::Bytes;
-use kvraft_base::{Damage, Records as _, TableId};
+use kvraft_base::Damage;
 use kvraft_kv::{Prefetch, WorkBudget};
-use kvraft_store::{TableReader, TableView};
+use kvraft_store::TableReader;
 
 use super::MachineLane;
 
@@ -17,15 +16,6 @@ pub trait ReadAhead: fmt::Debug + Send {
     /// Whether a read has needed the disk since the last call. It is called often and must be
     /// cheap.
     fn is_wanted(&mut self) -> bool;
-
-    /// Reads the records with these keys.
-    ///
-    /// # Errors
-    /// [`Damage`] when a row cannot be read.
-    #[deprecated(note = "the state machine asks the system to read ahead instead")]
-    fn fetch(&mut self, table: &TableView, keys: Vec<Bytes>) -> Result<(), Damage> {
-        keys.iter().try_for_each(|key| table.read(TableId::Records, key).map(drop))
-    }
 
     /// Starts the reads on other threads, without waiting for them. Returns false if that is
     /// impossible. Otherwise the machine must receive
