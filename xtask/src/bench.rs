@@ -104,7 +104,7 @@ pub(crate) fn fail_over(root: &Path, count: usize, binary: Option<PathBuf>) -> R
     let servers = format!("127.0.0.1:{port}");
     let clients = format!("127.0.0.1:{}", port + 1);
     let mut coordinator = Command::new(&kvraft);
-    coordinator.args(["coord", "--num-servers", "3", "--listen-servers", &servers]);
+    coordinator.args(["coord", "--servers", "3", "--listen-servers", &servers]);
     let _coordinator = Guard::quiet(coordinator.args(["--listen-clients", &clients]))?;
     let setting = format!("coord={servers}");
     println!("| signal | median ms | max ms |\n|---|--:|--:|");

@@ -80,7 +80,7 @@ impl Demo {
         let mut tracing_server =
             self.start(&["tracing-server", "--listen", &tracing], "tracing.txt")?;
         let count = SERVER_COUNT.to_string();
-        let arguments = ["coord", "--num-servers", &count, "--tracing-server", &tracing];
+        let arguments = ["coord", "--servers", &count, "--tracing-server", &tracing];
         let listen = ["--listen-servers", &for_servers, "--listen-clients", &for_clients];
         let mut coordinator = self.start(&[&arguments[..], &listen].concat(), "coord.txt")?;
         let mut servers = Vec::new();

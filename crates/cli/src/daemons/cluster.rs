@@ -70,7 +70,6 @@ pub(crate) struct ClusterArgs {
     #[arg(
         short = 'n',
         long,
-        alias = "size",
         value_name = "COUNT",
         value_parser = clap::value_parser!(u64).range(1..=7)
     )]

@@ -37,7 +37,7 @@ pub(crate) struct CoordArgs {
     #[command(flatten)]
     config: ConfigArgs,
     /// Number of servers in the cluster [default: 3]
-    #[arg(short = 'n', long = "servers", alias = "num-servers", value_name = "COUNT")]
+    #[arg(short = 'n', long = "servers", value_name = "COUNT")]
     num_servers: Option<usize>,
     /// Consecutive reports that a server may miss before it is considered dead [default: 3]
     #[arg(long, value_name = "COUNT")]
@@ -46,12 +46,7 @@ pub(crate) struct CoordArgs {
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen_servers: Option<SocketAddr>,
     /// Address to listen on for clients [default: 127.0.0.1:23009]
-    #[arg(
-        long,
-        alias = "listen-client",
-        value_name = "ADDRESS",
-        value_parser = parse_listen_address
-    )]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen_clients: Option<SocketAddr>,
     /// Send traces to this tracing server
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_service)]

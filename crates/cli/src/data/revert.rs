@@ -54,7 +54,7 @@ pub(crate) struct RevertArgs {
     #[command(flatten)]
     span: Span,
     /// The revision to return to [default with --from: the backup's latest]
-    #[arg(long, alias = "revision", value_name = "REVISION")]
+    #[arg(long, value_name = "REVISION")]
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     to: Option<i64>,
     /// Read the earlier state from this backup or continuous backup, through a copy in TMPDIR; a

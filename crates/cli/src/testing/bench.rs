@@ -122,13 +122,7 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "KIND", default_value = "l", value_parser = ["l", "s"])]
     consistency: String,
     /// Timeout after which a request counts as an error
-    #[arg(
-        long,
-        alias = "timeout",
-        value_name = "TIME",
-        value_parser = parse_duration,
-        default_value = "10s"
-    )]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     command_timeout: Duration,
     /// Random seed for the order of keys
     #[arg(long, default_value_t = 1)]

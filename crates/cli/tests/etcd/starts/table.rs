@@ -95,7 +95,7 @@ fn single_server(site: &Site, rows: &mut Rows) {
 
     let address = site.peer(3);
     let line = format!(
-        "kvraft coord --num-servers 1 --listen-servers {address} --listen-clients {}",
+        "kvraft coord --servers 1 --listen-servers {address} --listen-clients {}",
         site.client(3)
     );
     let _coordinator = Launch::new(&line, &[]).start(&site.folder, "coord");
