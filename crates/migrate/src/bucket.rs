@@ -6,7 +6,7 @@
 //!
 //! | object | contents |
 //! |---|---|
-//! | `manifest` | the format; in [format 1](legacy), the only manifest |
+//! | `manifest` | the format; in format 1, which a writer [converts](legacy), the only manifest |
 //! | `manifests/NUMBER` | one commit: the files, the objects of each, and the newest few changes |
 //! | `receipts/NUMBER` | proof that this commit existed |
 //! | `tokens/EPOCH-writer-NONCE` | proof that no later writer has pruned manifests |
@@ -18,7 +18,7 @@
 //! Invariants:
 //! - a [commit](commits) is atomic, and fences all earlier writers;
 //! - an object is complete before a manifest lists it, and is deleted only an hour after the
-//!   removal of its file is committed, or in format 1 by the next writer;
+//!   removal of its file is committed;
 //! - each writer has its own epoch and never reuses a number, so a delayed or repeated request
 //!   cannot change a listed object.
 

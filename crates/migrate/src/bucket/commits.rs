@@ -151,8 +151,6 @@ pub(super) struct Committer {
     pub(super) number: u64,
     epoch: u64,
     pub(super) token: Option<String>,
-    /// The version of `manifest`, in a prefix of format 1.
-    legacy: Option<UpdateVersion>,
 }
 
 impl Committer {
@@ -160,23 +158,18 @@ impl Committer {
     pub(super) async fn take_over(store: &Store, newest: Newest) -> Result<(Self, Manifest)> {
         let Newest { mut manifest, root } = newest;
         if root == Root::Unused {
-            // Start above the numbers of a deleted backup in this prefix, whose writer may resume.
-            let by_clock = wall_ms().saturating_mul(1000).clamp(1, NUMBER_MAX / 2);
-            let listed = newest_number(store).await?.unwrap_or(0);
-            manifest.number = by_clock.max(listed + 1);
-            manifest.nonce = random_u64();
+            make_initial(store, &mut manifest).await?;
             create(store, MANIFEST, &manifest).await?;
         }
         check_conditions(store, &root, &manifest).await?;
-        let legacy = match &root {
-            Root::Legacy(version) => Some(version.clone()),
-            _ => None,
-        };
-        let mut this =
-            Self { number: manifest.number, epoch: manifest.epoch + 1, token: None, legacy };
+        if let Root::Legacy(version) = &root {
+            make_initial(store, &mut manifest).await?;
+            legacy::replace(store, &manifest, version).await?;
+        }
+        let mut this = Self { number: manifest.number, epoch: manifest.epoch + 1, token: None };
         manifest.status = Status::Running;
         this.commit(store, &mut manifest).await?;
-        if matches!(root, Root::Unused | Root::Unmarked) {
+        if root != Root::Marker {
             store.put(MANIFEST, Manifest::marker(), PutMode::Overwrite).await?;
         }
         if root == Root::Unmarked {
@@ -189,10 +182,6 @@ impl Committer {
     pub(super) async fn commit(&mut self, store: &Store, manifest: &mut Manifest) -> Result<()> {
         manifest.epoch = self.epoch;
         manifest.nonce = random_u64();
-        if let Some(version) = &mut self.legacy {
-            *version = legacy::commit(store, manifest, version).await?;
-            return Ok(());
-        }
         let number = self.number + 1;
         ensure!(number < NUMBER_MAX, "{}: too many commits: use another prefix", store.url(""));
         manifest.number = number;
@@ -219,12 +208,22 @@ impl Committer {
     }
 }
 
+/// Sets the number and the nonce of a prefix's initial manifest.
+async fn make_initial(store: &Store, manifest: &mut Manifest) -> Result<()> {
+    // Start above the numbers of a deleted backup in this prefix, whose writer may resume.
+    let by_clock = wall_ms().saturating_mul(1000).clamp(1, NUMBER_MAX / 2);
+    let listed = newest_number(store).await?.unwrap_or(0);
+    manifest.number = by_clock.max(listed + 1);
+    manifest.nonce = random_u64();
+    Ok(())
+}
+
 /// Fails unless the store rejects a write whose condition is false. The write repeats the content
 /// of `manifest`, so that a refusal leaves the prefix as it was.
 async fn check_conditions(store: &Store, root: &Root, current: &Manifest) -> Result<()> {
     let refusal = || ignores_condition(store, "If-None-Match");
     match root {
-        Root::Legacy(_) => legacy::check_condition(store, current).await?,
+        Root::Legacy(_) => legacy::check_conditions(store, current).await?,
         Root::Marker => ensure!(!create_marker(store).await?, refusal()),
         // The caller has just created the object.
         Root::Unused => match store.put(MANIFEST, current.encode(), PutMode::Create).await {
@@ -242,26 +241,25 @@ async fn check_conditions(store: &Store, root: &Root, current: &Manifest) -> Res
 }
 
 async fn create(store: &Store, name: &str, manifest: &Manifest) -> Result<()> {
-    let created = put_if(store, name, manifest, PutMode::Create).await?;
-    ensure!(created.is_some(), other_writer(store));
+    let is_created = put_if(store, name, manifest, PutMode::Create).await?;
+    ensure!(is_created, other_writer(store));
     Ok(())
 }
 
-/// Writes a manifest and returns its version, if the condition of `mode` holds.
+/// Writes a manifest if the condition of `mode` holds, and returns whether it did.
 pub(super) async fn put_if(
     store: &Store,
     name: &str,
     manifest: &Manifest,
     mode: PutMode,
-) -> Result<Option<UpdateVersion>> {
+) -> Result<bool> {
     let bytes = manifest.encode();
     ensure!(bytes.len() <= MANIFEST_SIZE_BYTES_MAX, "the backup has too many files: lower --keep");
     match store.put(name, bytes, mode).await {
-        Ok(version) => Ok(Some(version)),
+        Ok(_) => Ok(true),
         // After a lost response, the retry conflicts with the first attempt.
         Err(error) if error.kind == DiskErrorKind::Locked => {
-            let own = get(store, name).await?.filter(|(found, _)| found.as_ref() == Some(manifest));
-            Ok(own.map(|(_, version)| version))
+            Ok(get(store, name).await?.is_some_and(|(found, _)| found.as_ref() == Some(manifest)))
         }
         Err(error) => Err(error.into()),
     }

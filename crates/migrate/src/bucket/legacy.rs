@@ -1,7 +1,8 @@
-//! Commits in format 1, in which each commit replaces `manifest`, with `If-Match`.
+//! Converts a prefix of format 1, whose only manifest is the object `manifest`.
 //!
-//! A prefix keeps its format, so that release 0.2.0 can restore and continue it after a rollback. A
-//! version hold cannot decide this, because a backup may be upgraded before any server has one.
+//! The formats differ only in their manifests. One write with `If-Match` replaces `manifest` with
+//! an initial manifest of format 2 that lists the same files. That write also fences a writer of
+//! format 1, whose commits have the same condition.
 
 use anyhow::{Result, bail, ensure};
 use kvraft_base::DiskErrorKind;
@@ -10,25 +11,20 @@ use object_store::{PutMode, UpdateVersion};
 use super::{
     Store,
     commits::{get, ignores_condition, manifests_missing, other_writer, put_if},
-    manifest::{MANIFEST, Manifest, Status},
+    manifest::{MANIFEST, Manifest},
 };
 
-/// Replaces the manifest if it still has `version`, and returns the new version. Drops the fields
-/// that format 1 lacks.
-pub(super) async fn commit(
+/// Replaces the manifest with `initial`, if it still has `version`.
+pub(super) async fn replace(
     store: &Store,
-    manifest: &mut Manifest,
+    initial: &Manifest,
     version: &UpdateVersion,
-) -> Result<UpdateVersion> {
-    manifest.retired.clear();
-    if manifest.status == Status::Stopped {
-        manifest.status = Status::Running;
-    }
+) -> Result<()> {
     // Ceph sends an ETag in quotes, but matches it only without them.
     let e_tag = version.e_tag.as_ref().map(|it| it.trim_matches('"').to_owned());
     for version in [version.clone(), UpdateVersion { e_tag, version: None }] {
-        if let Some(written) = put_if(store, MANIFEST, manifest, PutMode::Update(version)).await? {
-            return Ok(written);
+        if put_if(store, MANIFEST, initial, PutMode::Update(version)).await? {
+            return Ok(());
         }
     }
     let Some((_, current)) = get(store, MANIFEST).await? else { bail!(manifests_missing(store)) };
@@ -40,12 +36,16 @@ pub(super) async fn commit(
     )
 }
 
-/// Fails unless the store rejects a write with a false `If-Match`.
-pub(super) async fn check_condition(store: &Store, current: &Manifest) -> Result<()> {
+/// Fails unless the store enforces the conditions that the conversion and later commits need.
+pub(super) async fn check_conditions(store: &Store, current: &Manifest) -> Result<()> {
     let wrong = UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None };
-    match store.put(MANIFEST, current.encode(), PutMode::Update(wrong)).await {
-        Ok(_) => bail!(ignores_condition(store, "If-Match")),
-        Err(error) if error.kind == DiskErrorKind::Locked => Ok(()),
-        Err(error) => Err(error.into()),
+    for (header, mode) in [("If-Match", PutMode::Update(wrong)), ("If-None-Match", PutMode::Create)]
+    {
+        match store.put(MANIFEST, current.encode(), mode).await {
+            Ok(_) => bail!(ignores_condition(store, header)),
+            Err(error) if error.kind == DiskErrorKind::Locked => {}
+            Err(error) => return Err(error.into()),
+        }
     }
+    Ok(())
 }

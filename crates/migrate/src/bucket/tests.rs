@@ -22,7 +22,7 @@ use super::{
     commits::{KEPT_COUNT, Newest, manifest_name, revoke_tokens},
     manifest::Manifest,
     transfer::PART_SIZE_BYTES_MIN,
-    writer::{IDLE_COMMIT_INTERVAL, LEGACY_COMMIT_INTERVAL, RECEIPT_INTERVAL},
+    writer::{IDLE_COMMIT_INTERVAL, RECEIPT_INTERVAL},
 };
 use crate::restore::tests::{polled, save};
 
@@ -140,8 +140,7 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
         println!("seed {seed}");
         let (objects, store) = bucket();
         let mut prng = Prng::new(seed);
-        let is_legacy = seed % 4 == 3;
-        if is_legacy {
+        if seed % 4 == 3 {
             create_legacy_prefix(&store);
         }
         Process::start(store.clone()).unwrap().add_base().unwrap();
@@ -184,8 +183,7 @@ fn commits_survive_kills_takeovers_and_lost_or_delayed_requests() {
         last.prune_manifests(&store).unwrap();
         let Manifest { files, number, .. } = newest(&store);
         let names = files.iter().flat_map(|(name, it)| it.objects(name)).chain([MANIFEST.into()]);
-        let kept_count = if is_legacy { 0 } else { KEPT_COUNT };
-        let names = names.chain((0..kept_count).map(|age| manifest_name(number - age)));
+        let names = names.chain((0..KEPT_COUNT).map(|age| manifest_name(number - age)));
         let mut found = keys(&objects);
         found.retain(|key| !key.contains("tokens/"));
         assert_eq!(found, names.map(|name| format!("prod/{name}")).collect());
@@ -306,36 +304,45 @@ fn continue_released_bucket(commit: &str, quirk: Option<Quirk>) -> Store {
     process.bucket.delete_orphans(&store).unwrap();
     let archive = Archive::open(&inspect(&store)).unwrap();
     assert_eq!(archive.choose(None).unwrap().revision(), Revision(390));
+    let coverage = archive.check_changes(&mut |_| true).unwrap();
+    assert!(coverage.problems.is_empty() && coverage.revisions.len() == 1, "{coverage:?}");
     process.bucket.stop().unwrap();
     store
 }
 
 #[test]
-fn released_buckets_are_continued_in_their_formats_on_stores_with_quirks() {
+fn released_buckets_are_continued_in_format_2_on_stores_with_quirks() {
     for quirk in [None, Some(Quirk::MatchesUnquotedETags), Some(Quirk::ListsInReverse)] {
-        let store = continue_released_bucket("526a2295", quirk);
-        assert_eq!(block_on(legacy::read(&store)).unwrap().unwrap().0, newest(&store));
-        assert!(!newest(&continue_released_bucket("237fd985", quirk)).is_legacy());
+        for commit in ["526a2295", "237fd985"] {
+            assert!(!newest(&continue_released_bucket(commit, quirk)).is_legacy());
+        }
     }
 }
 
 #[test]
-fn format_1_has_heartbeats_and_needs_if_match_and_its_manifest() {
+fn conversion_of_format_1_needs_if_match_and_fences_the_old_writer() {
     let (objects, store) = bucket();
-    let now = Instant::now();
     create_legacy_prefix(&store);
+    let (mut old, version) = block_on(legacy::read(&store)).unwrap().unwrap();
     let careless = connect(&Faulty::reliable(&objects, Some(Quirk::IgnoresConditions)));
     assert!(Process::start(careless).err().unwrap().to_string().contains("(If-Match)"));
+    assert_eq!(newest(&store), old);
+
     let mut process = Process::start(store.clone()).unwrap();
-    let before = (keys(&objects), newest(&store));
-    process.bucket.heartbeat(now).unwrap();
-    assert_eq!(newest(&store), before.1);
-    process.bucket.heartbeat(Instant::now() + LEGACY_COMMIT_INTERVAL).unwrap();
-    assert_ne!(newest(&store), before.1);
-    assert_eq!(keys(&objects), before.0);
-    block_on(store.delete([MANIFEST.into()])).unwrap();
-    process.bucket.audit(&store, Scope::All).unwrap();
-    assert!(process.append(1).unwrap_err().to_string().contains("manifest is missing"));
+    block_on(legacy::commit(&store, &mut old, PutMode::Update(version))).unwrap_err();
+    process.append(1).unwrap();
+}
+
+#[test]
+fn commit_of_the_old_writer_during_a_takeover_prevents_the_conversion() {
+    let (_, store) = bucket();
+    create_legacy_prefix(&store);
+    let wait = |newest: &Newest| {
+        block_on(legacy::commit(&store, &mut newest.manifest.clone(), PutMode::Overwrite)).map(drop)
+    };
+    let error = BucketWriter::take_over(&store, CLUSTER, wait).err().unwrap();
+    assert!(error.to_string().contains("another process"), "{error}");
+    assert!(newest(&store).is_legacy());
 }
 
 #[test]
@@ -495,8 +502,7 @@ fn refused_takeover_changes_no_object() {
         let mut prng = Prng::new(seed);
         let mut cluster = CLUSTER;
         let mut quirk = Some(Quirk::IgnoresConditions);
-        let is_legacy = prng.chance(1, 4);
-        if is_legacy {
+        if prng.chance(1, 4) {
             create_legacy_prefix(&store);
         }
         if prng.chance(3, 4) {
@@ -507,7 +513,7 @@ fn refused_takeover_changes_no_object() {
             match prng.below(4) {
                 0 => cluster += 1,
                 1 => process.bucket.close().unwrap(),
-                2 if !is_legacy => {
+                2 => {
                     let lost = manifest_name(newest(&store).number);
                     block_on(store.delete([lost])).unwrap();
                 }

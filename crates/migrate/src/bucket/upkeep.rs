@@ -42,13 +42,6 @@ impl BucketWriter {
     ) -> Result<Arc<Self>> {
         let wait = |newest: &Newest| wait_for_writer(&store, newest, &*reporter, &stop);
         let mut writer = Self::take_over(&store, cluster, wait)?;
-        if writer.first.is_legacy() {
-            reporter.warn(&format!(
-                "{}: this prefix keeps the format of an older kvraft, which writes a new version \
-                 of one object every few seconds. Once you need no rollback, use a new prefix",
-                writer.url()
-            ));
-        }
         writer.disk.store = store.clone().retry_until(stop.clone(), Arc::clone(&reporter));
         warn(&*reporter, "checking the objects", writer.audit(&store, Scope::Newest));
         let writer = Arc::new(writer);

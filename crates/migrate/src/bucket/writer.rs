@@ -31,8 +31,6 @@ use crate::{Reporter, wall_ms};
 
 /// Deferred writes are committed at this interval.
 pub(super) const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(300);
-/// Format 1 has no tokens, so only commits show a second process that the writer is running.
-pub(super) const LEGACY_COMMIT_INTERVAL: Duration = Duration::from_secs(3);
 /// The minimum time between two receipts of a running writer.
 pub(super) const RECEIPT_INTERVAL: Duration = Duration::from_secs(60);
 /// Changes stay in the manifest up to this size, so that a quiet cluster creates few objects.
@@ -139,13 +137,8 @@ impl BucketWriter {
     /// receipt if one is due.
     pub(super) fn heartbeat(&self, now: Instant) -> Result<()> {
         self.exclusively(|committed| {
-            let is_due = match self.first.is_legacy() {
-                true => now >= committed.at + LEGACY_COMMIT_INTERVAL,
-                false => {
-                    now >= committed.at + IDLE_COMMIT_INTERVAL
-                        || !block_on(committed.committer.has_token(&self.disk.store))?
-                }
-            };
+            let is_due = now >= committed.at + IDLE_COMMIT_INTERVAL
+                || !block_on(committed.committer.has_token(&self.disk.store))?;
             if is_due {
                 self.commit(committed, Status::Running)?;
             }
@@ -157,7 +150,7 @@ impl BucketWriter {
         })
     }
 
-    /// Makes this writer's last commit. In format 2, the next writer takes over without waiting.
+    /// Makes this writer's last commit. The next writer takes over without waiting.
     pub(crate) fn stop(&self) -> Result<()> {
         self.finish(Status::Stopped, format!("{}: the backup has stopped", self.url()))
     }
@@ -200,9 +193,7 @@ impl BucketWriter {
     }
 
     fn create_receipt(&self, committed: &mut Committed) -> Result<()> {
-        if !self.first.is_legacy() {
-            block_on(receipts::create(&self.disk.store, committed.committer.number))?;
-        }
+        block_on(receipts::create(&self.disk.store, committed.committer.number))?;
         committed.needs_receipt = false;
         Ok(())
     }
@@ -271,7 +262,7 @@ impl BucketWriter {
 
     /// Records lost files in the disk, and replaces a lost marker.
     pub(super) fn audit(&self, store: &Store, scope: Scope) -> Result<()> {
-        if !self.first.is_legacy() && block_on(store.size(MANIFEST))?.is_none() {
+        if block_on(store.size(MANIFEST))?.is_none() {
             block_on(create_marker(store))?;
         }
         Ok(block_on(self.disk.audit(store, scope))?)
@@ -280,9 +271,6 @@ impl BucketWriter {
     pub(super) fn prune_manifests(&self, store: &Store) -> Result<()> {
         let confirmed = self.committed.lock().as_ref().ok().map(|it| it.committer.number);
         let Some(confirmed) = confirmed else { return Ok(()) };
-        if self.first.is_legacy() {
-            return Ok(());
-        }
         block_on(self.pruner.lock().prune(store, confirmed))
     }
 

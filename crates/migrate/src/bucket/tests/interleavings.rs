@@ -62,18 +62,14 @@ async fn write(store: Store, judge: &Judge) -> Result<()> {
     let newest = Newest::read(&store).await?.unwrap_or_else(|| Newest::unused(CLUSTER));
     let (mut committer, mut manifest) = Committer::take_over(&store, newest).await?;
     judge.on_takeover(begin, &manifest);
-    if !manifest.is_legacy() {
-        receipts::create(&store, committer.number).await?;
-    }
+    receipts::create(&store, committer.number).await?;
     let mut pruner = Pruner::new(&manifest);
     for _ in 0..COMMIT_COUNT {
         let begin = judge.begin();
         judge.append(&mut manifest);
         committer.commit(&store, &mut manifest).await?;
         judge.observe(begin, Some(&manifest));
-        if !manifest.is_legacy() {
-            pruner.prune(&store, committer.number).await?;
-        }
+        pruner.prune(&store, committer.number).await?;
     }
     Ok(())
 }
@@ -162,9 +158,6 @@ async fn check_cleanup(objects: &InMemory, store: &Store, judge: &Judge) {
     write(store.clone(), judge).await.unwrap();
     let last = Newest::read(store).await.unwrap().unwrap().manifest;
     let mut found = keys(objects);
-    if last.is_legacy() {
-        return assert_eq!(found, ["prod/manifest".into()].into());
-    }
     // A failed takeover may have left a token with this writer's epoch, which the next one deletes.
     found.retain(|key| !key.contains(&format!("tokens/{}-", last.epoch)));
     assert_eq!(found.len() as u64, KEPT_COUNT + 2, "manifests, marker and receipt: {found:?}");
