@@ -90,32 +90,10 @@ enum End {
     },
 }
 
-/// Saves all changes to the directory or `s3://` prefix `path`. Runs until it fails.
+/// Saves all changes to the directory or `s3://` prefix `path`, and keeps `metrics` current. After
+/// `stop` is cancelled, succeeds once every change that the cluster had acknowledged can be
+/// restored, or fails within 25 s.
 pub async fn run(
-    client: Client,
-    connect: Connect<'_>,
-    path: &Path,
-    policy: Policy,
-    reporter: Arc<dyn Reporter>,
-) -> Result<()> {
-    run_with_metrics(client, connect, path, policy, reporter, Metrics::default()).await
-}
-
-/// As [`run`], and keeps `metrics` current.
-pub async fn run_with_metrics(
-    client: Client,
-    connect: Connect<'_>,
-    path: &Path,
-    policy: Policy,
-    reporter: Arc<dyn Reporter>,
-    metrics: Metrics,
-) -> Result<()> {
-    run_until(client, connect, path, policy, reporter, metrics, &CancellationToken::new()).await
-}
-
-/// As [`run_with_metrics`], until `stop` is cancelled. Then succeeds once every change that the
-/// cluster had acknowledged can be restored, or fails within 25 s.
-pub async fn run_until(
     client: Client,
     connect: Connect<'_>,
     path: &Path,

@@ -4,8 +4,8 @@
 //! The path of a backup may be `s3://BUCKET/PREFIX`, except in an export. The `AWS_*` environment
 //! variables then supply the endpoint and the credentials.
 //!
-//! [`follow::run`] must clean up when it ends, so it takes a cancellation token. All other futures
-//! can be dropped at any time.
+//! [`follow::run`] and [`continuous::run`] have work to finish when they end, so they take a
+//! cancellation token. All other futures can be dropped at any time.
 //!
 //! A refused operation leaves all files as they were, with these exceptions:
 //! - `LOCK` has the id of the process that locked the directory;

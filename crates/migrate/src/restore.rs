@@ -70,17 +70,6 @@ pub fn run(
     data_dir: &Path,
     cluster: &NewCluster,
     options: &Options,
-    reporter: &dyn Reporter,
-) -> Result<RestoreReport> {
-    run_with_overrides(path, data_dir, cluster, options, Overrides::default(), reporter)
-}
-
-/// As [`run`], at another revision or cluster version.
-pub fn run_with_overrides(
-    path: &Path,
-    data_dir: &Path,
-    cluster: &NewCluster,
-    options: &Options,
     overrides: Overrides,
     reporter: &dyn Reporter,
 ) -> Result<RestoreReport> {
@@ -88,7 +77,7 @@ pub fn run_with_overrides(
     restore(request, data_dir, cluster, options, overrides, reporter)
 }
 
-/// As [`run_with_overrides`], for the setting `restore-from`. Errors advise a server's settings
+/// As [`run`], for the setting `restore-from`. Errors advise a server's settings
 /// instead of the flags of `kvraft restore`.
 pub fn run_for_server(
     path: &Path,

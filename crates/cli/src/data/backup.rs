@@ -106,7 +106,7 @@ async fn run_continuously(args: &BackupArgs) -> Result<()> {
     let mut signals = Stop::listen().and_hangup();
     let stop = CancellationToken::new();
     let terminal = Arc::new(Terminal { shutdown: stop.clone(), ..Terminal::default() });
-    let saving = continuous::run_until(client, &connect, file, policy, terminal, metrics, &stop);
+    let saving = continuous::run(client, &connect, file, policy, terminal, metrics, &stop);
     let second_signal = async {
         let signal = signals.recv().await;
         eprintln!("{signal}: saving the last changes; repeat the signal to exit at once");

@@ -205,14 +205,8 @@ fn create_cluster(args: &RestoreArgs, raises_revision: bool) -> Result<()> {
     let mut overrides = Overrides::default();
     overrides.start_revision = args.start_revision;
     overrides.version_hold = args.hold_cluster_version.filter(|version| *version > 0);
-    let outcome = restore::run_with_overrides(
-        &args.source,
-        &data_dir,
-        &cluster,
-        &options,
-        overrides,
-        &Terminal::default(),
-    )?;
+    let outcome =
+        restore::run(&args.source, &data_dir, &cluster, &options, overrides, &Terminal::default())?;
     print_report(args, &data_dir, &cluster, &outcome);
     Ok(())
 }

@@ -78,7 +78,10 @@ fn memory_is_bounded_with_many_keys_long_keys_and_large_values() {
             let hash = save(&disk, count, key_size_bytes, value_size_bytes);
             ArchiveWriter::resume(&disk).unwrap().unwrap();
             crate::verify::run(&backup, &()).unwrap();
-            assert_eq!(run(&backup, &data, &cluster, &OPTIONS, &()).unwrap().hash, hash);
+            assert_eq!(
+                run(&backup, &data, &cluster, &OPTIONS, Overrides::default(), &()).unwrap().hash,
+                hash
+            );
         });
         assert!(used.bytes_max < HEAP_SIZE_BYTES_MAX, "{count} keys: {used:?}");
     }
@@ -103,7 +106,7 @@ fn memory_is_bounded_with_a_large_snapshot() {
     // Unoptimized, SHA-256 would take most of the time.
     let options = Options { skip_hash_check: true, ..OPTIONS };
     let used = allocation_counter::measure(|| {
-        run(&backup, &data, &cluster, &options, &()).unwrap();
+        run(&backup, &data, &cluster, &options, Overrides::default(), &()).unwrap();
     });
     assert!(used.bytes_max < HEAP_SIZE_BYTES_MAX, "{used:?}");
 }
@@ -123,7 +126,9 @@ fn notes_give_the_end_of_the_data_and_the_omitted_changes() {
         let data = root.path().join(format!("{point:?}"));
         let cluster = new_cluster(&data, None, None, &[], "test").unwrap();
         let notes =
-            run(&backup, &data, &cluster, &Options { point, ..OPTIONS }, &()).unwrap().notes;
+            run(&backup, &data, &cluster, &Options { point, ..OPTIONS }, Overrides::default(), &())
+                .unwrap()
+                .notes;
         assert!(notes.starts_with(&format!("The data ends at {end}")), "{notes}");
         assert_eq!(notes.contains(&format!("continues to {last}")), end != last, "{notes}");
     }
@@ -167,7 +172,7 @@ fn cancelled_restore_removes_all_of_its_files() {
     save(&RealDisk::open(&backup).unwrap(), 4, 8, 100_000);
     let cluster = new_cluster(&data, None, None, &[], "test").unwrap();
     for step in ["copying", "verifying the copy"] {
-        run(&backup, &data, &cluster, &OPTIONS, &Cancel(step)).unwrap_err();
+        run(&backup, &data, &cluster, &OPTIONS, Overrides::default(), &Cancel(step)).unwrap_err();
         assert!(!root.path().join("new").exists(), "{:?}", leftovers::Contents::read(&data));
     }
 }
