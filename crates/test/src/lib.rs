@@ -1,16 +1,5 @@
 //! Deterministic tests of a Rust program against whole kvraft servers, in virtual time.
 //!
-//! ```no_run
-//! kvraft_test::Simulation::new().faults("kill,partition").run(async |cluster| {
-//!     let client = kvraft_client::Client::builder().endpoints(cluster.endpoints()).build()?;
-//!     for count in 0..50 {
-//!         while client.put("count", count.to_string()).await.is_err() {}
-//!         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-//!     }
-//!     Ok(())
-//! });
-//! ```
-//!
 //! A [`Simulation`] runs `kvraft chaos`, the servers and the program in one process, whose clock,
 //! thread scheduler, network and random numbers it replaces. `docs/guides/rust-tests.md` is the
 //! guide, and `docs/internals/virtual-time.md` has the design.

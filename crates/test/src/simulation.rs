@@ -37,6 +37,51 @@ pub fn is_supported() -> bool {
 ///
 /// Each run starts the test again in a new process. So a `#[test]` can run only one simulation, the
 /// code before it is repeated for each run, and the code after it sees none of the program's state.
+///
+/// # Examples
+///
+/// Two copies of a program write under faults, and a check reads the result:
+///
+/// ```no_run
+/// use kvraft_client::Client;
+/// use kvraft_test::{Cluster, ProgramResult, Simulation};
+///
+/// async fn write(cluster: Cluster) -> ProgramResult {
+///     let client = Client::builder().endpoints(cluster.endpoints()).build()?;
+///     for count in 0..50 {
+///         while client.put("count", count.to_string()).await.is_err() {}
+///         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+///     }
+///     Ok(())
+/// }
+///
+/// async fn check(cluster: Cluster) -> ProgramResult {
+///     let client = Client::builder().endpoints(cluster.endpoints()).build()?;
+///     assert!(client.get("count").await?.is_some());
+///     Ok(())
+/// }
+///
+/// Simulation::new().servers(5).replicas(2).faults("all,program").check(check).run(write);
+/// ```
+///
+/// A regression test runs a saved plan with several schedules:
+///
+/// ```no_run
+/// # async fn write(_: kvraft_test::Cluster) -> kvraft_test::ProgramResult { Ok(()) }
+/// let plan = std::fs::read_to_string("tests/lost-lock.plan").unwrap();
+/// kvraft_test::Simulation::new().plan(&plan).seeds(0..3).repeat_all_seeds().run(write);
+/// ```
+///
+/// A program without a cluster gets only virtual time and seeded scheduling:
+///
+/// ```no_run
+/// let simulation = kvraft_test::Simulation::new().worker_threads(2).allow_panic("overloaded");
+/// simulation.run_without_cluster(async || {
+///     let task = tokio::spawn(async { panic!("overloaded") });
+///     assert!(task.await.is_err());
+///     Ok(())
+/// });
+/// ```
 #[must_use = "a simulation does nothing until it is run"]
 pub struct Simulation(Settings);
 
