@@ -20,7 +20,7 @@ use crate::part::Part;
 use crate::run::{Step, build_debug, cargo, kvraft_path, run, run_steps};
 use crate::scripts::lint_scripts;
 use crate::seed_demo::seed_demo;
-use crate::suites::{default_suites, long_suites, long_unit_tests};
+use crate::suites::{default_suites, long_suites};
 use crate::tools::need;
 
 /// The README's commands for new users.
@@ -63,7 +63,6 @@ pub(crate) fn ci(root: &Path) -> Result<()> {
         Step::new("conformance", || conformance(root, &ConformanceOptions::quick(kvraft.clone()))),
         // These come last, because they may wait for clippy to release cargo's lock.
         Step::new(README_TEST, || run(&mut default_suites(root))),
-        Step::new("long unit tests", || run(&mut long_unit_tests(root))),
         conformance::first_program::step(root, &kvraft),
     ];
     Background::Lint.run_beside(&xtask, suites)?;

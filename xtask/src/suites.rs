@@ -17,8 +17,8 @@ pub(crate) fn test(root: &Path) -> Result<()> {
 }
 
 /// Returns the commands that together run every suite except `bucket`, each once.
-pub(crate) fn all_suites(root: &Path) -> Result<[Command; 3]> {
-    Ok([default_suites(root), long_suites(root, Part::default())?, long_unit_tests(root)])
+pub(crate) fn all_suites(root: &Path) -> Result<[Command; 2]> {
+    Ok([default_suites(root), long_suites(root, Part::default())?])
 }
 
 /// Returns the README's test command.
@@ -44,15 +44,6 @@ pub(crate) fn bucket_suite(root: &Path, store: &str) -> Command {
     command
 }
 
-/// Returns the command for the unit tests that are not run by default, because they compile a large
-/// crate a second time.
-pub(crate) fn long_unit_tests(root: &Path) -> Command {
-    let mut command = cargo(root);
-    command.args(["test", "--lib", "--locked"]);
-    command.args(["--package=kvraft-kv", "--package=kvraft-server", "--package=kvraft-sim"]);
-    command
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -63,5 +54,21 @@ mod tests {
         let has = |flag: &str| command.get_args().any(|argument| argument == flag);
         assert!(has("--test=commands") && has("--test=sweeps"));
         assert!(!has("--test=recipes") && !has("--test=bucket"));
+        assert!(!has("--test=store") && !has("--test=replica"));
+    }
+
+    /// [`long_suites`] selects only integration tests, so omitted unit tests would never run.
+    #[test]
+    fn crates_with_unit_tests_run_them_by_default() {
+        let root = crate::run::workspace_root();
+        let metadata = MetadataCommand::new().current_dir(&root).no_deps().exec().unwrap();
+        let targets = metadata.packages.iter().flat_map(|package| &package.targets);
+        for target in targets.filter(|target| target.is_lib() && !target.test) {
+            let sources = target.src_path.parent().unwrap();
+            let mut grep = Command::new("grep");
+            let found =
+                grep.args(["-rlE", r"^ *#\[cfg\(test\)\]", sources.as_str()]).output().unwrap();
+            assert_eq!(String::from_utf8_lossy(&found.stdout), "", "{} omits tests", target.name);
+        }
     }
 }

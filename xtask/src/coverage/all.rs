@@ -19,7 +19,7 @@ use crate::packages::{self, packages};
 use crate::part::Part;
 use crate::run::{Step, cargo, line, output, run, run_all_steps, target_folder};
 use crate::seed_demo::seed_demo;
-use crate::suites::{bucket_suite, default_suites, long_suites, long_unit_tests};
+use crate::suites::{bucket_suite, default_suites, long_suites};
 use crate::tools::need;
 
 pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<()> {
@@ -79,14 +79,14 @@ pub(super) fn list_unreached(root: &Path, options: &CoverageOptions) -> Result<(
 }
 
 /// Omits doctests, which the wrapper does not compile.
-fn suites(root: &Path) -> Result<[Command; 4]> {
+fn suites(root: &Path) -> Result<[Command; 3]> {
     let mut default = default_suites(root);
     default.args(["--exclude=xtask", "--tests"]);
     let mut long = long_suites(root, Part::default())?;
     long.arg("--exclude=xtask");
     let mut bucket = bucket_suite(root, "minio");
     bucket.arg("--exclude=xtask");
-    Ok([default, long, bucket, long_unit_tests(root)])
+    Ok([default, long, bucket])
 }
 
 fn instrument<'a>(cargo: &'a mut Command, root: &Path, name_source: &Path) -> &'a mut Command {

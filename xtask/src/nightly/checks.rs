@@ -23,7 +23,7 @@ use crate::run::{PACKAGED_FEATURES, cargo, output, run};
 use crate::site::recordings::{RecordingOptions, recordings};
 use crate::site::{SiteOptions, site};
 use crate::soak::{SoakOptions, soak};
-use crate::suites::{bucket_suite, default_suites, long_suites, long_unit_tests};
+use crate::suites::{bucket_suite, default_suites, long_suites};
 use crate::vm::{VmOptions, check_vm};
 
 const DAMAGE_CASE_COUNT: u64 = 1000;
@@ -36,8 +36,7 @@ const MIX_COUNT: u64 = 60;
 pub(super) const ROUND_COUNT: u32 = 6;
 
 pub(super) fn run_default_and_unit_tests(inputs: &Inputs<'_>, _: Part) -> Result<()> {
-    run_with_all_seeds(inputs, default_suites(inputs.root))?;
-    run_with_all_seeds(inputs, long_unit_tests(inputs.root))
+    run_with_all_seeds(inputs, default_suites(inputs.root))
 }
 
 pub(super) fn run_long_tests(inputs: &Inputs<'_>, part: Part) -> Result<()> {
