@@ -1,12 +1,13 @@
 //! A local cluster of kvraft or etcd, which is detected from the binary's file name, and the
 //! queries that check it through `etcdctl`.
 
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, ensure};
-use kvraft_launcher::{Program, members, without_settings};
+use anyhow::{Context, Result, ensure};
+use kvraft_launcher::{Program, without_settings};
 use kvraft_ports::free_ports;
 use serde_json::Value;
 
@@ -36,7 +37,9 @@ pub(crate) struct Status {
     pub(crate) applied: u64,
 }
 
+/// The processes, to which it dereferences, and the settings of their clients.
 pub(crate) struct Cluster {
+    processes: kvraft_launcher::Cluster,
     binary: PathBuf,
     /// The certificate presented to clients, if TLS is enabled.
     pub(crate) certificate: Option<Certificate>,
@@ -44,11 +47,22 @@ pub(crate) struct Cluster {
     pub(crate) requires_password: bool,
     /// Whether the servers start from imported data, which already contains the membership.
     is_imported: bool,
-    /// The number of initial members. They come first in `servers`.
-    founder_count: usize,
-    pub(crate) servers: Vec<kvraft_launcher::Member>,
     /// Indexes of the servers that clients use as endpoints.
     pub(crate) known: Vec<usize>,
+}
+
+impl Deref for Cluster {
+    type Target = kvraft_launcher::Cluster;
+
+    fn deref(&self) -> &Self::Target {
+        &self.processes
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.processes
+    }
 }
 
 impl Cluster {
@@ -72,7 +86,7 @@ impl Cluster {
         for server in &cluster.servers {
             let mut command = Command::new(binary);
             command.arg("import").arg(snapshot).arg("--data-dir").arg(&server.data);
-            command.args(["--name", &server.name, "--initial-cluster", &cluster.founders()]);
+            command.args(["--name", &server.name, "--initial-cluster", &cluster.initial_cluster()]);
             output(&mut command)?;
         }
         Ok(cluster)
@@ -87,17 +101,23 @@ impl Cluster {
     ) -> Result<Self> {
         let count = u16::try_from(FOUNDER_COUNT + spare_count)?;
         let names = (1..=count).map(|number| format!("s{number}"));
-        let mut servers = members(&program(binary), folder, names, free_ports(2 * count)?)?;
-        for server in &mut servers {
-            server.flags.extend(arguments.iter().map(ToString::to_string));
-        }
+        let first_port = free_ports(2 * count)?;
+        let mut processes = kvraft_launcher::Cluster::new(
+            &program(binary),
+            folder,
+            names,
+            first_port,
+            WAIT_TIME_MAX,
+        )?;
+        processes.founder_count = FOUNDER_COUNT;
+        processes.token = Some("xtask");
+        arguments.iter().for_each(|argument| processes.add_flag(argument));
         Ok(Self {
+            processes,
             binary: binary.to_path_buf(),
             certificate: None,
             requires_password: false,
             is_imported: false,
-            founder_count: FOUNDER_COUNT,
-            servers,
             known: (0..FOUNDER_COUNT).collect(),
         })
     }
@@ -165,18 +185,7 @@ impl Cluster {
         if self.is_imported {
             return self.servers[at].start(&[]);
         }
-        let founders = self.founders();
-        self.servers[at].start(&[
-            "--initial-cluster-token",
-            "xtask",
-            "--initial-cluster",
-            &founders,
-        ])
-    }
-
-    /// Returns the value for `--initial-cluster`.
-    fn founders(&self) -> String {
-        self.servers[0].program.initial_cluster(&self.servers[..self.founder_count])
+        self.processes.start_founder(at, &[])
     }
 
     /// Starts a server that adds itself to the cluster.
@@ -207,44 +216,9 @@ impl Cluster {
         Ok(leader)
     }
 
-    pub(crate) fn kill(&mut self, at: usize) {
-        self.servers[at].kill();
-    }
-
-    /// Sends a server a signal and waits until it exits, with any status.
-    pub(crate) fn end_with(&mut self, at: usize, name: &str) -> Result<()> {
-        let mut process = self.servers[at].take_process()?;
-        process.signal(name)?;
-        process.wait_for_end(WAIT_TIME_MAX).map(drop)
-    }
-
     /// Kills all servers at once, to simulate a power loss.
     pub(crate) fn kill_all(&mut self) -> Result<()> {
-        let processes: Vec<_> = self.servers.iter_mut().flat_map(|it| it.take_process()).collect();
-        processes.iter().try_for_each(|process| process.signal("KILL"))
-    }
-
-    /// Stops all servers gracefully with SIGTERM.
-    pub(crate) fn stop(&mut self) -> Result<()> {
-        for server in &mut self.servers {
-            if let Ok(mut process) = server.take_process() {
-                process.stop("TERM", WAIT_TIME_MAX).with_context(|| server.name.clone())?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Waits until a server exits on its own.
-    pub(crate) fn wait_for_end(&mut self, at: usize) -> Result<()> {
-        self.servers[at].take_process()?.wait(WAIT_TIME_MAX).map_err(|error| self.explain(error))
-    }
-
-    pub(crate) fn pid(&self, at: usize) -> Result<u32> {
-        Ok(self.servers[at].process()?.pid())
-    }
-
-    pub(crate) fn pids(&self) -> Vec<u32> {
-        (0..self.servers.len()).flat_map(|at| self.pid(at)).collect()
+        self.end_all_with("KILL")
     }
 
     /// Returns the known servers as `host:port,host:port`.
@@ -357,13 +331,6 @@ impl Cluster {
             ensure!(are_equal && hashes.len() == self.known.len(), "hashes differ: {answer}");
             Ok(())
         })
-    }
-
-    /// Adds the tail of each server's log to `error`.
-    fn explain(&self, error: Error) -> Error {
-        let ends =
-            self.servers.iter().map(|it| format!("{}'s log ends with\n{}", it.name, it.log.tail()));
-        error.context(ends.collect::<Vec<_>>().join("\n"))
     }
 }
 

@@ -10,12 +10,14 @@
 
 #![warn(missing_docs)]
 
+mod cluster;
 mod guard;
 mod janitor;
 mod log;
 mod member;
 mod program;
 
+pub use cluster::Cluster;
 pub use guard::{Guard, signal};
 pub use janitor::Janitor;
 pub use log::{Log, last_lines};

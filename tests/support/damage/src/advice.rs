@@ -66,7 +66,7 @@ pub(crate) fn find(text: &str) -> Vec<Advice> {
 
 /// Runs a command on the data directory of a stopped member, and returns its output.
 fn run_on(cluster: &Cluster, index: usize, words: &[String], more: &[&str]) -> Result<String> {
-    let data = cluster.members[index].data.to_string_lossy();
+    let data = cluster.servers[index].data.to_string_lossy();
     let fill = |word| if word == "DIR" { &*data } else { word };
     let mut arguments: Vec<&str> = words.iter().map(String::as_str).map(fill).collect();
     if !arguments.contains(&"--data-dir") {
@@ -96,17 +96,17 @@ pub(crate) fn export(
     ensure!(has_all, "it saves {}, not {}", describe(&saved), describe(salvageable));
 
     let restored = cluster.folder.join("restored");
-    let damaged = std::mem::replace(&mut cluster.members[index].data, restored);
-    if cluster.members.len() == 1 {
+    let damaged = std::mem::replace(&mut cluster.servers[index].data, restored);
+    if cluster.servers.len() == 1 {
         let file = cluster.folder.join(&words[1]);
-        cluster.start(index, &["--set", &format!("restore-from={}", file.display())])?;
+        cluster.start_founder(index, &["--set", &format!("restore-from={}", file.display())])?;
     } else {
         let output = cluster.run(&["restore", &words[1], "--data-dir", "restored"])?;
         ensure!(output.is_success, "kvraft restore: {}", output.text.trim());
-        cluster.members[index].start(&[])?;
+        cluster.servers[index].start(&[])?;
     }
     let reading = read_alone(cluster, index);
-    cluster.members[index].data = damaged;
+    cluster.servers[index].data = damaged;
     let served = reading?.records;
     ensure!(live(&served) == live(&saved), "the restored server has {}", describe(&served));
     Ok(())
@@ -121,17 +121,17 @@ pub(crate) fn recover(
     salvageable: &[Record],
 ) -> Result<()> {
     // Without a confirmation, the command refuses.
-    let before = Files::read(&cluster.members[index].data)?;
+    let before = Files::read(&cluster.servers[index].data)?;
     let unconfirmed: Vec<_> = words.iter().filter(|word| *word != "--yes").cloned().collect();
     drop(run_on(cluster, index, &unconfirmed, &[]));
-    let after = Files::read(&cluster.members[index].data)?;
+    let after = Files::read(&cluster.servers[index].data)?;
     let changed = before.changes(&after);
     ensure!(changed.is_empty(), "without a confirmation, it has changed {changed:?}");
 
     let output = run_on(cluster, index, &unconfirmed, &["--yes"])?;
     let (_, rest) = output.split_once("--cluster-id ").context("it prints no cluster id")?;
     let id = rest.split([',', ' ']).next().unwrap_or_default();
-    cluster.start(index, &["--cluster-id", id])?;
+    cluster.start_founder(index, &["--cluster-id", id])?;
     let reading = read_alone(cluster, index)?;
     let count_min = WRITES.iter().take_while(|record| salvageable.contains(record)).count();
     let is_complete = reading.matching_count(WRITES.len()).is_some_and(|count| count >= count_min);
@@ -141,29 +141,29 @@ pub(crate) fn recover(
 
 /// Removes a member, and starts all members, that one with an empty directory and `--join`.
 pub(crate) fn replace(cluster: &mut Cluster, index: usize, words: &[String]) -> Result<()> {
-    let others: Vec<_> = (0..cluster.members.len()).filter(|other| *other != index).collect();
+    let others: Vec<_> = (0..cluster.servers.len()).filter(|other| *other != index).collect();
     for other in &others {
-        cluster.start(*other, &[])?;
+        cluster.start_founder(*other, &[])?;
     }
-    let endpoint = cluster.members[others[0]].client.clone();
+    let endpoint = cluster.servers[others[0]].client.clone();
     cluster.retry(|| api::ping(&endpoint))?;
     let mut arguments: Vec<&str> = words.iter().map(String::as_str).collect();
     if arguments.len() == 2 {
-        arguments.push(&cluster.members[index].name);
+        arguments.push(&cluster.servers[index].name);
     }
     cluster.run_until_success(&arguments)?;
-    cluster.members[index].wipe()?;
-    cluster.members[index].start(&["--join", &endpoint])
+    cluster.servers[index].wipe()?;
+    cluster.servers[index].start(&["--join", &endpoint])
 }
 
 /// Reads all keys from the only running member, and stops it.
 fn read_alone(cluster: &mut Cluster, index: usize) -> Result<Reading> {
-    let mut members = std::mem::take(&mut cluster.members);
-    cluster.members.push(members.remove(index));
+    let mut members = std::mem::take(&mut cluster.servers);
+    cluster.servers.push(members.remove(index));
     let outcome = observe(cluster, &Tolerance::default());
-    members.insert(index, cluster.members.remove(0));
-    cluster.members = members;
-    cluster.stop()?;
+    members.insert(index, cluster.servers.remove(0));
+    cluster.servers = members;
+    cluster.end_all()?;
     match outcome?.states.remove(0) {
         State::Answers(reading) if reading.refused.is_empty() => Ok(reading),
         state => bail!("the server then {state}"),

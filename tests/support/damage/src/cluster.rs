@@ -1,13 +1,13 @@
 //! The servers of a template or a case, and the commands that run beside them.
 
 use std::{
+    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
     process::Stdio,
-    time::Duration,
 };
 
 use anyhow::{Context as _, Result, ensure};
-use kvraft_launcher::{Guard, Janitor, Log, Member, Program, members, without_settings};
+use kvraft_launcher::{Guard, Janitor, Log, Program, without_settings};
 
 use crate::{Options, case::Setup};
 
@@ -25,13 +25,12 @@ const SETTINGS: [&str; 6] = [
     "request-timeout=3s",
 ];
 
+/// The processes, to which it dereferences, and the settings of the commands.
 pub(crate) struct Cluster {
-    pub(crate) members: Vec<Member>,
-    pub(crate) timeout: Duration,
+    processes: kvraft_launcher::Cluster,
     program: PathBuf,
     /// The folder for logs, and the working directory of commands.
     pub(crate) folder: PathBuf,
-    initial_cluster: String,
     is_killed: bool,
 }
 
@@ -42,53 +41,52 @@ pub(crate) struct Output {
     pub(crate) text: String,
 }
 
+impl Deref for Cluster {
+    type Target = kvraft_launcher::Cluster;
+
+    fn deref(&self) -> &Self::Target {
+        &self.processes
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.processes
+    }
+}
+
 impl Cluster {
     pub(crate) fn new(options: &Options, setup: Setup, folder: &Path, port: u16) -> Result<Self> {
         let program = Program::Kvraft(options.kvraft.clone());
         let names = (1..=setup.member_count).map(|number| format!("m{number}"));
-        let mut members = members(&program, folder, names, port)?;
+        let mut processes =
+            kvraft_launcher::Cluster::new(&program, folder, names, port, options.timeout())?;
+        processes.token = Some("damage");
         let mut settings = SETTINGS.to_vec();
         settings.extend(setup.is_log_released.then_some("limits.retained-entries=2"));
         settings.extend(setup.has_member_directory().then_some("member-directory=true"));
         let janitor = Janitor::start(None)?;
-        for member in &mut members {
+        for member in &mut processes.servers {
             member.flags = vec!["--flight-recorder=off".to_owned()];
             member.flags.extend(settings.iter().map(|setting| format!("--set={setting}")));
             member.janitor = Some(janitor.clone());
         }
         Ok(Self {
-            initial_cluster: program.initial_cluster(&members),
-            members,
-            timeout: options.timeout(),
+            processes,
             program: options.kvraft.clone(),
             folder: folder.to_owned(),
             is_killed: setup.is_killed,
         })
     }
 
-    /// Starts a member with its usual flags, and with `flags`.
-    pub(crate) fn start(&mut self, index: usize, flags: &[&str]) -> Result<()> {
-        let usual = ["--initial-cluster", &self.initial_cluster, "--initial-cluster-token=damage"];
-        self.members[index].start(&[&usual, flags].concat())
-    }
-
     /// Stops the running members with the signal of the setup.
-    pub(crate) fn stop(&mut self) -> Result<()> {
-        let running = self.members.iter_mut().filter_map(|member| member.take_process().ok());
-        let mut running: Vec<_> = running.collect();
-        for process in &running {
-            // Ignore an error: the server may have exited already.
-            drop(process.signal(if self.is_killed { "KILL" } else { "TERM" }));
-        }
-        for process in &mut running {
-            process.wait_for_end(self.timeout).context("a server does not stop")?;
-        }
-        Ok(())
+    pub(crate) fn end_all(&mut self) -> Result<()> {
+        self.processes.end_all_with(if self.is_killed { "KILL" } else { "TERM" })
     }
 
     /// Runs a command of the program against this cluster. Its output is kept in `commands.log`.
     pub(crate) fn run(&self, arguments: &[&str]) -> Result<Output> {
-        let endpoints: Vec<_> = self.members.iter().map(|it| it.client.as_str()).collect();
+        let endpoints: Vec<_> = self.servers.iter().map(|it| it.client.as_str()).collect();
         let mut command = without_settings(self.program.as_os_str());
         command.args(arguments).current_dir(&self.folder).stdin(Stdio::null());
         command.env("KVRAFT_ENDPOINTS", endpoints.join(","));

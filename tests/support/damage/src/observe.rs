@@ -107,11 +107,11 @@ pub(crate) fn observe(cluster: &mut Cluster, tolerance: &Tolerance) -> Result<Ou
     let start = Instant::now();
     let mut next_status = start + REPAIR_TIME;
     let mut outcome = Outcome::default();
-    outcome.states.resize_with(cluster.members.len(), || State::Unavailable(String::new()));
+    outcome.states.resize_with(cluster.servers.len(), || State::Unavailable(String::new()));
     loop {
         // A read may block until its timeout, so the members are polled at once.
         thread::scope(|scope| {
-            for (member, state) in cluster.members.iter_mut().zip(&mut outcome.states) {
+            for (member, state) in cluster.servers.iter_mut().zip(&mut outcome.states) {
                 scope.spawn(|| poll(member, state));
             }
         });

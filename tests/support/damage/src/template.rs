@@ -65,7 +65,7 @@ fn build_cluster(
             write(&cluster, &history[part.clone()])?;
             wait_for_checkpoint(&cluster, &history[..part.end])?;
         }
-        cluster.stop()?;
+        cluster.end_all()?;
         keep_copies(&cluster, writes.end)?;
     }
 
@@ -74,7 +74,7 @@ fn build_cluster(
     // Idle servers without checkpoints change no file, so this copy is consistent.
     keep_copies(&cluster, third)?;
     write(&cluster, &history[third..TEMPLATE_COUNT])?;
-    cluster.stop()?;
+    cluster.end_all()?;
     keep_copies(&cluster, TEMPLATE_COUNT)?;
     verify(&cluster, setup, &history[..TEMPLATE_COUNT])
 }
@@ -82,8 +82,8 @@ fn build_cluster(
 /// Forms the cluster, and waits for its newest formats.
 fn found(cluster: &mut Cluster, setup: Setup, unused_port: u16) -> Result<()> {
     start(cluster, &[])?;
-    let newest = api::metric(&cluster.members[0].client, "kvraft_cluster_version_supported")?;
-    for member in &cluster.members {
+    let newest = api::metric(&cluster.servers[0].client, "kvraft_cluster_version_supported")?;
+    for member in &cluster.servers {
         cluster.retry(|| {
             let version = api::metric(&member.client, "kvraft_cluster_version")?;
             ensure!(version >= newest, "the cluster version is still {version}");
@@ -96,19 +96,19 @@ fn found(cluster: &mut Cluster, setup: Setup, unused_port: u16) -> Result<()> {
         cluster.run_until_success(&["member", "add", "gone", "--peer", &peer, "--learner"])?;
         cluster.run_until_success(&["member", "remove", &peer])?;
     }
-    cluster.stop()
+    cluster.end_all()
 }
 
 fn start(cluster: &mut Cluster, flags: &[&str]) -> Result<()> {
-    for index in 0..cluster.members.len() {
-        cluster.start(index, flags)?;
+    for index in 0..cluster.servers.len() {
+        cluster.start_founder(index, flags)?;
     }
     wait_until_applied(cluster)
 }
 
 /// Waits until every member has applied all acknowledged writes.
 fn wait_until_applied(cluster: &Cluster) -> Result<()> {
-    for member in &cluster.members {
+    for member in &cluster.servers {
         cluster.retry(|| api::ping(&member.client)).with_context(|| member.log.tail())?;
     }
     Ok(())
@@ -116,7 +116,7 @@ fn wait_until_applied(cluster: &Cluster) -> Result<()> {
 
 fn write(cluster: &Cluster, writes: &[Record]) -> Result<()> {
     for record in writes {
-        cluster.retry(|| api::write(&cluster.members[0].client, record))?;
+        cluster.retry(|| api::write(&cluster.servers[0].client, record))?;
         wait_until_applied(cluster)?;
     }
     Ok(())
@@ -125,7 +125,7 @@ fn write(cluster: &Cluster, writes: &[Record]) -> Result<()> {
 /// Waits until each member's table has exactly these writes, which a salvage shows once the
 /// journal is removed.
 fn wait_for_checkpoint(cluster: &Cluster, writes: &[Record]) -> Result<()> {
-    for member in &cluster.members {
+    for member in &cluster.servers {
         cluster.retry(|| {
             let mut files = Files::read(&member.data)?;
             files.0.retain(|path, _| !path.contains("journal/"));
@@ -138,7 +138,7 @@ fn wait_for_checkpoint(cluster: &Cluster, writes: &[Record]) -> Result<()> {
 }
 
 fn keep_copies(cluster: &Cluster, count: usize) -> Result<()> {
-    for member in &cluster.members {
+    for member in &cluster.servers {
         Files::read(&member.data)?.write(&copy_path(&cluster.folder, &member.name, count))?;
     }
     Ok(())
@@ -146,7 +146,7 @@ fn keep_copies(cluster: &Cluster, count: usize) -> Result<()> {
 
 /// Checks that the template matches its setup, and that a salvage of it yields every write.
 fn verify(cluster: &Cluster, setup: Setup, writes: &[Record]) -> Result<()> {
-    for member in &cluster.members {
+    for member in &cluster.servers {
         let files = Files::read(&member.data)?;
         let older = paths_of(Kind::OlderSegment, setup, &files);
         let oldest = older.first().context("the journal has no older segment")?;

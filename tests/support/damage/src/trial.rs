@@ -83,7 +83,7 @@ impl Trial {
             case,
         };
         for index in 0..trial.case.setup.member_count {
-            let member = &mut trial.cluster.members[index];
+            let member = &mut trial.cluster.servers[index];
             let name = member.name.clone();
             member.data = trial.work.join(&name).join("data");
             fs::create_dir_all(&member.data)?;
@@ -102,7 +102,7 @@ impl Trial {
     /// Applies the case's mutation to the files of a member.
     fn mutate(&mut self, index: usize, files: &mut Files, template: &Path) -> Result<Damage> {
         let case = &self.case;
-        let members = &self.cluster.members;
+        let members = &self.cluster.servers;
         let name = &members[index].name;
         let prng = &mut self.prng.fork(if case.is_damage_alike { "all" } else { name });
         match case.mutation {
@@ -134,7 +134,7 @@ impl Trial {
         add_bystanders(self.case.setup, &mut intact);
         let mut damaged = intact.clone();
         let damage = self.mutate(index, &mut damaged, template)?;
-        let member = &self.cluster.members[index];
+        let member = &self.cluster.servers[index];
         eprintln!("{}: {}: {}", member.name, damage.path, damage.description);
         match self.space {
             Space::Full { free_kib } => {
@@ -156,15 +156,15 @@ impl Trial {
     /// Starts a member alone on a damaged last write, and returns its files with the new markers.
     fn lose_tail(&mut self, index: usize, mut files: Files) -> Result<Files> {
         flip_last_write(self.case.setup, &mut files).context("the last write is not found")?;
-        files.write(&self.cluster.members[index].data)?;
-        self.cluster.start(index, &[])?;
+        files.write(&self.cluster.servers[index].data)?;
+        self.cluster.start_founder(index, &[])?;
         self.cluster.retry(|| {
-            let client = &self.cluster.members[index].client;
+            let client = &self.cluster.servers[index].client;
             ensure!(api::metric(client, "kvraft_log_incomplete")? > 0.0, "the log is complete");
             Ok(())
         })?;
-        self.cluster.stop()?;
-        Files::read(&self.cluster.members[index].data)
+        self.cluster.end_all()?;
+        Files::read(&self.cluster.servers[index].data)
     }
 
     /// Runs the case, and leaves the victims' directories from before and after it in its folder.
@@ -174,8 +174,8 @@ impl Trial {
         }
         if keeps_files || !self.report.violations.is_empty() {
             for victim in &self.victims {
-                let member = &mut self.cluster.members[victim.index];
-                member.kill();
+                self.cluster.kill(victim.index);
+                let member = &self.cluster.servers[victim.index];
                 let kept = |when| self.cluster.folder.join(format!("{}-{when}", member.name));
                 victim.damaged.write(&kept("before"))?;
                 Files::read(&member.data)?.write(&kept("after"))?;
@@ -232,12 +232,12 @@ impl Trial {
     /// Starts all members, checks the outcome, and stops them.
     fn start_with(&mut self, tolerance: &Tolerance) -> Result<Outcome> {
         let before = self.read_victims()?;
-        for index in 0..self.cluster.members.len() {
+        for index in 0..self.cluster.servers.len() {
             let mut flag = None;
             if self.space == Space::BelowReserve && self.case.victims.contains(&index) {
                 flag = Some(volumes::excessive_reserve_flag(&self.work)?);
             }
-            self.cluster.start(index, flag.as_deref().as_slice())?;
+            self.cluster.start_founder(index, flag.as_deref().as_slice())?;
         }
         let outcome = self.await_outcome(tolerance)?;
         self.check_directories(&outcome, &before)?;
@@ -253,12 +253,12 @@ impl Trial {
             self.write_again(&mut outcome);
         }
         for victim in &mut self.victims {
-            let client = &self.cluster.members[victim.index].client;
+            let client = &self.cluster.servers[victim.index].client;
             victim.has_had_leader |= outcome.states[victim.index].is_serving()
                 || api::metric(client, "etcd_server_leader_changes_seen_total")
                     .is_ok_and(|count| count > 0.0);
         }
-        self.cluster.stop()?;
+        self.cluster.end_all()?;
         self.check_exits(&outcome);
         Ok(outcome)
     }
@@ -268,13 +268,13 @@ impl Trial {
         let Some(record) = WRITES.get(self.write_count) else { return };
         let index = self.case.victims[0];
         let written = kvraft_wait::retry(self.cluster.timeout, || {
-            for (member, state) in self.cluster.members.iter_mut().zip(&mut outcome.states) {
+            for (member, state) in self.cluster.servers.iter_mut().zip(&mut outcome.states) {
                 note_exit(member, state);
             }
             if !outcome.is_serving() {
                 return Ok(false);
             }
-            api::write(&self.cluster.members[index].client, record).map(|()| true)
+            api::write(&self.cluster.servers[index].client, record).map(|()| true)
         });
         match &written {
             Ok(true) => self.write_count += 1,
@@ -286,7 +286,7 @@ impl Trial {
     }
 
     fn read_victims(&self) -> Result<Vec<Files>> {
-        self.victims.iter().map(|it| Files::read(&self.cluster.members[it.index].data)).collect()
+        self.victims.iter().map(|it| Files::read(&self.cluster.servers[it.index].data)).collect()
     }
 }
 

@@ -53,7 +53,7 @@ impl Trial {
     }
 
     pub(super) fn check_exits(&mut self, outcome: &Outcome) {
-        for (member, state) in self.cluster.members.iter().zip(&outcome.states) {
+        for (member, state) in self.cluster.servers.iter().zip(&outcome.states) {
             let detail = format!("{} {state}", member.name);
             if is_panic(&member.log.read()) {
                 self.report.fail(Violation::Crash, format!("{detail}\n{}", member.log.tail()));
@@ -89,7 +89,7 @@ impl Trial {
         for (place, before) in before.iter().enumerate() {
             let index = self.victims[place].index;
             let state = &outcome.states[index];
-            let after = Files::read(&self.cluster.members[index].data)?;
+            let after = Files::read(&self.cluster.servers[index].data)?;
             let lost = lost_users_files(before, &after);
             if !lost.is_empty() {
                 self.report.fail(Violation::UsersFileLost, format!("{lost:?}"));
@@ -109,7 +109,7 @@ impl Trial {
     fn check_unchanged(&mut self, index: usize, state: &State, before: &Files, after: &Files) {
         let State::Exited { message, .. } = state else { return };
         // A server that has started has begun a term, and one without space may have tried to.
-        let has_started = self.cluster.members[index].log.read().contains(" serving ");
+        let has_started = self.cluster.servers[index].log.read().contains(" serving ");
         if has_started || (self.space != Space::Ample && names_space(message)) {
             return;
         }
@@ -131,7 +131,7 @@ impl Trial {
         self.report.count("salvage: compared before and after a start");
         victim.salvageable.extend(salvage(&self.cluster, before, &self.work)?);
         let saved = salvage(&self.cluster, after, &self.work)?;
-        let name = &self.cluster.members[victim.index].name;
+        let name = &self.cluster.servers[victim.index].name;
         if let Some(record) =
             victim.salvageable.iter().chain(&saved).find(|it| !WRITES.contains(it))
         {

@@ -29,7 +29,7 @@ impl Trial {
     fn rename_set_aside(&self, with_records: bool) -> Result<bool> {
         let mut has_renamed = false;
         for (victim, files) in self.victims.iter().zip(self.read_victims()?) {
-            let data = &self.cluster.members[victim.index].data;
+            let data = &self.cluster.servers[victim.index].data;
             for path in files.0.keys() {
                 let Some(stem) = path.strip_suffix(SET_ASIDE_SUFFIX) else { continue };
                 let is_table = stem.ends_with("table");
@@ -57,7 +57,7 @@ impl Trial {
                 return Ok(None);
             };
             files.replace(&path, &victim.intact);
-            files.write(&self.cluster.members[victim.index].data)?;
+            files.write(&self.cluster.servers[victim.index].data)?;
         }
         self.report.count("step: put the file back");
         // With the right files, no limit applies.
@@ -81,7 +81,7 @@ impl Trial {
                 return None;
             }
             // A member with peers cuts its log at the damage, so one file no longer fits the rest.
-            let has_peers = self.cluster.members.len() > 1;
+            let has_peers = self.cluster.servers.len() > 1;
             return Some(if has_peers { journal } else { path.clone() });
         }
         // A server that has applied entries may have appended to its records.
@@ -103,7 +103,7 @@ impl Trial {
         };
         let text = match &last.states[index] {
             State::Exited { message, .. } => message.clone(),
-            _ => format!("{}\n{}", self.cluster.members[index].log.read(), last.status),
+            _ => format!("{}\n{}", self.cluster.servers[index].log.read(), last.status),
         };
         let lacked_space = self.space != Space::Ample && names_space(&text);
         self.provide_space()?;
@@ -132,7 +132,7 @@ impl Trial {
         };
         self.report.count(format!("advice: {}", advice.name()));
         let followed = self.follow(advice, index);
-        self.cluster.stop()?;
+        self.cluster.end_all()?;
         Ok(followed.unwrap_or_else(|error| {
             self.report.fail(Violation::AdviceFails, format!("{}: {error:#}", advice.name()));
             self.is_finished = true;
@@ -141,7 +141,7 @@ impl Trial {
     }
 
     fn follow(&mut self, advice: &Advice, index: usize) -> Result<Option<Outcome>> {
-        let files = Files::read(&self.cluster.members[index].data)?;
+        let files = Files::read(&self.cluster.servers[index].data)?;
         let outcome = match advice {
             Advice::Restart => {
                 let outcome = self.start()?;
@@ -178,7 +178,7 @@ impl Trial {
             }
             Advice::MoveAway => {
                 for victim in &self.victims {
-                    let member = &self.cluster.members[victim.index];
+                    let member = &self.cluster.servers[victim.index];
                     let aside = member.data.with_file_name("aside");
                     fs::rename(member.data.join(&victim.damage.path), aside)?;
                 }
@@ -190,13 +190,13 @@ impl Trial {
     }
 
     fn has_exited_to_rebuild(&self, index: usize) -> bool {
-        self.cluster.members[index].log.read().contains("exiting to rebuild")
+        self.cluster.servers[index].log.read().contains("exiting to rebuild")
     }
 
     fn provide_space(&mut self) -> Result<()> {
         if let Space::Full { .. } = self.space {
             for victim in &self.victims {
-                volumes::leave_full_volume(&self.cluster.members[victim.index].data)?;
+                volumes::leave_full_volume(&self.cluster.servers[victim.index].data)?;
             }
         }
         self.space = Space::Ample;
