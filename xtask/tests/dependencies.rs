@@ -128,7 +128,7 @@ const LAYERS: [(&str, &str); 9] = [
     ("server", "os config disk observe net peers runtime api daemons"),
     ("cli", "allocator output common keys access admin data testing prompt daemons arguments"),
     ("store", "error note options directory journal table space recovery offline"),
-    ("replica", "messages budget identity integrity lanes policy startup flight"),
+    ("replica", "messages budget identity integrity lanes policy startup flight testing"),
     ("client", "error diagnosis connection api recipes"),
     (
         "chaos",

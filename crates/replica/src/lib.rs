@@ -37,6 +37,7 @@ mod lanes;
 mod messages;
 pub mod policy;
 pub mod startup;
+pub mod testing;
 
 pub use budget::{DiskShare, DiskSize, MemoryBudget, MemoryShare};
 pub use identity::{

@@ -18,8 +18,8 @@ use kvraft_base::{ClusterId, Instant, MemberId, Members, Ticket};
 use kvraft_kv::{Command, Origin, Request};
 use kvraft_raft::{Event, Membership, PeerState, Status};
 use kvraft_replica::{
-    ClientRequest, ConnectionKind, Fatal, Frame, Host, IntegrityEvent, LaneIn, Node, NodeIn,
-    NotSent, Now, Outcome, Reply,
+    ClientRequest, ConnectionKind, Fatal, Frame, IntegrityEvent, LaneIn, LaneOutput, Node, NodeIn,
+    NotSent, Now, Outcome, Reply, testing::Turn,
 };
 
 pub(crate) use links::SlowLinks;
@@ -133,6 +133,25 @@ impl<S: Servers> Group<S> {
         Now { instant: self.now, wall_ms: 1 }
     }
 
+    /// Records a server's outputs, and queues its frames.
+    fn route(&mut self, from: MemberId, outputs: Vec<LaneOutput>) {
+        let turn = Turn::new(outputs, |_| self.send_error);
+        turn.inputs.into_iter().for_each(|input| self.servers.deliver(from, input));
+        for (to, kind, frame) in turn.frames {
+            let sent = Sent { from, to, kind, frame: Frame::decode(frame.clone()).expect("valid") };
+            if (self.pass)(&sent) {
+                let queue = if (self.hold)(&sent) { &mut self.held } else { &mut self.in_flight };
+                queue.push((from, to, frame));
+            }
+            self.sent.push(sent);
+        }
+        self.replies.extend(turn.replies);
+        self.events.extend(turn.events.into_iter().map(|event| (from, event)));
+        self.integrity.extend(turn.integrity_events.into_iter().map(|event| (from, event)));
+        self.reported.extend(turn.memberships.into_iter().map(|membership| (from, membership)));
+        turn.fatals.into_iter().for_each(|fatal| self.servers.on_fatal(from, fatal));
+    }
+
     fn deliver_frames(&mut self) {
         for (from, to, frame) in std::mem::take(&mut self.in_flight) {
             if self.full == Some(to) {
@@ -201,47 +220,5 @@ impl<S: Servers> Group<S> {
         let status = self.status(A);
         let peer = status.peers.iter().find(|peer| peer.id == id).expect("A replicates to it");
         (peer.matched.0, peer.state)
-    }
-}
-
-/// The host of one server of a group.
-struct Member<'a, S>(&'a mut Group<S>, MemberId);
-
-impl<S: Servers> Host for Member<'_, S> {
-    fn deliver(&mut self, input: LaneIn) {
-        self.0.servers.deliver(self.1, input);
-    }
-
-    fn send(&mut self, to: MemberId, kind: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        let group = &mut *self.0;
-        let from = self.1;
-        group.send_error.map_or(Ok(()), Err)?;
-        let sent = Sent { from, to, kind, frame: Frame::decode(frame.clone()).expect("valid") };
-        if (group.pass)(&sent) {
-            let queue = if (group.hold)(&sent) { &mut group.held } else { &mut group.in_flight };
-            queue.push((from, to, frame));
-        }
-        group.sent.push(sent);
-        Ok(())
-    }
-
-    fn on_reply(&mut self, reply: Reply) {
-        self.0.replies.push(reply);
-    }
-
-    fn on_event(&mut self, event: Event) {
-        self.0.events.push((self.1, event));
-    }
-
-    fn on_integrity(&mut self, event: IntegrityEvent) {
-        self.0.integrity.push((self.1, event));
-    }
-
-    fn on_members(&mut self, membership: Membership) {
-        self.0.reported.push((self.1, membership));
-    }
-
-    fn on_fatal(&mut self, fatal: Fatal) {
-        self.0.servers.on_fatal(self.1, fatal);
     }
 }

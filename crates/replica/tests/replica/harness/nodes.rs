@@ -9,10 +9,10 @@ use kvraft_kv::{Command, LeaseTime, PutRequest, Request, Versions};
 use kvraft_raft::{Change, Config, Raft, Start};
 use kvraft_replica::{
     ClientRequest, Failure, Fatal, JournalIn, LaneIn, MachineIn, Node, NodeIn, NodeOptions,
-    Outcome, RepairIn, TableIn, route,
+    Outcome, RepairIn, TableIn,
 };
 
-use super::{A, B, C, Group, Member, Servers, founders};
+use super::{A, B, C, Group, Servers, founders};
 
 pub(crate) type NodeGroup = Group<Nodes>;
 
@@ -224,7 +224,7 @@ impl NodeGroup {
         let mut outputs = Vec::new();
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.step(now, &mut inbox, &mut outputs);
-        outputs.into_iter().for_each(|output| route(output, &mut Member(self, id)));
+        self.route(id, outputs);
     }
 
     pub(crate) fn input_and_settle(&mut self, id: MemberId, inbox: Vec<NodeIn>) {

@@ -13,7 +13,7 @@ use kvraft_replica::{
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::Identity;
 
-use super::{A, B, C, CLUSTER, Group, Member, Servers, flight_recorder::FlightRecorder, founders};
+use super::{A, B, C, CLUSTER, Group, Servers, flight_recorder::FlightRecorder, founders};
 
 pub(crate) type ReplicaGroup = Group<Replicas>;
 
@@ -209,11 +209,11 @@ impl ReplicaGroup {
         {
             replica.step(LaneId::Table, now, &mut outputs);
         }
-        for output in outputs {
-            if self.processes.contains_key(&id) {
-                route(output, &mut Member(self, id));
-            }
+        // A fatal error ends the process at once.
+        if let Some(fatal) = outputs.iter().position(|it| matches!(it, LaneOutput::Fatal(_))) {
+            outputs.truncate(fatal + 1);
         }
+        self.route(id, outputs);
     }
 
     /// Runs `count` rounds of 0.1 ms, in which each server takes one turn.

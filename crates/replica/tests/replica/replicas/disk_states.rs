@@ -88,7 +88,7 @@ fn check_safety(states: [State; 3], world: &World, own: &Stopped, foreign: &Stop
         }
         Some(served) => assert_eq!((count(&[State::Etcd]), served.revision), (3, ETCD_REVISION)),
     }
-    for (state, machine) in states.iter().zip(&world.machines) {
+    for (state, machine) in states.iter().zip(world.cluster.machines.values()) {
         let is_adopted = *state == State::Etcd && count(&[State::Etcd]) == 3;
         assert!(!machine.has_new_volume || is_adopted || replaceable.contains(state), "{state:?}");
     }
@@ -101,7 +101,8 @@ fn check_liveness(states: [State; 3], world: &World) {
     let is_uniform = count(&[State::Empty]) == 3 || count(&[State::Etcd]) == 3;
     assert!(world.served().is_some() || !(has_quorum || is_uniform));
     if count(&[State::Intact]) >= 2 {
-        let mut intact = states.iter().zip(&world.machines).filter(|it| *it.0 == State::Intact);
+        let mut intact =
+            states.iter().zip(world.cluster.machines.values()).filter(|it| *it.0 == State::Intact);
         assert!(intact.all(|(_, machine)| machine.replica.is_some()), "an original has exited");
         let is_replaceable =
             count(&[State::Empty, State::Damaged]) == 1 && world.mode == Mode::AutoRejoin;

@@ -11,8 +11,8 @@ use kvraft_base::{
 };
 use kvraft_kv::{Command, Origin, PutRequest, Request};
 use kvraft_replica::{
-    ConnectionKind, Contact, Fatal, Host, JournalIn, LaneId, LaneIn, NodeIn, NotSent, Now,
-    PeerIdentity, Replica, Verdict, route,
+    Contact, JournalIn, LaneId, NodeIn, Now, PeerIdentity, Replica, Verdict,
+    testing::{Cluster, HasReplica},
 };
 use kvraft_simdisk::SimDisk;
 
@@ -36,9 +36,22 @@ enum Lists {
     Equal,
 }
 
-struct Process {
-    replica: Replica,
+#[derive(Default)]
+struct Machine {
+    /// `None` before the first start.
+    disk: Option<SimDisk>,
+    replica: Option<Replica>,
     incarnation: u64,
+}
+
+impl HasReplica for Machine {
+    fn replica(&self) -> Option<&Replica> {
+        self.replica.as_ref()
+    }
+
+    fn replica_mut(&mut self) -> Option<&mut Replica> {
+        self.replica.as_mut()
+    }
 }
 
 struct World {
@@ -51,13 +64,11 @@ struct World {
     /// backup.
     is_wall_clock_frozen: bool,
     now: Instant,
-    disks: BTreeMap<ServerId, SimDisk>,
-    processes: BTreeMap<ServerId, Process>,
+    /// The machines of both clusters.
+    servers: Cluster<ServerId, Machine>,
     /// Misrouted dials: maps a dialer and the dialed member to the other cluster's server that
     /// answers.
     misroutes: BTreeMap<(ServerId, MemberId), ServerId>,
-    /// Open connections, by dialer and dialed member.
-    links: BTreeMap<(ServerId, MemberId), ServerId>,
     ticket: u64,
     refused_count: u64,
 }
@@ -83,10 +94,8 @@ impl World {
             prng,
             is_checked,
             now: Instant(1_000_000_000),
-            disks: BTreeMap::new(),
-            processes: BTreeMap::new(),
+            servers: Cluster::new(servers().map(|id| (id, Machine::default()))),
             misroutes: BTreeMap::new(),
-            links: BTreeMap::new(),
             ticket: 0,
             refused_count: 0,
         }
@@ -95,7 +104,7 @@ impl World {
     fn run(&mut self) -> Result<(), String> {
         for _ in 0..PHASE_COUNT {
             for id in servers() {
-                match self.processes.contains_key(&id) {
+                match self.servers.replica(id).is_some() {
                     false if self.prng.chance(2, 5) => self.start(id),
                     true if self.prng.chance(1, 8) => self.stop(id),
                     _ => {}
@@ -107,7 +116,7 @@ impl World {
         }
         self.misroutes.clear();
         for id in servers() {
-            if !self.processes.contains_key(&id) {
+            if self.servers.replica(id).is_none() {
                 self.start(id);
             }
         }
@@ -135,20 +144,21 @@ impl World {
     }
 
     fn start(&mut self, id: ServerId) {
-        let disk = self.disks.get(&id).map(SimDisk::reboot);
+        let disk = self.servers[id].disk.as_ref().map(SimDisk::reboot);
         let disk = disk
             .unwrap_or_else(|| formatted_disk(id.1, self.members(id.0), self.prng.next_u64() | 1));
         let options = small_options(id.1, self.now.0, self.prng.next_u64());
         let replica =
             kvraft_replica::open(&disk, options, self.clock()).expect("the disk is intact");
-        self.disks.insert(id, disk);
-        self.processes.insert(id, Process { replica, incarnation: self.now.0 });
+        self.servers[id] =
+            Machine { disk: Some(disk), replica: Some(replica), incarnation: self.now.0 };
     }
 
     fn stop(&mut self, id: ServerId) {
-        self.disks[&id].sever();
-        self.processes.remove(&id);
-        self.links.retain(|(from, _), _| *from != id);
+        let machine = &mut self.servers[id];
+        machine.disk.iter().for_each(SimDisk::sever);
+        machine.replica = None;
+        self.servers.close_links_from(id);
     }
 
     /// Picks random misroutes. Both directions are misrouted at once only if the identity check can
@@ -170,7 +180,7 @@ impl World {
     }
 
     fn identity(&self, id: ServerId) -> Option<PeerIdentity> {
-        let Replica { node, identity, .. } = &self.processes.get(&id)?.replica;
+        let Replica { node, identity, .. } = self.servers.replica(id)?;
         let status = node.status();
         let is_empty = status.last == Position::ZERO;
         Some(PeerIdentity::new(identity, &status.membership.members, is_empty, node.lineage()))
@@ -194,26 +204,20 @@ impl World {
     fn reconnect(&mut self) {
         for (from, to) in dials() {
             let target = self.route(from, to);
-            let is_up = self.processes.contains_key(&target);
-            let notice = match self.links.get(&(from, to)) {
-                Some(linked) if *linked == target && is_up => continue,
-                Some(_) => {
-                    self.links.remove(&(from, to));
-                    NodeIn::Disconnected(to)
+            let is_up = self.servers.replica(target).is_some();
+            let mut links = [0, 1].into_iter().map(|cluster| (from, (cluster, to)));
+            match links.find(|link| self.servers.links.contains(link)) {
+                Some((_, linked)) if linked == target && is_up => {}
+                Some(link) => {
+                    self.servers.links.remove(&link);
+                    self.servers.submit(from, NodeIn::Disconnected(to));
                 }
                 None => match self.is_handshake_accepted(from, target) {
-                    Some(true) => {
-                        self.links.insert((from, to), target);
-                        NodeIn::Connected(to)
-                    }
-                    Some(false) => {
-                        self.refused_count += u64::from(from.0 != target.0);
-                        continue;
-                    }
-                    None => continue,
+                    Some(true) => self.servers.connect(from, target),
+                    Some(false) => self.refused_count += u64::from(from.0 != target.0),
+                    None => {}
                 },
-            };
-            self.processes.get_mut(&from).expect("dialers run").replica.inboxes.node.push(notice);
+            }
         }
     }
 
@@ -234,33 +238,44 @@ impl World {
     }
 
     fn put(&mut self, id: ServerId) {
-        let Some(process) = self.processes.get_mut(&id) else { return };
+        let Machine { replica: Some(_), incarnation, .. } = self.servers[id] else { return };
         self.ticket += 1;
         let ticket = Ticket(self.ticket);
-        let origin = Origin { member: id.1, incarnation: process.incarnation, ticket };
+        let origin = Origin { member: id.1, incarnation, ticket };
         let value = Bytes::from(vec![7; 1000]);
         let put = PutRequest { key: key_of(id.0), value, ..PutRequest::default() };
-        process.replica.inboxes.node.push(proposal(origin, Request::Put(put)));
+        self.servers.submit(id, proposal(origin, Request::Put(put)));
     }
 
+    /// Steps a server, and checks that the two clusters do not mix.
     fn step(&mut self, id: ServerId) -> Result<(), String> {
-        let now = self.clock();
-        let Some(process) = self.processes.get_mut(&id) else { return Ok(()) };
-        let mut outputs = Vec::new();
-        for lane in [LaneId::Node, LaneId::Machine, LaneId::Journal, LaneId::Table] {
-            process.replica.step(lane, now, &mut outputs);
+        let lanes = [LaneId::Node, LaneId::Machine, LaneId::Journal, LaneId::Table];
+        let turn = self.servers.step(id, &lanes, self.clock());
+        let Some(replica) = self.servers.replica(id) else { return Ok(()) };
+        if let Some(fatal) = turn.fatals.first() {
+            return Err(format!("{id:?} exits: {fatal}"));
         }
-        let mut host = CheckingHost { world: self, id, violations: Vec::new() };
-        outputs.into_iter().for_each(|output| route(output, &mut host));
-        host.violations.into_iter().next().map_or(Ok(()), Err)
+        if replica.inboxes.journal.iter().any(|input| has_put_of(1 - id.0, input)) {
+            return Err(format!("{id:?} stores an entry of the other cluster"));
+        }
+        // Any frame between the clusters is a violation, including votes and snapshots. The control
+        // run skips this check so that it reaches the resulting damage.
+        for (to, ..) in turn.frames {
+            let foreign = (1 - id.0, to);
+            if self.is_checked && self.servers.links.contains(&(id, foreign)) {
+                return Err(format!("{foreign:?} receives a frame from {id:?}"));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that, with correct routes, each cluster has a leader and its servers reach the same
     /// revision.
     fn check_convergence(&self) -> Result<(), String> {
-        let revision = |id| self.processes[&id].replica.machine.kv().revision();
+        let replica = |id| self.servers.replica(id).expect("all servers run");
+        let revision = |id| replica(id).machine.kv().revision();
         for id in servers() {
-            let status = self.processes[&id].replica.node.status();
+            let status = replica(id).node.status();
             let first = revision((id.0, MemberId(1)));
             if status.leader.is_none() || revision(id) != first || first.0 <= 1 {
                 return Err(format!("{id:?} has not caught up: {status:?}"));
@@ -270,43 +285,8 @@ impl World {
     }
 }
 
-/// The host of one server's turn. It checks that the two clusters do not mix.
-struct CheckingHost<'a> {
-    world: &'a mut World,
-    id: ServerId,
-    violations: Vec<String>,
-}
-
-impl Host for CheckingHost<'_> {
-    fn deliver(&mut self, input: LaneIn) {
-        if has_put_of(1 - self.id.0, &input) {
-            self.violations.push(format!("{:?} stores an entry of the other cluster", self.id));
-        }
-        self.world.processes.get_mut(&self.id).expect("it runs").replica.inboxes.deliver(input);
-    }
-
-    fn send(&mut self, to: MemberId, _: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        let world = &mut *self.world;
-        let id = self.id;
-        let Some(target) = world.links.get(&(id, to)) else { return Ok(()) };
-        // Any frame between the clusters is a violation, including votes and snapshots. The control
-        // run skips this check so that it reaches the resulting damage.
-        if world.is_checked && target.0 != id.0 {
-            self.violations.push(format!("{target:?} receives a frame from {id:?}"));
-        }
-        if let Some(receiver) = world.processes.get_mut(target) {
-            receiver.replica.inboxes.node.push(NodeIn::Frame { from: id.1, frame });
-        }
-        Ok(())
-    }
-
-    fn on_fatal(&mut self, fatal: Fatal) {
-        self.violations.push(format!("{:?} exits: {fatal}", self.id));
-    }
-}
-
-fn has_put_of(cluster: usize, input: &LaneIn) -> bool {
-    let LaneIn::Journal(JournalIn::Write(write)) = input else { return false };
+fn has_put_of(cluster: usize, input: &JournalIn) -> bool {
+    let JournalIn::Write(write) = input else { return false };
     let commands = write.entries.iter().filter(|entry| entry.kind == EntryKind::Command);
     commands
         .filter_map(|entry| Command::decode(entry.payload.clone()).ok())

@@ -6,22 +6,21 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use kvraft_base::{
     ClusterId, Index, Instant, MemberId, MemberInfo, Members, MembersDraft, Position, Prng,
     Revision, Term, Ticket,
 };
 use kvraft_kv::{Origin, PutRequest, Request, StateHeader};
 use kvraft_replica::{
-    Arbiter, Claim, ClaimError, ClientRequest, ConnectionKind, Contact, Fatal, Host, LaneId,
-    LaneIn, NodeIn, NotSent, Now, Occupant, OpenOptions, PeerIdentity, Replica, Verdict,
+    Arbiter, Claim, ClaimError, ClientRequest, Contact, LaneId, NodeIn, NotSent, Now, Occupant,
+    OpenOptions, PeerIdentity, Replica, Verdict,
     policy::Replacement,
-    route,
     startup::{
         Adoption, Conversion, DerivedIds, DiskState, EtcdData, EtcdState, Founding, ListedMember,
         Outcome, Provenance, Query, Responses, Role, RunningPeer, Settings, Startup, Status,
         Target,
     },
+    testing::{Cluster, HasReplica},
 };
 use kvraft_simdisk::{DiskCosts, SimDisk};
 use kvraft_store::{Identity, RestoreWriter};
@@ -73,9 +72,7 @@ pub(super) enum Mode {
 
 pub(super) struct World {
     pub(super) mode: Mode,
-    pub(super) machines: [Machine; 3],
-    /// The pairs of connected machines, in both orders.
-    links: BTreeSet<(usize, usize)>,
+    pub(super) cluster: Cluster<usize, Machine>,
     prng: Prng,
     now: Instant,
 }
@@ -200,6 +197,16 @@ impl Machine {
     }
 }
 
+impl HasReplica for Machine {
+    fn replica(&self) -> Option<&Replica> {
+        self.replica.as_ref()
+    }
+
+    fn replica_mut(&mut self) -> Option<&mut Replica> {
+        self.replica.as_mut()
+    }
+}
+
 impl Drop for Machine {
     fn drop(&mut self) {
         self.stop();
@@ -209,11 +216,11 @@ impl Drop for Machine {
 impl World {
     pub(super) fn new(seed: u64, mode: Mode, volumes: [Volume; 3]) -> Self {
         let auto_rejoin = mode == Mode::AutoRejoin;
-        let mut numbers = 0..;
-        let machine = |volume| Machine::new(numbers.next().unwrap_or(0), auto_rejoin, volume);
-        let machines = volumes.map(machine);
+        let machine = |(at, volume)| (at, Machine::new(at, auto_rejoin, volume));
+        let mut cluster = Cluster::new(volumes.into_iter().enumerate().map(machine));
+        cluster.send_error = Some(NotSent::Closed);
         let now = Instant(seed * 1_000_000_000);
-        Self { mode, machines, links: BTreeSet::new(), prng: Prng::new(seed), now }
+        Self { mode, cluster, prng: Prng::new(seed), now }
     }
 
     pub(super) fn run(&mut self) {
@@ -230,8 +237,7 @@ impl World {
     }
 
     fn leaders(&self) -> impl Iterator<Item = &Replica> {
-        let replicas = self.machines.iter().filter_map(|machine| machine.replica.as_ref());
-        replicas.filter(|replica| replica.node.is_current_leader())
+        self.cluster.replicas().filter(|replica| replica.node.is_current_leader())
     }
 
     pub(super) fn served(&self) -> Option<Served> {
@@ -243,7 +249,7 @@ impl World {
     /// Whether every machine runs a voter with the leader's revision.
     pub(super) fn is_complete(&self) -> bool {
         let Some(leader) = self.leaders().next() else { return false };
-        self.machines.iter().all(|machine| {
+        self.cluster.machines.values().all(|machine| {
             machine.replica.as_ref().is_some_and(|it| {
                 leader.node.raft().members().is_voter(it.identity.member)
                     && it.machine.kv().revision() == leader.machine.kv().revision()
@@ -252,7 +258,7 @@ impl World {
     }
 
     pub(super) fn put(&mut self) {
-        let Machine { replica, incarnation, .. } = &mut self.machines[0];
+        let Machine { replica, incarnation, .. } = &mut self.cluster[0];
         let replica = replica.as_mut().expect("the first machine runs");
         let member = replica.identity.member;
         let incarnation = *incarnation;
@@ -261,8 +267,10 @@ impl World {
     }
 
     pub(super) fn copy_disks(&self) -> [SimDisk; 3] {
-        self.machines.each_ref().map(|machine| {
-            let Volume::Kvraft(disk) = &machine.volume else { panic!("the machine has no disk") };
+        [0, 1, 2].map(|at| {
+            let Volume::Kvraft(disk) = &self.cluster[at].volume else {
+                panic!("the machine has no disk")
+            };
             disk.copy()
         })
     }
@@ -273,7 +281,7 @@ impl World {
 
     fn responses(&self, own: usize) -> Responses {
         let mut responses = Responses::default();
-        for (at, machine) in self.machines.iter().enumerate().filter(|it| it.0 != own) {
+        for (at, machine) in self.cluster.machines.values().enumerate().filter(|it| it.0 != own) {
             match (&machine.volume, &machine.startup) {
                 (Volume::Etcd(data), Some(_)) => {
                     responses.adopting.push((address(at), data.clone()))
@@ -289,7 +297,7 @@ impl World {
             return;
         }
         let responses = self.responses(at);
-        let machine = &mut self.machines[at];
+        let machine = &mut self.cluster[at];
         machine.observe();
         let Some(startup) = &mut machine.startup else { return };
         let responses =
@@ -323,13 +331,13 @@ impl World {
         let disk = SimDisk::new("disk", DiskCosts::FREE);
         let identity = Identity { cluster, member, members, directory: self.prng.next_u64() | 1 };
         kvraft_store::format(&disk, &identity).expect("the disk is new");
-        self.machines[at].stop();
-        self.machines[at].volume = Volume::Kvraft(disk);
+        self.cluster[at].stop();
+        self.cluster[at].volume = Volume::Kvraft(disk);
         self.start(at);
     }
 
     fn commit(&mut self, at: usize) {
-        let conversion = self.machines[at].conversion.take().expect("a copy precedes the commit");
+        let conversion = self.cluster[at].conversion.take().expect("a copy precedes the commit");
         let disk = SimDisk::new("disk", DiskCosts::FREE);
         let seed = conversion.seed();
         let Conversion { cluster, member, members, state, position: applied, .. } = conversion;
@@ -341,7 +349,7 @@ impl World {
         }
         let identity = Identity { cluster, member, members, directory: self.prng.next_u64() | 1 };
         writer.finish(&identity, applied).expect("the disk works");
-        let machine = &mut self.machines[at];
+        let machine = &mut self.cluster[at];
         machine.volume = Volume::Kvraft(disk);
         machine.has_new_volume = true;
         self.start(at);
@@ -351,7 +359,7 @@ impl World {
     fn start(&mut self, at: usize) {
         let now = self.clock();
         let seed = self.prng.next_u64();
-        let machine = &mut self.machines[at];
+        let machine = &mut self.cluster[at];
         let Volume::Kvraft(disk) = &machine.volume else { panic!("the machine has no disk") };
         let Ok(Identity { cluster, member, .. }) = kvraft_store::read_identity(disk) else {
             return machine.on_disk(DiskState::Damaged(machine.provenance()));
@@ -365,14 +373,14 @@ impl World {
             Some(kvraft_replica::open(disk, options, now).expect("the disk is intact"));
         machine.incarnation = incarnation;
         machine.arbiters = BTreeMap::new();
-        self.links.retain(|link| link.0 != at);
+        self.cluster.close_links_from(at);
     }
 
     fn request_replacement(&mut self, at: usize, targets: &[Target], all: &Responses) {
         for Target { peer: index, member, .. } in targets.iter().copied() {
             let to = (0..3).find(|to| address(*to) == all.running[index].address).unwrap_or(at);
-            let connected: Vec<_> = (0..3).filter_map(|peer| self.member_seen(to, peer)).collect();
-            let Some(replica) = &mut self.machines[to].replica else { continue };
+            let connected: Vec<_> = self.cluster.peers(to).map(|(id, _)| id).collect();
+            let Some(replica) = &mut self.cluster[to].replica else { continue };
             let status = replica.node.status();
             let version = replica.machine.kv().cluster_version();
             let info = &status.membership.members.info(member).cloned().unwrap_or_default();
@@ -383,7 +391,7 @@ impl World {
                 let ticket = Ticket(self.now.0);
                 let request = ClientRequest::ChangeMembers(changes);
                 replica.inboxes.node.push(NodeIn::Client { ticket, request });
-                self.machines[at].request = Some((to, new));
+                self.cluster[at].request = Some((to, new));
                 return;
             }
         }
@@ -391,40 +399,32 @@ impl World {
 
     /// Returns whether a request was pending. The new member starts once it is committed.
     fn await_replacement(&mut self, at: usize) -> bool {
-        let Some((to, new)) = self.machines[at].request.take() else { return false };
-        let Some(leader) = &self.machines[to].replica else { return false };
+        let Some((to, new)) = self.cluster[at].request.take() else { return false };
+        let Some(leader) = &self.cluster[to].replica else { return false };
         let cluster = leader.identity.cluster;
         let membership = leader.node.status().membership;
         if membership.is_pending() {
-            self.machines[at].request = Some((to, new));
+            self.cluster[at].request = Some((to, new));
         } else if membership.members.contains(new) {
-            self.machines[at].on_disk(DiskState::Assigned);
-            self.machines[at].has_new_volume = true;
+            self.cluster[at].on_disk(DiskState::Assigned);
+            self.cluster[at].has_new_volume = true;
             self.format(at, cluster, new, Members::clone(&membership.members));
         }
         true
-    }
-
-    /// The member as which machine `peer` is connected to machine `at`.
-    fn member_seen(&self, at: usize, peer: usize) -> Option<MemberId> {
-        let replica = self.machines[peer].replica.as_ref()?;
-        self.links.contains(&(at, peer)).then_some(replica.identity.member)
     }
 
     fn connect(&mut self) {
         for (one, other) in [(0, 1), (0, 2), (1, 2)] {
             let is_open = self.accepts(one, other) & self.accepts(other, one);
             for (at, peer) in [(one, other), (other, one)] {
-                let member = self.machines[peer].replica.as_ref().map(|it| it.identity.member);
-                let notice = match (is_open, member) {
-                    (true, Some(id)) if self.links.insert((at, peer)) => NodeIn::Connected(id),
-                    (false, Some(id)) if self.links.remove(&(at, peer)) => NodeIn::Disconnected(id),
-                    // The peer's silence ends its leadership, or its place in the quorum.
-                    (false, None) if self.links.remove(&(at, peer)) => continue,
-                    _ => continue,
-                };
-                if let Some(replica) = &mut self.machines[at].replica {
-                    replica.inboxes.node.push(notice);
+                let member = self.cluster.replica(peer).map(|it| it.identity.member);
+                if is_open {
+                    self.cluster.connect(at, peer);
+                } else if self.cluster.links.remove(&(at, peer))
+                    // A stopped peer's silence ends its leadership, or its place in the quorum.
+                    && let Some(member) = member
+                {
+                    self.cluster.submit(at, NodeIn::Disconnected(member));
                 }
             }
         }
@@ -432,7 +432,7 @@ impl World {
 
     /// Whether machine `at` accepts machine `from`. A duplicate process exits.
     fn accepts(&mut self, at: usize, from: usize) -> bool {
-        let described = [0, 1, 2].map(|it| self.machines[it].describe(it));
+        let described = [0, 1, 2].map(|it| self.cluster[it].describe(it));
         let (Some(own), Some(caller)) = (&described[at], &described[from]) else { return false };
         let member = caller.identity.member;
         let is_member =
@@ -454,8 +454,8 @@ impl World {
         {
             return false;
         }
-        let incarnations = self.machines.each_ref().map(|machine| machine.incarnation);
-        let arbiters = &mut self.machines[at].arbiters;
+        let incarnations = [0, 1, 2].map(|it| self.cluster[it].incarnation);
+        let arbiters = &mut self.cluster[at].arbiters;
         let arbiter = arbiters.entry(member).or_insert_with(|| Arbiter::new(MOVE_GRACE));
         let probe = |address: String| {
             let found = occupant(&address).map(|it| Occupant::Process(incarnations[it]));
@@ -471,54 +471,21 @@ impl World {
         };
         let decision = arbiter.decide(self.now, &claim);
         if matches!(decision, Err(ClaimError::Duplicate { .. })) {
-            self.machines[from].exit();
+            self.cluster[from].exit();
         }
         decision.is_ok()
     }
 
     fn step(&mut self, at: usize) {
-        let now = self.clock();
-        let mut outputs = Vec::new();
-        let Some(replica) = &mut self.machines[at].replica else { return };
-        for lane in [LaneId::Node, LaneId::Machine, LaneId::Journal, LaneId::Table] {
-            replica.step(lane, now, &mut outputs);
+        let lanes = [LaneId::Node, LaneId::Machine, LaneId::Journal, LaneId::Table];
+        for fatal in self.cluster.step(at, &lanes, self.clock()).fatals {
+            let machine = &mut self.cluster[at];
+            if fatal.needs_new_member() {
+                machine.stop();
+                machine.on_disk(DiskState::Rejected(machine.provenance()));
+            } else {
+                machine.exit();
+            }
         }
-        let member = replica.identity.member;
-        outputs.into_iter().for_each(|it| route(it, &mut Turn { world: self, at, member }));
-    }
-}
-
-/// The host of one machine's turn.
-struct Turn<'a> {
-    world: &'a mut World,
-    at: usize,
-    member: MemberId,
-}
-
-impl Host for Turn<'_> {
-    fn deliver(&mut self, input: LaneIn) {
-        if let Some(replica) = &mut self.world.machines[self.at].replica {
-            replica.inboxes.deliver(input);
-        }
-    }
-
-    fn send(&mut self, to: MemberId, _: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        let peer = (0..3).find(|peer| self.world.member_seen(self.at, *peer) == Some(to));
-        let receiver = peer.and_then(|peer| self.world.machines[peer].replica.as_mut());
-        receiver
-            .ok_or(NotSent::Closed)?
-            .inboxes
-            .node
-            .push(NodeIn::Frame { from: self.member, frame });
-        Ok(())
-    }
-
-    fn on_fatal(&mut self, fatal: Fatal) {
-        let machine = &mut self.world.machines[self.at];
-        if !fatal.needs_new_member() {
-            return machine.exit();
-        }
-        machine.stop();
-        machine.on_disk(DiskState::Rejected(machine.provenance()));
     }
 }

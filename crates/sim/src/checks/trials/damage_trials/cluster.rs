@@ -1,6 +1,10 @@
 //! The servers of a trial, with a perfect network, one clock, and a supervisor that restarts them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::{Deref, DerefMut},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kvraft_base::{MemberId, Members, Ticket};
@@ -9,8 +13,8 @@ use kvraft_kv::{
     Requester,
 };
 use kvraft_replica::{
-    ClientRequest, ConnectionKind, Fatal, Host, LaneId, LaneIn, NodeIn, NotSent, Now, OpenOptions,
-    Outcome, Replica, ReplicaError, Reply, StoredPart, route,
+    ClientRequest, LaneId, NodeIn, Now, OpenOptions, Outcome, Replica, ReplicaError, StoredPart,
+    testing::{self, HasReplica},
 };
 use kvraft_simdisk::SimDisk;
 use kvraft_store::Note;
@@ -82,22 +86,52 @@ impl Machine {
     }
 }
 
+impl HasReplica for Machine {
+    fn replica(&self) -> Option<&Replica> {
+        self.replica.as_ref()
+    }
+
+    fn replica_mut(&mut self) -> Option<&mut Replica> {
+        self.replica.as_mut()
+    }
+}
+
 impl Drop for Machine {
     fn drop(&mut self) {
         self.disk.sever();
     }
 }
 
+/// The servers, to which it dereferences, with their clock and their client.
 pub(super) struct Cluster {
-    pub(super) machines: BTreeMap<MemberId, Machine>,
+    servers: testing::Cluster<MemberId, Machine>,
     now: Now,
     last_ticket: Ticket,
     outcome: Option<Outcome>,
 }
 
+impl Deref for Cluster {
+    type Target = testing::Cluster<MemberId, Machine>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.servers
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.servers
+    }
+}
+
 impl Cluster {
     pub(super) fn new(machines: BTreeMap<MemberId, Machine>, now: Now) -> Self {
-        Self { machines, now, last_ticket: Ticket::ZERO, outcome: None }
+        Self {
+            servers: testing::Cluster::new(machines),
+            now,
+            last_ticket: Ticket::ZERO,
+            outcome: None,
+        }
     }
 
     pub(super) fn ids(&self) -> Vec<MemberId> {
@@ -106,27 +140,24 @@ impl Cluster {
 
     /// The configuration of the running server with the longest log.
     pub(super) fn members(&self) -> Option<Members> {
-        let replicas = self.machines.values().filter_map(|machine| machine.replica.as_ref());
-        let status = replicas.map(|replica| replica.node.status()).max_by_key(|it| it.last)?;
+        let status =
+            self.replicas().map(|replica| replica.node.status()).max_by_key(|it| it.last)?;
         Some(Members::clone(&status.membership.members))
-    }
-
-    fn machine(&mut self, id: MemberId) -> &mut Machine {
-        self.machines.get_mut(&id).expect("the id is a member's")
     }
 
     pub(super) fn start(&mut self, id: MemberId) -> Result<(), ReplicaError> {
         let now = self.now;
-        let machine = self.machine(id);
+        let machine = &mut self.servers[id];
         machine.options.incarnation += 1;
         let replica = kvraft_replica::open(&machine.disk, machine.options.clone(), now)?;
         machine.has_logged_lost_tail |=
             replica.notes.iter().any(|note| matches!(note, Note::TailLost { .. }));
         machine.replica = Some(replica);
+        self.links.retain(|(from, to)| *from != id && *to != id);
         for peer in self.ids() {
-            if peer != id && self.machines[&peer].replica.is_some() {
-                self.deliver(id, LaneIn::Node(NodeIn::Connected(peer)));
-                self.deliver(peer, LaneIn::Node(NodeIn::Connected(id)));
+            if peer != id && self.replica(peer).is_some() {
+                self.connect(id, peer);
+                self.connect(peer, id);
             }
         }
         Ok(())
@@ -145,25 +176,19 @@ impl Cluster {
 
     /// Whether every server is down.
     pub(super) fn has_exited(&self) -> bool {
-        self.machines.values().all(|machine| machine.replica.is_none())
+        self.replicas().next().is_none()
     }
 
     fn on_exit(&mut self, id: MemberId) {
         for peer in self.ids().into_iter().filter(|peer| *peer != id) {
-            self.deliver(peer, LaneIn::Node(NodeIn::Disconnected(id)));
+            self.submit(peer, NodeIn::Disconnected(id));
         }
-        let machine = self.machine(id);
+        let machine = &mut self.servers[id];
         machine.stop();
         machine.exit_count += 1;
         if machine.exit_count < EXIT_COUNT_MAX {
             // After a refusal, the server stays down.
             drop(self.start(id));
-        }
-    }
-
-    fn deliver(&mut self, id: MemberId, input: LaneIn) {
-        if let Some(replica) = self.machines.get_mut(&id).and_then(|it| it.replica.as_mut()) {
-            replica.inboxes.deliver(input);
         }
     }
 
@@ -174,9 +199,9 @@ impl Cluster {
                 self.step_lane(id, lane);
             }
         }
-        let replicas = self.machines.values().filter_map(|machine| machine.replica.as_ref());
-        let lanes =
-            replicas.flat_map(|replica| LaneId::ALL[..4].iter().map(move |it| (replica, *it)));
+        let lanes = self
+            .replicas()
+            .flat_map(|replica| LaneId::ALL[..4].iter().map(move |it| (replica, *it)));
         let pause = |(replica, lane): (&Replica, LaneId)| match replica.inboxes.has_input(lane) {
             true => Duration::ZERO,
             false => replica.deadline(lane).max(self.now.instant).since(self.now.instant),
@@ -187,14 +212,15 @@ impl Cluster {
 
     fn step_lane(&mut self, id: MemberId, lane: LaneId) {
         let now = self.now;
-        let mut outputs = Vec::new();
-        let Some(replica) = &mut self.machine(id).replica else { return };
-        if replica.inboxes.has_input(lane) || replica.deadline(lane) <= now.instant {
-            replica.step(lane, now, &mut outputs);
+        let Some(replica) = self.replica(id) else { return };
+        if !replica.inboxes.has_input(lane) && replica.deadline(lane) > now.instant {
+            return;
         }
-        let mut host = Member { cluster: self, id, has_exited: false };
-        outputs.into_iter().for_each(|output| route(output, &mut host));
-        if host.has_exited {
+        let turn = self.servers.step(id, &[lane], now);
+        if let Some(reply) = turn.replies.into_iter().rfind(|it| it.ticket == self.last_ticket) {
+            self.outcome = Some(reply.outcome);
+        }
+        if !turn.fatals.is_empty() {
             self.on_exit(id);
         }
     }
@@ -223,11 +249,11 @@ impl Cluster {
         let incarnation = self.machines[&id].options.incarnation;
         let request = request(Origin { member: id, incarnation, ticket });
         self.outcome = None;
-        self.deliver(id, LaneIn::Node(NodeIn::Client { ticket, request }));
+        self.submit(id, NodeIn::Client { ticket, request });
         self.run_until(self.election_timeout(), |cluster| {
             matches!(cluster.outcome, Some(Outcome::Done(_) | Outcome::Answered(_)))
         });
-        self.deliver(id, LaneIn::Node(NodeIn::Cancel(ticket)));
+        self.submit(id, NodeIn::Cancel(ticket));
         self.outcome.take()
     }
 
@@ -266,32 +292,5 @@ impl Cluster {
             }
         }
         Read::Failed
-    }
-}
-
-struct Member<'a> {
-    cluster: &'a mut Cluster,
-    id: MemberId,
-    has_exited: bool,
-}
-
-impl Host for Member<'_> {
-    fn deliver(&mut self, input: LaneIn) {
-        self.cluster.deliver(self.id, input);
-    }
-
-    fn send(&mut self, to: MemberId, _: ConnectionKind, frame: Bytes) -> Result<(), NotSent> {
-        self.cluster.deliver(to, LaneIn::Node(NodeIn::Frame { from: self.id, frame }));
-        Ok(())
-    }
-
-    fn on_reply(&mut self, reply: Reply) {
-        if reply.ticket == self.cluster.last_ticket {
-            self.cluster.outcome = Some(reply.outcome);
-        }
-    }
-
-    fn on_fatal(&mut self, _: Fatal) {
-        self.has_exited = true;
     }
 }
