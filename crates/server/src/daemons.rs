@@ -1,6 +1,7 @@
 //! The long-running programs: the server, the coordinator and the tracing server.
 
 mod acceptance;
+mod auto_tls;
 pub(crate) mod collector;
 pub(crate) mod coord;
 pub(crate) mod peer_events;

@@ -12,6 +12,7 @@
 //!
 //! There is no caching or asynchronous IO, and only the scrubber uses direct IO.
 
+pub(crate) mod auto_tls;
 mod closing;
 mod concurrent;
 mod directory;

@@ -150,3 +150,13 @@ fn self_signed(provider: &CryptoProvider) -> Result<CertifiedKey, TlsError> {
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     Ok(CertifiedKey::from_der(vec![generated.cert.der().clone()], key.into(), provider)?)
 }
+
+/// Generates a self-signed certificate for `hosts`. Returns it and its key in PEM format.
+///
+/// # Errors
+/// [`TlsError`] if a host is invalid.
+pub fn generate_certificate(hosts: Vec<String>) -> Result<(String, String), TlsError> {
+    let generated = rcgen::generate_simple_self_signed(hosts);
+    let generated = generated.map_err(|error| Error::General(error.to_string()))?;
+    Ok((generated.cert.pem(), generated.signing_key.serialize_pem()))
+}

@@ -46,6 +46,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, rustls::pki_types::ServerName};
 use self::{certificate::Certificate, credentials::Credentials, verifier::Verifier};
 pub use self::{
     client_certificate::ClientCertificate,
+    credentials::generate_certificate,
     expiry::{EXPIRY_NOTICE, Expiry},
     https::https_config,
     profile::Purpose,

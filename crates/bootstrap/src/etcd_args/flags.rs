@@ -128,7 +128,7 @@ const IGNORED: &[(&str, &str)] = &[
     ("pre-vote", "it is always on"),
     ("proxy-*", "kvraft has no proxy mode"),
     ("raft-*-timeout", "peer connections have their own timeouts"),
-    ("self-signed-cert-validity", "self-signed certificates are generated at every start"),
+    ("self-signed-cert-validity", "self-signed certificates do not expire"),
     ("snapshot-*", "kvraft takes checkpoints based on data size and elapsed time"),
     ("socket-reuse-*", "sockets use fixed options"),
     ("strict-reconfig-check", "it is always on"),

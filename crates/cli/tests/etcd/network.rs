@@ -124,3 +124,28 @@ fn address_with_both_schemes_serves_plain_text_and_tls() {
     let plain = socket.replace("unixs:", "unix:");
     kvraft(&["get", "k", "--command-timeout", "200ms", "--endpoints", &plain]).unwrap_err();
 }
+
+#[test]
+fn auto_tls_keeps_a_certificate_that_clients_can_trust() {
+    let folder = folder("auto-tls");
+    let port = free_ports(2).unwrap();
+    let endpoint = format!("https://127.0.0.1:{port}");
+    let line = format!(
+        "etcd --auto-tls --data-dir data --listen-client-urls {endpoint} \
+         --listen-peer-urls http://127.0.0.1:{}",
+        port + 1
+    );
+    let start = || Launch::new(&line, &[]).start(&folder, "server");
+    let put = |trust: &str| kvraft(&["put", "k", "v", trust, "--endpoints", &endpoint]);
+    let stored = folder.join("data/fixtures/client");
+    let trusted = folder.join("trusted.pem");
+
+    let first = start();
+    first.wait_for(|| put("--insecure-skip-tls-verify"));
+    std::fs::copy(stored.join("cert.pem"), &trusted).unwrap();
+    drop(first);
+    start().wait_for(|| put(&format!("--cacert={}", trusted.display())));
+
+    std::fs::write(stored.join("key.pem"), "damaged").unwrap();
+    start().wait_for(|| put("--insecure-skip-tls-verify"));
+}

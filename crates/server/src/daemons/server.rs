@@ -29,7 +29,7 @@ use crate::{
     api::{auth::Tokens, serving::Ports},
     config::{ConfigError, ServerConfig, ServerOptions, describe_listen},
     daemons::{
-        coord::CoordinatorLink, peer_events::PeerEvents, root_password, security_check,
+        auto_tls, coord::CoordinatorLink, peer_events::PeerEvents, root_password, security_check,
         version_hold,
     },
     disk::{
@@ -149,6 +149,9 @@ impl Server {
         let budget = options.memory_budget();
         let disk_size = fit_defaults(&mut config, budget, options);
         config.check_distinct_listeners()?;
+        if options.0.member_directory {
+            auto_tls::store_certificate(&config);
+        }
         let tls = load_tls(&config)?;
         late_address::wait_for(config.listen_addresses().map(|address| address.ip())).await;
         let ports = Ports::bind(&config)?.with_root_hash(root_hash);
@@ -639,7 +642,7 @@ pub fn check_tokens(config: &ServerConfig) -> Result<(), StartError> {
 /// Reads the certificates and keys of both ports.
 pub(super) fn load_tls(config: &ServerConfig) -> Result<Tls, StartError> {
     let failed = |role| move |error| StartError::Tls { role, error };
-    let accept = || Acceptor::new(&config.client_tls, &["h2", "http/1.1"]);
+    let accept = || auto_tls::client_acceptor(config);
     let clients =
         config.client_tls.is_server_secure().then(accept).transpose().map_err(failed("clients"))?;
     let peers =

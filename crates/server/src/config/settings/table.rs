@@ -247,7 +247,8 @@ pub(super) const TLS: &[Row] = &[
     fixed(
         "auto-tls",
         "false",
-        "without `cert-file`: generate a self-signed certificate at every start",
+        "without `cert-file`: use the self-signed certificate in `DATA/fixtures/client`, or \
+         generate one; with etcd's flags, it is stored there",
     ),
     unset(
         "peer-cert-file",
