@@ -418,10 +418,10 @@ impl Translation {
 
     fn logging(&mut self) {
         if let Some(Given { value, .. }) = self.take_list("log-level") {
-            let level = if ["dpanic", "panic", "fatal"].contains(&value.to_lowercase().as_str()) {
-                "error"
-            } else {
-                &value
+            let level = match value.to_lowercase().as_str() {
+                "dpanic" | "panic" | "fatal" => "error",
+                "warning" => "warn",
+                _ => &value,
             };
             self.add("log-level", level);
         }
@@ -507,8 +507,8 @@ impl Translation {
             "auth-token-ttl" | "max-request-bytes" | "max-txn-ops" if value == "0" => {
                 return Ok(None);
             }
-            "max-request-bytes" => self.request_limit(&given, REQUEST_SIZE_BYTES_CEILING)?,
-            "max-txn-ops" => self.request_limit(&given, TXN_OPS_CEILING)?,
+            "max-request-bytes" => self.request_limit(&given, REQUEST_SIZE_BYTES_CEILING),
+            "max-txn-ops" => self.request_limit(&given, TXN_OPS_CEILING),
             "auth-token-ttl" => format!("{value}s"),
             "bcrypt-cost" if value.parse::<u64>().is_ok_and(|cost| !(4..=31).contains(&cost)) => {
                 self.out.notes.push(format!("{label} is not between 4 and 31: using the default"));
@@ -541,27 +541,16 @@ impl Translation {
         }))
     }
 
-    /// Rejects a request limit above `ceiling`. For a server that already has data, lowers the
-    /// limit to `ceiling` instead, so that the server can still start.
-    fn request_limit(
-        &mut self,
-        Given { value, label, .. }: &Given,
-        ceiling: usize,
-    ) -> Result<String> {
+    /// Lowers a request limit to `ceiling`. etcd accepts any limit, and few clients use all of it.
+    fn request_limit(&mut self, Given { value, label, .. }: &Given, ceiling: usize) -> String {
         if !value.parse::<usize>().is_ok_and(|limit| limit > ceiling) {
-            return Ok(value.clone());
+            return value.clone();
         }
-        let problem = format!(
-            "{label} can be at most {ceiling} in kvraft: lower it, after checking that no \
-             client needs a higher limit"
-        );
-        if self.has_etcd_data {
-            self.fail_check(problem);
-        } else if self.identity.is_none() {
-            bail!(problem);
-        }
-        self.out.notes.push(format!("{label} is lowered to its maximum, {ceiling}"));
-        Ok(ceiling.to_string())
+        self.fail_check(format!(
+            "{label} can be at most {ceiling} in kvraft, so larger requests are rejected: lower \
+             it, after checking that no client needs a higher limit"
+        ));
+        ceiling.to_string()
     }
 
     /// Translates the flags that [`ServerOptions`] declares.
@@ -570,7 +559,7 @@ impl Translation {
             let take = if option.is_list { Self::take_list } else { Self::take };
             let Some(given) = option.etcd_flag.and_then(|flag| take(self, flag)) else { continue };
             let value = match option.kind {
-                OptionKind::Time => option_time(given),
+                OptionKind::Time => option_time(&given),
                 _ => Ok(given.value),
             };
             if let Some(value) = self.record(value) {
@@ -597,6 +586,8 @@ impl Translation {
                 self.add("set", format!("{setting}={value}"));
             }
         }
+        // A server that replaces a member must start with the flags of the other members.
+        let is_replacement = self.has_etcd_data || self.out.flags.iter().any(|it| it == "--join");
         for (name, Given { value, label, .. }) in std::mem::take(&mut self.given) {
             match classify(&name, &value) {
                 Handling::Redundant => {}
@@ -611,7 +602,7 @@ impl Translation {
                 // etcd 3.7 rejects the v2 flags only on the command line. It ignores them in the
                 // environment and the configuration file, so kvraft also starts.
                 Handling::UnsupportedWhenNew(instead)
-                    if name.contains("v2") && (self.has_etcd_data || !label.starts_with("--")) =>
+                    if name.contains("v2") && (is_replacement || !label.starts_with("--")) =>
                 {
                     self.fail_check(format!("{label} is not supported: {instead}"));
                 }
@@ -629,12 +620,9 @@ impl Translation {
     }
 }
 
-/// Converts a duration from Go's syntax. A negative one becomes 0, since etcd disables a feature
-/// for both. A positive one is rounded up, so that it does not become 0.
-fn option_time(Given { value, label, .. }: Given) -> Result<String> {
-    let magnitude = value.strip_prefix('-').filter(|rest| !rest.is_empty());
-    let time = duration(&Given::new(magnitude.unwrap_or(&value).to_owned(), label))?;
-    Ok(format!("{}ms", if magnitude.is_some() { 0 } else { time.as_nanos().div_ceil(1_000_000) }))
+/// Converts a duration from Go's syntax. It is rounded up, so that it does not become 0.
+fn option_time(given: &Given) -> Result<String> {
+    Ok(format!("{}ms", duration(given)?.as_nanos().div_ceil(1_000_000)))
 }
 
 /// Each member's name, and its peer addresses separated by commas.

@@ -198,6 +198,8 @@ fn numbers_keep_their_meaning() {
         ("--corrupt-check-time=5m", "corrupt-check-interval=300000ms"),
         ("--experimental-corrupt-check-time=1s", "corrupt-check-interval=1000ms"),
         ("--corrupt-check-time=0s", "etcd-cluster"),
+        ("--corrupt-check-time=-1s", "etcd-cluster"),
+        ("--log-level=warning", "warn"),
         ("--auto-compaction-retention=0h", "etcd-cluster"),
         ("--quota-backend-bytes=-1", "limits.quota=off"),
         ("--max-request-bytes=33554432", "limits.max-request-bytes=33554432"),
@@ -320,6 +322,7 @@ fn settings_that_break_clients_fail_the_check_until_there_is_data() {
     let data_dir = format!("--data-dir {}", directory.path().display());
     let cases = [
         ("--enable-v2=true", &[][..], false),
+        ("--enable-v2 --initial-cluster-state existing --initial-cluster a=http://a:1", &[], true),
         ("--discovery-srv example.com", &[], false),
         ("", &[("ETCD_ENABLE_V2", "true")], true),
         ("--auto-tls --listen-client-urls http://a:1", &[], true),
@@ -342,9 +345,12 @@ fn settings_that_break_clients_fail_the_check_until_there_is_data() {
 }
 
 #[test]
-fn request_limit_above_its_ceiling_is_rejected() {
-    for (flag, ceiling) in [("--max-request-bytes", 32 << 20), ("--max-txn-ops", 65_536)] {
-        let error = of(&format!("{flag}={}", ceiling + 1), &[]).unwrap_err().to_string();
-        assert!(error.contains(&format!("{flag} can be at most {ceiling}")), "{error}");
+fn request_limit_above_its_ceiling_is_lowered_with_a_warning() {
+    for (key, ceiling) in [("max-request-bytes", 32 << 20), ("max-txn-ops", 65_536)] {
+        let line = format!("--{key}={}", ceiling + 1);
+        let Translated { flags, notes, .. } = of(&line, &[]).unwrap();
+        assert_eq!(flags.last(), Some(&format!("limits.{key}={ceiling}")));
+        assert!(notes[0].contains(&format!("--{key} can be at most {ceiling}")), "{notes:?}");
+        of(&format!("{line} --check-config"), &[]).unwrap_err();
     }
 }

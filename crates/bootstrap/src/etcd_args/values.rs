@@ -70,13 +70,17 @@ fn invalid_url(label: &str, text: &str) -> anyhow::Error {
     )
 }
 
-/// Parses a duration such as `1h30m` or `1.5h`. An empty value is zero.
+/// Parses a duration such as `1h30m` or `1.5h`. An empty or negative one is zero, since etcd
+/// disables a feature for all three.
 pub(super) fn duration(Given { value, label, .. }: &Given) -> Result<Duration> {
     if value.is_empty() {
         return Ok(Duration::ZERO);
     }
-    parse_duration(value)
-        .ok_or_else(|| anyhow!("{label} must be a duration such as 8h or 1h30m, not '{value}'"))
+    let time = match value.strip_prefix('-') {
+        Some(magnitude) => parse_duration(magnitude).map(|_| Duration::ZERO),
+        None => parse_duration(value),
+    };
+    time.ok_or_else(|| anyhow!("{label} must be a duration such as 8h or 1h30m, not '{value}'"))
 }
 
 #[cfg(test)]
@@ -94,7 +98,8 @@ mod tests {
             ("0", Some(0)),
             ("50000µs", Some(50)),
             ("1year", None),
-            ("-1h", None),
+            ("-1h", Some(0)),
+            ("-", None),
             ("1h5", None),
             ("h", None),
             ("1e9h", None),

@@ -334,6 +334,8 @@ fn default_settings(args: &ServerArgs) -> ConfigFile {
     let config = ServerConfig::alone("kvraft-data".into(), address(2379), peer);
     let mut file = ConfigFile::from(&config);
     file.cluster = None;
+    // Its default depends on the election timeout, which a flag may lower.
+    file.fail_over_jitter = None;
     file.member = args.name.is_none().then_some(1);
     let token_makes_id = args.name.is_some() && args.initial_cluster_token.is_some();
     for member in &mut file.members {

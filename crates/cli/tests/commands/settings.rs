@@ -96,3 +96,9 @@ fn key_given_as_a_flag_suggests_set() {
     assert_fails(&print_config("server --memory-limit=128Mi"), &["--set memory-limit=VALUE"]);
     assert_fails(&print_config("server --quota 1Gi"), &["--set limits.quota=VALUE"]);
 }
+
+#[test]
+fn short_election_timeout_lowers_the_default_jitter() {
+    let output = print_config("etcd --heartbeat-interval=2 --election-timeout=10");
+    assert_succeeds(&output, &["\nfail-over-jitter = \"10ms\""]);
+}
