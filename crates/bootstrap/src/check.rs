@@ -1,7 +1,7 @@
 //! Selects a server's [`StartPlan`], and checks that the server can carry it out.
 
 use anyhow::anyhow;
-use kvraft_server::{ServerOptions, check_identity, check_machine, holds_etcd_data};
+use kvraft_server::{check_identity, check_machine, holds_etcd_data};
 
 use crate::{
     Bootstrap, Error, Origin, StartPlan, join,
@@ -27,8 +27,11 @@ impl Bootstrap {
 
     /// Returns the plan, unless that is to refuse the start.
     pub(crate) fn checked_plan(&self) -> Result<&'static StartPlan, Error> {
-        for key in ["restore-at", "restore-revision"] {
-            if self.is_set(key) && !self.is_set("restore-from") {
+        for (key, is_set) in [
+            ("restore-at", !self.options.restore_at.is_empty()),
+            ("restore-revision", self.options.restore_revision.is_some()),
+        ] {
+            if is_set && !self.options.restore_from.is_set() {
                 let error = anyhow!("{key} needs restore-from: set that too, or remove {key}");
                 return Err(Error::Settings(error));
             }
@@ -62,10 +65,10 @@ impl Bootstrap {
             Directory::Empty
         };
         decide(directory, |fact| match fact {
-            Fact::RestoreFrom => self.is_set("restore-from"),
-            Fact::Force => self.is_set("force-new-cluster"),
+            Fact::RestoreFrom => self.options.restore_from.is_set(),
+            Fact::Force => self.options.force_new_cluster,
             // `restore-from` is an explicit request, and never founds an empty cluster.
-            Fact::Join if self.overridden.is_some() && self.is_set("restore-from") => false,
+            Fact::Join if self.overridden.is_some() && self.options.restore_from.is_set() => false,
             Fact::Join => self.origin == Origin::Cluster,
             Fact::Coordinator => matches!(self.origin, Origin::Coordinator(_)),
             Fact::AutoRejoin => config.auto_rejoin,
@@ -79,10 +82,5 @@ impl Bootstrap {
             Fact::ListedWithOthers => config.members.len() > 1,
             Fact::Peers => self.starter().has_peer_settings(),
         })
-    }
-
-    /// Whether an option differs from its default.
-    pub(crate) fn is_set(&self, key: &str) -> bool {
-        self.options.get(key) != ServerOptions::default().get(key)
     }
 }

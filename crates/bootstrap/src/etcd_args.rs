@@ -16,11 +16,11 @@ use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Result, anyhow, bail, ensure};
 use kvraft_base::limits::{REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
-use kvraft_server::{OptionKind, ServerOptions, TlsSettings, UnixUrl, parse_size_or_off};
+use kvraft_server::{Setting, SettingKind, TlsSettings, UnixUrl, parse_size_or_off};
 use kvraft_store::Identity;
 
 use self::{
-    flags::{Handling, SETTINGS, accumulates, classify, is_known, is_switch, switch},
+    flags::{Handling, accumulates, classify, is_known, is_switch, switch},
     values::{duration, list},
 };
 
@@ -105,7 +105,7 @@ pub fn translate(
     translation.logging();
     translation.attempt(Translation::compaction);
     translation.attempt(Translation::corruption_check);
-    translation.options();
+    translation.settings();
     translation.rest();
     Ok(translation.out)
 }
@@ -493,9 +493,14 @@ impl Translation {
         all.into_iter().filter(|name| !weak.contains(name)).collect()
     }
 
-    /// Translates the value of a flag in [`SETTINGS`] to the value of kvraft's setting. Returns
-    /// `None` if kvraft's default should apply.
-    fn setting_value(&mut self, name: &str, given: Given) -> Result<Option<String>> {
+    /// Translates the value of the flag `name` to that of `setting`. Returns `None` if kvraft's
+    /// default should apply.
+    fn setting_value(
+        &mut self,
+        name: &str,
+        setting: &Setting,
+        given: Given,
+    ) -> Result<Option<String>> {
         let Given { value, label, .. } = &given;
         Ok(Some(match name {
             "peer-cert-allowed-cn" | "host-whitelist" | "cors" => {
@@ -503,6 +508,7 @@ impl Translation {
             }
             "cipher-suites" => format!("{:?}", self.cipher_suites(&given)),
             "auth-token" => auth_token(&given, &mut self.out.notes)?,
+            _ if setting.kind == SettingKind::TextList => given.value,
             _ if given.is_list => return Err(given.list_error()),
             "auth-token-ttl" | "max-request-bytes" | "max-txn-ops" if value == "0" => {
                 return Ok(None);
@@ -533,10 +539,14 @@ impl Translation {
                 Duration::ZERO => return Ok(None),
                 time => format!("{}ms", time.as_millis().max(1)),
             },
-            _ if name.ends_with("interval") => match duration(&given)? {
+            _ if name.ends_with("watch-progress-notify-interval") => match duration(&given)? {
                 Duration::ZERO => return Ok(None),
                 time => format!("{}ms", time.max(PROGRESS_INTERVAL_MIN).as_millis()),
             },
+            // Round up, so that a short time does not become 0.
+            _ if setting.kind == SettingKind::Time => {
+                format!("{}ms", duration(&given)?.as_nanos().div_ceil(1_000_000))
+            }
             _ => given.value,
         }))
     }
@@ -553,22 +563,8 @@ impl Translation {
         ceiling.to_string()
     }
 
-    /// Translates the flags that [`ServerOptions`] declares.
-    fn options(&mut self) {
-        for option in ServerOptions::all() {
-            let take = if option.is_list { Self::take_list } else { Self::take };
-            let Some(given) = option.etcd_flag.and_then(|flag| take(self, flag)) else { continue };
-            let value = match option.kind {
-                OptionKind::Time => option_time(&given),
-                _ => Ok(given.value),
-            };
-            if let Some(value) = self.record(value) {
-                self.add("set", format!("{}={value}", option.key));
-            }
-        }
-    }
-
-    fn rest(&mut self) {
+    /// Translates the flags that the settings declare.
+    fn settings(&mut self) {
         // kvraft uses one peer certificate for both directions, so etcd's separate files for
         // outgoing connections are redundant if they are the same.
         for (both, client) in
@@ -579,13 +575,19 @@ impl Translation {
                 self.given.remove(client);
             }
         }
-        for (name, setting) in SETTINGS {
-            let Some(given) = self.take_list(name) else { continue };
-            let value = self.setting_value(name, given);
-            if let Some(value) = self.record(value).flatten() {
-                self.add("set", format!("{setting}={value}"));
+        for setting in Setting::all() {
+            for name in setting.etcd_flags {
+                let Some(given) = self.take_list(name) else { continue };
+                let value = self.setting_value(name, setting, given);
+                if let Some(value) = self.record(value).flatten() {
+                    self.add("set", format!("{}={value}", setting.path));
+                }
             }
         }
+    }
+
+    /// Reports the flags that no step has translated.
+    fn rest(&mut self) {
         // A server that replaces a member must start with the flags of the other members.
         let is_replacement = self.has_etcd_data || self.out.flags.iter().any(|it| it == "--join");
         for (name, Given { value, label, .. }) in std::mem::take(&mut self.given) {
@@ -618,11 +620,6 @@ impl Translation {
             }
         }
     }
-}
-
-/// Converts a duration from Go's syntax. It is rounded up, so that it does not become 0.
-fn option_time(given: &Given) -> Result<String> {
-    Ok(format!("{}ms", duration(given)?.as_nanos().div_ceil(1_000_000)))
 }
 
 /// Each member's name, and its peer addresses separated by commas.

@@ -12,8 +12,8 @@
 //! running.run_until(shutdown).await?;
 //! ```
 //!
-//! The same settings restart the server later. [`Bootstrap::options`] holds those that are not
-//! fields of `ConfigFile`. Progress is logged with `tracing`.
+//! The same settings restart the server later. [`Bootstrap::options`] changes the further
+//! options. Progress is logged with `tracing`.
 //!
 //! Invariant: a formatted data directory is authoritative. It supplies the server's identity, and
 //! any configured identity must match it, unless `auto-rejoin` has replaced the configured member.

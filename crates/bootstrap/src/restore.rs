@@ -9,7 +9,7 @@ impl Bootstrap {
     /// Whether the option `restore-from` is set, and the data directory has no member yet.
     #[must_use]
     pub fn may_restore(&self) -> bool {
-        self.origin != Origin::Data && self.is_set("restore-from")
+        self.origin != Origin::Data && self.options.restore_from.is_set()
     }
 
     /// Carries out the option `restore-from`, if it is set. Call this before [`Self::join`] and
@@ -34,7 +34,7 @@ impl Bootstrap {
 
     /// Reports a `restore-from` that has not been carried out.
     pub(crate) fn report_unused_restore(&self, plan: &StartPlan) -> Result<(), Error> {
-        if self.stage != Stage::Resolved || !self.is_set("restore-from") {
+        if self.stage != Stage::Resolved || !self.options.restore_from.is_set() {
             return Ok(());
         }
         if plan.restores() {
@@ -47,7 +47,7 @@ impl Bootstrap {
                  keeps. After a finished restore, remove the setting. To replace that data with \
                  the backup, follow \"Restoring\" in docs/guides/backups.md"
             );
-        } else if self.is_set("force-new-cluster") {
+        } else if self.options.force_new_cluster {
             tracing::warn!("restore-from is ignored, because force-new-cluster is set");
         } else {
             tracing::warn!(

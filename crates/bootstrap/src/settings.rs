@@ -79,7 +79,7 @@ pub struct Bootstrap {
     pub(crate) overridden: Option<ConfigFile>,
     /// Credentials for joining a cluster.
     pub login: Login,
-    /// The settings that a [`ConfigFile`] lacks. Initially they have their defaults.
+    /// The further options. Initially they are those of the [`ConfigFile`].
     pub options: ServerOptions,
 }
 
@@ -93,7 +93,8 @@ impl Bootstrap {
     }
 
     /// As [`Self::new`], for settings to which command-line flags have been applied.
-    pub fn with_flags(file: ConfigFile, flags: &Flags) -> Result<Self, Error> {
+    pub fn with_flags(mut file: ConfigFile, flags: &Flags) -> Result<Self, Error> {
+        let options = std::mem::take(&mut file.options);
         let data_dir = &file.data_dir;
         let is_new = matches!(kvraft_server::read_identity(data_dir), Ok(None))
             && !holds_etcd_data(data_dir);
@@ -103,13 +104,14 @@ impl Bootstrap {
             let mut joining = file.clone();
             let is_pending = PendingJoin::of(data_dir).apply(&mut joining);
             if is_pending.map_err(|error| Error::in_data_dir(error.into(), data_dir))? {
-                return Ok(Self { overridden: Some(file), ..Self::resolve(joining, flags)? });
+                let resolved = Self::resolve(joining, flags)?;
+                return Ok(Self { overridden: Some(file), options, ..resolved });
             }
         }
-        Self::resolve(file, flags)
+        Ok(Self { options, ..Self::resolve(file, flags)? })
     }
 
-    /// As [`Self::with_flags`], but disregards an interrupted join.
+    /// As [`Self::with_flags`], for a `file` without options. Disregards an interrupted join.
     pub(crate) fn resolve(file: ConfigFile, flags: &Flags) -> Result<Self, Error> {
         // Treat an unreadable data directory as one with data, not as a new server's. The read
         // error is reported at startup.
@@ -185,7 +187,8 @@ impl Bootstrap {
     /// the cluster assigns. Fails if such a server has no name, since nothing would then identify
     /// it.
     pub fn to_toml(&self) -> Result<String, Error> {
-        let mut file = ConfigFile::from(&self.config);
+        let options = self.options.clone();
+        let mut file = ConfigFile { options, ..ConfigFile::from(&self.config) };
         if self.origin == Origin::Cluster || self.config.auto_rejoin {
             file.join_peers.clone_from(&self.file.join_peers);
         }
@@ -204,7 +207,7 @@ impl Bootstrap {
                 file.name = Some(own.name.clone());
             }
         }
-        Ok(file.to_toml_with_options(&self.options))
+        Ok(file.to_toml())
     }
 
     /// Checks the sockets, certificates, keys and password that the settings name.
@@ -229,9 +232,10 @@ impl Bootstrap {
             return Ok(true);
         }
         let Some(stored) = stored.map_err(|error| Error::in_data_dir(error, data_dir))? else {
-            let checked = match self.options.get("member-directory").as_deref() {
-                Some("true") => refuse_folder_above_flat(data_dir),
-                _ => refuse_folder_above(data_dir),
+            let checked = if self.options.member_directory {
+                refuse_folder_above_flat(data_dir)
+            } else {
+                refuse_folder_above(data_dir)
             };
             checked.map_err(Error::Settings)?;
             if self.origin == Origin::Settings {

@@ -1,5 +1,8 @@
 //! Server configuration, from a TOML file, flags, or an embedding program.
 //!
+//! Each setting is declared once, in `keys.rs`, `options.rs` or `limits.rs`; `declare.rs` describes
+//! the syntax.
+//!
 //! Invariant: in a [`ServerConfig`] returned by [`ConfigFile::resolve`] or checked by
 //! [`ServerConfig::validate`], the members have distinct ids and have peer addresses, and the
 //! timings are consistent. Only a new data directory requires the members to form a cluster that
@@ -9,14 +12,20 @@ mod address;
 mod auth_token;
 mod bounds;
 mod composed;
+mod declare;
 mod file;
+mod format;
 mod ids;
 mod join;
+mod keys;
+mod limits;
 mod listen;
 mod log_filter;
 pub(crate) mod memory;
 mod options;
 mod origin;
+mod parse;
+mod print;
 mod problems;
 mod retention;
 mod settings;
@@ -25,10 +34,11 @@ mod text;
 mod tls;
 mod units;
 mod unix_url;
+mod value;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
-use kvraft_base::{ClusterId, MemberId, MemberInfo, Members, MembersDraft, MembersError, id_text};
+use kvraft_base::{MemberId, MemberInfo, Members, MembersDraft, MembersError, id_text};
 use kvraft_raft::LeaseReads;
 use kvraft_tls::TlsSettings;
 use kvraft_trace::clock::{IDENTITY_SIZE_BYTES_MAX, is_identity};
@@ -38,15 +48,16 @@ pub(crate) use self::options::AuditTarget;
 pub use self::{
     address::{AddressError, parse_listen_address},
     auth_token::{AuthToken, AuthTokenError, JwtSettings},
-    bounds::Limits,
-    file::{ConfigFile, MemberEntry, derived_id},
+    file::{MemberEntry, derived_id},
     ids::IdSalt,
     join::JoinInfo,
+    keys::{ConfigFile, ServerConfig},
+    limits::Limits,
     listen::{LISTEN_OFF, describe_listen},
     log_filter::LogError,
-    options::{OptionInfo, OptionKind, ServerOptions},
+    options::{FilePath, ServerOptions},
     retention::{Retention, RetentionError},
-    settings::{Fallback, Setting, SettingGroup},
+    settings::{Fallback, Setting, SettingGroup, SettingKind},
     text::read_settings,
     units::{UnitError, parse_size, parse_size_or_off, parse_time},
     unix_url::UnixUrl,
@@ -58,116 +69,6 @@ pub(crate) use self::{
     log_filter::parse_filter,
     origin::{ANY_ORIGIN, normalize_origin},
 };
-
-/// The resolved configuration of a server. Further settings are in [`ServerOptions`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerConfig {
-    /// This server's id among the members.
-    pub member: MemberId,
-    /// This server's name, if the member list does not give one.
-    pub name: String,
-    /// The cluster id, shared by all members and unique to the cluster.
-    pub cluster: ClusterId,
-    /// The data directory.
-    pub data_dir: PathBuf,
-    /// The main listen address for clients. Port 0 lets the system choose. May be [`LISTEN_OFF`].
-    pub listen_client: SocketAddr,
-    /// Additional listen addresses for clients, with the same settings.
-    pub listen_client_also: Vec<SocketAddr>,
-    /// Additional listen addresses for clients that never use TLS.
-    pub listen_client_plain: Vec<SocketAddr>,
-    /// Unix sockets for clients.
-    pub listen_client_unix: Vec<UnixUrl>,
-    /// A listen address for metrics and health checks, in addition to the client addresses.
-    pub listen_metrics: Option<SocketAddr>,
-    /// Whether `listen_metrics` uses TLS, with the client TLS settings.
-    pub listen_metrics_tls: bool,
-    /// Additional listen addresses for metrics, with the same settings.
-    pub listen_metrics_also: Vec<SocketAddr>,
-    /// Additional listen addresses for metrics that never use TLS.
-    pub listen_metrics_plain: Vec<SocketAddr>,
-    /// Unix sockets for metrics and health checks.
-    pub listen_metrics_unix: Vec<UnixUrl>,
-    /// The level of detail of metrics.
-    pub metrics: MetricsDetail,
-    /// Whether clients may send JSON over HTTP.
-    pub enable_grpc_gateway: bool,
-    /// The host names accepted in plaintext HTTP requests, other than gRPC. If empty, all are
-    /// accepted.
-    pub host_whitelist: Vec<String>,
-    /// The origins of the web pages that may use the client and metrics ports, or `*` for all.
-    pub cors: Vec<String>,
-    /// The main listen address for peers. May be [`LISTEN_OFF`].
-    pub listen_peer: SocketAddr,
-    /// Additional listen addresses for peers.
-    pub listen_peer_also: Vec<SocketAddr>,
-    /// Unix sockets for peers.
-    pub listen_peer_unix: Vec<UnixUrl>,
-    /// The interval between a leader's heartbeats.
-    pub heartbeat_interval: Duration,
-    /// The time without contact from the leader before a campaign starts.
-    pub election_timeout: Duration,
-    /// Longest wait before a campaign once the connection to the leader has closed.
-    pub fail_over_jitter: Duration,
-    /// The preference for this server as the leader. Higher values win, and a server with 0 leads
-    /// only if no other member can.
-    pub leader_priority: u8,
-    /// Whether a server that has lost its data replaces its old member with a new one.
-    /// `kvraft-bootstrap` performs the replacement.
-    pub auto_rejoin: bool,
-    /// The request timeout. Defaults to 5 s plus two election timeouts, as in etcd.
-    pub request_timeout: Option<Duration>,
-    /// The interval at which all stored data is verified against its checksums. 0 disables it.
-    pub scrub_interval: Duration,
-    /// The interval at which the leader compares the members' records. 0 disables all comparisons.
-    pub corrupt_check_interval: Duration,
-    /// Requests that take at least this long are logged. Zero disables that.
-    pub slow_request_time: Duration,
-    /// The retention for auto-compaction. `None` keeps all revisions.
-    pub auto_compaction: Option<Retention>,
-    /// Serves linearizable reads from a clock-based lease, without a quorum round. Must be the same
-    /// on every server.
-    pub lease_reads: bool,
-    /// Greatest difference in rate between any two clocks of the cluster, in parts per million.
-    pub clock_drift_max: u32,
-    /// For tests: unsynced writes are lost when the process is killed.
-    pub volatile_disk: bool,
-    /// TLS settings for the client port. Without a certificate, it uses plaintext.
-    pub client_tls: TlsSettings,
-    /// Whether a client without a token is authenticated by its certificate's common name.
-    pub client_cert_auth: bool,
-    /// TLS settings for peer connections. Without a certificate, they use plaintext.
-    pub peer_tls: TlsSettings,
-    /// The type of token that clients receive at login.
-    pub auth_token: AuthToken,
-    /// The idle time after which a simple token expires.
-    pub auth_token_ttl: Duration,
-    /// The bcrypt cost of password hashes. Each increment doubles the work.
-    pub bcrypt_cost: u32,
-    /// The log output format.
-    pub log_format: LogFormat,
-    /// A log level, or a `tracing` filter.
-    pub log_level: String,
-    /// The coordinator's address for servers, as `host:port` or `https://host:port`. With `None`,
-    /// the server runs without a coordinator.
-    pub coord: Option<String>,
-    /// The tracing server's address, as `host:port` or `https://host:port`. `None` disables
-    /// tracing.
-    pub tracing_server: Option<String>,
-    /// This server's name in traces; see [`ServerConfig::tracing_identity`].
-    pub tracing_identity: Option<String>,
-    /// The size of the flight recorder's ring, in bytes. 0 disables it.
-    pub flight_recorder: u64,
-    /// Resource limits.
-    pub limits: Limits,
-    /// The cluster's servers. For a new data directory, this is the initial membership and must
-    /// include this server. Afterwards the list only supplies addresses that the stored membership
-    /// lacks or that have changed.
-    pub members: Vec<MemberConfig>,
-    /// For a server that joins a running cluster: the initial membership, which replaces `members`.
-    /// Ignored if the data directory exists.
-    pub join: Option<JoinInfo>,
-}
 
 /// The id, name and addresses of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -376,18 +277,20 @@ impl ServerConfig {
     /// Returns a single-member configuration with the file defaults.
     ///
     /// # Panics
-    /// Never: the generated file has all required keys.
+    /// If the addresses are invalid for a server.
     #[must_use]
     pub fn alone(data_dir: PathBuf, listen_client: SocketAddr, listen_peer: SocketAddr) -> Self {
-        let text = format!(
-            "member = 1\n\
-             data-dir = \"\"\n\
-             listen-client = \"{listen_client}\"\n\
-             listen-peer = \"{listen_peer}\"\n\
-             members = [{{ id = 1, peer = \"{listen_peer}\" }}]"
-        );
-        let file = ConfigFile::parse(&text).expect("the text has all required keys");
-        Self { data_dir, ..file.resolve_with(None).expect("the defaults are consistent") }
+        let peer = listen_peer.to_string();
+        let own = MemberEntry { id: Some(1), name: String::new(), peer, client: String::new() };
+        let file = ConfigFile {
+            member: Some(1),
+            members: vec![own],
+            data_dir,
+            listen_client,
+            listen_peer,
+            ..ConfigFile::with_defaults()
+        };
+        file.resolve_with(None).expect("the defaults are consistent")
     }
 
     /// Checks that the settings are valid and consistent.

@@ -26,11 +26,11 @@ pub use api::transport::connections::CLIENT_STREAMS_MAX;
 pub use api::transport::web_guard::{AllowedOrigin, Forbidden, WebGuard};
 pub use compat::Lane;
 pub use config::{
-    AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, Fallback, IdSalt, JoinInfo,
-    JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry, MetricsDetail,
-    OptionInfo, OptionKind, Retention, RetentionError, ServerConfig, ServerOptions, Setting,
-    SettingGroup, UnitError, UnixUrl, derived_id, describe_listen, parse_listen_address,
-    parse_size, parse_size_or_off, parse_time, read_settings,
+    AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, Fallback, FilePath, IdSalt,
+    JoinInfo, JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry,
+    MetricsDetail, Retention, RetentionError, ServerConfig, ServerOptions, Setting, SettingGroup,
+    SettingKind, UnitError, UnixUrl, derived_id, describe_listen, parse_listen_address, parse_size,
+    parse_size_or_off, parse_time, read_settings,
 };
 pub use daemons::collector::{Collector, CollectorConfig, CollectorError, CollectorOptions};
 pub use daemons::coord::{

@@ -14,7 +14,7 @@ use std::{
 use anyhow::Result;
 use kvraft_bootstrap::Bootstrap;
 use kvraft_launcher::Log;
-use kvraft_server::{ConfigFile, ServerOptions};
+use kvraft_server::ConfigFile;
 use parking_lot::Mutex;
 
 use crate::kernel::{self, Exit, Pid};
@@ -100,8 +100,8 @@ impl Servers {
 
     /// Starts an initial server from its configuration file.
     pub(crate) fn start(&self, name: &str, log: File) -> Result<Pid> {
-        let (file, options) = self.read_config(name)?;
-        self.spawn(name.to_owned(), file, options, log)
+        let file = self.read_config(name)?;
+        self.spawn(name.to_owned(), file, log)
     }
 
     /// Describes each added server that has failed.
@@ -118,7 +118,7 @@ impl Servers {
         let name = format!("added-{}", added.len() + 1);
         let port = ADDED_PORT_MIN + 2 * u16::from(u8::try_from(added.len())?);
         let client = SocketAddr::from(([127, 0, 0, 1], port));
-        let (mut file, options) = self.read_config("server-1")?;
+        let mut file = self.read_config("server-1")?;
         file.name = Some(name.clone());
         file.data_dir = self.directory.join(&name);
         file.listen_client = client;
@@ -126,27 +126,21 @@ impl Servers {
         file.members.clear();
         file.join = endpoints;
         let mut log = Log::new(self.directory.join(format!("{name}.log")));
-        let pid = self.spawn(name, file, options, log.open()?)?;
+        let pid = self.spawn(name, file, log.open()?)?;
         added.push((pid, log));
         Ok(client)
     }
 
-    fn read_config(&self, name: &str) -> Result<(ConfigFile, ServerOptions)> {
+    fn read_config(&self, name: &str) -> Result<ConfigFile> {
         let path = self.directory.join(format!("{name}.toml"));
-        let (mut file, mut options) = ConfigFile::read_with_options(&path)?;
+        let mut file = ConfigFile::read(&path)?;
         for setting in &self.settings {
-            file.set_with_options(setting, &mut options)?;
+            file.set(setting)?;
         }
-        Ok((file, options))
+        Ok(file)
     }
 
-    fn spawn(
-        &self,
-        name: String,
-        file: ConfigFile,
-        options: ServerOptions,
-        mut log: File,
-    ) -> Result<Pid> {
+    fn spawn(&self, name: String, file: ConfigFile, mut log: File) -> Result<Pid> {
         let roles = Arc::clone(&self.roles);
         let process_name = name.clone();
         let output = Box::new(move |at, line: &str| {
@@ -154,14 +148,13 @@ impl Servers {
             // The trace has the line too, and reports a full disk.
             drop(log.write_all(line.as_bytes()));
         });
-        kernel::spawn(&process_name, output, || exit_code(serve(file, options)))
+        kernel::spawn(&process_name, output, || exit_code(serve(file)))
     }
 }
 
 /// Runs a server as `kvraft server` does on a machine with one core.
-fn serve(file: ConfigFile, options: ServerOptions) -> ProgramResult {
-    let mut bootstrap = Bootstrap::new(file)?;
-    bootstrap.options = options;
+fn serve(file: ConfigFile) -> ProgramResult {
+    let bootstrap = Bootstrap::new(file)?;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let result = runtime.block_on(async { bootstrap.start().await?.run_until(pending()).await });

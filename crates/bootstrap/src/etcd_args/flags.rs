@@ -1,15 +1,12 @@
 //! Tables of etcd's flags, and the handling of those without a dedicated translation.
 //!
-//! The flags of [`ServerOptions`] are declared with those options, and take precedence.
+//! A flag that maps to one [`Setting`] is declared with it, and takes precedence.
 
-use kvraft_server::{OptionKind, ServerOptions};
+use kvraft_server::{Setting, SettingKind};
 
-/// Boolean flags, which need no value.
+/// Boolean flags that no setting declares. They need no value.
 const SWITCHES: &[&str] = &[
-    "auto-rejoin",
-    "auto-tls",
     "check-config",
-    "client-cert-auth",
     "disable-log-sampling",
     "discovery-insecure-*",
     "enable-*",
@@ -17,15 +14,10 @@ const SWITCHES: &[&str] = &[
     "experimental-enable-*",
     "experimental-initial-corrupt-check",
     "experimental-memory-mlock",
-    "experimental-peer-skip-client-san-verification",
     "experimental-stop-grpc-service-on-defrag",
     "experimental-txn-mode-write-with-shared-buffer",
-    "force-new-cluster",
     "initial-election-tick-advance",
     "memory-mlock",
-    "peer-auto-tls",
-    "peer-client-cert-auth",
-    "peer-skip-client-san-verification",
     "pre-vote",
     "print-config",
     "socket-reuse-*",
@@ -164,51 +156,6 @@ const TRANSLATED: &[&str] = &[
     "print-config",
 ];
 
-/// Flags that map directly to a kvraft setting, as pairs of flag name and setting name.
-pub(super) const SETTINGS: &[(&str, &str)] = &[
-    ("auth-token", "auth-token"),
-    ("auth-token-ttl", "auth-token-ttl"),
-    ("bcrypt-cost", "bcrypt-cost"),
-    // The next four are kvraft extensions, not etcd flags.
-    ("auto-rejoin", "auto-rejoin"),
-    ("leader-priority", "leader-priority"),
-    ("retained-entries", "limits.retained-entries"),
-    ("retained-size", "limits.retained-size"),
-    ("enable-grpc-gateway", "enable-grpc-gateway"),
-    ("host-whitelist", "host-whitelist"),
-    ("cors", "cors"),
-    ("auto-tls", "auto-tls"),
-    ("peer-auto-tls", "peer-auto-tls"),
-    ("cert-file", "cert-file"),
-    ("key-file", "key-file"),
-    ("trusted-ca-file", "trusted-ca-file"),
-    ("client-cert-auth", "client-cert-auth"),
-    ("client-crl-file", "client-crl-file"),
-    ("peer-cert-file", "peer-cert-file"),
-    ("peer-key-file", "peer-key-file"),
-    ("peer-trusted-ca-file", "peer-trusted-ca-file"),
-    ("peer-client-cert-auth", "peer-client-cert-auth"),
-    ("peer-crl-file", "peer-crl-file"),
-    ("peer-cert-allowed-cn", "peer-cert-allowed-cn"),
-    ("experimental-peer-skip-client-san-verification", "peer-skip-client-san-verification"),
-    ("peer-skip-client-san-verification", "peer-skip-client-san-verification"),
-    ("cipher-suites", "cipher-suites"),
-    ("tls-min-version", "tls-min-version"),
-    ("tls-max-version", "tls-max-version"),
-    ("metrics", "metrics"),
-    ("experimental-watch-progress-notify-interval", "limits.watch-progress-notify-interval"),
-    ("max-request-bytes", "limits.max-request-bytes"),
-    ("max-txn-ops", "limits.max-txn-ops"),
-    ("quota-backend-bytes", "limits.quota"),
-    ("warning-unary-request-duration", "slow-request-time"),
-    ("watch-progress-notify-interval", "limits.watch-progress-notify-interval"),
-];
-
-/// The flags in [`TRANSLATED`] and [`SETTINGS`] whose value is a duration in Go's syntax, without
-/// the prefix `experimental-`.
-const DURATIONS: &[&str] =
-    &["corrupt-check-time", "warning-unary-request-duration", "watch-progress-notify-interval"];
-
 /// Prefix of the variables that enable authentication. Other spellings must not be ignored.
 const ROOT_PASSWORD: &str = "root-password";
 
@@ -258,33 +205,37 @@ pub(super) fn classify(name: &str, value: &str) -> Handling {
 
 /// Whether this is a flag of etcd or of `kvraft etcd`.
 pub(super) fn is_known(name: &str) -> bool {
-    let tables = [SETTINGS, IGNORED, UNSUPPORTED, UNSUPPORTED_WHEN_NEW].into_iter().flatten();
+    let tables = [IGNORED, UNSUPPORTED, UNSUPPORTED_WHEN_NEW].into_iter().flatten();
     let patterns = tables.map(|(pattern, _)| pattern).chain(TRANSLATED).chain(OBSOLETE);
     name.starts_with(ROOT_PASSWORD)
-        || option_kind(name).is_some()
+        || Setting::for_etcd_flag(name).is_some()
         || patterns.into_iter().any(|pattern| matches(pattern, name))
 }
 
-/// The type of the option that a flag sets, if it sets one of the [`ServerOptions`].
-fn option_kind(name: &str) -> Option<OptionKind> {
-    Some(ServerOptions::all().iter().find(|option| option.etcd_flag == Some(name))?.kind)
+/// The type of the setting that declares this flag.
+fn kind(name: &str) -> Option<SettingKind> {
+    Some(Setting::for_etcd_flag(name)?.kind)
 }
 
 /// Whether a repetition of this flag adds to its list. For etcd's own flags, the last one counts.
 pub(super) fn accumulates(name: &str) -> bool {
-    ServerOptions::all().iter().any(|option| option.etcd_flag == Some(name) && option.is_list)
+    kind(name) == Some(SettingKind::TextList)
 }
 
 /// Whether kvraft reads this flag as a duration in Go's syntax.
 pub(super) fn is_duration(name: &str) -> bool {
-    option_kind(name) == Some(OptionKind::Time)
-        || DURATIONS.contains(&name.strip_prefix("experimental-").unwrap_or(name))
+    match name {
+        "corrupt-check-time" | "experimental-corrupt-check-time" => true,
+        // etcd takes a number of seconds.
+        "auth-token-ttl" => false,
+        _ => kind(name) == Some(SettingKind::Time),
+    }
 }
 
 /// Whether this is a boolean flag.
 pub(super) fn is_switch(name: &str) -> bool {
-    if let Some(kind) = option_kind(name) {
-        return kind == OptionKind::Switch;
+    if let Some(kind) = kind(name) {
+        return kind == SettingKind::Switch;
     }
     let takes_prefix = name == "experimental-enable-v2v3";
     !takes_prefix && SWITCHES.iter().chain(OBSOLETE).any(|pattern| matches(pattern, name))

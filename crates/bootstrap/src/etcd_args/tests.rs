@@ -234,15 +234,15 @@ fn numbers_keep_their_meaning() {
 fn durations_in_a_file_may_be_nanoseconds() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("etcd.yml");
-    let options = ServerOptions::all().iter().filter(|option| option.kind == OptionKind::Time);
-    let others = [
+    for key in [
         "corrupt-check-time",
         "experimental-corrupt-check-time",
         "experimental-watch-progress-notify-interval",
+        "grpc-keepalive-interval",
+        "grpc-keepalive-timeout",
         "warning-unary-request-duration",
         "watch-progress-notify-interval",
-    ];
-    for key in options.filter_map(|option| option.etcd_flag).chain(others) {
+    ] {
         let expected = of(&format!("--{key} 1500ms"), &[]).unwrap();
         assert!(expected.flags.last().unwrap().ends_with("=1500ms"), "{key}: {expected:?}");
         for value in ["1500000000", "1.5e9", "1.5s"] {

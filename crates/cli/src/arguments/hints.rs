@@ -58,10 +58,8 @@ fn for_setting(error: &clap::Error, words: &[&str]) -> Option<String> {
     let ["server", ..] = words else { return None };
     let ContextValue::String(flag) = error.get(ContextKind::InvalidArg)? else { return None };
     let name = flag.strip_prefix("--")?;
-    let groups = kvraft_server::SettingGroup::all();
-    let group = groups.iter().find(|group| group.settings.iter().any(|it| it.key == name))?;
-    let key = group.table.map_or_else(|| name.to_owned(), |table| format!("{table}.{name}"));
-    Some(format!("use `--set {key}=VALUE`"))
+    let setting = kvraft_server::Setting::all().find(|setting| setting.key == name)?;
+    Some(format!("use `--set {}=VALUE`", setting.path))
 }
 
 /// Advice for `kvraft -n COUNT`, which `-t` turns into a simulation.

@@ -178,8 +178,8 @@ async fn launch(
         services.apply(config);
         // Written at each start, because ports may have changed.
         let path = &member.files.config;
-        let text =
-            format!("# Written by `kvraft cluster`.\n{}{}", options.to_toml(), config.to_toml());
+        let file = ConfigFile { options: options.clone(), ..ConfigFile::from(&*config) };
+        let text = format!("# Written by `kvraft cluster`.\n{}", file.to_toml());
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
     let tracing_server = configs[0].0.tracing_server.clone();
@@ -239,15 +239,13 @@ fn configure(
         })
         .collect();
     let mut file = ConfigFile::from(&config);
-    let mut options = ServerOptions::default();
     // A proxy's cut closes connections, so the servers would elect before the coordinator acts.
-    if args.proxy && args.services.coord.is_some() {
-        options.set("coord-chooses-leader", "true")?;
-    }
+    file.options.coord_chooses_leader = args.proxy && args.services.coord.is_some();
     if args.quiet {
         file.set("log-level=error")?;
     }
-    args.tuning.apply(&mut file, &mut options)?;
+    args.tuning.apply(&mut file)?;
+    let options = std::mem::take(&mut file.options);
     Ok((file.resolve()?, options))
 }
 

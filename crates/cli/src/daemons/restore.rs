@@ -11,11 +11,6 @@ use kvraft_migrate::{
 };
 use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
 
-const FROM: &str = "restore-from";
-const AT: &str = "restore-at";
-const REVISION: &str = "restore-revision";
-const APPROXIMATE_AUTH: &str = "restore-approximate-auth";
-
 /// Validates the values of `restore-at` and `restore-revision`.
 pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
     point(options).map(drop)
@@ -23,9 +18,8 @@ pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
 
 /// Checks that the backup is intact, and has the requested state.
 pub(super) fn check_backup(options: &ServerOptions) -> Result<()> {
-    let source = given(options, FROM).unwrap_or_default();
     let context = "restore-from is unusable (remove it if the cluster is already running)";
-    check(Path::new(&source), &restore_options(options)?, Overrides::default(), &Log(None))
+    check(source(options)?, &restore_options(options)?, Overrides::default(), &Log(None))
         .context(context)
 }
 
@@ -38,13 +32,13 @@ pub(super) fn read_backup(
 
 fn restore_options(options: &ServerOptions) -> Result<Options> {
     ensure!(
-        given(options, "keep-revisions").is_none(),
-        "{FROM} always raises the revision: remove keep-revisions, or restore with \
+        !options.keep_revisions,
+        "restore-from always raises the revision: remove keep-revisions, or restore with \
          'kvraft restore BACKUP --keep-revisions'"
     );
     Ok(Options {
         point: point(options)?,
-        approximate_auth: given(options, APPROXIMATE_AUTH).is_some(),
+        approximate_auth: options.restore_approximate_auth,
         revisions: RestoreOptions::default(),
         raises_revision: true,
         skip_wal: false,
@@ -60,9 +54,8 @@ fn restore(job: &RestoreJob) -> Result<(Revision, String)> {
     overrides.start_revision = Some(job.start_revision);
     overrides.version_hold = job.version_hold;
     // Without members, the cluster gets a random founding id.
-    let cluster = new_cluster(&job.data_dir, None, None, &[], FROM)?;
-    let source = given(&job.options, FROM).unwrap_or_default();
-    let source = Path::new(&source);
+    let cluster = new_cluster(&job.data_dir, None, None, &[], "restore-from")?;
+    let source = source(&job.options)?;
     let report =
         run_for_server(source, &job.data_dir, &cluster, &options, overrides, &Log(Some(job)))?;
     let restored = report.restored;
@@ -78,21 +71,18 @@ fn restore(job: &RestoreJob) -> Result<(Revision, String)> {
 }
 
 fn point(options: &ServerOptions) -> Result<Option<RestorePoint>> {
-    match (given(options, AT), given(options, REVISION)) {
-        (None, None) => Ok(None),
-        (Some(time), None) => {
-            let wall_ms = parse_time(&time).map_err(|why| anyhow!("{AT}: {why}"))?;
+    match (options.restore_at.as_str(), options.restore_revision) {
+        ("", revision) => Ok(revision.map(RestorePoint::Revision)),
+        (time, None) => {
+            let wall_ms = parse_time(time).map_err(|why| anyhow!("restore-at: {why}"))?;
             Ok(Some(RestorePoint::Time(wall_ms)))
         }
-        (None, Some(number)) => Ok(Some(RestorePoint::Revision(Revision(number.parse()?)))),
-        (Some(_), Some(_)) => Err(anyhow!("set {AT} or {REVISION}, not both")),
+        (_, Some(_)) => Err(anyhow!("set restore-at or restore-revision, not both")),
     }
 }
 
-/// An option's value, unless it is the default.
-fn given(options: &ServerOptions, key: &str) -> Option<String> {
-    let default = ServerOptions::default().get(key);
-    options.get(key).filter(|value| Some(value) != default.as_ref())
+fn source(options: &ServerOptions) -> Result<&Path> {
+    options.restore_from.get().context("restore-from is not set")
 }
 
 /// Writes a restore's messages to the server's log. Only a job reports its progress.

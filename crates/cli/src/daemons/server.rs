@@ -15,8 +15,8 @@ use kvraft_base::id_text;
 use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members, parse_id, parse_member};
 use kvraft_client::diagnosis::without_credentials;
 use kvraft_server::{
-    ConfigFile, MemberEntry, ServerConfig, ServerOptions, Severity, UnixUrl, describe_listen,
-    log_unfiltered, parse_listen_address, parse_time,
+    ConfigFile, MemberEntry, ServerConfig, Severity, UnixUrl, describe_listen, log_unfiltered,
+    parse_listen_address, parse_time,
 };
 use tokio::io::AsyncReadExt as _;
 
@@ -268,10 +268,10 @@ fn describe_member(config: &ServerConfig) -> String {
 /// is given.
 pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     let config_path = args.config.path("server.toml");
-    let (mut file, mut options) = match &config_path {
+    let mut file = match &config_path {
         Some(path) if args.config.config_dir.is_some() => ConfigFile::read_shared(path)?,
-        Some(path) => ConfigFile::read_with_options(path)?,
-        None => (default_settings(args), ServerOptions::default()),
+        Some(path) => ConfigFile::read(path)?,
+        None => default_settings(args),
     };
     overlay!(file, args; member, name, data_dir, listen_client, listen_peer);
     overlay!(file, args; request_timeout, coord, tracing_identity, leader_priority);
@@ -292,16 +292,16 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         file.members = group_members(&args.initial_cluster, own_name);
     }
     if args.is_from_etcd {
-        options.set("member-directory", "true")?;
-        options.set("founds-with-majority", "true")?;
+        file.options.member_directory = true;
+        file.options.founds_with_majority = true;
     }
     if let Some(version) = args.hold_cluster_version.as_deref().filter(|it| !it.is_empty()) {
-        options.set("hold-cluster-version", version)?;
+        file.options.set("hold-cluster-version", version)?;
     }
-    args.tuning.apply(&mut file, &mut options)?;
+    args.tuning.apply(&mut file)?;
     remove_credentials(&mut file);
-    root_password::apply_variables(&mut options)?;
-    restore::check_options(&options)?;
+    root_password::apply_variables(&mut file.options)?;
+    restore::check_options(&file.options)?;
     let flags = Flags {
         uses_defaults: config_path.is_none(),
         config_path,
@@ -314,9 +314,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
         advertise_client: args.advertise_client.clone(),
         is_print_only: args.print_config,
     };
-    let mut bootstrap = Bootstrap::with_flags(file, &flags)?;
-    bootstrap.options = options;
-    Ok(bootstrap)
+    Ok(Bootstrap::with_flags(file, &flags)?)
 }
 
 /// Removes any password from the addresses that the server dials, because it logs them.

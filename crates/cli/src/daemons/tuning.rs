@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Result, ensure};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use kvraft_server::{
-    ConfigError, ConfigFile, LogFormat, Retention, ServerOptions, parse_size_or_off, parse_time,
+    ConfigError, ConfigFile, LogFormat, Retention, Setting, SettingKind, parse_size_or_off,
+    parse_time,
 };
 
 use crate::common::{config_file::overlay, connection::parse_service};
@@ -47,17 +48,16 @@ pub(super) struct Tuning {
 
 impl Tuning {
     /// Applies the flags. Call this last, so that `--set` overrides all other flags.
-    pub(super) fn apply(&self, file: &mut ConfigFile, options: &mut ServerOptions) -> Result<()> {
+    pub(super) fn apply(&self, file: &mut ConfigFile) -> Result<()> {
         overlay!(file, self; heartbeat_interval, election_timeout, auto_compaction);
         overlay!(file, self; tracing_server, log_format, log_level);
         if let Some(size_bytes) = self.flight_recorder {
-            // As an override, the size counts as explicit even if it equals the default.
-            file.set_with_options(&format!("flight-recorder='{size_bytes}'"), options)?;
+            file.flight_recorder = size_bytes;
+            file.given_keys.insert("flight-recorder");
         }
         file.volatile_disk |= self.volatile_disk;
         let mut lists = BTreeMap::new();
-        let errors =
-            self.set.iter().filter_map(|set| apply_override(set, file, options, &mut lists).err());
+        let errors = self.set.iter().filter_map(|set| apply_override(set, file, &mut lists).err());
         let errors: Vec<_> = errors.map(|error| format!("--set: {error}")).collect();
         ensure!(errors.is_empty(), "{}", errors.join("\n"));
         Ok(())
@@ -69,18 +69,17 @@ impl Tuning {
 fn apply_override(
     set: &str,
     file: &mut ConfigFile,
-    options: &mut ServerOptions,
     lists: &mut BTreeMap<&'static str, String>,
 ) -> Result<(), ConfigError> {
-    file.set_with_options(set, options)?;
+    file.set(set)?;
     let key = set.split('=').next().unwrap_or(set).trim();
-    let Some(option) = ServerOptions::all().iter().find(|it| it.is_list && it.key == key) else {
+    let Some(setting) = Setting::find(key).filter(|it| it.kind == SettingKind::TextList) else {
         return Ok(());
     };
-    let added = options.get(key).unwrap_or_default();
-    let list = lists.entry(option.key).or_default();
+    let added = file.options.get(key).unwrap_or_default();
+    let list = lists.entry(setting.key).or_default();
     *list = if list.is_empty() || added.is_empty() { added } else { format!("{list},{added}") };
-    options.set(key, list)
+    file.options.set(key, list)
 }
 
 fn log_format_parser() -> impl TypedValueParser<Value = LogFormat> {

@@ -199,8 +199,8 @@ async fn embedding_program_sets_options() {
     let client = node.client.parse().unwrap();
     let peer = node.peer.parse().unwrap();
     let config = ServerConfig::alone(node.data.clone(), client, peer);
-    let mut bootstrap = Bootstrap::new(ConfigFile::from(&config)).unwrap();
-    bootstrap.options.set("grpc-keepalive-interval", "1s").unwrap();
+    let settings = format!("grpc-keepalive-interval = '1s'\n{}", config.to_toml());
+    let mut bootstrap = Bootstrap::new(ConfigFile::parse(&settings).unwrap()).unwrap();
     bootstrap.options.set("grpc-keepalive-timeout", "1s").unwrap();
     let running = bootstrap.start().await.unwrap();
     assert_drops_silent_client(&node.client);

@@ -5,7 +5,7 @@ mod types;
 
 use std::fs;
 
-use kvraft_server::{ConfigFile, Fallback, ServerOptions, Setting, SettingGroup};
+use kvraft_server::{ConfigFile, Fallback, Setting};
 
 use crate::{
     nodes::{assert_fails, assert_succeeds, folder, run, success, text},
@@ -14,40 +14,13 @@ use crate::{
 
 const REQUIRED: &str = "data-dir = 'd'\nlisten-client = 'off'\nlisten-peer = 'off'\n";
 
-/// Each setting, with its key as `--set` takes it.
-fn settings() -> Vec<(String, Setting)> {
-    let mut all = Vec::new();
-    for group in SettingGroup::all() {
-        let prefix = group.table.map(|table| format!("{table}.")).unwrap_or_default();
-        all.extend(group.settings.into_iter().map(|it| (format!("{prefix}{}", it.key), it)));
-    }
-    all
-}
-
-#[test]
-fn every_key_is_described_once() {
-    let mut keys: Vec<_> = ServerOptions::all().iter().map(|it| it.key.to_owned()).collect();
-    for prefix in ["", "limits."] {
-        // The error for an unknown key lists the known ones.
-        let error = ConfigFile::parse(&format!("{REQUIRED}{prefix}unknown = 1")).unwrap_err();
-        let known = error.message().split('`').skip(3).step_by(2);
-        keys.extend(known.filter(|key| *key != "limits").map(|key| format!("{prefix}{key}")));
-    }
-    let mut described: Vec<_> = settings().into_iter().map(|(key, _)| key).collect();
-    keys.sort();
-    described.sort();
-    assert_eq!(described, keys);
-}
-
 #[test]
 fn defaults_change_nothing_and_examples_are_valid() {
-    let defaults = ConfigFile::parse(REQUIRED).unwrap();
-    for (key, setting) in settings() {
-        let mut file = defaults.clone();
-        let mut options = ServerOptions::default();
-        file.set_with_options(&format!("{key}={}", setting.value), &mut options).unwrap();
-        assert_eq!(file == defaults, setting.fallback == Fallback::Value, "{key}");
-        assert_eq!(options.to_toml(), ServerOptions::default().to_toml(), "{key}");
+    let defaults = ConfigFile::parse(REQUIRED).unwrap().to_toml();
+    for Setting { path, value, fallback, .. } in Setting::all() {
+        let mut file = ConfigFile::parse(REQUIRED).unwrap();
+        file.set(&format!("{path}={value}")).unwrap();
+        assert_eq!(file.to_toml() == defaults, *fallback == Fallback::Value, "{path}");
     }
 }
 
@@ -61,10 +34,9 @@ fn example_is_valid_and_prints_every_key_once() {
     for file in [example, printed] {
         // A duplicate, or a key in the wrong table, is an error.
         let enabled = format!("\n{file}").replace("\n# ", "\n");
-        fs::write(&path, &enabled).unwrap();
-        ConfigFile::read_with_options(&path).unwrap();
+        ConfigFile::parse(&enabled).unwrap();
         let table: toml::Value = toml::from_str(&enabled).unwrap();
-        for (key, _) in settings() {
+        for Setting { path: key, .. } in Setting::all() {
             assert!(key.split('.').try_fold(&table, |it, part| it.get(part)).is_some(), "{key}");
         }
     }

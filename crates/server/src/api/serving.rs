@@ -122,7 +122,7 @@ impl Ports {
             incarnation,
             request_timeout: config.request_time_max(),
             election_timeout: config.election_timeout,
-            replicates_reads: options.0.replicate_reads,
+            replicates_reads: options.replicate_reads,
             stopping: stopping.clone(),
             members: config.members.clone(),
             schemes: services::Schemes::new(config.peer_tls.is_server_secure(), tls.is_some()),
@@ -166,7 +166,7 @@ impl Ports {
             hosts: config.host_whitelist.clone(),
         });
         let keep_alive =
-            KeepAlive::new(options.0.grpc_keepalive_interval, options.0.grpc_keepalive_timeout);
+            KeepAlive::new(options.grpc_keepalive_interval, options.grpc_keepalive_timeout);
         let endpoint = Endpoint { dispatcher, gateway, web_guard: self.web_guard, keep_alive };
         tokio::spawn(connections::serve(clients, endpoint, stopping.clone()))
     }

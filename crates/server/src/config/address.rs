@@ -3,9 +3,9 @@
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
-use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+use serde::{Deserialize as _, Deserializer, de::Error as _};
 
-use super::{LISTEN_OFF, UnixUrl};
+use super::UnixUrl;
 
 /// An invalid listen address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,37 +59,6 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, AddressError> {
 /// For `#[serde(deserialize_with)]`.
 pub(crate) fn listen_address<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
     parse_listen_address(&String::deserialize(from)?).map_err(D::Error::custom)
-}
-
-/// For `#[serde(deserialize_with)]`.
-pub(crate) fn listen_address_option<'de, D: Deserializer<'de>>(
-    from: D,
-) -> Result<Option<SocketAddr>, D::Error> {
-    listen_address(from).map(Some)
-}
-
-/// For `#[serde(deserialize_with)]`.
-pub(crate) fn listen_addresses<'de, D: Deserializer<'de>>(
-    from: D,
-) -> Result<Vec<SocketAddr>, D::Error> {
-    let texts = Vec::<String>::deserialize(from)?;
-    texts.iter().map(|text| parse_listen_address(text).map_err(D::Error::custom)).collect()
-}
-
-/// For `#[serde(with)]`: an address, or `off` for [`LISTEN_OFF`].
-pub(super) mod address_or_off {
-    use super::*;
-
-    pub(crate) fn serialize<S: Serializer>(it: &SocketAddr, out: S) -> Result<S::Ok, S::Error> {
-        if *it == LISTEN_OFF { out.serialize_str("off") } else { out.collect_str(it) }
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
-        match String::deserialize(from)?.as_str() {
-            "off" => Ok(LISTEN_OFF),
-            text => parse_listen_address(text).map_err(D::Error::custom),
-        }
-    }
 }
 
 /// Removes `http://` or `https://`. The URL of a Unix socket keeps its scheme.

@@ -4,9 +4,8 @@ use std::{fmt, path::PathBuf, str::FromStr, time::Duration};
 
 use jsonwebtoken::Algorithm;
 use kvraft_base::units::format_exact_millis;
-use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
-use super::units;
+use super::{SettingKind, units, value::Value};
 
 /// The type of token that clients receive at login.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,12 +112,16 @@ impl AuthToken {
     }
 }
 
-pub(super) fn serialize<S: Serializer>(it: &AuthToken, out: S) -> Result<S::Ok, S::Error> {
-    out.collect_str(it)
-}
+impl Value for AuthToken {
+    const KIND: SettingKind = SettingKind::Other;
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<AuthToken, D::Error> {
-    String::deserialize(from)?.parse().map_err(D::Error::custom)
+    fn parse(text: &str) -> Result<Self, String> {
+        Self::from_str(text).map_err(|error| error.to_string())
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        self.to_string().into()
+    }
 }
 
 #[cfg(test)]

@@ -1,144 +1,18 @@
-//! A server's limits on retained, in-flight and queued data.
-//!
-//! Invariant: the defaults come from the crates that enforce the limits, and are not duplicated
-//! here.
+//! Validates the [`Limits`], and converts them to the options of the crates that enforce them.
 
 use std::time::Duration;
 
-use kvraft_base::{
-    ClusterId, MemberId,
-    limits::{ENTRY_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING},
-};
-use kvraft_kv::{RequestLimits, WatchOptions};
+use kvraft_base::limits::{ENTRY_SIZE_BYTES_MAX, REQUEST_SIZE_BYTES_CEILING, TXN_OPS_CEILING};
+use kvraft_kv::RequestLimits;
 use kvraft_replica::{
-    DiskSize, MachineOptions, MemoryBudget, MemoryShare, NodeOptions, OpenOptions,
+    MachineOptions, NodeOptions,
     policy::client_memory::{REQUEST_OVERHEAD_BYTES, URGENT_SIZE_BYTES_MAX},
 };
 use kvraft_store::Options;
-use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, units};
-
-/// The table `[limits]` of a configuration file. Sizes are bytes.
-///
-/// A server with little memory lowers the sizes of caches and queues that are at their defaults;
-/// see the option `memory-limit`. On a disk under 512 MiB, it also lowers the reserve and file
-/// sizes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct Limits {
-    /// Maximum size of a journal segment. At least 4 KiB.
-    #[serde(with = "units::size")]
-    pub journal_segment_size: u64,
-    /// Entries retained in the journal before the checkpoint, so that a slightly lagging follower
-    /// needs no snapshot.
-    pub retained_entries: u64,
-    /// Maximum total size of the retained entries. For a connected follower that needs them, a
-    /// leader with ample disk space retains up to eight times this size and `retained_entries`.
-    #[serde(with = "units::size")]
-    pub retained_size: u64,
-    /// Requests that write a value are rejected when free disk space is below this. 0 disables the
-    /// check.
-    #[serde(with = "units::size")]
-    pub disk_reserve: u64,
-    /// Requests that write a value are rejected when the table exceeds this size. 0 disables the
-    /// quota.
-    #[serde(with = "units::size_or_off")]
-    pub quota: u64,
-    /// Memory for cached record values. The size of the table's page cache derives from it.
-    #[serde(with = "units::size")]
-    pub table_cache_size: u64,
-    /// A checkpoint is taken when this much has changed since the last one.
-    #[serde(with = "units::size")]
-    pub checkpoint_size: u64,
-    /// A checkpoint is also taken after this long, even if less than `checkpoint_size` has changed.
-    #[serde(with = "units::time")]
-    pub checkpoint_interval: Duration,
-    /// Maximum size of changes that are not checkpointed. Above it, applying pauses until the table
-    /// catches up.
-    #[serde(with = "units::size")]
-    pub overlay_size: u64,
-    /// Memory for pending client requests, each charged its size plus 2 KiB. Beyond it, requests
-    /// wait.
-    #[serde(with = "units::size")]
-    pub waiting_size: u64,
-    /// Memory for responses that clients have not read yet. Further responses wait.
-    #[serde(with = "units::size")]
-    pub unread_size: u64,
-    /// Maximum number of committed but unapplied entries. Beyond it, proposals wait.
-    pub unapplied_entries: u64,
-    /// Maximum size of uncommitted proposals. Beyond it, proposals wait.
-    #[serde(with = "units::size")]
-    pub uncommitted_size: u64,
-    /// Maximum size of entries passed to the state machine but not yet applied.
-    #[serde(with = "units::size")]
-    pub applying_size: u64,
-    /// Maximum size of the recent log entries that are kept in memory.
-    #[serde(with = "units::size")]
-    pub log_window_size: u64,
-    /// Maximum size of the entries in one Append. A single entry is always allowed.
-    #[serde(with = "units::size")]
-    pub append_size: u64,
-    /// Maximum number of in-flight Appends per follower.
-    pub inflight_appends: u64,
-    /// Maximum size of in-flight Appends per follower.
-    #[serde(with = "units::size")]
-    pub inflight_size: u64,
-    /// A leader's total snapshot send rate, in bytes per second. At least 64 KiB. There is no value
-    /// for "unlimited"; use a large rate instead.
-    #[serde(with = "units::size")]
-    pub snapshot_rate: u64,
-    /// The interval of progress notifications for idle watchers that request them.
-    #[serde(with = "units::time")]
-    pub watch_progress_notify_interval: Duration,
-    /// Maximum size of a write request, up to 32 MiB. The cluster uses the highest value of all
-    /// members.
-    #[serde(with = "units::size")]
-    pub max_request_bytes: u64,
-    /// Maximum operations in one branch of a transaction, up to 65,536. The cluster uses the
-    /// highest value of all members.
-    pub max_txn_ops: u64,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self::within(MemoryBudget::new(u64::MAX), DiskSize::UNKNOWN)
-    }
-}
+use super::{ConfigError, Limits};
 
 impl Limits {
-    /// The defaults under a memory limit, on a disk of the given size.
-    pub(super) fn within(budget: MemoryBudget, disk: DiskSize) -> Self {
-        let mut options = OpenOptions::new(MemberId(1), ClusterId(1));
-        options.limit_memory(budget);
-        options.limit_disk(disk);
-        let OpenOptions { raft, store, node, machine, .. } = options;
-        Self {
-            journal_segment_size: store.segment_size_bytes,
-            retained_entries: node.retain_count,
-            retained_size: store.retained_size_bytes,
-            disk_reserve: store.reserve_size_bytes,
-            quota: store.quota_size_bytes,
-            table_cache_size: store.cache_size_bytes as u64,
-            checkpoint_size: machine.checkpoint_size_bytes as u64,
-            checkpoint_interval: machine.checkpoint_interval,
-            overlay_size: machine.overlay_size_bytes_max as u64,
-            waiting_size: WAITING_SIZE_DEFAULT.min(budget.size_of(MemoryShare::Requests)),
-            unread_size: UNREAD_SIZE_DEFAULT.min(budget.size_of(MemoryShare::Responses)),
-            unapplied_entries: node.unapplied_count_max,
-            uncommitted_size: raft.uncommitted_bytes_max as u64,
-            applying_size: raft.apply_bytes_max as u64,
-            log_window_size: raft.window_bytes_max as u64,
-            append_size: raft.append_size_bytes_max as u64,
-            inflight_appends: raft.inflight_count_max as u64,
-            inflight_size: raft.inflight_bytes_max as u64,
-            snapshot_rate: node.snapshot_rate,
-            watch_progress_notify_interval: WatchOptions::default().progress_interval,
-            max_request_bytes: node.request_limits.size_bytes_max as u64,
-            max_txn_ops: node.request_limits.txn_ops_max as u64,
-        }
-    }
-
     /// Checks each limit. An error names the key.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         let must_be_positive = [
@@ -278,12 +152,6 @@ fn limit_error(key: &'static str, number: u64, why: &'static str) -> ConfigError
 fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
-
-/// The default memory for pending requests: enough for 32,768 small ones, or 40 of maximum size.
-const WAITING_SIZE_DEFAULT: u64 = 64 << 20;
-
-/// The default memory for unread responses: enough for four of maximum size.
-const UNREAD_SIZE_DEFAULT: u64 = 1 << 30;
 
 /// The minimum `watch-progress-notify-interval`, as in etcd.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);

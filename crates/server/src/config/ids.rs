@@ -134,36 +134,6 @@ fn canonical_address(address: &str) -> String {
     }
 }
 
-/// For `#[serde(with)]`: a positive id. TOML integers are signed, so an id from 2^63 on, which only
-/// etcd assigns, is a hexadecimal string.
-pub(super) mod optional {
-    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer, de::Error as _};
-
-    pub(in crate::config) fn serialize<S: Serializer>(
-        id: &Option<u64>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        match *id {
-            Some(id) if i64::try_from(id).is_err() => format!("{id:#x}").serialize(to),
-            id => id.serialize(to),
-        }
-    }
-
-    pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Option<u64>, D::Error> {
-        let id = match toml::Value::deserialize(from)? {
-            toml::Value::Integer(id) => u64::try_from(id).ok(),
-            toml::Value::String(text) => {
-                text.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok())
-            }
-            _ => None,
-        };
-        let invalid = || D::Error::custom("an id must be a positive number");
-        id.filter(|id| *id != 0).map(Some).ok_or_else(invalid)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use kvraft_base::MemberId;

@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(config.own_info().client_addresses, ["unix:///s"]);
         let text = config.to_toml();
         assert!(text.contains("listen-client = \"off\""), "{text}");
-        assert_eq!(ConfigFile::parse(&text).unwrap().resolve().unwrap(), config);
+        crate::config::tests::assert_round_trips(&config);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! The setting `memory-limit`, and the limits that derive from it or from the disk's size.
 
+use std::collections::BTreeSet;
+
 use kvraft_base::limits::{PEER_INBOX_SIZE_BYTES_MAX, PEER_QUEUE_SIZE_BYTES_MAX};
 use kvraft_replica::{DiskSize, MemoryBudget, MemoryShare};
 
@@ -15,48 +17,28 @@ type Field = fn(&mut Limits) -> &mut u64;
 
 /// The keys under `[limits]` whose defaults derive from the budget or the disk's size.
 const DERIVED: [(&str, Field); 12] = [
-    ("disk-reserve", |it| &mut it.disk_reserve),
-    ("retained-size", |it| &mut it.retained_size),
-    ("journal-segment-size", |it| &mut it.journal_segment_size),
-    ("table-cache-size", |it| &mut it.table_cache_size),
-    ("checkpoint-size", |it| &mut it.checkpoint_size),
-    ("overlay-size", |it| &mut it.overlay_size),
-    ("waiting-size", |it| &mut it.waiting_size),
-    ("unread-size", |it| &mut it.unread_size),
-    ("uncommitted-size", |it| &mut it.uncommitted_size),
-    ("applying-size", |it| &mut it.applying_size),
-    ("log-window-size", |it| &mut it.log_window_size),
-    ("inflight-size", |it| &mut it.inflight_size),
+    ("limits.disk-reserve", |it| &mut it.disk_reserve),
+    ("limits.retained-size", |it| &mut it.retained_size),
+    ("limits.journal-segment-size", |it| &mut it.journal_segment_size),
+    ("limits.table-cache-size", |it| &mut it.table_cache_size),
+    ("limits.checkpoint-size", |it| &mut it.checkpoint_size),
+    ("limits.overlay-size", |it| &mut it.overlay_size),
+    ("limits.waiting-size", |it| &mut it.waiting_size),
+    ("limits.unread-size", |it| &mut it.unread_size),
+    ("limits.uncommitted-size", |it| &mut it.uncommitted_size),
+    ("limits.applying-size", |it| &mut it.applying_size),
+    ("limits.log-window-size", |it| &mut it.log_window_size),
+    ("limits.inflight-size", |it| &mut it.inflight_size),
 ];
 
 /// The only key outside `[limits]` with a derived default.
-const FLIGHT_RECORDER: &str = "flight-recorder";
+pub(super) const FLIGHT_RECORDER: &str = "flight-recorder";
 
-/// Which of [`DERIVED`] a file or an override names. [`Limits`] cannot show that for a limit that
-/// is set to its default.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NamedLimits {
-    derived: [bool; DERIVED.len()],
-    pub(super) has_flight_recorder: bool,
-}
-
-impl NamedLimits {
-    /// A file that names all of them counts as naming none, because `--print-config` writes such
-    /// files.
-    pub(super) fn in_file(file: &toml::Table) -> Self {
-        let named = DERIVED.map(|(key, _)| file.get("limits").and_then(|it| it.get(key)).is_some());
-        if named.iter().all(|is_named| *is_named) {
-            return Self::default();
-        }
-        Self { derived: named, has_flight_recorder: file.contains_key(FLIGHT_RECORDER) }
-    }
-
-    /// Records the key of an override, such as `limits.unread-size`.
-    pub(super) fn add(&mut self, key: &str) {
-        self.has_flight_recorder |= key == FLIGHT_RECORDER;
-        for (is_named, (name, _)) in self.derived.iter_mut().zip(DERIVED) {
-            *is_named |= key.strip_prefix("limits.") == Some(name);
-        }
+/// Treats the derived sizes of a file as unset if it names all of them, because `--print-config`
+/// writes such files.
+pub(super) fn forget_printed_sizes(given_keys: &mut BTreeSet<&'static str>) {
+    if DERIVED.iter().all(|(key, _)| given_keys.contains(key)) {
+        given_keys.retain(|key| !key.starts_with("limits.") && *key != FLIGHT_RECORDER);
     }
 }
 
@@ -64,7 +46,7 @@ impl ServerOptions {
     /// Determines the budget, and warns if it exceeds the memory of the container or machine.
     pub(crate) fn memory_budget(&self) -> MemoryBudget {
         let available_bytes = cgroup::memory_limit().unwrap_or(u64::MAX);
-        let budget = MemoryBudget::new(self.0.memory_limit.0.unwrap_or(available_bytes));
+        let budget = MemoryBudget::new(self.memory_limit.0.unwrap_or(available_bytes));
         if budget.limit_bytes() > available_bytes {
             tracing::warn!(
                 available_mib = available_bytes >> 20,
@@ -98,7 +80,12 @@ impl Limits {
     }
 
     /// Lowers the limits that are not set explicitly to their shares of the budget and the disk.
-    pub(super) fn fit(&mut self, budget: MemoryBudget, disk: DiskSize, options: &ServerOptions) {
+    pub(super) fn fit(
+        &mut self,
+        budget: MemoryBudget,
+        disk: DiskSize,
+        given_keys: &BTreeSet<&str>,
+    ) {
         let mut defaults = Self::default();
         let mut derived = Self::within(budget, disk);
         // One client may hold half of `unread-size`, which must cover sending one value while the
@@ -109,8 +96,8 @@ impl Limits {
         let written_bytes = self.max_request_bytes.saturating_mul(5) / 2;
         derived.disk_reserve = written_bytes.clamp(derived.disk_reserve, defaults.disk_reserve);
         let original_overlay_size = self.overlay_size;
-        for (is_named, (_, field)) in options.0.named_limits.derived.into_iter().zip(DERIVED) {
-            let is_explicit = is_named || field(self) != field(&mut defaults);
+        for (key, field) in DERIVED {
+            let is_explicit = given_keys.contains(key) || field(self) != field(&mut defaults);
             if !is_explicit {
                 *field(self) = *field(&mut derived);
             }
@@ -123,21 +110,21 @@ impl Limits {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::options::parse_file, *};
+    use super::{super::ConfigFile, *};
 
     const REQUIRED: &str = "data-dir = 'd'\nlisten-client = 'off'\nlisten-peer = 'off'\n";
 
     fn fitted(text: &str, overrides: &[&str], limit_bytes: u64) -> Limits {
-        let (mut file, mut options) = parse_file(text).unwrap();
-        overrides.iter().for_each(|it| file.set_with_options(it, &mut options).unwrap());
-        file.limits.fit(MemoryBudget::new(limit_bytes), DiskSize::UNKNOWN, &options);
+        let mut file = ConfigFile::parse(text).unwrap();
+        overrides.iter().for_each(|it| file.set(it).unwrap());
+        file.limits.fit(MemoryBudget::new(limit_bytes), DiskSize::UNKNOWN, &file.given_keys);
         file.limits.validate().unwrap();
         file.limits
     }
 
     #[test]
     fn derived_limits_are_valid_and_reach_the_defaults() {
-        let printed = parse_file(REQUIRED).unwrap().0.to_toml();
+        let printed = ConfigFile::parse(REQUIRED).unwrap().to_toml();
         for limit_bytes in [0, 100_000_001, 128 << 20, 1 << 30, u64::MAX] {
             let expected = Limits::within(MemoryBudget::new(limit_bytes), DiskSize::UNKNOWN);
             assert_eq!(fitted(REQUIRED, &[], limit_bytes), expected);

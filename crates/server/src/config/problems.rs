@@ -4,13 +4,13 @@
 use serde::de::Error as _;
 use toml::{Table, Value};
 
-use super::{file::hint, options};
+use super::{
+    ConfigFile,
+    parse::{OWN_KEYS, hint},
+    settings::LIMITS,
+};
 
-/// The required keys, with placeholder values that let any other key be parsed on its own.
-pub(super) const REQUIRED: [(&str, &str); 3] =
-    [("data-dir", "."), ("listen-client", "off"), ("listen-peer", "off")];
-
-/// The search for problems ends at this number, because each key takes a run of the parser.
+/// The search for problems ends at this number, which keeps the error readable.
 const PROBLEM_COUNT_MAX: usize = 20;
 /// The length at which a line of an error is cut. It leaves room for the list of all keys.
 const LINE_LENGTH_MAX: usize = 2000;
@@ -40,24 +40,18 @@ fn cut(text: &str) -> String {
 /// servers share needs no required keys.
 pub(super) fn summary(text: &str, is_shared: bool) -> String {
     let Ok(file) = text.parse::<Table>() else { return String::new() };
-    let missing = REQUIRED.iter().filter(|(key, _)| !is_shared && !file.contains_key(*key));
-    let missing = missing.map(|(key, _)| format!("{key}: missing required key"));
+    let missing = OWN_KEYS.iter().filter(|key| !is_shared && !file.contains_key(**key));
+    let missing = missing.map(|key| format!("{key}: missing required key"));
     let mut entries = Vec::new();
     for (key, value) in &file {
         match value {
-            Value::Table(limits) if key == "limits" => {
-                entries.extend(limits.iter().map(|(name, value)| (key, Some(name), value)));
+            Value::Table(limits) if key == LIMITS => {
+                entries.extend(limits.iter().map(|(name, value)| (format!("{key}.{name}"), value)));
             }
-            value => entries.push((key, None, value)),
+            value => entries.push((key.clone(), value)),
         }
     }
-    let invalid = entries.into_iter().filter_map(|(key, name, value)| match name {
-        Some(name) => {
-            let table = Table::from_iter([(name.clone(), value.clone())]);
-            check(&format!("{key}.{name}"), key, table.into())
-        }
-        None => check(key, key, value.clone()),
-    });
+    let invalid = entries.into_iter().filter_map(|(path, value)| check(&path, value.clone()));
     let problems: Vec<_> = missing.chain(invalid).take(PROBLEM_COUNT_MAX).collect();
     let list = problems.join("\n- ");
     match problems.len() {
@@ -67,15 +61,13 @@ pub(super) fn summary(text: &str, is_shared: bool) -> String {
     }
 }
 
-/// Returns the error for one key, found by parsing a file with only that key and the required ones.
-fn check(label: &str, key: &str, value: Value) -> Option<String> {
-    let mut file = Table::from_iter(REQUIRED.map(|(key, value)| (key.to_owned(), value.into())));
-    file.insert(key.to_owned(), value);
-    let error = options::parse_file(&file.to_string()).err()?;
+/// Returns the error for one key.
+fn check(path: &str, value: Value) -> Option<String> {
+    let error = ConfigFile::with_defaults().set_value(path, value).err()?;
     let message = error.message().trim_end();
     // Omit serde's long list of the known keys.
     let cause = message.split(", expected one of").next().unwrap_or(message);
-    Some(cut(&format!("{label}: {cause}{}", hint(message).replace('\n', "; "))))
+    Some(cut(&format!("{path}: {cause}{}", hint(message).replace('\n', "; "))))
 }
 
 #[cfg(test)]

@@ -3,9 +3,8 @@
 use std::{fmt, str::FromStr, time::Duration};
 
 use kvraft_base::units::format_exact_millis;
-use serde::{Deserializer, Serializer};
 
-use super::units;
+use super::{SettingKind, units, value::Value};
 
 /// The amount of history that auto-compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,17 +48,16 @@ impl fmt::Display for Retention {
     }
 }
 
-pub(super) fn serialize<S: Serializer>(it: &Option<Retention>, out: S) -> Result<S::Ok, S::Error> {
-    match it {
-        Some(it) => out.collect_str(it),
-        None => out.serialize_none(),
-    }
-}
+impl Value for Retention {
+    const KIND: SettingKind = SettingKind::Other;
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-    from: D,
-) -> Result<Option<Retention>, D::Error> {
-    units::deserialize_text(from, str::parse::<Retention>).map(Some)
+    fn parse(text: &str) -> Result<Self, String> {
+        Self::from_str(text).map_err(|error| error.to_string())
+    }
+
+    fn to_toml(&self) -> toml::Value {
+        self.to_string().into()
+    }
 }
 
 #[cfg(test)]

@@ -2,22 +2,22 @@
 
 use kvraft_replica::{DiskShare, DiskSize, MemoryBudget};
 
-use super::{ServerConfig, ServerOptions, file::default_flight_recorder};
+use super::{ServerConfig, keys::FLIGHT_RECORDER_DEFAULT, memory::FLIGHT_RECORDER};
 
 impl ServerConfig {
     /// Lowers the sizes that are not set explicitly to their shares of the memory and the disk.
-    pub(crate) fn fit(&mut self, budget: MemoryBudget, disk: DiskSize, options: &ServerOptions) {
-        self.limits.fit(budget, disk, options);
-        let is_named = options.0.named_limits.has_flight_recorder;
-        if !is_named && self.flight_recorder == default_flight_recorder() {
+    pub(crate) fn fit(&mut self, budget: MemoryBudget, disk: DiskSize) {
+        self.limits.fit(budget, disk, &self.given_keys);
+        let is_given = self.given_keys.contains(FLIGHT_RECORDER);
+        if !is_given && self.flight_recorder == FLIGHT_RECORDER_DEFAULT {
             self.flight_recorder = disk.cap(self.flight_recorder, DiskShare::File);
         }
     }
 
     /// The `disk-reserve` with which the server will run on `disk`.
-    pub(crate) fn reserve_on(&self, disk: DiskSize, options: &ServerOptions) -> u64 {
+    pub(crate) fn reserve_on(&self, disk: DiskSize) -> u64 {
         let mut limits = self.limits.clone();
-        limits.fit(MemoryBudget::new(u64::MAX), disk, options);
+        limits.fit(MemoryBudget::new(u64::MAX), disk, &self.given_keys);
         limits.disk_reserve
     }
 }
@@ -25,20 +25,20 @@ impl ServerConfig {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{options::parse_file, tests::SMALLEST},
+        super::{ConfigFile, tests::SMALLEST},
         *,
     };
 
     /// Returns the reserve, a journal segment, the retained entries and the flight recorder.
     fn sizes_mib(text: &str, overrides: &[&str], disk_bytes: u64) -> [u64; 4] {
-        let (mut file, mut options) = parse_file(text).unwrap();
+        let mut file = ConfigFile::parse(text).unwrap();
         for setting in overrides {
-            file.set_with_options(setting, &mut options).unwrap();
+            file.set(setting).unwrap();
         }
         let mut config = file.resolve_with(None).unwrap();
         let disk = DiskSize::new(disk_bytes);
-        let reserve = config.reserve_on(disk, &options);
-        config.fit(MemoryBudget::new(u64::MAX), disk, &options);
+        let reserve = config.reserve_on(disk);
+        config.fit(MemoryBudget::new(u64::MAX), disk);
         config.validate().unwrap();
         let ServerConfig { limits, flight_recorder, .. } = config;
         assert_eq!(limits.disk_reserve, reserve);
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn defaults_follow_the_size_of_a_small_disk() {
-        let printed = parse_file(SMALLEST).unwrap().0.to_toml();
+        let printed = ConfigFile::parse(SMALLEST).unwrap().to_toml();
         for text in [SMALLEST, &printed] {
             assert_eq!(sizes_mib(text, &[], 0), [4, 1, 1, 1]);
             assert_eq!(sizes_mib(text, &[], 64 << 20), [8, 2, 2, 2]);

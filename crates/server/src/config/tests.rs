@@ -82,14 +82,14 @@ fn file_round_trips() {
     let text = config.to_toml();
     assert!(text.contains("heartbeat-interval = \"3s\""), "{text}");
     assert!(text.contains("journal-segment-size = \"64MiB\""), "{text}");
-    assert_eq!(ConfigFile::parse(&text).unwrap().resolve().unwrap(), config);
+    assert_round_trips(&config);
 }
 
-#[test]
-fn absent_settings_are_omitted_from_json() {
-    let file = ConfigFile::parse(SMALLEST).unwrap();
-    let json = serde_json::to_string(&file).unwrap();
-    assert!(!json.contains("null"), "{json}");
+/// A printed file sets more keys than the original, but must give them the same values.
+#[track_caller]
+pub(super) fn assert_round_trips(config: &ServerConfig) {
+    let printed = ConfigFile::parse(&config.to_toml()).unwrap().resolve().unwrap();
+    assert_eq!(&ServerConfig { given_keys: config.given_keys.clone(), ..printed }, config);
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn only_a_new_data_directory_needs_this_server_among_the_members() {
     assert!(error.contains("members: this server's id, 3, is not among them"), "{error}");
     assert_eq!(another.own_info().name, "new");
     assert_eq!(another.own_info().peer_addresses, ["127.0.0.1:2380"]);
-    assert_eq!(ConfigFile::parse(&another.to_toml()).unwrap().resolve().unwrap(), another);
+    assert_round_trips(&another);
 
     let mut moved = config.clone();
     moved.listen_peer = ([10, 0, 0, 1], 2380).into();
@@ -305,7 +305,8 @@ fn mutated_settings_are_rejected_or_round_trip() {
     read_mutated(&[rest], 2000, |bytes| {
         let text = String::from_utf8_lossy(bytes);
         if let Ok(file) = read(&text) {
-            assert_eq!(ConfigFile::parse(&file.to_toml()).unwrap(), file);
+            let printed = ConfigFile::parse(&file.to_toml()).unwrap();
+            assert_eq!(ConfigFile { given_keys: file.given_keys.clone(), ..printed }, file);
         }
         drop((super::parse_time(&text), super::parse_size(&text)));
     });

@@ -1,10 +1,9 @@
 //! Durations and sizes in settings: those of [`kvraft_base::units`], or a bare number of
 //! milliseconds. Files and flags share these parsers, so they accept the same values.
 
-use std::{fmt::Display, time::Duration};
+use std::time::Duration;
 
-use kvraft_base::units::{self, SizeError, format_exact_millis, format_exact_size};
-use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+use kvraft_base::units::{self, SizeError};
 
 /// An invalid duration or size. The message quotes the input and lists valid forms.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,89 +44,12 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
     units::parse_size(text).map_err(|_| UnitError::Size(text.to_owned()))
 }
 
-/// Deserializes a string or a number with one parser.
-pub(super) fn deserialize_text<'de, D: Deserializer<'de>, T, E: Display>(
-    from: D,
-    parse: impl FnOnce(&str) -> Result<T, E>,
-) -> Result<T, D::Error> {
-    parse(&text_of(toml::Value::deserialize(from)?)).map_err(D::Error::custom)
-}
-
-/// Formats a TOML value, without quotes if it is a string.
-pub(super) fn text_of(value: toml::Value) -> String {
-    match value {
-        toml::Value::String(text) => text,
-        toml::Value::Datetime(time) => time.to_string(),
-        other => other.to_string(),
-    }
-}
-
-/// For `#[serde(with)]`: a time.
-pub(super) mod time {
-    use super::*;
-
-    pub(crate) fn serialize<S: Serializer>(time: &Duration, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&format_exact_millis(*time))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-        deserialize_text(from, parse_time)
-    }
-}
-
-/// For `#[serde(with)]`: an optional time.
-pub(super) mod time_option {
-    use super::*;
-
-    pub(crate) fn serialize<S: Serializer>(
-        time: &Option<Duration>,
-        out: S,
-    ) -> Result<S::Ok, S::Error> {
-        match time {
-            Some(time) => time::serialize(time, out),
-            None => out.serialize_none(),
-        }
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Option<Duration>, D::Error> {
-        time::deserialize(from).map(Some)
-    }
-}
-
-/// For `#[serde(with)]`: a size in bytes.
-pub(super) mod size {
-    use super::*;
-
-    pub(crate) fn serialize<S: Serializer>(size: &u64, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&format_exact_size(*size))
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-        deserialize_text(from, parse_size)
-    }
-}
-
 /// Parses a size, or `off` as 0.
 ///
 /// # Errors
 /// [`UnitError::Size`].
 pub fn parse_size_or_off(text: &str) -> Result<u64, UnitError> {
     if text.trim() == "off" { Ok(0) } else { parse_size(text) }
-}
-
-/// For `#[serde(with)]`: a size in bytes; 0 is written as `off`.
-pub(super) mod size_or_off {
-    use super::*;
-
-    pub(crate) fn serialize<S: Serializer>(size: &u64, out: S) -> Result<S::Ok, S::Error> {
-        if *size == 0 { out.serialize_str("off") } else { size::serialize(size, out) }
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-        deserialize_text(from, parse_size_or_off)
-    }
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ impl PeerEvents {
             tokens,
             edge: Arc::downgrade(edge),
             identity,
-            ends_abandoned_members: options.0.member_directory,
+            ends_abandoned_members: options.member_directory,
             cluster_token_hash,
         }
     }

@@ -8,7 +8,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 use super::server::read_identity;
 use crate::{
     config::{ConfigError, ListenAddress, ServerConfig, ServerOptions},
-    disk::{RealDisk, layout::holds_etcd_data, old_data::read_provenance},
+    disk::{RealDisk, old_data::read_provenance},
     net::listener::tcp,
     observe::audit,
     runtime::start_error::StartError,
@@ -31,9 +31,6 @@ pub fn check_machine(config: &ServerConfig, options: &ServerOptions) -> Result<(
             }
             Err(error) => return Err(StartError::Listen { role, address, error }),
         }
-    }
-    if holds_etcd_data(&config.data_dir) {
-        options.check_path("etcd-wal-dir")?;
     }
     Ok(check_writable(&config.data_dir)?)
 }

@@ -2,8 +2,6 @@
 //!
 //! Invariant: the server copies the password into no setting, message or file.
 
-use std::path::Path;
-
 use bytes::Bytes;
 use kvraft_input::Limit;
 use kvraft_kv::VERSION_AUTH;
@@ -117,18 +115,19 @@ fn is_hash(bytes: &[u8]) -> bool {
 }
 
 fn read_password(config: &ServerConfig, options: &ServerOptions) -> Result<String, StartError> {
-    let path = &options.0.root_password_file;
-    let variable = &options.0.root_password_variable;
-    let (source, read) = if path.is_empty() {
-        // The library's error would quote the value.
-        (variable, std::env::var(variable).map_err(|_| "it is not set, or not UTF-8".to_owned()))
+    let (source, read) = if let Some(path) = options.root_password_file.get() {
+        let text = Limit::PASSWORD.read_text(path).map_err(|error| error.to_string());
+        let password = text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
+        (path.display().to_string(), password)
     } else {
-        options.check_path("root-password-file")?;
-        let text = Limit::PASSWORD.read_text(Path::new(path)).map_err(|error| error.to_string());
-        (path, text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned()))
+        let variable = &options.root_password_variable;
+        // The library's error would quote the value.
+        let password =
+            std::env::var(variable).map_err(|_| "it is not set, or not UTF-8".to_owned());
+        (variable.clone(), password)
     };
     let why = match read {
-        _ if !options.0.version_hold.allows(VERSION_AUTH) => {
+        _ if !options.version_hold.allows(VERSION_AUTH) => {
             format!(
                 "users need cluster version {VERSION_AUTH}; raise or remove hold-cluster-version"
             )

@@ -127,7 +127,7 @@ impl Server {
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         config.validate()?;
-        let wants_restore = !options.0.restore_from.is_empty() && config.join.is_none();
+        let wants_restore = options.restore_from.is_set() && config.join.is_none();
         if wants_restore && read_identity(&config.data_dir)?.is_none() {
             let why = "`Server` cannot restore a backup; use `Bootstrap::restore`";
             return Err(ConfigError::of("restore-from", &why).into());
@@ -147,9 +147,9 @@ impl Server {
         on_fatal: Option<FatalHandler>,
     ) -> Result<Self, StartError> {
         let budget = options.memory_budget();
-        let disk_size = fit_defaults(&mut config, budget, options);
+        let disk_size = fit_defaults(&mut config, budget);
         config.check_distinct_listeners()?;
-        if options.0.member_directory {
+        if options.member_directory {
             auto_tls::store_certificate(&config);
         }
         let tls = load_tls(&config)?;
@@ -167,7 +167,7 @@ impl Server {
             Tracer::new(&config.tracing_identity(), config.cluster, config.member, trace_id)
         });
         let on_fatal = fatal_handler(on_fatal, disk.path().to_owned());
-        let hold = options.0.version_hold;
+        let hold = options.version_hold;
         let edge = Arc::new(ServerEdge::new(&config, hold, budget, tracer, on_fatal));
         edge.directory.get_or_init(|| replica.identity.directory);
         edge.metrics.integrity.on_recovered(&replica.notes);
@@ -314,13 +314,9 @@ fn start_tasks(
 }
 
 /// Lowers the defaults in `config` to fit the memory and the disk, and returns the disk's size.
-fn fit_defaults(
-    config: &mut ServerConfig,
-    budget: MemoryBudget,
-    options: &ServerOptions,
-) -> DiskSize {
+fn fit_defaults(config: &mut ServerConfig, budget: MemoryBudget) -> DiskSize {
     let disk_size = total_size(&config.data_dir);
-    config.fit(budget, disk_size, options);
+    config.fit(budget, disk_size);
     if disk_size.is_small() {
         tracing::info!(
             disk_reserve_bytes = config.limits.disk_reserve,
@@ -409,8 +405,8 @@ pub fn read_identity(data_dir: &Path) -> Result<Option<Identity>, StartError> {
 /// # Errors
 /// [`StartError::Disk`], which names the next step.
 pub fn check_layout(data_dir: &Path, options: &ServerOptions) -> Result<(), StartError> {
-    layout::check(data_dir, options.0.member_directory)?;
-    Ok(version_hold::check_adoption(data_dir, options.0.version_hold)?)
+    layout::check(data_dir, options.member_directory)?;
+    Ok(version_hold::check_adoption(data_dir, options.version_hold)?)
 }
 
 /// Opens the data directory, initializes it if necessary, and runs recovery.
@@ -431,7 +427,7 @@ fn open(
         (real.clone(), Box::new(real))
     };
     second_cluster::check(&config.data_dir, real.path())?;
-    let hold = options.0.version_hold;
+    let hold = options.version_hold;
     let is_flat = real.path() == config.data_dir;
     if !kvraft_store::is_formatted(disk.as_ref())? {
         kvraft_store::clear_for_new_member(disk.as_ref())?;
@@ -491,7 +487,7 @@ fn open_options(
             parked_time_max: config.request_time_max() * 7 / 8,
             clock_drift_ppm_max: config.clock_drift_max,
             founding_delay: founding_delay(config),
-            founds_with_majority: options.0.founds_with_majority,
+            founds_with_majority: options.founds_with_majority,
             auto_rejoin: config.auto_rejoin,
             ..config.limits.node()
         },
@@ -502,7 +498,7 @@ fn open_options(
         },
         snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
         versions: Versions::OF_BUILD,
-        version_hold: options.0.version_hold,
+        version_hold: options.version_hold,
         cluster: config.cluster,
         incarnation,
         seed: random_u64(),

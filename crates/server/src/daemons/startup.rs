@@ -201,7 +201,6 @@ impl Starter {
         // Before any wait, because the next start may lack the password.
         root_password::prepare(config, &self.options).await?;
         if layout::holds_etcd_data(&config.data_dir) {
-            self.options.check_path("etcd-wal-dir")?;
             config.check_distinct_listeners()?;
             let mut adopter = Adopter::start(self, config).await?;
             let prepared = self.prepare(config, Some(&mut adopter)).await;
@@ -263,10 +262,10 @@ impl Starter {
     fn configure(&mut self, config: &ServerConfig) -> Result<(), StartError> {
         let settings = &mut self.startup.settings;
         settings.ids = (config.cluster, config.member);
-        settings.force_new_cluster = self.options.0.force_new_cluster;
-        settings.member_directory = self.options.0.member_directory;
-        settings.rejoin_if_added = self.options.0.rejoin_if_added;
-        settings.has_restore = !self.options.0.restore_from.is_empty();
+        settings.force_new_cluster = self.options.force_new_cluster;
+        settings.member_directory = self.options.member_directory;
+        settings.rejoin_if_added = self.options.rejoin_if_added;
+        settings.has_restore = self.options.restore_from.is_set();
         settings.derived = match &self.founder {
             Some(founder) if settings.role != Role::Joiner => founder.derived_ids(config),
             _ => None,

@@ -110,13 +110,12 @@ pub(crate) struct AuditWriter(pub(crate) Arc<AuditLog>);
 
 /// Checks the audit settings, and changes nothing.
 pub(crate) fn check(options: &ServerOptions) -> Result<(), ConfigError> {
-    let values = &options.0;
-    if let AuditTarget::Path(path) = &values.audit_log {
+    if let AuditTarget::Path(path) = &options.audit_log {
         return destination::check(path).map_err(|error| unusable(options, &error));
     }
-    let has_prefixes = values.audit_log_reads.iter().next().is_some();
-    let needs_log = values.audit_log_strict == Some(true) || has_prefixes;
-    if values.audit_log == AuditTarget::Off && needs_log {
+    let has_prefixes = options.audit_log_reads.iter().next().is_some();
+    let needs_log = options.audit_log_strict == Some(true) || has_prefixes;
+    if options.audit_log == AuditTarget::Off && needs_log {
         let why = "audit-log-strict and audit-log-reads need it; name a file, or `stdout`";
         return Err(ConfigError::of("audit-log", &why));
     }
@@ -138,8 +137,8 @@ impl AuditWriter {
     ) -> Result<Option<Self>, ConfigError> {
         check(options)?;
         // Opening the file may change its end.
-        let lost_since = find_unclean_stop(config, &options.0.audit_log);
-        let destination = match &options.0.audit_log {
+        let lost_since = find_unclean_stop(config, &options.audit_log);
+        let destination = match &options.audit_log {
             AuditTarget::Off => return Ok(None),
             AuditTarget::Stdout => Destination::stream(io::stdout()),
             AuditTarget::Stderr => Destination::stream(io::stderr()),
@@ -162,8 +161,8 @@ impl AuditWriter {
             );
         });
         let log = Arc::new(AuditLog {
-            read_prefixes: options.0.audit_log_reads.iter().map(str::to_owned).collect(),
-            is_strict: options.0.audit_log_strict.unwrap_or(true),
+            read_prefixes: options.audit_log_reads.iter().map(str::to_owned).collect(),
+            is_strict: options.audit_log_strict.unwrap_or(true),
             queue_size_bytes_max: budget.cap(BUFFERS_SIZE_BYTES, MemoryShare::Backlog) / 2,
             queue: Mutex::new(queue),
             changed: Condvar::new(),

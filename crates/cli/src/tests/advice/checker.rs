@@ -8,7 +8,7 @@ use clap::{
     error::{ContextKind, ErrorKind},
 };
 use kvraft_bootstrap::etcd_args::translate;
-use kvraft_server::SettingGroup;
+use kvraft_server::Setting;
 
 use super::{
     mentions::{ARGUMENT, Mentions, anchor, is_name, split_etcd_clauses},
@@ -32,11 +32,7 @@ impl Checker {
     pub(super) fn new(messages: &[Message]) -> Self {
         let mut program = Arguments::command();
         program.build();
-        let mut settings = BTreeSet::new();
-        for group in SettingGroup::all() {
-            let table = group.table.map(|table| format!("{table}.")).unwrap_or_default();
-            settings.extend(group.settings.iter().map(|it| format!("{table}{}", it.key)));
-        }
+        let settings = Setting::all().map(|setting| setting.path.clone()).collect();
         let texts = messages.iter().map(|message| &message.text);
         let names = texts.filter(|text| !text.contains(' ')).cloned().collect();
         Self { program, settings, names }

@@ -4,7 +4,7 @@ use std::fs;
 
 use clap_mangen::roff::{Inline, Roff, bold, roman};
 use expect_test::expect_file;
-use kvraft_server::{Fallback, ServerOptions, Setting, SettingGroup};
+use kvraft_server::{Fallback, Setting, SettingGroup};
 
 use crate::shell::repository_path;
 
@@ -50,9 +50,10 @@ fn describe(setting: &Setting) -> String {
 
 fn markdown_table(group: &SettingGroup) -> String {
     let mut table = "\n| key | default | meaning |\n|---|---|---|".to_owned();
+    // The page on etcd's API covers the flags of the other groups.
+    let has_flags = group.title == "Further options";
     for setting @ Setting { key, help, .. } in &group.settings {
-        let option = ServerOptions::all().iter().find(|option| option.key == *key);
-        let flag = option.and_then(|option| option.etcd_flag);
+        let flag = if has_flags { setting.etcd_flags.last() } else { None };
         let flag = flag.map(|flag| format!(", `--{flag}`")).unwrap_or_default();
         table += &format!("\n| `{key}`{flag} | {} | {help} |", default_text(setting));
     }
@@ -67,7 +68,7 @@ fn configuration_reference_is_current() {
         let heading = page.find(&format!("# {}\n", group.title)).unwrap();
         let start = heading + page[heading..].find("\n| key |").unwrap();
         let end = start + page[start..].find("\n\n").unwrap();
-        page.replace_range(start..end, &markdown_table(&group));
+        page.replace_range(start..end, &markdown_table(group));
     }
     expect_file![path].assert_eq(&page);
 }

@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
-use kvraft_server::{OptionKind, ServerOptions};
+use kvraft_server::{Setting, SettingKind};
 use toml::Value;
 
-use super::{print_config, settings};
+use super::print_config;
 use crate::{
     nodes::{KVRAFT, assert_fails, assert_succeeds, combined, folder, stdout},
     shell::repository_path,
@@ -52,10 +52,10 @@ fn toml_values_of_every_type_mean_what_was_typed() {
         ("members", "[{ id = 1, peer = '127.0.0.1:2' }]"),
     ];
     let mut problems = Vec::new();
-    for (key, setting) in settings() {
-        let is_list = ServerOptions::all().iter().any(|it| it.key == key && it.is_list);
+    for setting @ Setting { path: key, .. } in Setting::all() {
+        let is_list = setting.kind == SettingKind::TextList;
         for sample in SAMPLES {
-            let others = base.iter().filter(|(name, _)| *name != key);
+            let others = base.iter().filter(|(name, _)| name != key);
             let lines = others.map(|(name, value)| format!("{name} = {value}\n"));
             let file = format!("{}{key} = {sample}\n", Vec::from_iter(lines).concat());
             let (printed, output) = print(&folder, ["server", "--config"], &file);
@@ -86,8 +86,8 @@ fn etcd_flags() -> BTreeSet<String> {
     let released = released.unwrap();
     let words = released.lines().filter(|line| line.starts_with("--")).flat_map(|it| it.split(' '));
     let flags = words.filter_map(|word| word.strip_prefix("--")?.split('=').next());
-    let options = ServerOptions::all().iter().filter_map(|option| option.etcd_flag);
-    flags.chain(options).map(str::to_owned).collect()
+    let declared = Setting::all().flat_map(|setting| setting.etcd_flags).copied();
+    flags.chain(declared).map(str::to_owned).collect()
 }
 
 /// The line for a flag in etcd's file, and its key there.
@@ -107,7 +107,7 @@ fn yaml_values_of_every_type_mean_what_was_typed() {
     let (defaults, _) = print(&folder, ["etcd", "--config-file"], "");
     let mut problems = Vec::new();
     for flag in etcd_flags() {
-        let option = ServerOptions::all().iter().find(|it| it.etcd_flag == Some(&flag));
+        let kind = Setting::for_etcd_flag(&flag).map(|setting| setting.kind);
         for sample in SAMPLES {
             let (line, key) = yaml_line(&flag, sample);
             let (printed, output) = print(&folder, ["etcd", "--config-file"], &line);
@@ -116,10 +116,10 @@ fn yaml_values_of_every_type_mean_what_was_typed() {
                 // A setting without effect causes a warning, unless its value is the default.
                 _ if printed == defaults => sample == "true" || output.contains(key),
                 // Like etcd, its own settings take a boolean as text.
-                (_, "true") => option.is_none_or(|option| option.kind != OptionKind::Text),
+                (_, "true") => !matches!(kind, Some(SettingKind::Text | SettingKind::TextList)),
                 (Some(printed), _) if sample.starts_with('[') => {
                     let is_joined = printed.to_string().contains("alpha,beta");
-                    is_joined == option.is_some_and(|option| option.is_list)
+                    is_joined == (kind == Some(SettingKind::TextList))
                 }
                 _ => true,
             };

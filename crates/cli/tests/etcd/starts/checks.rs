@@ -66,21 +66,17 @@ fn check_finds_a_restore_that_cannot_succeed() {
 }
 
 #[test]
-fn ambiguous_path_is_refused_only_if_it_is_read() {
+fn paths_are_relative_to_the_file_even_if_the_working_directory_has_them() {
     let site = &site_with_backup("check-paths", 1);
     let alone = &*members(site, &[0]);
-    let password = configure(site, 0, &[alone, "root-password-file = 'old.db'"]);
-    fs::write(site.folder.join("cwd/old.db"), "other").unwrap();
-    password.assert_refused("root-password-file: the relative path");
+    let password = configure(site, 0, &[alone, "root-password-file = 'secret'"]);
+    fs::write(site.folder.join("cwd/secret"), "other").unwrap();
+    password.assert_refused("the root password in");
     configure(site, 0, &[alone]).assert_refused("an earlier start had a root password");
     fs::remove_file(site.folder.join("m0.etcd/root-password.pending")).unwrap();
-    configure(site, 0, &[alone, RESTORE]).assert_refused("restore-from: the relative path");
 
-    let absolute = format!("restore-from = {:?}", site.folder.join("old.db"));
-    configure(site, 0, &[alone, &absolute]).serve("old");
-    let left_over = configure(site, 0, &[alone, RESTORE, "root-password-file = 'old.db'"]);
-    left_over.check().unwrap();
-    left_over.serve("old");
+    fs::write(site.folder.join("cwd/old.db"), "other").unwrap();
+    configure(site, 0, &[alone, RESTORE]).serve("old");
     lose_volume(site, 0);
 
     fs::write(site.folder.join("secret"), "s3cret").unwrap();

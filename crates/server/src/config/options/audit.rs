@@ -2,7 +2,7 @@
 
 use kvraft_base::units::format_exact_size;
 
-use super::value::{OptionKind, Value};
+use crate::config::{SettingKind, value::Value};
 
 /// The receiver of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub(crate) enum AuditTarget {
 }
 
 impl Value for AuditTarget {
-    const KIND: OptionKind = OptionKind::Text;
+    const KIND: SettingKind = SettingKind::Text;
 
     fn parse(text: &str) -> Result<Self, String> {
         match text.to_ascii_lowercase().as_str() {
@@ -41,7 +41,7 @@ impl Value for AuditTarget {
 }
 
 /// Key prefixes as they were written, separated by commas.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Prefixes(String);
 
 impl Prefixes {
@@ -53,8 +53,7 @@ impl Prefixes {
 }
 
 impl Value for Prefixes {
-    const KIND: OptionKind = OptionKind::Text;
-    const IS_LIST: bool = true;
+    const KIND: SettingKind = SettingKind::TextList;
 
     /// Also accepts a TOML list. Rejects the remains of one, such as those that a shell leaves,
     /// because they would match no key.
@@ -83,7 +82,7 @@ impl Value for Prefixes {
 pub(crate) struct RotationSize(pub(crate) u64);
 
 impl Value for RotationSize {
-    const KIND: OptionKind = OptionKind::Number;
+    const KIND: SettingKind = SettingKind::Number;
 
     /// Rejects a number that was probably meant as megabytes, which would keep only a few lines.
     fn parse(text: &str) -> Result<Self, String> {

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, fmt::Debug, fs};
 use kvraft_fuzzing::read_mutated;
 
 use super::*;
+use crate::config::{ConfigFile, Setting, value::Value};
 
 const REQUIRED: &str = "data-dir = 'd'\nlisten-client = 'off'\nlisten-peer = 'off'\n";
 const INTERVAL: &str = "grpc-keepalive-interval";
@@ -19,15 +20,12 @@ fn with_file<T>(more: &str, read: impl FnOnce(&std::path::Path) -> T) -> T {
 }
 
 #[test]
-fn declarations_have_valid_defaults_and_unused_keys() {
-    for option in ServerOptions::all() {
-        let mut options = ServerOptions::default();
-        options.set(option.key, option.default).unwrap();
-        assert_eq!(options, ServerOptions::default());
-        let error = ConfigFile::parse(&format!("{REQUIRED}{} = 0", option.key)).unwrap_err();
-        assert!(error.message().starts_with("unknown field"), "{}: {error}", option.key);
+fn keys_and_etcd_flags_are_unique() {
+    let keys: Vec<_> = Setting::all().map(|setting| setting.key).collect();
+    let flags: Vec<_> = Setting::all().flat_map(|setting| setting.etcd_flags).copied().collect();
+    for names in [keys, flags] {
+        assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
     }
-    assert_eq!(keys().collect::<BTreeSet<_>>().len(), ALL.len());
 }
 
 #[test]
@@ -62,17 +60,18 @@ fn setter_validates_the_key_and_the_value() {
 
 #[test]
 fn overrides_reach_options_and_other_keys_and_round_trip() {
-    let (mut file, mut options) = parse_file(&format!("{REQUIRED}{INTERVAL} = 5000")).unwrap();
-    assert_eq!(options.0.grpc_keepalive_interval, Duration::from_secs(5));
+    let mut file = ConfigFile::parse(&format!("{REQUIRED}{INTERVAL} = 5000")).unwrap();
+    assert_eq!(file.options.grpc_keepalive_interval, Duration::from_secs(5));
     for set in ["grpc-keepalive-timeout = '3s'", "grpc-keepalive-interval=2h", "bcrypt-cost=5"] {
-        file.set_with_options(set, &mut options).unwrap();
+        file.set(set).unwrap();
     }
-    assert_eq!(options.0.grpc_keepalive_timeout, Duration::from_secs(3));
-    assert_eq!(options.0.grpc_keepalive_interval, Duration::from_secs(7200));
+    assert_eq!(file.options.grpc_keepalive_timeout, Duration::from_secs(3));
+    assert_eq!(file.options.grpc_keepalive_interval, Duration::from_secs(7200));
     assert_eq!(file.bcrypt_cost, 5);
-    let error = file.set_with_options("grpc-keepalive-timout=1s", &mut options).unwrap_err();
+    let error = file.set("grpc-keepalive-timout=1s").unwrap_err();
     assert!(error.to_string().ends_with("did you mean `grpc-keepalive-timeout`?"), "{error}");
-    assert_eq!(parse_file(&(options.to_toml() + &file.to_toml())).unwrap(), (file, options));
+    let printed = ConfigFile::parse(&file.to_toml()).unwrap();
+    assert_eq!(ConfigFile { given_keys: file.given_keys.clone(), ..printed }, file);
 }
 
 #[test]
@@ -87,20 +86,28 @@ fn file_errors_name_the_line_and_every_problem() {
             &["2 problems", "- grpc-keepalive-timeout: \"-1\" is not a duration", "- learner: "],
         ),
     ] {
-        let error = with_file(more, ConfigFile::read_with_options).unwrap_err().to_string();
+        let error = with_file(more, ConfigFile::read).unwrap_err().to_string();
         assert!(expected.iter().all(|text| error.contains(text)), "{expected:?}: {error}");
     }
 }
 
-/// `ConfigFile::read` has no place for an option, and must not drop it silently.
 #[test]
-fn reader_without_options_accepts_only_printed_defaults() {
-    let mut options = ServerOptions::default();
-    assert!(keys().all(|key| options.to_toml().contains(&format!("# {key} = "))));
-    with_file(&options.to_toml(), ConfigFile::read).unwrap();
-    options.set(TIMEOUT, "3s").unwrap();
-    let error = with_file(&options.to_toml(), ConfigFile::read).unwrap_err().to_string();
-    assert!(error.contains("ConfigFile::read_with_options"), "{error}");
+fn resolving_does_not_drop_an_option_silently() {
+    let file = ConfigFile::parse(&format!("{REQUIRED}member = 1\naudit-log = 'a'")).unwrap();
+    let error = file.resolve().unwrap_err().to_string();
+    assert!(error.contains("start the server with `Bootstrap`"), "{error}");
+}
+
+#[test]
+fn paths_are_relative_to_the_file_and_keep_their_text() {
+    let more = "restore-from = 's3://b/n'\nroot-password-file = 'secret'";
+    with_file(more, |path| {
+        let options = ConfigFile::read(path).unwrap().options;
+        assert_eq!(options.root_password_file.get(), Some(&*path.with_file_name("secret")));
+        assert_eq!(options.root_password_file.as_written(), "secret");
+        assert_eq!(options.get("restore-from").as_deref(), Some("s3://b/n"));
+        assert_eq!(options.etcd_wal_dir.get(), None);
+    });
 }
 
 #[test]
@@ -108,8 +115,8 @@ fn mutated_options_are_rejected_or_round_trip() {
     let sample = "grpc-keepalive-interval = \"2h\"\ngrpc-keepalive-timeout = 20000\n";
     read_mutated(&[sample], 2000, |bytes| {
         let text = format!("{REQUIRED}{}", String::from_utf8_lossy(bytes));
-        if let Ok((_, options)) = parse_file(&text) {
-            assert_eq!(parse_file(&(options.to_toml() + REQUIRED)).unwrap().1, options);
+        if let Ok(file) = ConfigFile::parse(&text) {
+            assert_eq!(ConfigFile::parse(&file.to_toml()).unwrap().options, file.options);
         }
     });
 }

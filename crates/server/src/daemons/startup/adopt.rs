@@ -1,6 +1,6 @@
 //! Carries out the adoption of etcd's data, and keeps the server's ports alive meanwhile.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use kvraft_base::{ClusterId, DiskError, MemberId};
 use kvraft_replica::startup::{Adoption, Conversion, DiskState, EtcdData};
@@ -51,11 +51,8 @@ impl Adopter {
         tasks.spawn(ports.serve_unready(tls.clients, config.client_cert_auth, reason));
         tracing::info!(data = %config.data_dir.display(), "found etcd's data; checking it");
         let reader = Arc::clone(&directory);
-        let wal_dir = starter.options.0.etcd_wal_dir.clone();
-        let data = run_cancellable(move |cancelled| {
-            let wal_dir = if wal_dir.is_empty() { None } else { Some(Path::new(&wal_dir)) };
-            reader.read(wal_dir, cancelled)
-        });
+        let wal_dir = starter.options.etcd_wal_dir.clone();
+        let data = run_cancellable(move |cancelled| reader.read(wal_dir.get(), cancelled));
         let data = watch::Sender::new(data.await?);
         let standby = Standby::Adopting(Arc::clone(&directory), data.subscribe());
         tasks.spawn(standby.serve(Port::bind_peers(config)?, tls.peers));
@@ -154,7 +151,7 @@ impl Adopter {
         self.report(starter, |data| data.staged = None);
         let seed = conversion.seed();
         let copy_count = 1 + u64::from(conversion.source.is_some());
-        let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &starter.options);
+        let reserve_bytes = config.reserve_on(total_size(&config.data_dir));
         let written = self.write_copy(conversion, starter).await;
         let written = written.and_then(|converted| {
             self.directory.check_space(reserve_bytes)?;

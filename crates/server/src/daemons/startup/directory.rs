@@ -56,7 +56,7 @@ impl Starter {
     /// whether `force-new-cluster` is set.
     pub(super) async fn arrange_directory(&self, config: &ServerConfig) -> Result<(), DiskError> {
         let data_dir = config.data_dir.clone();
-        let hold = self.options.0.version_hold;
+        let hold = self.options.version_hold;
         let creates_member_directory =
             self.creates_member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
         let settings = &self.startup.settings;

@@ -31,7 +31,7 @@ impl Starter {
     /// Deletes the old data that is superseded, or whose space is needed.
     pub(super) async fn reclaim_before_start(&mut self, config: &ServerConfig) {
         for old in self.old_data(config) {
-            let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &self.options);
+            let reserve_bytes = config.reserve_on(total_size(&config.data_dir));
             let is_superseded = old.is_superseded;
             self.reclaim(old, config, || ReclaimConditions {
                 is_superseded,
@@ -51,7 +51,7 @@ impl Starter {
         if self.old_data(config).is_empty() {
             return time::sleep(pause).await;
         }
-        let reserve_bytes = config.reserve_on(total_size(&config.data_dir), &self.options);
+        let reserve_bytes = config.reserve_on(total_size(&config.data_dir));
         let status = &server.edge().status_cache;
         let conditions = || ReclaimConditions {
             may_have_leader: status.has_leader(),

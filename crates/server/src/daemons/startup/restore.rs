@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     api::serving::Ports,
-    config::{ConfigError, ServerConfig, ServerOptions, derived_id},
+    config::{ConfigError, FilePath, ServerConfig, ServerOptions, derived_id},
     daemons::{
         root_password,
         server::{check_layout, check_start, load_tls, read_identity},
@@ -52,7 +52,7 @@ impl Starter {
         config: &mut ServerConfig,
         read: BackupReader,
     ) -> Result<bool, StartError> {
-        if self.options.0.restore_from.is_empty() {
+        if !self.options.restore_from.is_set() {
             return Ok(false);
         }
         self.configure(config)?;
@@ -64,8 +64,8 @@ impl Starter {
         }
         if root_password::prepare(config, &self.options).await?.is_some() {
             // The start uses the stored hash: a password in a pipe cannot be read twice.
-            self.options.0.root_password_file.clear();
-            self.options.0.root_password_variable.clear();
+            self.options.root_password_file = FilePath::default();
+            self.options.root_password_variable.clear();
         }
         check_start(config).await?;
         let mut restorer = Restorer::start(self, config)?;
@@ -92,12 +92,12 @@ impl Starter {
     /// Checks the settings that [`Self::restore`] needs to read a backup.
     ///
     /// # Errors
-    /// [`ConfigError`] if the path is ambiguous, or the settings state ids.
+    /// [`ConfigError`] if the settings state ids.
     pub fn check_restore(&self) -> Result<(), ConfigError> {
         if !self.may_change_ids() {
             return Err(ConfigError::of("restore-from", &RestoreWait::ExplicitIds));
         }
-        self.options.check_path("restore-from")
+        Ok(())
     }
 
     fn may_change_ids(&self) -> bool {
@@ -149,7 +149,7 @@ impl Restorer {
             cluster: config.cluster,
             members: config.first_members()?,
             derived: if starter.may_change_ids() { derived.clone() } else { None },
-            start_revision: starter.options.0.restore_start_revision,
+            start_revision: starter.options.restore_start_revision,
             accepts_remote_peers: config.accepts_remote_peers(),
         };
         let staged = run_blocking(|| StagedRestore::open(&config.data_dir))?;
@@ -244,10 +244,9 @@ impl Restorer {
         options: &ServerOptions,
         read: BackupReader,
     ) -> Result<(u64, Revision), StartError> {
-        options.check_path("restore-from")?;
         self.discard_copy()?;
         tracing::info!(revision = start_revision.0, "restoring the backup");
-        if options.0.restore_start_revision == Some(start_revision) {
+        if options.restore_start_revision == Some(start_revision) {
             tracing::warn!(
                 "restore-start-revision is valid for one restore; raise it before another"
             );
@@ -256,7 +255,7 @@ impl Restorer {
         let data_dir = self.staged.copy_path();
         let reading = run_cancellable(move |cancelled| {
             read(&RestoreJob {
-                version_hold: options.0.version_hold.version(),
+                version_hold: options.version_hold.version(),
                 options,
                 data_dir,
                 start_revision,
@@ -353,9 +352,9 @@ impl Restorer {
         options: &ServerOptions,
     ) -> Result<(), DiskError> {
         self.set_ids(config, copy);
-        let hold = options.0.version_hold;
+        let hold = options.version_hold;
         let wants_member_directory =
-            options.0.member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
+            options.member_directory && hold.allows(VERSION_MEMBER_DIRECTORY);
         let form = if hold.allows(VERSION_GUARD_FOLDER) { Form::Folder } else { Form::File };
         run_blocking(|| self.staged.commit(wants_member_directory, form))?;
         tracing::info!(
@@ -381,10 +380,16 @@ fn log_notes(notes: &str) {
 
 /// Hashes everything that determines the restored data and the members' ids.
 fn hash_settings(restore: &Restore, config: &ServerConfig, options: &ServerOptions) -> u64 {
-    let keys = ServerOptions::all().iter().map(|option| option.key);
-    let keys = keys.filter(|key| key.starts_with("restore-"));
-    let mut parts: Vec<String> = keys.filter_map(|key| options.get_as_written(key)).collect();
-    let version = options.0.version_hold.version().unwrap_or(Versions::OF_BUILD.newest);
+    let number = |revision: Option<Revision>| revision.map_or(0, |it| it.0).to_string();
+    // Members of different releases must compute the same hash, so keep this form and order.
+    let mut parts = vec![
+        options.restore_from.as_written().to_owned(),
+        options.restore_at.clone(),
+        number(options.restore_revision),
+        options.restore_approximate_auth.to_string(),
+        number(options.restore_start_revision),
+    ];
+    let version = options.version_hold.version().unwrap_or(Versions::OF_BUILD.newest);
     let has_password = PendingRoot::of(&config.data_dir).path().exists();
     parts.push(format!("{version} {:x} {has_password}", restore.cluster));
     parts.extend(restore.members.voters().iter().map(|id| format!("{id:x}")));

@@ -34,8 +34,8 @@ pub fn choose_start_revision(last: Revision) -> Revision {
 
 /// Whether `force-new-cluster` raises the revision. `stored` is `None` if the members are unknown.
 pub(super) fn is_raise_wanted(options: &ServerOptions, stored: Option<&StoredMembers>) -> bool {
-    let by_default = !options.0.keep_revisions && stored.is_none_or(StoredMembers::may_lack_writes);
-    options.0.force_new_cluster_raises_revision.unwrap_or(by_default)
+    let by_default = !options.keep_revisions && stored.is_none_or(StoredMembers::may_lack_writes);
+    options.force_new_cluster_raises_revision.unwrap_or(by_default)
 }
 
 /// Schedules a raise for the time when the directory belongs to `cluster`, or cancels any.

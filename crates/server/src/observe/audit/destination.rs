@@ -126,7 +126,7 @@ impl Destination {
         let file = open_private(&path)?;
         let data = RealDisk::inspect(&config.data_dir).map_err(io::Error::other)?;
         let shares_disk = file.metadata()?.dev() == data.path().metadata()?.dev();
-        let size_bytes_max = match options.0.audit_log_size.0 {
+        let size_bytes_max = match options.audit_log_size.0 {
             0 => u64::MAX,
             size if shares_disk => total_size(&config.data_dir).cap(size, DiskShare::File),
             size => size,
@@ -146,7 +146,7 @@ impl Destination {
             has_sync_failed: false,
             size_bytes_max,
             unrotated_bytes: 0,
-            rotated_count_max: match options.0.audit_log_files {
+            rotated_count_max: match options.audit_log_files {
                 0 => u64::MAX,
                 count => count,
             },

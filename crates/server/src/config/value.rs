@@ -1,4 +1,4 @@
-//! The types that an option can have. An option with a restricted range gets a type of its own.
+//! The types of settings that are parsed from text. A restricted range gets a type of its own.
 
 use std::time::Duration;
 
@@ -8,28 +8,12 @@ use kvraft_base::{
 };
 use kvraft_kv::Versions;
 use kvraft_replica::{MemoryBudget, VersionHold, startup::START_REVISION_MAX};
-use serde::{Deserialize as _, Deserializer, de::Error as _};
 
-use crate::config::{memory::MemoryLimit, units};
+use super::{SettingKind, memory::MemoryLimit, units};
 
-/// The type of an option's value, which determines the syntax of its etcd flag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OptionKind {
-    /// A duration, such as `30s`.
-    Time,
-    /// A count, or a size such as `64MiB`.
-    Number,
-    /// `true` or `false`.
-    Switch,
-    /// Any text, such as a path.
-    Text,
-}
-
-/// The type of an option. `parse` accepts the text of every value that `to_toml` returns.
+/// A type that is written as text. `parse` accepts the text of every value that `to_toml` returns.
 pub(super) trait Value: Sized {
-    const KIND: OptionKind;
-    const IS_LIST: bool = false;
+    const KIND: SettingKind;
 
     /// Parses and validates a value. The error quotes `text`, and lists the valid forms.
     fn parse(text: &str) -> Result<Self, String>;
@@ -37,31 +21,17 @@ pub(super) trait Value: Sized {
     fn to_toml(&self) -> toml::Value;
 }
 
-/// For `#[serde(deserialize_with)]`.
-pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Value>(from: D) -> Result<T, D::Error> {
-    let value = toml::Value::deserialize(from)?;
-    check_type(&value, T::KIND, T::IS_LIST).map_err(D::Error::custom)?;
-    T::parse(&units::text_of(value)).map_err(D::Error::custom)
-}
-
-/// Rejects a boolean, list or table for a text option. Other options rely on their parsers.
-pub(super) fn check_type(
-    value: &toml::Value,
-    kind: OptionKind,
-    is_list: bool,
-) -> Result<(), String> {
-    let found = match value {
-        _ if kind != OptionKind::Text => return Ok(()),
-        toml::Value::Boolean(_) => "a boolean",
-        toml::Value::Array(_) if !is_list => "a list",
-        toml::Value::Table(_) => "a table",
-        _ => return Ok(()),
-    };
-    Err(format!("expected text, but found {found}: use a quoted string, or \"\" for none"))
+/// Formats a TOML value, without quotes if it is a string.
+pub(super) fn text_of(value: toml::Value) -> String {
+    match value {
+        toml::Value::String(text) => text,
+        toml::Value::Datetime(time) => time.to_string(),
+        other => other.to_string(),
+    }
 }
 
 impl Value for Duration {
-    const KIND: OptionKind = OptionKind::Time;
+    const KIND: SettingKind = SettingKind::Time;
 
     fn parse(text: &str) -> Result<Self, String> {
         units::parse_time(text).map_err(|error| error.to_string())
@@ -73,7 +43,7 @@ impl Value for Duration {
 }
 
 impl Value for u64 {
-    const KIND: OptionKind = OptionKind::Number;
+    const KIND: SettingKind = SettingKind::Number;
 
     fn parse(text: &str) -> Result<Self, String> {
         units::parse_size(text).map_err(|error| error.to_string())
@@ -86,7 +56,7 @@ impl Value for u64 {
 }
 
 impl Value for String {
-    const KIND: OptionKind = OptionKind::Text;
+    const KIND: SettingKind = SettingKind::Text;
 
     fn parse(text: &str) -> Result<Self, String> {
         Ok(text.to_owned())
@@ -98,7 +68,7 @@ impl Value for String {
 }
 
 impl Value for bool {
-    const KIND: OptionKind = OptionKind::Switch;
+    const KIND: SettingKind = SettingKind::Switch;
 
     fn parse(text: &str) -> Result<Self, String> {
         text.trim().parse().map_err(|_| format!("{text:?} is not true or false"))
@@ -111,7 +81,7 @@ impl Value for bool {
 
 /// A switch whose default depends on the situation.
 impl Value for Option<bool> {
-    const KIND: OptionKind = OptionKind::Switch;
+    const KIND: SettingKind = SettingKind::Switch;
 
     fn parse(text: &str) -> Result<Self, String> {
         match text.trim() {
@@ -128,7 +98,7 @@ impl Value for Option<bool> {
 }
 
 impl Value for Option<Revision> {
-    const KIND: OptionKind = OptionKind::Number;
+    const KIND: SettingKind = SettingKind::Number;
 
     fn parse(text: &str) -> Result<Self, String> {
         match text.trim().parse() {
@@ -146,7 +116,7 @@ impl Value for Option<Revision> {
 }
 
 impl Value for VersionHold {
-    const KIND: OptionKind = OptionKind::Number;
+    const KIND: SettingKind = SettingKind::Number;
 
     /// Rejects a version above this build's, with which a typo would hold nothing.
     fn parse(text: &str) -> Result<Self, String> {
@@ -168,7 +138,7 @@ impl Value for VersionHold {
 }
 
 impl Value for MemoryLimit {
-    const KIND: OptionKind = OptionKind::Number;
+    const KIND: SettingKind = SettingKind::Number;
 
     fn parse(text: &str) -> Result<Self, String> {
         match u64::parse(text)? {
