@@ -10,7 +10,6 @@
 #![warn(missing_docs)]
 
 mod api;
-mod compat;
 mod config;
 mod daemons;
 mod disk;
@@ -24,7 +23,6 @@ mod runtime;
 
 pub use api::transport::connections::CLIENT_STREAMS_MAX;
 pub use api::transport::web_guard::{AllowedOrigin, Forbidden, WebGuard};
-pub use compat::Lane;
 pub use config::{
     AddressError, AuthToken, AuthTokenError, ConfigError, ConfigFile, Fallback, FilePath, IdSalt,
     JoinInfo, JwtSettings, LISTEN_OFF, Limits, LogError, LogFormat, MemberConfig, MemberEntry,
@@ -42,8 +40,8 @@ pub use daemons::server::{
     Server, check_layout, check_ports, check_socket_paths, check_tls, check_tokens, read_identity,
 };
 pub use daemons::startup::{
-    AdmissionError, BackupReader, DataLoss, FOUNDING_WARNING, Founder, Rejoiner, Restart,
-    RestoreJob, Starter, choose_start_revision,
+    AdmissionError, BackupReader, FOUNDING_WARNING, Restart, RestoreJob, Starter,
+    choose_start_revision,
 };
 pub use disk::etcd::ETCD_DIRECTORY;
 pub use disk::layout::holds_etcd_data;

@@ -8,7 +8,6 @@ mod founder;
 mod monitor;
 mod queries;
 mod reclaim;
-mod rejoiner;
 mod replace;
 mod restore;
 mod restore_job;
@@ -32,14 +31,13 @@ use tokio::{sync::watch, time};
 
 pub use self::{
     admission::AdmissionError,
-    founder::Founder,
     monitor::Restart,
-    rejoiner::{DataLoss, Rejoiner},
     restore_job::{BackupReader, RestoreJob},
     revision::choose_start_revision,
 };
 use self::{
     adopt::Adopter,
+    founder::Founder,
     monitor::{Cause, Stop},
     queries::Queries,
     replace::Replacement,
@@ -104,39 +102,15 @@ impl Starter {
             |id, name: &str| id == Some(config.member.0) || file.name.as_deref() == Some(name);
         let listed = file.members.iter().filter(|member| is_own(member.id, &member.name));
         let listed = listed.flat_map(|own| own.peer.split(',')).map(|it| it.trim().to_owned());
-        let mut starter =
-            Self::from_parts(config, Founder::new(file), listed.collect(), &file.join_peers);
-        starter.applicant = admission::applicant(file);
-        let settings = &mut starter.startup.settings;
-        settings.auto_rejoin = config.auto_rejoin;
-        // Without a `Founder`, the configured cluster id is not a derived one, so it must match
-        // exactly.
-        if starter.founder.is_none()
-            && let Some(stated) = file.cluster
-        {
-            settings.expected = ExpectedCluster::Id(ClusterId(stated));
-        }
-        if !file.join.is_empty() {
-            settings.role = Role::Joiner;
-            starter.has_peer_settings = true;
-        }
-        starter
-    }
-
-    /// `listed` holds this server's addresses in the member list, and `peers` those of other
-    /// servers that the list lacks.
-    fn from_parts(
-        config: &ServerConfig,
-        founder: Option<Founder>,
-        listed: Vec<String>,
-        peers: &[String],
-    ) -> Self {
         let info = config.own_info();
-        let addresses = identifying_addresses([info.peer_addresses, listed].concat());
+        let addresses =
+            identifying_addresses(info.peer_addresses.into_iter().chain(listed).collect());
         let mut queries = Queries::new(addresses.clone());
         let others = config.members.iter().filter(|member| member.id != config.member);
-        queries.add(others.flat_map(|member| member.info().peer_addresses).chain(peers.to_vec()));
-        let has_peer_settings = queries.has_peers();
+        queries.add(others.flat_map(|member| member.info().peer_addresses));
+        queries.add(file.join_peers.clone());
+        let is_joining = !file.join.is_empty();
+        let has_peer_settings = is_joining || queries.has_peers();
         let founder_count = match read_identity(&config.data_dir) {
             Ok(Some(stored)) => {
                 queries.add_members(&stored.members, stored.member);
@@ -144,12 +118,21 @@ impl Starter {
             }
             _ => config.members.len(),
         };
-        let role = Role::of(founder_count);
-        let settings = Settings { name: info.name, addresses, role, ..Settings::default() };
+        let role = if is_joining { Role::Joiner } else { Role::of(founder_count) };
+        let mut settings = Settings { name: info.name, addresses, role, ..Settings::default() };
+        settings.auto_rejoin = config.auto_rejoin;
+        let founder = Founder::new(file);
+        // Without a `Founder`, the configured cluster id is not a derived one, so it must match
+        // exactly.
+        if founder.is_none()
+            && let Some(stated) = file.cluster
+        {
+            settings.expected = ExpectedCluster::Id(ClusterId(stated));
+        }
         Self {
             options: ServerOptions::default(),
             startup: Startup::new(settings, DiskState::Stored),
-            applicant: Applicant::default(),
+            applicant: admission::applicant(file),
             founder,
             queries,
             has_peer_settings,

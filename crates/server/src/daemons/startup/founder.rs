@@ -6,22 +6,21 @@ use std::{collections::BTreeMap, path::Path};
 
 use kvraft_backup::member_url;
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_replica::startup::{DerivedIds, DiskState, Founding, Outcome, Query};
+use kvraft_replica::startup::DerivedIds;
 use kvraft_store::{Identity, OpenError};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use super::{Cause, Starter};
 use crate::{
     config::{ConfigFile, IdSalt, MemberEntry, ServerConfig, normalized_id, unsalted_cluster_id},
-    daemons::server::{Server, read_identity},
+    daemons::server::read_identity,
     disk::{FLIGHT_DIRECTORY, RealDisk, own_files},
     runtime::start_error::StartError,
 };
 
 /// An initial member whose cluster id is derived from its settings. Its cluster may already run
-/// with another [`IdSalt`]. A [`Starter`] includes these steps.
+/// with another [`IdSalt`].
 #[derive(Clone, Debug)]
-pub struct Founder {
+pub(super) struct Founder {
     token: Option<String>,
     unsalted_cluster: u64,
     /// This server's addresses in the member list, which may differ from the advertised ones.
@@ -33,8 +32,7 @@ pub struct Founder {
 impl Founder {
     /// Creates a `Founder` from the settings. Returns `None` if they have an explicit cluster id
     /// that is not derived from the cluster token.
-    #[must_use]
-    pub fn new(file: &ConfigFile) -> Option<Self> {
+    pub(super) fn new(file: &ConfigFile) -> Option<Self> {
         let token = file.cluster_token.clone();
         let unsalted_cluster = unsalted_cluster_id(file);
         let is_derived = |id| token.is_some() && IdSalt::between(id, unsalted_cluster).is_some();
@@ -56,42 +54,13 @@ impl Founder {
         Some(Self { token, unsalted_cluster, listed_addresses, has_explicit_ids })
     }
 
-    /// Asks each listed member once, before the first start, and changes the ids in `config` if a
-    /// member's cluster lists this server.
-    ///
-    /// # Errors
-    /// [`StartError`] if the settings or the data directory cannot be used.
-    pub async fn prepare(&self, config: &mut ServerConfig) -> Result<(), StartError> {
-        if read_identity(&config.data_dir)?.is_some() {
-            return Ok(());
-        }
-        // Reject an invalid member list before any peer is queried.
-        config.first_members()?;
-        let mut starter = self.starter(config);
-        starter.configure(config)?;
-        starter.startup.on_disk(DiskState::Empty);
-        let responses = starter.queries.run(Query::Brief, None).await;
-        match starter.startup.decide(&responses) {
-            Outcome::Found(Founding::WithIds(cluster)) => self.adopt(config, cluster),
-            _ => Ok(()),
-        }
-    }
-
-    /// Polls the listed members while `server` has no data. Returns the id of a cluster that lists
-    /// this server under different ids, or `None` as soon as the server's log has an entry.
-    pub async fn find_cluster(&self, server: &Server, config: &ServerConfig) -> Option<ClusterId> {
-        match self.starter(config).poll_peers(server, config).await? {
-            Cause::OtherIds(cluster) => Some(cluster),
-            _ => None,
-        }
-    }
-
     /// Changes the ids in `config` and in the data directory to those of `cluster`. The server must
     /// be stopped. Changes nothing if the directory has been used in the meantime.
-    ///
-    /// # Errors
-    /// [`StartError`] if the data directory cannot be read or written.
-    pub fn adopt(&self, config: &mut ServerConfig, cluster: ClusterId) -> Result<(), StartError> {
+    pub(super) fn adopt(
+        &self,
+        config: &mut ServerConfig,
+        cluster: ClusterId,
+    ) -> Result<(), StartError> {
         let stored = read_identity(&config.data_dir)?;
         let Some(ids) = self.derived_ids(config) else { return Ok(()) };
         let Some(members) = ids.members_in(cluster) else { return Ok(()) };
@@ -112,10 +81,6 @@ impl Founder {
             "the listed members already form a cluster; using its ids"
         );
         Ok(())
-    }
-
-    fn starter(&self, config: &ServerConfig) -> Starter {
-        Starter::from_parts(config, Some(self.clone()), self.listed_addresses.clone(), &[])
     }
 
     /// This server's ids and initial members, or `None` if it has no valid list of them.

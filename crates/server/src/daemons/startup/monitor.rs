@@ -93,11 +93,7 @@ impl Starter {
 
     /// Queries the peers until the server must restart. Returns `None` once their responses can no
     /// longer cause that, and there is no old data to reclaim.
-    pub(super) async fn poll_peers(
-        &mut self,
-        server: &Server,
-        config: &ServerConfig,
-    ) -> Option<Cause> {
+    async fn poll_peers(&mut self, server: &Server, config: &ServerConfig) -> Option<Cause> {
         self.configure(config).ok()?;
         let volume = Fingerprint::of(&config.data_dir);
         let mut logged = String::new();
