@@ -20,7 +20,7 @@ use kvraft_client::{
 use kvraft_replica::startup::{
     DiskState, Joining, ListedMember, Outcome, Responses, Role, RunningPeer, Settings, Startup,
 };
-use kvraft_server::{ConfigFile, JoinInfo, ServerConfig, Starter, join_coordinator_over};
+use kvraft_server::{ConfigFile, JoinInfo, ServerConfig, Starter, join_coordinator};
 use tokio::net::TcpStream;
 
 use self::cluster::Cluster;
@@ -71,7 +71,7 @@ pub(super) async fn register(
     let (peer, client) = config.own_addresses();
     let name = own.map_or(&config.name, |own| &own.name);
     let tls = config.outward_tls();
-    let joined = join_coordinator_over(&tls, address, wanted, name, &peer, &client).await?;
+    let joined = join_coordinator(&tls, address, wanted, name, &peer, &client).await?;
     if let Some(wanted) = wanted.filter(|wanted| *wanted != joined.member) {
         let id = joined.member;
         tracing::warn!(

@@ -1,7 +1,7 @@
 //! The server's IO layer, built on tokio: gRPC, peers, threads, disks, configuration, logs.
 //!
 //! The crates below this one use no clocks, sockets, threads or files. This crate supplies them to
-//! a server's state machines, which are called lanes. [`Server::start`] starts a server.
+//! a server's state machines, which are called lanes. [`Starter`] starts a server.
 //!
 //! Invariants:
 //! - a lane's decisions depend only on its inputs;
@@ -31,9 +31,7 @@ pub use config::{
     parse_size_or_off, parse_time, read_settings,
 };
 pub use daemons::collector::{Collector, CollectorConfig, CollectorError, CollectorOptions};
-pub use daemons::coord::{
-    CoordConfig, CoordError, CoordServer, Joined, join_coordinator, join_coordinator_over,
-};
+pub use daemons::coord::{CoordConfig, CoordError, CoordServer, Joined, join_coordinator};
 pub use daemons::preflight::{check_identity, check_machine};
 pub use daemons::root_password::check_root_password;
 pub use daemons::server::{

@@ -67,7 +67,7 @@ pub(crate) async fn run(args: CoordArgs) -> Result<ExitCode> {
     let mut stop = Stop::listen();
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let token = format!("{}-{}", since.as_nanos(), std::process::id());
-    let coordinator = CoordServer::start_over(tls, config, token, print_line).await?;
+    let coordinator = CoordServer::start(tls, config, token, print_line).await?;
     let servers = coordinator.servers_address();
     let clients = coordinator.clients_address();
     print_line(&format!("coordinator for servers on {servers}, for clients on {clients}"));

@@ -79,7 +79,7 @@ pub(crate) async fn run(args: TracingServerArgs) -> Result<ExitCode> {
     kvraft_server::raise_open_files_limit();
     let mut stop = Stop::listen();
     let tls = args.tls.or(tls);
-    let mut collector = Collector::start_with_options(&tls, config.clone(), options).await?;
+    let mut collector = Collector::start(&tls, config.clone(), options).await?;
     stdout().line(&format!("tracing server on {}", collector.local_address()));
     tokio::select! {
         failed = collector.failed() => failed?,

@@ -128,30 +128,12 @@ const BATCHES_MAX: usize = 64;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Collector {
-    /// Starts the server on the current runtime. Existing traces are renamed.
+    /// Starts the server on the current runtime, with TLS if `tls` has a certificate. Existing
+    /// traces are renamed.
     ///
     /// # Errors
     /// [`CollectorError`].
-    pub async fn start(config: CollectorConfig) -> Result<Self, CollectorError> {
-        Self::start_over(&TlsSettings::default(), config).await
-    }
-
-    /// Starts the server, with TLS if `tls` has a certificate.
-    ///
-    /// # Errors
-    /// As [`Collector::start`].
-    pub async fn start_over(
-        tls: &TlsSettings,
-        config: CollectorConfig,
-    ) -> Result<Self, CollectorError> {
-        Self::start_with_options(tls, config, CollectorOptions::default()).await
-    }
-
-    /// Like [`Collector::start_over`], with further settings.
-    ///
-    /// # Errors
-    /// As [`Collector::start`].
-    pub async fn start_with_options(
+    pub async fn start(
         tls: &TlsSettings,
         config: CollectorConfig,
         options: CollectorOptions,

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::{io::split, sync::mpsc, task::JoinSet, time::MissedTickBehavior};
 
 pub(crate) use self::member::CoordinatorLink;
-pub use self::member::{CoordError, Joined, join_coordinator, join_coordinator_over};
+pub use self::member::{CoordError, Joined, join_coordinator};
 use self::reporter::{OptionalTracer, console_line, trace_action};
 use crate::{
     config::listen_address,
@@ -141,20 +141,12 @@ enum Role {
 }
 
 impl CoordServer {
-    /// Starts the coordinator on the current runtime. `tell` prints human-readable progress.
+    /// Starts the coordinator on the current runtime, with TLS if `tls` has a certificate. The same
+    /// certificate is presented to the tracing server. `tell` prints human-readable progress.
     ///
     /// # Errors
-    /// The address and the OS error, if an address is in use or is not local.
-    pub async fn start(config: CoordConfig, token: String, tell: fn(&str)) -> io::Result<Self> {
-        Self::start_over(TlsSettings::default(), config, token, tell).await
-    }
-
-    /// Starts the coordinator, with TLS if `tls` has a certificate. The same certificate is
-    /// presented to the tracing server.
-    ///
-    /// # Errors
-    /// As [`CoordServer::start`], and [`TlsError`](kvraft_tls::TlsError).
-    pub async fn start_over(
+    /// The address and the cause, if an address is unavailable or the TLS settings are invalid.
+    pub async fn start(
         tls: TlsSettings,
         config: CoordConfig,
         token: String,

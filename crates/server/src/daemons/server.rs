@@ -1,7 +1,7 @@
 //! A running server: disk, replica, peers and gRPC, started and stopped together.
 //!
 //! Invariants:
-//! - if [`Server::start`] fails, it leaves no lock, port or thread behind;
+//! - if [`Server::start_with_options`] fails, it leaves no lock, port or thread behind;
 //! - when [`Server::stop`] returns, all accepted writes are on disk and the lock is released.
 //!
 //! Settings cannot be changed at runtime.
@@ -96,28 +96,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server that ends the process if its disk or state can no longer be trusted.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start(config: ServerConfig) -> Result<Self, StartError> {
-        Self::start_with_options(config, &ServerOptions::default(), None).await
-    }
-
-    /// Starts a server with a custom fatal error handler, for tests. The handler is called from a
-    /// thread that runs the replica.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start_with(
-        config: ServerConfig,
-        on_fatal: FatalHandler,
-    ) -> Result<Self, StartError> {
-        Self::start_with_options(config, &ServerOptions::default(), Some(on_fatal)).await
-    }
-
-    /// As [`Self::start`], with options other than the defaults. `on_fatal` replaces the fatal
-    /// error handler, as in [`Self::start_with`].
+    /// Starts a server on its configured ids. If its disk or state can no longer be trusted, a
+    /// thread that runs the replica calls `on_fatal`. With `None`, the process ends instead.
     ///
     /// # Errors
     /// [`StartError`].
@@ -618,7 +598,7 @@ pub fn check_socket_paths(config: &ServerConfig) -> Result<(), StartError> {
 /// Binds all addresses for clients, peers and metrics, and releases them. Needs a tokio runtime.
 ///
 /// # Errors
-/// The error that [`Server::start`] would return.
+/// The error that [`Server::start_with_options`] would return.
 pub fn check_ports(config: &ServerConfig) -> Result<(), StartError> {
     config.check_distinct_listeners()?;
     let listeners = config.listeners_by_role().into_iter();

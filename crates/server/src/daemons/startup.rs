@@ -169,7 +169,7 @@ impl Starter {
     /// servers indefinitely. If it is cancelled, the data directory is left as after a crash.
     ///
     /// # Errors
-    /// [`StartError`], as for [`Server::start`], or if the server must not start on its data.
+    /// [`StartError`], also if the server must not start on its data.
     pub async fn start(&mut self, config: &mut ServerConfig) -> Result<Server, StartError> {
         self.configure(config)?;
         let auto_rejoin = self.startup.settings.auto_rejoin;

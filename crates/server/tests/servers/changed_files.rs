@@ -6,7 +6,7 @@ use kvraft_proto::etcdserverpb::{
     DefragmentRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use kvraft_replica::Fatal;
-use kvraft_server::{FLIGHT_DIRECTORY, Server, flight_files};
+use kvraft_server::{FLIGHT_DIRECTORY, flight_files};
 
 use crate::{
     apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, run,
@@ -19,7 +19,7 @@ async fn server_stops_when_its_path_leads_elsewhere() {
     let config = single_config(directory.path());
     let (sender, mut fatals) = tokio::sync::mpsc::unbounded_channel();
     let on_fatal = move |fatal: &Fatal| drop(sender.send(fatal.to_string()));
-    let server = Server::start_with(config.clone(), Arc::new(on_fatal)).await.unwrap();
+    let server = crate::try_start(config.clone(), Some(Arc::new(on_fatal))).await.unwrap();
     fs::rename(&config.data_dir, directory.path().join("hidden")).unwrap();
     fs::create_dir(&config.data_dir).unwrap();
     let fatal = fatals.recv().await.unwrap();

@@ -11,7 +11,7 @@ use kvraft_proto::etcdserverpb::{
     StatusRequest, cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient,
 };
-use kvraft_server::{Server, ServerConfig};
+use kvraft_server::ServerConfig;
 use tonic::{Code, Status};
 
 use super::{
@@ -120,18 +120,18 @@ async fn errors_and_responses_match_etcd() {
 #[apply(bounded_test)]
 async fn startup_errors_name_their_cause() {
     let (servers, configs, _directory) = start_cluster(3).await;
-    let taken = Server::start(configs[0].clone()).await.err().unwrap().to_string();
+    let taken = crate::try_start(configs[0].clone(), None).await.err().unwrap().to_string();
     assert!(taken.contains(&configs[0].listen_client.to_string()), "{taken}");
     let second = ServerConfig {
         listen_client: free_address(),
         listen_peer: free_address(),
         ..configs[0].clone()
     };
-    let locked = Server::start(second.clone()).await.err().unwrap().to_string();
+    let locked = crate::try_start(second.clone(), None).await.err().unwrap().to_string();
     assert!(locked.contains("another process"), "{locked}");
     stop_all(servers).await;
     let foreign = ServerConfig { cluster: ClusterId(78), ..second };
-    let refused = Server::start(foreign).await.err().unwrap().to_string();
+    let refused = crate::try_start(foreign, None).await.err().unwrap().to_string();
     assert!(refused.contains("cluster 77 (0x4d)"), "{refused}");
 }
 

@@ -11,7 +11,10 @@ use std::{
 use futures::future::join_all;
 use kvraft_client::{Client, ask_leader};
 use kvraft_proto::etcdserverpb::kv_client::KvClient;
-use kvraft_server::{Collector, CoordConfig, CoordServer, Server, ServerConfig, join_coordinator};
+use kvraft_server::{
+    Collector, CollectorOptions, CoordConfig, CoordServer, Server, ServerConfig, TlsSettings,
+    join_coordinator,
+};
 use kvraft_trace::{
     record::{Log, Record},
     verify::verify,
@@ -51,7 +54,10 @@ async fn start(directory: PathBuf, coord_config: &CoordConfig) -> Server {
 
     let peer = peer.to_string();
     let client = client.to_string();
-    let joined = join_coordinator(&coord.to_string(), "", &peer, &client).await.unwrap();
+    let joined =
+        join_coordinator(&TlsSettings::default(), &coord.to_string(), None, "", &peer, &client)
+            .await
+            .unwrap();
     config.member = joined.member;
     config.cluster = joined.cluster;
     config.members = joined.members;
@@ -70,7 +76,10 @@ async fn servers_join_and_continue_without_their_coordinator() {
     let directory = tempfile::tempdir().unwrap();
     let config = coord_config(None);
     let log_line = |line: &str| LOG.lock().unwrap().push(line.to_owned());
-    let coordinator = CoordServer::start(config.clone(), "t".into(), log_line).await.unwrap();
+    let coordinator =
+        CoordServer::start(TlsSettings::default(), config.clone(), "t".into(), log_line)
+            .await
+            .unwrap();
     let coord = config.listen_servers;
     let servers = start_all(directory.path(), &config).await;
     let leader = leader_of(&servers).await;
@@ -78,14 +87,25 @@ async fn servers_join_and_continue_without_their_coordinator() {
     let info = ask_leader(&config.listen_clients.to_string(), "client1").await.unwrap();
     assert_eq!(info.client, servers[leader].local_addr().to_string());
     assert_eq!(info.endpoints.len(), 3);
-    let refused = join_coordinator(&coord.to_string(), "", "127.0.0.1:1", "127.0.0.1:2").await;
+    let refused = join_coordinator(
+        &TlsSettings::default(),
+        &coord.to_string(),
+        None,
+        "",
+        "127.0.0.1:1",
+        "127.0.0.1:2",
+    )
+    .await;
     assert!(refused.unwrap_err().to_string().contains("all 3 servers have joined"));
 
     coordinator.stop().await;
     put(&servers[leader], "without").await;
     let mut again = config.clone();
     again.listen_clients = free_address();
-    let coordinator = CoordServer::start(again.clone(), "u".into(), log_line).await.unwrap();
+    let coordinator =
+        CoordServer::start(TlsSettings::default(), again.clone(), "u".into(), log_line)
+            .await
+            .unwrap();
     let info = ask_leader(&again.listen_clients.to_string(), "client1").await.unwrap();
     assert_eq!(info.client, servers[leader].local_addr().to_string());
     stop_all(servers).await;
@@ -130,7 +150,10 @@ async fn client_that_waits_for_all_may_start_before_the_coordinator() {
     let mut connecting = Box::pin(client.request_timeout(TEST_TIME_MAX).connect());
     let early = tokio::time::timeout(Duration::from_millis(200), &mut connecting).await;
     assert!(early.is_err(), "the client did not wait");
-    let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();
+    let coordinator =
+        CoordServer::start(TlsSettings::default(), config.clone(), "t".into(), |_| {})
+            .await
+            .unwrap();
     let servers = start_all(directory.path(), &config).await;
     connecting.await.unwrap().put("k", "v").await.unwrap();
     stop_all(servers).await;
@@ -143,13 +166,19 @@ async fn joins_and_hints_are_in_the_trace() {
     let directory = tempfile::tempdir().unwrap();
     let collector = collector_config(directory.path(), "trace", free_address());
     let output_file = collector.output_file.clone();
-    let collector = Collector::start(collector).await.unwrap();
+    let collector =
+        Collector::start(&TlsSettings::default(), collector, CollectorOptions::default())
+            .await
+            .unwrap();
 
     // Make the coordinator report healthy servers as failed, so that its failure notifications
     // appear in the trace.
     let mut config = coord_config(Some(50));
     config.tracing_server = Some(collector.local_address().to_string());
-    let coordinator = CoordServer::start(config.clone(), "t".into(), |_| {}).await.unwrap();
+    let coordinator =
+        CoordServer::start(TlsSettings::default(), config.clone(), "t".into(), |_| {})
+            .await
+            .unwrap();
     let mut servers = start_all(directory.path(), &config).await;
     let client = Client::builder()
         .coordinator(config.listen_clients.to_string())

@@ -37,7 +37,7 @@ use kvraft_proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use kvraft_replica::Fatal;
-use kvraft_server::{MemberConfig, Server, ServerConfig, ServerOptions};
+use kvraft_server::{FatalHandler, MemberConfig, Server, ServerConfig, ServerOptions, StartError};
 use kvraft_wait::{TEST_TIME_MAX, apply, bounded_test, soon, until};
 
 use tempfile::TempDir;
@@ -74,6 +74,14 @@ fn cluster_configs(directory: &Path, count: u64) -> Vec<ServerConfig> {
         }
     };
     members.iter().map(configure).collect()
+}
+
+/// Starts a server with the default options.
+async fn try_start(
+    config: ServerConfig,
+    on_fatal: Option<FatalHandler>,
+) -> Result<Server, StartError> {
+    Server::start_with_options(config, &ServerOptions::default(), on_fatal).await
 }
 
 /// Starts a server that panics on a fatal error.

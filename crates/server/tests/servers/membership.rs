@@ -81,7 +81,7 @@ impl Fleet {
             }
             other => panic!("{other}"),
         });
-        let server = Server::start_with(self.configs[&id].clone(), on_fatal).await.unwrap();
+        let server = crate::try_start(self.configs[&id].clone(), Some(on_fatal)).await.unwrap();
         self.servers.insert(id, server);
     }
 
@@ -458,7 +458,7 @@ async fn empty_founder_detects_its_lost_disk_when_a_later_member_connects() {
     std::fs::remove_dir_all(&config.data_dir).unwrap();
     let (sender, mut fatals) = tokio::sync::mpsc::unbounded_channel();
     let on_fatal = Arc::new(move |fatal: &Fatal| drop(sender.send(fatal.to_string())));
-    fleet.servers.insert(1, Server::start_with(config, on_fatal).await.unwrap());
+    fleet.servers.insert(1, crate::try_start(config, Some(on_fatal)).await.unwrap());
     let expected = Fatal::DiskReplaced { member: MemberId(1), peer: MemberId(later) };
     assert_eq!(fatals.recv().await.unwrap(), expected.to_string());
     fleet.stop().await;

@@ -400,7 +400,7 @@ async fn request_fails_while_another_member_lacks_its_cluster_version() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 2);
     let older = run_with(&configs[0], &[("hold-cluster-version", "4")]).await;
-    let server = Server::start(configs[1].clone()).await.unwrap();
+    let server = crate::try_start(configs[1].clone(), None).await.unwrap();
     let refused = AuthClient::new(connect(&server)).auth_enable(AuthEnableRequest {}).await;
     assert_eq!(refused.unwrap_err().message(), "etcdserver: not capable");
     stop_all([older, server]).await;

@@ -13,7 +13,6 @@ use kvraft_proto::{
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use kvraft_replica::Fatal;
-use kvraft_server::Server;
 use tokio::io::AsyncReadExt as _;
 use tonic::{Code, Status, Streaming};
 
@@ -42,7 +41,7 @@ async fn blocked_core_ends_all_streams_and_fails_readiness() {
     let block =
         move |_: &Fatal| tokio::task::block_in_place(|| _ = released.lock().unwrap().recv());
     let others = [run(&configs[0]).await, run(&configs[1]).await];
-    let server = Server::start_with(configs[2].clone(), Arc::new(block)).await.unwrap();
+    let server = crate::try_start(configs[2].clone(), Some(Arc::new(block))).await.unwrap();
     let address = server.local_addr();
     let connection = channel(&configs[2]);
     until(async || http_get(address, "/readyz").await.starts_with("HTTP/1.1 200")).await;

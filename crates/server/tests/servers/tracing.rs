@@ -8,7 +8,9 @@ use kvraft_proto::{
     etcdserverpb::kv_client::KvClient,
     kvraft::v1::{OpenRequest, session_client::SessionClient},
 };
-use kvraft_server::{Collector, CollectorConfig, Server, ServerConfig};
+use kvraft_server::{
+    Collector, CollectorConfig, CollectorOptions, Server, ServerConfig, TlsSettings,
+};
 use kvraft_trace::{
     action::Action,
     record::Log,
@@ -140,7 +142,10 @@ fn assert_leaders_elected_first(log: &Log) {
 async fn server_traces_satisfy_every_rule() {
     let directory = tempfile::tempdir().unwrap();
     let config = collector_config(directory.path(), "trace", free_address());
-    let collector = Collector::start(config.clone()).await.unwrap();
+    let collector =
+        Collector::start(&TlsSettings::default(), config.clone(), CollectorOptions::default())
+            .await
+            .unwrap();
     let configs = traced_configs(directory.path(), collector.local_address());
     let mut servers = run_all(&configs).await;
     let leader = leader_of(&servers).await;
@@ -192,7 +197,13 @@ async fn servers_never_wait_for_the_tracing_server() {
     let mut kv = KvClient::new(connect(&servers[leader]));
     let put = |value: &str| put_request("k", value);
     kv.put(put("before")).await.unwrap();
-    let collector = Collector::start(config("first", address)).await.unwrap();
+    let collector = Collector::start(
+        &TlsSettings::default(),
+        config("first", address),
+        CollectorOptions::default(),
+    )
+    .await
+    .unwrap();
     let wait_for = async |name: &str, value: &str| {
         let path = directory.path().join(format!("{name}.log"));
         let committed = |line: &str| {
@@ -203,7 +214,13 @@ async fn servers_never_wait_for_the_tracing_server() {
     wait_for("first", "before").await;
     collector.stop().await.unwrap();
     kv.put(put("meanwhile")).await.unwrap();
-    let collector = Collector::start(config("second", address)).await.unwrap();
+    let collector = Collector::start(
+        &TlsSettings::default(),
+        config("second", address),
+        CollectorOptions::default(),
+    )
+    .await
+    .unwrap();
     kv.put(put("after")).await.unwrap();
     wait_for("second", "after").await;
     stop_all(servers).await;

@@ -62,7 +62,7 @@ impl Services {
             let config = CollectorConfig { listen, ..Default::default() };
             let options = CollectorOptions::default().omit_tokens(args.omit_tokens);
             let tls = TlsSettings::default();
-            let collector = Collector::start_with_options(&tls, config, options).await;
+            let collector = Collector::start(&tls, config, options).await;
             let collector = collector.context("cannot start the tracing server of --trace")?;
             screen.print(&format!("tracing server on {}", collector.local_address()));
             services.collector = Some(collector);
@@ -80,7 +80,13 @@ impl Services {
             };
             config.validate().map_err(anyhow::Error::msg)?;
             let token = server.cluster.0.to_string();
-            let coordinator = CoordServer::start(config, token, screen.coordinator_printer()).await;
+            let coordinator = CoordServer::start(
+                TlsSettings::default(),
+                config,
+                token,
+                screen.coordinator_printer(),
+            )
+            .await;
             let coordinator = coordinator.context("cannot start the coordinator of --coord")?;
             let mut servers = coordinator.servers_address();
             if has_proxies {

@@ -33,7 +33,10 @@ impl Fixture {
             output_file: directory.path().join("trace_output.log"),
             shiviz_output_file: directory.path().join("shiviz_output.log"),
         };
-        let collector = Collector::start(config.clone()).await.unwrap();
+        let collector =
+            Collector::start(&TlsSettings::default(), config.clone(), CollectorOptions::default())
+                .await
+                .unwrap();
         (Self { _directory: directory, config }, collector)
     }
 
@@ -192,7 +195,10 @@ async fn failed_write_is_reported_with_its_path_also_by_a_later_stop() {
     let (reader, writer) = io::pipe().unwrap();
     let path = format!("/dev/fd/{}", writer.as_raw_fd());
     let config = CollectorConfig { output_file: PathBuf::from(&path), ..fixture.config.clone() };
-    let mut collector = Collector::start(config).await.unwrap();
+    let mut collector =
+        Collector::start(&TlsSettings::default(), config, CollectorOptions::default())
+            .await
+            .unwrap();
     drop(reader);
     let (mut link, _) = Link::open(&collector, "server1").await;
     link.send(&noops(&mut Tracer::new("server1"), 1)).await;
@@ -210,7 +216,7 @@ async fn shiviz_log_of_a_running_cluster_is_valid_before_the_stop() {
         earlier.stop().await.unwrap();
         let options = CollectorOptions::default().omit_tokens(omits_tokens);
         let tls = TlsSettings::default();
-        let started = Collector::start_with_options(&tls, fixture.config.clone(), options);
+        let started = Collector::start(&tls, fixture.config.clone(), options);
         let collector = started.await.unwrap();
         let mut server = Tracer::new("server1");
         noops(&mut server, 7);
@@ -238,7 +244,16 @@ async fn start_renames_the_traces_of_earlier_runs() {
     for run in ["first", "second"] {
         std::fs::write(output_file, run).unwrap();
         std::fs::write(shiviz_output_file, run).unwrap();
-        Collector::start(fixture.config.clone()).await.unwrap().stop().await.unwrap();
+        Collector::start(
+            &TlsSettings::default(),
+            fixture.config.clone(),
+            CollectorOptions::default(),
+        )
+        .await
+        .unwrap()
+        .stop()
+        .await
+        .unwrap();
     }
     let read = |name: &str| std::fs::read_to_string(output_file.with_file_name(name)).unwrap();
     assert_eq!(read("trace_output.log"), "");

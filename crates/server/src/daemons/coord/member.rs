@@ -69,25 +69,12 @@ pub enum CoordError {
 }
 
 /// Joins, and waits until all servers have joined. Retries if the coordinator is unreachable or
-/// disconnects.
+/// disconnects. Uses `tls` if `address` starts with `https://`. Requests the id `member`, but is
+/// assigned another id if that one is already taken.
 ///
 /// # Errors
 /// [`CoordError`].
 pub async fn join_coordinator(
-    address: &str,
-    name: &str,
-    peer: &str,
-    client: &str,
-) -> Result<Joined, CoordError> {
-    join_coordinator_over(&TlsSettings::default(), address, None, name, peer, client).await
-}
-
-/// Joins a coordinator, using `tls` if `address` starts with `https://`. Requests the id `member`,
-/// but is assigned another id if that one is already taken.
-///
-/// # Errors
-/// As [`join_coordinator`].
-pub async fn join_coordinator_over(
     tls: &TlsSettings,
     address: &str,
     member: Option<MemberId>,

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::daemons::collector::{Collector, CollectorConfig};
+use crate::daemons::collector::{Collector, CollectorConfig, CollectorOptions};
 
 async fn coordinator() -> CoordServer {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -22,7 +22,7 @@ async fn coordinator() -> CoordServer {
         listen_clients: any,
         ..CoordConfig::default()
     };
-    CoordServer::start(config, "token".into(), |_| {}).await.unwrap()
+    CoordServer::start(TlsSettings::default(), config, "token".into(), |_| {}).await.unwrap()
 }
 
 /// Invalid data, oversized lines, and a client on the server port each close only their own
@@ -41,9 +41,15 @@ async fn invalid_data_closes_only_its_connection() {
         assert!(!matches!(read, Ok(size) if size > 0), "{line}");
     }
     let address = coordinator.servers_address().to_string();
-    let joined = join_coordinator(&address, "", "127.0.0.1:1", "127.0.0.1:2").await.unwrap();
+    let joined =
+        join_coordinator(&TlsSettings::default(), &address, None, "", "127.0.0.1:1", "127.0.0.1:2")
+            .await
+            .unwrap();
     assert_eq!((joined.member.0, joined.members.len()), (1, 1));
-    let refused = join_coordinator(&address, "", "127.0.0.1:3", "127.0.0.1:4").await.unwrap_err();
+    let refused =
+        join_coordinator(&TlsSettings::default(), &address, None, "", "127.0.0.1:3", "127.0.0.1:4")
+            .await
+            .unwrap_err();
     assert!(refused.to_string().contains("all 1 servers have joined"), "{refused}");
     coordinator.stop().await;
 }
@@ -112,19 +118,23 @@ async fn leader_failure_is_traced() {
     let directory = tempfile::tempdir().unwrap();
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let output_file = directory.path().join("trace_output.log");
-    let collector = Collector::start(CollectorConfig {
+    let collector = CollectorConfig {
         listen: any,
         output_file: output_file.clone(),
         shiviz_output_file: directory.path().join("shiviz_output.log"),
-    });
-    let collector = collector.await.unwrap();
+    };
+    let collector =
+        Collector::start(&TlsSettings::default(), collector, CollectorOptions::default())
+            .await
+            .unwrap();
     let config = CoordConfig {
         listen_servers: any,
         listen_clients: any,
         tracing_server: Some(collector.local_address().to_string()),
         ..CoordConfig::default()
     };
-    let coordinator = CoordServer::start(config, "token".into(), |_| {}).await.unwrap();
+    let coordinator =
+        CoordServer::start(TlsSettings::default(), config, "token".into(), |_| {}).await.unwrap();
     // The coordinator issues no trace tokens until the tracing server has responded. Wait for its
     // first record in the trace file, which proves that.
     let trace = || std::fs::read_to_string(&output_file).unwrap_or_default();
