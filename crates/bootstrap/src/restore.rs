@@ -15,6 +15,9 @@ impl Bootstrap {
     /// Carries out the option `restore-from`, if it is set. Call this before [`Self::join`] and
     /// [`Self::start`]. An empty server waits here until all initial members have restored the
     /// backup, or until it finds its own cluster running. It is safe to cancel.
+    ///
+    /// Pass `kvraft_migrate::restore_from::read_backup` as `read`. It is in another crate, so that
+    /// a program that never restores does not link the clients for object storage.
     pub async fn restore(&mut self, read: BackupReader) -> Result<(), Error> {
         if self.stage != Stage::Resolved || !self.checked_plan()?.restores() {
             return Ok(());

@@ -3,7 +3,6 @@
 pub(crate) mod cluster;
 pub(crate) mod coord;
 pub(crate) mod etcd;
-mod restore;
 mod root_password;
 pub(crate) mod server;
 pub(crate) mod tracing_server;

@@ -31,6 +31,7 @@ pub mod follow;
 mod location;
 mod records;
 pub mod restore;
+pub mod restore_from;
 pub mod revert;
 pub mod snapshot;
 mod spool;

@@ -14,13 +14,14 @@ use anyhow::{Result, ensure};
 use kvraft_base::id_text;
 use kvraft_bootstrap::{Bootstrap, Flags, Login, Origin, group_members, parse_id, parse_member};
 use kvraft_client::diagnosis::without_credentials;
+use kvraft_migrate::restore_from;
 use kvraft_server::{
     ConfigFile, MemberEntry, ServerConfig, Severity, UnixUrl, describe_listen, log_unfiltered,
     parse_listen_address, parse_time,
 };
 use tokio::io::AsyncReadExt as _;
 
-use super::{restore, root_password, tuning::Tuning};
+use super::{root_password, tuning::Tuning};
 use crate::{
     common::{
         config_file::{ConfigArgs, overlay},
@@ -206,7 +207,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
     let is_adopting = kvraft_server::holds_etcd_data(&bootstrap.config().data_dir);
     let awaits_members = is_adopting || bootstrap.may_restore();
     let start = async {
-        bootstrap.restore(restore::read_backup).await?;
+        bootstrap.restore(restore_from::read_backup).await?;
         bootstrap.join().await?;
         drop(reserved_ports);
         bootstrap.start().await
@@ -236,7 +237,7 @@ pub(crate) async fn run(mut args: ServerArgs) -> Result<ExitCode> {
 fn check(bootstrap: &Bootstrap) -> Result<String> {
     let plan = bootstrap.check()?;
     if plan.restores() {
-        restore::check_backup(&bootstrap.options)?;
+        restore_from::check_backup(&bootstrap.options)?;
     }
     let config = bootstrap.config();
     let has_etcd_data = kvraft_server::holds_etcd_data(&config.data_dir);
@@ -301,7 +302,7 @@ pub(super) fn resolve(args: &ServerArgs) -> Result<Bootstrap> {
     args.tuning.apply(&mut file)?;
     remove_credentials(&mut file);
     root_password::apply_variables(&mut file.options)?;
-    restore::check_options(&file.options)?;
+    restore_from::check_options(&file.options)?;
     let flags = Flags {
         uses_defaults: config_path.is_none(),
         config_path,

@@ -206,3 +206,29 @@ async fn embedding_program_sets_options() {
     assert_drops_silent_client(&node.client);
     running.run_until(async {}).await.unwrap();
 }
+
+#[test]
+fn embedding_program_restores_a_backup() {
+    let mut nodes = nodes("options-restore", 2);
+    nodes[0].start(&[]);
+    nodes[0].put("color", "old");
+    let backup = nodes[0].data.with_file_name("old.db");
+    success(&nodes[0].execute(&["backup", text(&backup)]));
+
+    let data = &nodes[1].data;
+    let client = &nodes[1].client;
+    let peer = &nodes[1].peer;
+    let settings = format!(
+        "name = 'a'\ncluster-token = 't'\ndata-dir = {data:?}\nrestore-from = {backup:?}\n\
+         listen-client = '{client}'\nlisten-peer = '{peer}'\n\
+         members = [{{ name = 'a', peer = '{peer}' }}]"
+    );
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut bootstrap = Bootstrap::new(ConfigFile::parse(&settings).unwrap()).unwrap();
+        bootstrap.restore(kvraft_migrate::restore_from::read_backup).await.unwrap();
+        let running = bootstrap.start().await.unwrap();
+        let restored = nodes[1].connect().get("color").await.unwrap();
+        assert_eq!(restored.unwrap().value, "old");
+        running.run_until(async {}).await.unwrap();
+    });
+}

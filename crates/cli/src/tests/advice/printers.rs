@@ -18,7 +18,6 @@ const PRINTERS: &[(&str, &[&str])] = &[
     ("chaos/", &["chaos"]),
     ("cli/src/common/diagnosis", CLIENTS),
     ("cli/src/daemons/cluster/page", CLIENTS),
-    ("cli/src/daemons/restore", SERVERS),
     ("cli/src/daemons/tuning", &["server", "cluster"]),
     // Holds parts of several commands, which the tests of `revert` run.
     ("cli/src/data/revert/commands", &[]),
@@ -39,6 +38,7 @@ const PRINTERS: &[(&str, &[&str])] = &[
     ("migrate/src/restore.rs", &["restore"]),
     ("migrate/src/restore/point", READERS),
     ("migrate/src/restore/source", READERS),
+    ("migrate/src/restore_from", SERVERS),
     ("migrate/src/restore", RESTORES),
     ("migrate/src/revert", &["revert"]),
     ("migrate/src/usage", &["usage"]),

@@ -5,28 +5,27 @@ use std::{error::Error, path::Path};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use kvraft_backup::RestoreOptions;
 use kvraft_base::Revision;
-use kvraft_migrate::{
+use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
+
+use crate::{
     Progress, Reporter,
     restore::{Options, Overrides, RestorePoint, check, new_cluster, parse_time, run_for_server},
 };
-use kvraft_server::{RestoreJob, ServerOptions, Severity, log_unfiltered};
 
 /// Validates the values of `restore-at` and `restore-revision`.
-pub(super) fn check_options(options: &ServerOptions) -> Result<()> {
+pub fn check_options(options: &ServerOptions) -> Result<()> {
     point(options).map(drop)
 }
 
 /// Checks that the backup is intact, and has the requested state.
-pub(super) fn check_backup(options: &ServerOptions) -> Result<()> {
+pub fn check_backup(options: &ServerOptions) -> Result<()> {
     let context = "restore-from is unusable (remove it if the cluster is already running)";
     check(source(options)?, &restore_options(options)?, Overrides::default(), &Log(None))
         .context(context)
 }
 
-/// A [`BackupReader`](kvraft_server::BackupReader).
-pub(super) fn read_backup(
-    job: &RestoreJob,
-) -> Result<(Revision, String), Box<dyn Error + Send + Sync>> {
+/// The [`BackupReader`](kvraft_server::BackupReader) to pass to `Bootstrap::restore`.
+pub fn read_backup(job: &RestoreJob) -> Result<(Revision, String), Box<dyn Error + Send + Sync>> {
     restore(job).map_err(|error| format!("{error:#}").into())
 }
 
