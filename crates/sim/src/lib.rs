@@ -18,7 +18,6 @@
 
 mod checks;
 mod clock;
-mod compat;
 mod faults;
 mod heap;
 mod model;
@@ -42,7 +41,6 @@ pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberI
 pub use kvraft_trace::run::{Run, page};
 
 pub use clock::RATE_PPM;
-pub use compat::{Whom, Wish};
 pub use heap::EventHeap;
 pub use kvraft_history::{
     self as history, Call, History, Judgement, KeyModel, KeyState, LinearVerdict, Model, PastModel,

@@ -39,8 +39,6 @@ use kvraft_trace::run::Run;
 
 use crate::network::Endpoint;
 
-#[expect(deprecated, reason = "the former names stay exported")]
-pub use crate::compat::{Asked, Broken, Casting, Heard, Played, judge_linear};
 pub use script::{DrawOptions, Line, Script, StageConfig};
 pub use smaller::shrink_script;
 pub use step::Step;

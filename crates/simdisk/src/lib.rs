@@ -18,7 +18,6 @@
 
 #![warn(missing_docs)]
 
-mod compat;
 mod copies;
 mod costs;
 mod decay;

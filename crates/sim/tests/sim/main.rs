@@ -2,7 +2,6 @@
 
 mod coordinator;
 mod fairness;
-mod former_names;
 mod grammar;
 mod live;
 mod notes;
