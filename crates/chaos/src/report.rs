@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use kvraft_history::{History, OpName};
 use kvraft_launcher::last_lines;
-use kvraft_sim::Check;
+use kvraft_sim::Rule;
 use serde::{Serialize, Serializer};
 
 use crate::{
@@ -53,7 +53,7 @@ pub struct Violation {
 impl Violation {
     /// Creates a violation that refers to no operations.
     #[must_use]
-    pub fn new(check: Check, detail: String) -> Self {
+    pub fn new(check: Rule, detail: String) -> Self {
         Self { check: check.name(), detail, operations: Vec::new() }
     }
 }

@@ -4,7 +4,7 @@ use std::{fmt, fs, path::Path, sync::Arc};
 
 use anyhow::{Context as _, Result, ensure};
 use kvraft_input::write_private;
-use kvraft_sim::{Check, Fault};
+use kvraft_sim::{Fault, Rule};
 use tokio::time::Instant;
 
 use crate::{
@@ -73,7 +73,7 @@ pub async fn run_on(host: Arc<dyn Host>, options: &Options, plan: &Plan) -> Resu
         outcome = drive(options, &cluster, routes, &mut report) => outcome,
         never = cluster.record_roles(), if options.records_roles => match never {},
     };
-    let crashes = cluster.crashes().into_iter().map(|text| Violation::new(Check::NoPanic, text));
+    let crashes = cluster.crashes().into_iter().map(|text| Violation::new(Rule::NoPanic, text));
     report.violations.splice(..0, crashes);
     report.finish(cluster.timeline());
     let outcome = outcome.and_then(|()| match &options.out {

@@ -6,7 +6,7 @@ mod advice;
 mod promises;
 
 use clap::{Arg, Command, CommandFactory as _};
-use kvraft_sim::{Check, ClusterConfig, FaultKind, Plan, Profile, stage::StageConfig};
+use kvraft_sim::{ClusterConfig, FaultKind, Plan, Profile, Rule, stage::StageConfig};
 
 use self::promises::{Facts, assert_kept};
 use crate::{arguments::Arguments, prompt};
@@ -94,7 +94,7 @@ fn released_plan_syntax_exists() {
         "settings of scripts" => StageConfig::plain().settings().into_iter().map(line).collect(),
         "fault kinds" => FaultKind::ALL.iter().map(|kind| kind.name().to_owned()).collect(),
         "profiles" => Profile::ALL.iter().map(|profile| profile.name().to_owned()).collect(),
-        "checks" => Check::ALL.iter().map(|check| check.name().to_owned()).collect(),
+        "checks" => Rule::ALL.iter().map(|rule| rule.check().name().to_owned()).collect(),
         _ => panic!("unknown probe {probe}"),
     });
 }

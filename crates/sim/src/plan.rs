@@ -394,8 +394,6 @@ pub struct Plan {
     pub(crate) policies: Vec<Policy>,
     /// The valid lines of workloads and faults that define their own syntax.
     pub(crate) extras: Vec<String>,
-    /// The validated name in the `rule` line.
-    pub(crate) rule: Option<String>,
 }
 
 impl RunConfig {
@@ -443,7 +441,7 @@ impl Plan {
     pub fn new(mut clients: Vec<ClientPlan>, mut faults: Vec<TimedFault>) -> Self {
         clients.sort_by_key(|client| client.id);
         faults.sort_by_key(|timed| timed.at);
-        Self { clients, faults, policies: Vec::new(), extras: Vec::new(), rule: None }
+        Self { clients, faults, policies: Vec::new(), extras: Vec::new() }
     }
 
     /// Generates a run's faults from `config` and the state of `prng`, without advancing `prng`.

@@ -4,6 +4,7 @@ mod config;
 mod counts;
 mod draft;
 mod request_kind;
+mod rule;
 mod settings;
 mod sizes;
 mod sometimes;
@@ -17,7 +18,7 @@ pub(crate) use config::{
 pub(crate) use counts::Counts;
 pub(crate) use draft::{ClientMix, Draft, draw_index, near};
 pub(crate) use request_kind::RequestKind;
+pub use rule::Rule;
 pub(crate) use sizes::Sizes;
 pub use sometimes::Sometimes;
-pub(crate) use violation::Property;
-pub use violation::{Check, Rule, Violation};
+pub use violation::Violation;

@@ -16,7 +16,7 @@ use futures::future::join_all;
 use kvraft_base::Prng;
 use kvraft_client::Client;
 use kvraft_history::History;
-use kvraft_sim::Check;
+use kvraft_sim::Rule;
 use parking_lot::Mutex;
 use tokio::{
     task::JoinSet,
@@ -104,7 +104,7 @@ async fn wait_for_recovery(
     evidence: &Evidence,
 ) -> Result<(), Violation> {
     let deadline = Instant::now() + RECOVERY_TIME_MAX;
-    let retry = async |check: Check, problem: String| {
+    let retry = async |check: Rule, problem: String| {
         // A crashed server cannot recover, so do not wait for the deadline.
         if Instant::now() > deadline || !cluster.crashes().is_empty() {
             return Err(Violation::new(check, format!("after the final repair, {problem}")));
@@ -114,23 +114,23 @@ async fn wait_for_recovery(
     };
     for (server, client) in (1..).zip(&mut clients) {
         while let Err(cause) = client.write().await {
-            retry(Check::Convergence, format!("server {server} accepts no write: {cause}")).await?;
+            retry(Rule::Convergence, format!("server {server} accepts no write: {cause}")).await?;
         }
     }
     while let Err(problem) = leases::check_all_expired(clients[0].connection()).await {
-        retry(Check::Convergence, problem).await?;
+        retry(Rule::Convergence, problem).await?;
     }
     let revision = loop {
         let reads = join_all(clients.iter_mut().map(TestClient::read_all)).await;
         match reads.into_iter().try_fold(0, |latest, read| read.map(|it| latest.max(it))) {
             Ok(revision) => break revision,
-            Err(cause) => retry(Check::Convergence, format!("a read fails: {cause}")).await?,
+            Err(cause) => retry(Rule::Convergence, format!("a read fails: {cause}")).await?,
         }
     };
     for (server, log) in (1..).zip(&evidence.watches) {
         while log.lock().is_behind(revision) {
             let problem = format!("the watcher of server {server} is behind revision {revision}");
-            retry(Check::WatchIsComplete, problem).await?;
+            retry(Rule::WatchIsComplete, problem).await?;
         }
     }
     Ok(())

@@ -25,7 +25,8 @@ use std::{
 
 use clap::Args;
 use kvraft_sim::{
-    Choices, FaultChoice, FaultKind, FaultKinds, PlanRun, Profile, Report, Scenario, run_plan,
+    Choices, FaultChoice, FaultKind, FaultKinds, PlanRun, Profile, Report, Scenario, Violation,
+    run_plan,
 };
 use serde_json::{Value, json};
 
@@ -479,7 +480,7 @@ fn json_of(args: &SimArgs, replay: String, report: &Report) -> Value {
     json!({
         "seed": report.scenario.seed,
         "check": report.violation.as_ref().map(|violation| violation.check.name()),
-        "detail": report.violation.as_ref().map(|violation| violation.detail.clone()),
+        "detail": report.violation.as_ref().map(Violation::message),
         "replay": replay,
         "profile": args.profile(),
         "servers": report.scenario.config.servers,

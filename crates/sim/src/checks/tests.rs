@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     plan::Plan,
-    types::{Check, ClusterConfig},
+    types::{ClusterConfig, Rule},
     world::{Notice, World},
 };
 
@@ -129,7 +129,7 @@ impl Fixture {
     }
 
     #[track_caller]
-    fn assert_fails(&mut self, check: impl Into<Option<Check>>) {
+    fn assert_fails(&mut self, check: impl Into<Option<Rule>>) {
         let found = self.world.findings().violation.take();
         assert_eq!(found.as_ref().map(|it| it.check), check.into(), "{found:?}");
     }
@@ -157,7 +157,7 @@ fn both_halves_of_a_joint_configuration_count() {
         scene.append(2, Some(&members(&[1, 4, 5], &[1, 2, 3], &[])));
         scene.sync(holders, 2);
         scene.commit(2, 2);
-        scene.assert_fails((!is_quorum).then_some(Check::CommittedIsDurable));
+        scene.assert_fails((!is_quorum).then_some(Rule::CommittedIsDurable));
     }
 }
 
@@ -170,7 +170,7 @@ fn quorum_grows_with_the_configuration() {
     scene.append(3, None);
     scene.sync(&[1, 2], 3);
     scene.commit(3, 3);
-    scene.assert_fails(Check::CommittedIsDurable);
+    scene.assert_fails(Rule::CommittedIsDurable);
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn learners_do_not_count() {
     scene.append(2, Some(&members(&[1, 2, 3], &[], &[4])));
     scene.sync(&[1, 4], 2);
     scene.commit(2, 2);
-    scene.assert_fails(Check::CommittedIsDurable);
+    scene.assert_fails(Rule::CommittedIsDurable);
 }
 
 /// A configuration takes effect on append, and is reverted on truncation.
@@ -206,7 +206,7 @@ fn use_of_a_stale_configuration_is_detected() {
     let mut scene = Fixture::settled();
     let next = members(&[1, 2, 3], &[], &[4]);
     scene.world.record_turn(&scene.status(1, 2, 1), Some(Term(1)), &[&write(2, 1, Some(&next))]);
-    scene.assert_fails(Check::MembersWhenAppended);
+    scene.assert_fails(Rule::MembersWhenAppended);
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn change_during_an_uncommitted_change_is_detected() {
     let mut scene = Fixture::settled();
     scene.append(2, Some(&plain(&[1, 2, 3, 4])));
     scene.append(3, Some(&plain(&[1, 2, 3, 4, 5])));
-    scene.assert_fails(Check::OneChangeAtATime);
+    scene.assert_fails(Rule::OneChangeAtATime);
 }
 
 #[test]
@@ -225,14 +225,14 @@ fn joint_configuration_must_end_in_its_new_half() {
     scene.sync(&[1, 2, 3, 4, 5], 2);
     scene.commit(2, 2);
     scene.append(3, Some(&plain(&[1, 2, 4])));
-    scene.assert_fails(Check::OneChangeAtATime);
+    scene.assert_fails(Rule::OneChangeAtATime);
 }
 
 #[test]
 fn change_before_a_commit_in_the_term_is_detected() {
     let mut scene = Fixture::new();
     scene.append(1, Some(&plain(&[1, 2, 3, 4])));
-    scene.assert_fails(Check::ChangeAfterOwnCommit);
+    scene.assert_fails(Rule::ChangeAfterOwnCommit);
 }
 
 /// In one call of `step`, a leader may commit an entry of its term, change the members, and step
@@ -256,7 +256,7 @@ fn larger_steps_are_joint() {
     for next in [plain(&[1, 2, 3, 4, 5]), plain(&[1, 2, 4]), plain(&[1]), wrong_old_half] {
         let mut scene = Fixture::settled();
         scene.append(2, Some(&next));
-        scene.assert_fails(Check::ConfigurationsOverlap);
+        scene.assert_fails(Rule::ConfigurationsOverlap);
     }
 }
 
@@ -269,7 +269,7 @@ fn ids_are_used_once() {
         scene.sync(&[1, 2, 3], 2);
         scene.commit(2, 2);
         scene.append(3, Some(&plain(&[1, 2, 3])));
-        scene.assert_fails(Check::IdsNeverReused);
+        scene.assert_fails(Rule::IdsNeverReused);
     }
 }
 
@@ -290,7 +290,7 @@ fn vote_before_its_sync_is_detected() {
     let message = Message { from: MemberId(2), to: MemberId(3), term: Term(2), body };
     scene.world.publish(&Notice::Message(&message));
     let violation = scene.world.findings().violation.take().unwrap();
-    assert!(violation.detail.ends_with("its disk still has term 1 and no vote"), "{violation}");
+    assert!(violation.message().ends_with("its disk still has term 1 and no vote"), "{violation}");
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn joint_election_needs_a_quorum_of_both_halves() {
             vote(&mut scene, *voter, 1, 3);
         }
         scene.elect(1, Position::new(Term(1), Index(2)));
-        scene.assert_fails((!is_elected).then_some(Check::ElectedByQuorum));
+        scene.assert_fails((!is_elected).then_some(Rule::ElectedByQuorum));
     }
 }
 
@@ -328,7 +328,7 @@ fn removed_leader_is_detected() {
             vote(&mut scene, voter, 4, 3);
         }
         scene.elect(4, Position::new(Term(1), Index(2)));
-        scene.assert_fails((!may_lead).then_some(Check::RemovedNeverLeads));
+        scene.assert_fails((!may_lead).then_some(Rule::RemovedNeverLeads));
     }
 }
 
@@ -339,7 +339,7 @@ fn apply_before_commit_is_detected() {
     scene.append(1, None);
     scene.sync(&[1, 2, 3], 1);
     scene.world.record_commit(MemberId(2), &write(1, 1, None).entries);
-    scene.assert_fails(Check::CommittedIsDurable);
+    scene.assert_fails(Rule::CommittedIsDurable);
 }
 
 /// The leader completeness check must compare terms, because a leader's log can reach a committed
@@ -361,5 +361,5 @@ fn leader_completeness_compares_terms() {
         scene.elect(2, Position::new(Term(term_of_second), Index(3)));
         scene.world.findings().violation.take().map(|violation| violation.check)
     };
-    assert_eq!([1, 2].map(lacks), [Some(Check::LeaderCompleteness), None]);
+    assert_eq!([1, 2].map(lacks), [Some(Rule::LeaderCompleteness), None]);
 }

@@ -5,7 +5,7 @@ use kvraft_trace::run::Run;
 
 use super::{scenario::Scenario, simulation::Simulation};
 use crate::{
-    types::{Check, Violation},
+    types::{Rule, Violation},
     world::Stage,
 };
 
@@ -26,7 +26,7 @@ fn play_on(mut simulation: Simulation, seed: u64) -> Option<Run> {
     let mut violation = run_to_violation(&mut simulation);
     let world = &mut simulation.world;
     if let Some(first) = &violation
-        && first.check != Check::NoPanic
+        && first.check != Rule::NoPanic
         && world.stage == Stage::Faults
     {
         let broken = world.recording.as_ref()?.broken(world, first);
@@ -54,7 +54,7 @@ fn run_to_violation(simulation: &mut Simulation) -> Option<Violation> {
 /// Uses only the clients' observations, because the servers may no longer agree on one log.
 fn check_history(history: &History) -> Option<Violation> {
     let Searched::Violation(detail) = search(history, SEARCH_STEP_COUNT_MAX) else { return None };
-    Some(Violation::new(Check::LinearizableSearch, detail))
+    Some(Violation::new(Rule::LinearizableSearch, detail))
 }
 
 #[cfg(test)]
@@ -78,7 +78,7 @@ client 2 after 4.5s get color";
     fn violated_checks(plan: &str) -> Vec<String> {
         let mut simulation = Simulation::new(&plan.parse().unwrap(), true).unwrap();
         let second = Duration::from_secs(1);
-        simulation.world.after(second, |world| world.findings().fail(Check::Progress, "planted"));
+        simulation.world.after(second, |world| world.findings().fail(Rule::Progress, "planted"));
         let run = play_on(simulation, 0).unwrap();
         assert_eq!(run.check(), Ok(()));
         assert_eq!(run.operations.len(), 2);

@@ -8,7 +8,7 @@ use kvraft_trace::run::Run;
 
 use super::{prerequisites, registry::counter_names, scenario::Scenario, simulation::Simulation};
 use crate::{
-    types::{Check, Counts, Sometimes, Violation},
+    types::{Counts, Rule, Sometimes, Violation},
     world::{Findings, initial_members},
 };
 
@@ -178,8 +178,8 @@ fn run_and_record(
 
 /// Returns a note if the run's violation does not match the plan's `rule` line.
 fn rule_note(report: &Report) -> Option<String> {
-    let rule = report.scenario.rule()?;
-    let is_different = report.violation.as_ref()?.rule() != Some(rule);
+    let rule = report.scenario.rule?;
+    let is_different = report.violation.as_ref()?.rule != rule;
     is_different
         .then(|| format!("the plan names {rule}, but the run ends with a different violation"))
 }
@@ -190,7 +190,7 @@ fn finish(simulation: &mut Simulation, may_continue: &dyn Fn() -> bool) -> Resul
         if simulation.world.event_count >= next_poll {
             next_poll += EVENTS_BETWEEN_POLLS;
             if !may_continue() {
-                return Err(Violation::new(Check::RunEnds, "the time limit per seed was exceeded"));
+                return Err(Violation::new(Rule::RunEnds, "the time limit per seed was exceeded"));
             }
         }
     }

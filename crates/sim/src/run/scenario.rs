@@ -27,7 +27,7 @@ use super::registry::validate_line;
 use crate::{
     plan::{Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
     time::seconds,
-    types::{Check, ClusterConfig, Rule, Violation},
+    types::{ClusterConfig, Rule, Violation},
     workloads::{validate_client, validate_intent},
     world::CLUSTER,
 };
@@ -38,7 +38,9 @@ pub struct Scenario {
     /// The seed for everything that the other fields leave open.
     pub seed: u64,
     /// The check that this run fails, or failed before a bug was fixed.
-    pub check: Option<Check>,
+    pub check: Option<Rule>,
+    /// The narrower rule that this run violates, or violated before a bug was fixed.
+    pub rule: Option<Rule>,
     /// Sizes, timings, delays, costs.
     pub config: ClusterConfig,
     /// The client operations and the faults.
@@ -46,17 +48,11 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// The rule that this run violates, or violated before a bug was fixed.
-    #[must_use]
-    pub fn rule(&self) -> Option<Rule> {
-        self.plan.rule.as_ref()?.parse().ok()
-    }
-
     /// Whether a violation matches the `check` and `rule` lines. An absent line matches any.
     #[must_use]
     pub fn expects(&self, violation: &Violation) -> bool {
         self.check.is_none_or(|check| check == violation.check)
-            && self.rule().is_none_or(|rule| Some(rule) == violation.rule())
+            && self.rule.is_none_or(|rule| rule == violation.rule)
     }
 
     /// Checks that the scenario can be run.
@@ -88,7 +84,7 @@ impl fmt::Display for Scenario {
         if let Some(check) = self.check {
             writeln!(f, "check {check}")?;
         }
-        if let Some(rule) = self.rule() {
+        if let Some(rule) = self.rule {
             writeln!(f, "rule {rule}")?;
         }
         writeln!(f, "seed {}", self.seed)?;
@@ -111,8 +107,13 @@ impl FromStr for Scenario {
     type Err = PlanError;
 
     fn from_str(text: &str) -> Result<Self, PlanError> {
-        let mut scenario =
-            Self { seed: 0, check: None, config: ClusterConfig::plain(), plan: Plan::default() };
+        let mut scenario = Self {
+            seed: 0,
+            check: None,
+            rule: None,
+            config: ClusterConfig::plain(),
+            plan: Plan::default(),
+        };
         // Read all settings first, because the other lines are validated against them.
         read_lines(text, |statement| scenario.read_header(statement).map(drop))?;
         if let Err(reason) = validate_timing(&scenario.config) {
@@ -133,9 +134,7 @@ impl FromStr for Scenario {
                 PlanLine::Fault(timed) => validate_fault(timed, &scenario.config),
             }
         })?;
-        let rule = scenario.plan.rule.take();
         scenario.plan = reader.finish();
-        scenario.plan.rule = rule;
         Ok(scenario)
     }
 }
@@ -172,16 +171,8 @@ impl Scenario {
                 let wrong = |_| header_error(&format!("not a seed: {word}"), &words);
                 self.seed = word.parse().map_err(wrong)?;
             }
-            ["check", word] => {
-                let names: Vec<_> = Check::ALL.iter().map(|check| check.name()).collect();
-                let wrong = |reason| format!("{reason}\nexpected one of {}", names.join(", "));
-                self.check = Some(word.parse().map_err(wrong)?);
-            }
-            ["rule", word] => {
-                let names: Vec<_> = Rule::ALL.iter().map(Rule::to_string).collect();
-                let wrong = |reason| format!("{reason}\nexpected one of {}", names.join(", "));
-                self.plan.rule = Some(word.parse::<Rule>().map_err(wrong)?.to_string());
-            }
+            ["check", word] => self.check = Some(Rule::parse_check(word)?),
+            ["rule", word] => self.rule = Some(Rule::parse_narrow(word)?),
             ["set", name, word] => self.config.set(name, word)?,
             ["seed" | "check" | "rule" | "set", ..] => {
                 return Err(header_error("wrong number of words", &words));

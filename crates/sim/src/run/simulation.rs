@@ -13,7 +13,7 @@ use crate::{
     checks::{self, explain_stall, time_limit},
     faults::triggered_faults,
     plan::{Fault, Plan},
-    types::{Check, Violation},
+    types::{Rule, Violation},
     workloads::validate_client,
     world::{Actor, Stage, TICK, World},
 };
@@ -59,7 +59,7 @@ impl Simulation {
     pub(super) fn new(scenario: &Scenario, is_recorded: bool) -> Result<Self, Violation> {
         let Scenario { seed, config, plan, .. } = scenario.clone();
         let validated = plan.clients().iter().try_for_each(|it| validate_client(it, &config));
-        validated.map_err(|error| Violation::new(Check::PlanIsSound, error))?;
+        validated.map_err(|error| Violation::new(Rule::PlanIsSound, error))?;
         let mut world = World::new(seed, config, plan);
         checks::all(&world).into_iter().for_each(|check| world.add_observer(check));
         for registration in registrations() {
@@ -115,7 +115,7 @@ impl Simulation {
         self.world.step();
         if self.world.event_count > self.event_count_max {
             let detail = format!("too many events: {}", self.world.describe());
-            return Err(Violation::new(Check::RunEnds, detail));
+            return Err(Violation::new(Rule::RunEnds, detail));
         }
         Ok(())
     }
@@ -137,15 +137,15 @@ impl Simulation {
             return Ok(false);
         }
         let otherwise =
-            if world.stage == Stage::Quorum { Check::Progress } else { Check::Convergence };
-        let of_check =
-            world.observers().find_map(|it| Some((it.awaits(world)?, it.awaited_rule(), None)));
+            if world.stage == Stage::Quorum { Rule::Progress } else { Rule::Convergence };
+        let of_check = world.observers().find_map(|check| Some((check.awaits(world)?, None)));
         let of_actor = || {
-            world
-                .actors()
-                .find_map(|it| Some(((otherwise, it.awaits(world)?), it.awaited_rule(), Some(it))))
+            world.actors().find_map(|actor| {
+                let text = actor.awaits(world)?;
+                Some(((actor.awaited_rule().unwrap_or(otherwise), text), Some(actor)))
+            })
         };
-        let Some(((check, text), rule, actor)) = of_check.or_else(of_actor) else {
+        let Some(((rule, text), actor)) = of_check.or_else(of_actor) else {
             return Ok(true);
         };
         // The data may have grown since the stage began.
@@ -154,10 +154,9 @@ impl Simulation {
         }
         let state = world.describe();
         let work = actor.map(Actor::describe).unwrap_or_default();
-        let text = rule.map_or_else(|| text.to_owned(), |rule| rule.label(text));
         let detail = format!("{text} within {passed:.1?}: {state} {work}");
         self.world.record_step();
-        Err(Violation::new(check, detail.trim_end()))
+        Err(Violation::new(rule, detail.trim_end()))
     }
 }
 

@@ -74,6 +74,6 @@ fn stage_timeout_describes_the_unfinished_work() {
                 run.world.network.disconnect(Endpoint::Client(client));
             }
         };
-        assert!(violation.detail.contains(expected), "{plan}: {violation}");
+        assert!(violation.message().contains(expected), "{plan}: {violation}");
     }
 }

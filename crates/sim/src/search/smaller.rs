@@ -21,7 +21,7 @@ use crate::{
     plan::{ClientPlan, GRAINS, Plan, TimedFault, rounded},
     run::{EVENTS_BETWEEN_POLLS, Report, Scenario, run_scenario, validate_line},
     shrink::Shrink,
-    types::{Check, ClusterConfig},
+    types::{ClusterConfig, Rule},
 };
 
 pub(super) use items::Family;
@@ -33,7 +33,7 @@ const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trial {
     /// The check that must fail.
-    pub check: Check,
+    pub check: Rule,
     /// A run with more events than this does not count as a reproduction.
     pub event_count_max: u64,
     /// The number of seeds tried besides the run's own. Removing an item changes the timing of
@@ -112,9 +112,8 @@ type Simpler = Vec<(String, Scenario)>;
 
 impl Scenario {
     fn with_plan(&self, clients: Vec<ClientPlan>, faults: Vec<TimedFault>) -> Self {
-        let mut plan = Plan::new(clients, faults)
+        let plan = Plan::new(clients, faults)
             .with_private(self.plan.policies.clone(), self.plan.extras.clone());
-        plan.rule.clone_from(&self.plan.rule);
         Self { plan, config: self.config.clone(), ..*self }
     }
 

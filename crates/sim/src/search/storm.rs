@@ -84,7 +84,7 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Scenario> {
     let mut lines = vec!["late-frames 1".to_owned(), "size append-bytes 200".to_owned()];
     lines.extend((1..=ELECTION_COUNT).map(|number| draw_deposition(number, prng)));
     let plan = Plan::new(clients, draw_timed_faults(prng)).with_private(Vec::new(), lines);
-    Some(Scenario { seed, check: None, config, plan })
+    Some(Scenario { seed, check: None, rule: None, config, plan })
 }
 
 /// Draws a client that stays with one server, so that a deposed leader still receives requests.

@@ -74,7 +74,7 @@ impl Scenario {
         let draft = drill::draw(seed, choices).unwrap_or_else(|| draw_draft(seed, choices));
         let plan = Plan::new(draw_clients(seed, &draft), draw_faults(seed, &draft));
         let plan = plan.with_private(draft.policies, draft.lines);
-        Self { seed, check: None, config: draft.config, plan }
+        Self { seed, check: None, rule: None, config: draft.config, plan }
     }
 }
 

@@ -24,7 +24,7 @@ use kvraft_base::Prng;
 use super::first_difference;
 use crate::{
     run::{Report, Scenario, run_counted},
-    types::{Check, Choices, Counts},
+    types::{Choices, Counts, Rule},
 };
 
 pub use minimize::{Minimized, minimize};
@@ -75,7 +75,7 @@ pub struct SweepOptions<'a> {
     pub repeat_one_in: Option<u64>,
     /// Decides whether a violation of the given check fails the sweep. Other violations are only
     /// counted.
-    pub is_failure: &'a (dyn Fn(Check) -> bool + Sync),
+    pub is_failure: &'a (dyn Fn(Rule) -> bool + Sync),
     /// No further seed starts after this many failures.
     pub failure_count_max: u64,
 }

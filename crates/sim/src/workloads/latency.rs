@@ -69,7 +69,7 @@ impl Actor for Latency {
     }
 
     fn awaited_rule(&self) -> Option<Rule> {
-        Some(Rule::REQUESTS_WAIT_FOR_NO_TIMER)
+        Some(Rule::RequestsWaitForNoTimer)
     }
 
     fn awaits(&self, _: &World) -> Option<&'static str> {

@@ -32,7 +32,8 @@ pub(crate) trait Actor: Any + Send {
         None
     }
 
-    /// The rule that is violated if [`Self::awaits`] reaches the time limit.
+    /// The rule that is violated if [`Self::awaits`] reaches the time limit. `None` selects the
+    /// stage's own rule.
     fn awaited_rule(&self) -> Option<Rule> {
         None
     }

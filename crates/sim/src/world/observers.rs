@@ -20,21 +20,16 @@ use super::{
     Stage, World, edge::scheduling::SchedulerEvent, evidence::ledger::Turn,
     host::server::RecoveredState,
 };
-use crate::types::{Check, Counts, Property, Rule, Sometimes, Violation};
+use crate::types::{Counts, Rule, Sometimes, Violation};
 
 /// A check.
 pub(crate) trait Observer: Any + Send {
     /// Called synchronously, at the moment that `notice` describes.
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings);
 
-    /// Returns `Some` while the current stage must continue: the check that fails at the time
+    /// Returns `Some` while the current stage must continue: the rule that is violated at the time
     /// limit, and its message, such as "no member leads".
-    fn awaits(&self, _world: &World) -> Option<(Check, &'static str)> {
-        None
-    }
-
-    /// The rule that is violated if [`Self::awaits`] reaches the time limit.
-    fn awaited_rule(&self) -> Option<Rule> {
+    fn awaits(&self, _world: &World) -> Option<(Rule, &'static str)> {
         None
     }
 
@@ -163,26 +158,26 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    pub(crate) fn fail(&mut self, property: impl Property, detail: impl Into<String>) {
-        self.violation.get_or_insert_with(|| property.violation(detail.into()));
+    pub(crate) fn fail(&mut self, rule: Rule, detail: impl Into<String>) {
+        self.violation.get_or_insert_with(|| Violation::new(rule, detail));
+    }
+
+    /// Reports a violation of `rule` under another check than its usual one.
+    pub(crate) fn fail_under(&mut self, check: Rule, rule: Rule, detail: String) {
+        self.record(Err(Violation::new(rule, detail).under(check)));
     }
 
     /// Fails with the error's text, if there is one.
-    pub(crate) fn require(&mut self, property: impl Property, result: Result<(), String>) {
-        self.record(result.map_err(|detail| property.violation(detail)));
+    pub(crate) fn require(&mut self, rule: Rule, result: Result<(), String>) {
+        self.record(result.map_err(|detail| Violation::new(rule, detail)));
     }
 
-    /// Fails a check, and blames these operations of the history.
-    pub(crate) fn blame(
-        &mut self,
-        check: Check,
-        detail: String,
-        names: impl IntoIterator<Item = OpName>,
-    ) {
+    /// Records a violation, and blames these operations of the history.
+    pub(crate) fn blame(&mut self, violation: Violation, names: impl IntoIterator<Item = OpName>) {
         if self.violation.is_none() {
             self.blamed = names.into_iter().collect();
         }
-        self.fail(check, detail);
+        self.record(Err(violation));
     }
 
     pub(crate) fn record(&mut self, result: Result<(), Violation>) {

@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 use generator::Grammar;
 use kvraft_fuzzing::seed_count;
-use kvraft_sim::{Check, Prng, Scenario, run_scenario};
+use kvraft_sim::{Prng, Rule, Scenario, run_scenario};
 use proptest::prelude::*;
 
 const LINES_PER_PLAN: usize = 16;
@@ -24,7 +24,7 @@ fn assert_no_false_verdict(text: &str) {
         poll_count.get() < POLL_COUNT_MAX
     });
     let Some(violation) = report.violation else { return };
-    assert_ne!(violation.check, Check::NoPanic, "{violation}\n{text}");
+    assert_ne!(violation.check, Rule::NoPanic, "{violation}\n{text}");
     assert!(is_beyond || poll_count.get() == POLL_COUNT_MAX, "{violation}\n{text}");
 }
 

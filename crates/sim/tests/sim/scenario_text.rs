@@ -6,7 +6,7 @@ use kvraft_fuzzing::read_mutated;
 use proptest::prelude::*;
 
 use kvraft_sim::Scenario;
-use kvraft_sim::{Check, Choices, ClusterConfig, Shrink as _, run, run_scenario};
+use kvraft_sim::{Choices, ClusterConfig, Rule, Shrink as _, run, run_scenario};
 
 /// A printed and reparsed scenario gives the same run, to the last event.
 #[test]
@@ -58,7 +58,7 @@ fn default_settings_are_not_printed() {
     assert_eq!(empty.to_string(), "seed 0\n");
     let text = "check linearizable\nseed 7\nset servers 5\nset first-phase 2.500s\n";
     let scenario: Scenario = text.parse().unwrap();
-    assert_eq!(scenario.check, Some(Check::Linearizable));
+    assert_eq!(scenario.check, Some(Rule::Linearizable));
     assert_eq!(scenario.to_string(), text);
 }
 
@@ -121,7 +121,7 @@ fn errors_name_line_and_word() {
 fn run_reports_a_client_whose_home_is_not_a_member() {
     let mut scenario: Scenario = "client 1 home 3".parse().unwrap();
     scenario.config.servers = 1;
-    assert_eq!(run_scenario(scenario, &|| true).violation.unwrap().check, Check::PlanIsSound);
+    assert_eq!(run_scenario(scenario, &|| true).violation.unwrap().check, Rule::PlanIsSound);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use std::{
 use anyhow::Result;
 use kvraft_chaos::{Ending, Plan, Report, Verdict, Violation};
 use kvraft_launcher::Log;
-use kvraft_sim::Check;
+use kvraft_sim::Rule;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, timeout},
@@ -106,7 +106,7 @@ async fn run_without_cluster(
 fn add_observations(report: &mut Report, servers: &Servers) {
     report.has_virtual_time = true;
     for failure in servers.added_failures() {
-        report.violations.push(Violation::new(Check::NoPanic, failure));
+        report.violations.push(Violation::new(Rule::NoPanic, failure));
     }
     // A service can still panic during the final repair.
     if let Some(command) = &mut report.command

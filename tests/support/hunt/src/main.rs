@@ -21,7 +21,7 @@ use std::{
 use clap::Parser;
 use cpu_time::ProcessTime;
 use kvraft_sim::{
-    Check, Choices, Report, Scenario, Shrink as _, Sometimes, page, record_past_violation,
+    Choices, Report, Rule, Scenario, Shrink as _, Sometimes, page, record_past_violation,
     record_scenario,
     sweep::{Executor, Minimized, Sweep, SweepOptions, Totals, minimize},
 };
@@ -83,7 +83,7 @@ struct Arguments {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Goal {
     /// This check fails.
-    Fails(Check),
+    Fails(Rule),
     /// Some check fails.
     FailsAny,
     /// Two runs of one seed differ.
@@ -105,13 +105,13 @@ impl FromStr for Goal {
                 let unknown = || format!("unknown coverage counter: {counter}");
                 known.map(|(name, _)| Self::Never(name)).ok_or_else(unknown)
             }
-            (name, None) => Ok(Self::Fails(name.parse()?)),
+            (name, None) => Ok(Self::Fails(Rule::parse_check(name)?)),
         }
     }
 }
 
 impl Goal {
-    fn is_met_by(self, check: Check) -> bool {
+    fn is_met_by(self, check: Rule) -> bool {
         self == Self::FailsAny || self == Self::Fails(check)
     }
 
@@ -239,7 +239,7 @@ fn hunt(arguments: &Arguments) -> Result<Value, String> {
         write(folder, run, false)?;
     }
     let mut others = totals.violations.clone();
-    others.retain(|name, _| !name.parse().is_ok_and(|check| goal.is_met_by(check)));
+    others.retain(|name, _| !Rule::parse_check(name).is_ok_and(|check| goal.is_met_by(check)));
     Ok(json!({
         "seeds": totals.seeds,
         "seconds": seconds,

@@ -15,7 +15,7 @@ use kvraft_history::{
     Action, Answer, Explanation, History, HistoryEvent, OpName, Operation, Outcome, Place, Role,
     Searched, StoreModel, WitnessViolation, check_witness, describe_violation, explain, search,
 };
-use kvraft_sim::Check;
+use kvraft_sim::Rule;
 
 use super::{
     Evidence,
@@ -81,7 +81,7 @@ fn check_order(history: &History) -> Option<Violation> {
         let Searched::Violation(detail) = search(history, SEARCH_STEP_COUNT_MAX) else {
             return None;
         };
-        return Some(Violation::new(Check::LinearizableSearch, detail));
+        return Some(Violation::new(Rule::LinearizableSearch, detail));
     }
     let witnessed = history.witnessed();
     let violation = check_witness(&StoreModel, &witnessed).err()?;
@@ -94,7 +94,7 @@ fn check_order(history: &History) -> Option<Violation> {
         text: describe_violation(violation, &witnessed),
         operations: indexes.iter().map(|index| witnessed[*index].op.name).collect(),
     });
-    Some(Violation { operations, ..Violation::new(Check::Linearizable, text) })
+    Some(Violation { operations, ..Violation::new(Rule::Linearizable, text) })
 }
 
 /// Combines the watchers' logs, which must agree. Each change gets its earliest arrival time.
@@ -103,7 +103,7 @@ fn merge(logs: &[WatchLog]) -> Result<WatchLog, Violation> {
     for (server, log) in (1..).zip(logs) {
         let wrong = |problem: &str| {
             let detail = format!("the watcher of server {server} {problem}");
-            Err(Violation::new(Check::WatchIsComplete, detail))
+            Err(Violation::new(Rule::WatchIsComplete, detail))
         };
         if let Some(error) = &log.error {
             return wrong(error);
@@ -136,7 +136,7 @@ fn check_leases(log: &WatchLog, promises: &Promises) -> Option<Violation> {
             }
             None => format!("{key} was deleted at {at:.3?}, but has no lease"),
         };
-        Some(Violation::new(Check::LeaseLivesItsTime, detail))
+        Some(Violation::new(Rule::LeaseLivesItsTime, detail))
     })
 }
 
@@ -157,7 +157,7 @@ fn place(history: &History, log: &WatchLog) -> Result<History, Violation> {
         if let Some(first) = revisions.insert((key, value), *revision) {
             let value = value.escape_ascii();
             let detail = format!("{value} was written at revisions {first} and {revision}");
-            return Err(Violation::new(Check::ExactlyOnce, detail));
+            return Err(Violation::new(Rule::ExactlyOnce, detail));
         }
     }
     for episode in history.episodes() {
@@ -169,12 +169,12 @@ fn place(history: &History, log: &WatchLog) -> Result<History, Violation> {
         match (written, episode.completed.map(|(_, outcome)| outcome)) {
             (Some(revision), Some(Outcome::Failed(cause))) => {
                 let detail = format!("{name} wrote revision {revision}, but failed with: {cause}");
-                return Err(Violation::new(Check::FailedIsHonest, detail));
+                return Err(Violation::new(Rule::FailedIsHonest, detail));
             }
             (Some(revision), _) => places.push((name, *revision, Role::Executed)),
             (None, Some(Outcome::Ok(seen))) if seen.answers.contains(&Answer::Put) => {
                 let detail = format!("{name} was acknowledged, but no watcher received its write");
-                return Err(Violation::new(Check::Linearizable, detail));
+                return Err(Violation::new(Rule::Linearizable, detail));
             }
             (None, Some(Outcome::Ok(seen))) => places.push((name, seen.revision, Role::Looked)),
             (None, _) => {}

@@ -1,6 +1,6 @@
 //! Prints a run's story, and its violation with the steps that led to it.
 
-use kvraft_sim::{Check, Report, history::explain, record_outline, run_scenario};
+use kvraft_sim::{Report, Rule, history::explain, record_outline, run_scenario};
 use kvraft_trace::{sentences, story};
 
 use super::panics;
@@ -48,7 +48,7 @@ pub(super) fn print_steps(report: &Report) {
     } else if !report.blamed.is_empty() {
         println!("\noperations involved in the violation:");
         print!("{}", report.history.of(&report.blamed).to_jsonl());
-    } else if outline.truncated.is_some() && violation.check != Check::RunEnds {
+    } else if outline.truncated.is_some() && violation.check != Rule::RunEnds {
         let mut scenario = report.scenario.clone();
         scenario.config.trace_line_count = LAST_EVENT_COUNT;
         let events = run_scenario(scenario, &|| true).last_events;
@@ -61,13 +61,12 @@ pub(super) fn print_steps(report: &Report) {
 pub(super) fn print_violation(replay: &str, report: &Report) {
     let Some(violation) = &report.violation else { return };
     println!("\nVIOLATION {violation}");
-    let rule = violation.rule().map_or_else(|| violation.check.to_string(), |it| it.to_string());
-    if let Some(sentence) = sentences::rule(&rule) {
+    if let Some(sentence) = sentences::rule(violation.rule.name()) {
         println!("rule:     {sentence}");
     }
     match violation.check {
-        Check::NoPanic => panics::print(),
-        Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce => {
+        Rule::NoPanic => panics::print(),
+        Rule::Linearizable | Rule::LinearizableSearch | Rule::ExactlyOnce => {
             if let Some(explanation) = explain(&report.history) {
                 println!("summary:  {}", explanation.text);
             }

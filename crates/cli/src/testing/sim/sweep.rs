@@ -17,7 +17,7 @@ use std::{
 
 use indicatif::ProgressBar;
 use kvraft_sim::{
-    Check,
+    Rule,
     sweep::{Executor, SeedResult, Sweep, SweepOptions, Totals, Verdict},
 };
 
@@ -129,7 +129,7 @@ fn print_result(args: &SimArgs, threads: &Threads, bar: &ProgressBar, result: &S
     let seed = result.report.scenario.seed;
     if let Some(violation) = &result.report.violation {
         let location = match panics::location() {
-            Some(location) if violation.check == Check::NoPanic => format!(", at {location}"),
+            Some(location) if violation.check == Rule::NoPanic => format!(", at {location}"),
             _ => String::new(),
         };
         bar.suspend(|| println!("FAIL seed {seed}: {violation}{location}"));

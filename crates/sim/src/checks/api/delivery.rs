@@ -18,7 +18,7 @@ use kvraft_replica::{LaneId, LaneOutput, NodeIn, Outcome, Reply};
 
 use crate::{
     checks::storage::contents::contrast,
-    types::{Check, Rule},
+    types::Rule,
     wording::plain,
     world::{Cause, DefragmentRequested, Findings, Notice, Observer, PairsReport, Stage, World},
 };
@@ -74,7 +74,7 @@ impl Observer for Delivery {
         }
     }
 
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
         let is_busy = |id: &MemberId| {
             // A partial snapshot may use the same file, and is kept for an hour.
             let since = world.ago(Duration::from_secs(3_600));
@@ -87,7 +87,7 @@ impl Observer for Delivery {
                 && world.members_in_use().contains(id)
         };
         (world.stage == Stage::Drain && self.defragmenting.iter().any(is_busy))
-            .then_some((Check::Convergence, "a defragmentation does not end"))
+            .then_some((Rule::Convergence, "a defragmentation does not end"))
     }
 }
 
@@ -96,7 +96,7 @@ impl Delivery {
         if let Some(flushed) = notice.report::<WatchFlushed>() {
             out.counts.add_if(MERGED, flushed.sent.len() < flushed.queued.len());
             if let Err(detail) = flushed.check() {
-                out.fail(Check::WatchIsComplete, Rule::DELIVERY_IS_FAITHFUL.label(&detail));
+                out.fail_under(Rule::WatchIsComplete, Rule::DeliveryIsFaithful, detail);
             }
         } else if let Some(DefragmentRequested(id)) = notice.report() {
             self.defragmenting.insert(*id);
@@ -105,10 +105,10 @@ impl Delivery {
             if !out.counts.add_if(STREAMED, *found == expected) {
                 let detail =
                     format!("a stream answers {} {}", plain(&request), contrast(found, &expected));
-                out.fail(Rule::DELIVERY_IS_FAITHFUL, detail);
+                out.fail(Rule::DeliveryIsFaithful, detail);
             }
         } else if let Some(Err(detail)) = notice.report().map(|it| self.check_pairs(world, it)) {
-            out.fail(Rule::DELIVERY_IS_FAITHFUL, detail);
+            out.fail(Rule::DeliveryIsFaithful, detail);
         }
     }
 

@@ -9,7 +9,7 @@ use kvraft_history::{
 };
 
 use crate::{
-    types::Check,
+    types::{Rule, Violation},
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -28,14 +28,14 @@ impl Observer for Linearizability {
         if let Some(&name) = history.dishonest().first() {
             let detail =
                 format!("{}: the response contradicts the log", describe_named(history, name));
-            return out.blame(Check::FailedIsHonest, detail, [name]);
+            return out.blame(Violation::new(Rule::FailedIsHonest, detail), [name]);
         }
         check_order(history, out);
         if world.config.searched {
             out.sometimes.searched += 1;
             let searched = search(&history.prefix(SEARCH_EVENT_COUNT_MAX), SEARCH_STEP_COUNT_MAX);
             if let Searched::Violation(detail) = &searched {
-                out.fail(Check::LinearizableSearch, detail.to_string());
+                out.fail(Rule::LinearizableSearch, detail.to_string());
             }
             out.searched = Some(searched);
         }
@@ -55,7 +55,10 @@ pub(crate) fn check_order(history: &History, out: &mut Findings) {
         detail +=
             &format!("; {} is ordered at index {}", describe_named(history, op.name), place.order);
     }
-    out.blame(Check::Linearizable, detail, numbers.iter().map(|number| witnessed[*number].op.name));
+    out.blame(
+        Violation::new(Rule::Linearizable, detail),
+        numbers.iter().map(|number| witnessed[*number].op.name),
+    );
 }
 
 /// Describes an operation of the history by its name and content.

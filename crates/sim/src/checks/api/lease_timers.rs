@@ -67,7 +67,7 @@ impl Observer for LeaseTimers {
             Notice::Committed(index) => self.on_committed(world, index),
             Notice::Stage(Stage::Verdict) => {
                 if let Some(detail) = self.violation.take() {
-                    out.fail(Rule::LEASE_TIMERS_ARE_SAFE, detail);
+                    out.fail(Rule::LeaseTimersAreSafe, detail);
                 }
                 None
             }

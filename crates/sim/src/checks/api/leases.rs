@@ -14,7 +14,7 @@ use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 use crate::{
     checks::exemptions,
     clock::{Clock, RATE_PPM},
-    types::Check,
+    types::Rule,
     wording::plain,
     world::{Findings, Notice, Observer, Stage, World},
 };
@@ -88,13 +88,13 @@ impl Observer for LeaseTimes {
             Notice::Stage(Stage::Recovery) => return self.repaired_at = Some(world.now),
             _ => return,
         };
-        out.require(Check::LeaseLivesItsTime, checked);
+        out.require(Rule::LeaseLivesItsTime, checked);
     }
 
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
         let is_due =
             world.stage >= Stage::Recovery && !world.ledger.model.newest().leases.is_empty();
-        is_due.then_some((Check::Convergence, "leases without keep-alives do not expire"))
+        is_due.then_some((Rule::Convergence, "leases without keep-alives do not expire"))
     }
 
     fn time_needed(&self, world: &World) -> Duration {

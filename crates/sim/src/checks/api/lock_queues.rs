@@ -92,7 +92,7 @@ impl Observer for LockQueues {
         let stolen =
             stolen.map(|it| format!("the key of revision {it} is deleted while it is held"));
         if let Some(detail) = problem.or(stolen) {
-            out.fail(Rule::LOCKS_ARE_EXCLUSIVE, detail);
+            out.fail(Rule::LocksAreExclusive, detail);
         }
     }
 }

@@ -10,7 +10,7 @@ use kvraft_store::{Table, TableView};
 
 use crate::{
     checks::{exemptions, storage::contents, trials::backups::restore_file},
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World, initial_members},
 };
 
@@ -45,7 +45,7 @@ impl Observer for OnlineBackups {
         } else {
             return;
         };
-        out.require(Check::BackupIsWhole, checked.map_err(|detail| format!("{what} {detail}")));
+        out.require(Rule::BackupIsWhole, checked.map_err(|detail| format!("{what} {detail}")));
     }
 }
 

@@ -52,7 +52,7 @@ impl Observer for Redirects {
                     let failure = plain(&failure);
                     let ticket = reply.ticket;
                     let detail = format!("server {id} returned {failure} for ticket {ticket}");
-                    out.fail(Rule::FAILURE_HAS_A_CAUSE, format!("{detail}, {problem}"));
+                    out.fail(Rule::FailureHasACause, format!("{detail}, {problem}"));
                 }
             }
             Notice::Tick => self.pending.retain(|(id, ticket), _| world.is_pending(*id, *ticket)),

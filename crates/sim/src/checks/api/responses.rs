@@ -20,7 +20,7 @@ use super::history::{check_order, describe_named};
 use crate::{
     checks::{liveness::progress::round_time, storage::contents::contrast},
     model::{Effect, WriteResult},
-    types::{Check, Rule},
+    types::{Rule, Violation},
     wording::{brief, debug_text, plain},
     world::{DEFERRED, Findings, Notice, Observer, Stage, World},
 };
@@ -57,7 +57,7 @@ pub(crate) struct Responses {
     executed: BTreeMap<OpName, Index>,
     /// The first wrong read of the history, and the time at which its client has the response. Only
     /// then can the history show which write it has missed.
-    wrong_read: Option<(OpName, String, Instant)>,
+    wrong_read: Option<(OpName, Violation, Instant)>,
 }
 
 impl Observer for Responses {
@@ -75,9 +75,9 @@ impl Observer for Responses {
                 let is_due = |(.., at): &mut (_, _, Instant)| {
                     *at <= world.now || world.stage == Stage::Verdict
                 };
-                if let Some((name, detail, _)) = self.wrong_read.take_if(is_due) {
+                if let Some((name, violation, _)) = self.wrong_read.take_if(is_due) {
                     check_order(&world.history, out);
-                    out.blame(Check::Linearizable, detail, [name]);
+                    out.blame(violation, [name]);
                 }
             }
             // An unknown outcome may be followed by a definite one, because `Node` and
@@ -95,7 +95,7 @@ impl Responses {
     fn on_committed(&mut self, world: &World, index: Index, out: &mut Findings) {
         let Some(effect) = world.ledger.model.effect(index) else {
             if world.ledger.committed_entry(index).is_some_and(|it| it.kind == EntryKind::Command) {
-                out.fail(Check::Recovery, format!("cannot decode entry {index}"));
+                out.fail(Rule::Recovery, format!("cannot decode entry {index}"));
             }
             return;
         };
@@ -120,7 +120,7 @@ impl Responses {
             };
             if !is_of_leader {
                 out.fail(
-                    Check::Linearizable,
+                    Rule::Linearizable,
                     format!("entry {index} has {}, but no client sent it", plain(&origin)),
                 );
             }
@@ -131,22 +131,20 @@ impl Responses {
         if let Some(first) = received.entry {
             let detail =
                 format!("one attempt of {} is in the log at {first} and at {index}", what());
-            out.blame(Check::ExactlyOnce, detail, name);
+            out.blame(Violation::new(Rule::ExactlyOnce, detail), name);
         } else if received.is_answered {
             let detail = format!(
                 "{}: an attempt was reported as failed, but is committed at {index}",
                 what()
             );
-            out.blame(Check::FailedIsHonest, detail, name);
+            out.blame(Violation::new(Rule::FailedIsHonest, detail), name);
         } else if let Some(name) = name
             && effect.writes_keys()
             && let Some(first) = self.executed.insert(name, index)
         {
-            out.blame(
-                Check::ExactlyOnce,
-                format!("{} was applied twice, as entry {first} and entry {index}", what()),
-                [name],
-            );
+            let detail =
+                format!("{} was applied twice, as entry {first} and entry {index}", what());
+            out.blame(Violation::new(Rule::ExactlyOnce, detail), [name]);
         }
         received.entry = Some(index);
     }
@@ -154,13 +152,13 @@ impl Responses {
     fn on_reply(&mut self, world: &World, id: MemberId, reply: &Reply, out: &mut Findings) {
         let Some(received) = self.received.get_mut(&(id, reply.ticket)) else {
             return out.fail(
-                Check::ExactlyOnce,
+                Rule::ExactlyOnce,
                 format!("server {id} responds to no request: {}", brief(reply)),
             );
         };
         if std::mem::replace(&mut received.is_answered, true) {
             return out.fail(
-                Check::ExactlyOnce,
+                Rule::ExactlyOnce,
                 format!("server {id} responded twice to ticket {}", reply.ticket),
             );
         }
@@ -170,13 +168,13 @@ impl Responses {
                 check_write(world, received, effect, result)
             }
             (Outcome::Done(result), _, None) => Err((
-                Check::Linearizable,
+                Rule::Linearizable,
                 format!("acknowledges an uncommitted write: {}", brief(result)),
             )),
             (Outcome::Failed(failure), _, Some(effect)) => {
                 let what = describe(world, received.operation, &effect.command.request);
                 Err((
-                    Check::FailedIsHonest,
+                    Rule::FailedIsHonest,
                     format!("reports {what} as failed, but it is committed: {failure}"),
                 ))
             }
@@ -199,13 +197,14 @@ impl Responses {
             out.sometimes.denied += u64::from(is_denial(error));
         }
         let Err((check, detail)) = checked else { return };
-        let detail = Rule::RESPONSES_MATCH_THE_MODEL.label(&format!("server {id} {detail}"));
+        let detail = format!("server {id} {detail}");
+        let violation = Violation::new(Rule::ResponsesMatchTheModel, detail).under(check);
         match (check, received.operation, &reply.outcome) {
-            (Check::Linearizable, Some(name), Outcome::Answered(_)) => {
+            (Rule::Linearizable, Some(name), Outcome::Answered(_)) => {
                 self.wrong_read
-                    .get_or_insert_with(|| (name, detail, world.now + round_time(world)));
+                    .get_or_insert_with(|| (name, violation, world.now + round_time(world)));
             }
-            _ => out.blame(check, detail, received.operation),
+            _ => out.blame(violation, received.operation),
         }
     }
 }
@@ -239,7 +238,7 @@ fn describe(world: &World, name: Option<OpName>, request: &impl Debug) -> String
 }
 
 /// A violated check, and what the server did.
-type Mismatch = (Check, String);
+type Mismatch = (Rule, String);
 
 fn check_write(
     world: &World,
@@ -266,12 +265,12 @@ fn check_write(
     }
     let errors = [found.as_ref().err(), expected.as_ref().err()];
     let check = match request {
-        _ if effect.is_duplicate => Check::ExactlyOnce,
+        _ if effect.is_duplicate => Rule::ExactlyOnce,
         Request::GrantLease { .. } | Request::RevokeLease { .. } => {
-            nearest(errors, Check::LeaseLivesItsTime)
+            nearest(errors, Rule::LeaseLivesItsTime)
         }
-        Request::Auth(_) => Check::RightsHold,
-        _ => nearest(errors, Check::Linearizable),
+        Request::Auth(_) => Rule::RightsHold,
+        _ => nearest(errors, Rule::Linearizable),
     };
     let what = describe(world, received.operation, request);
     let index = received.entry.unwrap_or_default();
@@ -294,7 +293,7 @@ fn check_read(
     }
     let Some(state) = model.at(index) else {
         return Err((
-            Check::Linearizable,
+            Rule::Linearizable,
             format!("serves {} at the uncommitted index {index}", what()),
         ));
     };
@@ -306,7 +305,7 @@ fn check_read(
              before the request arrived",
             what()
         );
-        return Err((Check::Linearizable, detail));
+        return Err((Rule::Linearizable, detail));
     }
     let mut expected = model.answer(state, query);
     if let (Query::OnBehalfOf { query, .. }, Ok(Answer::Range(found)), Ok(Answer::Range(all))) =
@@ -329,7 +328,7 @@ fn check_read(
     if *found == expected {
         return Ok(());
     }
-    let check = nearest([found.as_ref().err(), expected.as_ref().err()], Check::Linearizable);
+    let check = nearest([found.as_ref().err(), expected.as_ref().err()], Rule::Linearizable);
     Err((check, format!("answers {} at index {index} {}", what(), contrast(found, &expected))))
 }
 
@@ -348,7 +347,7 @@ fn check_lease(
         return Ok(());
     }
     Err((
-        Check::LeaseLivesItsTime,
+        Rule::LeaseLivesItsTime,
         format!(
             "answers {} with {}, which matches no state since index {floor}",
             plain(&request),
@@ -358,12 +357,12 @@ fn check_lease(
 }
 
 /// The check that a difference in these errors violates.
-fn nearest(errors: [Option<&RequestError>; 2], otherwise: Check) -> Check {
+fn nearest(errors: [Option<&RequestError>; 2], otherwise: Rule) -> Rule {
     let of_error = |error: &RequestError| match error {
-        _ if is_denial(error) => Some(Check::RightsHold),
-        RequestError::QuotaExceeded { .. } => Some(Check::QuotasHold),
+        _ if is_denial(error) => Some(Rule::RightsHold),
+        RequestError::QuotaExceeded { .. } => Some(Rule::QuotasHold),
         RequestError::SessionUnknown | RequestError::OpAcknowledged { .. } => {
-            Some(Check::ExactlyOnce)
+            Some(Rule::ExactlyOnce)
         }
         _ => None,
     };

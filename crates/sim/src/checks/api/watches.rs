@@ -21,7 +21,7 @@ use kvraft_kv::{
 use crate::{
     checks::storage::contents::contrast,
     model::{Model, is_watched, is_within},
-    types::{Check, Rule},
+    types::Rule,
     wording::plain,
     world::{Cause, Findings, Notice, Observer, Stage, World},
 };
@@ -88,7 +88,7 @@ impl Observer for Watches {
                     && !self.0.entry(stream).or_default().may_be_evicted(world, id, cause) =>
             {
                 let detail = format!("server {id} ends stream {stream} as {}", plain(&cause));
-                out.fail(Check::WatchIsComplete, Rule::FAILURE_HAS_A_CAUSE.label(&detail));
+                out.fail_under(Rule::WatchIsComplete, Rule::FailureHasACause, detail);
             }
             // A server that is made to diverge sends wrong events.
             Notice::WatchOutput(id, stream, response) if world.stage < Stage::Divergence => {
@@ -100,7 +100,7 @@ impl Observer for Watches {
                 }
                 it.unread_bytes += response.size_bytes();
                 if let Err(detail) = it.on_response(&world.ledger.model, response, out) {
-                    out.fail(Check::WatchIsComplete, format!("stream {stream}: {detail}"));
+                    out.fail(Rule::WatchIsComplete, format!("stream {stream}: {detail}"));
                 }
             }
             _ => {}

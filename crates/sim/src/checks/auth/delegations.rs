@@ -48,7 +48,7 @@ impl Observer for Delegations {
                 plain(request),
                 plain(response)
             );
-            out.fail(Rule::RESPONSES_MATCH_THE_MODEL, detail);
+            out.fail(Rule::ResponsesMatchTheModel, detail);
         }
     }
 }

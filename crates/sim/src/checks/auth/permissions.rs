@@ -88,7 +88,7 @@ impl Observer for KnownPermissions {
             return;
         };
         let detail = format!("server {id} uses the permissions at index {applied}, but {problem}");
-        out.fail(Rule::UNKNOWN_PERMISSIONS_DENY, detail);
+        out.fail(Rule::UnknownPermissionsDeny, detail);
     }
 }
 

@@ -45,6 +45,6 @@ impl Observer for RootSetups {
             }
             _ => return,
         };
-        out.fail(Rule::ROOT_PASSWORD_APPLIES_ONCE, detail);
+        out.fail(Rule::RootPasswordAppliesOnce, detail);
     }
 }

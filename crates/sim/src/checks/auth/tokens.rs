@@ -83,7 +83,7 @@ impl Observer for Tokens {
             (_, Some(report)) => {
                 if let Some(problem) = self.objection(world, report, out) {
                     let detail = format!("{problem}: {}", plain(&report));
-                    out.fail(Rule::TOKENS_FOLLOW_THE_LOG, detail);
+                    out.fail(Rule::TokensFollowTheLog, detail);
                 }
             }
             _ => {}

@@ -32,7 +32,7 @@ pub(crate) struct Acknowledgements(BTreeMap<MemberId, Process>);
 impl Observer for Acknowledgements {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let mut fail = |detail: String| {
-            out.fail(Rule::ACKNOWLEDGEMENTS_ARE_EXACT, detail);
+            out.fail(Rule::AcknowledgementsAreExact, detail);
         };
         match *notice {
             Notice::Turn(turn) => {

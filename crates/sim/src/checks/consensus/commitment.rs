@@ -6,7 +6,7 @@ use kvraft_base::{Entry, Index, MemberId, Position, Term};
 use kvraft_raft::{RoleName, Status};
 
 use crate::{
-    types::Check,
+    types::Rule,
     wording::{entry_name, quorum_of, server_list},
     world::{Findings, Ledger, Notice, Observer, Turn, World},
 };
@@ -56,7 +56,7 @@ impl Commitment {
                 server_list(&on),
                 quorum_of(&active[1].1)
             );
-            out.fail(Check::CommittedIsDurable, detail);
+            out.fail(Rule::CommittedIsDurable, detail);
         }
     }
 
@@ -74,7 +74,7 @@ impl Commitment {
                 "server {id}, the leader of term {own}, commits entry {commit} of the earlier term \
                  {term} before any entry of its own term"
             );
-            out.fail(Check::CommitsOwnTerm, detail);
+            out.fail(Rule::CommitsOwnTerm, detail);
         }
     }
 
@@ -90,18 +90,18 @@ impl Commitment {
                     entry_name(position),
                     entry_name(agreed.position())
                 );
-                out.fail(Check::CommittedNeverChanges, detail);
+                out.fail(Rule::CommittedNeverChanges, detail);
             }
         } else if entry.index != next {
             let detail =
                 format!("server {server} commits {}, and skips entry {next}", entry_name(position));
-            out.fail(Check::CommittedNeverChanges, detail);
+            out.fail(Rule::CommittedNeverChanges, detail);
         } else if commit_max < entry.index {
             let detail = format!(
                 "server {server} applies {}, but the log is committed only to entry {commit_max}",
                 entry_name(position)
             );
-            out.fail(Check::CommittedIsDurable, detail);
+            out.fail(Rule::CommittedIsDurable, detail);
         }
     }
 }

@@ -125,7 +125,7 @@ impl Confirmations {
             return;
         };
         let detail = format!("server {id} served a read at entry {index}, although {mistake}");
-        self.violation.get_or_insert((Rule::READS_ARE_CONFIRMED, detail));
+        self.violation.get_or_insert((Rule::ReadsAreConfirmed, detail));
     }
 
     fn on_turn(&mut self, world: &World, turn: &Turn<'_>) {
@@ -146,7 +146,7 @@ impl Confirmations {
             }
             if let Some(mistake) = leadership.check_lease(world, turn) {
                 let detail = format!("server {id} held a read lease in term {term} {mistake}");
-                self.violation.get_or_insert((Rule::READ_LEASE_IS_EXCLUSIVE, detail));
+                self.violation.get_or_insert((Rule::ReadLeaseIsExclusive, detail));
             }
         }
     }
@@ -188,7 +188,7 @@ impl Confirmations {
             && world.local_time(id) < sent.follower + world.config.election_timeout
         {
             let detail = format!("server {id} voted in term {term} during an earlier read lease");
-            self.violation.get_or_insert((Rule::READ_LEASE_IS_EXCLUSIVE, detail));
+            self.violation.get_or_insert((Rule::ReadLeaseIsExclusive, detail));
         }
     }
 }

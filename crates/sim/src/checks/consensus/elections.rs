@@ -6,7 +6,7 @@ use kvraft_base::{MemberId, Position, Term};
 use kvraft_raft::{Body, Event as RaftEvent, Message};
 
 use crate::{
-    types::Check,
+    types::Rule,
     wording::{entry_name, log_end, quorum_of, server_list, term_and_vote},
     world::{Findings, Ledger, Notice, Observer, Turn, World},
 };
@@ -66,7 +66,7 @@ impl Elections {
                 "server {voter} voted twice in term {term}: for server {first}, and then for \
                  server {candidate}"
             );
-            out.fail(Check::OneVotePerTerm, detail);
+            out.fail(Rule::OneVotePerTerm, detail);
         }
         out.sometimes.votes_checked += 1;
         let durable = world.ledger.durable(voter).hard_state();
@@ -77,7 +77,7 @@ impl Elections {
                  disk still has {}",
                 term_and_vote(durable)
             );
-            out.fail(Check::PromiseIsDurable, detail);
+            out.fail(Rule::PromiseIsDurable, detail);
         }
     }
 
@@ -85,7 +85,7 @@ impl Elections {
         let first = *self.leaders.entry(term).or_insert(server);
         if first != server {
             let detail = format!("servers {first} and {server} both lead in term {term}");
-            out.fail(Check::OneLeaderPerTerm, detail);
+            out.fail(Rule::OneLeaderPerTerm, detail);
         }
         // A leader that has seen a later term in the same turn may have truncated its log.
         let Some((_, last)) = self.turns.get(&server).filter(|(now, _)| *now == term) else {
@@ -104,7 +104,7 @@ impl Elections {
                 entry_name(committed),
                 log_end(*last)
             );
-            out.fail(Check::LeaderCompleteness, detail);
+            out.fail(Rule::LeaderCompleteness, detail);
         }
     }
 
@@ -121,7 +121,7 @@ impl Elections {
                 server_list(&voters),
                 quorum_of(&members)
             );
-            out.fail(Check::ElectedByQuorum, detail);
+            out.fail(Rule::ElectedByQuorum, detail);
         }
         let known = ledger.durable(server).hard_state().commit.next();
         let (index, known) = ledger.configuration_before(server, known);
@@ -130,7 +130,7 @@ impl Elections {
                 "server {server} leads term {term} after its removal; it knows that {known} \
                  at {index} is committed, and its active configuration is {members}"
             );
-            out.fail(Check::RemovedNeverLeads, detail);
+            out.fail(Rule::RemovedNeverLeads, detail);
         }
     }
 }

@@ -51,7 +51,7 @@ impl Observer for FlowControl {
         };
         if count > most {
             let detail = format!("server {id} sends {count} {what}; the limit is {most}");
-            out.fail(Rule::SENDING_IS_BOUNDED, detail);
+            out.fail(Rule::SendingIsBounded, detail);
         }
     }
 }

@@ -11,7 +11,7 @@ use kvraft_replica::{Frame, LaneId};
 
 use crate::{
     checks::exemptions,
-    types::Check,
+    types::Rule,
     wording::plain,
     world::{Findings, MEASUREMENT_LIFETIME, Notice, Observer, World},
 };
@@ -98,7 +98,7 @@ impl Hints {
                 plain(&before),
                 plain(&after)
             );
-            out.fail(Check::HintDeposesNobody, detail);
+            out.fail(Rule::HintDeposesNobody, detail);
         }
     }
 

@@ -8,7 +8,7 @@ use kvraft_raft::Event as RaftEvent;
 
 use crate::{
     checks::exemptions,
-    types::Check,
+    types::Rule,
     wording::plain,
     world::{Findings, Notice, Observer, Stage, TICK, World},
 };
@@ -68,14 +68,12 @@ impl Observer for Placement {
         }
     }
 
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
         // Corrupt frames keep closing connections, so a voter may never stay ready long enough.
         let is_unstable = self.break_count >= BREAK_COUNT_MIN && !self.was_stable;
         let is_due = is_checked(world.stage) && !is_unstable && is_misplaced(world);
-        is_due.then_some((
-            Check::PreferredVoterLeads,
-            "a voter has a higher priority than the leader",
-        ))
+        is_due
+            .then_some((Rule::PreferredVoterLeads, "a voter has a higher priority than the leader"))
     }
 
     fn time_needed(&self, world: &World) -> Duration {
@@ -137,7 +135,7 @@ impl Placement {
         let other = world.config.leader_priority(to);
         if other <= own {
             let detail = format!("leader {id} with priority {own} yields to {to} with {other}");
-            out.fail(Check::PrioritiesAreStable, detail);
+            out.fail(Rule::PrioritiesAreStable, detail);
         }
         let key = (id, world.servers[&id].incarnation, to);
         let now = world.local_time(id);
@@ -154,7 +152,7 @@ impl Placement {
                      election timeouts",
                     plain(&gap)
                 );
-                out.fail(Check::PrioritiesAreStable, detail);
+                out.fail(Rule::PrioritiesAreStable, detail);
             }
         }
         self.transfers.insert(key, (next, now));

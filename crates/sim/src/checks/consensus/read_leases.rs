@@ -45,7 +45,7 @@ impl Observer for ReadLeases {
                 self.overlap = find_overlap(world, &self.offsets, index)
             }
             (Notice::Stage(Stage::Verdict), Some(detail)) => {
-                out.fail(Rule::READ_LEASE_IS_EXCLUSIVE, detail);
+                out.fail(Rule::ReadLeaseIsExclusive, detail);
             }
             _ => {}
         }

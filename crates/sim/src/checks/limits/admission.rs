@@ -68,7 +68,7 @@ impl Observer for Admission {
             if let Some(mistake) = pool.on_event(*kind, ticket, event, setting_bytes) {
                 let detail =
                     format!("server {id} {mistake}: ticket {ticket} with {}", plain(&pool));
-                out.fail(Rule::MEMORY_IS_SHARED, detail);
+                out.fail(Rule::MemoryIsShared, detail);
             }
         }
     }

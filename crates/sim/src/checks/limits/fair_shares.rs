@@ -17,7 +17,7 @@ use kvraft_replica::{
 };
 
 use crate::{
-    types::{Check, Violation},
+    types::{Rule, Violation},
     wording::plain,
     world::{Findings, Notice, Observer, SCHEDULER_OPTIONS, SchedulerEvent, Sender, World},
 };
@@ -87,9 +87,9 @@ impl Observer for Fairness {
                 }
             }
             Notice::Scheduler(id, now, event) => {
-                if let Err(Violation { check, detail }) = self.on_event(world, (id, now), event) {
-                    out.fail(check, format!("server {id}: {detail}"));
-                }
+                let checked = self.on_event(world, (id, now), event);
+                let with_server = |detail| format!("server {id}: {detail}");
+                out.record(checked.map_err(|violation| violation.map_detail(with_server)));
             }
             _ => {}
         }
@@ -122,13 +122,13 @@ impl Fairness {
                 if self.keep_alive == Some((id, ticket)) =>
             {
                 let detail = "a keep-alive waits behind other requests";
-                return Err(Violation::new(Check::LightClientsDoNotWait, detail));
+                return Err(Violation::new(Rule::LightClientsDoNotWait, detail));
             }
             SchedulerEvent::Submitted { ticket, job: None, .. }
                 if self.key_request == Some((id, ticket)) =>
             {
                 let detail = "a request for keys bypasses the scheduler";
-                return Err(Violation::new(Check::SharesAreFair, detail));
+                return Err(Violation::new(Rule::SharesAreFair, detail));
             }
             SchedulerEvent::Submitted { ticket, sender, job: Some(job), is_started } => {
                 shares.on_submit(now, ticket, (sender.clone(), job), is_started)?;
@@ -184,7 +184,7 @@ impl FairShares {
         if is_owed_a_start && !is_started {
             let detail =
                 format!("the light client's request {ticket} is queued behind a heavy client");
-            return Err(Violation::new(Check::LightClientsDoNotWait, detail));
+            return Err(Violation::new(Rule::LightClientsDoNotWait, detail));
         }
         Ok(())
     }
@@ -194,7 +194,7 @@ impl FairShares {
         let Some((sender, job, State::QueuedSince(since))) = self.requests.get(&ticket).cloned()
         else {
             let detail = format!("the scheduler dequeued request {ticket}, which was not queued");
-            return Err(Violation::new(Check::SharesAreFair, detail));
+            return Err(Violation::new(Rule::SharesAreFair, detail));
         };
         self.check_window(now, job.class, now.since(since))?;
         for party in parties_of(&sender, job.class) {
@@ -220,7 +220,7 @@ impl FairShares {
                     plain(&served),
                     plain(&party)
                 );
-                return Err(Violation::new(Check::SharesAreFair, detail));
+                return Err(Violation::new(Rule::SharesAreFair, detail));
             }
         }
         Ok(())
@@ -242,7 +242,7 @@ impl FairShares {
                 "the scheduler started a queued request although requests of cost {cost} are \
                  in flight, which reaches the limit for a cluster with a light client"
             );
-            return Err(Violation::new(Check::LightClientsDoNotWait, detail));
+            return Err(Violation::new(Rule::LightClientsDoNotWait, detail));
         }
         Ok(())
     }
@@ -260,7 +260,7 @@ impl FairShares {
             return Ok(());
         };
         let detail = format!("{} waits, but no request is in flight", plain(&party));
-        Err(Violation::new(Check::SharesAreFair, detail))
+        Err(Violation::new(Rule::SharesAreFair, detail))
     }
 
     /// Removes a request that has ended. `cost` is its actual cost according to its result, which

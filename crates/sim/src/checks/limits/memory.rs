@@ -71,7 +71,7 @@ impl Observer for MemoryShares {
             let all = self.0.entry(*id).or_default();
             if let Some(fault) = on_event(all, world.now, event, out) {
                 let detail = format!("server {id} {fault}: {} with {}", plain(&event), plain(&all));
-                out.fail(Rule::MEMORY_IS_SHARED, detail);
+                out.fail(Rule::MemoryIsShared, detail);
             }
         }
     }

@@ -6,7 +6,7 @@ use kvraft_replica::{LaneId, NodeIn};
 
 use crate::{
     model::{Effect, Model},
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World, node_inputs},
 };
 
@@ -53,7 +53,7 @@ impl Observer for Queues {
         };
         if count > most {
             let detail = format!("server {id}: {count} {what} exceed the limit of {most}");
-            out.fail(Check::QueuesAreBounded, detail);
+            out.fail(Rule::QueuesAreBounded, detail);
         }
     }
 }

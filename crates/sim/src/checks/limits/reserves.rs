@@ -29,7 +29,7 @@ impl Observer for Reserves {
             Notice::Stepped { id, lane: LaneId::Journal, outputs } => {
                 if let Some(problem) = self.find_problem(world, id, outputs) {
                     let detail = format!("server {id} {problem}");
-                    out.fail(Rule::RESERVE_IS_MAINTAINED, detail);
+                    out.fail(Rule::ReserveIsMaintained, detail);
                 }
             }
             Notice::Ended(id) => _ = self.0.remove(&id),

@@ -11,7 +11,7 @@ use kvraft_replica::{LaneId, TableIn};
 use super::space::table_size_bytes_max;
 use crate::{
     checks::{exemptions, storage::states::States},
-    types::{Check, Rule},
+    types::Rule,
     wording::plain,
     world::{
         Findings, Notice, Observer, Server, Stage, World, as_server, files_size_bytes,
@@ -78,7 +78,7 @@ impl Observer for Resources {
                         "server {id} visits compacted keys to read from {}",
                         plain(&reclaimed.key)
                     );
-                    out.fail(Rule::WORK_FOLLOWS_LIVE_DATA, detail);
+                    out.fail(Rule::WorkFollowsLiveData, detail);
                 }
             }
         }
@@ -91,17 +91,13 @@ impl Observer for Resources {
         if is_pinned { TRANSFER_TIMEOUT } else { Duration::ZERO }
     }
 
-    fn awaited_rule(&self) -> Option<Rule> {
-        Some(Rule::SPACE_FOLLOWS_LIVE_DATA)
-    }
-
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
         if world.stage != Stage::Cleanup {
             return None;
         }
         let (reclaimed, live) = self.reclaimed.as_ref()?;
         let waste = |id: &MemberId| self.find_waste(world, &world.servers[id], reclaimed, live);
-        world.members_in_use().iter().find_map(waste).map(|text| (Check::NothingLeaks, text))
+        world.members_in_use().iter().find_map(waste).map(|text| (Rule::SpaceFollowsLiveData, text))
     }
 }
 

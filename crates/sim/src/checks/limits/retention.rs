@@ -115,7 +115,7 @@ impl Journal {
                     segments(&world.servers[&id].disk).first().filter(|it| **it < start)
             {
                 let detail = format!("server {id} keeps {kept}, but needs nothing before {start}");
-                out.fail(Rule::SPACE_FOLLOWS_LIVE_DATA, detail);
+                out.fail(Rule::SpaceFollowsLiveData, detail);
             }
         }
     }

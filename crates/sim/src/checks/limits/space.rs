@@ -19,7 +19,7 @@ use kvraft_simdisk::SimDisk;
 use crate::{
     checks::{exemptions, storage::states::States},
     model::adds_data,
-    types::Check,
+    types::Rule,
     wording::brief,
     world::{Cause, Findings, Notice, Observer, REPORT_LIFETIME, Stage, World, node_inputs},
 };
@@ -116,7 +116,7 @@ impl Observer for SpaceRejections {
                     if members.contains(&id) && !lanes.node.members_refusing_growth().is_empty() {
                         let detail =
                             format!("server {id} reports no space, although there is some");
-                        out.fail(Check::RoomIsUsed, detail);
+                        out.fail(Rule::RoomIsUsed, detail);
                     }
                 }
             }
@@ -179,7 +179,7 @@ impl SpaceRejections {
                 *count += 1;
                 if *count > UNMEASURED_REPORT_COUNT_MAX {
                     let detail = format!("server {from} blocks writes without measuring its disk");
-                    out.fail(Check::RoomIsUsed, detail);
+                    out.fail(Rule::RoomIsUsed, detail);
                 }
             }
             _ => {}
@@ -228,7 +228,7 @@ impl SpaceRejections {
             _ => return out.counts.add(exemptions::LOW_DISK, 1),
         };
         out.fail(
-            Check::RoomIsUsed,
+            Rule::RoomIsUsed,
             format!(
                 "server {id} rejected {} as out of space, but {wrong}; {}",
                 brief(&request),

@@ -11,7 +11,7 @@ use kvraft_replica::{LaneId, NodeIn};
 
 use crate::{
     model::Model,
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, World, node_inputs},
 };
 
@@ -75,7 +75,7 @@ impl UnflushedMemory {
             let detail = format!(
                 "server {id}: {size_bytes} bytes that await a flush exceed the limit of {most}"
             );
-            out.fail(Check::QueuesAreBounded, detail);
+            out.fail(Rule::QueuesAreBounded, detail);
         }
     }
 }

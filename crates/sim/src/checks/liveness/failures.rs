@@ -286,6 +286,6 @@ impl Pending {
         let request = brief(&self.request);
         let causes = world.describe_causes(id);
         let detail = format!("server {id} {what} {request}; {causes}; {}", world.describe());
-        out.fail(Rule::FAILURE_HAS_A_CAUSE, detail);
+        out.fail(Rule::FailureHasACause, detail);
     }
 }

@@ -7,7 +7,7 @@ use kvraft_base::{Instant, MemberId};
 use kvraft_raft::Status;
 
 use crate::{
-    types::{Check, Rule},
+    types::Rule,
     wording::plain,
     world::{Cause, Findings, MEASUREMENT_LIFETIME, Notice, Observer, Stage, World},
 };
@@ -21,29 +21,29 @@ impl Observer for Health {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let mut fail = |check, id, what: &str| {
             let detail = format!("server {id} {what}; {}", world.describe_causes(id));
-            out.fail(check, Rule::DEGRADATION_HAS_A_CAUSE.label(&detail));
+            out.fail_under(check, Rule::DegradationHasACause, detail);
         };
         match *notice {
             Notice::Turn(turn) if loses_leader_needlessly(world, turn.status) => {
-                fail(Check::ElectionsAreRare, turn.status.id, "gives up a healthy leader");
+                fail(Rule::ElectionsAreRare, turn.status.id, "gives up a healthy leader");
             }
             // The next transfer would hide the mistake. Kept parts may have been damaged long ago.
             Notice::SnapshotRejected(id, damage)
                 if !world.servers.keys().any(|id| world.had_disk_fault(*id, Instant::ZERO)) =>
             {
-                fail(Check::LogsKeepSyncing, id, &format!("rejects a snapshot: {damage}"));
+                fail(Rule::LogsKeepSyncing, id, &format!("rejects a snapshot: {damage}"));
             }
             Notice::Tick if world.stage < Stage::Divergence => {
                 for (id, lanes) in world.servers.running() {
                     if let Some(stall) = lanes.node.stall()
                         && !may_stall(world, id)
                     {
-                        fail(Check::Progress, id, &format!("reports that {stall}"));
+                        fail(Rule::Progress, id, &format!("reports that {stall}"));
                     }
                     if lanes.node.is_disk_scarce() && !may_be_low(world, id) {
                         let free = world.servers[&id].disk.peek_free_bytes();
                         fail(
-                            Check::RoomIsUsed,
+                            Rule::RoomIsUsed,
                             id,
                             &format!("lacks space with {} bytes", plain(&free)),
                         );

@@ -14,7 +14,7 @@ use kvraft_base::{Instant, MemberId, Term};
 
 use crate::{
     checks::{exemptions, limits::resources::TRANSFER_TIMEOUT},
-    types::{Check, Violation},
+    types::{Rule, Violation},
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -82,8 +82,8 @@ impl Observer for Idle {
         }
     }
 
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
-        (world.now < self.until).then_some((Check::RunEnds, "the idle period does not end"))
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
+        (world.now < self.until).then_some((Rule::RunEnds, "the idle period does not end"))
     }
 
     fn time_needed(&self, world: &World) -> Duration {
@@ -110,7 +110,7 @@ impl Idle {
         let detail = format!(
             "without new faults, the term rose from {before} to {after}; the limit is {most} terms"
         );
-        Err(Violation::new(Check::ElectionsAreRare, detail))
+        Err(Violation::new(Rule::ElectionsAreRare, detail))
     }
 }
 
@@ -143,12 +143,12 @@ fn check_leaks(world: &World, id: MemberId, out: &mut Findings) {
     // A transfer only keeps files open that have since been removed.
     let are_removed = left.iter().all(|path| world.servers[&id].disk.peek_size(path).is_none());
     if waiting > expected {
-        out.fail(Check::NothingLeaks, format!("server {id} still has {waiting} pending requests"));
+        out.fail(Rule::NothingLeaks, format!("server {id} still has {waiting} pending requests"));
     } else if !left.is_empty() && is_sending && are_removed {
         out.counts.add(exemptions::OPEN_TRANSFER, 1);
     } else if !left.is_empty() {
         out.fail(
-            Check::NothingLeaks,
+            Rule::NothingLeaks,
             format!("server {id} has leftover files: {}", left.join(", ")),
         );
     }

@@ -43,7 +43,7 @@ impl Observer for Outages {
                 let Some(end) = TurnEnd::of(world, id) else { return };
                 let cut_off = &mut self.0.entry(id).or_default().cut_off;
                 if let Some(problem) = cut_off.check(&end) {
-                    out.fail(Rule::OUTAGES_ARE_HANDLED_IN_TIME, format!("server {id} {problem}"));
+                    out.fail(Rule::OutagesAreHandledInTime, format!("server {id} {problem}"));
                 }
             }
             Notice::GateStepped(id, gate) => {
@@ -51,7 +51,7 @@ impl Observer for Outages {
                 let problem = process.check_leader(world, id, gate, out);
                 let lag_problem = process.check_lag(world, id, gate);
                 if let Some(problem) = problem.or(lag_problem) {
-                    out.fail(Rule::OUTAGES_ARE_HANDLED_IN_TIME, format!("server {id} {problem}"));
+                    out.fail(Rule::OutagesAreHandledInTime, format!("server {id} {problem}"));
                 }
             }
             _ => {}

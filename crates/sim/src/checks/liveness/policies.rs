@@ -6,7 +6,7 @@ use kvraft_base::{Index, Instant, MemberId, MemberInfo, Revision};
 use kvraft_replica::policy::Retention;
 
 use crate::{
-    types::Check,
+    types::Rule,
     wording::plain,
     world::{ConfigStep, Findings, Notice, Observer, World, own_info},
 };
@@ -54,7 +54,7 @@ impl Observer for PolicyDecisions {
                          which violates the retention {}",
                         plain(&retention)
                     );
-                    out.fail(Check::WatchIsComplete, detail);
+                    out.fail(Rule::WatchIsComplete, detail);
                 }
             }
             Notice::Admitted(id) => {
@@ -65,7 +65,7 @@ impl Observer for PolicyDecisions {
                     let detail = format!(
                         "server {id} serves at index {applied} before catching up to {needed}"
                     );
-                    out.fail(Check::Linearizable, detail);
+                    out.fail(Rule::Linearizable, detail);
                 }
             }
             Notice::Turn(turn) => {
@@ -95,7 +95,7 @@ fn check_announcement(ConfigStep { before, next, position, .. }: &ConfigStep, ou
                 "member {id} has the wrong client addresses {} at {position}",
                 plain(&next.info(id))
             );
-            out.fail(Check::ChangeIsAskedFor, detail);
+            out.fail(Rule::ChangeIsAskedFor, detail);
         }
     }
 }

@@ -9,7 +9,7 @@ use kvraft_replica::LaneId;
 
 use crate::{
     checks::exemptions,
-    types::{Check, ClusterConfig, broadcast_time},
+    types::{ClusterConfig, Rule, broadcast_time},
     world::{Findings, Notice, Observer, Server, Stage, World},
 };
 
@@ -69,13 +69,11 @@ impl Observer for Progress {
         }
     }
 
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
         match world.stage {
-            Stage::Quorum => {
-                quorum_lacks(world, self.committed).map(|text| (Check::Progress, text))
-            }
+            Stage::Quorum => quorum_lacks(world, self.committed).map(|text| (Rule::Progress, text)),
             Stage::Recovery | Stage::Cleanup | Stage::Service => {
-                cluster_lacks(world).map(|text| (Check::Convergence, text))
+                cluster_lacks(world).map(|text| (Rule::Convergence, text))
             }
             _ => None,
         }

@@ -16,7 +16,7 @@ use kvraft_replica::{Frame, LaneId, LaneOutput};
 use crate::{
     checks::exemptions,
     plan::{Build, Words},
-    types::{Check, Rule},
+    types::Rule,
     wording::brief,
     world::{Findings, Notice, Observer, Registration, Stage, World},
 };
@@ -87,18 +87,14 @@ impl Observer for Quiescence {
                 self.deadline = None;
             }
             (Notice::Tick, Some(deadline)) if world.now >= deadline => {
-                out.fail(Rule::IDLE_CLUSTER_RESTS, &self.work.1);
+                out.fail(Rule::IdleClusterRests, &self.work.1);
             }
             _ => {}
         }
     }
 
-    fn awaited_rule(&self) -> Option<Rule> {
-        Some(Rule::IDLE_CLUSTER_RESTS)
-    }
-
-    fn awaits(&self, _: &World) -> Option<(Check, &'static str)> {
-        self.deadline.map(|_| (Check::NothingLeaks, "the work does not end"))
+    fn awaits(&self, _: &World) -> Option<(Rule, &'static str)> {
+        self.deadline.map(|_| (Rule::IdleClusterRests, "the work does not end"))
     }
 
     fn time_needed(&self, world: &World) -> Duration {

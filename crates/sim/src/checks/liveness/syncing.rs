@@ -10,7 +10,7 @@ use super::{health::may_be_low, progress::time_limit};
 use crate::{
     checks::exemptions,
     network::Endpoint,
-    types::Check,
+    types::Rule,
     wording::plain,
     world::{Findings, Notice, Observer, World},
 };
@@ -62,7 +62,7 @@ impl Observer for Syncing {
                     plain(&world.now.since(goal.since)),
                     world.describe()
                 );
-                out.fail(Check::LogsKeepSyncing, detail);
+                out.fail(Rule::LogsKeepSyncing, detail);
             }
         }
     }

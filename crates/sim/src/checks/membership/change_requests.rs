@@ -12,7 +12,7 @@ use kvraft_raft::{Change, Membership};
 use kvraft_replica::Outcome;
 
 use crate::{
-    types::{Check, Violation},
+    types::{Rule, Violation},
     wording::plain,
     world::{ConfigStep, Findings, Notice, Observer, Stage, World},
 };
@@ -125,7 +125,7 @@ impl ChangeRequests {
         }
         let detail =
             format!("membership changed from {before} to {next} at {position} without a request");
-        Err(Violation::new(Check::ChangeIsAskedFor, detail))
+        Err(Violation::new(Rule::ChangeIsAskedFor, detail))
     }
 
     /// Attributes a configuration change to a request that is neither rejected nor already matched.
@@ -150,7 +150,7 @@ impl ChangeRequests {
         let changes = &self.0[number].changes;
         let position = step.position;
         let detail = format!("{} was rejected, but is in the log at {position}", plain(&changes));
-        Err(Violation::new(Check::ChangeIsAskedFor, detail))
+        Err(Violation::new(Rule::ChangeIsAskedFor, detail))
     }
 
     /// Records that a server reported success with the given membership.
@@ -175,7 +175,7 @@ impl ChangeRequests {
                     plain(&request.changes),
                     plain(&membership)
                 );
-                return Err(Violation::new(Check::ChangeIsAskedFor, detail));
+                return Err(Violation::new(Rule::ChangeIsAskedFor, detail));
             }
         }
         Ok(())

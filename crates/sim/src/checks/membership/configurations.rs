@@ -8,7 +8,7 @@ use kvraft_raft::{RoleName, Status};
 
 use crate::{
     checks::exemptions,
-    types::Check,
+    types::Rule,
     wording::entry_name,
     world::{
         ConfigStep, Configured, Findings, Ledger, Notice, Observer, Turn, World, has_same_roles,
@@ -55,14 +55,14 @@ impl Configurations {
                 "server {server} changes the members to {next} in {entry}, but the change to \
                  {before} in entry {before_index} is not yet committed"
             );
-            out.fail(Check::OneChangeAtATime, detail);
+            out.fail(Rule::OneChangeAtATime, detail);
         }
         if !self.settled_terms.contains(&position.term) {
             let detail = format!(
                 "server {server} changes the members to {next} in {entry}, before it has committed \
                  an entry of that term"
             );
-            out.fail(Check::ChangeAfterOwnCommit, detail);
+            out.fail(Rule::ChangeAfterOwnCommit, detail);
         }
         if let Err((check, why)) =
             check_overlap(before, next).and_then(|()| check_ids(before, next))
@@ -80,12 +80,12 @@ fn check_entry(ledger: &Ledger, server: MemberId, entry: &Entry, out: &mut Findi
             let detail = format!(
                 "two different configurations are at position {position}: {known} and {members}"
             );
-            out.fail(Check::CommittedNeverChanges, detail);
+            out.fail(Rule::CommittedNeverChanges, detail);
         }
         (Ok(_), _) => {}
         (Err(_), _) => {
             let detail = format!("server {server} appends an invalid configuration at {position}");
-            out.fail(Check::OneChangeAtATime, detail);
+            out.fail(Rule::OneChangeAtATime, detail);
         }
     }
 }
@@ -114,35 +114,32 @@ fn check_active_members(
             "server {} uses the members {}, but its log has {members} in entry {index}",
             status.id, status.membership.members
         );
-        out.fail(Check::MembersWhenAppended, detail);
+        out.fail(Rule::MembersWhenAppended, detail);
     }
 }
 
-fn check_overlap(before: &Members, next: &Members) -> Result<(), (Check, String)> {
+fn check_overlap(before: &Members, next: &Members) -> Result<(), (Rule, String)> {
     let wrong = |check, why: &str| Err((check, why.to_owned()));
     if before.is_joint() {
         let is_left = !next.is_joint() && next.voters() == before.voters();
         let why = "a joint configuration must be followed by its new half";
-        return if is_left { Ok(()) } else { wrong(Check::OneChangeAtATime, why) };
+        return if is_left { Ok(()) } else { wrong(Rule::OneChangeAtATime, why) };
     }
     if next.is_joint() {
         let is_entered = next.voters_outgoing() == before.voters();
         let why = "the old half of a joint configuration must equal the previous voters";
-        return if is_entered { Ok(()) } else { wrong(Check::ConfigurationsOverlap, why) };
+        return if is_entered { Ok(()) } else { wrong(Rule::ConfigurationsOverlap, why) };
     }
     // If the voters differ by one server, the two majorities must overlap (Ongaro 2014, §4.1).
     let old = BTreeSet::from_iter(before.voters());
     let new = BTreeSet::from_iter(next.voters());
     if old.symmetric_difference(&new).count() > 1 {
-        return wrong(
-            Check::ConfigurationsOverlap,
-            "several voters change without joint consensus",
-        );
+        return wrong(Rule::ConfigurationsOverlap, "several voters change without joint consensus");
     }
     Ok(())
 }
 
-fn check_ids(before: &Members, next: &Members) -> Result<(), (Check, String)> {
+fn check_ids(before: &Members, next: &Members) -> Result<(), (Rule, String)> {
     let id_max = before.id_max();
     let is_reused = |id: &MemberId| !before.contains(*id) && *id <= id_max;
     let why = if next.id_max() < id_max {
@@ -152,5 +149,5 @@ fn check_ids(before: &Members, next: &Members) -> Result<(), (Check, String)> {
     } else {
         return Ok(());
     };
-    Err((Check::IdsNeverReused, why))
+    Err((Rule::IdsNeverReused, why))
 }

@@ -42,6 +42,6 @@ impl Observer for Copies {
             }
             (None, Ok(())) | (Some(_), Err(_)) => return,
         };
-        out.fail(Rule::COPY_NEVER_DISPLACES_ITS_ORIGINAL, detail);
+        out.fail(Rule::CopyNeverDisplacesItsOriginal, detail);
     }
 }

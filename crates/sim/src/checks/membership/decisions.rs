@@ -30,7 +30,7 @@ impl Observer for Decisions {
             let prng = &mut world.root.fork("decisions");
             result = (0..REQUEST_COUNT).try_for_each(|_| try_request(prng));
         }
-        out.require(Rule::DECISIONS_FOLLOW_THEIR_RULES, result);
+        out.require(Rule::DecisionsFollowTheirRules, result);
     }
 }
 

@@ -7,7 +7,7 @@ use kvraft_replica::startup::{self, ForeignData, PeerReport, Provenance};
 
 use crate::{
     checks::consensus::elections::Elections,
-    types::Check,
+    types::Rule,
     wording::plain,
     world::{ConfigStep, Findings, Notice, Observer, World, first_directory},
 };
@@ -57,7 +57,7 @@ impl Observer for Rejoins {
             (_, Some(report)) => objection(world, report),
             _ => None,
         };
-        objection.into_iter().for_each(|detail| out.fail(Check::RejoinIsSafe, detail));
+        objection.into_iter().for_each(|detail| out.fail(Rule::RejoinIsSafe, detail));
     }
 }
 

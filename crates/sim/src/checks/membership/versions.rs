@@ -7,7 +7,7 @@ use kvraft_replica::{Fatal, LaneId, ReplicaError};
 use crate::{
     checks::exemptions,
     plan::Build,
-    types::{Check, Violation},
+    types::{Rule, Violation},
     wording::plain,
     world::{Findings, Notice, Observer, Stage, World, versions_of},
 };
@@ -33,12 +33,12 @@ impl Observer for VersionSupport {
             }
             _ => return,
         };
-        out.record(checked.map_err(|detail| Violation::new(Check::VersionsAreSupported, detail)));
+        out.record(checked.map_err(|detail| Violation::new(Rule::VersionsAreSupported, detail)));
     }
 
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
         let is_due = world.stage == Stage::Recovery && !is_raised(world);
-        is_due.then_some((Check::Convergence, "the cluster version is not raised"))
+        is_due.then_some((Rule::Convergence, "the cluster version is not raised"))
     }
 }
 

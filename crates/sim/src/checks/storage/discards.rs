@@ -49,7 +49,7 @@ impl Observer for Discards {
             Notice::Wrote { id, lane: LaneId::Table, .. } => self.check_files(world, id, out),
             Notice::Wrote { id, outputs, .. } => self.check_release(id, outputs, out),
             Notice::Exiting(id, Fatal::TableDiscarded) if self.tables.contains_key(&id) => {
-                out.fail(Rule::DISCARD_NEEDS_A_QUORUM, format!("server {id} exits with its table"));
+                out.fail(Rule::DiscardNeedsAQuorum, format!("server {id} exits with its table"));
             }
             _ => {}
         }
@@ -65,7 +65,7 @@ impl Discards {
                 out.counts.add(RELEASED, 1);
                 if self.tables.get(&id) < Some(&upto.index) {
                     let detail = format!("server {id} released {upto}, which its table lacks");
-                    out.fail(Rule::LAST_COPY_IS_KEPT, detail);
+                    out.fail(Rule::LastCopyIsKept, detail);
                 }
             }
         }
@@ -81,7 +81,7 @@ impl Discards {
             let is_in_the_way = may_be_low(world, id) && self.tables.keys().copied().any(has_more);
             if !is_replaced && !is_in_the_way {
                 out.fail(
-                    Rule::LAST_COPY_IS_KEPT,
+                    Rule::LastCopyIsKept,
                     format!("server {id} deleted {}", plain(&self.paths)),
                 );
             }
@@ -89,7 +89,7 @@ impl Discards {
         if out.counts.add_if(DISCARDED, self.paths.iter().any(|path| path == "table")) {
             if !may_be_low(world, id) || !world.ledger.members_of(id).1.is_quorum(has_more) {
                 let detail = format!("server {id} discarded its table: {}", world.describe());
-                out.fail(Rule::DISCARD_NEEDS_A_QUORUM, detail);
+                out.fail(Rule::DiscardNeedsAQuorum, detail);
             }
             self.tables.remove(&id);
         }

@@ -8,7 +8,7 @@ use kvraft_store::Note;
 
 use crate::{
     checks::exemptions,
-    types::Check,
+    types::Rule,
     wording::{entry_name, log_end},
     world::{Findings, Lifecycle, Notice, Observer, RecoveredState, World},
 };
@@ -41,7 +41,7 @@ impl Observer for Durability {
                         "server {id} started with a truncated log that ends at {}",
                         found.last
                     );
-                    out.fail(Check::LostDiskIsSilent, detail);
+                    out.fail(Rule::LostDiskIsSilent, detail);
                 }
             }
             Notice::Recovered(id, found) => {
@@ -60,7 +60,7 @@ impl Observer for Durability {
             Notice::Raft(id, Event::LogTruncated { first, promises_dropped: 1.. }) => {
                 let detail =
                     format!("server {id} was about to acknowledge truncated entry {first}");
-                out.fail(Check::PromiseIsDurable, detail);
+                out.fail(Rule::PromiseIsDurable, detail);
             }
             Notice::Raft(id, Event::BecamePreCandidate { .. }) => {
                 self.check_support(world, id, id, out);
@@ -82,7 +82,7 @@ impl Durability {
         let is_prefix = last == Position::ZERO || world.ledger.is_committed_at(last);
         if is_prefix && last < owed && world.servers[&id].lifecycle == Lifecycle::InUse {
             let detail = format!("server {id} ends its log repair at {last}, before {owed}");
-            out.fail(Check::SyncedSurvives, detail);
+            out.fail(Rule::SyncedSurvives, detail);
         }
     }
 
@@ -102,7 +102,7 @@ impl Durability {
                  server {candidate}, which lacks it",
                 entry_name(*owed)
             );
-            out.fail(Check::LeaderCompleteness, detail);
+            out.fail(Rule::LeaderCompleteness, detail);
         }
     }
 }
@@ -113,7 +113,7 @@ fn check_message(world: &World, message: &Message, out: &mut Findings) {
     let name = message.body.name();
     if world.servers[&from].lifecycle == Lifecycle::DataLost {
         let detail = format!("server {from} lost its disk, but sends {name} to {to}");
-        out.fail(Check::LostDiskIsSilent, detail);
+        out.fail(Rule::LostDiskIsSilent, detail);
     }
     if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
     | Body::HeartbeatAnswer { matched, .. } = message.body
@@ -126,7 +126,7 @@ fn check_message(world: &World, message: &Message, out: &mut Findings) {
                 entry_name(matched),
                 log_end(durable.last())
             );
-            out.fail(Check::PromiseIsDurable, detail);
+            out.fail(Rule::PromiseIsDurable, detail);
         }
     }
 }
@@ -136,7 +136,7 @@ fn check_recovery(world: &World, id: MemberId, found: &RecoveredState, out: &mut
     out.sometimes.recoveries_checked += 1;
     let may_miss = found.log_incomplete && server.has_damaged_log;
     if let Err(detail) = world.ledger.durable(id).clone().on_found(found, may_miss) {
-        out.fail(Check::SyncedSurvives, format!("server {id}: {detail}"));
+        out.fail(Rule::SyncedSurvives, format!("server {id}: {detail}"));
     }
     let mut notes = found.notes.clone();
     out.counts.add_if(exemptions::DAMAGED_DISK, server.is_damaged && loss(&notes).is_some());
@@ -149,7 +149,7 @@ fn check_recovery(world: &World, id: MemberId, found: &RecoveredState, out: &mut
     }
     if let Some(note) = loss(&notes) {
         let detail = format!("server {id} reports data loss in an undamaged file: {note}");
-        out.fail(Check::SyncedSurvives, detail);
+        out.fail(Rule::SyncedSurvives, detail);
     }
 }
 

@@ -15,7 +15,7 @@ use kvraft_store::{ImportError, OpenError, TableError, is_record_damage};
 
 use crate::{
     checks::exemptions,
-    types::Check,
+    types::Rule,
     world::{Findings, Lifecycle, Notice, Observer, Server, World, announces_rebuild},
 };
 
@@ -37,7 +37,7 @@ impl Observer for Exits {
                 Fatal::Damage(damage) | Fatal::Table(TableError::Damage(damage)),
             ) if is_record_damage(damage) && !self.rebuilding.contains(&id) => {
                 out.fail(
-                    Check::Recovery,
+                    Rule::Recovery,
                     format!("server {id} exited instead of repairing {damage}"),
                 );
             }
@@ -101,7 +101,7 @@ fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
             if members.contains(id) || members.id_max() < id {
                 let detail =
                     format!("server {id} wrongly exited as removed at {index}; members: {members}");
-                out.fail(Check::RemovedNeverLeads, detail);
+                out.fail(Rule::RemovedNeverLeads, detail);
             }
             true
         }
@@ -137,7 +137,7 @@ fn check_exit(world: &World, id: MemberId, fatal: &Fatal, out: &mut Findings) {
         | Fatal::DirectoryLost(_) => false,
     };
     if !is_justified {
-        out.fail(Check::Recovery, format!("server {id} exited with a fatal error: {fatal}"));
+        out.fail(Rule::Recovery, format!("server {id} exited with a fatal error: {fatal}"));
     }
 }
 
@@ -170,6 +170,6 @@ fn check_start(world: &World, id: MemberId, error: &ReplicaError, out: &mut Find
         _ => false,
     };
     if !is_justified {
-        out.fail(Check::Recovery, format!("server {id} cannot start: {error}"));
+        out.fail(Rule::Recovery, format!("server {id} cannot start: {error}"));
     }
 }

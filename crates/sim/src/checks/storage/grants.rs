@@ -46,7 +46,7 @@ pub(crate) struct Grants {
 impl Observer for Grants {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         let mut fail = |id: MemberId, mistake: &str| {
-            out.fail(Rule::DISCARD_NEEDS_A_QUORUM, format!("server {id} {mistake}"));
+            out.fail(Rule::DiscardNeedsAQuorum, format!("server {id} {mistake}"));
         };
         match *notice {
             Notice::FrameSent { from, to, frame: Frame::Integrity(bytes), .. }

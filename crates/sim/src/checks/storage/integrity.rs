@@ -10,7 +10,7 @@ use kvraft_replica::{Frame, IntegrityEvent};
 
 use super::states::States;
 use crate::{
-    types::{Check, Violation},
+    types::{Rule, Violation},
     wording::plain,
     world::{
         Findings, MEASUREMENT_LIFETIME, Notice, Observer, Server, Stage, World, announces_rebuild,
@@ -57,7 +57,7 @@ impl Observer for Integrity {
                     [sent.as_ref(), received].map(|it| checksum_seeded(world.event_count, it));
                 if sent != received && sums[0] == sums[1] {
                     let detail = "a frame was corrupted, but its checksum still matches";
-                    out.fail(Check::DamageIsCaught, detail.to_owned());
+                    out.fail(Rule::DamageIsCaught, detail.to_owned());
                 }
             }
             Notice::Integrity(id, IntegrityEvent::PassFinished { .. })
@@ -76,7 +76,7 @@ impl Observer for Integrity {
                 } else if announces_rebuild(outputs)
                     && !self.damaged_at.get(&id).is_some_and(is_recent)
                 {
-                    out.fail(Check::Recovery, format!("server {id} rebuilds an undamaged table"));
+                    out.fail(Rule::Recovery, format!("server {id} rebuilds an undamaged table"));
                 }
             }
             Notice::Ended(id) => _ = self.damaged_at.remove(&id),
@@ -100,15 +100,15 @@ impl Observer for Integrity {
                     "server {id} blames member {member} for the {} hash at index {index}",
                     plain(&kind)
                 );
-                out.fail(Check::AlarmIsJustified, detail);
+                out.fail(Rule::AlarmIsJustified, detail);
             }
             _ => {}
         }
     }
 
-    fn awaits(&self, world: &World) -> Option<(Check, &'static str)> {
+    fn awaits(&self, world: &World) -> Option<(Rule, &'static str)> {
         if world.stage >= Stage::Recovery && world.has_flipped_records() {
-            return Some((Check::DamageIsRepaired, "damaged records remain"));
+            return Some((Rule::DamageIsRepaired, "damaged records remain"));
         }
         // The first pass may have begun before the damage.
         let is_unread = |id: &MemberId| {
@@ -121,11 +121,11 @@ impl Observer for Integrity {
             && !world.config.scrub_interval.is_zero()
             && world.members_in_use().iter().any(is_unread)
         {
-            return Some((Check::DamageIsRepaired, "a damaged table is not scrubbed"));
+            return Some((Rule::DamageIsRepaired, "a damaged table is not scrubbed"));
         }
         let reports_damage = |id: &MemberId| reports_damage(world, *id);
         if world.stage == Stage::Drain && world.members_in_use().iter().any(reports_damage) {
-            return Some((Check::DamageIsRepaired, "a server still reports damage"));
+            return Some((Rule::DamageIsRepaired, "a server still reports damage"));
         }
         let (id, deadline) = self.diverging?;
         if is_alarmed(world) {
@@ -134,7 +134,7 @@ impl Observer for Integrity {
         // A snapshot may have replaced the diverged state.
         let is_due = world.now < deadline || world.observer::<States>().check(world, id).is_err();
         is_due.then_some((
-            Check::DivergenceIsDetected,
+            Rule::DivergenceIsDetected,
             "a server has diverged, but no alarm is raised",
         ))
     }
@@ -156,12 +156,12 @@ impl Observer for Integrity {
 /// waits for a damaged record stops applying entries, and eventually stops accepting them.
 pub(crate) fn explain_stall(world: &World, violation: Violation) -> Violation {
     let is_stuck =
-        matches!(violation.check, Check::Progress | Check::Convergence | Check::LogsKeepSyncing);
+        matches!(violation.check, Rule::Progress | Rule::Convergence | Rule::LogsKeepSyncing);
     let Some(Server { id, .. }) =
         world.servers.values().find(|it| is_stuck && it.has_flipped_records)
     else {
         return violation;
     };
-    let detail = format!("{}; server {id} still has damaged records", violation.detail);
-    Violation::new(Check::DamageIsRepaired, detail)
+    let violation = violation.under(Rule::DamageIsRepaired);
+    violation.map_detail(|detail| format!("{detail}; server {id} still has damaged records"))
 }

@@ -29,7 +29,7 @@ impl Observer for Recounts {
                 .map_or(Ok(()), |it| check_cost(&it.command.request)),
             _ => return,
         };
-        out.require(Rule::COUNTERS_MATCH_A_RECOUNT, result);
+        out.require(Rule::CountersMatchARecount, result);
     }
 }
 

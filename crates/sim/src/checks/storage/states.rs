@@ -18,7 +18,7 @@ use super::contents::{self, contrast};
 use crate::{
     checks::exemptions,
     model::State,
-    types::{Check, Violation},
+    types::{Rule, Violation},
     wording::{entry_name, plain},
     world::{Findings, Notice, Observer, Stage, World, as_server},
 };
@@ -114,13 +114,13 @@ impl Observer for States {
                     (*revision, *compacted, *key_count, leases.len()),
                     "the model",
                 );
-                out.require(Check::StateIsReplayed, compared);
+                out.require(Rule::StateIsReplayed, compared);
             }
             Notice::Ended(id) => _ = self.checked.remove(&id),
             Notice::Stage(Stage::Verdict) => {
                 for id in world.members_in_use() {
                     if let Err(detail) = self.check_contents(world, id, out) {
-                        out.fail(Check::StateIsReplayed, format!("server {id} {detail}"));
+                        out.fail(Rule::StateIsReplayed, format!("server {id} {detail}"));
                     }
                 }
             }
@@ -137,7 +137,7 @@ impl States {
     fn replay(&mut self, world: &World, index: Index, out: &mut Findings) {
         let entry = world.ledger.committed_entry(index).expect("the entry is committed");
         if let Err(error) = self.replayed.apply(&NO_TABLE, entry) {
-            out.fail(Check::StateIsReplayed, format!("entry {index} cannot be applied: {error}"));
+            out.fail(Rule::StateIsReplayed, format!("entry {index} cannot be applied: {error}"));
         }
         self.digests.push((
             counts_of(&self.replayed),
@@ -161,7 +161,7 @@ impl States {
         let applied = kv.applied();
         let Some(state) = model.at(applied.index) else {
             return wrong(
-                Check::StateIsReplayed,
+                Rule::StateIsReplayed,
                 format!("applied {}, which is not committed", entry_name(applied)),
             );
         };
@@ -171,7 +171,7 @@ impl States {
                 kv.cluster_version(),
                 state.version
             );
-            return wrong(Check::VersionsAreSupported, detail);
+            return wrong(Rule::VersionsAreSupported, detail);
         }
         if !state.quotas.is_empty() && self.checked.get(&id) != Some(&applied.index) {
             let found: Vec<_> =
@@ -179,12 +179,12 @@ impl States {
             let expected = model.quotas(state);
             if found != expected {
                 return wrong(
-                    Check::QuotasHold,
+                    Rule::QuotasHold,
                     format!("lists quotas at {applied} {}", contrast(&found, &expected)),
                 );
             }
         }
-        self.compare(kv).or_else(|detail| wrong(Check::StateIsReplayed, detail))
+        self.compare(kv).or_else(|detail| wrong(Rule::StateIsReplayed, detail))
     }
 
     /// Checks a store at a committed index, without reading its table.

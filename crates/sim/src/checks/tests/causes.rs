@@ -91,7 +91,7 @@ fn healthy_cluster_excuses_no_failure() {
     let mut status = it.world.servers.lanes(it.follower).unwrap().node.status();
     status.leader = None;
     it.world.record_turn(&status, Some(status.term), &[]);
-    assert!(it.world.findings().violation.take().unwrap().detail.contains("a healthy leader"));
+    assert!(it.world.findings().violation.take().unwrap().message().contains("a healthy leader"));
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn dropped_request_is_detected_despite_an_unrelated_fault() {
     it.world.kill(it.bystander);
     it.announce_put();
     run(&mut it.world, 1);
-    assert!(it.world.findings().violation.take().unwrap().detail.contains("has not responded"));
+    assert!(it.world.findings().violation.take().unwrap().message().contains("has not responded"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use crate::{
         storage::grants::Grants,
     },
     plan::Plan,
-    types::{Check, ClusterConfig},
+    types::{ClusterConfig, Rule},
     world::{AdmissionEvent, AdmissionReport, AdmissionStep, Notice, Stage, World},
 };
 
@@ -100,7 +100,7 @@ impl Fixture {
     }
 
     #[track_caller]
-    fn assert_verdict(&mut self, is_correct: bool, check: Check) {
+    fn assert_verdict(&mut self, is_correct: bool, check: Rule) {
         self.world.publish(&Notice::Stage(Stage::Verdict));
         self.assert_fails((!is_correct).then_some(check));
     }
@@ -115,7 +115,7 @@ fn read_needs_a_heartbeat_round_after_its_arrival() {
         let outputs =
             &[LaneOutput::Machine(MachineIn::Query { ticket: TICKET, at: Index(1), query })];
         scene.world.publish(&Notice::Stepped { id: LEADER, lane: LaneId::Node, outputs });
-        scene.assert_verdict(is_confirmed, Check::Linearizable);
+        scene.assert_verdict(is_confirmed, Rule::Linearizable);
     }
 }
 
@@ -128,7 +128,7 @@ fn wrongly_denied_read_violates_the_check_of_permissions() {
     let outcome = Outcome::Answered(Err(RequestError::PermissionDenied));
     let reply = Reply { ticket: TICKET, outcome, index: Index::ZERO };
     scene.world.publish(&Notice::Reply(LEADER, &reply));
-    scene.assert_fails(Check::RightsHold);
+    scene.assert_fails(Rule::RightsHold);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn keep_alive_needs_a_heartbeat_round_after_its_arrival() {
         let outcome = Outcome::Lease(Some(LeaseTime::full(10)));
         let reply = Reply { ticket: TICKET, outcome, index: Index::ZERO };
         scene.world.publish(&Notice::Reply(LEADER, &reply));
-        scene.assert_verdict(is_confirmed, Check::LeaseLivesItsTime);
+        scene.assert_verdict(is_confirmed, Rule::LeaseLivesItsTime);
     }
 }
 
@@ -163,7 +163,7 @@ fn read_lease_ends_with_its_duration_a_pause_or_a_transfer() {
         let lease_until = Some(Instant::ZERO + Duration::from_millis(until_ms));
         let status = Status { lease_until, ..scene.status(1, 0, 0) };
         scene.world.record_turn(&status, None, &[]);
-        scene.assert_verdict(is_correct, Check::Linearizable);
+        scene.assert_verdict(is_correct, Rule::Linearizable);
     }
 }
 
@@ -174,7 +174,7 @@ fn vote_waits_for_the_read_lease() {
         scene.confirm_round(1);
         scene.advance_ms(time_ms);
         scene.publish_message(FOLLOWER, 2, Body::VoteAnswer { granted: true });
-        scene.assert_verdict(is_correct, Check::Linearizable);
+        scene.assert_verdict(is_correct, Rule::Linearizable);
     }
 }
 
@@ -188,7 +188,7 @@ fn expiry_needs_the_drift_allowance_and_an_applied_grant() {
         scene.commit_command(Request::GrantLease { lease: LEASE, ttl_s: 10 }, 0);
         scene.advance_ms(time_ms);
         scene.commit_command(Request::TendLeases { left: Vec::new(), ended: vec![LEASE] }, applied);
-        scene.assert_verdict(is_correct, Check::LeaseLivesItsTime);
+        scene.assert_verdict(is_correct, Rule::LeaseLivesItsTime);
     }
 }
 
@@ -208,7 +208,7 @@ fn discard_needs_a_quorum_that_has_verified_since_the_request() {
             scene.publish_discard(peer, LEADER, 8);
         }
         scene.world.publish(&Notice::Exiting(LEADER, &Fatal::TableDiscarded));
-        scene.assert_verdict(is_correct, Check::Recovery);
+        scene.assert_verdict(is_correct, Rule::Recovery);
     }
 }
 
@@ -228,6 +228,6 @@ fn requests_fill_the_pool_and_then_the_queue() {
                 scene.world.report(&AdmissionReport(LEADER, ticket, event));
             }
         }
-        scene.assert_verdict(is_correct, Check::Progress);
+        scene.assert_verdict(is_correct, Rule::Progress);
     }
 }

@@ -30,7 +30,7 @@ use super::{Tried, offline, storage_trials::is_intact};
 use crate::{
     checks::{exemptions, storage::contents},
     model::Model,
-    types::Check,
+    types::Rule,
     world::{Findings, Notice, Observer, Server, Stage, TICK, World, initial_members},
 };
 
@@ -69,7 +69,7 @@ impl Observer for Backups {
             let is_used = has_state || has_records || has_term || server.set_aside_count() > 0;
             let mut prng = self.prng.fork(&format!("reformat {id}"));
             if let Err(error) = offline::reformat(server.copy_disk(), is_used, &mut prng, out) {
-                out.fail(Check::Recovery, format!("reformatting server {id}: {error}"));
+                out.fail(Rule::Recovery, format!("reformatting server {id}: {error}"));
             }
         }
         let Notice::Tick = notice else { return };
@@ -84,10 +84,10 @@ impl Observer for Backups {
         let Some(server) = self.prng.pick(&servers).map(|id| &world.servers[id]) else { return };
         self.left -= 1;
         if let Err(error) = offline::prune(&mut self.prng.fork("pruning"), out) {
-            out.fail(Check::BackupIsWhole, format!("pruning an archive: {error}"));
+            out.fail(Rule::BackupIsWhole, format!("pruning an archive: {error}"));
         }
         if let Err(detail) = check_backup(world, server, &mut self.prng, out) {
-            out.fail(Check::BackupIsWhole, format!("server {}: {detail}", server.id));
+            out.fail(Rule::BackupIsWhole, format!("server {}: {detail}", server.id));
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::{
         exemptions,
         storage::durability::{is_about_table, loss},
     },
-    types::{Check, Violation},
+    types::{Rule, Violation},
     wording::plain,
     world::{
         Findings, Lifecycle, Notice, Observer, RecoveredState, Server, ShadowLog, World,
@@ -213,7 +213,7 @@ impl CrashTrials {
         let has_met_damage =
             expected.world.servers[&expected.id].is_damaged && has_table_damage(copy);
         if has_met_damage
-            && judged.as_ref().is_err_and(|violation| violation.check == Check::Recovery)
+            && judged.as_ref().is_err_and(|violation| violation.check == Rule::Recovery)
         {
             return Ok(());
         }
@@ -275,7 +275,7 @@ impl CrashTrials {
         let was_damaged = server.has_flipped_records || server.lacks_data();
         let now = server.now(world.now);
         let recovered = Server::recover(&disk.reboot(), options, now, writes, was_damaged);
-        let (found, written) = recovered.map_err(|error| Violation::new(Check::Recovery, error))?;
+        let (found, written) = recovered.map_err(|error| Violation::new(Rule::Recovery, error))?;
         let (mut durable, completed) = judge(&found, expected)?;
         if let Some(write) = &written {
             durable.on_synced(write);
@@ -285,7 +285,7 @@ impl CrashTrials {
 }
 
 fn prefixed(prefix: impl std::fmt::Display) -> impl Fn(Violation) -> Violation {
-    move |Violation { check, detail }| Violation::new(check, format!("{prefix}: {detail}"))
+    move |violation| violation.map_detail(|detail| format!("{prefix}: {detail}"))
 }
 
 /// Checks that the recovered log matches either the durable log or the log that a snapshot install
@@ -301,7 +301,7 @@ fn judge(
         notes.retain(|note| !is_about_table(note));
     }
     if let Some(note) = loss(&notes) {
-        return Err(Violation::new(Check::SyncedSurvives, note.to_string()));
+        return Err(Violation::new(Rule::SyncedSurvives, note.to_string()));
     }
     let completed = found.notes.iter().find_map(|note| match note {
         Note::InstallRolledForward { position } if world.ledger.is_committed_at(*position) => {
@@ -318,5 +318,5 @@ fn judge(
             return Ok((anew, completed));
         }
     }
-    Err(Violation::new(Check::SyncedSurvives, detail))
+    Err(Violation::new(Rule::SyncedSurvives, detail))
 }

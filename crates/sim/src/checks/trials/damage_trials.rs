@@ -79,7 +79,7 @@ impl Observer for DamageTrials {
                 let count = trial.cluster.machines.len();
                 let detail =
                     format!("with {} on {count} of {count} servers: {error}", plain(&harm));
-                return out.fail(Rule::LAST_COPY_IS_KEPT, detail);
+                return out.fail(Rule::LastCopyIsKept, detail);
             }
             prng = trial.prng;
         }

@@ -24,7 +24,7 @@ impl Observer for Flights {
             if let Err(error) = check(flight, redaction) {
                 let detail =
                     format!("server {}, with redaction {}: {error}", flight.id, plain(&redaction));
-                out.fail(Rule::FLIGHT_RECORDING_REPLAYS, detail);
+                out.fail(Rule::FlightRecordingReplays, detail);
             }
         }
     }

@@ -85,7 +85,7 @@ impl Observer for StartTrials {
             _ => return,
         };
         if let Err(detail) = result {
-            out.fail(Rule::STARTS_ARE_SAFE, detail);
+            out.fail(Rule::StartsAreSafe, detail);
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::{
     checks::{
         consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, exemptions, storage::durability::loss,
     },
-    types::{Check, Rule},
+    types::Rule,
     wording::plain,
     world::{Findings, Notice, Observer, Server, Stage, World, has_table_damage, segments},
 };
@@ -61,7 +61,7 @@ impl Observer for StorageTrials {
             && let Err(error) =
                 try_placeholders(world.ledger.agreed(), &mut world.root.fork("placeholders"))
         {
-            out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, error.to_string());
+            out.fail(Rule::SalvageKeepsIntactData, error.to_string());
         }
         let mut prng = world.root.fork("storage trials");
         let mut ids = world.members_in_use();
@@ -71,13 +71,13 @@ impl Observer for StorageTrials {
         if out.counts.add_if(SALVAGED, is_small)
             && let Err(error) = try_salvage(world, &world.servers[&id], &mut prng)
         {
-            out.fail(Rule::SALVAGE_KEEPS_INTACT_DATA, format!("server {id}: {error}"));
+            out.fail(Rule::SalvageKeepsIntactData, format!("server {id}: {error}"));
         }
         if can_try(world, &world.servers[&id]) {
             let command = if prng.chance(1, 2) { try_recovery } else { check_backup };
             if let Err(error) = command(world, &world.servers[&id], &mut prng, out) {
                 out.fail(
-                    Check::BackupIsWhole,
+                    Rule::BackupIsWhole,
                     format!("server {id}, in an offline command: {error}"),
                 );
             }
@@ -109,7 +109,7 @@ fn run(world: &World, id: MemberId, (name, scenario): Scenario, prng: Prng, out:
     out.counts.add(TRIED, 1);
     if let Err(error) = scenario(&mut Trial { world, prng, disk, options, now }) {
         let detail = format!("server {id}, with {name}: {error}");
-        out.fail(Rule::STORAGE_HANDLES_RARE_EVENTS, detail);
+        out.fail(Rule::StorageHandlesRareEvents, detail);
     }
 }
 

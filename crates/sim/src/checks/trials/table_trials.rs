@@ -28,7 +28,7 @@ use crate::{
             states::{States, compare_records},
         },
     },
-    types::Check,
+    types::Rule,
     wording::plain,
     world::{Findings, Lifecycle, Notice, Observer, Server, Stage, World},
 };
@@ -106,7 +106,7 @@ impl Observer for TableTrials {
                         "server {id}, in a migration with {}: {detail}",
                         plain(&interruption)
                     );
-                    out.fail(Check::SyncedSurvives, detail);
+                    out.fail(Rule::SyncedSurvives, detail);
                 }
             }
         } else if self.index_trials_left > 0
@@ -121,7 +121,7 @@ impl Observer for TableTrials {
                 && !exemptions::exempt_if_unrepaired(server, &disk, out)
             {
                 out.fail(
-                    Check::StateIsReplayed,
+                    Rule::StateIsReplayed,
                     format!("server {id}, in its table at index {applied}: {detail}"),
                 );
             }

@@ -15,7 +15,7 @@ use kvraft_simdisk::SimDisk;
 use crate::{
     faults::{Machines, Volume, new_startup},
     run::{scenario::Scenario, simulation::Simulation},
-    types::{Check, Violation},
+    types::{Rule, Violation},
     world::{CLUSTER, Lifecycle, TICK, World, first_directory, segments},
 };
 
@@ -177,7 +177,7 @@ fn unmounted_volumes_found_a_second_cluster_only_with_etcds_rule() {
         for intact in (1..=server_count).map(MemberId) {
             assert_eq!(unmount_all_but(intact, server_count, "yes"), None);
             let violation = unmount_all_but(intact, server_count, "no");
-            assert_eq!(violation.map(|it| it.check), Some(Check::LostDiskIsSilent));
+            assert_eq!(violation.map(|it| it.check), Some(Rule::LostDiskIsSilent));
         }
     }
 }

@@ -79,7 +79,7 @@ fn shrunk_plan_keeps_the_violation_and_drops_the_rest() {
     assert!(minimized.is_minimal);
     assert!(shrunk.item_count() <= 6, "{shrunk}");
     assert_eq!(shrunk.changed_settings(), ["lease-drift"]);
-    assert_eq!(shrunk.rule(), report.violation.unwrap().rule());
+    assert_eq!(shrunk.rule, report.violation.unwrap().narrow_rule());
     assert!(shrunk.expects(&fail(&shrunk.to_string()).violation));
 }
 
@@ -87,7 +87,7 @@ fn shrunk_plan_keeps_the_violation_and_drops_the_rest() {
 fn violation_of_another_rule_is_noted_and_does_not_count_as_a_reproduction() {
     let named = parse(&format!("rule locks-are-exclusive{STALE_READ}"));
     assert!(named.without(0, 1).to_string().starts_with("rule locks-are-exclusive\n"));
-    assert_eq!(named.rule().unwrap().check(), Check::Linearizable);
+    assert_eq!(named.rule.unwrap().check(), Rule::Linearizable);
     let run = run_plan(named.clone(), false);
     assert!(run.notes[0].ends_with("the run ends with a different violation"));
     let trial = Trial::of(&run.report).unwrap();

@@ -22,7 +22,7 @@ use crate::{
     search::smaller::{Family, cuts},
     shrink::{Judged, Shrink as _, shrink},
     trace::digest,
-    types::Check,
+    types::Rule,
 };
 
 /// The families of requests and faults, in the order of their removal.
@@ -63,7 +63,7 @@ pub fn minimize(
     let violation = report.violation.as_ref()?;
     let mut scenario = report.scenario.clone();
     scenario.check = Some(violation.check);
-    scenario.plan.rule = violation.rule().map(|rule| rule.to_string());
+    scenario.rule = violation.narrow_rule();
     scenario.config.trace_line_count = 0;
     // A report lacks the stage of its violation, so repeat the run.
     let horizon = Horizon::of_events(report.event_count);
@@ -75,7 +75,7 @@ pub fn minimize(
     let mut search = Search {
         best: smallest.clone(),
         smallest,
-        location: if violation.check == Check::NoPanic { location } else { None },
+        location: if violation.check == Rule::NoPanic { location } else { None },
         passed: BTreeSet::new(),
         tried_count: 1,
         executor,
@@ -229,7 +229,7 @@ impl Search<'_> {
             let failure =
                 Failure::find(candidate, smallest.horizon(), &|| !executor.is_cancelled())?;
             let is_same = failure.violation.check == smallest.violation.check
-                && failure.violation.rule() == smallest.violation.rule()
+                && failure.violation.rule == smallest.violation.rule
                 && (location.is_none() || *location == executor.panic_location());
             is_same.then_some(failure)
         };

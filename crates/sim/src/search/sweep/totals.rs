@@ -14,7 +14,7 @@ use crate::{
     plan::TimedFault,
     run::{Report, counter_names},
     trace::digest,
-    types::{Check, Counts, RequestKind, Sometimes},
+    types::{Counts, RequestKind, Rule, Sometimes},
     workloads::ACKNOWLEDGED,
 };
 
@@ -122,7 +122,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    pub(super) fn add(&mut self, result: SeedResult, is_failure: &dyn Fn(Check) -> bool) {
+    pub(super) fn add(&mut self, result: SeedResult, is_failure: &dyn Fn(Rule) -> bool) {
         let SeedResult { report, elapsed, counts, is_repeated, difference } = result;
         let seed = report.scenario.seed;
         let servers = report.scenario.config.servers;

@@ -12,7 +12,7 @@ use kvraft_simdisk::CrashPolicy;
 use super::server::Lifecycle;
 use crate::{
     plan::Target,
-    types::{Check, Sizes, Violation},
+    types::{Rule, Sizes, Violation},
     wording::plain_panic,
     world::{
         CLUSTER, Purpose, RESTART_MIN, Stage, World,
@@ -246,11 +246,11 @@ impl World {
     pub(crate) fn on_panic(&mut self, panic: &(dyn Any + Send)) -> Violation {
         let text = plain_panic(kvraft_replica::flight::text_of_panic(panic));
         let Some((id, part)) = self.processes.running.take() else {
-            return Violation::new(Check::NoPanic, text);
+            return Violation::new(Rule::NoPanic, text);
         };
         self.trace_server(id, "panic", id.0, || format!("{part}: {text}"));
         self.record_down(id, "Panic");
-        Violation::new(Check::NoPanic, format!("server {id}, {part}: {text}"))
+        Violation::new(Rule::NoPanic, format!("server {id}, {part}: {text}"))
     }
 }
 

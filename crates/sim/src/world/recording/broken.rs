@@ -7,7 +7,7 @@ use kvraft_trace::run::{EventId, Operation, Violation as Broken};
 use super::Recording;
 use crate::{
     network::Endpoint,
-    types::{Check, Violation},
+    types::{Rule, Violation},
     world::World,
 };
 
@@ -15,11 +15,11 @@ impl Recording {
     /// Converts a violation to the form that the viewer shows. The run's client operations must
     /// already be recorded.
     pub(crate) fn broken(&self, world: &World, violation: &Violation) -> Broken {
-        let mut broken = Broken::new(world.now.0, violation.check.name(), &*violation.detail);
+        let mut broken = Broken::new(world.now.0, violation.check.name(), violation.message());
         let mut names = world.blamed();
         let is_about_order = matches!(
             violation.check,
-            Check::Linearizable | Check::LinearizableSearch | Check::ExactlyOnce
+            Rule::Linearizable | Rule::LinearizableSearch | Rule::ExactlyOnce
         );
         if is_about_order && let Some(explanation) = explain(&world.history) {
             broken.summary = Some(explanation.text.into());
@@ -40,7 +40,7 @@ impl Recording {
             broken.operations = involved.iter().map(|(index, _)| *index).collect();
             return broken;
         }
-        broken.event = if violation.check == Check::RunEnds { None } else { self.last_event() };
+        broken.event = if violation.check == Rule::RunEnds { None } else { self.last_event() };
         broken.nodes.extend(broken.event.map(|id| self.run.events[id.0 as usize].node));
         broken
     }
