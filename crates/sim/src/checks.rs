@@ -32,8 +32,7 @@ use self::{
     membership::{configurations, copies, decisions, rejoin, versions},
     storage::{discards, durability, exits, grants, integrity, recounts, states},
     trials::{
-        backups, crash_trials, damage_trials, flights, offline, recovery, start_trials,
-        storage_trials, table_trials,
+        backups, crash_trials, damage_trials, flights, start_trials, storage_trials, table_trials,
     },
 };
 use crate::world::{Observer, Registration, World};
@@ -57,33 +56,6 @@ pub(crate) use storage::integrity::explain_stall;
 /// The checks that have their own lines in a plan.
 pub(crate) const REGISTRATIONS: &[Registration] =
     &[quiescence::REGISTRATION, damage_trials::REGISTRATION];
-
-/// The names of the checks' own coverage counters.
-pub(crate) const COUNTERS: &[&[&str]] = &[
-    responses::COUNTERS,
-    watches::COUNTERS,
-    delivery::COUNTERS,
-    online_backups::COUNTERS,
-    states::COUNTERS,
-    flights::COUNTERS,
-    offline::COUNTERS,
-    recovery::COUNTERS,
-    resources::COUNTERS,
-    discards::COUNTERS,
-    failures::COUNTERS,
-    redirects::COUNTERS,
-    lock_queues::COUNTERS,
-    tokens::COUNTERS,
-    permissions::COUNTERS,
-    delegations::COUNTERS,
-    outages::COUNTERS,
-    start_trials::COUNTERS,
-    storage_trials::COUNTERS,
-    damage_trials::COUNTERS,
-    memory::COUNTERS,
-    unflushed::COUNTERS,
-    admission::COUNTERS,
-];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
 pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {

@@ -64,4 +64,4 @@ pub use run::{
 pub use search::{Trial, first_difference, run, run_bounded, sweep};
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
 pub use trace::{Trace, TraceHash, TraceLine, digest};
-pub use types::{Choices, ClusterConfig, Rule, Sometimes, Violation};
+pub use types::{Choices, ClusterConfig, Counter, Counts, Rule, Violation};

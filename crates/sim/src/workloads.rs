@@ -27,12 +27,12 @@ use kvraft_base::{MemberId, Prng};
 use kvraft_kv::{PutRequest, Response};
 use kvraft_replica::Outcome;
 
-use crate::world::{Call, CallRequest, Registration, Stage, World};
+use crate::{
+    types::Counter,
+    world::{Call, CallRequest, Registration, Stage, World},
+};
 
 pub(crate) use clients::{Clients, draw_clients, validate_client, validate_intent};
-
-/// The coverage counter of puts, deletions and transactions that a client saw succeed.
-pub(crate) const ACKNOWLEDGED: &str = "write acknowledged during faults";
 
 pub(crate) const ALL: &[Registration] = &[
     clients::REGISTRATION,
@@ -71,7 +71,9 @@ fn count_response(world: &mut World, outcome: &Outcome) {
         outcome,
         Outcome::Done(Ok(Response::Put(_) | Response::DeleteRange(_) | Response::Txn(_)))
     );
-    world.counts.add(ACKNOWLEDGED, u64::from(is_write && world.stage == Stage::Faults));
+    world
+        .counts
+        .add(Counter::WriteAcknowledged, u64::from(is_write && world.stage == Stage::Faults));
 }
 
 /// A request by root to a random member, which may take as long as a server allows.

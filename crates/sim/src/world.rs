@@ -36,7 +36,7 @@ use crate::{
     network::{Endpoint, Network},
     plan::{Plan, Target},
     trace::Trace,
-    types::{ClusterConfig, Counts, Sizes, Sometimes},
+    types::{ClusterConfig, Counts, Sizes},
 };
 
 pub(crate) use actors::{Actor, Milestone, Registration, Signal};
@@ -44,8 +44,8 @@ pub(crate) use cluster::members::{first_directory, has_same_roles};
 pub(crate) use draws::Purpose;
 pub(crate) use edge::admission::{AdmissionEvent, AdmissionReport, AdmissionStep, REQUEST_MEMORY};
 pub(crate) use edge::calls::{Call, CallRequest, DefragmentRequested};
-pub(crate) use edge::deferred::{DEFERRED, EVENTS_DEFERRED, PairsReport};
-pub(crate) use edge::delegation::{DELEGATED, DelegatedCheck};
+pub(crate) use edge::deferred::PairsReport;
+pub(crate) use edge::delegation::DelegatedCheck;
 pub(crate) use edge::memory::{MemoryEvent, MemoryReport, RESPONSE_POOL_BYTES, connection_of};
 pub(crate) use edge::policies::own_info;
 pub(crate) use edge::requests::{Caller, as_server};
@@ -169,7 +169,7 @@ pub(crate) struct World {
     pub(crate) notes: PlanNotes,
     pub(crate) event_count: u64,
     pub(crate) trace: Trace,
-    pub(crate) sometimes: Sometimes,
+
     pub(crate) counts: Counts,
     /// The recording for the viewer, if enabled.
     pub(crate) recording: Option<Box<Recording>>,
@@ -202,7 +202,7 @@ impl World {
             notes: PlanNotes::default(),
             event_count: 0,
             trace: Trace::new(config.trace_line_count),
-            sometimes: Sometimes::default(),
+
             counts: Counts::default(),
             recording: None,
             plan: Arc::new(plan),

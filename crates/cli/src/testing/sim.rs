@@ -25,8 +25,8 @@ use std::{
 
 use clap::Args;
 use kvraft_sim::{
-    Choices, FaultChoice, FaultKind, FaultKinds, PlanRun, Profile, Report, Scenario, Violation,
-    run_plan,
+    Choices, Counter, FaultChoice, FaultKind, FaultKinds, PlanRun, Profile, Report, Scenario,
+    Violation, run_plan,
 };
 use serde_json::{Value, json};
 
@@ -376,7 +376,7 @@ fn run_one_scenario(args: &SimArgs) -> Result<ExitCode, String> {
     let began = Instant::now();
     let run = run_and_write_outputs(args, scenario, &origin)?;
     let report = &run.report;
-    let counter = |name: &str| run.counter(name).unwrap_or(0);
+    let counter = |name: &str| report.counts.named(name).unwrap_or(0);
     if report.violation.is_none() {
         unused::warn_of_absent_faults(args, &counter);
     }
@@ -523,9 +523,9 @@ fn print_summary(report: &Report, fault_count: Option<usize>, took: Duration) {
         counted(report.scenario.config.servers, "server"),
         counted(plan.clients().len(), "client"),
         counted(report.operation_count, "operation"),
-        report.sometimes.answered,
-        report.sometimes.failed,
-        report.sometimes.unknown,
+        report.counts[Counter::Answered],
+        report.counts[Counter::Failed],
+        report.counts[Counter::Unknown],
         report.entry_count,
         if report.entry_count == 1 { "entry" } else { "entries" },
         counted(report.leader_count, "leader"),

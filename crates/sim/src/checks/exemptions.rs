@@ -5,14 +5,17 @@
 
 use kvraft_simdisk::{Incident, SimDisk};
 
-use crate::world::{Findings, Server};
+use crate::{
+    types::Exemption,
+    world::{Findings, Server},
+};
 
 macro_rules! exemptions {
     ($($(#[$doc:meta])* $constant:ident: $name:literal,)*) => {
-        $($(#[$doc])* pub(crate) const $constant: &str = $name;)*
+        $($(#[$doc])* pub(crate) const $constant: Exemption = Exemption($name);)*
 
-        /// The names of all exemptions.
-        pub(crate) const ALL: &[&str] = &[$($constant),*];
+        /// All exemptions.
+        pub(crate) const ALL: &[Exemption] = &[$($constant),*];
     };
 }
 
@@ -84,7 +87,7 @@ mod tests {
     #[test]
     fn every_exemption_is_a_documented_limit() {
         let page = include_str!("../../../../docs/reference/guarantees.md");
-        for name in super::ALL {
+        for super::Exemption(name) in super::ALL {
             assert!(page.contains(&format!("`{name}`")), "guarantees.md lacks {name}");
         }
     }

@@ -3,6 +3,7 @@
 use crate::{
     clock::RATE_PPM,
     plan::Fault,
+    types::Counter,
     world::{Registration, Signal, World},
 };
 
@@ -21,9 +22,9 @@ fn on_signal(world: &mut World, signal: &Signal) {
         world.on_clock_changed(id);
         match fault {
             Fault::Drift { rate_ppm, .. } => {
-                world.sometimes.drifts += u64::from(*rate_ppm != RATE_PPM)
+                world.counts.add(Counter::Drifts, u64::from(*rate_ppm != RATE_PPM))
             }
-            _ => world.sometimes.jumps += 1,
+            _ => world.counts.add(Counter::Jumps, 1),
         }
     });
 }

@@ -25,6 +25,7 @@ use super::tolerance::{is_healthy, reachable_members, spare};
 use crate::{
     checks::exemptions,
     plan::Fault,
+    types::Counter,
     world::{Actor, Milestone, Registration, Server, Signal, Stage, World, record_segments},
 };
 
@@ -118,8 +119,8 @@ impl ColdRot {
             return Err("had no effect: the servers share no record in a segment");
         }
         self.ambush_after = prng.chance(1, 2).then(|| world.ledger.model.newest().compacted);
-        world.sometimes.cold_rots += 1;
-        world.sometimes.cold_rots_everywhere += u64::from(hit.len() == ids.len());
+        world.counts.add(Counter::ColdRots, 1);
+        world.counts.add(Counter::ColdRotsEverywhere, u64::from(hit.len() == ids.len()));
         Ok(())
     }
 

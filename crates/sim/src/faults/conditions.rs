@@ -10,21 +10,19 @@ use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
 use crate::{
     checks::{exemptions, may_be_low},
     plan::{DISK_RESERVE_BYTES, FaultKind, Plan, Words},
-    types::{Draft, election_timeout_min},
+    types::{Counter, Draft, election_timeout_min},
     world::{Actor, Conditions, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
         let conditions = conditions_of(&world.plan);
-        let is_on = [
-            !conditions.slowness.is_empty(),
-            conditions.rate_bytes.is_some(),
-            conditions.capacity_bytes.is_some(),
-        ];
-        COUNTERS.iter().zip(is_on).for_each(|(name, is_on)| world.counts.add(name, is_on.into()));
+        let has_small_disks = conditions.capacity_bytes.is_some();
+        world.counts.add_if(Counter::SlowDiskThroughout, !conditions.slowness.is_empty());
+        world.counts.add_if(Counter::ThinLinkThroughout, conditions.rate_bytes.is_some());
+        world.counts.add_if(Counter::SmallDiskThroughout, has_small_disks);
         world.set_conditions(conditions);
-        is_on[2].then(|| Box::<SmallDisks>::default() as _)
+        has_small_disks.then(|| Box::<SmallDisks>::default() as _)
     },
     forms: &[
         "always slow-disk SERVER|all FACTOR",
@@ -34,11 +32,7 @@ pub(super) const REGISTRATION: Registration = Registration {
     ],
     validate: |line| read(line, &mut Conditions::default()),
     draw,
-    counters: COUNTERS,
 };
-
-const COUNTERS: &[&str] =
-    &["slow disk throughout", "thin link throughout", "small disk throughout"];
 
 /// The smallest disk on which a server can start.
 const CAPACITY_BYTES_MIN: u64 = 4 << 20;

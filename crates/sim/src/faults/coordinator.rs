@@ -27,6 +27,7 @@ use crate::{
     network::Endpoint,
     plan::{CoordinatorFault, Fault},
     trace::digest,
+    types::Counter,
     wording::debug_text,
     world::{Actor, CLUSTER, Registration, Server, Signal, Stage, World},
 };
@@ -99,7 +100,7 @@ impl SimCoordinator {
     }
 
     fn inject(&mut self, world: &mut World, fault: CoordinatorFault) {
-        world.sometimes.coordinator_faults += 1;
+        world.counts.add(Counter::CoordinatorFaults, 1);
         match fault {
             CoordinatorFault::Crash => {
                 self.is_up = false;
@@ -155,7 +156,7 @@ impl SimCoordinator {
             self.send_to_server(world, link, ToServer::GetLogState {});
         }
         for link in targets {
-            world.sometimes.lies += 1;
+            world.counts.add(Counter::Lies, 1);
             self.send_to_server(world, link, ToServer::LeaderLost { leader });
         }
     }
@@ -308,11 +309,11 @@ fn record(world: &mut World, event: &CoordEvent) {
         }
         CoordEvent::NewLeader(id) => ("CoordinatorSawLeader", format!("server {id} leads")),
         CoordEvent::Hinted { server, failed, .. } => {
-            world.sometimes.hints += 1;
+            world.counts.add(Counter::Hints, 1);
             ("CoordinatorHint", format!("server {server} receives a hint that {failed} has failed"))
         }
         CoordEvent::Nominated(id) => {
-            world.sometimes.hints += 1;
+            world.counts.add(Counter::Hints, 1);
             ("CoordinatorHint", format!("server {id} receives a hint that there is no leader"))
         }
         _ => return,

@@ -16,6 +16,7 @@ use crate::{
     network::Endpoint,
     plan::{FaultKind, Words},
     time::seconds,
+    types::Counter,
     world::{Actor, Milestone, Registration, Signal, Stage, World},
 };
 
@@ -39,10 +40,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             ));
         }
     },
-    counters: &[REFUSED],
 };
-
-const REFUSED: &str = "started copy refused";
 
 /// The time for which an original must be absent before a copy may pass for a moved server.
 const GRACE: Duration = Duration::from_secs(1);
@@ -96,7 +94,7 @@ impl Actor for Copies {
                         *id != copy.member && world.servers[id].is_up() && !world.servers[id].paused
                     });
                     if servers.into_iter().any(|server| self.is_duplicate(world, server, copy)) {
-                        world.counts.add(REFUSED, 1);
+                        world.counts.add(Counter::StartedCopyRefused, 1);
                     } else {
                         self.copies.push(copy);
                     }

@@ -6,6 +6,7 @@ use kvraft_base::MemberId;
 
 use crate::{
     plan::Fault,
+    types::Counter,
     world::{Cause, Registration, Signal, World},
 };
 
@@ -32,16 +33,16 @@ fn on_applied(world: &mut World, id: MemberId, fault: &Fault) {
     world.impose_conditions(id);
     match *fault {
         Fault::Slow { .. } if world.config.free_disks => {}
-        Fault::Slow { factor, .. } => world.sometimes.slow_disks += u64::from(factor > 1),
-        Fault::Stall { .. } => world.sometimes.stalls += 1,
+        Fault::Slow { factor, .. } => world.counts.add(Counter::SlowDisks, u64::from(factor > 1)),
+        Fault::Stall { .. } => world.counts.add(Counter::Stalls, 1),
         Fault::Full { .. } => {
-            world.sometimes.full_disks += 1;
+            world.counts.add(Counter::FullDisks, 1);
             world.server(id).filled_to_bytes = world.servers[&id].usable_bytes();
             world.sample_cause(id, Cause::LowSpace);
         }
         Fault::Space(_) => world.server(id).filled_to_bytes = None,
         Fault::Ambush { .. } | Fault::Fuse { .. } => {
-            world.sometimes.ambushes += u64::from(matches!(fault, Fault::Ambush { .. }));
+            world.counts.add(Counter::Ambushes, u64::from(matches!(fault, Fault::Ambush { .. })));
             // The power loss may also hit a recovery, which needs no fallback.
             if world.servers[&id].is_up() {
                 world.crash_after(CRASH_POINT_WAIT_MAX, id, world.servers[&id].incarnation);

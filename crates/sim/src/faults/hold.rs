@@ -6,7 +6,7 @@ use kvraft_replica::VersionHold;
 
 use crate::{
     plan::{Build, FaultKind, Target, Words},
-    types::near,
+    types::{Counter, near},
     world::{Registration, Signal, Stage, World, versions_of},
 };
 
@@ -28,10 +28,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push(format!("hold {} {version}", prng.one_of(&["all", &server])));
         }
     },
-    counters: &[HELD],
 };
-
-const HELD: &str = "cluster version held";
 
 fn parse(words: &mut Words<'_>) -> Result<(Target, VersionHold), String> {
     let word = words.next("server or all")?;
@@ -51,7 +48,7 @@ fn on_signal(world: &mut World, signal: &Signal) {
     // The repair that follows starts these servers again.
     for id in world.server_ids() {
         if let Some(hold) = world.version_hold(id) {
-            world.counts.add_if(HELD, hold.version() == Some(version));
+            world.counts.add_if(Counter::ClusterVersionHeld, hold.version() == Some(version));
             world.kill(id);
         }
     }

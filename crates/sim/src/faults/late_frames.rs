@@ -14,6 +14,7 @@ use kvraft_replica::Frame;
 
 use crate::{
     plan::{FaultKind, Words},
+    types::Counter,
     world::{Actor, Milestone, Registration, Signal, Stage, World},
 };
 
@@ -32,10 +33,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push(format!("late-frames {}", prng.one_of(&[1, 1, 2])));
         }
     },
-    counters: &[DELIVERED],
 };
-
-const DELIVERED: &str = "frame of an earlier term delivered";
 
 /// The maximum number of frames kept for one receiver. The oldest terms are dropped first.
 const KEPT_COUNT_MAX: usize = 64;
@@ -96,7 +94,7 @@ impl LateFrames {
             let most = self.prng.one_of(&[config.network.delay_min, config.heartbeat_interval]);
             world.after(self.prng.duration(Duration::ZERO, most), move |world| {
                 if world.stage == Stage::Faults && world.is_settled_link(to, from, Duration::ZERO) {
-                    world.counts.add(DELIVERED, 1);
+                    world.counts.add(Counter::LateFrameDelivered, 1);
                     world.deliver_late_frame(from, to, bytes);
                 }
             });

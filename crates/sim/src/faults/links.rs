@@ -5,24 +5,18 @@ use std::time::Duration;
 use super::notes::check_effect;
 use crate::{
     plan::Fault,
+    types::Counter,
     world::{Registration, Signal, Stage, World},
 };
 
-pub(super) const REGISTRATION: Registration = Registration {
-    create: |_| Some(Box::new(on_signal)),
-    counters: &[LOST, DUPLICATED, REORDERED],
-    ..Registration::EMPTY
-};
-
-const LOST: &str = "frame lost";
-const DUPLICATED: &str = "frame duplicated";
-const REORDERED: &str = "frames reordered throughout";
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |_| Some(Box::new(on_signal)), ..Registration::EMPTY };
 
 fn count_random_faults(world: &mut World) {
     let stats = world.network.stats();
-    world.counts.add(LOST, stats.lost_count);
-    world.counts.add(DUPLICATED, stats.duplicated_count);
-    world.counts.add(REORDERED, u64::from(!world.config.network.fifo));
+    world.counts.add(Counter::FrameLost, stats.lost_count);
+    world.counts.add(Counter::FrameDuplicated, stats.duplicated_count);
+    world.counts.add(Counter::FramesReordered, u64::from(!world.config.network.fifo));
 }
 
 fn on_signal(world: &mut World, signal: &Signal) {
@@ -40,15 +34,17 @@ fn on_signal(world: &mut World, signal: &Signal) {
     let servers = world.server_ids();
     fault.apply_to_network(&mut world.network, world.now, &servers, &targets);
     let has_effect = check_effect(world, fault).is_ok();
-    let counts = &mut world.sometimes;
+    let counts = &mut world.counts;
     match *fault {
         _ if !has_effect => {}
-        Fault::Isolate(_) | Fault::Partition(_) => counts.partitions += 1,
-        Fault::Block { from, to } if from.is_server() && to.is_server() => counts.blocks += 1,
-        Fault::Block { .. } => counts.client_cuts += 1,
-        Fault::Clog { .. } => counts.clogs += 1,
-        Fault::Lag { mean, .. } => counts.lags += u64::from(!mean.is_zero()),
-        Fault::Throttle { .. } => counts.throttles += 1,
+        Fault::Isolate(_) | Fault::Partition(_) => counts.add(Counter::Partitions, 1),
+        Fault::Block { from, to } if from.is_server() && to.is_server() => {
+            counts.add(Counter::Blocks, 1)
+        }
+        Fault::Block { .. } => counts.add(Counter::ClientCuts, 1),
+        Fault::Clog { .. } => counts.add(Counter::Clogs, 1),
+        Fault::Lag { mean, .. } => counts.add(Counter::Lags, u64::from(!mean.is_zero())),
+        Fault::Throttle { .. } => counts.add(Counter::Throttles, 1),
         _ => {}
     }
     match *fault {

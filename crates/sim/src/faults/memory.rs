@@ -23,7 +23,6 @@ pub(super) const REGISTRATION: Registration = Registration {
                 .push(format!("memory-pressure {}", prng.one_of(&[4_000, 20_000, 1_000_000])));
         }
     },
-    ..Registration::EMPTY
 };
 
 /// The uses of the limit in percent, at and next to each threshold.

@@ -20,6 +20,7 @@ use super::tolerance::{NEEDS_DATA, leaves_quorums, may_lose, spare};
 use crate::{
     checks::{ChangeReport, ChangeRequests},
     plan::{Fault, MemberChange, MemberChoice},
+    types::Counter,
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
 };
 
@@ -229,7 +230,7 @@ impl Operators {
             }
             None | Some(Outcome::Unknown(_)) => {
                 task.maybe_done = true;
-                world.sometimes.change_unknown += u64::from(task.changes().is_some());
+                world.counts.add(Counter::ChangeUnknown, u64::from(task.changes().is_some()));
             }
             Some(_) => {}
         }
@@ -280,7 +281,7 @@ impl Operators {
             return Err("had no effect: too many membership changes are pending");
         }
         if !leaves_quorums(world, &changes) {
-            world.sometimes.change_forbidden += 1;
+            world.counts.add(Counter::ChangeForbidden, 1);
             return Err(spare(world, UNSAFE_CHANGE));
         }
         for change in &changes {
@@ -302,7 +303,7 @@ impl Operators {
         id: MemberId,
     ) -> Result<Vec<MemberChange>, &'static str> {
         if !world.servers.contains_key(&id) || !may_lose(world, id) {
-            world.sometimes.change_forbidden += 1;
+            world.counts.add(Counter::ChangeForbidden, 1);
             return Err(spare(world, NEEDS_DATA));
         }
         mistakes::lose_disk(world, id, &mut self.prng);

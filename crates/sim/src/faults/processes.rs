@@ -7,6 +7,7 @@ use kvraft_replica::ClientRequest;
 use crate::{
     checks::exemptions,
     plan::{Build, Fault, Target},
+    types::Counter,
     world::{Caller, Lifecycle, Registration, Signal, Stage, World},
 };
 
@@ -21,7 +22,7 @@ fn on_signal(world: &mut World, signal: &Signal) {
     let Signal::Fault(_, fault) = signal else { return };
     match *fault {
         Fault::Crash(target) => {
-            world.sometimes.power_losses += u64::from(target == Target::All);
+            world.counts.add(Counter::PowerLosses, u64::from(target == Target::All));
             world.each(target, World::crash);
         }
         Fault::Kill(target) => world.each(target, World::kill),
@@ -46,11 +47,11 @@ fn on_signal(world: &mut World, signal: &Signal) {
 /// timeout for that.
 fn stop(world: &mut World, id: MemberId) {
     let Some(lanes) = world.servers.lanes(id) else { return };
-    world.sometimes.stops += 1;
+    world.counts.add(Counter::Stops, 1);
     if lanes.node.raft().role() != RoleName::Leader {
         return world.end_cleanly(id);
     }
-    world.sometimes.stops_of_leaders += 1;
+    world.counts.add(Counter::StopsOfLeaders, 1);
     let incarnation = world.servers[&id].incarnation;
     let ticket = world.ticket(id, move |world, _| {
         if world.servers[&id].incarnation == incarnation && world.stage == Stage::Faults {
@@ -63,7 +64,7 @@ fn stop(world: &mut World, id: MemberId) {
 
 /// Suspends the machine. Its monotonic clock does not advance until it resumes.
 fn suspend(world: &mut World, id: MemberId) {
-    world.sometimes.suspends += 1;
+    world.counts.add(Counter::Suspends, 1);
     // A leader whose clocks both stop cannot detect that its read lease has expired.
     let keeps_time = world.counts.add_if(exemptions::FROZEN_CLOCKS, world.config.lease.is_some());
     let now = world.now;
@@ -89,8 +90,8 @@ fn install(world: &mut World, id: MemberId, build: Build) {
         return;
     }
     match (std::mem::replace(&mut world.server(id).build, build), build) {
-        (Build::Old, Build::New) => world.sometimes.upgrades += 1,
-        (Build::New, Build::Old) => world.sometimes.downgrades += 1,
+        (Build::Old, Build::New) => world.counts.add(Counter::Upgrades, 1),
+        (Build::New, Build::Old) => world.counts.add(Counter::Downgrades, 1),
         (Build::Old, Build::Old) | (Build::New, Build::New) => {}
     }
     world.trace_server(id, "install", id.0, || format!("{build}"));

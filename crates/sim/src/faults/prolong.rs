@@ -12,6 +12,7 @@ use crate::{
     network::Endpoint,
     plan::{Fault, FaultKind, Words},
     time::seconds,
+    types::Counter,
     world::{Actor, Cause, Milestone, Registration, Signal, Stage, UNPLANNED, World},
 };
 
@@ -36,10 +37,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push(format!("prolong {state} {from} {lasts}"));
         }
     },
-    counters: &[PROLONGED],
 };
-
-const PROLONGED: &str = "transient state prolonged";
 
 /// The number of `prolong` lines in a run that is not a drill. Most of their states never occur.
 const LINE_COUNT: u64 = 6;
@@ -159,7 +157,7 @@ impl Prolongations {
         let line = self.waiting.remove(place.expect("only a waiting line awaits its state"));
         let left = world.config.faults_until.saturating_sub(world.now.since(Instant::ZERO));
         let lasts = line.lasts.min(left);
-        world.counts.add(PROLONGED, 1);
+        world.counts.add(Counter::TransientStateProlonged, 1);
         world.trace_server(id, "prolong", state as u64, || state.name().to_owned());
         world.record_world(
             "Prolong",

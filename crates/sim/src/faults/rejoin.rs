@@ -33,19 +33,15 @@ use crate::{
     checks::{ChangeReport, Observed, RejoinReport, exemptions},
     network::Endpoint,
     plan::{Fault, Target},
+    types::Counter,
     world::{
         Actor, CLUSTER, Caller, Lifecycle, Registration, Signal, Stage, World, first_directory,
         has_journal_damage,
     },
 };
 
-pub(super) const REGISTRATION: Registration = Registration {
-    create: |world| Some(Box::new(Machines::new(world))),
-    counters: &[SET_ASIDE],
-    ..Registration::EMPTY
-};
-
-const SET_ASIDE: &str = "old data set aside";
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |world| Some(Box::new(Machines::new(world))), ..Registration::EMPTY };
 
 /// During the fault phase, one in this many responses to a replacement request is lost.
 const RESPONSE_LOST_ONE_IN: u64 = 4;
@@ -228,7 +224,7 @@ impl Machines {
         if has_latent_damage && !may_wipe(world, id) {
             return Err(spare(world, NEEDS_DATA));
         }
-        world.sometimes.volumes_unmounted += 1;
+        world.counts.add(Counter::VolumesUnmounted, 1);
         world.crash(id);
         world.server(id).lifecycle = Lifecycle::Destroyed;
         world.signal(Signal::MembersChanged);
@@ -249,7 +245,7 @@ impl Machines {
                     "had no effect: no quorum would be left without the new volume",
                 ));
             }
-            world.sometimes.volumes_outdated += 1;
+            world.counts.add(Counter::VolumesOutdated, 1);
             world.destroy(hidden);
         }
         self.set_volume(world, machine, Volume::Data);
@@ -422,7 +418,7 @@ impl Machines {
 
     /// Starts the machine's initial member on an empty volume, as at the cluster's first start.
     fn start_founder(&mut self, world: &mut World, machine: MemberId) {
-        world.sometimes.empty_founders += 1;
+        world.counts.add(Counter::EmptyFounders, 1);
         let founder = &world.servers[&machine];
         let volume =
             Volume::Founder(founder.disk.clone(), founder.lifecycle, founder.filled_to_bytes);
@@ -502,10 +498,10 @@ impl Machines {
         let old = self.all[&machine].server;
         let members = &membership.members;
         world.report(&RejoinReport::Rejoining { old, new, members: Arc::clone(members) });
-        world.sometimes.rejoins += 1;
+        world.counts.add(Counter::Rejoins, 1);
         world.retire(old);
         if matches!(self.all[&machine].volume, Volume::Data) {
-            world.counts.add(SET_ASIDE, 1);
+            world.counts.add(Counter::OldDataSetAside, 1);
             self.set_aside(world, old, new);
         }
         self.set_volume(world, machine, Volume::Data);

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     checks::exemptions,
     plan::{Decay, Fault, Part},
+    types::Counter,
     world::{
         Actor, Lifecycle, Registration, SET_ASIDE_COUNT_MAX, Server, Signal, World, attested_end,
         has_journal_damage, record_segments, segments,
@@ -119,16 +120,16 @@ fn rot(
     let is_traceable = decay != Decay::Misread && place.path != "table";
     record_damage(world.server(id), part, is_traceable);
     match part {
-        Part::Table => world.sometimes.table_rotted += 1,
-        Part::Journal => world.sometimes.journal_rotted += 1,
+        Part::Table => world.counts.add(Counter::TableRotted, 1),
+        Part::Journal => world.counts.add(Counter::JournalRotted, 1),
     }
     match decay {
         Decay::Flip => {}
-        Decay::Misdirect => world.sometimes.misdirected += 1,
-        Decay::Lose => world.sometimes.writes_lost += 1,
-        Decay::Misread => world.sometimes.misreads += 1,
+        Decay::Misdirect => world.counts.add(Counter::Misdirected, 1),
+        Decay::Lose => world.counts.add(Counter::WritesLost, 1),
+        Decay::Misread => world.counts.add(Counter::Misreads, 1),
     }
-    world.sometimes.newest_rotted += u64::from(place.is_newest);
+    world.counts.add(Counter::NewestRotted, u64::from(place.is_newest));
     Ok(())
 }
 
@@ -217,7 +218,7 @@ fn break_sector(
         return Err(NO_SECTOR);
     }
     record_damage(world.server(id), part, false);
-    world.sometimes.bad_sectors += 1;
+    world.counts.add(Counter::BadSectors, 1);
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use kvraft_base::{Instant, MemberId, Prng};
 use crate::{
     plan::{Fault, FaultKind, Plan, TimedFault, Words},
     time::seconds,
-    types::Draft,
+    types::{Counter, Draft},
     world::{Actor, Milestone, Registration, Signal, Stage, UNPLANNED, World},
 };
 
@@ -33,11 +33,7 @@ pub(super) const REGISTRATION: Registration = Registration {
     ],
     validate: |line| parse(line).map(drop),
     draw,
-    counters: &[FIRED, CHAINED],
 };
-
-const FIRED: &str = "fault triggered by an event";
-const CHAINED: &str = "chain of faults continued";
 
 /// The faults that are drawn, each with the kind that enables it and its repair.
 const DRAWN: [(FaultKind, &str, &str); 14] = [
@@ -159,8 +155,10 @@ impl Triggers {
             if next.number > 0 {
                 continue;
             }
-            world.counts.add(FIRED, 1);
-            world.counts.add(CHAINED, u64::from(std::mem::replace(has_fired, true)));
+            world.counts.add(Counter::FaultTriggered, 1);
+            world
+                .counts
+                .add(Counter::ChainContinued, u64::from(std::mem::replace(has_fired, true)));
             let others = world.members_in_use().into_iter().filter(|other| *other != id);
             let other = others.min_by_key(|other| (*other < id, *other));
             let other = other.unwrap_or(MemberId(id.0 + 1));

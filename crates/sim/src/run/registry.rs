@@ -27,11 +27,6 @@ pub(crate) fn registrations() -> impl Iterator<Item = &'static Registration> {
     ])
 }
 
-/// The names of the coverage counters that are not in [`Sometimes`](crate::types::Sometimes).
-pub(crate) fn counter_names() -> impl Iterator<Item = &'static str> {
-    registrations().map(|it| &it.counters).chain(checks::COUNTERS).copied().flatten().copied()
-}
-
 /// Checks a line of a registered workload or fault. Returns `None` for any other line.
 pub(crate) fn validate_line(line: &str) -> Option<Result<(), String>> {
     let words: Vec<_> = line.split_whitespace().collect();

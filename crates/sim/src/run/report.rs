@@ -6,9 +6,9 @@ use kvraft_base::{Instant, Members};
 use kvraft_history::{History, OpName, Searched};
 use kvraft_trace::run::Run;
 
-use super::{prerequisites, registry::counter_names, scenario::Scenario, simulation::Simulation};
+use super::{prerequisites, scenario::Scenario, simulation::Simulation};
 use crate::{
-    types::{Counts, Rule, Sometimes, Violation},
+    types::{Counter, Counts, Rule, Violation},
     world::{Findings, initial_members},
 };
 
@@ -43,7 +43,7 @@ pub struct Report {
     /// The operations that demonstrate the violation, if it concerns their responses.
     pub blamed: Vec<OpName>,
     /// Coverage counters.
-    pub sometimes: Sometimes,
+    pub counts: Counts,
     /// The last events, formatted in columns, if text was requested.
     pub last_events: Vec<String>,
 }
@@ -67,12 +67,6 @@ impl Report {
 #[must_use]
 pub fn run_scenario(scenario: Scenario, may_continue: &dyn Fn() -> bool) -> Report {
     run_and_record(scenario, may_continue, false).report
-}
-
-/// Runs a scenario like [`run_scenario`], and also returns its named counters.
-pub(crate) fn run_counted(scenario: Scenario, may_continue: &dyn Fn() -> bool) -> (Report, Counts) {
-    let PlanRun { report, counts, .. } = run_and_record(scenario, may_continue, false);
-    (report, counts)
 }
 
 /// Runs a scenario like [`run_scenario`], and records it for the viewer. The recording is `None` if
@@ -106,17 +100,6 @@ pub struct PlanRun {
     /// One message for each item of the plan that was not carried out as written, and for a
     /// violation that differs from the `rule` line.
     pub notes: Vec<String>,
-    counts: Counts,
-}
-
-impl PlanRun {
-    /// Returns the value of a coverage counter, or `None` if no counter has this name.
-    #[must_use]
-    pub fn counter(&self, name: &str) -> Option<u64> {
-        let named = counter_names().map(|name| (name, self.counts.get(name)));
-        let mut rows = self.report.sometimes.rows().into_iter().chain(named);
-        rows.find(|(known, _)| *known == name).map(|(_, count)| count)
-    }
 }
 
 /// Runs a scenario as [`run_scenario`] does, and also reports the items that had no effect.
@@ -134,26 +117,19 @@ fn run_and_record(
         Ok(simulation) => simulation,
         Err(violation) => {
             let report = Report::of_failed_setup(scenario, violation);
-            return PlanRun {
-                report,
-                recording: None,
-                notes: Vec::new(),
-                counts: Counts::default(),
-            };
+            return PlanRun { report, recording: None, notes: Vec::new() };
         }
     };
     let violation = finish(&mut simulation, may_continue).err();
     let world = &mut simulation.world;
     let recording =
         world.recording.take().map(|it| it.finish(world, scenario.seed, violation.as_ref()));
-    let Findings { blamed, searched, mut sometimes, mut counts, .. } =
-        std::mem::take(world.findings());
+    let Findings { blamed, searched, mut counts, .. } = std::mem::take(world.findings());
     // Client 0 stands for everything but the plan's clients.
     let asked = world.history.of_clients(1..u64::MAX);
-    sometimes += world.sometimes;
-    sometimes.overflows += world.network.stats().overflowed_count;
-    sometimes.on_history(&asked);
     counts.add_all(&world.counts);
+    counts.add(Counter::Overflows, world.network.stats().overflowed_count);
+    counts.on_history(&asked);
     let report = Report {
         scenario,
         violation,
@@ -162,18 +138,18 @@ fn run_and_record(
         virtual_time: world.now.since(Instant::ZERO),
         operation_count: asked.operation_count(),
         entry_count: world.ledger.end().0,
-        leader_count: sometimes.leader_elected,
+        leader_count: counts[Counter::LeaderElected],
         members: Members::clone(&world.ledger.committed_members().1),
         searched,
         history: std::mem::take(&mut world.history),
         blamed,
-        sometimes,
+        counts,
         last_events: world.trace.lines().map(ToString::to_string).collect(),
     };
     let mut notes = Vec::from_iter(rule_note(&report));
     notes.extend(world.notes.finish(&world.plan));
     notes.extend(prerequisites::notes(&report.scenario));
-    PlanRun { report, recording, notes, counts }
+    PlanRun { report, recording, notes }
 }
 
 /// Returns a note if the run's violation does not match the plan's `rule` line.
@@ -211,7 +187,7 @@ impl Report {
             searched: None,
             history: History::new(),
             blamed: Vec::new(),
-            sometimes: Sometimes::default(),
+            counts: Counts::default(),
             scenario,
             last_events: Vec::new(),
         }

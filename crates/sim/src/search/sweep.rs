@@ -23,8 +23,8 @@ use kvraft_base::Prng;
 
 use super::first_difference;
 use crate::{
-    run::{Report, Scenario, run_counted},
-    types::{Choices, Counts, Rule},
+    run::{Report, Scenario, run_scenario},
+    types::{Choices, Rule},
 };
 
 pub use minimize::{Minimized, minimize};
@@ -88,7 +88,6 @@ pub struct SeedResult {
     pub report: Report,
     /// The real time of a single run.
     pub elapsed: Duration,
-    counts: Counts,
     is_repeated: bool,
     /// The first differing event, if the repeated run differed.
     difference: Option<String>,
@@ -182,18 +181,17 @@ impl<'a> Sweep<'a> {
 
     fn run_seed(&self, seed: u64) -> SeedResult {
         let SweepOptions { choices, timeout, repeat_one_in, .. } = self.options;
-        let (mut run, mut elapsed, has_timed_out) = self.run_once(seed, timeout);
+        let (mut report, mut elapsed, has_timed_out) = self.run_once(seed, timeout);
         if has_timed_out {
             // Retry once: even CPU time can jump, as when a virtual machine is paused.
-            (run, elapsed, _) = self.run_once(seed, timeout);
+            (report, elapsed, _) = self.run_once(seed, timeout);
         }
-        let (report, counts) = run;
         // Use a hash to select the seeds that run twice. Selecting every nth seed could miss all
         // seeds of a shard.
         let is_drawn = |one_in| Prng::new(seed).fork("repeated").chance(1, one_in);
         let is_repeated = report.violation.is_none() && repeat_one_in.is_some_and(is_drawn);
         let differs = is_repeated
-            && self.run_once(seed, Duration::MAX).0.0.trace_hash != report.trace_hash
+            && self.run_once(seed, Duration::MAX).0.trace_hash != report.trace_hash
             && !self.executor.is_cancelled();
         // Stop tracking the seed first: `first_difference` never checks for cancellation, so
         // `poll_stuck` would report the seed as stuck.
@@ -202,19 +200,19 @@ impl<'a> Sweep<'a> {
             let found = first_difference(seed, choices);
             found.unwrap_or_else(|| "not reproduced: two more runs were identical".to_owned())
         });
-        SeedResult { report, elapsed, counts, is_repeated, difference }
+        SeedResult { report, elapsed, is_repeated, difference }
     }
 
-    /// Returns the run's report and counters, its real time, and whether it timed out.
-    fn run_once(&self, seed: u64, timeout: Duration) -> ((Report, Counts), Duration, bool) {
+    /// Returns the run's report, its real time, and whether it timed out.
+    fn run_once(&self, seed: u64, timeout: Duration) -> (Report, Duration, bool) {
         let started = self.executor.elapsed();
         let has_timed_out = Cell::new(false);
         let used_before = self.record_progress(seed);
-        let run = run_counted(Scenario::draw(seed, self.options.choices), &|| {
+        let report = run_scenario(Scenario::draw(seed, self.options.choices), &|| {
             let used = self.record_progress(seed).saturating_sub(used_before);
             has_timed_out.set(used >= timeout);
             !has_timed_out.get() && !self.executor.is_cancelled()
         });
-        (run, self.executor.elapsed().saturating_sub(started), has_timed_out.get())
+        (report, self.executor.elapsed().saturating_sub(started), has_timed_out.get())
     }
 }

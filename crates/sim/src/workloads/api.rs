@@ -27,6 +27,7 @@ use crate::{
     model::Model,
     plan::Words,
     trace::digest,
+    types::Counter,
     world::{Actor, Call, CallRequest, Milestone, Purpose, Registration, Signal, Stage, World},
 };
 
@@ -38,7 +39,6 @@ pub(super) const REGISTRATION: Registration = Registration {
             .map(drop)
     },
     draw: draw::draw,
-    counters: &[NEXT_PAGE],
 };
 
 /// The `burst` lines, which the same client sends and draws.
@@ -54,8 +54,6 @@ fn parse_burst(words: &mut Words<'_>) -> Result<(u64, String), String> {
     let rest: Vec<_> = words.0.by_ref().collect();
     Ok((number, format!("api {}", rest.join(" "))))
 }
-
-const NEXT_PAGE: &str = "next page requested";
 
 /// The number of connections, each with one request at a time.
 const CONNECTION_COUNT: u64 = 6;
@@ -253,7 +251,7 @@ impl Api {
                 if let Some(ask) = next_page(world, &mut planned, range)
                     && page < PAGE_COUNT_MAX
                 {
-                    world.counts.add(NEXT_PAGE, 1);
+                    world.counts.add(Counter::NextPageRequested, 1);
                     return Self::send(world, connection, Planned { ask, ..planned }, page + 1);
                 }
             }

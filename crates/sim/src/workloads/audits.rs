@@ -13,7 +13,7 @@ use kvraft_replica::Outcome;
 use super::endpoints;
 use crate::{
     plan::Words,
-    types::near,
+    types::{Counter, near},
     world::{Actor, Call, CallRequest, Milestone, Registration, Signal, Stage, World},
 };
 
@@ -30,10 +30,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push("audit 8".to_owned());
         }
     },
-    counters: &[ANSWERED],
 };
-
-const ANSWERED: &str = "state read after a recovery";
 
 fn parse(words: &mut Words<'_>) -> Result<u64, String> {
     words.bounded("count", 1_000)
@@ -97,7 +94,7 @@ fn read(world: &mut World, server: MemberId, mut queries: Vec<Query>) {
     let call = Call { client: endpoints::ROOT, server, user: None, ask, timeout };
     world.call(call, move |_: &mut Audits, world, outcome| {
         if let Some(Outcome::Answered(_)) = outcome {
-            world.counts.add(ANSWERED, 1);
+            world.counts.add(Counter::AuditAnswered, 1);
             read(world, server, queries);
         }
     });

@@ -24,7 +24,6 @@ pub(super) const REGISTRATION: Registration = Registration {
     forms: &["backup snapshot TIME TIME", "backup metadata TIME"],
     validate: |line| Words::validate(line, parse),
     draw,
-    ..Registration::EMPTY
 };
 
 #[derive(Clone, Copy, Debug)]

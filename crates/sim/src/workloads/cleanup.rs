@@ -30,7 +30,6 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push(prng.one_of(&["reclaim", "reclaim defragment"]).to_owned());
         }
     },
-    ..Registration::EMPTY
 };
 
 const ALL_KEYS: (&str, &str) = ("\0", "\0");

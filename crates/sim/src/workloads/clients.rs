@@ -33,13 +33,13 @@ use self::{
     client::{Attempt, AttemptResult, Client, Step},
     operations::{WorkloadRequest, shown},
 };
-use super::{ACKNOWLEDGED, administrator::user_of, count_response};
+use super::{administrator::user_of, count_response};
 use crate::{
     checks::round_time,
     model::{Model, is_within},
     network::Endpoint,
     plan::{ClientPlan, Fault, Policy},
-    types::ClusterConfig,
+    types::{ClusterConfig, Counter},
     wording::plain,
     world::{Actor, Caller, NOTICE_MAX, Registration, Sender, Signal, Stage, TICK, World},
 };
@@ -47,13 +47,8 @@ use crate::{
 pub(crate) use draw::draw_clients;
 pub(crate) use leased_keys::validate_intent;
 
-pub(super) const REGISTRATION: Registration = Registration {
-    create: |world| Some(Box::new(Clients::new(world))),
-    counters: &[ACKNOWLEDGED, REPLICATED_READ],
-    ..Registration::EMPTY
-};
-
-const REPLICATED_READ: &str = "get sent through the log";
+pub(super) const REGISTRATION: Registration =
+    Registration { create: |world| Some(Box::new(Clients::new(world))), ..Registration::EMPTY };
 
 /// The client id of everything but the plan's clients in a history.
 const OTHERS: u64 = 0;
@@ -123,7 +118,7 @@ impl Actor for Clients {
             }
             Signal::Fault(_, Fault::ClientPause { client, lasts }) => {
                 if let Some(client) = self.all.get_mut(&client) {
-                    world.sometimes.client_pauses += 1;
+                    world.counts.add(Counter::ClientPauses, 1);
                     client.pause_until(world.now + lasts);
                 }
             }
@@ -343,7 +338,7 @@ impl Clients {
         match client.on_result(world.now, attempt, result, &mut world.history) {
             Step::Stale => {}
             Step::Retry(at) => {
-                world.sometimes.repeated += 1;
+                world.counts.add(Counter::Repeated, 1);
                 schedule(world, at.since(world.now), id, ClientEvent::Wake);
             }
             Step::Ended => {
@@ -358,13 +353,13 @@ impl Clients {
     /// Crashes a client, which closes its connections.
     fn crash(&mut self, world: &mut World, id: u64, down: Duration) {
         let Some(client) = self.all.get_mut(&id) else { return };
-        world.sometimes.client_crashes += 1;
+        world.counts.add(Counter::ClientCrashes, 1);
         self.lost_until.remove(&id);
         let waited = client.pending_attempt();
         client.crash(world.now, self.prng.next_u64(), &mut world.history);
         client.pause_until(world.now + down);
         if let Some(number) = waited {
-            world.sometimes.client_crashes_waiting += 1;
+            world.counts.add(Counter::ClientCrashesWaiting, 1);
             self.close_stream(world, id, number);
         }
         schedule(world, down, id, ClientEvent::Wake);
@@ -487,7 +482,7 @@ fn request_of(
             && world.has_policy(Policy::ReplicateReads)
             && let Some(request) = replicated_read(range)
         {
-            world.counts.add(REPLICATED_READ, 1);
+            world.counts.add(Counter::ReadReplicated, 1);
             let command = world.command(attempt.server, ticket, request, by);
             return ClientRequest::Propose(command.encode());
         }

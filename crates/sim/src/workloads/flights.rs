@@ -15,7 +15,6 @@ pub(super) const REGISTRATION: Registration = Registration {
     forms: &["record-flights N"],
     validate: |line| Words::validate(line, parse),
     draw: |draft, prng| draft.lines.extend(prng.chance(1, 4).then(|| "record-flights 6".into())),
-    ..Registration::EMPTY
 };
 
 const TURN_COUNT_MAX: u64 = 300;

@@ -12,7 +12,7 @@ use kvraft_replica::{Failure, Outcome};
 use super::{put, root_call};
 use crate::{
     plan::Words,
-    types::Draft,
+    types::{Counter, Draft},
     world::{Actor, CallRequest, Registration, Stage, TICK, World},
 };
 
@@ -29,10 +29,7 @@ pub(super) const REGISTRATION: Registration = Registration {
     forms: &["flood SMALL_KEYS LONG_KEYS BYTES", "flood SMALL_KEYS LONG_KEYS BYTES VALUE_BYTES"],
     validate: |line| Words::validate(line, parse),
     draw,
-    counters: &[REFUSED],
 };
-
-const REFUSED: &str = "flood refused";
 
 /// The range of the long keys.
 pub(super) const RANGE: (&str, &str) = ("/flood/", "/flood0");
@@ -156,7 +153,7 @@ impl Flooder {
                 Some(
                     Outcome::Done(Err(_)) | Outcome::Failed(Failure::NoRoom | Failure::TooLarge),
                 ) => {
-                    world.counts.add(REFUSED, 1);
+                    world.counts.add(Counter::FloodRefused, 1);
                     it.is_done = true;
                 }
                 _ => {}

@@ -11,6 +11,7 @@ use super::{put, root_call};
 use crate::{
     checks::CalmLoad,
     plan::Words,
+    types::Counter,
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
 };
 
@@ -27,10 +28,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push(format!("large-values 5 {}", prng.between(600_000, 1_000_000)));
         }
     },
-    counters: &[WRITTEN],
 };
-
-const WRITTEN: &str = "large value written";
 
 fn parse(words: &mut Words<'_>) -> Result<(u32, usize), String> {
     let count = words.bounded("count", 100)?;
@@ -76,7 +74,10 @@ impl LargeValues {
         let ask = CallRequest::Write(Request::Put(put("/large", vec![0; self.size_bytes])));
         let call = Call { timeout: self.timeout(world), ..root_call(world, &mut self.prng, ask) };
         world.call(call, |it: &mut Self, world, outcome| {
-            world.counts.add(WRITTEN, u64::from(matches!(outcome, Some(Outcome::Done(Ok(_))))));
+            world.counts.add(
+                Counter::LargeValueWritten,
+                u64::from(matches!(outcome, Some(Outcome::Done(Ok(_))))),
+            );
             it.left -= u32::from(matches!(
                 outcome,
                 Some(Outcome::Done(_) | Outcome::Failed(Failure::NoRoom))

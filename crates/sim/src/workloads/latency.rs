@@ -14,7 +14,7 @@ use kvraft_replica::Outcome;
 use super::endpoints;
 use crate::{
     plan::Words,
-    types::{ClusterConfig, Rule, broadcast_time},
+    types::{ClusterConfig, Counter, Rule, broadcast_time},
     wording::plain,
     world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
 };
@@ -35,10 +35,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push("expect-low-latency".to_owned());
         }
     },
-    counters: &[MEASURED],
 };
-
-const MEASURED: &str = "latency measured in a healthy cluster";
 
 /// The number of consecutive requests that must be fast.
 const STREAK_COUNT: u32 = 16;
@@ -62,7 +59,7 @@ struct Latency {
 impl Actor for Latency {
     fn on_signal(&mut self, world: &mut World, signal: &Signal) {
         if let Signal::Stage(Stage::Service) = signal {
-            world.counts.add(MEASURED, 1);
+            world.counts.add(Counter::LatencyMeasured, 1);
             self.left = STREAK_COUNT;
             self.send(world, MemberId(0));
         }

@@ -35,7 +35,6 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push(format!("contenders {}", prng.between(2, 4)));
         }
     },
-    ..Registration::EMPTY
 };
 
 /// The other workloads use lower lease ids.

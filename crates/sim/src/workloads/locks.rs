@@ -8,7 +8,10 @@ use kvraft_kv::Request;
 use kvraft_replica::{LeaseRequest, Outcome};
 
 use super::endpoints;
-use crate::world::{Actor, Call, CallRequest, Registration, Stage, World};
+use crate::{
+    types::Counter,
+    world::{Actor, Call, CallRequest, Registration, Stage, World},
+};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
@@ -77,8 +80,10 @@ impl Holders {
             Call { client, server, user: None, ask, timeout },
             move |it: &mut Self, world, outcome| {
                 if let Some(outcome @ (Outcome::Done(Ok(_)) | Outcome::Lease(Some(_)))) = outcome {
-                    world.sometimes.locks_acquired +=
-                        u64::from(matches!(outcome, Outcome::Done(_)));
+                    world.counts.add(
+                        Counter::LocksAcquired,
+                        u64::from(matches!(outcome, Outcome::Done(_))),
+                    );
                     it.held.insert(holder, (lease, ttl, sent + ttl));
                 }
             },

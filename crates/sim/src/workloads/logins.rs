@@ -39,7 +39,6 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push(format!("logins {}ms", ttl.as_millis().min(300_000)));
         }
     },
-    ..Registration::EMPTY
 };
 
 /// Clients present only this many of the newest tokens.

@@ -12,6 +12,7 @@ use super::process::Process;
 use crate::{
     checks::RootReport,
     plan::Words,
+    types::Counter,
     world::{Actor, Registration, Signal, Stage, World},
 };
 
@@ -27,10 +28,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             draft.lines.push("root-password".to_owned());
         }
     },
-    counters: &[COMPLETED],
 };
-
-const COMPLETED: &str = "root password set up";
 
 struct RootSetup {
     begun: BTreeSet<Process>,
@@ -69,7 +67,7 @@ fn read(world: &mut World, process: Process) {
 /// Proposes the requests anonymously, from the last to the first.
 fn propose(world: &mut World, process: Process, mut requests: Vec<AuthRequest>) {
     let Some(request) = requests.pop() else {
-        world.counts.add(COMPLETED, 1);
+        world.counts.add(Counter::RootPasswordSetUp, 1);
         return world.report(&RootReport::Serving(process.id));
     };
     let write = (Request::Auth(request), Requester::default());

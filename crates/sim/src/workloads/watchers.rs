@@ -15,6 +15,7 @@ use crate::{
     checks::{WatchFlushed, round_time},
     model::{Model, is_watched},
     network::Endpoint,
+    types::Counter,
     wording::plain,
     world::{Actor, LANE_DELAY, Milestone, Registration, Signal, Stage, World},
 };
@@ -316,7 +317,7 @@ impl WatchClient {
         connection.start_revision_max =
             connection.start_revision_max.max(watch.request.start_revision);
         connection.id_next += i64::from(connection.id_next > 0);
-        world.sometimes.watches_resumed += u64::from(watch.request.start_revision > 0);
+        world.counts.add(Counter::WatchesResumed, u64::from(watch.request.start_revision > 0));
         let request = watch.request.clone();
         self.send(world, WatchIn::Create { stream, request, revision: Revision(0) });
     }

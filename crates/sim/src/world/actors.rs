@@ -66,14 +66,12 @@ pub(crate) struct Registration {
     pub(crate) validate: fn(&str) -> Result<(), String>,
     /// Adds its lines to a drawn run, and adjusts the settings that they depend on.
     pub(crate) draw: fn(&mut Draft, &mut Prng),
-    /// The names of its coverage counters.
-    pub(crate) counters: &'static [&'static str],
 }
 
 impl Registration {
-    /// The defaults: no actor, lines or counters.
+    /// The defaults: no actor and no lines.
     pub(crate) const EMPTY: Self =
-        Self { create: |_| None, forms: &[], validate: |_| Ok(()), draw: |_, _| (), counters: &[] };
+        Self { create: |_| None, forms: &[], validate: |_| Ok(()), draw: |_, _| () };
 }
 
 /// A change in the world, of which all actors are notified in the order of their registration.

@@ -20,7 +20,7 @@ use super::{
     Stage, World, edge::scheduling::SchedulerEvent, evidence::ledger::Turn,
     host::server::RecoveredState,
 };
-use crate::types::{Counts, Rule, Sometimes, Violation};
+use crate::types::{Counts, Rule, Violation};
 
 /// A check.
 pub(crate) trait Observer: Any + Send {
@@ -153,7 +153,6 @@ pub(crate) struct Findings {
     /// The result of the black-box linearizability search, if it ran.
     pub(crate) searched: Option<Searched>,
     /// Coverage counters of the checks. A check that never runs cannot find bugs.
-    pub(crate) sometimes: Sometimes,
     pub(crate) counts: Counts,
 }
 

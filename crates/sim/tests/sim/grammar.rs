@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 use generator::Grammar;
 use kvraft_fuzzing::seed_count;
-use kvraft_sim::{Prng, Rule, Scenario, run_scenario};
+use kvraft_sim::{Counter, Prng, Rule, Scenario, run_scenario};
 use proptest::prelude::*;
 
 const LINES_PER_PLAN: usize = 16;
@@ -61,7 +61,7 @@ fn assert_answered(lines: &str, count: u64) {
     let text = format!("set first-phase 2s\nset search yes\nclient 1 home 1\n{lines}");
     let report = run_scenario(text.parse().expect("the plan is valid"), &|| true);
     report.assert_clean();
-    assert_eq!(report.sometimes.answered, count);
+    assert_eq!(report.counts[Counter::Answered], count);
 }
 
 #[test]

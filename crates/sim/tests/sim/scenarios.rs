@@ -23,11 +23,8 @@ fn judge(text: &str, report: &Report) -> Result<(), String> {
     if let Some(violation) = &report.violation {
         return Err(violation.to_string());
     }
-    let rows = report.sometimes.rows();
-    let count = |name: &str| {
-        let row = rows.iter().find(|(known, _)| *known == name);
-        row.map(|(_, count)| *count).ok_or_else(|| format!("no such counter: {name:?}"))
-    };
+    let count =
+        |name: &str| report.counts.named(name).ok_or_else(|| format!("no such counter: {name:?}"));
     let answered = head(text, "answered").ok_or("the header lacks answered:")?;
     let open = report.operation_count - count("operation answered")?;
     if open != 0 || !is_within(count("operation answered")?, answered) {

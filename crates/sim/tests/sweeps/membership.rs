@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use kvraft_fuzzing::seed_count;
 use kvraft_sim::{
-    Choices, ClusterConfig, FaultChoice, NetworkConfig, Plan, Profile, Scenario, run_scenario,
+    Choices, ClusterConfig, Counter, FaultChoice, NetworkConfig, Plan, Profile, Scenario,
+    run_scenario,
 };
 
 /// Three servers become five and then three new ones, under load and with a power loss in every
@@ -38,22 +39,24 @@ fn cluster_moves_to_other_servers() {
 fn every_membership_event_occurs() {
     let faults = FaultChoice { profile: Profile::Membership, ..FaultChoice::default() };
     let choices = |_| Choices { faults, ..Choices::default() };
-    crate::run_clean(60, choices, |seen| {
-        [
-            ("members changed", seen.members_changed),
-            ("joint configuration", seen.joint_entered),
-            ("learner promoted", seen.learner_promoted),
-            ("leader removed", seen.leader_removed),
-            ("removed server ended", seen.removed_stopped),
-            ("removed server disturbed", seen.removed_disturbed),
-            ("disk lost for ever", seen.disks_lost),
-            ("change done", seen.change_done),
-            ("change refused", seen.change_refused),
-            ("change unknown", seen.change_unknown),
-            ("transfer done", seen.transfer_done),
-            ("transfer failed", seen.transfer_failed),
-            ("stop of a leader", seen.stops_of_leaders),
-            ("read by lease", seen.lease_reads),
-        ]
-    });
+    crate::run_clean(
+        60,
+        choices,
+        &[
+            Counter::MembersChanged,
+            Counter::JointEntered,
+            Counter::LearnerPromoted,
+            Counter::LeaderRemoved,
+            Counter::RemovedStopped,
+            Counter::RemovedDisturbed,
+            Counter::DisksLost,
+            Counter::ChangeDone,
+            Counter::ChangeRefused,
+            Counter::ChangeUnknown,
+            Counter::TransferDone,
+            Counter::TransferFailed,
+            Counter::StopsOfLeaders,
+            Counter::LeaseReads,
+        ],
+    );
 }

@@ -2,7 +2,7 @@
 
 use kvraft_base::Prng;
 use kvraft_fuzzing::seed_count;
-use kvraft_sim::run_plan;
+use kvraft_sim::{Counter, run_plan};
 
 /// Small slices with pauses make an expansion last for many requests.
 const SETTINGS: &str = "set servers 3
@@ -52,7 +52,7 @@ fn requests_and_crashes_during_an_expansion_agree_with_the_model() {
     for seed in 0..seed_count(40) {
         let run = run_plan(plan(seed).parse().unwrap(), false);
         run.report.assert_clean();
-        step_count += run.counter("steps that left a range tombstone unexpanded").unwrap();
+        step_count += run.report.counts[Counter::TombstoneUnexpanded];
     }
     assert!(step_count > 100, "only {step_count} steps were within an expansion");
 }

@@ -45,7 +45,7 @@ fn check_run(scenario: Scenario, counters: &[&str]) -> Result<(), String> {
         return Err(violation.to_string());
     }
     for name in counters {
-        if run.counter(name).ok_or_else(|| format!("no such counter: {name:?}"))? == 0 {
+        if run.report.counts.named(name).ok_or_else(|| format!("no such counter: {name:?}"))? == 0 {
             return Err(format!("the run does not reach {name:?}"));
         }
     }

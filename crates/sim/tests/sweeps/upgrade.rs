@@ -3,7 +3,7 @@
 
 use kvraft_fuzzing::seed_count;
 use kvraft_sim::{
-    Choices, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, run_scenario,
+    Choices, Counter, FaultChoice, FaultKind, FaultKinds, Profile, Report, Scenario, run_scenario,
 };
 
 const CLIENTS: &str = "\
@@ -25,7 +25,7 @@ fn clean(settings: &str, faults: &str) -> Report {
     scenario.config.trace_line_count = 60;
     let report = run_scenario(scenario, &|| true);
     report.assert_clean();
-    assert!(report.sometimes.answered > 0, "clients are served");
+    assert!(report.counts[Counter::Answered] > 0, "clients are served");
     report
 }
 
@@ -45,10 +45,13 @@ at 3.400s restart 1
 at 5.000s install 3 new
 at 5.200s restart 3
 ";
-    let seen = clean("set old-servers 3\n", faults).sometimes;
-    assert_eq!((seen.upgrades, seen.downgrades, seen.builds_refused), (4, 1, 0));
+    let seen = clean("set old-servers 3\n", faults).counts;
+    assert_eq!(
+        (seen[Counter::Upgrades], seen[Counter::Downgrades], seen[Counter::BuildsRefused]),
+        (4, 1, 0)
+    );
     // The version is raised twice: first to the old build's version, then to the new build's.
-    assert_eq!((seen.versions_raised, seen.raised_by_upgrade), (2, 2));
+    assert_eq!((seen[Counter::VersionsRaised], seen[Counter::RaisedByUpgrade]), (2, 2));
 }
 
 /// While any member, even a learner, runs the old build, the cluster stays at the old build's
@@ -62,8 +65,11 @@ at 2.200s restart 1
 at 4.000s install 2 old
 at 4.200s restart 2
 ";
-    let seen = clean("set old-newcomers yes\nset old-servers 1\n", faults).sometimes;
-    assert_eq!((seen.downgrades, seen.builds_refused, seen.versions_raised), (1, 0, 1));
+    let seen = clean("set old-newcomers yes\nset old-servers 1\n", faults).counts;
+    assert_eq!(
+        (seen[Counter::Downgrades], seen[Counter::BuildsRefused], seen[Counter::VersionsRaised]),
+        (1, 0, 1)
+    );
 }
 
 /// After the version is raised, the old build is rejected both on restart and as a new server. The
@@ -76,10 +82,10 @@ at 3.200s restart 2
 at 4.000s change add-voter
 ";
     let report = clean("set old-newcomers yes\n", faults);
-    let seen = report.sometimes;
-    assert_eq!((seen.versions_raised, seen.downgrades), (1, 1));
+    let seen = &report.counts;
+    assert_eq!((seen[Counter::VersionsRaised], seen[Counter::Downgrades]), (1, 1));
     assert!(
-        seen.builds_refused >= 2,
+        seen[Counter::BuildsRefused] >= 2,
         "the downgraded server and the new server are both rejected: {seen:?}"
     );
     assert_eq!(
@@ -99,9 +105,9 @@ set checkpoint-interval 0.020s
 set checkpoint-bytes 256
 set segment-bytes 4096
 ";
-    let seen = clean(settings, "at 4.500s change add-voter\n").sometimes;
-    assert_eq!((seen.versions_raised, seen.builds_refused), (1, 1));
-    assert!(seen.snapshot_needed > 0 && seen.snapshot_installed > 0, "{seen:?}");
+    let seen = clean(settings, "at 4.500s change add-voter\n").counts;
+    assert_eq!((seen[Counter::VersionsRaised], seen[Counter::BuildsRefused]), (1, 1));
+    assert!(seen[Counter::SnapshotNeeded] > 0 && seen[Counter::SnapshotInstalled] > 0, "{seen:?}");
 }
 
 /// Combined with all other faults, every upgrade event occurs and all invariants hold.
@@ -113,15 +119,17 @@ fn everything_about_builds_happens() {
         let faults = FaultChoice { profile, on, ..FaultChoice::default() };
         Choices { faults, ..Choices::default() }
     };
-    crate::run_clean(60, choices, |seen| {
-        [
-            ("raised", seen.versions_raised),
-            ("raised by an upgrade", seen.raised_by_upgrade),
-            ("upgraded", seen.upgrades),
-            ("downgraded", seen.downgrades),
-            ("turned away", seen.builds_refused),
-        ]
-    });
+    crate::run_clean(
+        60,
+        choices,
+        &[
+            Counter::VersionsRaised,
+            Counter::RaisedByUpgrade,
+            Counter::Upgrades,
+            Counter::Downgrades,
+            Counter::BuildsRefused,
+        ],
+    );
 }
 
 /// Each server holds in turn, so both a leader's and a follower's hold are tested.
@@ -136,16 +144,16 @@ at 7.000s install all new
 at 7.200s restart all
 ";
     for hold in ["hold all", "hold 1", "hold 2", "hold 3", ""] {
-        let seen = clean(&format!("set old-servers 3\n{hold}\n"), faults).sometimes;
-        assert_eq!(seen.builds_refused > 0, hold.is_empty(), "{hold}");
-        assert_eq!((seen.downgrades, seen.versions_raised), (3, 2), "{hold}");
+        let seen = clean(&format!("set old-servers 3\n{hold}\n"), faults).counts;
+        assert_eq!(seen[Counter::BuildsRefused] > 0, hold.is_empty(), "{hold}");
+        assert_eq!((seen[Counter::Downgrades], seen[Counter::VersionsRaised]), (3, 2), "{hold}");
     }
 }
 
 #[test]
 fn hold_of_a_new_member_does_not_keep_it_from_a_raised_cluster() {
     let report = clean("hold 4\n", "at 3.000s change add-voter\n");
-    assert_eq!((report.sometimes.builds_refused, report.members.voters().len()), (0, 4));
+    assert_eq!((report.counts[Counter::BuildsRefused], report.members.voters().len()), (0, 4));
 }
 
 /// The checks fail if the version rises during a hold, or does not rise after it.

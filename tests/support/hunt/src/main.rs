@@ -21,7 +21,7 @@ use std::{
 use clap::Parser;
 use cpu_time::ProcessTime;
 use kvraft_sim::{
-    Choices, Report, Rule, Scenario, Shrink as _, Sometimes, page, record_past_violation,
+    Choices, Counter, Report, Rule, Scenario, Shrink as _, page, record_past_violation,
     record_scenario,
     sweep::{Executor, Minimized, Sweep, SweepOptions, Totals, minimize},
 };
@@ -88,8 +88,8 @@ enum Goal {
     FailsAny,
     /// Two runs of one seed differ.
     Differs,
-    /// The coverage counter with this name stays at zero.
-    Never(&'static str),
+    /// This coverage counter stays at zero.
+    Never(Counter),
 }
 
 impl FromStr for Goal {
@@ -100,10 +100,8 @@ impl FromStr for Goal {
             ("any", _) => Ok(Self::FailsAny),
             ("deterministic", _) => Ok(Self::Differs),
             (_, Some(counter)) => {
-                let rows = Sometimes::default().rows();
-                let known = rows.into_iter().find(|(name, _)| *name == counter);
                 let unknown = || format!("unknown coverage counter: {counter}");
-                known.map(|(name, _)| Self::Never(name)).ok_or_else(unknown)
+                Counter::named(counter).map(Self::Never).ok_or_else(unknown)
             }
             (name, None) => Ok(Self::Fails(Rule::parse_check(name)?)),
         }
@@ -119,8 +117,7 @@ impl Goal {
     /// evidence.
     fn evaluate(self, totals: &Totals) -> (bool, String) {
         if let Self::Never(counter) = self {
-            let row = totals.sometimes.rows().into_iter().find(|(name, _)| *name == counter);
-            let count = row.map_or(0, |(_, count)| count);
+            let count = totals.counts[counter];
             return (count == 0, format!("{counter}: {count} times in {} seeds", totals.seeds));
         }
         let violation = totals.failures.first().and_then(|report| report.violation.as_ref());

@@ -18,16 +18,10 @@ use kvraft_replica::{LaneId, LaneOutput, NodeIn, Outcome, Reply};
 
 use crate::{
     checks::storage::contents::contrast,
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Cause, DefragmentRequested, Findings, Notice, Observer, PairsReport, Stage, World},
 };
-
-const MERGED: &str = "watch responses merged";
-const STREAMED: &str = "range streamed";
-const OVERLAPPED: &str = "read overlapped a write";
-const COMPACTED: &str = "read overlapped a compaction";
-pub(crate) const COUNTERS: &[&str] = &[MERGED, STREAMED, OVERLAPPED, COMPACTED];
 
 /// The time for which a response keeps compacted records, on its server's clock.
 const PIN_TIME: Duration = Duration::from_secs(120);
@@ -64,8 +58,12 @@ impl Observer for Delivery {
             Notice::Reply(id, Reply { outcome: Outcome::Answered(Ok(_)), index, .. }) => {
                 let kv = world.servers.lanes(id).map(|lanes| lanes.machine.kv());
                 let Some((kv, read)) = kv.zip(world.ledger.model.at(*index)) else { return };
-                if out.counts.add_if(OVERLAPPED, kv.revision().0 > read.revision) {
-                    out.counts.add_if(COMPACTED, kv.compacted().0 > read.compacted);
+                if out.counts.add_if(Counter::ReadOverlappedWrite, kv.revision().0 > read.revision)
+                {
+                    out.counts.add_if(
+                        Counter::ReadOverlappedCompaction,
+                        kv.compacted().0 > read.compacted,
+                    );
                 }
             }
             Notice::Report(_) => self.on_report(world, notice, out),
@@ -94,7 +92,8 @@ impl Observer for Delivery {
 impl Delivery {
     fn on_report(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
         if let Some(flushed) = notice.report::<WatchFlushed>() {
-            out.counts.add_if(MERGED, flushed.sent.len() < flushed.queued.len());
+            out.counts
+                .add_if(Counter::WatchResponsesMerged, flushed.sent.len() < flushed.queued.len());
             if let Err(detail) = flushed.check() {
                 out.fail_under(Rule::WatchIsComplete, Rule::DeliveryIsFaithful, detail);
             }
@@ -102,7 +101,7 @@ impl Delivery {
             self.defragmenting.insert(*id);
         } else if let Some(RangeStreamed(request, found)) = notice.report() {
             let expected = world.ledger.model.range(request, found.revision);
-            if !out.counts.add_if(STREAMED, *found == expected) {
+            if !out.counts.add_if(Counter::RangeStreamed, *found == expected) {
                 let detail =
                     format!("a stream answers {} {}", plain(&request), contrast(found, &expected));
                 out.fail(Rule::DeliveryIsFaithful, detail);

@@ -9,7 +9,7 @@ use kvraft_history::{
 };
 
 use crate::{
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -32,7 +32,7 @@ impl Observer for Linearizability {
         }
         check_order(history, out);
         if world.config.searched {
-            out.sometimes.searched += 1;
+            out.counts.add(Counter::Searched, 1);
             let searched = search(&history.prefix(SEARCH_EVENT_COUNT_MAX), SEARCH_STEP_COUNT_MAX);
             if let Searched::Violation(detail) = &searched {
                 out.fail(Rule::LinearizableSearch, detail.to_string());

@@ -14,7 +14,7 @@ use kvraft_replica::{ClientRequest, LeaseRequest, Outcome, Reply};
 use crate::{
     checks::exemptions,
     clock::{Clock, RATE_PPM},
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, Stage, World},
 };
@@ -141,11 +141,11 @@ impl LeaseTimes {
             Some(Ok(Response::LeasesTended { .. })) => {
                 let before = model.at(Index(index.0 - 1)).expect("it is committed");
                 let after = model.newest();
-                out.sometimes.leased_keys_ended += before.key_count - after.key_count;
+                out.counts.add(Counter::LeasedKeysEnded, before.key_count - after.key_count);
                 for (_, lease) in
                     before.leases.iter().filter(|(id, _)| !after.leases.contains_key(id))
                 {
-                    out.sometimes.leases_ended += 1;
+                    out.counts.add(Counter::LeasesEnded, 1);
                     self.on_expired(world, lease.granted)?;
                 }
             }
@@ -188,7 +188,7 @@ impl LeaseTimes {
         let Some(life) = self.lives.get_mut(&granted) else { return Ok(()) };
         if is_alive {
             life.promised_until = life.promised_until.max(at + life.ttl);
-            out.sometimes.locks_kept += u64::from(renewed.is_some());
+            out.counts.add(Counter::LocksKept, u64::from(renewed.is_some()));
         }
         life.check_expiry()?;
         let lease = life.lease;

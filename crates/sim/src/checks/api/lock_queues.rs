@@ -16,14 +16,10 @@ use kvraft_kv::{KeyValue, Request, Response};
 
 use crate::{
     model::Model,
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, World},
 };
-
-const WAITED: &str = "lock acquired after waiting";
-const ABANDONED: &str = "lock call abandoned";
-pub(crate) const COUNTERS: &[&str] = &[WAITED, ABANDONED];
 
 /// The keys of the queue.
 const RANGE: (&[u8], &[u8]) = (b"queue/", b"queue0");
@@ -117,7 +113,10 @@ impl LockQueues {
         let mut current = queue(Revision(i64::MAX));
         match report {
             QueueReport::Won { key, created, began, at } => {
-                out.counts.add(WAITED, u64::from(first(created).is_some_and(|it| it.key != key)));
+                out.counts.add(
+                    Counter::LockAcquiredAfterWaiting,
+                    u64::from(first(created).is_some_and(|it| it.key != key)),
+                );
                 began < at
                     && first(at).is_some_and(|it| it.key == key && it.create_revision == *created)
             }
@@ -131,7 +130,7 @@ impl LockQueues {
                 it.create_revision == *created && it.value == value && it.lease != LeaseId::NONE
             }),
             QueueReport::Abandoned(written) => {
-                out.counts.add(ABANDONED, written.is_some().into());
+                out.counts.add(Counter::LockCallAbandoned, written.is_some().into());
                 current.all(|it| it.version > 1 || Some(it.mod_revision) != *written)
             }
             QueueReport::Holding(created) => self.held.insert(*created),

@@ -10,13 +10,9 @@ use kvraft_store::{Table, TableView};
 
 use crate::{
     checks::{exemptions, storage::contents, trials::backups::restore_file},
-    types::Rule,
+    types::{Counter, Rule},
     world::{Findings, Notice, Observer, World, initial_members},
 };
-
-const DOWNLOADED: &str = "snapshot downloaded";
-const MIRRORED: &str = "metadata mirrored";
-pub(crate) const COUNTERS: &[&str] = &[DOWNLOADED, MIRRORED];
 
 /// Reports a view that a server opened for a snapshot some time ago, at the checkpoint `index`.
 pub(crate) struct Downloading {
@@ -65,7 +61,7 @@ impl Downloading {
             }
             Err(error) => return Err(format!("fails: {error}")),
         };
-        out.counts.add(DOWNLOADED, 1);
+        out.counts.add(Counter::SnapshotDownloaded, 1);
         contents::compare(
             &kv,
             &table.reader(),
@@ -123,7 +119,7 @@ impl Mirrored {
             &state.accounts.users,
             &state.accounts.roles,
         );
-        match out.counts.add_if(MIRRORED, found == expected) {
+        match out.counts.add_if(Counter::MetadataMirrored, found == expected) {
             true => Ok(()),
             false => Err(format!("arrives {}", contents::contrast(&found, &expected))),
         }

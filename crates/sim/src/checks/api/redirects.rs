@@ -10,14 +10,10 @@ use kvraft_base::{MemberId, Ticket};
 use kvraft_replica::{ClientRequest, Failure, Frame, Outcome};
 
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, World},
 };
-
-const REDIRECTED: &str = "request rejected by a cut-off server";
-const RESENT: &str = "forwarded command resent";
-pub(crate) const COUNTERS: &[&str] = &[REDIRECTED, RESENT];
 
 #[derive(Debug, Default)]
 struct Request {
@@ -71,14 +67,14 @@ impl Redirects {
             && let Some(request) = self.pending.get_mut(&(from, attempt.ticket))
         {
             let is_first_copy = request.attempts.insert(attempt.number);
-            out.counts.add_if(RESENT, !is_first_copy);
+            out.counts.add_if(Counter::ForwardedCommandResent, !is_first_copy);
         }
     }
 }
 
 impl Request {
     fn problem_with(&self, failure: Failure, out: &mut Findings) -> Option<&'static str> {
-        out.counts.add_if(REDIRECTED, failure == Failure::CutOff);
+        out.counts.add_if(Counter::RejectedByCutOffServer, failure == Failure::CutOff);
         match failure {
             Failure::CutOff if !self.is_movable => Some("whose client would not retry"),
             Failure::CutOff | Failure::Stalled if !self.is_command && !self.attempts.is_empty() => {

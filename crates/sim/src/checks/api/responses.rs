@@ -20,20 +20,10 @@ use super::history::{check_order, describe_named};
 use crate::{
     checks::{liveness::progress::round_time, storage::contents::contrast},
     model::{Effect, WriteResult},
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     wording::{brief, debug_text, plain},
-    world::{DEFERRED, Findings, Notice, Observer, Stage, World},
+    world::{Findings, Notice, Observer, Stage, World},
 };
-
-const CHECKED: &str = "response compared with the model";
-const NESTED: &str = "nested transaction executed";
-const REVOKED: &str = "lease revoked";
-const ALARMED: &str = "request refused under an alarm";
-const OVER_QUOTA: &str = "request refused for a prefix quota";
-const OVER_LIMIT: &str = "request refused for its operations";
-const DELETION_LIMITED: &str = "deletion refused for want of room";
-pub(crate) const COUNTERS: &[&str] =
-    &[CHECKED, DEFERRED, NESTED, REVOKED, ALARMED, OVER_QUOTA, OVER_LIMIT, DELETION_LIMITED];
 
 /// The bytes that a pair adds to a page besides its encoding.
 const PAIR_OVERHEAD_BYTES: usize = 128;
@@ -192,9 +182,9 @@ impl Responses {
             }
             _ => return,
         };
-        out.counts.add(CHECKED, 1);
+        out.counts.add(Counter::ResponseChecked, 1);
         if let Outcome::Done(Err(error)) | Outcome::Answered(Err(error)) = &reply.outcome {
-            out.sometimes.denied += u64::from(is_denial(error));
+            out.counts.add(Counter::Denied, u64::from(is_denial(error)));
         }
         let Err((check, detail)) = checked else { return };
         let detail = format!("server {id} {detail}");
@@ -218,16 +208,18 @@ fn may_see_next_entry(world: &World, id: MemberId, query: &Query) -> bool {
 }
 
 fn count(effect: &Effect, out: &mut Findings) {
-    out.sometimes.duplicates += u64::from(effect.is_duplicate);
-    out.sometimes.expired += u64::from(effect.result == Err(RequestError::SessionUnknown));
+    out.counts.add(Counter::Duplicates, u64::from(effect.is_duplicate));
+    out.counts.add(Counter::Expired, u64::from(effect.result == Err(RequestError::SessionUnknown)));
     let is_nested = |it: &ResponseOp| matches!(it, ResponseOp::Txn(_));
     let counter = match &effect.result {
-        Ok(Response::Txn(txn)) if txn.responses.iter().any(is_nested) => NESTED,
-        Ok(Response::LeaseRevoked { .. }) => REVOKED,
-        Err(RequestError::NoSpace | RequestError::Corrupt) => ALARMED,
-        Err(RequestError::QuotaExceeded { .. }) => OVER_QUOTA,
-        Err(RequestError::TooManyOps) => OVER_LIMIT,
-        Err(RequestError::NoSpaceToDelete) => DELETION_LIMITED,
+        Ok(Response::Txn(txn)) if txn.responses.iter().any(is_nested) => {
+            Counter::NestedTransactionExecuted
+        }
+        Ok(Response::LeaseRevoked { .. }) => Counter::LeaseRevoked,
+        Err(RequestError::NoSpace | RequestError::Corrupt) => Counter::RefusedUnderAlarm,
+        Err(RequestError::QuotaExceeded { .. }) => Counter::RefusedForQuota,
+        Err(RequestError::TooManyOps) => Counter::RefusedForOperations,
+        Err(RequestError::NoSpaceToDelete) => Counter::DeletionRefused,
         _ => return,
     };
     out.counts.add(counter, 1);

@@ -21,16 +21,10 @@ use kvraft_kv::{
 use crate::{
     checks::storage::contents::contrast,
     model::{Model, is_watched, is_within},
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Cause, Findings, Notice, Observer, Stage, World},
 };
-
-const SHARED: &str = "watchers sharing a stream";
-const CANCELLED: &str = "watcher cancelled";
-const FRAGMENT: &str = "watch response fragmented";
-const OVERTAKEN: &str = "prompt watcher outlived a compaction";
-pub(crate) const COUNTERS: &[&str] = &[SHARED, CANCELLED, FRAGMENT, OVERTAKEN];
 
 /// The watch id of a progress notification for a whole stream.
 const ALL_WATCHERS: i64 = -1;
@@ -177,7 +171,7 @@ impl Stream {
                     plain(&response)
                 ));
             }
-            out.counts.add(SHARED, u64::from(self.watchers.len() > 1));
+            out.counts.add(Counter::StreamShared, u64::from(self.watchers.len() > 1));
             if !response.canceled {
                 return Ok(());
             }
@@ -186,9 +180,9 @@ impl Stream {
             return self.on_cancelled(model, response, out);
         }
         let events = decode_events(&response.events).map_err(|error| error.to_string())?;
-        out.sometimes.watch_events += events.len() as u64;
-        out.sometimes.watch_progress += u64::from(events.is_empty());
-        out.counts.add(FRAGMENT, u64::from(response.fragment));
+        out.counts.add(Counter::WatchEvents, events.len() as u64);
+        out.counts.add(Counter::WatchProgress, u64::from(events.is_empty()));
+        out.counts.add(Counter::WatchResponseFragmented, u64::from(response.fragment));
         let ids: Vec<i64> = match response.watch_id {
             ALL_WATCHERS => self.watchers.keys().copied().collect(),
             id => response.also.iter().copied().chain([id]).collect(),
@@ -221,8 +215,8 @@ impl Stream {
             0 => self.cancelling.remove(&id) && response.revision > 0,
             _ => next.is_some_and(|next| next < compacted) && compacted <= model.newest().compacted,
         };
-        out.counts.add(CANCELLED, u64::from(compacted == 0));
-        out.sometimes.watches_compacted += u64::from(compacted != 0);
+        out.counts.add(Counter::WatcherCancelled, u64::from(compacted == 0));
+        out.counts.add(Counter::WatchesCompacted, u64::from(compacted != 0));
         let is_bare = response.events.is_empty() && response.also.is_empty() && !response.fragment;
         (is_justified && is_bare).then_some(()).ok_or_else(|| {
             let newest = model.newest().compacted;
@@ -260,7 +254,8 @@ impl Watcher {
         for (at, event) in expected.iter_mut().enumerate() {
             // The previous value of a compacted revision may be gone.
             let is_compacted = event.kv.mod_revision.0 <= model.newest().compacted;
-            out.counts.add(OVERTAKEN, u64::from(is_compacted && is_protected));
+            out.counts
+                .add(Counter::WatcherOutlivedCompaction, u64::from(is_compacted && is_protected));
             let is_gone = is_compacted
                 && !is_protected
                 && found.get(at).is_some_and(|it| it.prev_kv.is_none());

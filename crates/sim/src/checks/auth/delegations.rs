@@ -8,13 +8,10 @@ use kvraft_kv::{Action, Answer, AuthAnswer, AuthQuery, Query, Requester};
 
 use crate::{
     model::State,
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{DelegatedCheck, Findings, Notice, Observer, World},
 };
-
-const DENIED: &str = "delegated check denied";
-pub(crate) const COUNTERS: &[&str] = &[DENIED];
 
 pub(crate) struct Delegations;
 
@@ -37,11 +34,12 @@ impl Observer for Delegations {
         };
         let mut states =
             (floor.0..=world.ledger.end().0).filter_map(|index| model.at(Index(index)));
-        let is_right = if out.counts.add_if(DENIED, response.verdict.is_err()) {
-            states.clone().any(has_login) && states.any(has_verdict)
-        } else {
-            states.any(|state| has_login(state) && has_verdict(state))
-        };
+        let is_right =
+            if out.counts.add_if(Counter::DelegatedCheckDenied, response.verdict.is_err()) {
+                states.clone().any(has_login) && states.any(has_verdict)
+            } else {
+                states.any(|state| has_login(state) && has_verdict(state))
+            };
         if !is_right {
             let detail = format!(
                 "a leader answers {} with {}, which matches no state since entry {floor}",

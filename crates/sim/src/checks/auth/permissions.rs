@@ -7,13 +7,9 @@ use kvraft_replica::TransientState;
 
 use crate::{
     model::State,
-    types::Rule,
+    types::{Counter, Rule},
     world::{Findings, Lifecycle, Notice, Observer, World},
 };
-
-const KNOWN_LOCALLY: &str = "permissions known without a leader";
-const KNOWN_FROM_LEADER: &str = "permissions known while lagging";
-pub(crate) const COUNTERS: &[&str] = &[KNOWN_LOCALLY, KNOWN_FROM_LEADER];
 
 #[derive(Debug, Default)]
 pub(crate) struct KnownPermissions(BTreeMap<MemberId, Process>);
@@ -69,11 +65,14 @@ impl Observer for KnownPermissions {
         let applied = lanes.machine.kv().applied().index;
         let is_local = matches!(notice, Notice::KnownLocally(_));
         let newest = if is_local {
-            out.counts.add(KNOWN_LOCALLY, 1);
+            out.counts.add(Counter::PermissionsKnownLocally, 1);
             let mut unapplied = ledger.entries_after(id, applied);
             unapplied.find(|entry| ledger.is_committed_at(entry.position())).map(|it| it.index)
         } else {
-            out.counts.add_if(KNOWN_FROM_LEADER, matches!(notice, Notice::KnownFromLeader(_)));
+            out.counts.add_if(
+                Counter::PermissionsKnownFromLeader,
+                matches!(notice, Notice::KnownFromLeader(_)),
+            );
             let floor = self.0.get(&id).map_or(Index::ZERO, |process| process.floor);
             let known = lanes.node.raft().hard_state().commit.max(floor);
             Some(known).filter(|known| *known > applied)

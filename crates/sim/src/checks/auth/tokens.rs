@@ -14,15 +14,10 @@ use kvraft_kv::{AuthRequest, Request};
 use kvraft_replica::Now;
 
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, World},
 };
-
-const REVOKED: &str = "revoked token rejected";
-const EXPIRED: &str = "expired token rejected";
-const RENEWED: &str = "token renewed beyond its first lifetime";
-pub(crate) const COUNTERS: &[&str] = &[REVOKED, EXPIRED, RENEWED];
 
 /// The origin of a token.
 #[derive(Clone, Debug)]
@@ -145,11 +140,11 @@ impl Tokens {
                 let is_old = token.ttl.is_some_and(|ttl| age >= ttl);
                 let is_expired = is_old && *renewal <= now.instant;
                 let Some(user) = user else {
-                    out.counts.add(REVOKED, is_revoked.into());
-                    out.counts.add(EXPIRED, is_current.into());
+                    out.counts.add(Counter::RevokedTokenRejected, is_revoked.into());
+                    out.counts.add(Counter::ExpiredTokenRejected, is_current.into());
                     return (is_current && !is_expired).then_some("a valid token is rejected");
                 };
-                out.counts.add(RENEWED, is_old.into());
+                out.counts.add(Counter::TokenRenewed, is_old.into());
                 *renewal = now.instant + token.ttl.unwrap_or_default();
                 match () {
                     () if is_revoked => Some("a revoked token is accepted"),

@@ -6,7 +6,7 @@ use kvraft_base::{Entry, Index, MemberId, Position, Term};
 use kvraft_raft::{RoleName, Status};
 
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     wording::{entry_name, quorum_of, server_list},
     world::{Findings, Ledger, Notice, Observer, Turn, World},
 };
@@ -45,7 +45,7 @@ impl Commitment {
         self.commit_max = status.commit;
         let Some(term) = turn.term_at_commit else { return };
         let position = Position::new(term, status.commit);
-        out.sometimes.quorums_checked += 1;
+        out.counts.add(Counter::QuorumsChecked, 1);
         let holds = |id| world.ledger.has_synced(id, position);
         if !active.iter().any(|(_, members)| members.is_quorum(holds)) {
             let on: Vec<_> = world.servers.keys().copied().filter(|id| holds(*id)).collect();
@@ -83,7 +83,7 @@ impl Commitment {
         let next = ledger.end().next();
         let commit_max = self.commit_max;
         if let Some(agreed) = ledger.committed_entry(entry.index) {
-            out.sometimes.commits_checked += 1;
+            out.counts.add(Counter::CommitsChecked, 1);
             if (agreed.term, agreed.checksum) != (entry.term, entry.checksum) {
                 let detail = format!(
                     "server {server} commits {}, but a different {} is already committed",

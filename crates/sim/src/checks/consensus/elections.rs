@@ -6,7 +6,7 @@ use kvraft_base::{MemberId, Position, Term};
 use kvraft_raft::{Body, Event as RaftEvent, Message};
 
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     wording::{entry_name, log_end, quorum_of, server_list, term_and_vote},
     world::{Findings, Ledger, Notice, Observer, Turn, World},
 };
@@ -68,7 +68,7 @@ impl Elections {
             );
             out.fail(Rule::OneVotePerTerm, detail);
         }
-        out.sometimes.votes_checked += 1;
+        out.counts.add(Counter::VotesChecked, 1);
         let durable = world.ledger.durable(voter).hard_state();
         let kept = durable.term == term && durable.vote == Some(candidate);
         if durable.term <= term && !kept {
@@ -112,7 +112,7 @@ impl Elections {
     /// learner may become leader, so that it can replicate entries that the voters lack.
     fn check_quorum(&self, ledger: &Ledger, server: MemberId, term: Term, out: &mut Findings) {
         let (_, members) = ledger.members_of(server);
-        out.sometimes.elections_checked += 1;
+        out.counts.add(Counter::ElectionsChecked, 1);
         let votes = |id| id == server || self.votes.get(&(id, term)) == Some(&server);
         if !members.is_quorum(votes) {
             let voters: Vec<_> = members.ids().into_iter().filter(|id| votes(*id)).collect();

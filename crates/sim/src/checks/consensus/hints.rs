@@ -11,7 +11,7 @@ use kvraft_replica::{Frame, LaneId};
 
 use crate::{
     checks::exemptions,
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, MEASUREMENT_LIFETIME, Notice, Observer, World},
 };
@@ -85,8 +85,9 @@ impl Hints {
         if world.ledger.committed_members().1.voters().len() == 1 {
             return;
         }
-        out.sometimes.hints_ignored += u64::from(self.live_until.is_some());
-        out.sometimes.hints_followed += u64::from(self.live_until.is_none() && before != after);
+        out.counts.add(Counter::HintsIgnored, u64::from(self.live_until.is_some()));
+        out.counts
+            .add(Counter::HintsFollowed, u64::from(self.live_until.is_none() && before != after));
         let is_elected = matches!(after.role, RoleName::Candidate | RoleName::Leader);
         let has_campaigned = after.term != before.term || (is_elected && after.role != before.role);
         let is_early = self.live_until.is_some_and(|until| {

@@ -8,7 +8,7 @@ use kvraft_raft::Event as RaftEvent;
 
 use crate::{
     checks::exemptions,
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, Stage, TICK, World},
 };
@@ -130,7 +130,7 @@ impl Placement {
     }
 
     fn on_transfer(&mut self, world: &World, id: MemberId, to: MemberId, out: &mut Findings) {
-        out.sometimes.priority_transfers += 1;
+        out.counts.add(Counter::PriorityTransfers, 1);
         let own = world.config.leader_priority(id);
         let other = world.config.leader_priority(to);
         if other <= own {
@@ -144,7 +144,7 @@ impl Placement {
         let timeout = world.config.election_timeout;
         if let Some((wait, gap)) = last.filter(|(_, gap)| *gap < timeout * RESET_ELECTION_TIMEOUTS)
         {
-            out.sometimes.priority_transfers_repeated += 1;
+            out.counts.add(Counter::PriorityTransfersRepeated, 1);
             next = (wait * 2).min(WAIT_ELECTION_TIMEOUTS_MAX);
             if gap < timeout * wait {
                 let detail = format!(

@@ -12,17 +12,13 @@ use kvraft_base::{MemberId, Ticket};
 use kvraft_replica::policy::client_memory::REQUEST_OVERHEAD_BYTES;
 
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{
         AdmissionEvent, AdmissionReport, AdmissionStep, Findings, Notice, Observer, World,
         connection_of,
     },
 };
-
-const WAITED: &str = "request waited for memory";
-const REJECTED: &str = "memory queue was full";
-pub(crate) const COUNTERS: &[&str] = &[WAITED, REJECTED];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
@@ -62,8 +58,8 @@ impl Observer for Admission {
         if let AdmissionEvent::Demanded(step, size_bytes) = event {
             return on_demanded(pools, ticket, step, size_bytes, setting_bytes);
         }
-        out.counts.add_if(WAITED, matches!(event, AdmissionEvent::Queued));
-        out.counts.add_if(REJECTED, matches!(event, AdmissionEvent::Rejected));
+        out.counts.add_if(Counter::RequestWaitedForMemory, matches!(event, AdmissionEvent::Queued));
+        out.counts.add_if(Counter::MemoryQueueWasFull, matches!(event, AdmissionEvent::Rejected));
         for (kind, pool) in pools {
             if let Some(mistake) = pool.on_event(*kind, ticket, event, setting_bytes) {
                 let detail =

@@ -18,19 +18,13 @@ use kvraft_replica::policy::{
 };
 
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{
-        EVENTS_DEFERRED, Findings, MemoryEvent, MemoryReport, Notice, Observer,
-        RESPONSE_POOL_BYTES, TICK, World, connection_of,
+        Findings, MemoryEvent, MemoryReport, Notice, Observer, RESPONSE_POOL_BYTES, TICK, World,
+        connection_of,
     },
 };
-
-const WAITED: &str = "response waited for memory";
-const EVICTED: &str = "stalled client disconnected";
-const DELAYED: &str = "write delayed for memory";
-const REJECTED: &str = "write rejected for memory";
-pub(crate) const COUNTERS: &[&str] = &[WAITED, EVICTED, DELAYED, REJECTED, EVENTS_DEFERRED];
 
 #[derive(Debug, Default)]
 pub(crate) struct MemoryShares(BTreeMap<MemberId, BTreeMap<u64, Connection>>);
@@ -112,7 +106,7 @@ fn on_event(
             None
         }
         MemoryEvent::Evicted(client) => {
-            out.counts.add(EVICTED, 1);
+            out.counts.add(Counter::StalledClientDisconnected, 1);
             all.entry(*client).or_default().is_evicted = true;
             let own = &all[client];
             let is_needed = |large| own.held_bytes(large) > 0 && may_lack_room(all, large, now);
@@ -121,8 +115,10 @@ fn on_event(
             (!is_justified).then_some("closes a connection without need")
         }
         MemoryEvent::Ticked => {
-            let has_waiting =
-                out.counts.add_if(WAITED, all.values().any(|it| !it.waiting.is_empty()));
+            let has_waiting = out.counts.add_if(
+                Counter::ResponseWaitedForMemory,
+                all.values().any(|it| !it.waiting.is_empty()),
+            );
             if has_waiting && all.values().all(|it| it.granted.is_empty()) {
                 return Some("delays a response although the pool is unused");
             }
@@ -135,7 +131,14 @@ fn on_event(
         }
         MemoryEvent::WriteHeld(request, waited, admission) => {
             let is_rejected = *admission == WriteAdmission::Reject;
-            out.counts.add(if is_rejected { REJECTED } else { DELAYED }, 1);
+            out.counts.add(
+                if is_rejected {
+                    Counter::WriteRejectedForMemory
+                } else {
+                    Counter::WriteDelayedForMemory
+                },
+                1,
+            );
             let may_add =
                 matches!(**request, Request::Put(_) | Request::Txn(_) | Request::GrantLease { .. });
             let is_timely = is_rejected == (*waited >= Duration::from_secs(1));

@@ -6,7 +6,7 @@ use kvraft_replica::{LaneId, NodeIn};
 
 use crate::{
     model::{Effect, Model},
-    types::Rule,
+    types::{Counter, Rule},
     world::{Findings, Notice, Observer, World, node_inputs},
 };
 
@@ -38,7 +38,7 @@ impl Observer for Queues {
             LaneId::Machine => {
                 let size = lanes.machine.kv().overlay_size_bytes();
                 let most = world.config.overlay_size_bytes_max();
-                out.sometimes.overlay_full += u64::from(most <= size);
+                out.counts.add(Counter::OverlayFull, u64::from(most <= size));
                 let most = most + ENTRY_OVERHEAD_BYTES + self.entry_size_bytes_max;
                 ("bytes of applied changes that await a checkpoint", size, most)
             }

@@ -11,16 +11,13 @@ use kvraft_replica::{LaneId, TableIn};
 use super::space::table_size_bytes_max;
 use crate::{
     checks::{exemptions, storage::states::States},
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{
         Findings, Notice, Observer, Server, Stage, World, as_server, files_size_bytes,
         record_segments,
     },
 };
-
-const MEASURED: &str = "space measured after a deletion";
-pub(crate) const COUNTERS: &[&str] = &[MEASURED];
 
 /// The size of a table's file without rows.
 const EMPTY_FILE_BYTES: u64 = 2 << 20;
@@ -62,7 +59,7 @@ impl Observer for Resources {
         } else if let (Notice::Stage(Stage::Service), Some((reclaimed, _))) =
             (notice, &self.reclaimed)
         {
-            out.counts.add(MEASURED, 1);
+            out.counts.add(Counter::SpaceMeasured, 1);
             let model = &world.ledger.model;
             let compacted = world.ledger.model.newest().compacted;
             let size_bytes = model.events(0, i64::MAX).map(|it| it.kv.key.len()).max().unwrap_or(0);

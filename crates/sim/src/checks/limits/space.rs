@@ -19,7 +19,7 @@ use kvraft_simdisk::SimDisk;
 use crate::{
     checks::{exemptions, storage::states::States},
     model::adds_data,
-    types::Rule,
+    types::{Counter, Rule},
     wording::brief,
     world::{Cause, Findings, Notice, Observer, REPORT_LIFETIME, Stage, World, node_inputs},
 };
@@ -86,7 +86,7 @@ impl Observer for SpaceRejections {
                         self.check_rejection(world, id, proposed, out)
                     }
                     Outcome::Done(Ok(Response::Put(_))) => {
-                        out.sometimes.room_again += u64::from(self.has_rejected)
+                        out.counts.add(Counter::RoomAgain, u64::from(self.has_rejected))
                     }
                     _ => {}
                 }
@@ -215,7 +215,7 @@ impl SpaceRejections {
         proposed: Option<Bytes>,
         out: &mut Findings,
     ) {
-        out.sometimes.no_room += 1;
+        out.counts.add(Counter::NoRoom, 1);
         self.has_rejected = true;
         let request = proposed.and_then(|it| Command::decode(it).ok()).map(|it| it.request);
         let is_over_quota = || self.was_full && reporters(world, id, Cause::OverQuota).count() > 0;

@@ -11,12 +11,9 @@ use kvraft_replica::{LaneId, NodeIn};
 
 use crate::{
     model::Model,
-    types::Rule,
+    types::{Counter, Rule},
     world::{Findings, Notice, Observer, World, node_inputs},
 };
-
-const WAITED: &str = "entry waited for a flush";
-pub(crate) const COUNTERS: &[&str] = &[WAITED];
 
 /// The memory of one change, without its key.
 const CHANGE_BYTES: usize = 80;
@@ -64,7 +61,7 @@ impl UnflushedMemory {
         if !kv.is_index_on_disk() || world.config.index_run_changes == 0 {
             return;
         }
-        out.counts.add(WAITED, u64::from(kv.is_flush_overdue()));
+        out.counts.add(Counter::EntryWaitedForFlush, u64::from(kv.is_flush_overdue()));
         let size_bytes = kv.unflushed_size_bytes();
         let loaded_bytes = *self.loaded_bytes.entry(id).or_insert(size_bytes);
         let count_max = usize::try_from(world.config.index_run_changes).expect("it is validated");

@@ -19,14 +19,10 @@ use kvraft_replica::{
 use super::health::may_stall;
 use crate::{
     checks::exemptions,
-    types::{Rule, WAITING_COUNT_MAX},
+    types::{Counter, Rule, WAITING_COUNT_MAX},
     wording::{brief, plain},
     world::{Cause, Findings, Notice, Observer, SchedulerEvent, Stage, TICK, World},
 };
-
-const EXPLAINED: &str = "error matched with its cause";
-const DELAYED: &str = "delay matched with its cause";
-pub(crate) const COUNTERS: &[&str] = &[EXPLAINED, DELAYED];
 
 /// A request without a response.
 #[derive(Debug)]
@@ -198,7 +194,7 @@ impl Failures {
             | Outcome::Changed(Ok(_))
             | Outcome::Transferred(Ok(_)) => return,
         };
-        if !out.counts.add_if(EXPLAINED, is_justified) {
+        if !out.counts.add_if(Counter::ErrorExplained, is_justified) {
             pending.fail(world, id, &format!("returned {} for", plain(&reply.outcome)), out);
         }
     }
@@ -212,7 +208,7 @@ impl Failures {
             let is_unread = self.unread.iter().any(|(unread, _)| unread == id);
             let is_justified = pending.is_held_up(world, id.0)
                 || (is_unread && !pending.is_resend_due(world, id.0));
-            if !out.counts.add_if(DELAYED, is_justified) {
+            if !out.counts.add_if(Counter::DelayExplained, is_justified) {
                 let waited = world.now.since(started);
                 let what = format!("has not responded for {waited:.2?} to ticket {},", id.1);
                 pending.fail(world, id.0, &what, out);

@@ -14,7 +14,7 @@ use kvraft_base::{Instant, MemberId, Term};
 
 use crate::{
     checks::{exemptions, limits::resources::TRANSFER_TIMEOUT},
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     world::{Findings, Notice, Observer, Stage, World},
 };
 
@@ -65,7 +65,7 @@ impl Observer for Idle {
                 match stage {
                     _ if !world.config.is_steady => {}
                     Stage::QuorumIdle | Stage::Idle => {
-                        out.sometimes.steady += 1;
+                        out.counts.add(Counter::Steady, 1);
                         self.until =
                             world.now + world.config.election_timeout * LENGTH_ELECTION_TIMEOUTS;
                         self.watch(world, out);

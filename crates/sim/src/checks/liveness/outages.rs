@@ -11,12 +11,9 @@ use kvraft_replica::policy::PermissionGate;
 
 use self::cut_off::{CutOffCheck, TurnEnd};
 use crate::{
-    types::Rule,
-    world::{DELEGATED, Findings, Notice, Observer, World},
+    types::{Counter, Rule},
+    world::{Findings, Notice, Observer, World},
 };
-
-const STREAMS_ENDED: &str = "leader overdue for open streams";
-pub(crate) const COUNTERS: &[&str] = &[STREAMS_ENDED, DELEGATED];
 
 /// The history of one process, in its local time.
 #[derive(Debug, Default)]
@@ -79,7 +76,7 @@ impl Process {
         }
         let since = *self.leaderless_since.get_or_insert(now);
         let is_overdue = now.since(since) >= world.config.election_timeout * 2;
-        out.counts.add(STREAMS_ENDED, u64::from(is_overdue));
+        out.counts.add(Counter::LeaderOverdue, u64::from(is_overdue));
         if (self.has_had_leader || is_overdue) && gate.accepts_stream(now) {
             return Some("has no leader, but accepts a new stream that requires one");
         }

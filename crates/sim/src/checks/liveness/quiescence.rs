@@ -16,7 +16,7 @@ use kvraft_replica::{Frame, LaneId, LaneOutput};
 use crate::{
     checks::exemptions,
     plan::{Build, Words},
-    types::Rule,
+    types::{Counter, Rule},
     wording::brief,
     world::{Findings, Notice, Observer, Registration, Stage, World},
 };
@@ -25,11 +25,8 @@ pub(crate) const REGISTRATION: Registration = Registration {
     forms: &["expect-rest"],
     validate: |line| Words::after_keyword(line).end(),
     draw: |draft, prng| draft.lines.extend(prng.chance(1, 2).then(|| "expect-rest".to_owned())),
-    counters: &[RESTED],
     ..Registration::EMPTY
 };
-
-const RESTED: &str = "idle cluster came to rest";
 
 /// The minimum idle period. It exceeds the interval of the servers' status reports.
 const REST_MIN: Duration = Duration::from_millis(1_200);
@@ -83,7 +80,7 @@ impl Observer for Quiescence {
                 }
             }
             (Notice::Tick, Some(_)) if world.now.since(self.work.0) >= rest_time(world) => {
-                out.counts.add(RESTED, 1);
+                out.counts.add(Counter::ClusterRested, 1);
                 self.deadline = None;
             }
             (Notice::Tick, Some(deadline)) if world.now >= deadline => {

@@ -12,7 +12,7 @@ use kvraft_raft::{Change, Membership};
 use kvraft_replica::Outcome;
 
 use crate::{
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     wording::plain,
     world::{ConfigStep, Findings, Notice, Observer, Stage, World},
 };
@@ -82,14 +82,14 @@ impl Observer for ChangeRequests {
             }
             (_, Some(ChangeReport::Sent(changes))) => _ = self.on_sent(changes),
             (_, Some(ChangeReport::Ended(number, Outcome::Changed(Ok(membership))))) => {
-                out.sometimes.change_done += 1;
+                out.counts.add(Counter::ChangeDone, 1);
                 self.on_done(*number, membership);
             }
             (
                 _,
                 Some(ChangeReport::Ended(number, Outcome::Changed(Err(_)) | Outcome::Failed(_))),
             ) => {
-                out.sometimes.change_refused += 1;
+                out.counts.add(Counter::ChangeRefused, 1);
                 out.record(self.on_refused(*number));
             }
             _ => {}

@@ -8,7 +8,7 @@ use kvraft_raft::{RoleName, Status};
 
 use crate::{
     checks::exemptions,
-    types::Rule,
+    types::{Counter, Rule},
     wording::entry_name,
     world::{
         ConfigStep, Configured, Findings, Ledger, Notice, Observer, Turn, World, has_same_roles,
@@ -28,7 +28,7 @@ impl Observer for Configurations {
         let Notice::Turn(turn) = notice else { return };
         let Turn { status, active: [before, after], steps, .. } = turn;
         self.commit_max = self.commit_max.max(status.commit);
-        out.sometimes.members_cut += u64::from(after.0 < before.0);
+        out.counts.add(Counter::MembersCut, u64::from(after.0 < before.0));
         // A resumed leader may commit an entry of its term, change the membership and step down in
         // one call of `step`.
         let is_own = |term: &Term| {
@@ -105,7 +105,7 @@ fn check_active_members(
     if knows_none || status.last != world.ledger.written(status.id).last() {
         return;
     }
-    out.sometimes.configurations_checked += 1;
+    out.counts.add(Counter::ConfigurationsChecked, 1);
     // A server that has lost its applied state may not know some members' names and addresses, so
     // compare only the roles.
     let same = if lacks_state { has_same_roles } else { Members::eq };

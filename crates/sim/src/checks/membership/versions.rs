@@ -7,7 +7,7 @@ use kvraft_replica::{Fatal, LaneId, ReplicaError};
 use crate::{
     checks::exemptions,
     plan::Build,
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     wording::plain,
     world::{Findings, Notice, Observer, Stage, World, versions_of},
 };
@@ -79,8 +79,8 @@ fn check_raise(world: &World, index: Index, out: &mut Findings) -> Result<(), St
     if model.at(Index(index.0 - 1)).is_some_and(|before| before.version == version) {
         return Ok(());
     }
-    out.sometimes.versions_raised += 1;
-    out.sometimes.raised_by_upgrade += u64::from(world.config.old_servers > 0);
+    out.counts.add(Counter::VersionsRaised, 1);
+    out.counts.add(Counter::RaisedByUpgrade, u64::from(world.config.old_servers > 0));
     let knows = |id: &MemberId| {
         world.servers.get(id).is_some_and(|it| version <= it.newest_known)
             || world.may_wait_for_others(*id)

@@ -11,18 +11,10 @@ use kvraft_store::Note;
 
 use crate::{
     checks::may_be_low,
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, World},
 };
-
-const DISCARDED: &str = "table discarded for space";
-const DAMAGED: &str = "damaged table deleted";
-const RELEASED: &str = "journal released";
-const SEGMENT: &str = "record segment removed";
-const TORN: &str = "torn write discarded";
-const LEFTOVER: &str = "leftover file removed";
-pub(crate) const COUNTERS: &[&str] = &[DISCARDED, DAMAGED, RELEASED, SEGMENT, TORN, LEFTOVER];
 
 #[derive(Debug, Default)]
 pub(crate) struct Discards {
@@ -41,8 +33,12 @@ impl Observer for Discards {
                 self.tables.insert(id, found.applied.index);
                 self.released.insert(id, found.released.index);
                 for note in &found.notes {
-                    out.counts.add_if(TORN, matches!(note, Note::TornTail { .. }));
-                    out.counts.add_if(LEFTOVER, matches!(note, Note::LeftoverRemoved { .. }));
+                    out.counts
+                        .add_if(Counter::TornWriteDiscarded, matches!(note, Note::TornTail { .. }));
+                    out.counts.add_if(
+                        Counter::LeftoverFileRemoved,
+                        matches!(note, Note::LeftoverRemoved { .. }),
+                    );
                 }
             }
             Notice::Stepping(id, LaneId::Table) => self.paths = world.servers[&id].disk.paths(),
@@ -62,7 +58,7 @@ impl Discards {
             if let LaneOutput::Node(NodeIn::Released(upto)) = output
                 && self.released.insert(id, upto.index) < Some(upto.index)
             {
-                out.counts.add(RELEASED, 1);
+                out.counts.add(Counter::JournalReleased, 1);
                 if self.tables.get(&id) < Some(&upto.index) {
                     let detail = format!("server {id} released {upto}, which its table lacks");
                     out.fail(Rule::LastCopyIsKept, detail);
@@ -74,9 +70,15 @@ impl Discards {
     fn check_files(&mut self, world: &World, id: MemberId, out: &mut Findings) {
         self.tables.extend(world.servers.lanes(id).map(|it| (id, it.table.checkpointed())));
         self.paths.retain(|path| world.servers[&id].disk.peek_size(path).is_none());
-        out.counts.add_if(SEGMENT, self.paths.iter().any(|path| path.ends_with(".rec")));
+        out.counts.add_if(
+            Counter::RecordSegmentRemoved,
+            self.paths.iter().any(|path| path.ends_with(".rec")),
+        );
         let has_more = |other| self.tables.get(&other) > self.tables.get(&id);
-        if out.counts.add_if(DAMAGED, self.paths.iter().any(|path| path.contains(".damaged"))) {
+        if out.counts.add_if(
+            Counter::DamagedTableDeleted,
+            self.paths.iter().any(|path| path.contains(".damaged")),
+        ) {
             let is_replaced = self.tables.get(&id) >= self.released.get(&id);
             let is_in_the_way = may_be_low(world, id) && self.tables.keys().copied().any(has_more);
             if !is_replaced && !is_in_the_way {
@@ -86,7 +88,8 @@ impl Discards {
                 );
             }
         }
-        if out.counts.add_if(DISCARDED, self.paths.iter().any(|path| path == "table")) {
+        if out.counts.add_if(Counter::TableDiscarded, self.paths.iter().any(|path| path == "table"))
+        {
             if !may_be_low(world, id) || !world.ledger.members_of(id).1.is_quorum(has_more) {
                 let detail = format!("server {id} discarded its table: {}", world.describe());
                 out.fail(Rule::DiscardNeedsAQuorum, detail);

@@ -8,7 +8,7 @@ use kvraft_store::Note;
 
 use crate::{
     checks::exemptions,
-    types::Rule,
+    types::{Counter, Rule},
     wording::{entry_name, log_end},
     world::{Findings, Lifecycle, Notice, Observer, RecoveredState, World},
 };
@@ -118,7 +118,7 @@ fn check_message(world: &World, message: &Message, out: &mut Findings) {
     if let Body::AppendAnswer { outcome: AppendOutcome::Accepted { matched } }
     | Body::HeartbeatAnswer { matched, .. } = message.body
     {
-        out.sometimes.acknowledgements_checked += 1;
+        out.counts.add(Counter::AcknowledgementsChecked, 1);
         let durable = world.ledger.durable(from);
         if !durable.holds(matched) {
             let detail = format!(
@@ -133,7 +133,7 @@ fn check_message(world: &World, message: &Message, out: &mut Findings) {
 
 fn check_recovery(world: &World, id: MemberId, found: &RecoveredState, out: &mut Findings) {
     let server = &world.servers[&id];
-    out.sometimes.recoveries_checked += 1;
+    out.counts.add(Counter::RecoveriesChecked, 1);
     let may_miss = found.log_incomplete && server.has_damaged_log;
     if let Err(detail) = world.ledger.durable(id).clone().on_found(found, may_miss) {
         out.fail(Rule::SyncedSurvives, format!("server {id}: {detail}"));

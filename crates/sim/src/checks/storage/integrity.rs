@@ -10,7 +10,7 @@ use kvraft_replica::{Frame, IntegrityEvent};
 
 use super::states::States;
 use crate::{
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     wording::plain,
     world::{
         Findings, MEASUREMENT_LIFETIME, Notice, Observer, Server, Stage, World, announces_rebuild,
@@ -89,7 +89,7 @@ impl Observer for Integrity {
                     .map(|it| (it.id, deadline));
             }
             Notice::Stage(Stage::Done) if self.diverging.is_some() => {
-                out.sometimes.divergences_detected += u64::from(is_alarmed(world));
+                out.counts.add(Counter::DivergencesDetected, u64::from(is_alarmed(world)));
             }
             Notice::Integrity(id, &IntegrityEvent::Diverged { kind, index, member })
                 if !self

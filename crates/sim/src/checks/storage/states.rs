@@ -18,15 +18,10 @@ use super::contents::{self, contrast};
 use crate::{
     checks::exemptions,
     model::State,
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     wording::{entry_name, plain},
     world::{Findings, Notice, Observer, Stage, World, as_server},
 };
-
-const MANY_KEYS: &str = "more than 64 keys";
-const VERY_MANY_KEYS: &str = "more than 1,024 keys";
-const EXPANDING: &str = "steps that left a range tombstone unexpanded";
-pub(crate) const COUNTERS: &[&str] = &[MANY_KEYS, VERY_MANY_KEYS, EXPANDING];
 
 /// An empty table. The replayed store keeps everything in memory.
 static NO_TABLE: MemoryTable = MemoryTable(BTreeMap::new());
@@ -101,7 +96,7 @@ impl Observer for States {
                 }
                 let lanes = world.servers.lanes(id);
                 let is_expanding = lanes.is_some_and(|it| it.machine.kv().is_expanding());
-                out.counts.add(EXPANDING, u64::from(is_expanding));
+                out.counts.add(Counter::TombstoneUnexpanded, u64::from(is_expanding));
                 self.checked.extend(
                     world.servers.lanes(id).map(|it| (id, it.machine.kv().applied().index)),
                 );
@@ -145,8 +140,8 @@ impl States {
             self.replayed.retained_digest(),
         ));
         let key_count = world.ledger.model.newest().key_count;
-        out.counts.add(MANY_KEYS, u64::from(key_count > 64));
-        out.counts.add(VERY_MANY_KEYS, u64::from(key_count > 1_024));
+        out.counts.add(Counter::ManyKeys, u64::from(key_count > 64));
+        out.counts.add(Counter::VeryManyKeys, u64::from(key_count > 1_024));
     }
 
     /// Checks a running server's applied state.

@@ -30,7 +30,7 @@ use super::{Tried, offline, storage_trials::is_intact};
 use crate::{
     checks::{exemptions, storage::contents},
     model::Model,
-    types::Rule,
+    types::{Counter, Rule},
     world::{Findings, Notice, Observer, Server, Stage, TICK, World, initial_members},
 };
 
@@ -126,7 +126,7 @@ pub(super) fn check_backup(
     });
     let model = branch.as_ref().unwrap_or(&world.ledger.model);
     let state = model.at(last.index).expect("the model has applied the log");
-    out.sometimes.backups += 1;
+    out.counts.add(Counter::Backups, 1);
     contents::compare(&kv, &table.reader(), model, state)
         .map_err(|detail| format!("the backup at {last} {detail}").into())
 }
@@ -160,7 +160,7 @@ fn save_and_restore(
     let command = |to: &SimDisk| Ok(restore_unverified(&*file, to).map(drop)?);
     let is_restored = prng.chance(1, 3) && {
         let is_interrupted = offline::interrupt(&mut to, prng, command)?;
-        out.counts.add_if(offline::INTERRUPTED, is_interrupted);
+        out.counts.add_if(Counter::RestoreInterrupted, is_interrupted);
         !is_interrupted || kvraft_store::is_formatted(&to)?
     };
     let (kv, table) =

@@ -20,7 +20,7 @@ use crate::{
         exemptions,
         storage::durability::{is_about_table, loss},
     },
-    types::{Rule, Violation},
+    types::{Counter, Rule, Violation},
     wording::plain,
     world::{
         Findings, Lifecycle, Notice, Observer, RecoveredState, Server, ShadowLog, World,
@@ -115,7 +115,7 @@ impl Observer for CrashTrials {
             Notice::Started(id) => out.record(self.try_crashes_after_start(world, id)),
             _ => return,
         }
-        out.sometimes.rehearsals += std::mem::take(&mut self.trial_count);
+        out.counts.add(Counter::Rehearsals, std::mem::take(&mut self.trial_count));
     }
 }
 

@@ -35,15 +35,10 @@ use super::{Tried, cut_power, offline, table_trials::can_try};
 use crate::{
     checks::exemptions,
     plan::Words,
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, Registration, Stage, World, segments},
 };
-
-const ALONE: &str = "single server damaged";
-const ALIKE: &str = "all members damaged";
-const PUT_BACK: &str = "files put back";
-pub(crate) const COUNTERS: &[&str] = &[ALONE, ALIKE, PUT_BACK];
 
 /// One in this many runs has a trial, because it costs as much as a short run.
 const ONE_IN: u64 = 3;
@@ -154,7 +149,14 @@ impl Trial {
             let path = self.harm.inflict(&machine.disk, &outdated[id], &mut self.prng, out);
             damaged.insert(*id, path);
         }
-        out.counts.add(if sole_voter.is_some() { ALONE } else { ALIKE }, 1);
+        out.counts.add(
+            if sole_voter.is_some() {
+                Counter::SingleServerDamaged
+            } else {
+                Counter::AllMembersDamaged
+            },
+            1,
+        );
         let before = self.each_disk(files_of);
         let saved = self.salvaged_keys();
         self.check_log_is_salvaged(&saved)?;
@@ -187,7 +189,7 @@ impl Trial {
             self.cluster.stop_all();
             self.check_salvage(&saved)?;
         }
-        out.counts.add(PUT_BACK, 1);
+        out.counts.add(Counter::FilesPutBack, 1);
         let mut are_all_back = true;
         for (id, machine) in &self.cluster.machines {
             are_all_back &=

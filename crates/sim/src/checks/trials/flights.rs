@@ -4,20 +4,17 @@ use kvraft_kv::Redaction;
 use kvraft_replica::flight::{NamedSegment, Segment, redacted, replay};
 
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Flight, Notice, Observer, World},
 };
-
-const REPLAYED: &str = "flight recording replayed";
-pub(crate) const COUNTERS: &[&str] = &[REPLAYED];
 
 pub(crate) struct Flights;
 
 impl Observer for Flights {
     fn observe(&mut self, _: &World, notice: &Notice<'_>, out: &mut Findings) {
         let Some(flight) = notice.report::<Flight>().filter(|it| it.turn_count > 0) else { return };
-        out.counts.add(REPLAYED, 1);
+        out.counts.add(Counter::FlightRecordingReplayed, 1);
         let hides_keys = flight.turn_count.is_multiple_of(2);
         let redaction = if hides_keys { Redaction::KeysAndValues } else { Redaction::Values };
         for redaction in [None, Some(redaction)] {

@@ -12,15 +12,10 @@ use kvraft_store::{Identity, Options, read_identity};
 
 use super::{Tried, cut_power};
 use crate::{
+    types::Counter,
     wording::plain,
     world::{CLUSTER, Findings},
 };
-
-const FORCED: &str = "new cluster forced on a copy";
-pub(super) const INTERRUPTED: &str = "restore interrupted on a copy";
-const REFORMAT: &str = "reformat interrupted on a copy";
-const PRUNING: &str = "pruning of an archive interrupted";
-pub(crate) const COUNTERS: &[&str] = &[FORCED, INTERRUPTED, REFORMAT, PRUNING];
 
 pub(super) const FORCED_CLUSTER: ClusterId = ClusterId(CLUSTER.0 + 1);
 
@@ -56,7 +51,7 @@ pub(super) fn force(disk: &mut SimDisk, prng: &mut Prng, out: &mut Findings) -> 
         convert(disk)?;
         new = survey(disk, &options)?;
     }
-    out.counts.add(FORCED, 1);
+    out.counts.add(Counter::NewClusterForced, 1);
     let continues = new.last.index == old.last.index.next() && new.term > old.term;
     let keeps_ids = new.member == old.member && new.members.id_max() >= old.members.id_max();
     if new.cluster == FORCED_CLUSTER && new.is_alone() && new.is_whole() && continues && keeps_ids {
@@ -81,7 +76,9 @@ pub(super) fn reformat(
     }
     let is_interrupted =
         interrupt(&mut disk, prng, |disk| Ok(kvraft_store::reformat(disk, &new)?))?;
-    if out.counts.add_if(REFORMAT, is_interrupted) && !kvraft_store::is_formatted(&disk)? {
+    if out.counts.add_if(Counter::ReformatInterrupted, is_interrupted)
+        && !kvraft_store::is_formatted(&disk)?
+    {
         kvraft_store::format(&disk, &new)?;
     }
     let found = kvraft_store::open(&disk, &Options::default(), None)?.identity;
@@ -113,7 +110,7 @@ pub(super) fn prune(prng: &mut Prng, out: &mut Findings) -> Tried {
     bases.iter().try_for_each(|base| disk.create(&base_name(*base)).map(drop))?;
     disk.sync_dir("")?;
     let command = |disk: &SimDisk| Ok(Archive::open(disk)?.remove_before(bases[0])?);
-    out.counts.add_if(PRUNING, interrupt(&mut disk, prng, command)?);
+    out.counts.add_if(Counter::PruningInterrupted, interrupt(&mut disk, prng, command)?);
     let archive = Archive::open(&disk)?;
     let oldest = archive.bases().iter().copied().fold(bases[0], Revision::min);
     for at in oldest.0..=LAST.into() {

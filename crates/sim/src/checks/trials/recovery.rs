@@ -16,11 +16,9 @@ use super::{Tried, offline};
 use crate::{
     checks::storage::contents,
     model::State,
+    types::Counter,
     world::{Findings, Server, World},
 };
-
-const RAISED: &str = "revision raised on a copy";
-pub(crate) const COUNTERS: &[&str] = &[RAISED];
 
 pub(super) fn try_recovery(
     world: &World,
@@ -51,7 +49,7 @@ pub(super) fn try_recovery(
     if offline::interrupt(&mut disk, prng, finish)? {
         finish(&disk)?;
     }
-    out.counts.add(RAISED, 1);
+    out.counts.add(Counter::RevisionRaised, 1);
     check_raised(world, &disk, &State { revision: start.0, compacted: start.0, ..state.clone() })
 }
 

@@ -22,17 +22,12 @@ use kvraft_base::{MemberId, Prng};
 
 use self::scene::Scene;
 use crate::{
-    types::Rule,
+    types::{Counter, Rule},
     world::{Findings, Notice, Observer, Stage, TICK, World},
 };
 
 /// A trial. The error describes a wrong decision.
 type Trial = fn(&Scene<'_>, &mut Prng) -> Result<(), String>;
-
-const ADOPTED: &str = "trial adoption of etcd's data completed";
-const RESTORED: &str = "trial restore completed";
-const TRIED: &str = "trial start";
-pub(crate) const COUNTERS: &[&str] = &[TRIED, ADOPTED, RESTORED];
 
 const TRIALS: [Trial; 7] = [
     founders::try_empty,
@@ -73,15 +68,17 @@ impl Observer for StartTrials {
                 return;
             }
             Notice::Tick if self.is_due(world) => {
-                out.counts.add(TRIED, 1);
+                out.counts.add(Counter::TrialStart, 1);
                 let scene = Scene::draw(world, &self.with_log, &mut self.prng);
                 self.prng.one_of(&TRIALS)(&scene, &mut self.prng)
             }
             Notice::Stage(Stage::Quorum) => root_password::try_starts(&mut self.prng)
                 .and_then(|()| adoption::try_adoption(&mut self.prng))
-                .map(|is_adopted| out.counts.add(ADOPTED, is_adopted.into()))
+                .map(|is_adopted| {
+                    out.counts.add(Counter::TrialAdoptionCompleted, is_adopted.into())
+                })
                 .and_then(|()| restore::try_restores(&mut self.prng))
-                .map(|count| out.counts.add(RESTORED, count)),
+                .map(|count| out.counts.add(Counter::TrialRestoreCompleted, count)),
             _ => return,
         };
         if let Err(detail) = result {

@@ -26,14 +26,10 @@ use crate::{
     checks::{
         consensus::flow_control::INITIAL_CHUNK_COUNT_MAX, exemptions, storage::durability::loss,
     },
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Notice, Observer, Server, Stage, World, has_table_damage, segments},
 };
-
-const TRIED: &str = "storage trial";
-const SALVAGED: &str = "disk salvaged";
-pub(crate) const COUNTERS: &[&str] = &[TRIED, SALVAGED];
 
 /// The most steps that the lanes may take to become idle.
 const STEP_COUNT_MAX: usize = 10_000;
@@ -68,7 +64,7 @@ impl Observer for StorageTrials {
         ids.retain(|id| is_intact(&world.servers[id]));
         let Some(&id) = prng.pick(&ids) else { return };
         let is_small = world.ledger.size_bytes <= LOG_SIZE_BYTES_MAX;
-        if out.counts.add_if(SALVAGED, is_small)
+        if out.counts.add_if(Counter::DiskSalvaged, is_small)
             && let Err(error) = try_salvage(world, &world.servers[&id], &mut prng)
         {
             out.fail(Rule::SalvageKeepsIntactData, format!("server {id}: {error}"));
@@ -106,7 +102,7 @@ fn run(world: &World, id: MemberId, (name, scenario): Scenario, prng: Prng, out:
     let disk = server.copy_disk();
     let now = server.now(world.now);
     drop(disk.remove("probe"));
-    out.counts.add(TRIED, 1);
+    out.counts.add(Counter::StorageTrial, 1);
     if let Err(error) = scenario(&mut Trial { world, prng, disk, options, now }) {
         let detail = format!("server {id}, with {name}: {error}");
         out.fail(Rule::StorageHandlesRareEvents, detail);

@@ -28,7 +28,7 @@ use crate::{
             states::{States, compare_records},
         },
     },
-    types::Rule,
+    types::{Counter, Rule},
     wording::plain,
     world::{Findings, Lifecycle, Notice, Observer, Server, Stage, World},
 };
@@ -114,7 +114,7 @@ impl Observer for TableTrials {
                 || (outputs.iter().any(is_indexed) && self.prng.chance(1, INDEX_ONE_IN)))
         {
             self.index_trials_left -= 1;
-            out.sometimes.indexes_checked += 1;
+            out.counts.add(Counter::IndexesChecked, 1);
             let disk = world.servers[&id].copy_disk();
             let table = Table::open(&disk, &Options::default()).map_err(|error| error.to_string());
             if let Err(detail) = table.and_then(|table| check_table(world, &disk, table, applied))
@@ -165,7 +165,7 @@ impl TableTrials {
             now.instant = now.instant + STEP_INTERVAL;
         }
         let is_interrupted = disk.has_lost_power() || disk.has_failed();
-        out.sometimes.migrations_interrupted += u64::from(is_interrupted);
+        out.counts.add(Counter::MigrationsInterrupted, u64::from(is_interrupted));
         let disk = cut_power(&disk, prng);
         drop(replica);
         if let Some(fatal) = outputs.into_iter().find(is_fatal)

@@ -12,6 +12,7 @@ use kvraft_base::{Disk, MemberId, Prng};
 
 use crate::{
     checks::exemptions,
+    types::Counter,
     world::{Lifecycle, World, segments},
 };
 
@@ -49,7 +50,7 @@ pub(super) fn lose_disk(world: &mut World, id: MemberId, prng: &mut Prng) {
         _ => truncate_journal(world, id, mistake, draw),
     };
     if is_ready {
-        world.sometimes.mistakes += 1;
+        world.counts.add(Counter::Mistakes, 1);
         world.server(id).lifecycle = Lifecycle::DataLost;
         world.start(id);
     }

@@ -10,6 +10,7 @@ use kvraft_replica::startup::{
 use super::{Machine, Machines, Volume};
 use crate::{
     checks::{RejoinReport, exemptions},
+    types::Counter,
     world::{CLUSTER, World},
 };
 
@@ -34,7 +35,7 @@ impl Machines {
         let reports = responses.reports(&startup.settings);
         world.report(&RejoinReport::Refused { server: old, foreign, volume, reports });
         if !world.ledger.committed_members().1.contains(old) {
-            world.sometimes.volumes_unproven += 1;
+            world.counts.add(Counter::VolumesUnproven, 1);
             world.counts.add(exemptions::UNPROVEN_VOLUME, 1);
             world.retire(old);
             self.set_volume(world, machine, Volume::Lost);
@@ -79,7 +80,7 @@ impl Machines {
             return;
         }
         self.old_data.remove(&id);
-        world.sometimes.old_data_deleted += 1;
+        world.counts.add(Counter::OldDataDeleted, 1);
         world.trace_server(id, "reclaim", id.0, String::new);
         world.report(&RejoinReport::Deleting { server: id, responding_count: reports.len() });
     }

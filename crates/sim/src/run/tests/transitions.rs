@@ -1,31 +1,33 @@
 //! Tests the lines of a plan that aim at transitions, and those that enable further checks.
 
 use crate::{
-    run::{Report, Scenario, run_counted},
-    types::Counts,
+    checks::exemptions,
+    run::{Report, Scenario, run_scenario},
+    types::Counter,
 };
 
-fn run(lines: &str) -> (Report, Counts) {
-    run_counted(format!("set first-phase 5s\n{lines}").parse().expect("the plan is valid"), &|| {
-        true
-    })
+fn run(lines: &str) -> Report {
+    run_scenario(
+        format!("set first-phase 5s\n{lines}").parse().expect("the plan is valid"),
+        &|| true,
+    )
 }
 
 const TRANSFERS: &str = "on election 1 0.5s transfer other on election 1 0.5s transfer other";
 
 #[test]
 fn chained_trigger_counts_events_from_the_previous_trigger() {
-    let (report, counts) = run(TRANSFERS);
+    let report = run(TRANSFERS);
     report.assert_clean();
-    assert_eq!((report.leader_count, counts.get("chain of faults continued")), (3, 1));
+    assert_eq!((report.leader_count, report.counts[Counter::ChainContinued]), (3, 1));
 }
 
 #[test]
 fn frames_are_late_by_the_given_number_of_terms() {
     for (terms, is_delivered) in [(2, true), (9, false)] {
-        let (report, counts) = run(&format!("{TRANSFERS}\nlate-frames {terms}"));
+        let report = run(&format!("{TRANSFERS}\nlate-frames {terms}"));
         report.assert_clean();
-        assert_eq!(counts.get("frame of an earlier term delivered") > 0, is_delivered);
+        assert_eq!(report.counts[Counter::LateFrameDelivered] > 0, is_delivered);
     }
 }
 
@@ -42,29 +44,30 @@ fn flight_recordings_do_not_affect_the_run() {
     for seed in 0..4 {
         let plan =
             format!("seed {seed}\n{TRANSFERS}\nat 3s change add-learner\nat 4s change add-voter");
-        let (report, counts) = run(&format!("{plan}\nrecord-flights 9"));
+        let report = run(&format!("{plan}\nrecord-flights 9"));
         report.assert_clean();
-        replayed_count += counts.get("flight recording replayed");
-        assert_eq!(report.trace_hash, run(&plan).0.trace_hash);
+        replayed_count += report.counts[Counter::FlightRecordingReplayed];
+        assert_eq!(report.trace_hash, run(&plan).trace_hash);
     }
     assert!(replayed_count > 0);
 }
 
 #[test]
 fn healthy_cluster_is_fast_and_comes_to_rest() {
-    let (report, counts) = run("expect-low-latency\nexpect-rest");
+    let report = run("expect-low-latency\nexpect-rest");
     report.assert_clean();
-    assert_eq!(counts.get("idle cluster came to rest"), 1);
+    assert_eq!(report.counts[Counter::ClusterRested], 1);
 }
 
 #[test]
 fn operator_recovers_from_damage() {
     let alike = "seed 6\nset servers 2\nset first-phase 1s\ndamage-trials 12";
     let learner = "set servers 1\nset first-phase 2s\nat 1s change add-learner\ndamage-trials 12";
-    for (lines, counter) in [(alike, "all members damaged"), (learner, "files put back")] {
-        let (report, counts) = run(lines);
+    for (lines, counter) in [(alike, Counter::AllMembersDamaged), (learner, Counter::FilesPutBack)]
+    {
+        let report = run(lines);
         report.assert_clean();
-        assert!(counts.get(counter) > 0, "{counter} never occurred");
+        assert!(report.counts[counter] > 0, "{counter} never occurred");
     }
 }
 
@@ -78,8 +81,8 @@ fn full_disk_is_enlarged_only_if_the_quorum_needs_it() {
         ("at 5s change remove:2", 1),
         ("policy check-members\nat 5s change remove:2", 0),
     ] {
-        let (report, counts) = run(&format!("{full}\n{change}"));
+        let report = run(&format!("{full}\n{change}"));
         report.assert_clean();
-        assert_eq!(counts.get("enlarged-disk"), expected, "{change}");
+        assert_eq!(report.counts.get(exemptions::ENLARGED_DISK), expected, "{change}");
     }
 }

@@ -93,7 +93,7 @@ fn starved_seed_does_not_time_out() {
     let executor = Starved::default();
     let choices = Choices { servers: Some(3), ..options().choices };
     let sweep = Sweep::new(SweepOptions { choices, ..options() }, &executor);
-    let mut reports = (0..20).map(|seed| sweep.run_once(seed, Duration::from_secs(1)).0.0);
+    let mut reports = (0..20).map(|seed| sweep.run_once(seed, Duration::from_secs(1)).0);
     reports.find(|it| it.event_count >= EVENTS_BETWEEN_POLLS).unwrap().assert_clean();
 }
 

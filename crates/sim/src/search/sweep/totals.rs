@@ -12,10 +12,9 @@ use super::SeedResult;
 use crate::{
     checks::exemptions,
     plan::TimedFault,
-    run::{Report, counter_names},
+    run::Report,
     trace::digest,
-    types::{Counts, RequestKind, Rule, Sometimes},
-    workloads::ACKNOWLEDGED,
+    types::{Counted, Counter, Counts, Exemption, RequestKind, Rule},
 };
 
 /// The overall result of a sweep.
@@ -93,8 +92,8 @@ pub struct Totals {
     pub virtual_time: Duration,
     /// Total real time, summed over all threads, without retries and repetitions.
     pub real_time: Duration,
-    /// Sums of the coverage counters.
-    pub sometimes: Sometimes,
+    /// Sums of the counters.
+    pub counts: Counts,
     /// The nonzero coverage counters, by name.
     pub coverage: BTreeMap<&'static str, Coverage>,
     /// Histories that were searched for a linearization.
@@ -115,15 +114,14 @@ pub struct Totals {
     pub trace_hash: u64,
     /// How the seeds are distributed over acknowledged writes, crashes and elections.
     pub per_seed: BTreeMap<&'static str, Distribution>,
-    /// Sums of the counters that [`Sometimes`] lacks, and of the exemptions.
-    counts: Counts,
+
     /// For each seed, the virtual time that it simulated per second of real time.
     speeds: Vec<Duration>,
 }
 
 impl Totals {
     pub(super) fn add(&mut self, result: SeedResult, is_failure: &dyn Fn(Rule) -> bool) {
-        let SeedResult { report, elapsed, counts, is_repeated, difference } = result;
+        let SeedResult { report, elapsed, is_repeated, difference } = result;
         let seed = report.scenario.seed;
         let servers = report.scenario.config.servers;
         self.seeds += 1;
@@ -131,7 +129,7 @@ impl Totals {
         self.operations += report.operation_count;
         self.virtual_time += report.virtual_time;
         self.real_time += elapsed;
-        self.sometimes += report.sometimes;
+        self.counts.add_all(&report.counts);
         self.repeated += u64::from(is_repeated);
         self.differing.extend(difference.map(|text| (seed, text)));
         self.searched += u64::from(report.searched.is_some());
@@ -141,18 +139,17 @@ impl Totals {
         let speed_us = report.virtual_time.as_nanos() * 1_000_000 / elapsed.as_nanos().max(1);
         self.speeds.push(Duration::from_micros(u64::try_from(speed_us).unwrap_or(u64::MAX)));
 
-        let Sometimes { crashes, leader_elected, .. } = report.sometimes;
-        for (name, value) in [
-            ("acknowledged_writes", counts.get(ACKNOWLEDGED)),
-            ("crashes", crashes),
-            ("leaders", leader_elected),
+        for (name, counter) in [
+            ("acknowledged_writes", Counter::WriteAcknowledged),
+            ("crashes", Counter::Crashes),
+            ("leaders", Counter::LeaderElected),
         ] {
+            let value = report.counts[counter];
             *self.per_seed.entry(name).or_default().seeds.entry(value).or_default() += 1;
         }
-        self.counts.add_all(&counts);
 
         let example = (servers < 3, report.event_count, seed, servers);
-        for (name, _) in rows(&report.sometimes, &counts).filter(|(_, count)| *count > 0) {
+        for (name, _) in report.counts.rows().filter(|(_, count)| *count > 0) {
             let seen = self.coverage.entry(name).or_insert(Coverage { seeds: 0, best: example });
             seen.seeds += 1;
             seen.best = seen.best.min(example);
@@ -185,20 +182,20 @@ impl Totals {
         }
     }
 
-    /// Returns the name and sum of every coverage counter, starting with those of [`Sometimes`].
+    /// Returns the name and sum of every coverage counter.
     #[must_use]
     pub fn counters(&self) -> Vec<(&'static str, u64)> {
-        rows(&self.sometimes, &self.counts).collect()
+        self.counts.rows().collect()
     }
 
     /// Returns how often each exemption relaxed a check or held back a fault.
     #[must_use]
     pub fn exemptions(&self) -> Vec<(&'static str, u64)> {
-        exemptions::ALL
+        let all = exemptions::ALL
             .iter()
-            .chain(exemptions::RETIRED)
-            .map(|name| (*name, self.counts.get(name)))
-            .collect()
+            .copied()
+            .chain(exemptions::RETIRED.iter().copied().map(Exemption));
+        all.map(|exemption| (exemption.0, self.counts.get(exemption))).collect()
     }
 
     /// Returns every pair of a server's transient state and a kind of request, with the number of
@@ -208,7 +205,7 @@ impl Totals {
         let mut pairs = Vec::new();
         for &state in TransientState::ALL {
             for &kind in RequestKind::ALL {
-                let count = self.counts.pairs.get(&(state, kind)).copied().unwrap_or(0);
+                let count = self.counts.get(Counted::Pair(state, kind));
                 pairs.push((state.name(), kind.name(), count));
             }
         }
@@ -228,13 +225,6 @@ impl Totals {
         speeds.sort_unstable();
         speeds.get(speeds.len() / 2).copied().unwrap_or_default()
     }
-}
-
-fn rows<'a>(
-    sometimes: &Sometimes,
-    counts: &'a Counts,
-) -> impl Iterator<Item = (&'static str, u64)> + use<'a> {
-    sometimes.rows().into_iter().chain(counter_names().map(|name| (name, counts.get(name))))
 }
 
 fn keyword(timed: &TimedFault) -> String {

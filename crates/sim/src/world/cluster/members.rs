@@ -5,6 +5,7 @@ use kvraft_store::Identity;
 
 use crate::{
     plan::Build,
+    types::Counter,
     world::{
         CLUSTER, World,
         actors::Signal,
@@ -68,7 +69,7 @@ impl World {
         if let Ok(members) = draft.finish()
             && !self.servers.contains_key(&id)
         {
-            self.sometimes.servers_set_up += 1;
+            self.counts.add(Counter::ServersSetUp, 1);
             self.trace_server(id, "format", id.0, || format!("{members}"));
             self.format_server(id, members);
             self.start(id);
@@ -84,7 +85,7 @@ impl World {
 
     /// Destroys a server's disk permanently. The server never starts on it again.
     pub(crate) fn destroy(&mut self, id: MemberId) {
-        self.sometimes.disks_lost += 1;
+        self.counts.add(Counter::DisksLost, 1);
         self.crash(id);
         self.server(id).lifecycle = Lifecycle::Destroyed;
         self.ledger.on_destroyed(id);
@@ -128,12 +129,12 @@ impl World {
         }
         self.trace.record(self.now, None, "members", index.0, || format!("{members} at {index}"));
         if members.is_joint() {
-            self.sometimes.joint_entered += 1;
+            self.counts.add(Counter::JointEntered, 1);
         } else {
-            self.sometimes.members_changed += 1;
+            self.counts.add(Counter::MembersChanged, 1);
         }
         let is_led_from_outside = self.leader().is_some_and(|leader| !members.contains(leader));
-        self.sometimes.leader_removed += u64::from(is_led_from_outside);
+        self.counts.add(Counter::LeaderRemoved, u64::from(is_led_from_outside));
         self.signal(Signal::MembersChanged);
     }
 }

@@ -14,7 +14,7 @@ use kvraft_replica::{ConnectionKind, Frame, LaneIn, NodeIn, NotSent};
 
 use crate::{
     network::Endpoint,
-    types::draw_index,
+    types::{Counter, draw_index},
     wording::brief,
     world::{
         Event, LANE_DELAY, NOTICE_MAX, Purpose, Signal, Stage, World,
@@ -170,7 +170,7 @@ impl World {
         if !self.network.is_open(Endpoint::Server(from), Endpoint::Server(to)) {
             return;
         }
-        self.sometimes.damaged_frames += 1;
+        self.counts.add(Counter::DamagedFrames, 1);
         let mut damaged = bytes.to_vec();
         let prng = self.prng(Purpose::Corruption(to));
         if prng.chance(1, 4) {
@@ -196,7 +196,7 @@ impl World {
         if matches!(message.body, Body::PreVoteRequest { .. } | Body::VoteRequest { .. }) {
             let (_, members) = self.ledger.committed_members();
             let is_removed = members.has_removed(from);
-            self.sometimes.removed_disturbed += u64::from(is_removed);
+            self.counts.add(Counter::RemovedDisturbed, u64::from(is_removed));
         }
         let digest = message.term.0 ^ (message.to.0 << 48);
         let name = message.body.name();
@@ -271,7 +271,7 @@ impl World {
             let ends = (Endpoint::Server(one), Endpoint::Server(other));
             if !self.network.is_open(ends.0, ends.1) && !self.network.is_open(ends.1, ends.0) {
                 for (at, peer) in [(one, other), (other, one)] {
-                    self.sometimes.silences += u64::from(self.links.is_up(at, peer));
+                    self.counts.add(Counter::Silences, u64::from(self.links.is_up(at, peer)));
                     self.send_link_notice(at, peer, NodeIn::Silent(peer), LANE_DELAY);
                 }
             }

@@ -31,7 +31,6 @@ pub(crate) const REQUEST_MEMORY: Registration = Registration {
             draft.lines.push(format!("request-memory {}", prng.one_of(&[7_000, 20_000, 40_000])));
         }
     },
-    ..Registration::EMPTY
 };
 
 const NOMINAL_SIZES: [usize; 7] = [0, 17_000, 100, 6_000, 3_000, 17_500, 9_000];

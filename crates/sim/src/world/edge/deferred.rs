@@ -11,11 +11,10 @@ use kvraft_kv::{
 };
 use kvraft_replica::{ClientRequest, Failure, LaneId, MachineLane, Outcome, Reply};
 
-use crate::world::{Caller, Purpose, Signal, Stage, World, as_server};
-
-/// The coverage counter of responses with deferred pairs.
-pub(crate) const DEFERRED: &str = "pairs deferred";
-pub(crate) const EVENTS_DEFERRED: &str = "watch events deferred";
+use crate::{
+    types::Counter,
+    world::{Caller, Purpose, Signal, Stage, World, as_server},
+};
 
 /// One client in this many stops reading, for up to this many election timeouts.
 const SLOW_ONE_IN: u64 = 6;
@@ -48,7 +47,7 @@ impl World {
         if !visit_pairs(&mut reply.outcome, &mut |_, deferred| deferred.is_some()) {
             return self.send_reply(id, reply);
         }
-        self.counts.add(DEFERRED, 1);
+        self.counts.add(Counter::PairsDeferred, 1);
         let left = (Instant::ZERO + self.config.faults_until).since(self.now);
         // A saved live run has an earlier end of this phase, which must not change the draw.
         let pause_max = self.config.election_timeout * PAUSE_ELECTION_TIMEOUTS;
@@ -169,7 +168,7 @@ impl World {
         // These reads run on another thread, so they delay no lane.
         let _: Duration = self.servers[&id].disk.take_cost();
         let Some(events) = events else { return false };
-        self.counts.add(EVENTS_DEFERRED, 1);
+        self.counts.add(Counter::WatchEventsDeferred, 1);
         response.events = events;
         true
     }

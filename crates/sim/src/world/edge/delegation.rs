@@ -14,9 +14,7 @@ use kvraft_replica::{
 };
 
 use super::requests::Caller;
-use crate::{network::Endpoint, world::World};
-
-pub(crate) const DELEGATED: &str = "lease request checked by the leader";
+use crate::{network::Endpoint, types::Counter, world::World};
 
 /// The user whose token carries an auth revision.
 const JWT_USER: &str = "u1";
@@ -51,7 +49,7 @@ impl World {
                 let gate = world.gate_of(id);
                 let response =
                     response.filter(|it| gate.is_some_and(|gate| gate.accepts(it.login.status)));
-                world.counts.add_if(DELEGATED, response.is_some());
+                world.counts.add_if(Counter::LeaseCheckDelegated, response.is_some());
                 on_end(world, response.map(|response| response.verdict));
             });
         } else if self.admit(id) != Admission::Serve {

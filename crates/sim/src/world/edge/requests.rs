@@ -12,6 +12,7 @@ use kvraft_replica::{
 
 use super::scheduling::Sender;
 use crate::{
+    types::Counter,
     wording::brief,
     world::{Cause, LANE_DELAY, World, observers::Notice},
 };
@@ -132,7 +133,7 @@ impl World {
     pub(crate) fn cancel_after(&mut self, delay: Duration, id: MemberId, ticket: Ticket) {
         self.after(delay, move |world| {
             let Some(waiter) = world.server(id).tickets.remove(&ticket) else { return };
-            world.sometimes.cancelled += 1;
+            world.counts.add(Counter::Cancelled, 1);
             world.end_scheduled(id, ticket, None);
             world.release_request(id, ticket);
             // The request may have just been sent to `Node`, and must arrive first.
@@ -151,7 +152,8 @@ impl World {
         self.trace_server(id, "reply", hash, || {
             format!("ticket {} {}", reply.ticket, brief(&reply.outcome))
         });
-        self.sometimes.busy += u64::from(matches!(reply.outcome, Outcome::Failed(Failure::Busy)));
+        self.counts
+            .add(Counter::Busy, u64::from(matches!(reply.outcome, Outcome::Failed(Failure::Busy))));
         self.publish(&Notice::Reply(id, &reply));
         self.end_request(id, reply);
     }

@@ -16,6 +16,7 @@ use kvraft_replica::{
 use crate::{
     network::Endpoint,
     plan::Policy,
+    types::Counter,
     world::{LANE_DELAY, World, observers::Notice},
 };
 
@@ -125,7 +126,7 @@ impl World {
                 Submitted::Started(permit) => drop(it.in_flight.insert(ticket, permit)),
                 Submitted::Queued(place) => {
                     it.queued.insert(ticket, place);
-                    self.sometimes.queued_fairly += 1;
+                    self.counts.add(Counter::QueuedFairly, 1);
                     is_started = false;
                 }
                 Submitted::Rejected => {
@@ -175,7 +176,8 @@ impl World {
             };
             it.queued.remove(&ticket);
             it.in_flight.insert(ticket, permit);
-            self.sometimes.held_back += u64::from(it.scheduler.is_low_latency());
+            let is_held_back = it.scheduler.is_low_latency();
+            self.counts.add_if(Counter::HeldBack, is_held_back);
             self.publish(&Notice::Scheduler(id, now, SchedulerEvent::Started(ticket)));
             self.trace_server(id, "schedule", ticket.0, || format!("starts ticket {ticket}"));
             self.deliver_request(id, ticket, request);

@@ -8,6 +8,7 @@ use kvraft_replica::LaneId;
 
 use crate::{
     network::Endpoint,
+    types::Counter,
     world::{Cause, Event, Stage, World, observers::Notice},
 };
 
@@ -17,7 +18,7 @@ const LANES: [LaneId; 5] =
 
 impl World {
     pub(crate) fn pause(&mut self, id: MemberId) {
-        self.sometimes.pauses += 1;
+        self.counts.add(Counter::Pauses, 1);
         self.server(id).paused = true;
     }
 
@@ -41,7 +42,7 @@ impl World {
         let lanes = self.servers[&id].lanes.as_ref();
         let is_leader = lanes.is_some_and(|it| it.node.status().role == RoleName::Leader);
         let is_stale = is_leader && self.leader() != Some(id);
-        self.sometimes.stale_leaders += u64::from(is_stale);
+        self.counts.add(Counter::StaleLeaders, u64::from(is_stale));
         if let Some(lanes) = self.server(id).lanes.as_mut() {
             lanes.stale_term = is_stale.then(|| lanes.node.status().term);
         }
@@ -81,7 +82,7 @@ impl World {
         if std::mem::replace(&mut server.disk_hangs, hangs) == hangs {
             return;
         }
-        self.sometimes.hung_disks += u64::from(hangs);
+        self.counts.add(Counter::HungDisks, u64::from(hangs));
         if !hangs && !is_paused {
             self.run_all_ready(id);
         }
@@ -97,7 +98,7 @@ impl World {
     }
 
     pub(crate) fn disconnect(&mut self, id: MemberId) {
-        self.sometimes.disconnects += 1;
+        self.counts.add(Counter::Disconnects, 1);
         self.on_links_broken(id);
         self.network.disconnect(Endpoint::Server(id));
         self.on_links_stopped();

@@ -6,7 +6,10 @@ use kvraft_base::{Disk as _, Index, Instant, MemberId};
 use kvraft_simdisk::{DiskCosts, Incident, SimDisk};
 use kvraft_store::{DumpItem, dump};
 
-use crate::world::{LANE_DELAY, Server, World};
+use crate::{
+    types::Counter,
+    world::{LANE_DELAY, Server, World},
+};
 
 /// The most space that a server sets aside for one change: a multiple of its key, and a constant.
 const SET_ASIDE_PER_KEY_BYTE: u64 = 9;
@@ -118,7 +121,7 @@ impl World {
                 server.has_damaged_log = false;
                 server.has_damaged_table = false;
                 server.damaged_revisions = Some(BTreeSet::new());
-                self.sometimes.healed += 1;
+                self.counts.add(Counter::Healed, 1);
             }
         }
     }

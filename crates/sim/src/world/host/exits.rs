@@ -11,6 +11,7 @@ use kvraft_store::{OpenError, TableError};
 use super::server::Lifecycle;
 use crate::{
     plan::Build,
+    types::Counter,
     world::{Purpose, RESTART_MIN, Stage, World, actors::Signal, observers::Notice},
 };
 
@@ -32,7 +33,7 @@ impl World {
             Fatal::Removed { .. } => self.on_removed(id),
             Fatal::DiskReplaced { .. } | Fatal::DiskOlder { .. } => {
                 if self.servers[&id].lifecycle == Lifecycle::DataLost {
-                    self.sometimes.mistakes_told += 1;
+                    self.counts.add(Counter::MistakesTold, 1);
                     self.discard(id, Lifecycle::Destroyed);
                 } else {
                     self.lose_volume(id);
@@ -42,7 +43,7 @@ impl World {
             | Fatal::Table(TableError::Damage(Damage::Lost { .. }))
                 if self.servers[&id].is_damaged =>
             {
-                self.sometimes.damage_met += 1;
+                self.counts.add(Counter::DamageMet, 1);
                 self.kill(id);
                 self.restart_after(RESTART_MIN, id);
             }
@@ -59,7 +60,7 @@ impl World {
         let server = &self.servers[&id];
         if server.disk.has_lost_power() {
             // Power was lost during recovery, so try again.
-            self.sometimes.crash_in_recovery += 1;
+            self.counts.add(Counter::CrashInRecovery, 1);
             self.end_process(id, true, "Crash");
             return self.restart_after(cost + RESTART_MIN, id);
         }
@@ -69,7 +70,7 @@ impl World {
             ReplicaError::Store(OpenError::HardStateLost { .. } | OpenError::LogLost { .. })
         );
         if server.lifecycle == Lifecycle::DataLost {
-            self.sometimes.mistakes_found += u64::from(has_lost_end);
+            self.counts.add(Counter::MistakesFound, u64::from(has_lost_end));
             self.server(id).lifecycle = Lifecycle::Destroyed;
         } else if let ReplicaError::Unsupported(unsupported) = error {
             self.on_unsupported(id, *unsupported);
@@ -86,7 +87,7 @@ impl World {
         } else {
             // A misdirected read has temporarily hidden damage from recovery. The next recovery
             // must detect it.
-            self.sometimes.damage_met += 1;
+            self.counts.add(Counter::DamageMet, 1);
             self.restart_after(RESTART_MIN, id);
         }
     }
@@ -101,8 +102,9 @@ impl World {
     /// the page cache is undefined after a failed sync.
     fn stop_on_failure(&mut self, id: MemberId, cause: &dyn Display) {
         self.trace_server(id, "stop", id.0, || format!("disk failure: {cause}"));
-        self.sometimes.disk_failures += 1;
-        self.sometimes.read_failures += u64::from(self.servers[&id].disk.take_read_failure());
+        self.counts.add(Counter::DiskFailures, 1);
+        self.counts
+            .add(Counter::ReadFailures, u64::from(self.servers[&id].disk.take_read_failure()));
         let loses_power = self.prng(Purpose::Exit(id)).chance(1, 2);
         self.end_process(id, loses_power, "DiskFailed");
         self.restart_later(id);
@@ -110,7 +112,7 @@ impl World {
 
     /// Restarts a server that reports an unsupported cluster version with the new build.
     fn on_unsupported(&mut self, id: MemberId, unsupported: Unsupported) {
-        self.sometimes.builds_refused += 1;
+        self.counts.add(Counter::BuildsRefused, 1);
         self.trace_server(id, "refuse", id.0, || unsupported.to_string());
         self.kill(id);
         self.server(id).build = Build::New;
@@ -119,7 +121,7 @@ impl World {
 
     /// Handles a server that exits because it was removed. A supervisor may restart it a few times.
     fn on_removed(&mut self, id: MemberId) {
-        self.sometimes.removed_stopped += 1;
+        self.counts.add(Counter::RemovedStopped, 1);
         let may_restart = self.servers[&id].incarnation < REMOVED_START_COUNT_MAX;
         if !may_restart || self.stage > Stage::Faults || !self.prng(Purpose::Exit(id)).chance(1, 3)
         {

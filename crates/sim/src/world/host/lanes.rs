@@ -24,7 +24,7 @@ use kvraft_replica::{
 use super::server::{Lanes, writes};
 use crate::{
     trace::digest,
-    types::RequestKind,
+    types::{Counter, RequestKind},
     wording::{brief, debug_text, plain},
     world::{
         Cause, Event, LANE_DELAY, Purpose, World,
@@ -77,7 +77,7 @@ impl World {
             LaneIn::Node(NodeIn::Client {
                 request: ClientRequest::Query { linearizable: true, .. },
                 ..
-            }) => self.sometimes.stale_reads += u64::from(self.is_stale_leader(id)),
+            }) => self.counts.add(Counter::StaleReads, u64::from(self.is_stale_leader(id))),
             LaneIn::Watch(
                 input @ (WatchIn::Create { .. } | WatchIn::Cancel { .. } | WatchIn::Sent { .. }),
             ) => {
@@ -149,7 +149,7 @@ impl World {
             self.end_flight_turn(id, &outputs);
         }
         let Some(cost) = cost else {
-            self.sometimes.fuse_blown += 1;
+            self.counts.add(Counter::FuseBlown, 1);
             return self.end_inside_write(id);
         };
         self.record_step_causes(id, lane, cost);
@@ -237,7 +237,7 @@ impl World {
                 LaneOutput::Machine(MachineIn::Query { at, .. }) => *at != Index::ZERO,
                 _ => false,
             };
-            self.sometimes.lease_reads += outputs.iter().filter(is_read).count() as u64;
+            self.counts.add(Counter::LeaseReads, outputs.iter().filter(is_read).count() as u64);
         }
         if let Some(recording) = &mut self.recording {
             recording.on_turn(self.now, id, &status, outputs);
@@ -353,15 +353,15 @@ impl World {
         }
         let milestone = match input {
             LaneIn::Machine(MachineIn::Moved(_)) => {
-                self.sometimes.tables_rewritten += 1;
+                self.counts.add(Counter::TablesRewritten, 1);
                 Milestone::Rewrite
             }
             LaneIn::Machine(MachineIn::Indexed(_)) => {
-                self.sometimes.index_updates += 1;
+                self.counts.add(Counter::IndexUpdates, 1);
                 Milestone::Index
             }
             LaneIn::Node(NodeIn::ImportTaken { seq: SEQ_HELD.., .. }) => {
-                self.sometimes.resume_points += 1;
+                self.counts.add(Counter::ResumePoints, 1);
                 return;
             }
             LaneIn::Node(NodeIn::Room(_)) => return self.record_measurement(id),
@@ -383,7 +383,7 @@ impl World {
             _ => digest(debug_text(event).as_bytes()),
         };
         self.trace_server(id, "raft", hash, || raft_event_line(event));
-        self.sometimes.on_event(event);
+        self.counts.on_event(event);
         self.publish(&Notice::Raft(id, event));
         let milestone = match event {
             RaftEvent::BecameLeader { .. } => Milestone::Election,
@@ -401,7 +401,7 @@ impl World {
         if !matches!(event, IntegrityEvent::Scrubbed(_)) {
             self.trace_server(id, "integrity", id.0, || plain(&event));
         }
-        self.sometimes.on_integrity(event);
+        self.counts.on_integrity(event);
         self.publish(&Notice::Integrity(id, event));
         let milestones: &[_] = match event {
             IntegrityEvent::Found { .. } => &[Milestone::Damage],
@@ -472,7 +472,7 @@ impl Host for StepHost<'_> {
             return;
         }
         self.world.publish(&Notice::WatchEvicted(self.id, stream, cause));
-        self.world.sometimes.watches_evicted += 1;
+        self.world.counts.add(Counter::WatchesEvicted, 1);
         self.world.signal(Signal::Watch(self.id, stream, None));
     }
 

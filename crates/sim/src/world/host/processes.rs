@@ -12,7 +12,7 @@ use kvraft_simdisk::CrashPolicy;
 use super::server::Lifecycle;
 use crate::{
     plan::Target,
-    types::{Rule, Sizes, Violation},
+    types::{Counter, Rule, Sizes, Violation},
     wording::plain_panic,
     world::{
         CLUSTER, Purpose, RESTART_MIN, Stage, World,
@@ -77,8 +77,10 @@ impl World {
         {
             return;
         }
-        self.sometimes.forsaken_starts +=
-            u64::from(self.servers[&id].disk.has_falsely_clean_pages());
+        self.counts.add(
+            Counter::ForsakenStarts,
+            u64::from(self.servers[&id].disk.has_falsely_clean_pages()),
+        );
         let now = self.now;
         let seed = match self.event_count {
             0 => self.processes.seed_prng.next_u64(),
@@ -112,8 +114,9 @@ impl World {
         self.publish(&Notice::Recovered(id, &found));
         let lanes = self.servers.lanes(id).expect("the process has started");
         if lifecycle == Lifecycle::InUse {
-            self.sometimes.on_notes(&found.notes);
-            self.sometimes.compactions_resumed += u64::from(lanes.machine.kv().has_removed());
+            self.counts.on_notes(&found.notes);
+            self.counts
+                .add(Counter::CompactionsResumed, u64::from(lanes.machine.kv().has_removed()));
             let may_miss = found.log_incomplete && self.servers[&id].has_damaged_log;
             self.ledger.on_recovered(id, &found, may_miss);
             self.publish(&Notice::Started(id));
@@ -152,7 +155,7 @@ impl World {
     pub(crate) fn crash(&mut self, id: MemberId) {
         if self.servers[&id].is_up() {
             self.trace_server(id, "crash", id.0, String::new);
-            self.sometimes.crashes += 1;
+            self.counts.add(Counter::Crashes, 1);
             self.end_process(id, true, "Crash");
         }
     }
@@ -161,7 +164,7 @@ impl World {
     pub(crate) fn kill(&mut self, id: MemberId) {
         if self.servers[&id].is_up() {
             self.trace_server(id, "kill", id.0, String::new);
-            self.sometimes.kills += 1;
+            self.counts.add(Counter::Kills, 1);
             self.end_process(id, false, "Kill");
         }
     }
@@ -193,7 +196,7 @@ impl World {
         if !self.prng(Purpose::Exit(id)).chance(1, 3) {
             return self.crash(id);
         }
-        self.sometimes.killed_inside_write += 1;
+        self.counts.add(Counter::KilledInsideWrite, 1);
         self.kill(id);
         let pause = self.prng(Purpose::Exit(id)).duration(RESTART_MIN, RESTART_MIN * 5);
         self.restart_after(pause, id);

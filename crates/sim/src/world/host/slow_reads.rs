@@ -18,6 +18,7 @@ use kvraft_store::TableReader;
 use crate::{
     plan::{FaultKind, Words},
     time::seconds,
+    types::Counter,
     wording::plain,
     world::{Cause, Purpose, Registration, Stage, World},
 };
@@ -44,10 +45,7 @@ pub(crate) const SLOW_READS: Registration = Registration {
             }
         }
     },
-    counters: &[PREFETCHED],
 };
-
-const PREFETCHED: &str = "rows prefetched";
 
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
@@ -148,7 +146,7 @@ impl World {
             {
                 prefetch.fetch(&view, 0, 1);
                 let _: Duration = world.servers[&id].disk.take_cost();
-                world.counts.add(PREFETCHED, 1);
+                world.counts.add(Counter::RowsPrefetched, 1);
             }
             drop(table);
             world.on_deliver(id, incarnation, LaneIn::Machine(input));

@@ -4,7 +4,7 @@ use kvraft_base::MemberId;
 use kvraft_replica::TransientState;
 
 use crate::{
-    types::RequestKind,
+    types::{Counted, RequestKind},
     world::{Stage, World},
 };
 
@@ -43,7 +43,7 @@ impl World {
         let Some(lanes) = self.servers.lanes(id) else { return };
         for state in [TransientState::Unadmitted, TransientState::StateMissing] {
             if lanes.transient_states().contains(state) {
-                *self.counts.pairs.entry((state, kind)).or_default() += 1;
+                self.counts.add(Counted::Pair(state, kind), 1);
             }
         }
     }
@@ -51,7 +51,7 @@ impl World {
     pub(super) fn count_pairs(&mut self, id: MemberId, kind: RequestKind) {
         let Some(lanes) = self.servers.lanes(id) else { return };
         for state in lanes.transient_states().iter() {
-            *self.counts.pairs.entry((state, kind)).or_default() += 1;
+            self.counts.add(Counted::Pair(state, kind), 1);
         }
     }
 }
