@@ -35,7 +35,10 @@ use self::{
         backups, crash_trials, damage_trials, flights, start_trials, storage_trials, table_trials,
     },
 };
-use crate::world::{Observer, Registration, World};
+use crate::{
+    plan::directive,
+    world::{Observer, Registration, World},
+};
 
 pub(crate) use api::delivery::{RangeStreamed, WatchFlushed};
 pub(crate) use api::lock_queues::QueueReport;
@@ -53,9 +56,8 @@ pub(crate) use membership::copies::ClaimDecided;
 pub(crate) use membership::rejoin::{Observed, RejoinReport};
 pub(crate) use storage::integrity::explain_stall;
 
-/// The checks that have their own lines in a plan.
-pub(crate) const REGISTRATIONS: &[Registration] =
-    &[quiescence::REGISTRATION, damage_trials::REGISTRATION];
+/// The checks that draw their own directives.
+pub(crate) const REGISTRATIONS: &[Registration] = &[quiescence::REGISTRATION];
 
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
 pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
@@ -66,7 +68,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(true, check)
     }
     let config = &world.config;
-    let has_line = |keyword| world.plan.lines(keyword).next().is_some();
+    let plan = &world.plan;
     let checks = [
         always(elections::Elections::default()),
         always(commitment::Commitment::default()),
@@ -78,8 +80,11 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(responses::Responses::default()),
         always(leases::LeaseTimes::default()),
         always(delivery::Delivery::default()),
-        only_if(has_line("backup"), online_backups::OnlineBackups),
-        only_if(config.watchers > 0 || has_line("contenders"), watches::Watches::default()),
+        only_if(plan.has::<directive::Backup>(), online_backups::OnlineBackups),
+        only_if(
+            config.watchers > 0 || plan.has::<directive::Contenders>(),
+            watches::Watches::default(),
+        ),
         always(states::States::default()),
         always(history::Linearizability),
         always(integrity::Integrity::default()),
@@ -101,20 +106,20 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         only_if(config.is_rehearsed, crash_trials::CrashTrials::new(&world.root)),
         only_if(config.is_rehearsed, backups::Backups::new(&world.root)),
         only_if(config.lease.is_some(), read_leases::ReadLeases::default()),
-        only_if(world.plan.lines("record-flights").next().is_some(), flights::Flights),
-        only_if(has_line("expect-rest"), quiescence::Quiescence::default()),
-        only_if(!world.plan.policies.is_empty(), policies::PolicyDecisions::default()),
-        only_if(!world.plan.policies.is_empty(), permissions::KnownPermissions::default()),
-        only_if(!world.plan.policies.is_empty(), delegations::Delegations),
-        only_if(!world.plan.policies.is_empty(), outages::Outages::default()),
+        only_if(plan.has::<directive::RecordFlights>(), flights::Flights),
+        only_if(plan.has::<directive::ExpectRest>(), quiescence::Quiescence::default()),
+        only_if(!plan.policies.is_empty(), policies::PolicyDecisions::default()),
+        only_if(!plan.policies.is_empty(), permissions::KnownPermissions::default()),
+        only_if(!plan.policies.is_empty(), delegations::Delegations),
+        only_if(!plan.policies.is_empty(), outages::Outages::default()),
         only_if(world.has_schedulers(), fair_shares::Fairness::default()),
         only_if(config.coordinator, hints::Hints::default()),
         always(start_trials::StartTrials::new(&world.root)),
         only_if(config.auto_rejoin, rejoin::Rejoins),
-        only_if(has_line("contenders"), lock_queues::LockQueues::default()),
-        only_if(has_line("logins"), tokens::Tokens::default()),
-        only_if(has_line("root-password"), root_setup::RootSetups),
-        only_if(has_line("copy"), copies::Copies),
+        only_if(plan.has::<directive::Contenders>(), lock_queues::LockQueues::default()),
+        only_if(plan.has::<directive::Logins>(), tokens::Tokens::default()),
+        only_if(plan.has::<directive::RootPassword>(), root_setup::RootSetups),
+        only_if(plan.has::<directive::StartCopy>(), copies::Copies),
         always(acknowledgements::Acknowledgements::default()),
         always(recounts::Recounts),
         always(decisions::Decisions),
@@ -123,7 +128,7 @@ pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
         always(storage_trials::StorageTrials),
         always(damage_trials::DamageTrials),
         always(memory::MemoryShares::default()),
-        only_if(has_line("request-memory"), admission::Admission::default()),
+        only_if(plan.has::<directive::RequestMemory>(), admission::Admission::default()),
         always(grants::Grants::default()),
         always(confirmations::Confirmations::default()),
         always(lease_timers::LeaseTimers::default()),

@@ -1,8 +1,7 @@
 //! The faults. Each owns its state, and changes the world when its signal arrives.
 //!
-//! To add one, implement [`Actor`] in a new file with its syntax, drawing, injection and repair,
-//! and list its [`Registration`] in [`ALL`]. The syntax and drawing of the public [`Fault`](crate::plan::Fault)s are in
-//! `plan`, because `stage` and real clusters use them too.
+//! To add one, implement [`Actor`] in a new file with its drawing, injection and repair, and list
+//! its [`Registration`] in [`ALL`]. The syntax of all faults is in `plan`.
 
 mod clocks;
 mod cold_rot;

@@ -13,6 +13,7 @@
 
 mod client_text;
 mod clients;
+pub(crate) mod directive;
 mod draw;
 mod effects;
 mod fault_text;
@@ -36,12 +37,13 @@ use crate::{
 };
 
 pub use clients::{CLIENT_MAX, ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
+pub(crate) use directive::{Directive, DirectiveType, Milestone};
 pub(crate) use kinds::named_enum;
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
 pub use members::{MemberChange, MemberChoice};
 pub(crate) use policy::Policy;
 pub(crate) use simpler::{DELAY_MIN, GRAINS, rounded};
-pub(crate) use syntax::with_expected;
+use syntax::with_expected;
 pub use text::PlanError;
 pub(crate) use text::{PlanLine, PlanReader, Words, header_error, read_lines};
 
@@ -51,9 +53,6 @@ pub(crate) const DISK_RESERVE_BYTES: u64 = 8 << 20;
 
 /// The slowest and fastest clock rates ever drawn, from a starved machine to a runaway clock.
 pub const DRIFT_PPM_MAX: (u64, u64) = (250_000, 4_000_000);
-
-/// Parses the words after a line's keyword.
-type Parse<T> = fn(&mut Words<'_>) -> Result<T, String>;
 
 /// The servers that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -392,8 +391,7 @@ pub struct Plan {
     clients: Vec<ClientPlan>,
     faults: Vec<TimedFault>,
     pub(crate) policies: Vec<Policy>,
-    /// The valid lines of workloads and faults that define their own syntax.
-    pub(crate) extras: Vec<String>,
+    pub(crate) directives: Vec<Directive>,
 }
 
 impl RunConfig {
@@ -441,7 +439,7 @@ impl Plan {
     pub fn new(mut clients: Vec<ClientPlan>, mut faults: Vec<TimedFault>) -> Self {
         clients.sort_by_key(|client| client.id);
         faults.sort_by_key(|timed| timed.at);
-        Self { clients, faults, policies: Vec::new(), extras: Vec::new() }
+        Self { clients, faults, policies: Vec::new(), directives: Vec::new() }
     }
 
     /// Generates a run's faults from `config` and the state of `prng`, without advancing `prng`.
@@ -490,29 +488,30 @@ impl Plan {
         Self { clients, faults, ..self }
     }
 
-    pub(crate) fn with_private(self, policies: Vec<Policy>, extras: Vec<String>) -> Self {
-        Self { policies, extras, ..self }
+    /// Replaces the policies and the directives, and keeps everything else.
+    pub(crate) fn with_lines(self, policies: Vec<Policy>, directives: Vec<Directive>) -> Self {
+        Self { policies, directives, ..self }
     }
 
-    /// The lines of a workload or fault that start with this word.
-    pub(crate) fn lines<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a str> {
-        self.extras
-            .iter()
-            .map(String::as_str)
-            .filter(move |line| line.split(' ').next() == Some(keyword))
+    /// The directives of one type, in the order of their lines.
+    pub(crate) fn all<T: DirectiveType>(&self) -> impl DoubleEndedIterator<Item = &T> {
+        self.directives.iter().filter_map(T::select)
     }
 
-    /// Parses the lines that start with `keyword`, which have been validated.
-    pub(crate) fn parsed<T>(&self, keyword: &str, parse: Parse<T>) -> Vec<T> {
-        let parsed = self.lines(keyword).map(|line| parse(&mut Words::after_keyword(line)));
-        parsed.map(|it| it.expect("the plan was validated")).collect()
+    /// The last directive of one type, which overrides the earlier ones.
+    pub(crate) fn last<T: DirectiveType>(&self) -> Option<&T> {
+        self.all().next_back()
+    }
+
+    pub(crate) fn has<T: DirectiveType>(&self) -> bool {
+        self.last::<T>().is_some()
     }
 
     /// The number of lines besides policies, clients and timed faults, such as `api` requests and
     /// faults that events trigger.
     #[must_use]
     pub fn other_line_count(&self) -> usize {
-        self.extras.len()
+        self.directives.len()
     }
 
     /// Number of operations of all clients.

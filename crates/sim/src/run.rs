@@ -15,7 +15,7 @@ mod tests;
 pub(crate) use failure::{Failure, Horizon};
 pub use live::{Ending, Live};
 pub use play_on::record_past_violation;
-pub(crate) use registry::{registrations, validate_line};
+pub(crate) use registry::draws;
 pub(crate) use report::EVENTS_BETWEEN_POLLS;
 pub use report::{PlanRun, Report, record_outline, record_scenario, run_plan, run_scenario};
 pub use scenario::Scenario;

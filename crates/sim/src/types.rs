@@ -7,7 +7,6 @@ mod draft;
 mod request_kind;
 mod rule;
 mod settings;
-mod sizes;
 
 mod violation;
 
@@ -22,6 +21,5 @@ pub(crate) use counts::{Counted, Exemption};
 pub(crate) use draft::{ClientMix, Draft, draw_index, near};
 pub(crate) use request_kind::RequestKind;
 pub use rule::Rule;
-pub(crate) use sizes::Sizes;
 
 pub use violation::Violation;

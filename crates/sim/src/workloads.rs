@@ -28,6 +28,7 @@ use kvraft_kv::{PutRequest, Response};
 use kvraft_replica::Outcome;
 
 use crate::{
+    plan::Directive,
     types::Counter,
     world::{Call, CallRequest, Registration, Stage, World},
 };
@@ -39,7 +40,6 @@ pub(crate) const ALL: &[Registration] = &[
     flood::REGISTRATION,
     large_values::REGISTRATION,
     api::REGISTRATION,
-    api::BURSTS,
     backups::REGISTRATION,
     watchers::REGISTRATION,
     locks::REGISTRATION,
@@ -55,6 +55,16 @@ pub(crate) const ALL: &[Registration] = &[
     flights::REGISTRATION,
     latency::REGISTRATION,
 ];
+
+/// Checks the part of a directive that only its workload can judge.
+pub(crate) fn validate_directive(directive: &Directive) -> Result<(), String> {
+    match directive {
+        Directive::Api(line) => api::validate(&line.request),
+        Directive::Burst(line) => api::validate(&line.request),
+        Directive::Flood(line) => flood::validate(line),
+        _ => Ok(()),
+    }
+}
 
 /// The first network endpoint of each workload. The plan's clients use those below, and operators
 /// those from 1,000.

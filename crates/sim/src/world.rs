@@ -36,10 +36,10 @@ use crate::{
     network::{Endpoint, Network},
     plan::{Plan, Target},
     trace::Trace,
-    types::{ClusterConfig, Counts, Sizes},
+    types::{ClusterConfig, Counts},
 };
 
-pub(crate) use actors::{Actor, Milestone, Registration, Signal};
+pub(crate) use actors::{Actor, Draw, Registration, Signal};
 pub(crate) use cluster::members::{first_directory, has_same_roles};
 pub(crate) use draws::Purpose;
 pub(crate) use edge::admission::{AdmissionEvent, AdmissionReport, AdmissionStep, REQUEST_MEMORY};
@@ -187,7 +187,7 @@ impl World {
             network: Network::new(config.network),
             links: Links::default(),
             draws: Draws::new(&root),
-            processes: Processes::new(&root, Sizes::of(&plan)),
+            processes: Processes::new(&root, plan.all().copied().collect()),
             disk_prng: root.fork("disk costs"),
             conditions: Conditions::default(),
             slow_reads: None,

@@ -24,9 +24,9 @@ use kvraft_store::{Options, TableView};
 use super::tolerance::{is_healthy, reachable_members, spare};
 use crate::{
     checks::exemptions,
-    plan::Fault,
+    plan::{Fault, Milestone},
     types::Counter,
-    world::{Actor, Milestone, Registration, Server, Signal, Stage, World, record_segments},
+    world::{Actor, Registration, Server, Signal, Stage, World, record_segments},
 };
 
 pub(super) const REGISTRATION: Registration =

@@ -9,9 +9,9 @@ use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
 
 use crate::{
     checks::{exemptions, may_be_low},
-    plan::{DISK_RESERVE_BYTES, FaultKind, Plan, Words},
+    plan::{DISK_RESERVE_BYTES, FaultKind, Plan, directive::Condition},
     types::{Counter, Draft, election_timeout_min},
-    world::{Actor, Conditions, Registration, Signal, Stage, World},
+    world::{Actor, Conditions, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -24,18 +24,8 @@ pub(super) const REGISTRATION: Registration = Registration {
         world.set_conditions(conditions);
         has_small_disks.then(|| Box::<SmallDisks>::default() as _)
     },
-    forms: &[
-        "always slow-disk SERVER|all FACTOR",
-        "always thin-link BYTES_PER_SECOND",
-        "always small-disk BYTES",
-        "always small-disk BYTES SERVER",
-    ],
-    validate: |line| read(line, &mut Conditions::default()),
-    draw,
+    draw: Some(Draw::of::<Condition>(draw)),
 };
-
-/// The smallest disk on which a server can start.
-const CAPACITY_BYTES_MIN: u64 = 4 << 20;
 
 /// A thin link carries this much in an election timeout. A server lets a quarter of that wait ahead
 /// of a heartbeat.
@@ -99,42 +89,22 @@ fn has_quorum_without(world: &World, id: MemberId, leader: MemberId) -> bool {
     })
 }
 
-/// The conditions of a valid plan.
+/// The combined conditions of a plan.
 pub(crate) fn conditions_of(plan: &Plan) -> Conditions {
     let mut conditions = Conditions::default();
-    plan.lines("always")
-        .try_for_each(|line| read(line, &mut conditions))
-        .expect("the plan was validated");
-    conditions
-}
-
-fn read(line: &str, conditions: &mut Conditions) -> Result<(), String> {
-    let mut words = Words::after_keyword(line);
-    match words.next("condition")? {
-        "slow-disk" => {
-            let server = match words.next("server or all")? {
-                "all" => None,
-                word => Some(MemberId(
-                    word.parse().map_err(|_| format!("not a server or all: {word}"))?,
-                )),
-            };
-            conditions.slowness.insert(server, words.bounded("factor", 1_000)?.max(1));
+    for condition in plan.all::<Condition>() {
+        match *condition {
+            Condition::SlowDisk { server, factor } => {
+                conditions.slowness.insert(server, factor);
+            }
+            Condition::ThinLink { rate_bytes } => conditions.rate_bytes = Some(rate_bytes),
+            Condition::SmallDisk { capacity_bytes, server } => {
+                conditions.capacity_bytes = Some(capacity_bytes);
+                conditions.small_server = server;
+            }
         }
-        "thin-link" => conditions.rate_bytes = Some(words.positive("rate")?),
-        "small-disk" => match words.positive("size")? {
-            ..CAPACITY_BYTES_MIN => {
-                return Err(format!("a disk has at least {CAPACITY_BYTES_MIN} bytes"));
-            }
-            size_bytes => {
-                conditions.capacity_bytes = Some(size_bytes);
-                let has_server = line.split_whitespace().count() > 3;
-                conditions.small_server =
-                    has_server.then(|| words.positive("server")).transpose()?.map(MemberId);
-            }
-        },
-        word => return Err(format!("no such condition: {word}")),
     }
-    words.end()
+    conditions
 }
 
 fn draw(draft: &mut Draft, prng: &mut Prng) {
@@ -144,10 +114,11 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
             prng.duration(Duration::from_millis(40), Duration::from_millis(150));
     }
     if draft.allows(FaultKind::Slow) && prng.chance(1, 12) {
-        let server = prng.between(1, draft.config.servers).to_string();
+        let server = MemberId(prng.between(1, draft.config.servers));
         slowness = prng.between(3, 12);
         draft.config.free_disks = false;
-        draft.lines.push(format!("always slow-disk {} {slowness}", prng.one_of(&["all", &server])));
+        let server = prng.one_of(&[None, Some(server)]);
+        draft.add(Condition::SlowDisk { server, factor: slowness });
     }
     draft.raise_election_timeout(election_timeout_min(
         &draft.config.network,
@@ -159,18 +130,16 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
             u64::try_from(draft.config.election_timeout.as_millis()).unwrap_or(u64::MAX);
         draft.config.catch_up_size_bytes =
             draft.config.catch_up_size_bytes.min(CONTROL_BACKLOG_BYTES_MAX);
-        draft
-            .lines
-            .push(format!("always thin-link {}", (THIN_LINK_BYTES * 1_000).div_ceil(timeout_ms)));
+        let rate_bytes = (THIN_LINK_BYTES * 1_000).div_ceil(timeout_ms);
+        draft.add(Condition::ThinLink { rate_bytes });
     } else if draft.allows(FaultKind::NearlyFull) && draft.config.servers <= 3 && prng.chance(1, 24)
     {
         draft.config.disk_reserve = DISK_RESERVE_BYTES / 2;
         draft.config.quota = 0;
-        draft.lines.push(match draft.config.servers == 3 && prng.chance(1, 3) {
-            true => {
-                format!("always small-disk {} {}", prng.between(10, 14) << 20, prng.between(1, 3))
-            }
-            false => format!("always small-disk {}", prng.between(20, 36) << 20),
-        });
+        let (capacity_mib, server) = match draft.config.servers == 3 && prng.chance(1, 3) {
+            true => (prng.between(10, 14), Some(MemberId(prng.between(1, 3)))),
+            false => (prng.between(20, 36), None),
+        };
+        draft.add(Condition::SmallDisk { capacity_bytes: capacity_mib << 20, server });
     }
 }

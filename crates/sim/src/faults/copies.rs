@@ -8,39 +8,34 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_replica::{Arbiter, Claim, ClaimError, Occupant};
 
 use crate::{
     checks::ClaimDecided,
     network::Endpoint,
-    plan::{FaultKind, Words},
-    time::seconds,
-    types::Counter,
-    world::{Actor, Milestone, Registration, Signal, Stage, World},
+    plan::{FaultKind, Milestone, directive::StartCopy},
+    types::{Counter, Draft},
+    world::{Actor, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let copies = world.plan.parsed("copy", parse);
+        let copies: Vec<_> = world.plan.all().map(StartedCopy::new).collect();
         (!copies.is_empty()).then(|| {
             Box::new(Copies { copies, started_at: BTreeMap::new(), views: BTreeMap::new() }) as _
         })
     },
-    forms: &["copy SERVER TIME [standalone]"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        if draft.allows(FaultKind::Replace) && draft.config.servers > 1 && prng.chance(1, 12) {
-            let server = prng.between(1, draft.config.servers);
-            let at = prng.duration(Duration::ZERO, draft.config.faults_until);
-            draft.lines.push(format!(
-                "copy {server} {}{}",
-                seconds(at),
-                prng.one_of(&["", " standalone"])
-            ));
-        }
-    },
+    draw: Some(Draw::of::<StartCopy>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.allows(FaultKind::Replace) && draft.config.servers > 1 && prng.chance(1, 12) {
+        let member = MemberId(prng.between(1, draft.config.servers));
+        let at = prng.duration(Duration::ZERO, draft.config.faults_until);
+        draft.add(StartCopy { member, at, is_standalone: prng.one_of(&[false, true]) });
+    }
+}
 
 /// The time for which an original must be absent before a copy may pass for a moved server.
 const GRACE: Duration = Duration::from_secs(1);
@@ -56,11 +51,10 @@ struct StartedCopy {
     is_standalone: bool,
 }
 
-fn parse(words: &mut Words<'_>) -> Result<StartedCopy, String> {
-    let member = words.server()?;
-    let at = Instant::ZERO + words.duration()?;
-    let is_standalone = words.0.clone().next() == Some("standalone") && words.0.next().is_some();
-    Ok(StartedCopy { member, at, is_standalone })
+impl StartedCopy {
+    fn new(&StartCopy { member, at, is_standalone }: &StartCopy) -> Self {
+        Self { member, at: Instant::ZERO + at, is_standalone }
+    }
 }
 
 /// One process's knowledge of a peer.

@@ -13,37 +13,33 @@ use kvraft_base::{MemberId, Prng, Term};
 use kvraft_replica::Frame;
 
 use crate::{
-    plan::{FaultKind, Words},
-    types::Counter,
-    world::{Actor, Milestone, Registration, Signal, Stage, World},
+    plan::{FaultKind, Milestone, directive},
+    types::{Counter, Draft},
+    world::{Actor, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let term_count = world.plan.parsed("late-frames", parse).pop()?;
+        let term_count = world.plan.last::<directive::LateFrames>()?.term_count;
         world.signal_sent_frames();
         let prng = world.root.fork("late frames");
         Some(Box::new(LateFrames { term_count, kept: BTreeMap::new(), prng }))
     },
-    forms: &["late-frames TERMS"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        let is_allowed = draft.allows(FaultKind::Duplicate) && draft.allows(FaultKind::Reorder);
-        if is_allowed && prng.chance(1, 3) {
-            draft.lines.push(format!("late-frames {}", prng.one_of(&[1, 1, 2])));
-        }
-    },
+    draw: Some(Draw::of::<directive::LateFrames>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    let is_allowed = draft.allows(FaultKind::Duplicate) && draft.allows(FaultKind::Reorder);
+    if is_allowed && prng.chance(1, 3) {
+        draft.add(directive::LateFrames { term_count: prng.one_of(&[1, 1, 2]) });
+    }
+}
 
 /// The maximum number of frames kept for one receiver. The oldest terms are dropped first.
 const KEPT_COUNT_MAX: usize = 64;
 
 /// The maximum number of frames delivered at one event.
 const BURST_COUNT_MAX: usize = 8;
-
-fn parse(words: &mut Words<'_>) -> Result<u64, String> {
-    words.positive("number of terms")
-}
 
 /// The last frame for each sender's term, sender and kind. Rare kinds are thus delivered as often as
 /// heartbeats.

@@ -5,34 +5,29 @@ use std::time::Duration;
 use kvraft_base::Prng;
 
 use crate::{
-    plan::{FaultKind, Words},
-    world::{Actor, Registration, Stage, World},
+    plan::{FaultKind, directive::MemoryPressure},
+    types::Draft,
+    world::{Actor, Draw, Registration, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let limit_bytes = world.plan.parsed("memory-pressure", parse).pop()?;
+        let limit_bytes = world.plan.last::<MemoryPressure>()?.limit_bytes;
         Some(Box::new(Pressure { limit_bytes, prng: world.root.fork("memory pressure") }))
     },
-    forms: &["memory-pressure BYTES"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        if draft.allows(FaultKind::Pause) && prng.chance(1, 12) {
-            draft
-                .lines
-                .push(format!("memory-pressure {}", prng.one_of(&[4_000, 20_000, 1_000_000])));
-        }
-    },
+    draw: Some(Draw::of::<MemoryPressure>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.allows(FaultKind::Pause) && prng.chance(1, 12) {
+        draft.add(MemoryPressure { limit_bytes: prng.one_of(&[4_000, 20_000, 1_000_000]) });
+    }
+}
 
 /// The uses of the limit in percent, at and next to each threshold.
 const PERCENTS: [u64; 7] = [10, 10, 74, 75, 84, 85, 99];
 
 const INTERVAL_MAX: Duration = Duration::from_secs(3);
-
-fn parse(words: &mut Words<'_>) -> Result<u64, String> {
-    words.bounded("limit", 1 << 40)
-}
 
 struct Pressure {
     limit_bytes: u64,

@@ -5,59 +5,39 @@
 
 use std::time::Duration;
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_replica::{LaneId, TransientState};
 
 use crate::{
     network::Endpoint,
-    plan::{Fault, FaultKind, Words},
-    time::seconds,
-    types::Counter,
-    world::{Actor, Cause, Milestone, Registration, Signal, Stage, UNPLANNED, World},
+    plan::{Fault, FaultKind, Milestone, directive::Prolong},
+    types::{Counter, Draft},
+    world::{Actor, Cause, Draw, Registration, Signal, Stage, UNPLANNED, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let waiting = world.plan.parsed("prolong", parse);
+        let waiting: Vec<Prolong> = world.plan.all().cloned().collect();
         (!waiting.is_empty()).then(|| Box::new(Prolongations { waiting }) as _)
     },
-    forms: &["prolong STATE TIME TIME"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        let is_allowed = draft.allows(FaultKind::Stall) && draft.allows(FaultKind::Clog);
-        if !is_allowed || prng.chance(1, 2) {
-            return;
-        }
-        for _ in 0..LINE_COUNT {
-            let state = prng.pick(TransientState::ALL).expect("there are states").name();
-            let from = seconds(
-                prng.duration(draft.faults_from, draft.config.faults_until.max(draft.faults_from)),
-            );
-            let lasts = seconds(draft.config.election_timeout);
-            draft.lines.push(format!("prolong {state} {from} {lasts}"));
-        }
-    },
+    draw: Some(Draw::of::<Prolong>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    let is_allowed = draft.allows(FaultKind::Stall) && draft.allows(FaultKind::Clog);
+    if !is_allowed || prng.chance(1, 2) {
+        return;
+    }
+    for _ in 0..LINE_COUNT {
+        let state = *prng.pick(TransientState::ALL).expect("there are states");
+        let from =
+            prng.duration(draft.faults_from, draft.config.faults_until.max(draft.faults_from));
+        draft.add(Prolong { state, from, lasts: draft.config.election_timeout });
+    }
+}
 
 /// The number of `prolong` lines in a run that is not a drill. Most of their states never occur.
 const LINE_COUNT: u64 = 6;
-
-#[derive(Clone, Copy, Debug)]
-struct Prolongation {
-    state: TransientState,
-    /// The earliest start.
-    from: Duration,
-    lasts: Duration,
-}
-
-fn parse(words: &mut Words<'_>) -> Result<Prolongation, String> {
-    let name = words.next("state")?;
-    let Some(&state) = TransientState::ALL.iter().find(|state| state.name() == name) else {
-        let names: Vec<_> = TransientState::ALL.iter().map(|state| state.name()).collect();
-        return Err(format!("no such state: {name}; there are {}", names.join(", ")));
-    };
-    Ok(Prolongation { state, from: words.duration()?, lasts: words.duration()? })
-}
 
 /// The work that would end a state, and that a prolongation therefore delays.
 enum Delayed {
@@ -114,7 +94,7 @@ fn delayed_work(state: TransientState) -> Delayed {
 
 struct Prolongations {
     /// The prolongations that have not begun. Those of one state follow each other in this order.
-    waiting: Vec<Prolongation>,
+    waiting: Vec<Prolong>,
 }
 
 impl Actor for Prolongations {

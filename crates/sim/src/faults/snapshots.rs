@@ -2,7 +2,10 @@
 
 use kvraft_base::Prng;
 
-use crate::world::{Actor, Milestone, Registration, Signal, Stage, World};
+use crate::{
+    plan::Milestone,
+    world::{Actor, Registration, Signal, Stage, World},
+};
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {

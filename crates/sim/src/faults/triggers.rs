@@ -13,26 +13,21 @@ use std::time::Duration;
 use kvraft_base::{Instant, MemberId, Prng};
 
 use crate::{
-    plan::{Fault, FaultKind, Plan, TimedFault, Words},
+    plan::{
+        Fault, FaultKind, Milestone, Plan, TimedFault,
+        directive::{Chain, Trigger},
+    },
     time::seconds,
     types::{Counter, Draft},
-    world::{Actor, Milestone, Registration, Signal, Stage, UNPLANNED, World},
+    world::{Actor, Draw, Registration, Signal, Stage, UNPLANNED, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let triggers = world
-            .plan
-            .lines("on")
-            .map(|line| (parse(line).expect("the plan was validated"), false));
+        let triggers = world.plan.all().map(|chain: &Chain| (chain.triggers.clone(), false));
         Some(Box::new(Triggers { waiting: triggers.collect() }))
     },
-    forms: &[
-        "on EVENT N TIME FAULT [then TIME FAULT]",
-        "on EVENT N TIME FAULT [on EVENT N TIME FAULT]...",
-    ],
-    validate: |line| parse(line).map(drop),
-    draw,
+    draw: Some(Draw::of::<Chain>(draw)),
 };
 
 /// The faults that are drawn, each with the kind that enables it and its repair.
@@ -53,61 +48,9 @@ const DRAWN: [(FaultKind, &str, &str); 14] = [
     (FaultKind::Members, "change add-voter", "change remove:it"),
 ];
 
-struct Trigger {
-    milestone: Milestone,
-    /// The number of occurrences until the trigger fires.
-    number: u64,
-    /// The faults, each with its delay after the event.
-    faults: Vec<(Duration, String)>,
-}
-
-/// Parses a fault, with these servers in place of `it` and `other`.
-fn fault_of(text: &str, [it, other]: [MemberId; 2]) -> Result<Fault, String> {
-    let parts = text.split_inclusive([' ', ':', ',']).map(|part| {
-        match part.split_at(part.trim_end_matches([' ', ',']).len()) {
-            ("it", rest) => format!("{it}{rest}"),
-            ("other", rest) => format!("{other}{rest}"),
-            _ => part.to_owned(),
-        }
-    });
-    parts.collect::<String>().parse()
-}
-
-/// Stand-ins for `it` and `other` outside a run.
-const ANY_SERVERS: [MemberId; 2] = [MemberId(1), MemberId(2)];
-
-fn parse(line: &str) -> Result<Vec<Trigger>, String> {
-    let words: Vec<_> = line.split_whitespace().collect();
-    words.chunk_by(|_, next| *next != "on").map(|words| parse_trigger(&words.join(" "))).collect()
-}
-
-fn parse_trigger(line: &str) -> Result<Trigger, String> {
-    let mut words = Words::after_keyword(line);
-    let name = words.next("event")?;
-    let Some(&milestone) = Milestone::ALL.iter().find(|it| it.name() == name) else {
-        let names: Vec<_> = Milestone::ALL.iter().map(|it| it.name()).collect();
-        return Err(format!("no such event: {name}; there are {}", names.join(", ")));
-    };
-    let number = words.positive("number")?;
-    let mut faults = Vec::new();
-    let mut delay = Duration::ZERO;
-    loop {
-        delay += words.duration()?;
-        let text =
-            words.0.by_ref().take_while(|word| *word != "then").collect::<Vec<_>>().join(" ");
-        fault_of(&text, ANY_SERVERS)
-            .map_err(|error| error.lines().next().unwrap_or_default().to_owned())?;
-        faults.push((delay, text));
-        if words.0.clone().next().is_none() {
-            return Ok(Trigger { milestone, number, faults });
-        }
-    }
-}
-
-/// The faults of a valid plan that events may trigger, as if those were on server 1.
+/// The faults of a plan that events may trigger, as if those were on server 1.
 pub(crate) fn triggered_faults(plan: &Plan) -> impl Iterator<Item = Fault> {
-    let texts = plan.lines("on").flat_map(parse).flatten().flat_map(|trigger| trigger.faults);
-    texts.flat_map(|(_, text)| fault_of(&text, ANY_SERVERS))
+    plan.all().flat_map(Chain::possible_faults)
 }
 
 fn draw(draft: &mut Draft, prng: &mut Prng) {
@@ -119,7 +62,7 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
         // The cluster version rises only when all members respond, so the others first write data in
         // the oldest format, and must then migrate it.
         let lasts = seconds(timeout * prng.one_of(&[4, 8]));
-        draft.lines.push(format!("on election 1 0.000s kill 1 then {lasts} restart 1"));
+        draft.add_line(&format!("on election 1 0.000s kill 1 then {lasts} restart 1"));
     }
     for _ in 0..prng.one_of(&[0, 2, 4, 8]) {
         let Some((_, fault, repair)) = prng.pick(&enabled) else { return };
@@ -136,7 +79,7 @@ fn draw(draft: &mut Draft, prng: &mut Prng) {
         let number = prng.between(1, most);
         let delay = seconds(delay);
         let lasts = seconds(lasts);
-        draft.lines.push(format!("on {milestone} {number} {delay} {fault} then {lasts} {repair}"));
+        draft.add_line(&format!("on {milestone} {number} {delay} {fault} then {lasts} {repair}"));
     }
 }
 
@@ -162,11 +105,8 @@ impl Triggers {
             let others = world.members_in_use().into_iter().filter(|other| *other != id);
             let other = others.min_by_key(|other| (*other < id, *other));
             let other = other.unwrap_or(MemberId(id.0 + 1));
-            for (delay, text) in chain.remove(0).faults {
-                // A fault that also names a server by its number may have become invalid.
-                if let Ok(fault) = fault_of(&text, [id, other]) {
-                    world.after(delay, |world| world.inject(UNPLANNED, fault));
-                }
+            for (delay, fault) in chain.remove(0).faults([id, other]) {
+                world.after(delay, |world| world.inject(UNPLANNED, fault));
             }
         }
     }

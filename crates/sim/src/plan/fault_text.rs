@@ -1,7 +1,7 @@
 //! The text form of faults: name, target and parameters.
 //!
-//! It is here because `stage` and `kvraft chaos` use it too. A fault that is not a variant of
-//! `Fault` defines its lines in its own file.
+//! It is here because `stage` and `kvraft chaos` use it too. Faults without a fixed time are in
+//! `directive`.
 
 use std::{any::Any, fmt, time::Duration};
 
@@ -83,8 +83,8 @@ impl fmt::Display for CoordinatorFault {
     }
 }
 
-/// Formats a fault's parameter for a plan.
-trait Written {
+/// Formats a parameter for a plan.
+pub(super) trait Written {
     fn written(&self) -> String;
 }
 
@@ -98,6 +98,8 @@ macro_rules! written {
         }
     )+)*};
 }
+
+pub(super) use written;
 
 written! {
     Target, MemberId, MemberChoice, Endpoint, Partition => ToString::to_string;

@@ -2,7 +2,7 @@
 //!
 //! In a form, a word in capitals is a placeholder, `a|b` is a choice and `[a]` is optional.
 
-use super::Fault;
+use super::{Directive, Fault};
 
 /// Lines that apply to the whole run.
 pub(crate) const HEADER_FORMS: &[&str] = &["seed N", "check NAME", "rule NAME", "set NAME VALUE"];
@@ -49,10 +49,19 @@ const PLACEHOLDERS: &[(&str, &str)] = &[
 ];
 
 impl super::Plan {
-    /// The forms of the lines that this module parses.
-    pub(crate) fn basic_forms() -> Vec<&'static str> {
+    /// The form of every line, operation and fault, such as `crash TARGET`.
+    #[must_use]
+    pub fn forms() -> Vec<&'static str> {
         let lines = [FAULT_FORM, CLIENT_FORM, OPERATION_FORM];
-        [HEADER_FORMS, super::policy::FORMS, &lines, OPERATION_FORMS, Fault::FORMS].concat()
+        [
+            HEADER_FORMS,
+            super::policy::FORMS,
+            &lines,
+            OPERATION_FORMS,
+            Fault::FORMS,
+            Directive::FORMS,
+        ]
+        .concat()
     }
 }
 

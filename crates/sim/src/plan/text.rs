@@ -20,8 +20,9 @@ use std::{
 use kvraft_base::{Instant, MemberId};
 
 use super::{
-    ClientPlan, Fault, Intent, Plan, Policy, TimedFault,
+    ClientPlan, Directive, Fault, Intent, Plan, Policy, TimedFault,
     client_text::{ClientLine, write_client},
+    directive::Validate,
     syntax::{
         CLIENT_FORM, FAULT_FORM, HEADER_FORMS, OPERATION_FORM, OPERATION_FORMS, matching,
         with_expected,
@@ -103,13 +104,12 @@ impl fmt::Display for TimedFault {
     }
 }
 
-/// One line for each policy, client, operation and fault, and the lines of other workloads and
-/// faults.
+/// One line for each policy, client, operation, directive and fault.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.policies.iter().try_for_each(|policy| writeln!(f, "{policy}"))?;
         self.clients.iter().try_for_each(|client| write_client(f, client))?;
-        self.extras.iter().try_for_each(|line| writeln!(f, "{line}"))?;
+        self.directives.iter().try_for_each(|line| writeln!(f, "{line}"))?;
         self.faults.iter().try_for_each(|timed| writeln!(f, "{timed}"))
     }
 }
@@ -152,17 +152,14 @@ pub(crate) enum PlanLine<'a> {
     Operation(&'a Intent),
     /// A fault.
     Fault(&'a TimedFault),
-    /// A policy, or the line of a workload or fault with its own syntax.
+    /// A policy or a directive.
     Other,
 }
-
-/// Checks the line of a workload or fault with its own syntax. Returns `None` for any other line.
-type Validate = fn(&str) -> Option<Result<(), String>>;
 
 #[derive(Debug)]
 pub(crate) struct PlanReader {
     validate: Validate,
-    extras: Vec<String>,
+    directives: Vec<Directive>,
     clients: BTreeMap<u64, ClientPlan>,
     faults: Vec<TimedFault>,
     policies: Vec<Policy>,
@@ -172,7 +169,7 @@ impl PlanReader {
     pub(crate) fn new(validate: Validate) -> Self {
         Self {
             validate,
-            extras: Vec::new(),
+            directives: Vec::new(),
             clients: BTreeMap::new(),
             faults: Vec::new(),
             policies: Vec::new(),
@@ -190,8 +187,8 @@ impl PlanReader {
             self.policies.push(statement.parse()?);
             return Ok(PlanLine::Other);
         }
-        if (self.validate)(statement).transpose()?.is_some() {
-            self.extras.push(statement.split_whitespace().collect::<Vec<_>>().join(" "));
+        if let Some(directive) = Directive::parse(statement, self.validate) {
+            self.directives.push(directive?);
             return Ok(PlanLine::Other);
         }
         if first != "client" {
@@ -216,7 +213,7 @@ impl PlanReader {
 
     pub(crate) fn finish(self) -> Plan {
         Plan::new(self.clients.into_values().collect(), self.faults)
-            .with_private(self.policies, self.extras)
+            .with_lines(self.policies, self.directives)
     }
 }
 
@@ -250,17 +247,8 @@ impl FromStr for TimedFault {
 pub(crate) struct Words<'a>(pub(crate) std::str::SplitWhitespace<'a>);
 
 impl<'a> Words<'a> {
-    pub(crate) fn after_keyword(line: &'a str) -> Self {
-        let mut words = line.split_whitespace();
-        words.next();
-        Self(words)
-    }
-
-    /// Checks that `parse` accepts and consumes all words after the keyword.
-    pub(crate) fn validate<T>(line: &'a str, parse: super::Parse<T>) -> Result<(), String> {
-        let mut words = Self::after_keyword(line);
-        parse(&mut words)?;
-        words.end()
+    pub(super) fn peek(&self) -> Option<&'a str> {
+        self.0.clone().next()
     }
 
     pub(crate) fn next(&mut self, what: &str) -> Result<&'a str, String> {

@@ -7,9 +7,12 @@ use super::scenario::Scenario;
 use crate::{
     clock::RATE_PPM,
     faults::{THIN_LINK_BYTES, conditions_of, triggered_faults},
-    plan::Fault,
+    plan::{
+        Fault,
+        directive::{ExpectLowLatency, Size},
+    },
     time::seconds,
-    types::{ClusterConfig, Sizes, broadcast_time, election_timeout_min},
+    types::{ClusterConfig, broadcast_time, election_timeout_min},
 };
 
 /// The rates of lost and corrupted frames that the checks' time limits allow for.
@@ -45,9 +48,10 @@ impl Scenario {
                  an election timeout"
             ));
         }
-        let sizes = Sizes::of(&self.plan);
-        let is_covered =
-            |name| sizes.get(name).is_some_and(|it| it as u64 <= self.config.disk_reserve / 8);
+        let is_covered = |name| {
+            let last = self.plan.all::<Size>().rfind(|size| size.name() == name);
+            last.is_some_and(|size| size.value as u64 <= self.config.disk_reserve / 8)
+        };
         let is_paced = is_covered("in-flight-bytes") || is_covered("uncommitted-bytes");
         if (1..=1 << 20).contains(&self.config.disk_reserve) && !is_paced {
             beyond.push("the disk reserve does not cover the entries in flight".to_owned());
@@ -80,7 +84,7 @@ impl Scenario {
             beyond.push(format!("the network corrupts more than {CORRUPT_PPM_MAX} ppm of frames"));
         }
         let is_lossy = network.loss_ppm > 0 || network.corrupt_ppm > 0;
-        if is_lossy && self.plan.lines("expect-low-latency").next().is_some() {
+        if is_lossy && self.plan.has::<ExpectLowLatency>() {
             beyond.push("`expect-low-latency` needs a network without loss".to_owned());
         }
         if self.config.heartbeat_interval < HEARTBEAT_INTERVAL_MIN {

@@ -5,7 +5,10 @@ use kvraft_base::Instant;
 use super::scenario::Scenario;
 use crate::{
     faults::{conditions_of, triggered_faults},
-    plan::{Fault, Policy},
+    plan::{
+        DirectiveType, Fault, Policy,
+        directive::{Logins, RootPassword},
+    },
 };
 
 pub(super) fn notes(Scenario { config, plan, .. }: &Scenario) -> Vec<String> {
@@ -13,8 +16,11 @@ pub(super) fn notes(Scenario { config, plan, .. }: &Scenario) -> Vec<String> {
     let mut note = |subject: &str, setting: &str| {
         notes.push(format!("`{subject}` had no effect: it needs {setting}"));
     };
-    for keyword in ["logins", "root-password"] {
-        if !config.accounts && plan.lines(keyword).next().is_some() {
+    for (keyword, is_used) in [
+        (Logins::KEYWORD, plan.has::<Logins>()),
+        (RootPassword::KEYWORD, plan.has::<RootPassword>()),
+    ] {
+        if !config.accounts && is_used {
             note(keyword, "`set accounts yes`");
         }
     }

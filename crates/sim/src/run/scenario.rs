@@ -23,12 +23,11 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 use kvraft_base::{Instant, MemberId};
 use kvraft_kv::Versions;
 
-use super::registry::validate_line;
 use crate::{
     plan::{Plan, PlanError, PlanLine, PlanReader, TimedFault, header_error, read_lines},
     time::seconds,
     types::{ClusterConfig, Rule, Violation},
-    workloads::{validate_client, validate_intent},
+    workloads::{validate_client, validate_directive, validate_intent},
     world::CLUSTER,
 };
 
@@ -121,7 +120,7 @@ impl FromStr for Scenario {
             return Err(PlanError::at(text, is_timing, reason));
         }
         let config = scenario.config.clone();
-        let mut reader = PlanReader::new(validate_line);
+        let mut reader = PlanReader::new(validate_directive);
         read_lines(text, |statement| {
             if scenario.read_header(statement)? {
                 return Ok(());
@@ -136,6 +135,16 @@ impl FromStr for Scenario {
         })?;
         scenario.plan = reader.finish();
         Ok(scenario)
+    }
+}
+
+impl FromStr for Plan {
+    type Err = PlanError;
+
+    fn from_str(text: &str) -> Result<Self, PlanError> {
+        let mut reader = PlanReader::new(validate_directive);
+        read_lines(text, |statement| reader.read(statement).map(drop))?;
+        Ok(reader.finish())
     }
 }
 

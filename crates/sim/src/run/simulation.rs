@@ -161,7 +161,7 @@ impl Simulation {
 }
 
 fn event_count_max(plan: &Plan) -> u64 {
-    EVENT_COUNT_MAX + (plan.operation_count() + plan.extras.len()) as u64 * EVENTS_PER_OPERATION
+    EVENT_COUNT_MAX + (plan.operation_count() + plan.directives.len()) as u64 * EVENTS_PER_OPERATION
 }
 
 /// The events that the cluster may use during planned waits that outlast the fault phase.

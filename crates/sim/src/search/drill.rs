@@ -13,8 +13,11 @@ use kvraft_replica::TransientState;
 
 use self::subjects::SUBJECTS;
 use crate::{
-    plan::{DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultKinds, Policy},
-    run::registrations,
+    plan::{
+        DISK_RESERVE_BYTES, DRIFT_PPM_MAX, DirectiveType, FaultKinds, Policy,
+        directive::{self, Api, ApiRequest, Prolong},
+    },
+    run::draws,
     time::seconds,
     types::{Choices, ClientMix, ClusterConfig, Draft},
 };
@@ -33,17 +36,17 @@ const START: Duration = Duration::from_secs(2);
 
 /// The keywords of the cheap workloads and faults, which a drill draws as any other run does.
 const DRAWN_KEYWORDS: &[&str] = &[
-    "api",
-    "audit",
-    "backup",
-    "contenders",
-    "expect-rest",
-    "hold",
-    "late-frames",
-    "logins",
-    "record-flights",
-    "root-password",
-    "size",
+    Api::KEYWORD,
+    directive::Audit::KEYWORD,
+    directive::Backup::KEYWORD,
+    directive::Contenders::KEYWORD,
+    directive::ExpectRest::KEYWORD,
+    directive::Hold::KEYWORD,
+    directive::LateFrames::KEYWORD,
+    directive::Logins::KEYWORD,
+    directive::RecordFlights::KEYWORD,
+    directive::RootPassword::KEYWORD,
+    directive::Size::KEYWORD,
 ];
 
 /// The second faults of every subject.
@@ -75,7 +78,7 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Draft> {
     let mut drill = Drill { draft, prng, target, subject_faults: &[] };
     drill.omit_gate_one_in(5);
     // The subjects write their keys in bulk.
-    drill.add_line("size txn-ops 500");
+    drill.draft.add_line("size txn-ops 500");
     subject(&mut drill);
     drill.draw_second_faults();
     drill.draw_registered();
@@ -126,7 +129,7 @@ fn draw_base(seed: u64, choices: Choices, servers: u64, prng: &mut Prng) -> Draf
         faults_from: Duration::ZERO,
         drift_ppm: DRIFT_PPM_MAX,
         policies: Policy::draw(seed),
-        lines: Vec::new(),
+        directives: Vec::new(),
         data_bytes: 0,
         is_drill: true,
     }
@@ -156,22 +159,18 @@ impl Drill {
         }
     }
 
-    fn add_line(&mut self, line: impl Into<String>) {
-        self.draft.lines.push(line.into());
-    }
-
     fn request(&mut self, at: Duration, request: &str) {
-        self.add_line(format!("api {} root {request}", seconds(at)));
+        self.draft.add(Api { at, request: ApiRequest::new("root", request) });
     }
 
     /// Adds faults in the syntax of an `on` line. `TARGET` stands for [`Self::target`].
     fn inject(&mut self, at: Duration, faults: &str) {
         let faults = faults.replace("TARGET", &self.target.to_string());
-        self.add_line(format!("on start 1 {} {faults}", seconds(at)));
+        self.draft.add_line(&format!("on start 1 {} {faults}", seconds(at)));
     }
 
     fn prolong_for(&mut self, state: TransientState, from: Duration, lasts: Duration) {
-        self.add_line(format!("prolong {} {} {}", state.name(), seconds(from), seconds(lasts)));
+        self.draft.add(Prolong { state, from, lasts });
     }
 
     /// Prolongs one of these states, too briefly for an election.
@@ -183,7 +182,7 @@ impl Drill {
 
     /// Leaves many prolonged states without a second fault, because a crash erases mistakes in memory.
     fn draw_second_faults(&mut self) {
-        let count = self.draft.count_lines("prolong");
+        let count = self.draft.all::<Prolong>().count();
         for number in 1..=count {
             let choices: &[&str] = match self.prng.below(4) {
                 0 => &SECOND_FAULTS,
@@ -193,22 +192,19 @@ impl Drill {
             let Some(faults) = self.prng.pick(choices) else { continue };
             let delay_max = ELECTION_TIMEOUT / self.prng.one_of(&[2, 8, 32]);
             let delay = seconds(self.prng.duration(Duration::ZERO, delay_max));
-            self.add_line(format!("on prolong {number} {delay} {faults}"));
+            self.draft.add_line(&format!("on prolong {number} {delay} {faults}"));
         }
         if self.draft.config.coordinator {
             let number = self.prng.between(1, count as u64);
-            self.add_line(format!(
+            self.draft.add_line(&format!(
                 "on prolong {number} 0s coordinator lie then 3s coordinator mend"
             ));
         }
     }
 
     fn draw_registered(&mut self) {
-        for registration in registrations() {
-            let Some(form) = registration.forms.first() else { continue };
-            if DRAWN_KEYWORDS.iter().any(|keyword| form.starts_with(keyword)) {
-                (registration.draw)(&mut self.draft, &mut self.prng.fork(form));
-            }
+        for draw in draws().filter(|draw| DRAWN_KEYWORDS.contains(&draw.keyword)) {
+            draw.run(&mut self.draft, &self.prng);
         }
     }
 }
@@ -221,8 +217,8 @@ mod tests {
     fn drills_aim_at_every_transient_state() {
         let drafts: Vec<_> = (0..400).filter_map(|seed| draw(seed, Choices::default())).collect();
         for state in TransientState::ALL {
-            let line = format!("prolong {} ", state.name());
-            assert!(drafts.iter().any(|draft| draft.has_line(&line)), "no subject has {line}");
+            let mut lines = drafts.iter().flat_map(Draft::all::<Prolong>);
+            assert!(lines.any(|line| line.state == *state), "no subject has {}", state.name());
         }
     }
 }

@@ -18,10 +18,11 @@ use kvraft_base::{Instant, MemberId};
 use kvraft_history::Action;
 
 use crate::{
-    plan::{ClientPlan, GRAINS, Plan, TimedFault, rounded},
-    run::{EVENTS_BETWEEN_POLLS, Report, Scenario, run_scenario, validate_line},
+    plan::{ClientPlan, Directive, GRAINS, Plan, TimedFault, rounded},
+    run::{EVENTS_BETWEEN_POLLS, Report, Scenario, run_scenario},
     shrink::Shrink,
     types::{ClusterConfig, Rule},
+    workloads::validate_directive,
 };
 
 pub(super) use items::Family;
@@ -74,11 +75,11 @@ impl Trial {
 
 impl Shrink for Scenario {
     fn item_count(&self) -> usize {
-        self.plan.len() + self.plan.extras.len()
+        self.plan.len() + self.plan.directives.len()
     }
 
     /// Removes the items `first..end`. Items are numbered with the operations first, client by
-    /// client, then the faults, and then the other lines.
+    /// client, then the faults, and then the directives.
     fn without(&self, first: usize, end: usize) -> Self {
         self.without_items(|index| (first..end).contains(&index))
     }
@@ -113,7 +114,7 @@ type Simpler = Vec<(String, Scenario)>;
 impl Scenario {
     fn with_plan(&self, clients: Vec<ClientPlan>, faults: Vec<TimedFault>) -> Self {
         let plan = Plan::new(clients, faults)
-            .with_private(self.plan.policies.clone(), self.plan.extras.clone());
+            .with_lines(self.plan.policies.clone(), self.plan.directives.clone());
         Self { plan, config: self.config.clone(), ..*self }
     }
 
@@ -242,14 +243,17 @@ impl Scenario {
         all
     }
 
-    /// Replaces one of the other lines with each of its valid variants.
+    /// Replaces one directive with each of its valid variants.
     fn with_each_line(&self, variants: fn(&[&str]) -> Vec<String>) -> Simpler {
         let mut all = Vec::new();
-        for (at, line) in self.plan.extras.iter().enumerate() {
-            for variant in variants(&line.split(' ').collect::<Vec<_>>()) {
-                if variant != *line && validate_line(&variant) == Some(Ok(())) {
+        for (at, directive) in self.plan.directives.iter().enumerate() {
+            let line = directive.to_string();
+            for text in variants(&line.split(' ').collect::<Vec<_>>()) {
+                if let Some(Ok(variant)) = Directive::parse(&text, validate_directive)
+                    && variant != *directive
+                {
                     let mut simpler = self.clone();
-                    simpler.plan.extras[at] = variant;
+                    simpler.plan.directives[at] = variant;
                     all.push((line.clone(), simpler));
                 }
             }

@@ -11,7 +11,7 @@ use kvraft_history::Action;
 
 use crate::{
     network::NetworkConfig,
-    plan::{ClientPlan, Intent, Plan, PlannedOperation, TimedFault},
+    plan::{ClientPlan, Directive, Intent, Plan, PlannedOperation, TimedFault},
     run::Scenario,
     time::seconds,
     types::{Choices, ClusterConfig},
@@ -81,9 +81,11 @@ pub(super) fn draw(seed: u64, choices: Choices) -> Option<Scenario> {
     let clients = (1..=servers * 2).map(|id| draw_client(id, servers, choices.ops_max, prng));
     let clients = clients.collect();
     // Small Appends let a fault interrupt a follower that is catching up.
-    let mut lines = vec!["late-frames 1".to_owned(), "size append-bytes 200".to_owned()];
-    lines.extend((1..=ELECTION_COUNT).map(|number| draw_deposition(number, prng)));
-    let plan = Plan::new(clients, draw_timed_faults(prng)).with_private(Vec::new(), lines);
+    let mut lines = Vec::from(["late-frames 1", "size append-bytes 200"].map(Directive::drawn));
+    lines.extend(
+        (1..=ELECTION_COUNT).map(|number| Directive::drawn(&draw_deposition(number, prng))),
+    );
+    let plan = Plan::new(clients, draw_timed_faults(prng)).with_lines(Vec::new(), lines);
     Some(Scenario { seed, check: None, rule: None, config, plan })
 }
 

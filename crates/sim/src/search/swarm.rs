@@ -21,7 +21,7 @@ use crate::{
         DISK_RESERVE_BYTES, DRIFT_PPM_MAX, FaultChoice, FaultKind, FaultKinds, Plan, Policy,
         RunConfig, TimedFault,
     },
-    run::{Scenario, registrations},
+    run::{Scenario, draws},
     types::{
         Choices, ClientMix, ClusterConfig, Draft, OVERLAY_SIZE_BYTES_MAX, UNAPPLIED_COUNT_MAX,
         WAITING_COUNT_MAX, election_timeout_min,
@@ -73,7 +73,7 @@ impl Scenario {
         }
         let draft = drill::draw(seed, choices).unwrap_or_else(|| draw_draft(seed, choices));
         let plan = Plan::new(draw_clients(seed, &draft), draw_faults(seed, &draft));
-        let plan = plan.with_private(draft.policies, draft.lines);
+        let plan = plan.with_lines(draft.policies, draft.directives);
         Self { seed, check: None, rule: None, config: draft.config, plan }
     }
 }
@@ -113,7 +113,6 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
     let clients = choices.clients.unwrap_or(clients);
     let ops_max = choices.ops_max.max(1);
     let policies = Policy::draw(seed);
-    let lines = Vec::new();
     let mut draft = Draft {
         choices,
         config,
@@ -124,7 +123,7 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         faults_from: Duration::ZERO,
         drift_ppm,
         policies,
-        lines,
+        directives: Vec::new(),
         data_bytes: 0,
         is_drill: false,
     };
@@ -135,9 +134,8 @@ fn draw_draft(seed: u64, choices: Choices) -> Draft {
         // A leader that resumes after its replacement must not renew leases.
         draft.kinds = choices.faults.admit(draft.kinds, K::StaleLeader);
     }
-    for registration in registrations() {
-        let Some(form) = registration.forms.first() else { continue };
-        (registration.draw)(&mut draft, &mut root.fork(form));
+    for draw in draws() {
+        draw.run(&mut draft, &root);
     }
     if choices.faults.is_exclusive() {
         draft.config.leave_broken = false;

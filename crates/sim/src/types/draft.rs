@@ -6,7 +6,7 @@ use kvraft_base::Prng;
 use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
 
 use super::config::{Choices, ClusterConfig};
-use crate::plan::{FaultKind, FaultKinds, Policy};
+use crate::plan::{Directive, DirectiveType, FaultKind, FaultKinds, Policy, directive::Size};
 
 /// A run's settings, and the parameters for generating its clients and faults.
 #[derive(Clone, Debug)]
@@ -26,8 +26,7 @@ pub(crate) struct Draft {
     pub(crate) drift_ppm: (u64, u64),
     /// The enabled server policies.
     pub(crate) policies: Vec<Policy>,
-    /// The lines of the registered workloads and faults.
-    pub(crate) lines: Vec<String>,
+    pub(crate) directives: Vec<Directive>,
     /// The approximate amount of data, or 0 if it is only a few kilobytes.
     pub(crate) data_bytes: usize,
     /// Whether the run aims at a few transient states, and must stay cheap.
@@ -68,18 +67,57 @@ impl Draft {
         self.choices.faults.admit(FaultKinds::NONE, kind).has(kind)
     }
 
-    pub(crate) fn count_lines(&self, start: &str) -> usize {
-        self.lines.iter().filter(|line| line.starts_with(start)).count()
+    pub(crate) fn add(&mut self, directive: impl DirectiveType) {
+        self.directives.push(directive.into());
     }
 
-    pub(crate) fn has_line(&self, start: &str) -> bool {
-        self.lines.iter().any(|line| line.starts_with(start))
+    /// Adds a directive that is easier to read in the syntax of plans, such as a chain of faults.
+    pub(crate) fn add_line(&mut self, line: &str) {
+        self.directives.push(Directive::drawn(line));
+    }
+
+    /// The directives of one type that have been drawn so far.
+    pub(crate) fn all<T: DirectiveType>(&self) -> impl Iterator<Item = &T> {
+        self.directives.iter().filter_map(T::select)
+    }
+
+    pub(crate) fn has<T: DirectiveType>(&self) -> bool {
+        self.all::<T>().next().is_some()
+    }
+
+    /// Sets few, some or most sizes, because many paths need several small ones at once. Runs with
+    /// much data keep large sizes, and are thus quick.
+    pub(crate) fn draw_sizes(&mut self, prng: &mut Prng) {
+        let eighths = prng.one_of(&[1, 1, 2, 5]);
+        for choices in Size::choices() {
+            let largest = *choices.last().expect("each size has values");
+            if self.all::<Size>().any(|size| size.name() == largest.name()) {
+                continue;
+            }
+            if self.data_bytes == 0 && prng.chance(eighths, 8) {
+                self.add(*prng.pick(&choices).expect("each size has values"));
+            } else if self.data_bytes > 0 && largest.value >= 64 << 10 {
+                self.add(largest);
+            }
+        }
+        // With a slow disk or a long link, two entries per round trip are fewer than the clients
+        // retry, so the backlog would grow forever.
+        let is_size = |directive: &Directive, name, value| {
+            Size::select(directive).is_some_and(|size| size.name() == name && size.value == value)
+        };
+        if self.config.election_timeout > Duration::from_millis(400)
+            && self.directives.iter().any(|directive| is_size(directive, "appends-in-flight", 1))
+        {
+            self.directives.retain(|directive| !is_size(directive, "append-bytes", 200));
+        }
     }
 
     /// Scales the entries in flight to a reserve of 1 MiB, an eighth of which must cover them.
     pub(crate) fn limit_entries_in_flight(&mut self) {
         let sizes = ["appends-in-flight 1", "append-bytes 4096", "in-flight-bytes 131072"];
-        self.lines.extend(sizes.map(|size| format!("size {size}")));
+        for size in sizes {
+            self.add_line(&format!("size {size}"));
+        }
     }
 
     /// Raises the election timeout to `least`. The fault phase grows with it, unless the user has

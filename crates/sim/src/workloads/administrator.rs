@@ -9,8 +9,9 @@ use kvraft_kv::{AuthRequest, Password, Permission, PermissionKind, Request};
 
 use crate::{
     model::Accounts,
+    plan::{Milestone, directive::RootPassword},
     wording::plain,
-    world::{Actor, Milestone, Registration, Signal, Stage, World},
+    world::{Actor, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
@@ -144,8 +145,7 @@ impl Administrator {
         {
             requests.extend(many_roles(&user_of(0), &mut self.0));
         }
-        let awaits_servers =
-            accounts.token_key.is_empty() && world.plan.lines("root-password").next().is_some();
+        let awaits_servers = accounts.token_key.is_empty() && world.plan.has::<RootPassword>();
         if !awaits_servers && !accounts.users.get(&root).is_some_and(|roles| roles.contains(&root))
         {
             requests.extend([

@@ -25,34 +25,24 @@ use self::syntax::{Context, Planned, Sequel};
 use super::{count_response, endpoints};
 use crate::{
     model::Model,
-    plan::Words,
+    plan::{
+        Milestone,
+        directive::{self, ApiRequest, Burst},
+    },
     trace::digest,
     types::Counter,
-    world::{Actor, Call, CallRequest, Milestone, Purpose, Registration, Signal, Stage, World},
+    world::{Actor, Call, CallRequest, Draw, Purpose, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| Api::new(world).map(|it| Box::new(it) as _),
-    forms: syntax::FORMS,
-    validate: |line| {
-        syntax::parse(line, &Context { revision: 0, model: &Model::default(), next_op: None })
-            .map(drop)
-    },
-    draw: draw::draw,
+    draw: Some(Draw::of::<directive::Api>(draw::draw)),
 };
 
-/// The `burst` lines, which the same client sends and draws.
-pub(super) const BURSTS: Registration = Registration {
-    forms: &["burst N TIME USER REQUEST"],
-    validate: |line| (REGISTRATION.validate)(&parse_burst(&mut Words::after_keyword(line))?.1),
-    ..Registration::EMPTY
-};
-
-/// Returns the number of the `prolong` event, and the request as an `api` line.
-fn parse_burst(words: &mut Words<'_>) -> Result<(u64, String), String> {
-    let number = words.positive("number")?;
-    let rest: Vec<_> = words.0.by_ref().collect();
-    Ok((number, format!("api {}", rest.join(" "))))
+/// Checks the syntax of a request.
+pub(super) fn validate(request: &ApiRequest) -> Result<(), String> {
+    syntax::parse(request, &Context { revision: 0, model: &Model::default(), next_op: None })
+        .map(drop)
 }
 
 /// The number of connections, each with one request at a time.
@@ -73,9 +63,9 @@ struct Connection {
 
 struct Api {
     /// The unsent lines, in the order of their times.
-    lines: VecDeque<(Duration, String)>,
-    /// The unsent `burst` lines, with the numbers of their events.
-    bursts: Vec<(u64, String)>,
+    lines: VecDeque<directive::Api>,
+    /// The unsent `burst` lines.
+    bursts: Vec<Burst>,
     prolong_count: u64,
     /// The `burst` lines whose event has occurred, and whose time has not come.
     delayed_count: usize,
@@ -115,16 +105,15 @@ impl Actor for Api {
 
 impl Api {
     fn new(world: &World) -> Option<Self> {
-        let timed = |line: &str| (syntax::time_of(line), line.to_owned());
-        let mut lines: Vec<_> = world.plan.lines("api").map(timed).collect();
-        lines.sort_by_key(|(at, _)| *at);
+        let mut lines: Vec<directive::Api> = world.plan.all().cloned().collect();
+        lines.sort_by_key(|line| line.at);
         let connect = |number| Connection {
             client: endpoints::API + number,
             server: MemberId(1 + number % world.config.servers),
             is_for_burst: false,
         };
         let idle = (0..CONNECTION_COUNT).map(connect).collect();
-        let bursts = world.plan.parsed("burst", parse_burst);
+        let bursts: Vec<Burst> = world.plan.all().cloned().collect();
         (!lines.is_empty() || !bursts.is_empty()).then(|| Self {
             bursts,
             prolong_count: 0,
@@ -140,10 +129,10 @@ impl Api {
 
     fn send_due(&mut self, world: &mut World) {
         while !self.idle.is_empty()
-            && let Some((at, _)) = self.lines.front()
+            && let Some(line) = self.lines.front()
         {
             if let Some(delay) =
-                at.checked_sub(world.now.since(Instant::ZERO)).filter(|it| !it.is_zero())
+                line.at.checked_sub(world.now.since(Instant::ZERO)).filter(|it| !it.is_zero())
             {
                 if !std::mem::replace(&mut self.is_timer_set, true) {
                     world.later(delay, |it: &mut Self, world| {
@@ -153,10 +142,10 @@ impl Api {
                 }
                 return;
             }
-            let (_, line) = self.lines.pop_front().expect("a line is due");
-            let planned = self.prepare(world, &line);
-            let request = digest(line.splitn(3, ' ').nth(2).unwrap_or_default().as_bytes());
-            let connection = self.take_connection(request);
+            let request = self.lines.pop_front().expect("a line is due").request;
+            let planned = self.prepare(world, &request);
+            let text = format!("{} {}", request.user, request.text);
+            let connection = self.take_connection(digest(text.as_bytes()));
             Self::send(world, connection, planned, 1);
         }
     }
@@ -165,12 +154,12 @@ impl Api {
         self.prolong_count += 1;
         let connection =
             Connection { client: endpoints::API + CONNECTION_COUNT, server, is_for_burst: true };
-        for (_, line) in self.bursts.extract_if(.., |(number, _)| *number == self.prolong_count) {
+        for burst in self.bursts.extract_if(.., |burst| burst.number == self.prolong_count) {
             self.delayed_count += 1;
-            world.later(syntax::time_of(&line), move |api: &mut Self, world| {
+            world.later(burst.delay, move |api: &mut Self, world| {
                 api.delayed_count -= 1;
                 if world.stage == Stage::Faults {
-                    let planned = api.prepare(world, &line);
+                    let planned = api.prepare(world, &burst.request);
                     Self::send(world, connection, planned, 1);
                 }
             });
@@ -178,10 +167,10 @@ impl Api {
     }
 
     /// Builds a line's request from the current revision and session.
-    fn prepare(&mut self, world: &World, line: &str) -> Planned {
+    fn prepare(&mut self, world: &World, request: &ApiRequest) -> Planned {
         let context =
             Context { revision: self.revision, model: &world.ledger.model, next_op: self.next_op };
-        let planned = syntax::parse(line, &context).expect("the plan was validated");
+        let planned = syntax::parse(request, &context).expect("the plan was validated");
         if let (Sequel::Repeat, Some(next)) = (&planned.sequel, &mut self.next_op) {
             // This may acknowledge a delayed operation, which must then be rejected.
             next.acked = OpId(next.op.0.saturating_sub(2));

@@ -12,28 +12,24 @@ use kvraft_replica::Outcome;
 
 use super::endpoints;
 use crate::{
-    plan::Words,
-    types::{Counter, near},
-    world::{Actor, Call, CallRequest, Milestone, Registration, Signal, Stage, World},
+    plan::{Milestone, directive::Audit},
+    types::{Counter, Draft, near},
+    world::{Actor, Call, CallRequest, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let left = world.plan.parsed("audit", parse).pop()?;
+        let left = world.plan.last::<Audit>()?.count;
         Some(Box::new(Audits { left, prng: world.root.fork("audits") }))
     },
-    forms: &["audit N"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        // Audits fill caches and find damage, which hides other bugs. So many runs have none.
-        if draft.data_bytes < 1 << 20 && prng.chance(1, 2) {
-            draft.lines.push("audit 8".to_owned());
-        }
-    },
+    draw: Some(Draw::of::<Audit>(draw)),
 };
 
-fn parse(words: &mut Words<'_>) -> Result<u64, String> {
-    words.bounded("count", 1_000)
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    // Audits fill caches and find damage, which hides other bugs. So many runs have none.
+    if draft.data_bytes < 1 << 20 && prng.chance(1, 2) {
+        draft.add(Audit { count: 8 });
+    }
 }
 
 struct Audits {

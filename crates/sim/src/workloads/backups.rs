@@ -10,51 +10,35 @@ use kvraft_replica::{LaneIn, MachineIn, Outcome};
 use super::root_call;
 use crate::{
     checks::{Downloading, Mirrored},
-    plan::Words,
-    time::seconds,
+    plan::directive::Backup,
     types::Draft,
-    world::{Actor, CallRequest, LANE_DELAY, Registration, Stage, TICK, World},
+    world::{Actor, CallRequest, Draw, LANE_DELAY, Registration, Stage, TICK, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let lines = Some(world.plan.parsed("backup", parse)).filter(|it| !it.is_empty())?;
-        Some(Box::new(Backups { lines, prng: world.root.fork("online backups") }))
+        let lines: Vec<Backup> = world.plan.all().copied().collect();
+        (!lines.is_empty())
+            .then(|| Box::new(Backups { lines, prng: world.root.fork("online backups") }) as _)
     },
-    forms: &["backup snapshot TIME TIME", "backup metadata TIME"],
-    validate: |line| Words::validate(line, parse),
-    draw,
+    draw: Some(Draw::of::<Backup>(draw)),
 };
 
-#[derive(Clone, Copy, Debug)]
-enum Line {
-    Snapshot { at: Duration, takes: Duration },
-    Metadata { interval: Duration },
-}
-
-fn parse(words: &mut Words<'_>) -> Result<Line, String> {
-    Ok(match words.next("snapshot or metadata")? {
-        "snapshot" => Line::Snapshot { at: words.duration()?, takes: words.duration()? },
-        "metadata" => Line::Metadata { interval: words.duration()?.max(Duration::from_millis(1)) },
-        other => return Err(format!("not snapshot or metadata: {other}")),
-    })
-}
-
 fn draw(draft: &mut Draft, prng: &mut Prng) {
-    let config = &draft.config;
-    if prng.chance(1, if config.accounts { 2 } else { 6 }) {
-        let interval = config.election_timeout * prng.one_of(&[1, 3]);
-        draft.lines.push(format!("backup metadata {}", seconds(interval)));
+    if prng.chance(1, if draft.config.accounts { 2 } else { 6 }) {
+        let interval = draft.config.election_timeout * prng.one_of(&[1, 3]);
+        draft.add(Backup::Metadata { interval });
     }
     // Restoring much data takes long.
     if draft.data_bytes == 0 && prng.chance(1, 3) {
-        let mut time = || seconds(prng.duration(config.faults_until / 10, config.faults_until / 2));
-        draft.lines.push(format!("backup snapshot {} {}", time(), time()));
+        let end = draft.config.faults_until;
+        let mut time = || prng.duration(end / 10, end / 2);
+        draft.add(Backup::Snapshot { at: time(), takes: time() });
     }
 }
 
 struct Backups {
-    lines: Vec<Line>,
+    lines: Vec<Backup>,
     prng: Prng,
 }
 
@@ -62,10 +46,10 @@ impl Actor for Backups {
     fn start(&mut self, world: &mut World) {
         for line in &self.lines {
             match *line {
-                Line::Snapshot { at, takes } => {
+                Backup::Snapshot { at, takes } => {
                     world.later(at, move |it: &mut Self, world| it.request_snapshot(world, takes))
                 }
-                Line::Metadata { interval } => {
+                Backup::Metadata { interval } => {
                     Self::poll_later(world, interval, Mirrored::default())
                 }
             }

@@ -14,23 +14,22 @@ use super::{flood, put, root_call};
 use crate::{
     checks::{Reclaimed, exemptions, may_be_low, may_exceed_quota},
     model::{Model, State},
+    plan::directive::{Flood, Reclaim},
+    types::Draft,
     wording::brief,
-    world::{Actor, CallRequest, LANE_DELAY, Registration, Signal, Stage, TICK, World},
+    world::{Actor, CallRequest, Draw, LANE_DELAY, Registration, Signal, Stage, TICK, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| Some(Box::new(Cleanup::new(world))),
-    forms: &["reclaim [defragment]"],
-    validate: |line| match line.split_whitespace().collect::<Vec<_>>()[1..] {
-        [] | ["defragment"] => Ok(()),
-        _ => Err("unexpected word".to_owned()),
-    },
-    draw: |draft, prng| {
-        if draft.data_bytes > 0 || prng.chance(1, 6) {
-            draft.lines.push(prng.one_of(&["reclaim", "reclaim defragment"]).to_owned());
-        }
-    },
+    draw: Some(Draw::of::<Reclaim>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.data_bytes > 0 || prng.chance(1, 6) {
+        draft.add(Reclaim { is_defragmented: prng.one_of(&[false, true]) });
+    }
+}
 
 const ALL_KEYS: (&str, &str) = ("\0", "\0");
 
@@ -69,14 +68,14 @@ impl Actor for Cleanup {
 
 impl Cleanup {
     fn new(world: &World) -> Self {
-        let line = world.plan.lines("reclaim").last();
+        let line = world.plan.last::<Reclaim>();
         let is_limited = world.config.quota > 0 || world.conditions().capacity_bytes.is_some();
-        let range = match world.plan.lines("flood").next() {
+        let range = match world.plan.last::<Flood>() {
             Some(_) => Some(flood::RANGE),
             None if is_limited => Some(ALL_KEYS),
             None => line.map(|_| ("/", "0")),
         };
-        let is_defragmented = line.is_some_and(|line| line.ends_with("defragment"));
+        let is_defragmented = line.is_some_and(|line| line.is_defragmented);
         let range = range.map(|(key, end)| Reclaimed {
             key: key.into(),
             range_end: end.into(),

@@ -3,25 +3,26 @@
 use kvraft_base::Prng;
 
 use crate::{
-    plan::Words,
-    world::{Actor, Milestone, Registration, Signal, Stage, World},
+    plan::{Milestone, directive::RecordFlights},
+    types::Draft,
+    world::{Actor, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let left = world.plan.parsed("record-flights", parse).pop()?;
+        let left = world.plan.last::<RecordFlights>()?.count;
         Some(Box::new(Flights { left, prng: world.root.fork("flights") }))
     },
-    forms: &["record-flights N"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| draft.lines.extend(prng.chance(1, 4).then(|| "record-flights 6".into())),
+    draw: Some(Draw::of::<RecordFlights>(draw)),
 };
 
-const TURN_COUNT_MAX: u64 = 300;
-
-fn parse(words: &mut Words<'_>) -> Result<u64, String> {
-    words.bounded("count", 1_000)
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if prng.chance(1, 4) {
+        draft.add(RecordFlights { count: 6 });
+    }
 }
+
+const TURN_COUNT_MAX: u64 = 300;
 
 struct Flights {
     left: u64,

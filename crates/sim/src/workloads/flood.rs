@@ -11,14 +11,14 @@ use kvraft_replica::{Failure, Outcome};
 
 use super::{put, root_call};
 use crate::{
-    plan::Words,
+    plan::directive::{Condition, Flood},
     types::{Counter, Draft},
-    world::{Actor, CallRequest, Registration, Stage, TICK, World},
+    world::{Actor, CallRequest, Draw, Registration, Stage, TICK, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let flood = world.plan.parsed("flood", parse).pop()?;
+        let flood = world.plan.last::<Flood>()?.clone();
         Some(Box::new(Flooder {
             flood,
             written: 0,
@@ -26,9 +26,7 @@ pub(super) const REGISTRATION: Registration = Registration {
             prng: world.root.fork("flood"),
         }))
     },
-    forms: &["flood SMALL_KEYS LONG_KEYS BYTES", "flood SMALL_KEYS LONG_KEYS BYTES VALUE_BYTES"],
-    validate: |line| Words::validate(line, parse),
-    draw,
+    draw: Some(Draw::of::<Flood>(draw)),
 };
 
 /// The range of the long keys.
@@ -40,56 +38,49 @@ const SIZE_BYTES_MAX: u64 = 64 << 20;
 /// The number of keys in a transaction.
 const BATCH_COUNT: u64 = 50;
 
-#[derive(Clone, Copy, Debug)]
-struct Flood {
-    small_count: u64,
-    long_count: u64,
-    key_size_bytes: usize,
-    /// The size of the values of the long keys.
-    value_size_bytes: usize,
-}
-
-fn parse(words: &mut Words<'_>) -> Result<Flood, String> {
-    let small_count = words.bounded("count", 100_000)?;
-    let long_count = words.bounded("count", 100_000)?;
-    let key_size_bytes =
-        usize::try_from(words.bounded("size of a key", 16_384)?).unwrap_or_default();
-    let has_values = words.0.clone().next().is_some();
-    let values_bytes = has_values.then(|| words.bounded("size of a value", 16_384)).transpose()?;
-    let value_size_bytes = usize::try_from(values_bytes.unwrap_or(1)).unwrap_or_default();
-    if long_count * (key_size_bytes as u64 + values_bytes.unwrap_or(0)) > SIZE_BYTES_MAX {
+pub(super) fn validate(flood: &Flood) -> Result<(), String> {
+    let pair_size_bytes = flood.key_size_bytes + flood.value_size_bytes.unwrap_or(0);
+    if flood.long_count * pair_size_bytes > SIZE_BYTES_MAX {
         return Err(format!("the long keys may have at most {SIZE_BYTES_MAX} bytes in total"));
     }
-    Ok(Flood { small_count, long_count, key_size_bytes, value_size_bytes })
+    Ok(())
 }
 
 /// Fills a small disk, or in some other runs a quota.
 fn draw(draft: &mut Draft, prng: &mut Prng) {
-    if draft.has_line("always small-disk") {
+    let small_disk = draft.all().find_map(|condition| match *condition {
+        Condition::SmallDisk { server, .. } => Some(server),
+        _ => None,
+    });
+    if let Some(single_server) = small_disk {
         expect_refusals(draft, 8 << 20);
         let (key_bytes, value_bytes) = match prng.chance(2, 3) {
             true => (prng.between(4_000, 8_000), 1),
             false => (16 << prng.below(8), prng.between(4_000, 8_000)),
         };
         // A single small disk does not end the flood.
-        let is_single =
-            |line: &String| line.starts_with("always small-disk") && line.split(' ').count() > 3;
-        let size_bytes: u64 = match draft.lines.iter().any(is_single) {
+        let size_bytes: u64 = match single_server.is_some() {
             true if value_bytes > 1 => 8 << 20,
             true => 2 << 20,
             false => 20 << 20,
         };
         let count = size_bytes / (key_bytes + value_bytes);
-        draft.lines.push(format!("flood 0 {count} {key_bytes} {value_bytes}"));
+        draft.add(Flood {
+            small_count: 0,
+            long_count: count,
+            key_size_bytes: key_bytes,
+            value_size_bytes: Some(value_bytes),
+        });
     } else if draft.data_bytes == 0 && prng.chance(1, 16) {
         expect_refusals(draft, 1 << 20);
         draft.config.quota = 1 << 20;
         draft.config.index_run_changes = prng.one_of(&[0, 48, 48, 200, 200]);
-        draft.lines.push(format!(
-            "flood {} 1000 {}",
-            prng.between(600, 1_200),
-            prng.between(4_000, 10_000)
-        ));
+        draft.add(Flood {
+            small_count: prng.between(600, 1_200),
+            long_count: 1_000,
+            key_size_bytes: prng.between(4_000, 10_000),
+            value_size_bytes: None,
+        });
     }
 }
 
@@ -127,6 +118,8 @@ impl Actor for Flooder {
 impl Flooder {
     fn send(&mut self, world: &mut World) {
         let Flood { small_count, long_count, key_size_bytes, value_size_bytes } = self.flood;
+        let key_size_bytes = usize::try_from(key_size_bytes).unwrap_or_default();
+        let value_size_bytes = usize::try_from(value_size_bytes.unwrap_or(1)).unwrap_or_default();
         let end = (self.written + BATCH_COUNT).min(small_count + long_count);
         let key = |number| match number < small_count {
             true => format!("/small/{number}"),

@@ -10,30 +10,29 @@ use kvraft_replica::{Failure, Outcome};
 use super::{put, root_call};
 use crate::{
     checks::CalmLoad,
-    plan::Words,
-    types::Counter,
-    world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
+    plan::directive::{self, Condition},
+    types::{Counter, Draft},
+    world::{Actor, Call, CallRequest, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let (left, size_bytes) = world.plan.parsed("large-values", parse).pop()?;
+        let line = world.plan.last::<directive::LargeValues>()?;
+        let left = u32::try_from(line.count).ok()?;
+        let size_bytes = usize::try_from(line.size_bytes).ok()?;
         Some(Box::new(LargeValues { left, size_bytes, prng: world.root.fork("large values") }))
     },
-    forms: &["large-values N BYTES"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        if draft.has_line("always thin-link") && prng.chance(1, 2) {
-            draft.expect_data(4 << 20);
-            draft.lines.push(format!("large-values 5 {}", prng.between(600_000, 1_000_000)));
-        }
-    },
+    draw: Some(Draw::of::<directive::LargeValues>(draw)),
 };
 
-fn parse(words: &mut Words<'_>) -> Result<(u32, usize), String> {
-    let count = words.bounded("count", 100)?;
-    let size_bytes = words.bounded("size of a value", 1 << 20)?;
-    Ok((u32::try_from(count).unwrap_or_default(), usize::try_from(size_bytes).unwrap_or_default()))
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    let has_thin_link =
+        draft.all().any(|condition| matches!(condition, &Condition::ThinLink { .. }));
+    if has_thin_link && prng.chance(1, 2) {
+        draft.expect_data(4 << 20);
+        draft
+            .add(directive::LargeValues { count: 5, size_bytes: prng.between(600_000, 1_000_000) });
+    }
 }
 
 struct LargeValues {

@@ -13,29 +13,29 @@ use kvraft_replica::Outcome;
 
 use super::endpoints;
 use crate::{
-    plan::Words,
-    types::{ClusterConfig, Counter, Rule, broadcast_time},
+    plan::directive::{Condition, ExpectLowLatency},
+    types::{ClusterConfig, Counter, Draft, Rule, broadcast_time},
     wording::plain,
-    world::{Actor, Call, CallRequest, Registration, Signal, Stage, World},
+    world::{Actor, Call, CallRequest, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        world.plan.lines("expect-low-latency").next()?;
+        world.plan.last::<ExpectLowLatency>()?;
         Some(Box::new(Latency { left: 0, miss: String::new(), prng: world.root.fork("latency") }))
     },
-    forms: &["expect-low-latency"],
-    validate: |line| Words::after_keyword(line).end(),
-    draw: |draft, _| {
-        let config = &draft.config;
-        let network = &draft.config.network;
-        let is_reliable = network.loss_ppm == 0 && network.corrupt_ppm == 0 && network.fifo;
-        let is_measurable = latency_max(config) * 3 <= config.heartbeat_interval;
-        if is_reliable && is_measurable && !draft.has_line("always") {
-            draft.lines.push("expect-low-latency".to_owned());
-        }
-    },
+    draw: Some(Draw::of::<ExpectLowLatency>(draw)),
 };
+
+fn draw(draft: &mut Draft, _: &mut Prng) {
+    let config = &draft.config;
+    let network = &draft.config.network;
+    let is_reliable = network.loss_ppm == 0 && network.corrupt_ppm == 0 && network.fifo;
+    let is_measurable = latency_max(config) * 3 <= config.heartbeat_interval;
+    if is_reliable && is_measurable && !draft.has::<Condition>() {
+        draft.add(ExpectLowLatency {});
+    }
+}
 
 /// The number of consecutive requests that must be fast.
 const STREAK_COUNT: u32 = 16;

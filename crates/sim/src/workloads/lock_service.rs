@@ -16,36 +16,33 @@ use self::calls::{Calls, Purpose};
 use super::process::Process;
 use crate::{
     checks::QueueReport,
-    plan::Words,
-    world::{Actor, Registration, Signal, Stage, World},
+    plan::directive,
+    types::Draft,
+    world::{Actor, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let count = world.plan.parsed("contenders", parse).pop()?;
+        let count = world.plan.last::<directive::Contenders>()?.count;
         let mut prng = world.root.fork("contenders");
         let all = (0..count).map(|_| Contender::default()).collect();
         let calls = Calls::new(&mut prng);
         Some(Box::new(Contenders { all, calls, prng, last_lease: LEASE_BASE }))
     },
-    forms: &["contenders N"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        if prng.chance(1, 6) {
-            draft.lines.push(format!("contenders {}", prng.between(2, 4)));
-        }
-    },
+    draw: Some(Draw::of::<directive::Contenders>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if prng.chance(1, 6) {
+        draft.add(directive::Contenders { count: prng.between(2, 4) });
+    }
+}
 
 /// The other workloads use lower lease ids.
 const LEASE_BASE: LeaseId = LeaseId(1 << 40);
 
 /// The maximum number of concurrent calls of one client.
 const CALL_COUNT_MAX: usize = 2;
-
-fn parse(words: &mut Words<'_>) -> Result<u64, String> {
-    words.bounded("number of clients", 100)
-}
 
 #[derive(Clone, Debug, Default)]
 enum State {

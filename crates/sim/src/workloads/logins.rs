@@ -20,40 +20,34 @@ use super::{administrator::user_of, process::Process, put};
 use crate::{
     checks::{Issued, TokenReport},
     network::Endpoint,
-    plan::Words,
+    plan::directive,
+    types::Draft,
     wording::plain,
-    world::{Actor, Registration, Stage, World},
+    world::{Actor, Draw, Registration, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        let ttl = world.plan.parsed("logins", parse).pop()?;
+        let ttl = world.plan.last::<directive::Logins>()?.ttl;
         let prng = world.root.fork("logins");
         Some(Box::new(Logins { ttl, prng, tokens: Vec::new(), caches: BTreeMap::new() }))
     },
-    forms: &["logins TIME"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        if draft.config.accounts {
-            let ttl = draft.config.faults_until / prng.one_of(&[4, 8, 16]);
-            draft.lines.push(format!("logins {}ms", ttl.as_millis().min(300_000)));
-        }
-    },
+    draw: Some(Draw::of::<directive::Logins>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.config.accounts {
+        let ttl = draft.config.faults_until / prng.one_of(&[4, 8, 16]);
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).min(300_000);
+        draft.add(directive::Logins { ttl: Duration::from_millis(ttl_ms) });
+    }
+}
 
 /// Clients present only this many of the newest tokens.
 const TOKEN_COUNT_MAX: u64 = 6;
 
 /// A key that the administrator's roles permit at first.
 const KEY: &str = "/a/token";
-
-fn parse(words: &mut Words<'_>) -> Result<Duration, String> {
-    let ttl = words.duration()?;
-    if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
-        return Err("not a whole number of milliseconds".to_owned());
-    }
-    Ok(ttl)
-}
 
 struct Checksum;
 

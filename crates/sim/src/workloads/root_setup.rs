@@ -11,24 +11,24 @@ use kvraft_replica::{Outcome, policy::root_user_requests};
 use super::process::Process;
 use crate::{
     checks::RootReport,
-    plan::Words,
-    types::Counter,
-    world::{Actor, Registration, Signal, Stage, World},
+    plan::directive::RootPassword,
+    types::{Counter, Draft},
+    world::{Actor, Draw, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {
     create: |world| {
-        world.plan.lines("root-password").next()?;
+        world.plan.last::<RootPassword>()?;
         Some(Box::new(RootSetup { begun: BTreeSet::new(), prng: world.root.fork("root setup") }))
     },
-    forms: &["root-password"],
-    validate: |line| Words::after_keyword(line).end(),
-    draw: |draft, prng| {
-        if draft.config.accounts && prng.chance(1, 2) {
-            draft.lines.push("root-password".to_owned());
-        }
-    },
+    draw: Some(Draw::of::<RootPassword>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.config.accounts && prng.chance(1, 2) {
+        draft.add(RootPassword {});
+    }
+}
 
 struct RootSetup {
     begun: BTreeSet<Process>,

@@ -15,9 +15,10 @@ use crate::{
     checks::{WatchFlushed, round_time},
     model::{Model, is_watched},
     network::Endpoint,
+    plan::Milestone,
     types::Counter,
     wording::plain,
-    world::{Actor, LANE_DELAY, Milestone, Registration, Signal, Stage, World},
+    world::{Actor, LANE_DELAY, Registration, Signal, Stage, World},
 };
 
 pub(super) const REGISTRATION: Registration = Registration {

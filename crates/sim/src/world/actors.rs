@@ -15,7 +15,7 @@ use kvraft_kv::WatchResponse;
 
 use super::{Stage, Task, UNPLANNED, World};
 use crate::{
-    plan::{Fault, TimedFault, named_enum},
+    plan::{DirectiveType, Fault, Milestone, TimedFault},
     types::{Draft, Rule},
 };
 
@@ -60,18 +60,32 @@ impl<F: Fn(&mut World, &Signal) + Send + 'static> Actor for F {
 pub(crate) struct Registration {
     /// Creates the actor, unless the run does not use it.
     pub(crate) create: fn(&mut World) -> Option<Box<dyn Actor>>,
-    /// The forms of its own lines in a plan. They all start with the same keyword.
-    pub(crate) forms: &'static [&'static str],
-    /// Checks one of those lines.
-    pub(crate) validate: fn(&str) -> Result<(), String>,
-    /// Adds its lines to a drawn run, and adjusts the settings that they depend on.
-    pub(crate) draw: fn(&mut Draft, &mut Prng),
+    /// Adds its directives to a drawn run.
+    pub(crate) draw: Option<Draw>,
 }
 
 impl Registration {
-    /// The defaults: no actor and no lines.
-    pub(crate) const EMPTY: Self =
-        Self { create: |_| None, forms: &[], validate: |_| Ok(()), draw: |_, _| () };
+    /// The defaults: no actor and no directives.
+    pub(crate) const EMPTY: Self = Self { create: |_| None, draw: None };
+}
+
+/// The code that draws one type of directive.
+pub(crate) struct Draw {
+    pub(crate) keyword: &'static str,
+    /// The name of its random stream. With its own stream, it does not change other draws.
+    stream: &'static str,
+    add: fn(&mut Draft, &mut Prng),
+}
+
+impl Draw {
+    /// `add` adds directives of type `T`, and adjusts the settings that they depend on.
+    pub(crate) const fn of<T: DirectiveType>(add: fn(&mut Draft, &mut Prng)) -> Self {
+        Self { keyword: T::KEYWORD, stream: T::FORMS[0], add }
+    }
+
+    pub(crate) fn run(&self, draft: &mut Draft, root: &Prng) {
+        (self.add)(draft, &mut root.fork(self.stream));
+    }
 }
 
 /// A change in the world, of which all actors are notified in the order of their registration.
@@ -103,55 +117,6 @@ pub(crate) enum Signal {
         to: MemberId,
         bytes: Bytes,
     },
-}
-
-named_enum! {
-    /// A moment in a server's work at which a fault is most likely to expose a bug.
-    /// Plans call it an EVENT, in `on` lines.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-    pub(crate) enum Milestone;
-    /// The process has started.
-    Start: "start",
-    /// The server grants a vote.
-    Vote: "vote",
-    /// The server becomes leader.
-    Election: "election",
-    /// The server is the first to commit some entries.
-    Commit: "commit",
-    /// The server overwrites the end of its log.
-    Truncation: "truncation",
-    /// The leader appends a configuration.
-    Change: "change",
-    /// The leader begins to transfer leadership.
-    Transfer: "transfer",
-    /// The server begins a checkpoint.
-    Checkpoint: "checkpoint",
-    /// The server commits a compaction.
-    Compaction: "compaction",
-    /// The key index has changed on the disk.
-    Index: "index",
-    /// The table has been rewritten.
-    Rewrite: "rewrite",
-    /// The server has accepted a chunk of a snapshot.
-    Chunk: "chunk",
-    /// The server has received a whole snapshot, and is about to install it.
-    Snapshot: "snapshot",
-    /// The server has repaired records, or finished a scrub pass.
-    Repair: "repair",
-    /// The server becomes a candidate.
-    Campaign: "campaign",
-    /// The leader has opened a snapshot for a follower.
-    Export: "export",
-    /// A snapshot has replaced the table, and the journal is about to be reset.
-    Install: "install",
-    /// The server has found damage.
-    Damage: "damage",
-    /// The server has replaced damaged records, or the lost part of its log.
-    Restore: "restore",
-    /// The server is about to discard its table for space.
-    Discard: "discard",
-    /// A `prolong` line begins to hold the server in a transient state.
-    Prolong: "prolong",
 }
 
 #[derive(Default)]

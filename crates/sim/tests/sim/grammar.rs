@@ -14,9 +14,11 @@ const LINES_PER_PLAN: usize = 16;
 /// Extreme settings make a run long, so it is abandoned after this many polls.
 const POLL_COUNT_MAX: u64 = 3;
 
-/// Requires a clean run. Beyond the simulator's assumptions, only a panic is an error.
+/// Requires a plan to round-trip, and to run clean. Beyond the simulator's assumptions, only a
+/// panic is an error.
 fn assert_no_false_verdict(text: &str) {
     let scenario: Scenario = text.parse().expect("the plan is valid");
+    assert_eq!(scenario.to_string().parse(), Ok(scenario.clone()), "{text}");
     let is_beyond = !scenario.beyond_assumptions().is_empty();
     let poll_count = Cell::new(0);
     let report = run_scenario(scenario, &|| {

@@ -161,3 +161,27 @@ fn mutated_scenarios_are_valid_or_rejected() {
         }
     });
 }
+
+#[test]
+fn directives_print_with_and_without_their_optional_words() {
+    let text = "seed 0
+always slow-disk all 3
+always small-disk 8388608
+always small-disk 8388608 2
+copy 1 1.000s
+copy 1 1.000s standalone
+hold all
+hold 2 8
+flood 1 2 3
+flood 1 2 3 4
+reclaim
+reclaim defragment
+root-password
+api 1.000s root put k v
+burst 1 0.010s u1 get k
+on vote 2 0.000s crash it then 1.000s restart it on start 1 0.500s kill other
+size memory-mib 64
+size cache-bytes 262144
+";
+    assert_eq!(text.parse::<Scenario>().unwrap().to_string(), text);
+}

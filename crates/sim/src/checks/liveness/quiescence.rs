@@ -8,25 +8,27 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_kv::RequestLimits;
 use kvraft_raft::{Body, Message};
 use kvraft_replica::{Frame, LaneId, LaneOutput};
 
 use crate::{
     checks::exemptions,
-    plan::{Build, Words},
-    types::{Counter, Rule},
+    plan::{Build, directive::ExpectRest},
+    types::{Counter, Draft, Rule},
     wording::brief,
-    world::{Findings, Notice, Observer, Registration, Stage, World},
+    world::{Draw, Findings, Notice, Observer, Registration, Stage, World},
 };
 
-pub(crate) const REGISTRATION: Registration = Registration {
-    forms: &["expect-rest"],
-    validate: |line| Words::after_keyword(line).end(),
-    draw: |draft, prng| draft.lines.extend(prng.chance(1, 2).then(|| "expect-rest".to_owned())),
-    ..Registration::EMPTY
-};
+pub(crate) const REGISTRATION: Registration =
+    Registration { draw: Some(Draw::of::<ExpectRest>(draw)), ..Registration::EMPTY };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if prng.chance(1, 2) {
+        draft.add(ExpectRest {});
+    }
+}
 
 /// The minimum idle period. It exceeds the interval of the servers' status reports.
 const REST_MIN: Duration = Duration::from_millis(1_200);

@@ -34,10 +34,10 @@ use self::{
 use super::{Tried, cut_power, offline, table_trials::can_try};
 use crate::{
     checks::exemptions,
-    plan::Words,
+    plan::directive,
     types::{Counter, Rule},
     wording::plain,
-    world::{Findings, Notice, Observer, Registration, Stage, World, segments},
+    world::{Findings, Notice, Observer, Stage, World, segments},
 };
 
 /// One in this many runs has a trial, because it costs as much as a short run.
@@ -47,16 +47,6 @@ const ONE_IN: u64 = 3;
 /// record segments, some in the table, and some only in the journal.
 const ROUND_COUNT: u64 = 3;
 
-pub(crate) const REGISTRATION: Registration = Registration {
-    forms: &["damage-trials N"],
-    validate: |line| Words::validate(line, parse),
-    ..Registration::EMPTY
-};
-
-fn parse(words: &mut Words<'_>) -> Result<u64, String> {
-    words.bounded("count", 1_000)
-}
-
 #[derive(Debug)]
 pub(crate) struct DamageTrials;
 
@@ -65,7 +55,8 @@ impl Observer for DamageTrials {
         let Notice::Stage(Stage::Verdict) = notice else { return };
         let mut prng = world.root.fork("damage trials");
         let drawn_count = u64::from(prng.chance(1, ONE_IN));
-        for _ in 0..world.plan.parsed("damage-trials", parse).pop().unwrap_or(drawn_count) {
+        let line = world.plan.last::<directive::DamageTrials>();
+        for _ in 0..line.map_or(drawn_count, |line| line.count) {
             let Some(cluster) = copy_cluster(world, &mut prng) else { return };
             let harm = Harm::draw(&mut prng);
             let acknowledged = BTreeMap::new();

@@ -9,7 +9,7 @@ use FaultKind as K;
 use kvraft_base::Prng;
 
 use crate::{
-    plan::FaultKind,
+    plan::{FaultKind, directive::Prolong},
     time::seconds,
     types::{Draft, draw_index},
 };
@@ -95,13 +95,14 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
             lines.push(chain);
         }
     }
-    if draft.has_line("prolong") {
+    if draft.has::<Prolong>() {
         lines.push(vec![(format!("prolong {}", prng.between(1, 2)), INTERRUPTIONS)]);
     }
     for chain in lines {
         let clauses = chain.iter().map(|(event, faults)| draw_clause(draft, event, faults, prng));
-        let line = clauses.collect::<Option<Vec<_>>>().map(|clauses| clauses.join(" "));
-        draft.lines.extend(line);
+        if let Some(clauses) = clauses.collect::<Option<Vec<_>>>() {
+            draft.add_line(&clauses.join(" "));
+        }
     }
 }
 
@@ -118,7 +119,7 @@ fn draw_flapping_voter(draft: &mut Draft, prng: &mut Prng) {
     draft.faults_from = (timeout * 14).min(draft.config.faults_until / 2).max(draft.faults_from);
     let crash = |down| format!("0s crash {id} then {} restart {id}", seconds(down));
     let again = format!(" on transfer 1 {}", crash(prng.duration(timeout / 100, timeout / 2)));
-    draft.lines.push(format!("on election 1 {}{}", crash(timeout * 5 / 2), again.repeat(4)));
+    draft.add_line(&format!("on election 1 {}{}", crash(timeout * 5 / 2), again.repeat(4)));
 }
 
 /// Returns `None` if the user's choice of faults permits none of the templates.

@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use kvraft_base::Prng;
 
-use crate::{plan::FaultKind, time::seconds, types::Draft};
+use crate::{
+    plan::{FaultKind, directive::Condition},
+    time::seconds,
+    types::Draft,
+};
 
 /// A small reserve, so that a table of about this size is worth discarding.
 const RESERVE_BYTES: u64 = 1 << 20;
 
 pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
-    let is_limited = draft.has_line("always") || draft.config.quota > 0;
+    let is_limited = draft.has::<Condition>() || draft.config.quota > 0;
     if draft.config.servers < 3 || is_limited || !draft.allows(FaultKind::NearlyFull) {
         return;
     }
@@ -43,14 +47,16 @@ pub(crate) fn outdate_table(draft: &mut Draft, server: u64, prng: &mut Prng) {
     draft.limit_entries_in_flight();
     let at = |count| seconds(timeout * count);
     for number in 0..prng.between(20, 28) {
-        draft.lines.push(format!("api {} root put !{number} v*40000", at(3)));
+        draft.add_line(&format!("api {} root put !{number} v*40000", at(3)));
     }
     // The server first frees space by releasing its journal, so the disk is filled repeatedly.
     let full = format!("full {server} {}", RESERVE_BYTES / prng.one_of(&[4, 5, 8, 32]));
-    draft.lines.extend([8, 10, 12, 14].map(|count| format!("on start 1 {} {full}", at(count))));
+    for count in [8, 10, 12, 14] {
+        draft.add_line(&format!("on start 1 {} {full}", at(count)));
+    }
     for count in [11, 14] {
-        draft.lines.push(format!("api {} root delete !..!a", at(count)));
-        draft.lines.push(format!("api {} root compact 0", at(count + 1)));
+        draft.add_line(&format!("api {} root delete !..!a", at(count)));
+        draft.add_line(&format!("api {} root compact 0", at(count + 1)));
     }
 }
 
@@ -61,7 +67,7 @@ fn outdate_volume(draft: &mut Draft, server: u64) {
     let pause = seconds(draft.faults_from);
     let interval = seconds(draft.config.faults_until / 12);
     let full = format!(" then {interval} full all {}", 128 << 20).repeat(8);
-    draft.lines.push(format!("on commit 5 0s unmount {server} then {pause} remount all{full}"));
+    draft.add_line(&format!("on commit 5 0s unmount {server} then {pause} remount all{full}"));
 }
 
 /// Damages a server whose start reads little of its table, so that it finds the damage while it
@@ -78,6 +84,6 @@ fn damage_repeatedly(draft: &mut Draft, server: u64, prng: &mut Prng) {
         let rot = format!("rot {server} {part} {} then 0s restart {server}", prng.next_u64());
         // The table catches up meanwhile, so a damaged log may end before it, and be dropped.
         let faults = format!("disconnect {server} then {pause} {rot} then 0s reconnect {server}");
-        draft.lines.push(format!("on start 1 {at} {faults}"));
+        draft.add_line(&format!("on start 1 {at} {faults}"));
     }
 }

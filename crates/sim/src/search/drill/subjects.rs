@@ -7,7 +7,13 @@ use kvraft_raft::LeaseReads;
 use kvraft_replica::TransientState as S;
 
 use super::{Drill, START};
-use crate::{faults::outdate_table, plan::FaultKind, time::seconds};
+use crate::{
+    faults::outdate_table,
+    plan::{
+        FaultKind,
+        directive::{Api, ApiRequest},
+    },
+};
 
 pub(super) const SUBJECTS: &[fn(&mut Drill)] = &[
     deletions,
@@ -37,7 +43,7 @@ fn deletions(drill: &mut Drill) {
     config.index_run_changes = drill.prng.one_of(&[16, 48]);
     config.scrub_interval = ms(drill.prng.one_of(&[300, 1_000]));
     let slice_bytes = drill.prng.one_of(&[256, 1_024]);
-    drill.add_line(format!("size slice-bytes {slice_bytes}"));
+    drill.draft.add_line(&format!("size slice-bytes {slice_bytes}"));
     for at in drill.schedule_rounds(6, ms(1_200)) {
         let range = drill.prng.one_of(&["/a/../a0", "/..0", "/a/0000../a/0070", "/a/0001.."]);
         drill.request(at, "fill /a/ 0 80 v");
@@ -57,7 +63,7 @@ fn watches(drill: &mut Drill) {
     config.checkpoint_interval = ms(300);
     config.record_segment_size_bytes = 8 << 10;
     for line in ["size slice-bytes 1024", "size inline-bytes 100", "size watch-stall-ms 1000"] {
-        drill.add_line(line);
+        drill.draft.add_line(line);
     }
     for at in drill.schedule_rounds(6, ms(1_000)) {
         let delete =
@@ -88,7 +94,7 @@ fn memory(drill: &mut Drill) {
         "memory-pressure 20000",
         "size inline-bytes 0",
     ]);
-    drill.add_line(limit);
+    drill.draft.add_line(limit);
     for at in drill.schedule_rounds(3, ms(2_000)) {
         let requests = ["fill /a/ 0 40 v", "fill /b/ 0 40 v", "delete /a/../a0", "delete /b/../b0"];
         for (step, request) in (0..8).zip(requests.iter().cycle()) {
@@ -158,7 +164,7 @@ fn upkeep(drill: &mut Drill) {
     let index_state = if config.index_run_changes > 0 { S::Indexing } else { S::Removing };
     if drill.prng.chance(1, 3) {
         // The cluster version cannot rise without this server, so the first data is migrated.
-        drill.add_line("on election 1 0s kill other then 3s restart all");
+        drill.draft.add_line("on election 1 0s kill other then 3s restart all");
         drill.prolong(&[S::Migrating], Duration::ZERO);
     }
     drill.prolong(&[S::OverQuota], START);
@@ -257,7 +263,9 @@ fn lag(drill: &mut Drill) {
         for step in 3..15 {
             let user = drill.prng.one_of(&["u0", "u1"]);
             let request = drill.prng.one_of(&["keep-alive 21", "get /a/../a0 serializable"]);
-            drill.add_line(format!("api {} {user} {request}", seconds(at + ms(step * 100))));
+            drill
+                .draft
+                .add(Api { at: at + ms(step * 100), request: ApiRequest::new(user, request) });
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The removable lines of a plan as one list: the operations, client by client, then the timed
-//! faults, and then the other lines.
+//! faults, and then the directives.
 
 use std::time::Duration;
 
@@ -7,9 +7,8 @@ use kvraft_base::Instant;
 use kvraft_history::Action;
 
 use crate::{
-    plan::{Intent, TimedFault},
+    plan::{Directive, Intent, TimedFault, directive::ApiRequest},
     run::Scenario,
-    time::{parse_time, seconds},
 };
 
 /// The usual `api` requests that change keys or leases.
@@ -46,26 +45,35 @@ pub(super) struct Item {
     pub(super) at: Option<Duration>,
 }
 
-fn word(line: &str, index: usize) -> &str {
-    line.split(' ').nth(index).unwrap_or_default()
+fn first_word(text: &str) -> String {
+    text.split(' ').next().unwrap_or_default().to_owned()
 }
 
-fn item_of(line: &str) -> Item {
-    let at = parse_time(word(line, 1)).ok().map(Duration::from_nanos);
-    let (family, kind_index, at) = match word(line, 0) {
-        "api" => (Family::Api, 3, at),
-        "burst" => (Family::Api, 4, None),
-        "at" => (Family::TimedFault, 2, at),
-        "on" => (Family::TriggeredFault, 0, None),
-        "size" => (Family::Size, 0, None),
-        _ => (Family::Feature, 0, None),
-    };
-    let kind = word(line, kind_index);
-    Item {
-        family,
-        kind: kind.to_owned(),
-        is_read: family == Family::Api && !WRITES.contains(&kind),
-        at,
+impl Item {
+    fn of_fault(timed: &TimedFault) -> Self {
+        let kind = first_word(&timed.fault.to_string());
+        Self {
+            family: Family::TimedFault,
+            kind,
+            is_read: false,
+            at: Some(timed.at.since(Instant::ZERO)),
+        }
+    }
+
+    fn of_directive(directive: &Directive) -> Self {
+        let family = match directive {
+            Directive::Api(line) => return Self::of_request(&line.request, Some(line.at)),
+            Directive::Burst(line) => return Self::of_request(&line.request, None),
+            Directive::Chain(_) => Family::TriggeredFault,
+            Directive::Size(_) => Family::Size,
+            _ => Family::Feature,
+        };
+        Self { family, kind: first_word(&directive.to_string()), is_read: false, at: None }
+    }
+
+    fn of_request(request: &ApiRequest, at: Option<Duration>) -> Self {
+        let kind = first_word(&request.text);
+        Self { family: Family::Api, is_read: !WRITES.contains(&kind.as_str()), kind, at }
     }
 }
 
@@ -89,8 +97,8 @@ impl Scenario {
                 });
             }
         }
-        items.extend(self.plan.faults().iter().map(|timed| item_of(&timed.to_string())));
-        items.extend(self.plan.extras.iter().map(|line| item_of(line)));
+        items.extend(self.plan.faults().iter().map(Item::of_fault));
+        items.extend(self.plan.directives.iter().map(Item::of_directive));
         items
     }
 
@@ -116,7 +124,7 @@ impl Scenario {
         let mut faults = self.plan.faults().to_vec();
         faults.retain(|_| is_kept());
         let mut smaller = self.with_plan(clients, faults);
-        smaller.plan.extras.retain(|_| is_kept());
+        smaller.plan.directives.retain(|_| is_kept());
         smaller
     }
 
@@ -140,9 +148,9 @@ impl Scenario {
             fault: timed.fault.clone(),
         });
         let mut shorter = rest.with_plan(clients, faults.collect());
-        for line in &mut shorter.plan.extras {
-            if let Some(at) = item_of(line).at {
-                *line = line.replacen(word(line, 1), &seconds(moved(at)), 1);
+        for directive in &mut shorter.plan.directives {
+            if let Directive::Api(line) = directive {
+                line.at = moved(line.at);
             }
         }
         shorter.config.faults_until = moved(self.config.faults_until);

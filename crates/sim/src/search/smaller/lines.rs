@@ -1,4 +1,4 @@
-//! Simpler variants of a line with its own syntax, given as words. The caller discards those that
+//! Simpler variants of a directive, given as words. The caller discards those that
 //! are invalid.
 
 use std::time::Duration;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kvraft_base::Prng;
 
 use crate::{
-    time::seconds,
+    plan::directive::{Api, ApiRequest},
     types::{Draft, near},
 };
 
@@ -118,7 +118,7 @@ pub(super) fn draw(draft: &mut Draft, prng: &mut Prng) {
                 at = Duration::new(time.as_secs(), time.subsec_millis() * 1_000_000);
                 it.next()
             });
-        draft.lines.push(format!("api {} {user} {request}", seconds(at)));
+        draft.add(Api { at, request: ApiRequest::new(user, request) });
     }
     it.draw_bursts(draft);
 }

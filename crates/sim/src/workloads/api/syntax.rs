@@ -1,6 +1,6 @@
 //! The text form of `api` requests. `docs/reference/plans.md` describes it.
 
-use std::{iter::Peekable, str::SplitWhitespace, time::Duration};
+use std::{iter::Peekable, str::SplitWhitespace};
 
 use bytes::Bytes;
 use kvraft_base::{ClientId, LeaseId, MemberId, Revision};
@@ -13,27 +13,7 @@ use kvraft_raft::Change;
 use kvraft_replica::LeaseRequest;
 
 use super::scan::Scan;
-use crate::{model::Model, time::parse_time, workloads::put, world::CallRequest};
-
-pub(super) const FORMS: &[&str] = &[
-    "api TIME USER put KEY VALUE [OPTION]...",
-    "api TIME USER get|list|stream|delete RANGE [OPTION]...",
-    "api TIME USER txn [if RANGE FIELD RELATION OPERAND]... then [STEP]... else [STEP]... end",
-    "api TIME USER fill KEY FIRST N VALUE",
-    "api TIME USER compact|hash BACK",
-    "api TIME USER grant LEASE SECONDS",
-    "api TIME USER revoke|keep-alive|time-to-live|lease-keys|may-keep-alive LEASE",
-    "api TIME USER may-watch RANGE",
-    "api TIME USER user|role NAME",
-    "api TIME USER raise|disarm nospace|corrupt",
-    "api TIME USER quota KEY BYTES|none",
-    "api TIME USER leases|quotas|users|roles|close-session|defragment",
-    "api TIME USER open-session|hash-all|auth-status|may-connect|may-administer",
-    "api TIME USER transfer|demote-unknown",
-    "api TIME USER scan BYTES RANGE [OPTION]...",
-    "api TIME USER twice WRITE",
-    "api TIME USER within BYTES WRITE",
-];
+use crate::{model::Model, plan::directive::ApiRequest, workloads::put, world::CallRequest};
 
 /// The largest size of a key or a value, and the largest count.
 const NUMBER_MAX: i64 = 1 << 20;
@@ -73,17 +53,9 @@ pub(super) enum Sequel {
     Repeat,
 }
 
-/// The time of a valid line.
-pub(super) fn time_of(line: &str) -> Duration {
-    let time = line.split_whitespace().nth(1).and_then(|word| parse_time(word).ok());
-    Duration::from_nanos(time.expect("the plan was validated"))
-}
-
-pub(super) fn parse(line: &str, context: &Context<'_>) -> Result<Planned, String> {
-    let mut parser = Parser { words: line.split_whitespace().peekable(), context };
-    parser.word("api")?;
-    parse_time(parser.word("time")?)?;
-    let user = Some(parser.word("user")?).filter(|it| *it != "root").map(bytes);
+pub(super) fn parse(request: &ApiRequest, context: &Context<'_>) -> Result<Planned, String> {
+    let mut parser = Parser { words: request.text.split_whitespace().peekable(), context };
+    let user = Some(request.user.as_str()).filter(|user| *user != "root").map(bytes);
     let verb = parser.word("request")?;
     let (ask, sequel) = match verb {
         "scan" => {

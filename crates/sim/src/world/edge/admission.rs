@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kvraft_base::{Index, MemberId, Ticket};
+use kvraft_base::{Index, MemberId, Prng, Ticket};
 use kvraft_replica::{
     ClientRequest, Failure, LeaseRequest, Outcome, Reply,
     policy::client_memory::{
@@ -15,32 +15,30 @@ use kvraft_replica::{
 
 use super::memory::connection_of;
 use crate::{
-    plan::{FaultKind, Words},
-    world::{Caller, Registration, Stage, World},
+    plan::{FaultKind, directive::RequestMemory},
+    types::Draft,
+    world::{Caller, Draw, Registration, Stage, World},
 };
 
 pub(crate) const REQUEST_MEMORY: Registration = Registration {
     create: |world| {
-        world.waiting_size_bytes = world.plan.parsed("request-memory", parse).pop();
+        let size_bytes = world.plan.last::<RequestMemory>()?.size_bytes;
+        world.waiting_size_bytes = usize::try_from(size_bytes).ok();
         None
     },
-    forms: &["request-memory BYTES"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        if draft.allows(FaultKind::Pause) && prng.chance(1, 10) {
-            draft.lines.push(format!("request-memory {}", prng.one_of(&[7_000, 20_000, 40_000])));
-        }
-    },
+    draw: Some(Draw::of::<RequestMemory>(draw)),
 };
+
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.allows(FaultKind::Pause) && prng.chance(1, 10) {
+        draft.add(RequestMemory { size_bytes: prng.one_of(&[7_000, 20_000, 40_000]) });
+    }
+}
 
 const NOMINAL_SIZES: [usize; 7] = [0, 17_000, 100, 6_000, 3_000, 17_500, 9_000];
 
 /// A smaller request arrives in one frame, and needs no memory to be received.
 const FRAME_BYTES: usize = 4 << 10;
-
-fn parse(words: &mut Words<'_>) -> Result<usize, String> {
-    Ok(usize::try_from(words.bounded("size", 1 << 28)?).unwrap_or_default())
-}
 
 /// A reservation on a request's way to the core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

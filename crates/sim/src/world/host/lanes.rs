@@ -23,13 +23,12 @@ use kvraft_replica::{
 
 use super::server::{Lanes, writes};
 use crate::{
+    plan::Milestone,
     trace::digest,
     types::{Counter, RequestKind},
     wording::{brief, debug_text, plain},
     world::{
-        Cause, Event, LANE_DELAY, Purpose, World,
-        actors::{Milestone, Signal},
-        observers::Notice,
+        Cause, Event, LANE_DELAY, Purpose, World, actors::Signal, observers::Notice,
         recording::raft_event_line,
     },
 };

@@ -10,53 +10,45 @@ use std::{
     time::Duration,
 };
 
-use kvraft_base::{Instant, MemberId};
+use kvraft_base::{Instant, MemberId, Prng};
 use kvraft_kv::Prefetch;
 use kvraft_replica::{LaneIn, MachineIn, ReadAhead};
 use kvraft_store::TableReader;
 
 use crate::{
-    plan::{FaultKind, Words},
-    time::seconds,
-    types::Counter,
-    wording::plain,
-    world::{Cause, Purpose, Registration, Stage, World},
+    plan::{
+        FaultKind,
+        directive::{self, Api, ApiRequest, READ_PAUSE_MAX},
+    },
+    types::{Counter, Draft},
+    world::{Cause, Draw, Purpose, Registration, Stage, World},
 };
 
 pub(crate) const SLOW_READS: Registration = Registration {
     create: |world| {
-        let pause_max = world.plan.parsed("slow-reads", parse).pop()?;
+        let pause_max = world.plan.last::<directive::SlowReads>()?.pause_max;
         world.slow_reads = Some(SlowReads { pause_max, machines: BTreeMap::new() });
         None
     },
-    forms: &["slow-reads TIME"],
-    validate: |line| Words::validate(line, parse),
-    draw: |draft, prng| {
-        if draft.allows(FaultKind::Slow) && prng.chance(1, 2) {
-            let pause_max = draft.config.heartbeat_interval * prng.one_of(&[1, 3]);
-            draft.lines.push(format!("slow-reads {}", seconds(pause_max.min(PAUSE_MAX))));
-            // Only with small chunks does the rewrite of a small table take several steps.
-            if draft.config.chunk_size_bytes < 1 << 10 && draft.ops_max > 0 {
-                let tenth = draft.config.faults_until / 10;
-                let lines = &mut draft.lines;
-                lines.extend(
-                    [3, 5].map(|it| format!("api {} root defragment", seconds(tenth * it))),
-                );
-            }
-        }
-    },
+    draw: Some(Draw::of::<directive::SlowReads>(draw)),
 };
 
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+fn draw(draft: &mut Draft, prng: &mut Prng) {
+    if draft.allows(FaultKind::Slow) && prng.chance(1, 2) {
+        let pause_max = draft.config.heartbeat_interval * prng.one_of(&[1, 3]);
+        draft.add(directive::SlowReads { pause_max: pause_max.min(READ_PAUSE_MAX) });
+        // Only with small chunks does the rewrite of a small table take several steps.
+        if draft.config.chunk_size_bytes < 1 << 10 && draft.ops_max > 0 {
+            let tenth = draft.config.faults_until / 10;
+            for at in [tenth * 3, tenth * 5] {
+                draft.add(Api { at, request: ApiRequest::new("root", "defragment") });
+            }
+        }
+    }
+}
 
 /// One call of `step` in this many misses the page cache.
 const MISS_ONE_IN: u64 = 16;
-
-fn parse(words: &mut Words<'_>) -> Result<Duration, String> {
-    let pause = Some(words.duration()?).filter(|it| *it <= PAUSE_MAX);
-    words.end()?;
-    pause.ok_or_else(|| format!("a pause lasts at most {}", plain(&PAUSE_MAX)))
-}
 
 #[derive(Debug)]
 pub(in crate::world) struct SlowReads {

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use super::{Kind, Requests};
 use crate::{
-    plan::FaultKind,
-    time::seconds,
+    plan::{
+        FaultKind,
+        directive::{ApiRequest, Burst, Prolong},
+    },
     types::{Draft, RequestKind},
 };
 
@@ -17,7 +19,7 @@ const KEY_COUNT: u64 = 3;
 impl Requests<'_> {
     /// Draws one burst for each `prolong` line.
     pub(super) fn draw_bursts(&mut self, draft: &mut Draft) {
-        let count = draft.count_lines("prolong");
+        let count = draft.all::<Prolong>().count() as u64;
         self.kinds.extend([Kind::Lease, Kind::Compact]);
         for number in 1..=count {
             self.focus = (0..KEY_COUNT).map(|_| self.prng.below(self.key_count)).collect();
@@ -25,16 +27,16 @@ impl Requests<'_> {
             for &kind in RequestKind::ALL {
                 self.number += 1;
                 let Some(request) = self.request_of(kind, draft) else { continue };
-                let delay = seconds(self.prng.duration(Duration::ZERO, span));
+                let delay = self.prng.duration(Duration::ZERO, span);
                 let user = self.prng.one_of(&["u0", "u1", "root", "root"]);
-                draft.lines.push(format!("burst {number} {delay} {user} {request}"));
+                draft.add(Burst { number, delay, request: ApiRequest::new(user, request) });
             }
             for (place, request) in (0..).zip(self.chain()) {
-                let delay = seconds(span / 4 * place / CHAIN_LENGTH);
+                let delay = span / 4 * place / CHAIN_LENGTH;
                 let is_for_lease = !request.starts_with("put") && !request.starts_with("delete");
                 let user =
                     if is_for_lease { self.prng.one_of(&["root", "u0", "u1"]) } else { "root" };
-                draft.lines.push(format!("burst {number} {delay} {user} {request}"));
+                draft.add(Burst { number, delay, request: ApiRequest::new(user, request) });
             }
         }
     }

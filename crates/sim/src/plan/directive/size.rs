@@ -3,16 +3,15 @@
 
 use std::time::Duration;
 
-use kvraft_base::Prng;
 use kvraft_replica::{MemoryBudget, OpenOptions};
 
-use super::draft::Draft;
-use crate::plan::{Plan, Words};
+use super::syntax::Arguments;
+use crate::plan::Words;
 
 /// A size's name, the values that runs draw, and how it is set.
-type Size = (&'static str, &'static [u64], fn(&mut OpenOptions, usize));
+type Row = (&'static str, &'static [usize], fn(&mut OpenOptions, usize));
 
-const SIZES: &[Size] = &[
+const SIZES: &[Row] = &[
     ("slice-bytes", &[256, 2 << 10, 1 << 20], |it, size| it.machine.slice_size_bytes = size),
     ("applied-entries", &[1, 3, 1_000], |it, size| it.machine.apply_count_max = size),
     ("append-bytes", &[200, 4 << 10], |it, size| it.raft.append_size_bytes_max = size),
@@ -74,20 +73,35 @@ const SIZES: &[Size] = &[
     ("watch-revision-bytes", &[0, 500], |it, size| it.watch.revision_size_bytes_max = size),
 ];
 
-/// The sizes that a plan sets, by their place in [`SIZES`].
-#[derive(Debug, Default)]
-pub(crate) struct Sizes(Vec<(usize, usize)>);
+/// A size that a plan sets. Sizes take effect in the order of their lines, because `memory-mib`
+/// limits the earlier ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Size {
+    /// The place in [`SIZES`].
+    place: usize,
+    pub(crate) value: usize,
+}
 
-impl Sizes {
-    pub(crate) const FORMS: &[&str] = &["size NAME N"];
-
-    /// The sizes of a valid plan.
-    pub(crate) fn of(plan: &Plan) -> Self {
-        Self(plan.parsed("size", Self::parse))
+impl Size {
+    /// For each name, the sizes that runs draw, in ascending order.
+    pub(crate) fn choices() -> impl Iterator<Item = Vec<Self>> {
+        SIZES.iter().enumerate().map(|(place, (_, values, _))| {
+            values.iter().map(|&value| Self { place, value }).collect()
+        })
     }
 
-    /// Parses a line. A size stays within the range of its drawn values.
-    pub(crate) fn parse(words: &mut Words<'_>) -> Result<(usize, usize), String> {
+    pub(crate) fn name(self) -> &'static str {
+        SIZES[self.place].0
+    }
+
+    pub(crate) fn apply(self, options: &mut OpenOptions) {
+        SIZES[self.place].2(options, self.value);
+    }
+}
+
+impl Arguments for Size {
+    /// A size stays within the range of its drawn values.
+    fn parse(words: &mut Words<'_>) -> Result<Self, String> {
         let name = words.next("name")?;
         let names = || SIZES.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ");
         let place = SIZES
@@ -96,42 +110,14 @@ impl Sizes {
             .ok_or_else(|| format!("no such size: {name}; there are {}", names()))?;
         let least = SIZES[place].1[0];
         let most = SIZES[place].1[SIZES[place].1.len() - 1];
-        let size = Some(words.number("size")?).filter(|size| (least..=most).contains(size));
-        let size = size
-            .and_then(|it| usize::try_from(it).ok())
+        let value = usize::try_from(words.number("size")?).ok();
+        let value = value
+            .filter(|value| (least..=most).contains(value))
             .ok_or_else(|| format!("{name} must be {least} to {most}"))?;
-        Ok((place, size))
+        Ok(Self { place, value })
     }
 
-    /// Sets few, some or most sizes, because many paths need several small ones at once. Runs with
-    /// much data keep large sizes, and are thus quick.
-    pub(crate) fn draw(draft: &mut Draft, prng: &mut Prng) {
-        let eighths = prng.one_of(&[1, 1, 2, 5]);
-        for (name, values, _) in SIZES {
-            if draft.has_line(&format!("size {name} ")) {
-                continue;
-            }
-            if draft.data_bytes == 0 && prng.chance(eighths, 8) {
-                draft.lines.extend(prng.pick(values).map(|size| format!("size {name} {size}")));
-            } else if draft.data_bytes > 0 && values.last() >= Some(&(64 << 10)) {
-                draft.lines.extend(values.last().map(|size| format!("size {name} {size}")));
-            }
-        }
-        // With a slow disk or a long link, two entries per round trip are fewer than the clients
-        // retry, so the backlog would grow forever.
-        if draft.config.election_timeout > Duration::from_millis(400)
-            && draft.has_line("size appends-in-flight 1")
-        {
-            draft.lines.retain(|line| line != "size append-bytes 200");
-        }
-    }
-
-    /// The size that the plan sets last for `name`.
-    pub(crate) fn get(&self, name: &str) -> Option<usize> {
-        self.0.iter().rfind(|(place, _)| SIZES[*place].0 == name).map(|(_, size)| *size)
-    }
-
-    pub(crate) fn apply(&self, options: &mut OpenOptions) {
-        self.0.iter().for_each(|(place, size)| SIZES[*place].2(options, *size));
+    fn format(&self) -> Vec<String> {
+        vec![self.name().to_owned(), self.value.to_string()]
     }
 }
