@@ -70,23 +70,42 @@ pub(crate) fn is_delay(delay: &Duration) -> bool {
     *delay <= Duration::from_secs(60)
 }
 
-/// Generates `plain()`, `settings()` and `set()` for a configuration, including the settings of its
-/// network. The braces hold the defaults of the fields that are not settings.
+/// Declares a configuration with one row for each setting: its name in plans, its field, type and
+/// default, a description of the allowed values, and their test. The braces hold the fields that
+/// are not settings. Every configuration also has the settings of its network.
 macro_rules! settings {
     (
-        $(#[$doc:meta])* $config:ident { $($other:tt)* }, $all:ident;
-        $($name:literal: $field:ident = $default:expr, $hint:literal, $is_allowed:expr;)*
+        $(#[$doc:meta])*
+        $config:ident { $($(#[$other_doc:meta])* $other:ident: $other_type:ty = $other_default:expr,)* }
+        $(#[$plain_doc:meta])* plain;
+        $(
+            $(#[$field_doc:meta])*
+            $name:literal: $field:ident: $type:ty = $default:expr, $hint:literal, $is_allowed:expr;
+        )*
     ) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct $config {
+            $($(#[$field_doc])* pub $field: $type,)*
+            /// The behaviour of the links.
+            pub network: $crate::network::NetworkConfig,
+            $($(#[$other_doc])* pub $other: $other_type,)*
+        }
+
         impl $config {
-            $(#[$doc])*
+            $(#[$plain_doc])*
             #[must_use]
             pub fn plain() -> Self {
-                Self { $($field: $default,)* network: $crate::network::NetworkConfig::CALM, $($other)* }
+                Self {
+                    $($field: $default,)*
+                    network: $crate::network::NetworkConfig::CALM,
+                    $($other: $other_default,)*
+                }
             }
         }
 
         $crate::settings::settings! {
-            $config, $all;
+            $config;
             $($name: ($field), $hint, $is_allowed;)*
             "network-delay": (network.delay_min), "a time such as 0.001s, up to 60s",
                 $crate::settings::is_delay;
@@ -99,10 +118,7 @@ macro_rules! settings {
             "network-fifo": (network.fifo), "yes or no", |_| true;
         }
     };
-    ($config:ty, $all:ident; $($name:literal: ($($field:ident).+), $hint:literal, $is_allowed:expr;)*) => {
-        /// The names of all settings, in the order in which a plan lists them.
-        pub(crate) const $all: &[&str] = &[$($name),*];
-
+    ($config:ident; $($name:literal: ($($field:ident).+), $hint:literal, $is_allowed:expr;)*) => {
         impl $config {
             /// Name and value of every setting, in a fixed order.
             #[must_use]
@@ -130,7 +146,7 @@ macro_rules! settings {
                         self.$($field).+ = value.ok_or_else(wrong)?;
                     })*
                     _ => {
-                        let all = $all.join(", ");
+                        let all = [$($name),*].join(", ");
                         return Err(format!("no such setting: {name}; there are {all}"));
                     }
                 }

@@ -10,7 +10,7 @@ mod settings;
 
 mod violation;
 
-pub use config::{Choices, ClusterConfig};
+pub use config::Choices;
 pub(crate) use config::{
     OVERLAY_SIZE_BYTES_MAX, UNAPPLIED_COUNT_MAX, WAITING_COUNT_MAX, broadcast_time,
     election_timeout_min,
@@ -21,5 +21,6 @@ pub(crate) use counts::{Counted, Exemption};
 pub(crate) use draft::{ClientMix, Draft, draw_index, near};
 pub(crate) use request_kind::RequestKind;
 pub use rule::Rule;
+pub use settings::ClusterConfig;
 
 pub use violation::Violation;

@@ -16,26 +16,20 @@ use crate::{
     time::{parse_time, seconds},
 };
 
-/// The settings for simulating a user-defined system: servers, fault phase, disks and network.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StageConfig {
-    /// Servers, with ids 1 and upwards.
-    pub servers: u64,
-    /// The end of the fault phase. All faults are repaired at that time.
-    pub faults_until: Duration,
-    /// Whether disks have zero latency. Otherwise each disk has its own random latencies.
-    pub free_disks: bool,
-    /// The behaviour of the links.
-    pub network: NetworkConfig,
-}
-
 settings! {
+    /// The settings for simulating a user-defined system: servers, fault phase, disks and network.
+    StageConfig {}
+
     /// The default settings: three servers on a healthy network.
-    StageConfig {}, STAGE_SETTINGS;
-    "servers": servers = 3, "1 to 64", |count| (1..=64).contains(count);
-    "first-phase": faults_until = Duration::from_secs(5), "a time such as 4.000s, up to 600s",
-        |time: &Duration| *time <= Duration::from_secs(600);
-    "free-disks": free_disks = true, "yes or no", |_| true;
+    plain;
+
+    /// Servers, with ids 1 and upwards.
+    "servers": servers: u64 = 3, "1 to 64", |count| (1..=64).contains(count);
+    /// The end of the fault phase. All faults are repaired at that time.
+    "first-phase": faults_until: Duration = Duration::from_secs(5),
+        "a time such as 4.000s, up to 600s", |time: &Duration| *time <= Duration::from_secs(600);
+    /// Whether disks have zero latency. Otherwise each disk has its own random latencies.
+    "free-disks": free_disks: bool = true, "yes or no", |_| true;
 }
 
 /// An operation of a script.

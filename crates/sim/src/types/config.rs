@@ -1,13 +1,14 @@
-//! The configuration of a run: sizes, timings, delays and costs.
+//! The user's choices for a run, and the limits and server options that follow from its settings.
 
 use std::time::Duration;
 
 use kvraft_base::{ClusterId, MemberId};
 use kvraft_kv::{IndexOptions, ReadOptions, Versions};
-use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT, LeaseReads};
+use kvraft_raft::{Config, LEADER_PRIORITY_DEFAULT};
 use kvraft_replica::{IntegrityOptions, MachineOptions, NodeOptions, OpenOptions, VersionHold};
 use kvraft_store::Options;
 
+use super::ClusterConfig;
 use crate::{network::NetworkConfig, plan::FaultChoice};
 
 /// The approximate time to persist one batch of writes on the slowest simulated disk: two syncs
@@ -58,114 +59,6 @@ impl Choices {
     pub(crate) fn leaves_run_to_seed(self) -> bool {
         Self { servers: None, trace_line_count: 0, ..self } == Self::default()
     }
-}
-
-/// One run's configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterConfig {
-    /// The initial number of servers.
-    pub servers: u64,
-    /// Whether the black-box linearizability search also checks this run's client history.
-    pub searched: bool,
-    /// The network configuration.
-    pub network: NetworkConfig,
-    /// The end of the fault phase, after which a quorum is repaired.
-    pub faults_until: Duration,
-    /// Whether some servers stay broken after the fault phase. Otherwise all members are
-    /// repaired.
-    pub leave_broken: bool,
-    /// Whether disk operations take no time.
-    pub free_disks: bool,
-    /// Raft's election timeout.
-    pub election_timeout: Duration,
-    /// Raft's heartbeat interval.
-    pub heartbeat_interval: Duration,
-    /// The size of a server's in-memory log, in bytes.
-    pub window_size_bytes: usize,
-    /// The size of a journal segment, in bytes.
-    pub segment_size_bytes: u64,
-    /// The size of a record segment, in bytes.
-    pub record_segment_size_bytes: u64,
-    /// The interval of scrubbing and of hash comparisons. 0 disables both.
-    pub scrub_interval: Duration,
-    /// Whether members compare their hashes at the scrub interval. A comparison reads every record,
-    /// so it finds damage even if the scrubber does not.
-    pub compares_hashes: bool,
-    /// Whether a server's state is made to diverge after the history check, to test the `CORRUPT`
-    /// alarm.
-    pub diverges: bool,
-    /// The key index writes its in-memory changes to the disk once it has this many. 0 selects the
-    /// production thresholds, which no simulation reaches, so the index stays in memory.
-    pub index_run_changes: u64,
-    /// The maximum delay before the state machine receives a new list of the key index's runs.
-    pub index_lag: Duration,
-    /// Whether servers lose power while they receive a snapshot, during the fault phase.
-    pub interrupts_snapshots: bool,
-    /// The number of log entries kept from before the last checkpoint, for lagging followers.
-    pub retain_count: u64,
-    /// The disk space that a server keeps free, in bytes. 0 disables the reserve.
-    pub disk_reserve: u64,
-    /// The table size above which requests that write a value are rejected, in bytes. 0 means
-    /// unlimited.
-    pub quota: u64,
-    /// The minimum value size, in bytes.
-    pub value_size_bytes: usize,
-    /// The size of applied changes that triggers a checkpoint, in bytes.
-    pub checkpoint_size_bytes: usize,
-    /// The interval between checkpoints.
-    pub checkpoint_interval: Duration,
-    /// The table size in bytes from which a checkpoint records the table's free pages, so that
-    /// crash recovery need not scan for them.
-    pub quick_repair_bytes: u64,
-    /// The table file is rewritten when its free space reaches this many bytes and exceeds half of
-    /// the file.
-    pub rewrite_bytes: u64,
-    /// A follower that lags by more than this many bytes catches up over the separate connection
-    /// for bulk transfers.
-    pub catch_up_size_bytes: usize,
-    /// The maximum number of pending requests per server.
-    pub waiting_count_max: usize,
-    /// The number of unapplied log entries above which commands are rejected.
-    pub unapplied_count_max: u64,
-    /// The maximum size of applied changes that are not yet in the table, in bytes. At this size,
-    /// the state machine waits for a checkpoint.
-    pub overlay_size_bytes_max: usize,
-    /// Servers 1 to `old_servers` start with an older build, which does not support the newest
-    /// cluster version.
-    pub old_servers: u64,
-    /// Whether added servers also start with the older build.
-    pub old_newcomers: bool,
-    /// Whether the run includes idle periods in which the cluster must stay stable.
-    pub is_steady: bool,
-    /// Whether recovery from power loss is tested on copies of the disks, while the servers keep
-    /// running.
-    pub is_rehearsed: bool,
-    /// Size of a snapshot's chunks, in bytes.
-    pub chunk_size_bytes: usize,
-    /// The number of operators that share the plan's membership changes.
-    pub operators: u64,
-    /// The number of clients that watch.
-    pub watchers: u64,
-    /// The number of clients that hold locks.
-    pub holders: u64,
-    /// The number of clients that overload a server. With any, servers schedule requests.
-    pub greedy_clients: u64,
-    /// Whether clients must authenticate, while their permissions keep changing.
-    pub accounts: bool,
-    /// Whether a coordinator monitors the servers and hints which should lead.
-    pub coordinator: bool,
-    /// Whether servers that lose their data rejoin automatically. Operators then change no members.
-    pub auto_rejoin: bool,
-    /// Whether a new cluster needs all initial members, as with `kvraft server`. Otherwise it needs
-    /// a majority, as with etcd's flags.
-    pub all_founders: bool,
-    /// The leader priorities of servers 1, 2 and so on. The list repeats for later servers. If it
-    /// is empty, all have the default.
-    pub leader_priorities: Vec<u8>,
-    /// Enables lease reads, with a drift bound that the clocks respect.
-    pub lease: Option<LeaseReads>,
-    /// The number of events kept as text for the report. It does not affect the run.
-    pub trace_line_count: usize,
 }
 
 /// The longest usual time for a round trip and a durable write on a disk that is `slowness` times

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvraft_base::Prng;
 use kvraft_raft::CONTROL_BACKLOG_BYTES_MAX;
 
-use super::config::{Choices, ClusterConfig};
+use super::{Choices, ClusterConfig};
 use crate::plan::{Directive, DirectiveType, FaultKind, FaultKinds, Policy, directive::Size};
 
 /// A run's settings, and the parameters for generating its clients and faults.
