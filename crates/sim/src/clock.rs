@@ -8,7 +8,7 @@
 use kvraft_base::Instant;
 
 /// The rate of a clock that does not drift.
-pub const RATE_PPM: u64 = 1_000_000;
+pub(crate) const RATE_PPM: u64 = 1_000_000;
 
 /// Both clocks of a machine, as functions of simulation time.
 #[derive(Clone, Copy, Debug)]

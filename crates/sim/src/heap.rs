@@ -13,7 +13,7 @@ use kvraft_base::Instant;
 
 /// A priority queue of timed events.
 #[derive(Clone, Debug)]
-pub struct EventHeap<T> {
+pub(crate) struct EventHeap<T> {
     heap: BinaryHeap<Reverse<Key>>,
     events: Vec<Option<T>>,
     free: Vec<usize>,
@@ -37,12 +37,12 @@ impl<T> Default for EventHeap<T> {
 impl<T> EventHeap<T> {
     /// An empty queue.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { heap: BinaryHeap::new(), events: Vec::new(), free: Vec::new(), pushed_count: 0 }
     }
 
     /// Schedules `event` at `at`, after all events already scheduled for that time.
-    pub fn push(&mut self, at: Instant, event: T) {
+    pub(crate) fn push(&mut self, at: Instant, event: T) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
@@ -53,7 +53,7 @@ impl<T> EventHeap<T> {
     }
 
     /// Takes the next event and its time.
-    pub fn pop(&mut self) -> Option<(Instant, T)> {
+    pub(crate) fn pop(&mut self) -> Option<(Instant, T)> {
         let Reverse(Key { at, slot, .. }) = self.heap.pop()?;
         self.free.push(slot);
         let event = self.events[slot].take();
@@ -62,26 +62,13 @@ impl<T> EventHeap<T> {
 
     /// Time of the next event.
     #[must_use]
-    pub fn next_at(&self) -> Option<Instant> {
+    pub(crate) fn next_at(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse(key)| key.at)
-    }
-
-    /// Removes the events for which `keep` returns false, preserving the order of the rest.
-    pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        let Self { heap, events, free, .. } = self;
-        heap.retain(|Reverse(key)| {
-            let is_kept = events[key.slot].as_ref().is_some_and(&mut keep);
-            if !is_kept {
-                events[key.slot] = None;
-                free.push(key.slot);
-            }
-            is_kept
-        });
     }
 
     /// Reschedules the events that match `is_hastened` to the time `by`, unless they are due
     /// earlier. The moved events are ordered by insertion.
-    pub fn hasten(&mut self, by: Instant, is_hastened: impl Fn(&T) -> bool) {
+    pub(crate) fn hasten(&mut self, by: Instant, is_hastened: impl Fn(&T) -> bool) {
         let mut keys = std::mem::take(&mut self.heap).into_vec();
         for Reverse(key) in &mut keys {
             let is_late = by < key.at;
@@ -90,18 +77,6 @@ impl<T> EventHeap<T> {
             }
         }
         self.heap = keys.into();
-    }
-
-    /// Number of events waiting.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.heap.len()
-    }
-
-    /// Whether the queue is empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.heap.is_empty()
     }
 }
 
@@ -125,7 +100,7 @@ mod tests {
         assert_eq!(heap.next_at(), Some(expected[0].0));
         let popped: Vec<_> = std::iter::from_fn(|| heap.pop()).collect();
         assert_eq!(popped, expected);
-        assert!(heap.is_empty() && heap.next_at().is_none());
+        assert_eq!(heap.next_at(), None);
     }
 
     /// Moved events come at the new time in insertion order. Other events, and earlier ones, keep
@@ -140,17 +115,5 @@ mod tests {
         let rest: Vec<_> = std::iter::from_fn(|| heap.pop()).collect();
         let at = |at, number| (Instant(at), number);
         assert_eq!(rest, [at(3, 1), at(5, 0), at(5, 2), at(5, 4), at(8, 3)]);
-    }
-
-    #[test]
-    fn retain_keeps_order() {
-        let mut heap = EventHeap::default();
-        for number in 0..10 {
-            heap.push(Instant(5), number);
-        }
-        heap.retain(|number| number % 2 == 0);
-        assert_eq!(heap.len(), 5);
-        let rest: Vec<_> = std::iter::from_fn(|| heap.pop()).map(|(_, number)| number).collect();
-        assert_eq!(rest, [0, 2, 4, 6, 8]);
     }
 }

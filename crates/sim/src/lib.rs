@@ -40,28 +40,18 @@ mod world;
 pub use kvraft_base::{Disk, DiskError, DiskErrorKind, DiskFile, Instant, MemberId, Prng};
 pub use kvraft_trace::run::{Run, page};
 
-pub use clock::RATE_PPM;
-pub use heap::EventHeap;
-pub use kvraft_history::{
-    self as history, Call, History, Judgement, KeyModel, KeyState, LinearVerdict, Model, PastModel,
-    PastState, Place, Role, Searched, StoreModel, StoreState, WitnessViolation, Witnessed,
-    check_linear, check_linear_by_key, check_witness, judge, search,
-};
-pub use kvraft_simdisk::{
-    ChangePoint, ContentLoss, CopyCounts, CrashPolicy, DiskCosts, DiskStats, DiskTrouble, NameLoss,
-    SECTOR_SIZE_BYTES, SimDisk,
-};
-pub use network::{Endpoint, EndpointError, Network, NetworkConfig, NetworkStats, Partition};
+pub use kvraft_history::{self as history, Call, History, Model, Searched, judge};
+pub use kvraft_simdisk::{ChangePoint, SimDisk};
+pub use network::{Endpoint, EndpointError, NetworkConfig, Partition};
 pub use plan::{
-    Build, CLIENT_MAX, ClientPlan, CoordinatorFault, DRIFT_PPM_MAX, Decay, Fault, FaultChoice,
-    FaultKind, FaultKinds, Intent, MemberChange, MemberChoice, PAUSE_MIN, Part, Plan, PlanError,
-    PlannedOperation, Profile, RunConfig, Target, TimedFault,
+    Build, CLIENT_MAX, ClientPlan, CoordinatorFault, Decay, Fault, FaultChoice, FaultKind,
+    FaultKinds, Intent, MemberChange, MemberChoice, Part, Plan, PlanError, PlannedOperation,
+    Profile, RunConfig, Target, TimedFault,
 };
 pub use run::{
     Ending, Live, PlanRun, Report, Scenario, record_outline, record_past_violation,
     record_scenario, run_plan, run_scenario,
 };
-pub use search::{Trial, first_difference, run, run_bounded, sweep};
+pub use search::{run, sweep};
 pub use shrink::{Judged, Shrink, ShrinkStep, Shrunk, shrink};
-pub use trace::{Trace, TraceHash, TraceLine, digest};
 pub use types::{Choices, ClusterConfig, Counter, Counts, Rule, Violation};

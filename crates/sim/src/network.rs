@@ -88,7 +88,7 @@ pub enum Partition {
 
 /// All links of a simulation.
 #[derive(Clone, Debug)]
-pub struct Network {
+pub(crate) struct Network {
     config: NetworkConfig,
     /// Blocked directed links.
     blocked: BTreeSet<(Endpoint, Endpoint)>,
@@ -137,7 +137,7 @@ impl Throttle {
 
 /// Frame counters. The simulator itself counts frames that a partition drops on arrival.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NetworkStats {
+pub(crate) struct NetworkStats {
     /// Frames sent.
     pub sent_count: u64,
     /// Bytes sent.
@@ -155,7 +155,7 @@ pub struct NetworkStats {
 impl Network {
     /// Creates a network with all links up.
     #[must_use]
-    pub fn new(config: NetworkConfig) -> Self {
+    pub(crate) fn new(config: NetworkConfig) -> Self {
         Self {
             config,
             blocked: BTreeSet::new(),
@@ -172,7 +172,7 @@ impl Network {
 
     /// Sends a frame and returns the arrival time of each copy; empty if the frame is lost. Check
     /// [`Network::is_open`] again on each arrival.
-    pub fn send(
+    pub(crate) fn send(
         &mut self,
         now: Instant,
         from: Endpoint,
@@ -185,7 +185,7 @@ impl Network {
 
     /// Like [`Network::send`], on one of several connections between the endpoints. With FIFO
     /// links, order is preserved within a connection but not across connections.
-    pub fn send_on(
+    pub(crate) fn send_on(
         &mut self,
         connection: u8,
         now: Instant,
@@ -228,13 +228,13 @@ impl Network {
     }
 
     /// Draws whether a frame between servers is corrupted in transit.
-    pub fn draw_damage(&mut self, prng: &mut Prng) -> bool {
+    pub(crate) fn draw_damage(&mut self, prng: &mut Prng) -> bool {
         self.is_hit(self.config.corrupt_ppm, prng)
     }
 
     /// Whether frames from `from` can currently reach `to`.
     #[must_use]
-    pub fn is_open(&self, from: Endpoint, to: Endpoint) -> bool {
+    pub(crate) fn is_open(&self, from: Endpoint, to: Endpoint) -> bool {
         !self.blocked.contains(&(from, to))
             && !self.offline.contains(&from)
             && !self.offline.contains(&to)
@@ -243,49 +243,53 @@ impl Network {
     /// Whether the link from `from` to `to` is blocked, ignoring whether either endpoint is
     /// disconnected.
     #[must_use]
-    pub fn is_blocked(&self, from: Endpoint, to: Endpoint) -> bool {
+    pub(crate) fn is_blocked(&self, from: Endpoint, to: Endpoint) -> bool {
         self.blocked.contains(&(from, to))
     }
 
     /// The endpoints to which frames from `from` are currently held back, without loss.
-    pub fn clogged_from(&self, from: Endpoint, now: Instant) -> impl Iterator<Item = Endpoint> {
+    pub(crate) fn clogged_from(
+        &self,
+        from: Endpoint,
+        now: Instant,
+    ) -> impl Iterator<Item = Endpoint> {
         let clogged = self.clogged.iter().filter(move |(_, until)| now < **until);
         clogged.filter(move |((end, _), _)| *end == from).map(|((_, to), _)| *to)
     }
 
     /// Blocks frames from `from` to `to`, including those in flight.
-    pub fn block(&mut self, from: Endpoint, to: Endpoint) {
+    pub(crate) fn block(&mut self, from: Endpoint, to: Endpoint) {
         self.blocked.insert((from, to));
     }
 
     /// Lets frames from `from` to `to` pass again.
-    pub fn unblock(&mut self, from: Endpoint, to: Endpoint) {
+    pub(crate) fn unblock(&mut self, from: Endpoint, to: Endpoint) {
         self.blocked.remove(&(from, to));
     }
 
     /// Cuts an endpoint off from everything, clients included.
-    pub fn disconnect(&mut self, endpoint: Endpoint) {
+    pub(crate) fn disconnect(&mut self, endpoint: Endpoint) {
         self.offline.insert(endpoint);
     }
 
     /// Undoes [`Network::disconnect`].
-    pub fn reconnect(&mut self, endpoint: Endpoint) {
+    pub(crate) fn reconnect(&mut self, endpoint: Endpoint) {
         self.offline.remove(&endpoint);
     }
 
     /// Whether an endpoint is disconnected from everything.
     #[must_use]
-    pub fn is_offline(&self, endpoint: Endpoint) -> bool {
+    pub(crate) fn is_offline(&self, endpoint: Endpoint) -> bool {
         self.offline.contains(&endpoint)
     }
 
     /// Delays all frames sent on a link until the time `until`, without dropping them.
-    pub fn clog(&mut self, from: Endpoint, to: Endpoint, until: Instant) {
+    pub(crate) fn clog(&mut self, from: Endpoint, to: Endpoint, until: Instant) {
         self.clogged.insert((from, to), until);
     }
 
     /// Adds a delay with this mean and an exponential tail to one link. Zero removes it.
-    pub fn lag(&mut self, from: Endpoint, to: Endpoint, mean: Duration) {
+    pub(crate) fn lag(&mut self, from: Endpoint, to: Endpoint, mean: Duration) {
         if mean.is_zero() {
             self.lags.remove(&(from, to));
         } else {
@@ -295,7 +299,13 @@ impl Network {
 
     /// Limits a link to `rate_bytes` per second, with a queue of `queue_bytes`. Frames that
     /// overflow the queue are dropped.
-    pub fn throttle(&mut self, from: Endpoint, to: Endpoint, rate_bytes: u64, queue_bytes: u64) {
+    pub(crate) fn throttle(
+        &mut self,
+        from: Endpoint,
+        to: Endpoint,
+        rate_bytes: u64,
+        queue_bytes: u64,
+    ) {
         let rate_bytes = rate_bytes.max(1);
         let throttle = Throttle { rate_bytes, queue_bytes, free_at: Instant::ZERO };
         self.throttles.insert((from, to), throttle);
@@ -318,12 +328,12 @@ impl Network {
     }
 
     /// Undoes [`Network::throttle`].
-    pub fn unthrottle(&mut self, from: Endpoint, to: Endpoint) {
+    pub(crate) fn unthrottle(&mut self, from: Endpoint, to: Endpoint) {
         self.throttles.remove(&(from, to));
     }
 
     /// Blocks the links that `partition` names among `servers`, on top of what is blocked already.
-    pub fn partition(&mut self, partition: &Partition, servers: &[MemberId]) {
+    pub(crate) fn partition(&mut self, partition: &Partition, servers: &[MemberId]) {
         for &from in servers {
             for &to in servers {
                 if from != to && partition.blocks(from, to, servers) {
@@ -335,7 +345,7 @@ impl Network {
 
     /// Repairs all links that are blocked, held back, delayed or throttled. Disconnected endpoints
     /// stay disconnected.
-    pub fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.blocked.clear();
         self.clogged.clear();
         self.lags.clear();
@@ -352,7 +362,7 @@ impl Network {
 
     /// Links that are clogged, lag or are throttled.
     #[must_use]
-    pub fn slowed(&self) -> BTreeSet<(Endpoint, Endpoint)> {
+    pub(crate) fn slowed(&self) -> BTreeSet<(Endpoint, Endpoint)> {
         let links = self.clogged.keys().chain(self.lags.keys()).chain(self.throttles.keys());
         links.copied().collect()
     }
@@ -364,7 +374,7 @@ impl Network {
     /// The arrival times that [`Network::send`] returned for a slow link may be far in the future:
     /// 10,000 bytes take ten seconds at 1,000 bytes per second. That delay must not outlast the
     /// repair of the link.
-    pub fn relieve(&mut self, now: Instant, link: (Endpoint, Endpoint)) -> Option<Instant> {
+    pub(crate) fn relieve(&mut self, now: Instant, link: (Endpoint, Endpoint)) -> Option<Instant> {
         if self.throttles.contains_key(&link) {
             return None;
         }
@@ -380,7 +390,7 @@ impl Network {
 
     /// Returns the frame counters.
     #[must_use]
-    pub fn stats(&self) -> NetworkStats {
+    pub(crate) fn stats(&self) -> NetworkStats {
         self.stats
     }
 

@@ -36,7 +36,8 @@ use crate::{
     network::{Endpoint, Partition},
 };
 
-pub use clients::{CLIENT_MAX, ClientPlan, Intent, PAUSE_MIN, PlannedOperation};
+pub(crate) use clients::PAUSE_MIN;
+pub use clients::{CLIENT_MAX, ClientPlan, Intent, PlannedOperation};
 pub(crate) use directive::{Directive, DirectiveType, Milestone};
 pub(crate) use kinds::named_enum;
 pub use kinds::{FaultChoice, FaultKind, FaultKinds, Profile};
@@ -52,7 +53,7 @@ pub(crate) use text::{PlanLine, PlanReader, Words, header_error, read_lines};
 pub(crate) const DISK_RESERVE_BYTES: u64 = 8 << 20;
 
 /// The slowest and fastest clock rates ever drawn, from a starved machine to a runaway clock.
-pub const DRIFT_PPM_MAX: (u64, u64) = (250_000, 4_000_000);
+pub(crate) const DRIFT_PPM_MAX: (u64, u64) = (250_000, 4_000_000);
 
 /// The servers that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -15,25 +15,16 @@ use crate::{
     types::Choices,
 };
 
-pub use smaller::Trial;
-
 /// Runs a seed. The same seed and choices give the same outcome, always.
 #[must_use]
 pub fn run(seed: u64, choices: Choices) -> Report {
     run_scenario(Scenario::draw(seed, choices), &|| true)
 }
 
-/// Runs a seed like [`run`], and periodically calls `may_continue`. This lets the caller enforce a
-/// time limit, since the simulator has no real clock.
-#[must_use]
-pub fn run_bounded(seed: u64, choices: Choices, may_continue: &dyn Fn() -> bool) -> Report {
-    run_scenario(Scenario::draw(seed, choices), may_continue)
-}
-
 /// Runs a seed twice and returns the first differing event of each run. Returns `None` if the runs
 /// are identical, as determinism guarantees.
 #[must_use]
-pub fn first_difference(seed: u64, choices: Choices) -> Option<String> {
+fn first_difference(seed: u64, choices: Choices) -> Option<String> {
     let choices = Choices { trace_line_count: usize::MAX, ..choices };
     let left = run(seed, choices);
     let right = run(seed, choices);
@@ -68,7 +59,7 @@ mod tests {
     #[test]
     fn run_stops_at_the_time_limit() {
         let choices = Choices { ops_max: 60, servers: Some(5), ..Choices::default() };
-        let ended = (0..10).map(|seed| run_bounded(seed, choices, &|| false));
+        let ended = (0..10).map(|seed| run_scenario(Scenario::draw(seed, choices), &|| false));
         let ended = ended.filter(|report| report.violation.is_some());
         let mut placed_count = 0;
         for report in ended {

@@ -16,14 +16,14 @@ use crate::network::Endpoint;
 
 /// The rolling hash of a trace, without the stored events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TraceHash(u64);
+pub(crate) struct TraceHash(u64);
 
 impl TraceHash {
     /// The initial hash.
-    pub const EMPTY: Self = Self(0x6b76_7261_6674_0001);
+    pub(crate) const EMPTY: Self = Self(0x6b76_7261_6674_0001);
 
     /// Mixes in one number. Order matters.
-    pub fn mix(&mut self, number: u64) {
+    pub(crate) fn mix(&mut self, number: u64) {
         // Multiply two 64-bit values and XOR the halves of the 128-bit product, so that each input
         // bit affects every output bit.
         let left = self.0 ^ number.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -36,7 +36,7 @@ impl TraceHash {
     }
 
     /// Mixes in bytes and their length, so that the boundaries between slices affect the hash.
-    pub fn mix_bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn mix_bytes(&mut self, bytes: &[u8]) {
         self.mix(bytes.len() as u64);
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
@@ -47,14 +47,14 @@ impl TraceHash {
 
     /// The hash so far.
     #[must_use]
-    pub fn value(self) -> u64 {
+    pub(crate) fn value(self) -> u64 {
         self.0
     }
 }
 
 /// Hashes bytes, for use as an event's digest.
 #[must_use]
-pub fn digest(bytes: &[u8]) -> u64 {
+pub(crate) fn digest(bytes: &[u8]) -> u64 {
     let mut hash = TraceHash::EMPTY;
     hash.mix_bytes(bytes);
     hash.value()
@@ -62,17 +62,17 @@ pub fn digest(bytes: &[u8]) -> u64 {
 
 /// One event in readable form.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TraceLine {
+pub(crate) struct TraceLine {
     /// Number of the event in its run, from 0.
-    pub number: u64,
+    pub(crate) number: u64,
     /// The time of the event.
-    pub at: Instant,
+    pub(crate) at: Instant,
     /// The endpoint; `None` for a global event.
-    pub node: Option<Endpoint>,
+    pub(crate) node: Option<Endpoint>,
     /// The kind of event.
-    pub kind: &'static str,
+    pub(crate) kind: &'static str,
     /// A description of the event.
-    pub detail: String,
+    pub(crate) detail: String,
 }
 
 impl fmt::Display for TraceLine {
@@ -86,37 +86,24 @@ impl fmt::Display for TraceLine {
 
 /// A run's fingerprint and its last events.
 #[derive(Clone, Debug)]
-pub struct Trace {
+pub(crate) struct Trace {
     hash: TraceHash,
     count: u64,
     lines: VecDeque<TraceLine>,
     line_count_max: usize,
-    /// The hash after each block of events, if enabled.
-    marks: Option<Vec<u64>>,
 }
-
-/// The number of events between two stored hashes (marks).
-const MARK_EVENT_COUNT: u64 = 256;
 
 impl Trace {
     /// A trace that keeps the last `line_count_max` events as text.
     #[must_use]
-    pub fn new(line_count_max: usize) -> Self {
+    pub(crate) fn new(line_count_max: usize) -> Self {
         let hash = TraceHash::EMPTY;
-        Self { hash, count: 0, lines: VecDeque::new(), line_count_max, marks: None }
-    }
-
-    /// Also stores the hash periodically, so that [`Trace::first_difference`] can locate where two
-    /// runs diverged.
-    #[must_use]
-    pub fn with_marks(mut self) -> Self {
-        self.marks = Some(Vec::new());
-        self
+        Self { hash, count: 0, lines: VecDeque::new(), line_count_max }
     }
 
     /// Records an event. `digest` is hashed in place of the event's content; `detail` is called
     /// only if lines are kept.
-    pub fn record(
+    pub(crate) fn record(
         &mut self,
         at: Instant,
         node: Option<Endpoint>,
@@ -136,44 +123,17 @@ impl Trace {
             self.lines.push_back(line);
         }
         self.count += 1;
-        if let Some(marks) = &mut self.marks
-            && self.count.is_multiple_of(MARK_EVENT_COUNT)
-        {
-            marks.push(self.hash.value());
-        }
     }
 
     /// Fingerprint of all events so far.
     #[must_use]
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash.value()
     }
 
-    /// Number of events so far.
-    #[must_use]
-    pub fn count(&self) -> u64 {
-        self.count
-    }
-
     /// The last events, oldest first.
-    pub fn lines(&self) -> impl Iterator<Item = &TraceLine> {
+    pub(crate) fn lines(&self) -> impl Iterator<Item = &TraceLine> {
         self.lines.iter()
-    }
-
-    /// Returns the range of event numbers in which two traces first differ, or `None` if they are
-    /// equal. If both were created [`Trace::with_marks`], the range is narrowed to one block of
-    /// events.
-    #[must_use]
-    pub fn first_difference(&self, other: &Self) -> Option<std::ops::Range<u64>> {
-        if self.hash == other.hash && self.count == other.count {
-            return None;
-        }
-        let [left, right] = [self, other].map(|it| it.marks.as_deref().unwrap_or_default());
-        let equal_count = left.iter().zip(right).take_while(|(left, right)| left == right).count();
-        let start = equal_count as u64 * MARK_EVENT_COUNT;
-        let marked = equal_count < left.len().min(right.len());
-        let end = if marked { start + MARK_EVENT_COUNT } else { self.count.max(other.count) };
-        Some(start..end)
     }
 }
 
@@ -202,7 +162,7 @@ mod tests {
     use crate::network::Endpoint;
 
     fn run(line_count_max: usize, count: u64, odd: Option<u64>) -> Trace {
-        let mut trace = Trace::new(line_count_max).with_marks();
+        let mut trace = Trace::new(line_count_max);
         for number in 0..count {
             let node = Some(Endpoint::Server(MemberId(number % 3 + 1)));
             let content = if odd == Some(number) { 999 } else { number };
@@ -227,15 +187,6 @@ mod tests {
     }
 
     #[test]
-    fn marks_locate_the_first_difference() {
-        let trace = run(0, 2_000, None);
-        assert_eq!(trace.first_difference(&run(0, 2_000, None)), None);
-        assert_eq!(trace.first_difference(&run(0, 2_000, Some(600))), Some(512..768));
-        assert_eq!(trace.first_difference(&run(0, 2_000, Some(1_990))), Some(1_792..2_000));
-        assert_eq!(trace.first_difference(&run(0, 1_500, None)), Some(1_280..2_000));
-    }
-
-    #[test]
     fn last_events_print_in_columns() {
         let mut trace = run(3, 12, None);
         trace.record(Instant(1_250_000_000), None, "heal", 0, String::new);
@@ -245,7 +196,7 @@ mod tests {
              \u{20}     11      0.000011s s3    deliver      message 11\n\
              \u{20}     12      1.250000s world heal\n"
         );
-        assert_eq!((trace.lines().count(), trace.count()), (3, 13));
+        assert_eq!((trace.lines().count(), trace.count), (3, 13));
     }
 
     #[test]

@@ -80,7 +80,7 @@ pub enum Intent {
 pub const CLIENT_MAX: u64 = 64;
 
 /// The minimum backoff before a retry. `pause_max` must be at least this.
-pub const PAUSE_MIN: Duration = Duration::from_millis(20);
+pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 impl ClientPlan {
     /// A client with default settings and no session. Settings that a plan omits take these values.

@@ -8,7 +8,6 @@ mod lines;
 mod tests;
 
 use std::{
-    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
@@ -19,9 +18,9 @@ use kvraft_history::Action;
 
 use crate::{
     plan::{ClientPlan, Directive, GRAINS, Plan, TimedFault, rounded},
-    run::{EVENTS_BETWEEN_POLLS, Report, Scenario, run_scenario},
+    run::Scenario,
     shrink::Shrink,
-    types::{ClusterConfig, Rule},
+    types::ClusterConfig,
     workloads::validate_directive,
 };
 
@@ -29,49 +28,6 @@ pub(super) use items::Family;
 
 /// Settings that are not reset to their defaults, because each has its own shrinking strategy.
 const SHRUNK_SEPARATELY: [&str; 2] = ["servers", "first-phase"];
-
-/// The criteria for deciding whether a smaller run reproduces a failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Trial {
-    /// The check that must fail.
-    pub check: Rule,
-    /// A run with more events than this does not count as a reproduction.
-    pub event_count_max: u64,
-    /// The number of seeds tried besides the run's own. Removing an item changes the timing of
-    /// others, so the same failure may need another seed.
-    pub seed_count: u64,
-}
-
-impl Trial {
-    /// Creates the criteria for shrinking this run. Returns `None` if it has no violation.
-    #[must_use]
-    pub fn of(report: &Report) -> Option<Self> {
-        let check = report.violation.as_ref()?.check;
-        // Allow more events than the original run had, because fewer faults may mean more traffic.
-        let event_count_max = report.event_count * 2 + 2 * EVENTS_BETWEEN_POLLS;
-        Some(Self { check, event_count_max, seed_count: 2 })
-    }
-
-    /// Returns the candidate if it fails the same check, and the rule that it names, possibly with
-    /// another seed.
-    #[must_use]
-    pub fn fails(&self, candidate: &Scenario) -> Option<Scenario> {
-        let own = std::iter::once(candidate.seed);
-        let seeds = own.chain((0..self.seed_count).filter(|seed| *seed != candidate.seed));
-        let mut scenarios = seeds.map(|seed| Scenario { seed, ..candidate.clone() });
-        scenarios.find(|scenario| self.fails_with_own_seed(scenario))
-    }
-
-    fn fails_with_own_seed(&self, scenario: &Scenario) -> bool {
-        let polls_left = Cell::new(self.event_count_max / EVENTS_BETWEEN_POLLS);
-        let report = run_scenario(scenario.clone(), &|| {
-            polls_left.set(polls_left.get().saturating_sub(1));
-            polls_left.get() > 0
-        });
-        let expected = Scenario { check: Some(self.check), ..report.scenario };
-        report.violation.is_some_and(|violation| expected.expects(&violation))
-    }
-}
 
 impl Shrink for Scenario {
     fn item_count(&self) -> usize {

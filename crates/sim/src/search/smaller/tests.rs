@@ -1,7 +1,8 @@
 use super::*;
 use crate::{
-    run::{Failure, Horizon, run_plan},
+    run::{Failure, Horizon, run_plan, run_scenario},
     search::sweep::{minimize, tests::Sequential},
+    types::Rule,
     world::Stage,
 };
 
@@ -90,8 +91,8 @@ fn violation_of_another_rule_is_noted_and_does_not_count_as_a_reproduction() {
     assert_eq!(named.rule.unwrap().check(), Rule::Linearizable);
     let run = run_plan(named.clone(), false);
     assert!(run.notes[0].ends_with("the run ends with a different violation"));
-    let trial = Trial::of(&run.report).unwrap();
-    assert!(trial.fails(&parse(STALE_READ)).is_some());
-    assert!(trial.fails(&named).is_none());
+    let violation = run.report.violation.unwrap();
+    assert!(parse(STALE_READ).expects(&violation));
+    assert!(!named.expects(&violation));
     assert!("rule x".parse::<Scenario>().unwrap_err().reason.starts_with("no such rule: x"));
 }
