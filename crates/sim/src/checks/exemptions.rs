@@ -70,10 +70,6 @@ exemptions! {
     PERIODIC_WORK: "periodic-work",
 }
 
-/// The names of former exemptions. Machine-readable output keeps them, with a count of 0.
-pub(crate) const RETIRED: &[&str] =
-    &["compacted-damage", "suspend-with-lease-reads", "torn-tail", "uncommitted-backup"];
-
 /// Whether work on `copy`, a copy of a server's disk, may fail under [`UNREPAIRED_DISK`]: it or
 /// the server has read unrepaired damage, or the table was discarded. Counts that use.
 pub(super) fn exempt_if_unrepaired(server: &Server, copy: &SimDisk, out: &mut Findings) -> bool {

@@ -14,7 +14,7 @@ use crate::{
     plan::TimedFault,
     run::Report,
     trace::digest,
-    types::{Counted, Counter, Counts, Exemption, RequestKind, Rule},
+    types::{Counted, Counter, Counts, RequestKind, Rule},
 };
 
 /// The overall result of a sweep.
@@ -191,11 +191,7 @@ impl Totals {
     /// Returns how often each exemption relaxed a check or held back a fault.
     #[must_use]
     pub fn exemptions(&self) -> Vec<(&'static str, u64)> {
-        let all = exemptions::ALL
-            .iter()
-            .copied()
-            .chain(exemptions::RETIRED.iter().copied().map(Exemption));
-        all.map(|exemption| (exemption.0, self.counts.get(exemption))).collect()
+        exemptions::ALL.iter().map(|&exemption| (exemption.0, self.counts.get(exemption))).collect()
     }
 
     /// Returns every pair of a server's transient state and a kind of request, with the number of
