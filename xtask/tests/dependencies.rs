@@ -195,7 +195,7 @@ fn folders_depend_only_on_earlier_folders() {
         let layers: Vec<_> = layers.split(' ').collect();
         for (file, source) in sources(name) {
             let module = file.split(['/', '.']).next().unwrap();
-            if ["lib", "main", "tests", "fuzzing", "compat"].contains(&module)
+            if ["lib", "main", "tests", "fuzzing"].contains(&module)
                 || TESTS_ACROSS_LAYERS.contains(&(name, &file))
             {
                 continue;
@@ -204,9 +204,7 @@ fn folders_depend_only_on_earlier_folders() {
             let allowed = &layers[..=rank.unwrap_or_else(|| panic!("add {module} to LAYERS"))];
             let used = crate_paths(&source);
             // Any module may export its former names, and its tests may use the shared helpers.
-            let upward = used
-                .iter()
-                .filter(|it| *it != "compat" && *it != "tests" && !allowed.contains(&it.as_str()));
+            let upward = used.iter().filter(|it| *it != "tests" && !allowed.contains(&it.as_str()));
             wrong.extend(upward.map(|used| format!("{name}/src/{file} uses crate::{used}")));
         }
     }
