@@ -40,7 +40,7 @@ pub use api::{
     },
     changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, KeyChange,
-        LostPart, PinnedRecord,
+        LostPart,
     },
     command::{
         Command, Origin, SessionOp, is_auth_change, is_lease_change, is_lease_upkeep, set_time,
@@ -107,6 +107,6 @@ pub use types::{
     work_budget::WorkBudget,
 };
 pub use watch::{
-    DeferredEvents, Event, EvictionCause, WATCHER_COUNT_MAX, WatchBacklog, WatchHub, WatchIn,
-    WatchOptions, WatchOut, WatchOutbox, WatchRequest, WatchResponse, decode_events,
+    DeferredEvents, Event, EventPiece, EvictionCause, WATCHER_COUNT_MAX, WatchBacklog, WatchHub,
+    WatchIn, WatchOptions, WatchOut, WatchOutbox, WatchRequest, WatchResponse, decode_events,
 };

@@ -12,8 +12,8 @@ const RESULT_SIZE_BYTES: usize = 32;
 /// Too few keys are shorter than this to fill any memory.
 const SHORT_KEY_BYTES: u64 = 3;
 
-/// The peak memory of deleting `count` keys in one entry. Each key is copied to the overlay, a
-/// memtable and a flush.
+/// The peak memory of deleting `count` keys in one entry. Each key is copied to the overlay and to
+/// a memtable. The third copy covers the flush, and the first slices of a following deletion.
 #[must_use]
 pub fn deletion_memory(count: u64, keys_size_bytes: u64) -> u64 {
     count * 170 + keys_size_bytes * 3

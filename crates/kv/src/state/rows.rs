@@ -98,7 +98,9 @@ impl Rows {
         let count = u32::try_from(ends.len()).expect("the tombstone count fits in u32");
         let ends_size = size_of::<u32>() * ends.len();
         self.size_bytes += writer.len() + ends_size + PIECE_OVERHEAD_BYTES;
-        self.pieces.push(Piece { first: self.count - count, bytes: writer.finish(), ends });
+        // Copied, because the writer's spare capacity can be as large as its contents.
+        let bytes = Bytes::copy_from_slice(writer.as_slice());
+        self.pieces.push(Piece { first: self.count - count, bytes, ends });
     }
 
     /// The record of the put at `rev`, or `None` if these rows do not contain it.

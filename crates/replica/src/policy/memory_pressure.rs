@@ -8,7 +8,9 @@
 //! - a put is rejected only if deleting data would end the shortage;
 //! - a leased key is admitted only if deleting all leased keys at once fits. That depends only on
 //!   the replicated state, so a member also protects the peers that have the same limit;
-//! - reads, deletions and keep-alives never wait for the shortage to end.
+//! - reads, deletions and keep-alives never wait for the shortage to end;
+//! - a deletion is rejected only if it would not fit into an idle server. One that follows another
+//!   waits for that one's flush when it is applied, on every member.
 
 use std::time::Duration;
 
@@ -100,7 +102,8 @@ impl MemoryGovernor {
         let index_bytes = if kv.is_index_on_disk() { 0 } else { state.index };
         self.state_bytes = (index_bytes + state.leases + state.sessions) as u64;
         self.leased_bytes = state.leases as u64 + state.leased_deletion;
-        let room_bytes = self.deletion_room_bytes(state.leases as u64);
+        // The measured memory may include an earlier deletion, so it must not lower this limit.
+        let room_bytes = self.data_bytes_max().saturating_sub(state.leases as u64);
         self.deletion_bytes_max = kv.deletion_memory_max(room_bytes);
         state
     }
@@ -109,14 +112,6 @@ impl MemoryGovernor {
     fn data_bytes_max(&self) -> u64 {
         let quarter = self.limit_bytes / 4;
         3 * quarter - BASE_BYTES.min(quarter)
-    }
-
-    /// The memory for one deletion: what the leases leave, as far as it is free. Most of it remains
-    /// available in a shortage, because caches then shrink, and an operator must be able to delete.
-    fn deletion_room_bytes(&self, leases_bytes: u64) -> u64 {
-        let room_bytes = self.data_bytes_max().saturating_sub(leases_bytes);
-        let free_bytes = (self.limit_bytes / 16 * 15).saturating_sub(self.used_bytes);
-        free_bytes.clamp(room_bytes / 5 * 4, room_bytes)
     }
 
     /// The pressure at the last measurement.
@@ -229,12 +224,6 @@ mod tests {
         assert!(High.admits_connection(1000));
         let revoke = Request::RevokeLease { lease: LeaseId(1) };
         assert_eq!(governor(99, 99).admit_write(&revoke, Duration::ZERO), Propose);
-    }
-
-    #[test]
-    fn deletion_limit_falls_with_free_memory_by_at_most_a_fifth() {
-        let room_mib = |used_mib| governor(used_mib, 0).deletion_room_bytes(9 << 20) >> 20;
-        assert_eq!([20, 50, 99].map(room_mib), [50, 43, 40]);
     }
 
     #[test]

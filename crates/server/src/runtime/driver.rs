@@ -13,6 +13,7 @@
 //! - the first [`Fatal`](kvraft_replica::Fatal) error ends the server through `on_fatal`;
 //!   nothing is retried.
 
+mod bulk_reads;
 mod condition;
 mod core;
 mod direct_reads;
@@ -62,7 +63,6 @@ use self::{
 use crate::{
     observe::audit::ExpiryObserver,
     observe::metrics::{Metrics, ReadTimer, TurnObserver},
-    os::blocking::on_thread,
     runtime::{
         edge::ServerEdge,
         flight::Flight,
@@ -369,7 +369,9 @@ impl Driver {
         let read_timer = is_timed.then(|| self.metrics.operations.time_read());
         let is_read = matches!(request, ClientRequest::Query { .. });
         let input = CoreIn::Request(ticket, request, waiter);
-        if is_read {
+        if bulk_reads::is_bulk_read(&input) {
+            self.core.send(input);
+        } else if is_read {
             self.core.put_read(input);
         } else {
             self.core.put_and_step(input);
@@ -387,8 +389,7 @@ impl Driver {
     /// Reads the pairs of a batch that are in the table, without the core. Also returns a batch of
     /// the others, if there are any.
     pub(crate) async fn read_stored(&self, batch: PairBatch) -> (StoredPairs, Option<PairBatch>) {
-        let direct_reads = Arc::clone(&self.direct_reads);
-        on_thread(move || direct_reads.read(batch)).await
+        Arc::clone(&self.direct_reads).read_in_background(batch).await
     }
 
     pub(crate) fn watch(&self) -> WatchStream {
@@ -487,7 +488,10 @@ impl Driver {
 fn start_tasks(core: &Arc<CoreInbox>, watch_task: WatchTask, metrics: &Metrics, clock: Clock) {
     tokio::spawn(Arc::clone(core).step_for_readers());
     let core = Arc::clone(core);
-    let deliver = move |input| core.put_and_step(CoreIn::Lane(input));
+    let deliver = move |input| {
+        let input = CoreIn::Lane(input);
+        if bulk_reads::is_bulk_read(&input) { core.send(input) } else { core.put_and_step(input) }
+    };
     tokio::spawn(watch_task.run(Arc::clone(&metrics.watch), move || clock.instant(), deliver));
 }
 

@@ -11,8 +11,8 @@ use super::{
     until,
 };
 
-/// A deletion may take 32 MiB, which is enough for 10,584 of these keys. If this process uses much
-/// memory, the limit falls to 8,467.
+/// A deletion may take 32 MiB, which is enough for 10,584 of these keys, however much memory is in
+/// use at the time.
 #[apply(simulated_test)]
 async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
     let directory = tempfile::tempdir().unwrap();
@@ -44,6 +44,6 @@ async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
     };
     let rejected = delete_before("10600").await.unwrap_err();
     assert!(rejected.message().contains("not enough memory"), "{rejected}");
-    assert_eq!(delete_before("08400").await.unwrap().into_inner().deleted, 8_400);
+    assert_eq!(delete_before("10500").await.unwrap().into_inner().deleted, 10_500);
     server.stop().await;
 }

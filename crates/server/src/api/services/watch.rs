@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::stream;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use kvraft_kv::{DeferredEvents, EvictionCause, WatchRequest, WatchResponse};
+use kvraft_kv::{EvictionCause, WatchRequest, WatchResponse};
 use kvraft_proto::etcdserverpb::{
     self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
 };
@@ -31,10 +31,7 @@ use super::{
     watch_permissions::WatchPermissions,
 };
 use crate::{
-    api::{
-        call_context::CallContext,
-        message::{GRPC_ENCODING, ReservedBody, grpc_response},
-    },
+    api::message::{GRPC_ENCODING, ReservedBody, grpc_response},
     observe::metrics::WatchStreamCount,
     runtime::{
         client_memory::Account,
@@ -147,13 +144,8 @@ impl FrameSource {
     async fn next(&mut self) -> Result<Bytes, Status> {
         let Self { client, account, end_conditions, frames } = self;
         loop {
-            if let Some(frame) = frames.take().map_err(end_status)? {
+            if let Some(frame) = frames.next(&client.service, account).await? {
                 return Ok(frame);
-            }
-            if let Some(piece) = frames.take_deferred().map_err(end_status)? {
-                let call = CallContext::new(Arc::clone(account));
-                // Boxed, so that the futures of idle streams stay small.
-                return Box::pin(call.scope(encode_deferred(&client.service, piece))).await;
             }
             let message = tokio::select! {
                 message = client.next() => message?,
@@ -168,16 +160,6 @@ impl FrameSource {
             }
         }
     }
-}
-
-/// Reads the previous values of a part of a large revision, and encodes its events.
-async fn encode_deferred(service: &Service, piece: DeferredEvents) -> Result<Bytes, Status> {
-    let reservation = service.reserve_batch(piece.size_bytes(), false).await?;
-    let rows = match piece.previous_pairs() {
-        Some(batch) => service.read_batch(batch).await?,
-        None => Vec::new(),
-    };
-    Ok(reservation.attach(piece.encode(&rows)))
 }
 
 /// The server's state for one client's `Watch` call.
@@ -298,7 +280,7 @@ impl Client {
     }
 }
 
-fn end_status(end: StreamEnd) -> Status {
+pub(super) fn end_status(end: StreamEnd) -> Status {
     match end {
         StreamEnd::ServerStopped => errors::stopped(errors::Certainty::Failed),
         StreamEnd::Evicted(EvictionCause::Stalled) => Status::unavailable(
