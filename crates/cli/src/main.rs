@@ -19,13 +19,17 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::{path::Path, process::ExitCode};
+use std::{num::NonZero, path::Path, process::ExitCode, thread::available_parallelism};
 
 use anyhow::{Context as _, Result};
 use clap::CommandFactory as _;
 use kvraft_client::diagnosis::remove_url_credentials;
+use tokio::runtime::Builder;
 
 use self::arguments::{Arguments, Command, CompletionArgs};
+
+/// A server's blocking threads for reads, snapshot downloads, name lookups and the watch hub.
+const IO_THREAD_COUNT_MAX: usize = 24;
 
 fn main() -> ExitCode {
     kvraft_server::set_memory_release_hook(allocator::release_free_pages);
@@ -57,8 +61,8 @@ fn describe(error: &anyhow::Error) -> String {
 fn run(command: Command) -> Result<ExitCode> {
     match command {
         Command::Cluster(args) => block_on(daemons::cluster::run(args)),
-        Command::Server(args) => block_on(daemons::server::run(*args)),
-        Command::Etcd(args) => block_on(daemons::etcd::run(args)),
+        Command::Server(args) => serve(daemons::server::run(*args)),
+        Command::Etcd(args) => serve(daemons::etcd::run(args)),
         Command::Put(args) => block_on(done(keys::kv::put(args))),
         Command::Get(args) => block_on(done(keys::kv::get(args))),
         Command::Del(args) => block_on(done(keys::kv::del(args))),
@@ -130,7 +134,24 @@ fn write_man_pages(directory: &Path) -> Result<()> {
 
 /// Runs an async command on a new runtime.
 fn block_on(command: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
-    let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
+    block_on_runtime(&mut Builder::new_multi_thread(), command)
+}
+
+/// Runs a server, with a bounded number of threads.
+///
+/// A full blocking pool only delays work. The only blocking tasks that wait for each other are those
+/// of snapshot downloads, which take at most four threads.
+fn serve(command: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
+    // Conversions and password hashes each use up to half of the cores.
+    let count = available_parallelism().map_or(1, NonZero::get) + IO_THREAD_COUNT_MAX;
+    block_on_runtime(Builder::new_multi_thread().max_blocking_threads(count), command)
+}
+
+fn block_on_runtime(
+    builder: &mut Builder,
+    command: impl Future<Output = Result<ExitCode>>,
+) -> Result<ExitCode> {
+    let runtime = builder.enable_all().build().context("cannot start the runtime")?;
     let outcome = runtime.block_on(command);
     // Do not wait for blocking threads: a read from the terminal cannot be interrupted.
     runtime.shutdown_background();

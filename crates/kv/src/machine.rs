@@ -5,6 +5,7 @@ pub(crate) mod applying;
 mod changes;
 mod deletion_limit;
 pub(crate) mod disk_demand;
+mod events;
 mod expansion;
 mod index_work;
 pub(crate) mod kv;

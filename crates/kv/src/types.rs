@@ -4,6 +4,7 @@
 pub(crate) mod codec;
 pub(crate) mod damage;
 pub(crate) mod disk_cost;
+pub(crate) mod event;
 pub(crate) mod indexed_change;
 pub(crate) mod key_value;
 pub(crate) mod meta;

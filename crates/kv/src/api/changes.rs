@@ -1,11 +1,11 @@
 //! The requests with which the watch hub reads changes in revision order, and their responses.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use kvraft_base::Revision;
 
-use crate::types::{indexed_change::IndexedChange, span_set::SpanSet};
+use crate::types::{span::Span, span_set::SpanSet};
 
 /// A position in the sequence of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -64,6 +64,8 @@ impl ChangesRequest {
 pub struct KeyChange {
     /// The revision of the change.
     pub revision: i64,
+    /// The number of earlier changes in that revision.
+    pub sub: u32,
     /// The key.
     pub key: Bytes,
     /// Whether the key was deleted.
@@ -74,13 +76,7 @@ pub struct KeyChange {
     pub prev_kv: Option<Bytes>,
     /// The part that is missing because its record is lost. Watchers that need it must fail.
     pub lost: Option<LostPart>,
-    /// The record of `prev_kv`, which a large revision keeps in place of the value.
-    pub prev_record: Option<PinnedRecord>,
 }
-
-/// A reference to a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PinnedRecord(pub(crate) IndexedChange);
 
 /// The part of a [`KeyChange`] whose record is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,4 +115,47 @@ pub struct ChangePage {
     pub changes: Vec<KeyChange>,
     /// The position to continue from. All changes before its revision have been read.
     pub next: Cursor,
+}
+
+/// A watcher's key range and filters.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Interest {
+    pub(crate) key: Bytes,
+    /// As in a range request: empty selects the single key, and `"\0"` is unbounded.
+    pub(crate) range_end: Bytes,
+    pub(crate) with_prev: bool,
+    pub(crate) no_put: bool,
+    pub(crate) no_delete: bool,
+}
+
+impl Interest {
+    pub(crate) fn keys_size_bytes(&self) -> usize {
+        self.key.len() + self.range_end.len()
+    }
+
+    /// Whether the filters admit this kind of change.
+    pub(crate) fn wants(&self, is_delete: bool) -> bool {
+        if is_delete { !self.no_delete } else { !self.no_put }
+    }
+
+    /// Whether a change of `key` is an event for the watcher.
+    pub(crate) fn matches(&self, key: &[u8], is_delete: bool) -> bool {
+        let span = Span::new(&self.key, &self.range_end);
+        let is_inside = span.interval(&[]).is_some_and(|keys| keys.contains(key));
+        self.wants(is_delete) && (is_inside || span.single() == Some(key))
+    }
+}
+
+/// Consecutive events of one revision, which the hub has measured but not kept.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct EventRange {
+    pub(crate) revision: i64,
+    /// The sub-revisions from the first event to the last.
+    pub(crate) subs: Range<u32>,
+    /// Only the events before this sub-revision have their previous value. A compaction may have
+    /// removed the others while the hub measured them.
+    pub(crate) previous_end: u32,
+    pub(crate) interest: Interest,
+    /// The size of the encoded events.
+    pub(crate) size_bytes: usize,
 }

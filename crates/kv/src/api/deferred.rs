@@ -17,11 +17,14 @@ use std::{
     hash::{Hash, Hasher},
 };
 
-use crate::types::{
-    indexed_change::IndexedChange,
-    key_value::{KeyValue, field_size},
-    record_pin::RecordPin,
-    rev_key::RevKey,
+use crate::{
+    api::changes::EventRange,
+    types::{
+        indexed_change::IndexedChange,
+        key_value::{KeyValue, field_size},
+        record_pin::RecordPin,
+        rev_key::RevKey,
+    },
 };
 
 /// The maximum number of pairs in a `PairBatch`, which bounds its table lookups.
@@ -148,7 +151,13 @@ impl DeferredPairs {
         let following = self.pairs.iter().take(self.batch_length(size_bytes_max));
         let following = following.filter_map(PairRef::whole_record).map(|it| it.rev).collect();
         let has_predecessor = std::mem::replace(&mut self.has_begun, true);
-        Some(PairBatch { pairs, compacted: self.compacted, following, has_predecessor })
+        Some(PairBatch {
+            pairs,
+            events: None,
+            compacted: self.compacted,
+            following,
+            has_predecessor,
+        })
     }
 
     /// The number of leading pairs that fit into one batch, but at least 1.
@@ -180,6 +189,8 @@ impl Hash for DeferredPairs {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PairBatch {
     pub(crate) pairs: Vec<PairRef>,
+    /// The events of a watch response, in place of `pairs`. They are read as one row.
+    pub(crate) events: Option<Box<EventRange>>,
     pub(crate) compacted: i64,
     /// The records of the next batch.
     pub(crate) following: Box<[RevKey]>,
@@ -191,7 +202,14 @@ impl PairBatch {
     /// The total size of the encoded pairs.
     #[must_use]
     pub fn encoded_size(&self) -> usize {
-        self.pairs.iter().map(PairRef::encoded_size).sum()
+        let events_size = self.events.as_ref().map_or(0, |events| events.size_bytes);
+        events_size + self.pairs.iter().map(PairRef::encoded_size).sum::<usize>()
+    }
+
+    /// Whether the batch has the events of a watch response, which only a query can read.
+    #[must_use]
+    pub fn has_events(&self) -> bool {
+        self.events.is_some()
     }
 
     /// The approximate memory size of the references to the pairs.

@@ -13,7 +13,6 @@ use kvraft_base::{Damage, Records, Revision, RowVisitor, TableId, Writer};
 use crate::{
     api::changes::{
         ChangePage, ChangesError, ChangesRequest, ChangesResponse, Cursor, KeyChange, LostPart,
-        PinnedRecord,
     },
     machine::kv::Kv,
     types::{
@@ -21,10 +20,11 @@ use crate::{
         indexed_change::IndexedChange,
         key_value::{Fields, encode_deleted, encode_tombstone},
         rev_key::RevKey,
-        span_set::SpanSet,
         work_budget::WorkBudget,
     },
 };
+
+type RecordVisitor<'a> = dyn FnMut(RevKey, Bytes) -> Result<ControlFlow<()>, Damage> + 'a;
 
 impl Kv {
     /// The newest revision whose changes are all available.
@@ -64,28 +64,15 @@ impl Kv {
             }
             budget.spend_put(row.len());
             // The previous value of a change at the compaction revision has been compacted.
-            let with_prev = (rev.main > compacted).then_some(&*wanted.with_prev);
-            let change = self.change(records, with_prev, (rev, row), budget)?;
-            if let Some(prev_kv) = &change.prev_kv {
-                budget.spend_record(prev_kv.len());
-            }
-            changes.push(change);
+            let with_prev = |key: &[u8]| rev.main > compacted && wanted.with_prev.contains(key);
+            changes.push(self.change(records, &with_prev, (rev, row), budget)?);
             if budget.is_spent() {
                 next = Cursor { revision: rev.main, sub: rev.sub + 1 };
                 return Ok(ControlFlow::Break(()));
             }
             Ok::<_, Damage>(ControlFlow::Continue(()))
         };
-        match self.overlay.queued_from(from.revision, from.sub) {
-            Some(rows) => {
-                for (rev, row) in rows {
-                    if add(rev, row)?.is_break() {
-                        break;
-                    }
-                }
-            }
-            None => self.scan_from(records, from, &mut add)?,
-        }
+        self.visit_records(records, from, &mut add)?;
         Ok(Some(ChangesResponse {
             wanted: wanted.clone(),
             found: Ok(ChangePage { changes, next }),
@@ -93,12 +80,20 @@ impl Kv {
     }
 
     /// Passes the records from `from` on to `add`, from both the table and the overlay.
-    fn scan_from(
+    pub(super) fn visit_records(
         &self,
         records: &dyn Records,
         from: Cursor,
-        add: &mut dyn FnMut(RevKey, Bytes) -> Result<ControlFlow<()>, Damage>,
+        add: &mut RecordVisitor<'_>,
     ) -> Result<(), Damage> {
+        if let Some(rows) = self.overlay.queued_from(from.revision, from.sub) {
+            for (rev, row) in rows {
+                if add(rev, row)?.is_break() {
+                    break;
+                }
+            }
+            return Ok(());
+        }
         let mut outcome = Ok(());
         let first = (from.revision, from.sub);
         let scan_table =
@@ -116,10 +111,10 @@ impl Kv {
     }
 
     /// Converts a record into a change for watchers.
-    fn change(
+    pub(super) fn change(
         &self,
         records: &dyn Records,
-        with_prev: Option<&SpanSet<Bytes>>,
+        with_prev: &dyn Fn(&[u8]) -> bool,
         (rev, row): (RevKey, Bytes),
         budget: &mut WorkBudget,
     ) -> Result<KeyChange, Damage> {
@@ -128,16 +123,17 @@ impl Kv {
         // Look up the previous value only if a watcher wants it, because few do and the lookup
         // dominates the cost here.
         let mut prev_kv = None;
-        let mut prev_record = None;
         let mut lost = self.lost.key_of(rev).map(|_| LostPart::Pair);
-        if with_prev.is_some_and(|keys| keys.contains(&key))
+        if with_prev(&key)
             && let Some(before) = self.predecessor(records, &key, rev, budget)?
         {
             match self.lost.key_of(before.rev) {
                 Some(_) => lost = lost.or(Some(LostPart::Previous)),
                 None => prev_kv = self.overlay.read_record(records, before.rev)?,
             }
-            prev_record = prev_kv.is_some().then_some(PinnedRecord(before));
+            if let Some(prev_kv) = &prev_kv {
+                budget.spend_record(prev_kv.len());
+            }
         }
 
         // A tombstone stores only the key, but its event also has the revision.
@@ -149,7 +145,7 @@ impl Kv {
             row
         };
         let is_delete = rev.tombstone;
-        Ok(KeyChange { revision: rev.main, key, is_delete, kv, prev_kv, lost, prev_record })
+        Ok(KeyChange { revision: rev.main, sub: rev.sub, key, is_delete, kv, prev_kv, lost })
     }
 
     /// The change that holds the value of `key` before the revision of `rev`, if there is one.

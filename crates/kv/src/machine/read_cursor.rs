@@ -19,11 +19,12 @@ use kvraft_base::{Damage, Index, Records, Revision};
 use crate::{
     api::{
         auth::{Action, Requester},
+        deferred::PairBatch,
         request::{Compare, CompareTarget, Query, RangeRequest, RequestOp},
         request_error::RequestError,
         response::{Answer, LeaseAnswer, RangeResponse, ResponseOp, TxnResponse},
     },
-    machine::kv::Kv,
+    machine::{events::EventCursor, kv::Kv},
     read::{
         hash::HashCursor,
         keys_size::KeysSizeCursor,
@@ -72,6 +73,8 @@ enum Stage {
     Range(RangeCursor),
     /// The encoded pairs that a `Query::Pairs` has read so far.
     Pairs(Vec<Bytes>),
+    /// A `Query::Pairs` for the events of a watch response.
+    Events(EventCursor),
     Hash(HashCursor),
     KeysSize(KeysSizeCursor),
     /// All ranges are done.
@@ -126,6 +129,7 @@ impl ReadCursor {
         let stage_size_bytes = match &progress.stage {
             Stage::Range(range) => range.size_bytes(),
             Stage::Pairs(rows) => rows.iter().map(Bytes::len).sum(),
+            Stage::Events(events) => events.size_bytes(),
             Stage::Compare(_) | Stage::Hash(_) | Stage::KeysSize(_) | Stage::Done => 0,
         };
         stage_size_bytes + progress.done_size_bytes
@@ -216,8 +220,7 @@ impl Kv {
             // Permission checks never wait: auth changes are never partially applied, and lease
             // keep-alives, which need this check, must not be delayed.
             Query::CheckAccess(_) => return true,
-            // A compaction cannot affect deferred pairs: their records are pinned, and are read
-            // without the index.
+            // A compaction cannot affect deferred pairs or events, because they are pinned.
             Query::Pairs(_) => return true,
             // A hash needs all records of a deletion.
             Query::Hash | Query::HashKv { .. } if self.is_expanding() => return false,
@@ -302,7 +305,7 @@ impl Kv {
         budget: &mut WorkBudget,
     ) -> Result<Option<Answer>, ReadError> {
         let progress = reading.progress.take();
-        let mut progress = match progress.filter(|it| it.outlives(self.meta.compacted)) {
+        let progress = match progress.filter(|it| it.outlives(self.meta.compacted)) {
             Some(progress) => progress,
             // Start the query, or restart and authorize it again if its revision was compacted.
             None => {
@@ -314,6 +317,17 @@ impl Kv {
                 self.begin(records, &reading.query)?
             }
         };
+        self.advance_stages(records, reading, progress, budget)
+    }
+
+    /// Continues a query that has begun, and stores its progress if the budget runs out.
+    fn advance_stages(
+        &self,
+        records: &dyn Records,
+        reading: &mut ReadCursor,
+        mut progress: Progress,
+        budget: &mut WorkBudget,
+    ) -> Result<Option<Answer>, ReadError> {
         let view = self.view_at(records, progress.revision);
         loop {
             match &mut progress.stage {
@@ -350,6 +364,11 @@ impl Kv {
                     };
                     if batch.advance(&view, rows, budget)? {
                         return Ok(Some(Answer::Pairs(std::mem::take(rows))));
+                    }
+                }
+                Stage::Events(cursor) => {
+                    if let Some(events) = self.read_events(records, cursor, budget)? {
+                        return Ok(Some(Answer::Pairs(vec![events])));
                     }
                 }
                 Stage::Hash(hash) => {
@@ -433,6 +452,9 @@ impl Kv {
                 Stage::Compare(CompareCursor::default())
             }
             Query::HashKv { revision } => Stage::Hash(HashCursor::of_revision(&view, *revision)?),
+            Query::Pairs(PairBatch { events: Some(range), .. }) => {
+                Stage::Events(EventCursor::new(range))
+            }
             Query::Pairs(batch) => Stage::Pairs(Vec::with_capacity(batch.pairs.len())),
             Query::KeysSize(_) => Stage::KeysSize(KeysSizeCursor::default()),
             Query::Hash => Stage::Hash(HashCursor::of_all_records()),
@@ -472,7 +494,7 @@ impl Progress {
             Stage::Range(range) => compacted <= range.at,
             Stage::Compare(_) | Stage::KeysSize(_) => compacted <= self.revision,
             Stage::Hash(_) => compacted == self.compacted,
-            Stage::Pairs(_) | Stage::Done => true,
+            Stage::Pairs(_) | Stage::Events(_) | Stage::Done => true,
         }
     }
 

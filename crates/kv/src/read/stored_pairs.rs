@@ -36,6 +36,10 @@ impl PairBatch {
     /// others, if there are any.
     #[must_use]
     pub fn read_stored(mut self, table: &dyn Records) -> (StoredPairs, Option<Self>) {
+        if self.has_events() {
+            // Finding a previous value needs the index.
+            return (StoredPairs { rows: vec![None] }, Some(self));
+        }
         let head = |pair: &PairRef| match pair {
             PairRef::Head(head) => Some(Bytes::copy_from_slice(head)),
             PairRef::Record { .. } => None,

@@ -3,6 +3,7 @@
 
 mod compacted;
 mod damaged;
+mod deferred;
 mod fixture;
 mod growth;
 mod large;
@@ -54,7 +55,8 @@ struct Client {
     received: Vec<Event>,
     /// The revision up to which the client has received all events.
     upto: i64,
-    unread: usize,
+    /// The responses of a slow client. Their deferred events are read only when it continues.
+    unread: Vec<WatchResponse>,
     compacted: Option<i64>,
 }
 
@@ -90,10 +92,9 @@ impl Run {
     fn receive(&mut self, stream: u64, response: &WatchResponse, inbox: &mut Vec<WatchIn>) {
         let client = &mut self.clients[usize::try_from(stream).unwrap()];
         if self.is_slow {
-            client.unread += response.size_bytes();
-        } else {
-            inbox.push(WatchIn::Sent { stream, size_bytes: response.size_bytes() });
+            return client.unread.push(response.clone());
         }
+        inbox.push(WatchIn::Sent { stream, size_bytes: response.size_bytes() });
         if response.compact_revision != 0 {
             client.compacted = Some(response.compact_revision);
             return;
@@ -118,11 +119,12 @@ impl Run {
 
     fn read_all(&mut self, slice_size_bytes: usize) {
         self.is_slow = false;
-        let taken = self.clients.iter_mut().enumerate().map(|(stream, client)| WatchIn::Sent {
-            stream: stream as u64,
-            size_bytes: std::mem::take(&mut client.unread),
-        });
-        let taken = taken.collect();
+        let mut taken = Vec::new();
+        for number in 0..self.clients.len() {
+            for response in std::mem::take(&mut self.clients[number].unread) {
+                self.receive(number as u64, &response, &mut taken);
+            }
+        }
         self.step(taken, slice_size_bytes);
     }
 

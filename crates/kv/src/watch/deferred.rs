@@ -1,54 +1,89 @@
-//! The events of a large revision, which are encoded piece by piece while their response is sent.
+//! The events of a large revision, which a stream takes piece by piece while it sends their response.
 //!
 //! Invariant: the pieces add up to the bytes that encoding all events at once would produce, and
-//! their total size is known before any previous value is read.
+//! the size of each is known before it is read.
 
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use kvraft_base::Writer;
 
-use super::{
-    encode::{encode_event, event_field_size},
-    packed::{PackedChange, PackedRevision},
+use crate::api::{
+    changes::{EventRange, Interest},
+    deferred::PairBatch,
 };
-use crate::api::deferred::{PairBatch, PairRef};
 
-/// Events of one revision that are not encoded yet. Cheap to clone.
+/// Consecutive events of one revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Piece {
+    /// The sub-revisions from the first event to the last.
+    pub(super) subs: Range<u32>,
+    /// The end of the sub-revisions whose events have a previous value.
+    pub(super) previous_end: u32,
+    pub(super) count: usize,
+    pub(super) size_bytes: usize,
+    /// The events, if they are kept in memory.
+    pub(super) encoded: Option<Bytes>,
+}
+
+impl Piece {
+    pub(super) fn add(&mut self, sub: u32, size_bytes: usize, has_previous: bool) {
+        self.subs.end = sub + 1;
+        if has_previous {
+            self.previous_end = sub + 1;
+        }
+        self.count += 1;
+        self.size_bytes += size_bytes;
+    }
+}
+
+/// The next part of [`DeferredEvents`].
+#[derive(Debug)]
+pub enum EventPiece {
+    /// Encoded events.
+    Loaded(Bytes),
+    /// A batch whose only row is the encoded events. It stays readable until the response is
+    /// reported as sent, unless its client stalls.
+    Unread(PairBatch),
+}
+
+impl EventPiece {
+    /// The size of the encoded events.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            Self::Loaded(events) => events.len(),
+            Self::Unread(batch) => batch.encoded_size(),
+        }
+    }
+}
+
+/// The unsent events of one revision for one watcher. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeferredEvents {
-    revision: Arc<PackedRevision>,
-    /// The places in `revision` of the changes that match the watcher.
-    places: Arc<[usize]>,
-    /// The part of `places` that these events cover.
+    revision: i64,
+    interest: Interest,
+    pieces: Arc<[Piece]>,
+    /// The part of `pieces` that these events cover.
     range: Range<usize>,
-    with_prev: bool,
     size_bytes: usize,
 }
 
 impl DeferredEvents {
-    pub(super) fn new(revision: Arc<PackedRevision>, places: Vec<usize>, with_prev: bool) -> Self {
-        let range = 0..places.len();
-        let mut events = Self { revision, places: places.into(), range, with_prev, size_bytes: 0 };
-        events.size_bytes = events.changes().map(encoded_size).sum();
-        events
-    }
-
-    /// A copy that does not keep the rest of the revision in memory.
-    pub(super) fn detached(&self) -> Self {
-        let part = self.revision.extract(&self.places[self.range.clone()]);
-        Self::new(Arc::new(part), (0..self.count()).collect(), self.with_prev)
+    pub(super) fn new(revision: i64, interest: Interest, pieces: Vec<Piece>) -> Self {
+        let size_bytes = pieces.iter().map(|piece| piece.size_bytes).sum();
+        Self { revision, interest, range: 0..pieces.len(), pieces: pieces.into(), size_bytes }
     }
 
     /// The memory that these events keep in use.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.revision.memory_bytes() + size_of_val(&*self.places)
+        let kept = self.pieces.iter().filter_map(|piece| piece.encoded.as_ref());
+        size_of_val(&*self.pieces) + kept.map(Bytes::len).sum::<usize>()
     }
 
     /// The number of events.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.range.len()
+        self.own_pieces().iter().map(|piece| piece.count).sum()
     }
 
     /// The size of the encoded events.
@@ -57,58 +92,48 @@ impl DeferredEvents {
         self.size_bytes
     }
 
-    /// Takes the next events, up to `size_bytes_max` in total, or a single larger one.
-    pub fn next_piece(&mut self, size_bytes_max: usize) -> Option<Self> {
+    /// A copy of the encoded events, if all of them are in memory.
+    #[must_use]
+    pub fn loaded(&self) -> Option<Bytes> {
+        let pieces = self.own_pieces().iter().map(|piece| piece.encoded.as_deref());
+        Some(pieces.collect::<Option<Vec<_>>>()?.concat().into())
+    }
+
+    /// Takes the next piece.
+    pub fn next_piece(&mut self) -> Option<EventPiece> {
+        let piece = &self.pieces[self.range.next()?];
+        self.size_bytes -= piece.size_bytes;
+        if let Some(events) = &piece.encoded {
+            return Some(EventPiece::Loaded(events.clone()));
+        }
+        let events = Some(Box::new(EventRange {
+            revision: self.revision,
+            subs: piece.subs.clone(),
+            previous_end: piece.previous_end,
+            interest: self.interest.clone(),
+            size_bytes: piece.size_bytes,
+        }));
+        Some(EventPiece::Unread(PairBatch { events, ..PairBatch::default() }))
+    }
+
+    /// Takes the next pieces, up to `size_bytes_max` in total, or a single larger one.
+    pub(super) fn next_fragment(&mut self, size_bytes_max: usize) -> Option<Self> {
         let start = self.range.start;
-        let mut piece = Self { range: start..start, size_bytes: 0, ..self.clone() };
-        for size_bytes in self.changes().map(encoded_size) {
-            if piece.count() > 0 && piece.size_bytes + size_bytes > size_bytes_max {
+        let mut fragment = Self { range: start..start, size_bytes: 0, ..self.clone() };
+        for piece in self.own_pieces() {
+            let size_bytes = fragment.size_bytes + piece.size_bytes;
+            if !fragment.range.is_empty() && size_bytes > size_bytes_max {
                 break;
             }
-            piece.range.end += 1;
-            piece.size_bytes += size_bytes;
+            fragment.range.end += 1;
+            fragment.size_bytes = size_bytes;
         }
-        self.range.start = piece.range.end;
-        self.size_bytes -= piece.size_bytes;
-        (piece.count() > 0).then_some(piece)
+        self.range.start = fragment.range.end;
+        self.size_bytes -= fragment.size_bytes;
+        (!fragment.range.is_empty()).then_some(fragment)
     }
 
-    /// The previous pairs that [`Self::encode`] needs, if any. They stay readable until the response
-    /// is reported as sent, unless its client stalls.
-    #[must_use]
-    pub fn previous_pairs(&self) -> Option<PairBatch> {
-        // Only a compaction from this revision on drops these records.
-        let compacted = self.revision.revision() - 1;
-        let records = self.changes().filter_map(|change| change.previous);
-        let pairs: Vec<_> = records.map(|record| PairRef::record(&record)).collect();
-        (!pairs.is_empty()).then(|| PairBatch { pairs, compacted, ..PairBatch::default() })
+    fn own_pieces(&self) -> &[Piece] {
+        &self.pieces[self.range.clone()]
     }
-
-    /// Encodes the events. `rows` are the pairs of [`Self::previous_pairs`].
-    ///
-    /// # Panics
-    /// If `rows` are other pairs.
-    #[must_use]
-    pub fn encode(&self, rows: &[Bytes]) -> Bytes {
-        let mut writer = Writer::with_capacity(self.size_bytes);
-        let mut rows = rows.iter();
-        for change in self.changes() {
-            let prev_kv = if change.previous.is_some() { rows.next() } else { None };
-            encode_event(change.is_delete, change.kv, prev_kv, &mut writer);
-        }
-        assert_eq!(writer.len(), self.size_bytes, "the events have their announced size");
-        writer.finish()
-    }
-
-    fn changes(&self) -> impl Iterator<Item = PackedChange<'_>> {
-        self.places[self.range.clone()].iter().map(|place| {
-            let change = self.revision.get(*place);
-            if self.with_prev { change } else { PackedChange { previous: None, ..change } }
-        })
-    }
-}
-
-fn encoded_size(change: PackedChange<'_>) -> usize {
-    let prev_size = change.previous.map(|record| record.size_bytes as usize);
-    event_field_size(change.is_delete, change.kv.len(), prev_size)
 }

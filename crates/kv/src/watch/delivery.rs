@@ -25,9 +25,9 @@ impl WatchHub {
             Feed::Live => &self.live_interests,
             Feed::CatchUp => &self.lagging_interests,
         };
-        let groups = match whole.packed {
-            Some(packed) => interests.matched_packed(begin, packed),
-            None => interests.matched(&whole.changes),
+        let groups: Box<dyn Iterator<Item = _>> = match whole.measured {
+            Some(measured) => Box::new(interests.matched_measured(begin, measured)),
+            None => Box::new(interests.matched(&whole.changes)),
         };
         for mut matched in groups {
             let events = &mut matched.events;
@@ -61,7 +61,8 @@ impl WatchHub {
                     continue;
                 }
                 // A response needs room in its stream's queue, and a large one also a buffer.
-                let large_bytes = events.large_memory_bytes(from, options);
+                let size_bytes_min = options.charged_size_bytes_min(*waiting_size_bytes);
+                let large_bytes = events.large_memory_bytes(from, size_bytes_min);
                 let is_large = large_bytes.is_some();
                 if has_room && buffer.is_none() {
                     buffer = large_bytes.and_then(|size| large.reserve(id, size, options));

@@ -9,34 +9,13 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    DeferredEvents, WatcherId, encode::Events, matched::MatchedEvents, packed::PackedRevision,
-    previous::PreviousKeys, ranges::Ranges, visits,
+    DeferredEvents, WatcherId, encode::Events, matched::MatchedEvents, measured::MeasuredRevision,
+    places::Places, previous::PreviousKeys, ranges::Ranges, visits,
 };
 use crate::{
-    api::changes::{KeyChange, LostPart},
+    api::changes::{Interest, KeyChange, LostPart},
     types::span_set::SpanSet,
 };
-
-/// A watcher's key range and filters.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Interest {
-    pub(super) key: Bytes,
-    /// As in a range request: empty selects the single key, and `"\0"` is unbounded.
-    pub(super) range_end: Bytes,
-    pub(super) with_prev: bool,
-    pub(super) no_put: bool,
-    pub(super) no_delete: bool,
-}
-
-impl Interest {
-    pub(super) fn keys_size_bytes(&self) -> usize {
-        self.key.len() + self.range_end.len()
-    }
-
-    fn wants(&self, is_delete: bool) -> bool {
-        if is_delete { !self.no_delete } else { !self.no_put }
-    }
-}
 
 #[derive(Clone, Debug)]
 struct Group {
@@ -119,6 +98,10 @@ impl Interests {
         }
     }
 
+    pub(super) fn group_count(&self) -> usize {
+        self.groups.len()
+    }
+
     pub(super) fn watchers(&self) -> impl Iterator<Item = WatcherId> {
         self.groups.values().flat_map(|group| &group.members).copied()
     }
@@ -169,7 +152,12 @@ impl Interests {
     }
 
     /// Visits the groups that match a change.
-    fn visit(&self, key: &[u8], is_delete: bool, visit: &mut dyn FnMut(usize, &Interest)) {
+    pub(super) fn visit(
+        &self,
+        key: &[u8],
+        is_delete: bool,
+        visit: &mut dyn FnMut(usize, &Interest),
+    ) {
         let mut visit = |id| {
             visits::record();
             let interest = &self.groups[&id].interest;
@@ -181,36 +169,34 @@ impl Interests {
         self.ranges.visit_containing(key, &mut visit);
     }
 
-    /// The matching changes for each group.
-    pub(super) fn matched<'a>(&'a self, changes: &'a [KeyChange]) -> Vec<Matched<'a>> {
-        let mut found: BTreeMap<usize, Vec<&KeyChange>> = BTreeMap::new();
-        for change in changes {
+    /// The matching changes for each group. They are listed for only one group at a time.
+    pub(super) fn matched<'a>(
+        &'a self,
+        changes: &'a [KeyChange],
+    ) -> impl Iterator<Item = Matched<'a>> {
+        let mut found: BTreeMap<usize, Places> = BTreeMap::new();
+        for (place, change) in changes.iter().enumerate() {
             self.visit(&change.key, change.is_delete, &mut |id, _| {
-                found.entry(id).or_default().push(change)
+                found.entry(id).or_default().insert(place)
             });
         }
-        let matched = found.into_iter().map(|(id, changes)| {
+        found.into_iter().map(move |(id, places)| {
             let Group { interest, members } = &self.groups[&id];
-            let events = MatchedEvents::Loaded(Events::new(changes, interest.with_prev));
-            Matched { members, events }
-        });
-        matched.collect()
+            let events = Events::new(places.select(changes), interest.with_prev);
+            Matched { members, events: MatchedEvents::Loaded(events) }
+        })
     }
 
-    /// The matching changes of a large revision for each group.
-    pub(super) fn matched_packed(&self, revision: i64, packed: PackedRevision) -> Vec<Matched<'_>> {
-        let mut found: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-        for place in 0..packed.count() {
-            let change = packed.get(place);
-            let mut add = |id, _: &Interest| found.entry(id).or_default().push(place);
-            self.visit(change.key(), change.is_delete, &mut add);
-        }
-        let packed = Arc::new(packed);
-        let matched = found.into_iter().map(|(id, places)| {
-            let Group { interest, members } = &self.groups[&id];
-            let events = DeferredEvents::new(Arc::clone(&packed), places, interest.with_prev);
-            Matched { members, events: MatchedEvents::Deferred { revision, events } }
-        });
-        matched.collect()
+    /// The events of a large revision for each group that still exists.
+    pub(super) fn matched_measured(
+        &self,
+        revision: i64,
+        measured: MeasuredRevision,
+    ) -> impl Iterator<Item = Matched<'_>> {
+        measured.into_groups().filter_map(move |(id, pieces)| {
+            let Group { interest, members } = self.groups.get(&id)?;
+            let events = DeferredEvents::new(revision, interest.clone(), pieces);
+            Some(Matched { members, events: MatchedEvents::Deferred { revision, events } })
+        })
     }
 }

@@ -5,6 +5,8 @@
 //! it. When the limit is reached, further large responses wait, and streams that have stopped
 //! reading are evicted to make room for them.
 //!
+//! A deferred response is charged only for the part of its events that stays in memory.
+//!
 //! A buffer's charge is capped at half of the limit, so one slow reader never blocks the others.
 //!
 //! Invariant: `size_bytes < large_buffers_size_bytes_max + charge of the newest buffer`.

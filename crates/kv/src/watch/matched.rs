@@ -28,13 +28,14 @@ impl MatchedEvents<'_> {
         }
     }
 
-    /// The memory that a response with the events from `from` on keeps in use, if it is large.
-    pub(super) fn large_memory_bytes(&self, from: i64, options: &WatchOptions) -> Option<usize> {
+    /// The memory that a response with the events from `from` on keeps in use, if those events
+    /// take at least `size_bytes_min`.
+    pub(super) fn large_memory_bytes(&self, from: i64, size_bytes_min: usize) -> Option<usize> {
         let (size_bytes, memory_bytes) = match self {
             Self::Loaded(events) => (events.size_from(from), events.size_bytes),
             Self::Deferred { events, .. } => (events.size_bytes(), events.memory_bytes()),
         };
-        (size_bytes >= options.large_size_bytes).then_some(memory_bytes)
+        (size_bytes >= size_bytes_min).then_some(memory_bytes)
     }
 
     /// One response or several fragments, in which only the events from `from` on are set.
@@ -51,7 +52,7 @@ impl MatchedEvents<'_> {
             }
             Self::Deferred { events, .. } if is_fragmented => {
                 let mut rest = events.clone();
-                let pieces = iter::from_fn(|| rest.next_piece(options.fragment_size_bytes));
+                let pieces = iter::from_fn(|| rest.next_fragment(options.fragment_size_bytes));
                 pieces.map(|piece| deferred_response(piece, options)).collect()
             }
             Self::Deferred { events, .. } => vec![deferred_response(events.clone(), options)],
@@ -59,13 +60,12 @@ impl MatchedEvents<'_> {
     }
 }
 
-fn deferred_response(mut events: DeferredEvents, options: &WatchOptions) -> WatchResponse {
-    // Only large responses are charged for the revision's memory, so a small one must not share it.
-    if events.size_bytes() < options.large_size_bytes {
-        if events.previous_pairs().is_none() {
-            return WatchResponse { events: events.encode(&[]), ..Default::default() };
-        }
-        events = events.detached();
+fn deferred_response(events: DeferredEvents, options: &WatchOptions) -> WatchResponse {
+    // A small response is cheaper to send if it can be merged with others.
+    if events.size_bytes() < options.large_size_bytes
+        && let Some(events) = events.loaded()
+    {
+        return WatchResponse { events, ..Default::default() };
     }
     WatchResponse { deferred: Some(Box::new(events)), ..Default::default() }
 }

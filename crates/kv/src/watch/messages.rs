@@ -175,6 +175,8 @@ pub struct WatchOptions {
     /// The limit on the queued bytes of all streams. At the limit, a stream with unread responses
     /// gets no more events, and its watchers must catch up from history later.
     pub streams_size_bytes_max: usize,
+    /// The memory limit for the watchers themselves. At the limit, new ones are rejected.
+    pub watchers_size_bytes_max: usize,
     /// The size from which a buffer of encoded events counts as large, and so counts toward
     /// `large_buffers_size_bytes_max`.
     pub large_size_bytes: usize,
@@ -204,6 +206,24 @@ impl WatchOptions {
     /// The default of [`Self::large_size_bytes`].
     pub const LARGE_SIZE_BYTES: usize = 64 << 10;
 
+    /// The size from which a response is charged as a large buffer, given the bytes that all streams
+    /// have queued. An empty queue accepts a response even above the limit on those bytes, so many
+    /// stalled streams could otherwise hold any amount of memory.
+    pub(super) fn charged_size_bytes_min(&self, queued_bytes: usize) -> usize {
+        let is_full = queued_bytes >= self.streams_size_bytes_max;
+        if is_full { self.large_size_bytes / 16 } else { self.large_size_bytes }
+    }
+
+    /// The most bytes of a large revision's events that stay in memory.
+    pub(super) fn kept_size_bytes_max(&self) -> usize {
+        self.large_buffers_size_bytes_max / 4
+    }
+
+    /// The most bytes of deferred events that are read at once, unless a single event is larger.
+    pub(super) fn piece_size_bytes_max(&self) -> usize {
+        self.large_size_bytes.saturating_mul(2).min(self.fragment_size_bytes)
+    }
+
     /// The batching delay after `response_count` responses with `change_count` changes each.
     pub(super) fn batch_delay(&self, response_count: usize, change_count: usize) -> Duration {
         let count = u32::try_from(response_count).unwrap_or(u32::MAX);
@@ -223,6 +243,7 @@ impl Default for WatchOptions {
             fragment_size_bytes: kvraft_base::limits::REQUEST_SIZE_BYTES_MAX + 512 * 1024,
             stream_size_bytes_max: 1 << 20,
             streams_size_bytes_max: 128 << 20,
+            watchers_size_bytes_max: 2 << 30,
             large_size_bytes: Self::LARGE_SIZE_BYTES,
             large_buffers_size_bytes_max: 128 << 20,
             revision_size_bytes_max: 1 << 20,

@@ -22,11 +22,12 @@ mod interests;
 mod lagging;
 mod large;
 mod matched;
+mod measured;
 mod merge;
 mod messages;
 mod outbox;
-mod packed;
 mod pinned_streams;
+mod places;
 mod previous;
 mod progress;
 mod ranges;
@@ -41,21 +42,21 @@ use bytes::Bytes;
 use kvraft_base::Instant;
 
 pub use self::{
-    deferred::DeferredEvents,
-    encode::{Event, decode_events},
+    deferred::{DeferredEvents, EventPiece},
     messages::{EvictionCause, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse},
     outbox::{WatchBacklog, WatchOutbox},
 };
 use self::{
-    interests::{Interest, Interests},
+    interests::Interests,
     lagging::LaggingWatchers,
     large::LargeBuffers,
     pinned_streams::PinnedStreams,
     source::Source,
     stream::{State, Stream, Watcher},
 };
+pub use crate::types::event::{Event, decode_events};
 use crate::{
-    api::changes::{ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed},
+    api::changes::{ChangesError, ChangesRequest, ChangesResponse, Cursor, Feed, Interest},
     types::visits,
 };
 
@@ -64,6 +65,10 @@ pub const WATCHER_COUNT_MAX: usize = 1 << 20;
 
 /// The maximum total size of all watchers' keys.
 const KEYS_SIZE_BYTES_MAX: usize = 256 << 20;
+
+/// The approximate memory of a watcher, and of a group of watchers with the same keys and filters.
+const WATCHER_SIZE_BYTES: usize = 400;
+const GROUP_SIZE_BYTES: usize = 1000;
 
 /// Identifies a watcher by its stream and watch id.
 pub(crate) type WatcherId = (u64, i64);
@@ -121,10 +126,16 @@ impl WatchHub {
     /// The approximate memory of the watchers and their queued responses.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        const WATCHER_MEMORY_BYTES: usize = 400;
         // Streams share their responses, but each counts them in full.
         let queued_bytes = self.waiting_size_bytes.min(self.options.streams_size_bytes_max);
-        self.watcher_count * WATCHER_MEMORY_BYTES + self.keys_size_bytes + queued_bytes
+        self.watchers_size_bytes() + queued_bytes
+    }
+
+    fn watchers_size_bytes(&self) -> usize {
+        let group_count = self.live_interests.group_count() + self.lagging_interests.group_count();
+        self.watcher_count * WATCHER_SIZE_BYTES
+            + group_count * GROUP_SIZE_BYTES
+            + self.keys_size_bytes
     }
 
     /// The bytes queued for all streams.
@@ -153,12 +164,6 @@ impl WatchHub {
             ("the size of the watched keys", self.keys_size_bytes, keys.sum()),
             ("the size of the watch queues", self.waiting_size_bytes, queues.sum()),
         ]
-    }
-
-    /// Whether a revision has been read in part, so the next step may encode a large response.
-    #[must_use]
-    pub fn has_partial_revision(&self) -> bool {
-        self.live.next.sub > 0 || self.catch_up.next.sub > 0
     }
 
     /// The time at which the hub must be stepped even if no input arrives.
@@ -277,6 +282,7 @@ impl WatchHub {
         let WatchRequest { key, range_end, watch_id, .. } = request;
         let is_empty = !matches!(range_end.as_ref(), [] | [0]) && range_end <= key;
         let is_full = self.watcher_count >= WATCHER_COUNT_MAX
+            || self.watchers_size_bytes() >= self.options.watchers_size_bytes_max
             || self.keys_size_bytes + key.len() + range_end.len() > KEYS_SIZE_BYTES_MAX;
         if request.start_revision < 0 {
             Some("etcdserver: mvcc: required revision has been compacted")

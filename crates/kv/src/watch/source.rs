@@ -6,36 +6,36 @@
 
 use bytes::Bytes;
 
-use super::{WatchOptions, interests::Interests, packed::PackedRevision};
+use super::{WatchOptions, interests::Interests, measured::MeasuredRevision};
 use crate::api::changes::{ChangePage, Cursor, KeyChange, LostPart};
 
 /// The changes of consecutive revisions, or of a single large one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Revisions {
-    /// The changes. If `packed` is set, only those with a lost part.
+    /// The changes. If `measured` is set, only those with a lost part.
     pub(super) changes: Vec<KeyChange>,
-    pub(super) packed: Option<PackedRevision>,
-    /// The memory of the buffered changes, until they are packed.
+    pub(super) measured: Option<MeasuredRevision>,
+    /// The memory of the buffered changes, until they are measured.
     size_bytes: usize,
 }
 
 impl Revisions {
-    /// Buffers a change of a partially read revision, and packs that revision once it is large.
-    fn buffer(&mut self, change: KeyChange, options: &WatchOptions) {
-        // A revision with one change is never packed, because the size of a value is bounded.
-        if self.packed.is_none() && self.size_bytes > options.revision_size_bytes_max {
-            self.packed = Some(PackedRevision::default());
+    /// Buffers a change of a partially read revision, or only measures it once that is large.
+    fn buffer(&mut self, change: KeyChange, interests: &Interests, options: &WatchOptions) {
+        // A revision with one change is always kept, because the size of a value is bounded.
+        if self.measured.is_none() && self.size_bytes > options.revision_size_bytes_max {
+            self.measured = Some(MeasuredRevision::default());
             for earlier in std::mem::take(&mut self.changes) {
-                self.buffer(earlier, options);
+                self.buffer(earlier, interests, options);
             }
         }
-        let Some(packed) = &mut self.packed else {
+        let Some(measured) = &mut self.measured else {
             let prev_size = change.prev_kv.as_ref().map_or(0, Bytes::len);
             self.size_bytes += size_of::<KeyChange>() + change.kv.len() + prev_size;
             return self.changes.push(change);
         };
         if change.lost != Some(LostPart::Pair) {
-            packed.add(&change);
+            measured.add(&change, interests, options);
         }
         if change.lost.is_some() {
             self.changes.push(change);
@@ -68,9 +68,9 @@ impl Source {
         self.next.sub > 0 && self.next.revision == revision
     }
 
-    /// The revision before which the next page must end, so that a packed one is delivered alone.
+    /// The revision before which the next page must end, so that a large one is delivered alone.
     pub(super) fn page_end(&self) -> Option<i64> {
-        self.part.packed.is_some().then(|| self.next.revision + 1)
+        self.part.measured.is_some().then(|| self.next.revision + 1)
     }
 
     /// Consumes the next page and returns the changes of the revisions that are now complete.
@@ -89,13 +89,13 @@ impl Source {
         if self.next.revision < next.revision {
             whole = std::mem::take(&mut self.part);
         }
-        if whole.packed.is_some() {
-            changes.into_iter().for_each(|change| whole.buffer(change, options));
+        if whole.measured.is_some() {
+            changes.into_iter().for_each(|change| whole.buffer(change, interests, options));
         } else {
             whole.changes.append(&mut changes);
         }
         for change in rest.into_iter().filter(|change| interests.is_wanted(change)) {
-            self.part.buffer(change, options);
+            self.part.buffer(change, interests, options);
         }
         self.next = next;
         whole

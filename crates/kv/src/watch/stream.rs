@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvraft_base::Instant;
 
-use super::{WatchOptions, WatchResponse, interests::Interest, visits};
+use super::{WatchOptions, WatchResponse, visits};
+use crate::api::changes::Interest;
 
 /// The number of watchers that raises a stream's queue limit by `stream_size_bytes_max`. With a
 /// fixed limit, a revision with an event for every watcher would be reread once per full queue.

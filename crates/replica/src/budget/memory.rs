@@ -11,6 +11,7 @@
 //!
 //! | share | sizes |
 //! |---|---|
+//! | 1/2 | watchers and their keys |
 //! | 1/4 | the records of an index memtable; frames received from peers |
 //! | 1/8 | `unread-size`, `journal-segment-size`, each send queue to a peer |
 //! | 1/16 | `waiting-size` (at least 12 MiB), `log-window-size`, `overlay-size` |
@@ -45,6 +46,8 @@ pub enum MemoryShare {
     PeerQueue,
     /// The frames from all peers that wait to be processed.
     PeerInbox,
+    /// Watchers and their keys, without their events.
+    Watchers,
     /// A journal segment, which recovery reads whole.
     Segment,
     /// The records that a memtable covers. Its keys may take an eighth of that.
@@ -90,6 +93,7 @@ impl MemoryBudget {
     pub fn size_of(self, share: MemoryShare) -> u64 {
         let limit = self.limit_bytes;
         match share {
+            MemoryShare::Watchers => limit / 2,
             MemoryShare::IndexedRecords | MemoryShare::PeerInbox => limit / 4,
             MemoryShare::Responses | MemoryShare::Segment | MemoryShare::PeerQueue => limit / 8,
             MemoryShare::Requests => (limit / 16).max(REQUESTS_BYTES_MIN),

@@ -93,6 +93,7 @@ impl OpenOptions {
             (&mut reads.gathered_size_bytes_max, MemoryShare::Backlog),
             (&mut watch.streams_size_bytes_max, MemoryShare::Backlog),
             (&mut watch.large_buffers_size_bytes_max, MemoryShare::Backlog),
+            (&mut watch.watchers_size_bytes_max, MemoryShare::Watchers),
             (&mut reads.heads_size_bytes_max, MemoryShare::Responses),
             (&mut reads.inline_size_bytes_max, MemoryShare::InlinePairs),
         ] {

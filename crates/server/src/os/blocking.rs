@@ -50,11 +50,19 @@ pub(crate) async fn convert_in_background<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> R {
     let permit = CONVERTERS.acquire().await;
-    let running = tokio::task::spawn_blocking(move || {
+    in_background(move || {
         let _permit = permit;
         work()
-    });
-    match running.await.map_err(|error| error.try_into_panic()) {
+    })
+    .await
+}
+
+/// Runs work on the blocking pool, and passes on its panic. Unlike [`run_blocking`], a caller that
+/// repeats this occupies one thread at a time, even if new threads are slow to start.
+pub(crate) async fn in_background<R: Send + 'static>(
+    work: impl FnOnce() -> R + Send + 'static,
+) -> R {
+    match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
         Ok(result) => result,
         Err(Ok(panic)) => resume_unwind(panic),
         // The runtime is shutting down, and is about to drop this task.

@@ -21,8 +21,8 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::{Instant, Revision};
 use kvraft_kv::{
-    DeferredEvents, EvictionCause, WatchBacklog, WatchHub, WatchIn, WatchOptions, WatchOutbox,
-    WatchRequest, WatchResponse,
+    DeferredEvents, EventPiece, EvictionCause, WatchBacklog, WatchHub, WatchIn, WatchOptions,
+    WatchOutbox, WatchRequest, WatchResponse,
 };
 use kvraft_replica::{Host, LaneIn, route};
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::{
     observe::metrics::{PendingEvents, WatchCounts},
-    os::blocking::{convert, run_blocking},
+    os::blocking::in_background,
 };
 
 /// Maximum inputs per call of `WatchHub::step`.
@@ -40,6 +40,9 @@ const TURN_INPUT_COUNT_MAX: usize = 4096;
 /// [`BLOCKING_TIME`] run as blocking work, so that they do not delay other clients' requests.
 const SLOW_STEP_TIME: Duration = Duration::from_millis(3);
 const BLOCKING_TIME: Duration = Duration::from_secs(1);
+
+/// A step with this many bytes of changes is slow, too.
+const SLOW_STEP_SIZE_BYTES: usize = 512 << 10;
 
 type Queued = (WatchResponse, PendingEvents);
 
@@ -79,45 +82,49 @@ pub(crate) fn watchers(hub: WatchHub) -> (Watchers, UnboundedSender<Message>, Wa
 impl WatchTask {
     /// Runs until the server stops. `deliver` passes an input to the core.
     pub(crate) async fn run(
-        mut self,
+        self,
         counts: Arc<WatchCounts>,
         now: impl Fn() -> Instant + Send,
         deliver: impl Fn(LaneIn) + Send,
     ) {
+        let Self { mut inbox, mut hub } = self;
         let mut streams = Streams { open: HashMap::new(), counts, deliver };
         let mut inputs = Vec::new();
         let mut outputs = Vec::new();
         let mut blocks_until = Instant::ZERO;
         loop {
-            let sleep = tokio::time::sleep(self.hub.deadline().since(now()));
+            let sleep = tokio::time::sleep(hub.deadline().since(now()));
             tokio::select! {
-                message = self.inbox.recv() => match message {
+                message = inbox.recv() => match message {
                     Some(message) => streams.accept(message, &mut inputs),
                     None => return,
                 },
                 () = sleep => {}
             }
             while inputs.len() < TURN_INPUT_COUNT_MAX
-                && let Ok(message) = self.inbox.try_recv()
+                && let Ok(message) = inbox.try_recv()
             {
                 streams.accept(message, &mut inputs);
             }
-            // Run a large step as blocking work, so that encoding a large revision does not delay
-            // the heartbeats that share this runtime thread.
             let began = now();
-            let is_long = self.hub.has_partial_revision() || began < blocks_until;
-            let size_bytes = inputs.iter().map(changes_size_bytes).sum();
-            let step = || self.hub.step(began, &mut inputs, &mut outputs);
-            if is_long {
-                run_blocking(step)
+            let size_bytes: usize = inputs.iter().map(changes_size_bytes).sum();
+            let time = if began < blocks_until || size_bytes >= SLOW_STEP_SIZE_BYTES {
+                // A slow step would delay the heartbeats that share this runtime thread.
+                let step = move || {
+                    let time = timed(|| hub.step(began, &mut inputs, &mut outputs));
+                    (time, (hub, inputs, outputs))
+                };
+                let time;
+                (time, (hub, inputs, outputs)) = in_background(step).await;
+                time
             } else {
-                convert(size_bytes, step)
-            }
-            if now().since(began) >= SLOW_STEP_TIME {
+                timed(|| hub.step(began, &mut inputs, &mut outputs))
+            };
+            if time >= SLOW_STEP_TIME {
                 blocks_until = now() + BLOCKING_TIME;
             }
-            streams.counts.set_slow_watchers(self.hub.behind_count());
-            streams.counts.memory_bytes.store(self.hub.memory_bytes(), Ordering::Relaxed);
+            streams.counts.set_slow_watchers(hub.behind_count());
+            streams.counts.memory_bytes.store(hub.memory_bytes(), Ordering::Relaxed);
             outputs.drain(..).for_each(|output| route(output.into(), &mut streams));
         }
     }
@@ -166,6 +173,13 @@ impl<D> Streams<D> {
             }
         }
     }
+}
+
+/// The duration of `work` on the runtime's clock.
+fn timed(work: impl FnOnce()) -> Duration {
+    let began = tokio::time::Instant::now();
+    work();
+    began.elapsed()
 }
 
 fn changes_size_bytes(input: &WatchIn) -> usize {
@@ -264,17 +278,12 @@ impl LargeEvents {
         }
     }
 
-    /// Takes the next deferred events, of about `size_bytes`.
-    pub(crate) fn next_piece(
-        &self,
-        size_bytes: usize,
-    ) -> Result<Option<DeferredEvents>, StreamEnd> {
+    /// Takes the next piece of the deferred events.
+    pub(crate) fn next_piece(&self) -> Result<Option<EventPiece>, StreamEnd> {
         let mut queue = self.queue.lock();
         let deferred = &mut queue.as_mut().map_err(|end| *end)?.deferred;
-        let piece = deferred.as_mut().and_then(|events| events.next_piece(size_bytes));
-        if deferred.as_ref().is_some_and(|events| events.count() == 0) {
-            *deferred = None;
-        }
+        let piece = deferred.as_mut().and_then(|events| events.next_piece());
+        deferred.take_if(|events| events.size_bytes() == 0);
         self.report_progress();
         Ok(piece)
     }

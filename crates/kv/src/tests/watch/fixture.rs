@@ -3,8 +3,9 @@
 use kvraft_base::Instant;
 
 use crate::{
-    Answer, ChangesRequest, Event, Query, WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest,
-    WatchResponse, WorkBudget, decode_events,
+    Answer, ChangesRequest, Event, EventPiece, PairBatch, Query, ReadCursor, RequestError,
+    WatchHub, WatchIn, WatchOptions, WatchOut, WatchRequest, WatchResponse, WorkBudget,
+    decode_events,
     tests::harness::{Machine, put},
 };
 
@@ -80,15 +81,35 @@ impl Fixture {
 
     /// Decodes a response's events. Deferred ones are read in pieces, as a server does.
     pub(super) fn events_of(&self, response: &WatchResponse) -> Vec<Event> {
+        self.try_events_of(response).unwrap()
+    }
+
+    pub(super) fn try_events_of(
+        &self,
+        response: &WatchResponse,
+    ) -> Result<Vec<Event>, RequestError> {
         let mut encoded = response.events.to_vec();
         let mut deferred = response.deferred.clone();
-        while let Some(piece) = deferred.as_mut().and_then(|it| it.next_piece(100)) {
-            let query = Query::Pairs(piece.previous_pairs().unwrap_or_default());
-            let Ok(Answer::Pairs(rows)) = self.machine.query(&query) else { panic!("no pairs") };
-            encoded.extend(piece.encode(&rows));
+        while let Some(piece) = deferred.as_mut().and_then(|it| it.next_piece()) {
+            match piece {
+                EventPiece::Loaded(events) => encoded.extend(events),
+                EventPiece::Unread(batch) => encoded.extend(self.read_in_slices(batch)?),
+            }
         }
         assert_eq!(encoded.len(), response.events_size_bytes());
-        decode_events(&encoded.into()).unwrap()
+        Ok(decode_events(&encoded.into()).unwrap())
+    }
+
+    fn read_in_slices(&self, batch: PairBatch) -> Result<Vec<u8>, RequestError> {
+        let Machine { kv, memory, .. } = &self.machine;
+        let mut reading = ReadCursor::new(Query::Pairs(batch));
+        loop {
+            let mut budget = WorkBudget::of_bytes(PAGE_SIZE_BYTES / 10);
+            if let Some(answer) = kv.read_within(memory, &mut reading, &mut budget).unwrap() {
+                let Answer::Pairs(rows) = answer? else { panic!("no pairs") };
+                return Ok(rows.concat());
+            }
+        }
     }
 
     /// Reads the pending pages and passes them to the hub.

@@ -119,6 +119,22 @@ fn one_response_above_the_limit_does_not_block_other_streams() {
 }
 
 #[test]
+fn medium_responses_wait_for_memory_once_all_queues_together_are_full() {
+    const MEDIUM_SIZE_BYTES: usize = 10_000;
+    let options = WatchOptions {
+        streams_size_bytes_max: 2 * MEDIUM_SIZE_BYTES,
+        large_buffers_size_bytes_max: 3 * MEDIUM_SIZE_BYTES,
+        ..WatchOptions::default()
+    };
+    let mut store = Store { fixture: Fixture::new(options), unread: BTreeMap::new() };
+    store.put("medium", MEDIUM_SIZE_BYTES);
+    (0..20).for_each(|stream| store.watch(stream, "medium", 2));
+    assert_eq!(store.streams_with_events(), [0, 1, 2, 3, 4]);
+    store.read(4);
+    assert_eq!(store.streams_with_events().len(), 19, "the waiting streams share one buffer");
+}
+
+#[test]
 fn small_events_do_not_wait_for_memory() {
     let mut store = store_at_limit();
     store.watch(9, "small", 0);
@@ -146,7 +162,9 @@ fn stalled_stream_is_evicted_only_while_others_wait() {
 
 #[test]
 fn large_deletion_holds_no_previous_value_and_outlives_a_compaction() {
-    let mut fixture = Fixture::default();
+    let large_buffers_size_bytes_max = 2 * VALUE_SIZE_BYTES;
+    let mut fixture =
+        Fixture::new(WatchOptions { large_buffers_size_bytes_max, ..Default::default() });
     let value = |number: u8| vec![number; VALUE_SIZE_BYTES];
     for number in 10..60 {
         fixture.machine.request(put(format!("k{number}"), value(number)));

@@ -73,10 +73,14 @@ impl LeaderObserver {
         if self.auth != Some(auth) {
             return false; // Reading the key again rechecks the permission.
         }
-        // This watcher has not asked for previous values, so no row needs to be read.
-        let deferred = response.deferred.as_ref().map(|events| events.encode(&[]));
-        let events = deferred.as_ref().unwrap_or(&response.events);
-        for event in decode_events(events).expect("this server encoded the events") {
+        let events = match &response.deferred {
+            Some(deferred) => deferred.loaded(),
+            None => Some(response.events.clone()),
+        };
+        let Some(events) = events else {
+            return false; // The hub has not kept this part of a large revision.
+        };
+        for event in decode_events(&events).expect("this server encoded the events") {
             if event.is_delete {
                 return false;
             }

@@ -1,19 +1,29 @@
 //! Encodes watch responses as HTTP/2 frames.
 //!
 //! The gRPC library's encoder would copy all events for each client.
+//!
+//! Invariant: a frame over 4 KiB has reserved its memory before the transport receives it. Of the
+//! frames of a large response, none exists before that.
 
-use std::{collections::VecDeque, iter};
+use std::{collections::VecDeque, iter, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use kvraft_kv::{DeferredEvents, WatchOptions};
+use kvraft_kv::{DeferredEvents, EventPiece, WatchOptions};
 use kvraft_proto::etcdserverpb::WatchResponse;
+use kvraft_replica::policy::client_memory::Pool;
 use prost::Message as _;
 use tonic::Status;
 
-use super::watch::WatchMessage;
+use super::{
+    Service, errors,
+    watch::{WatchMessage, end_status},
+};
 use crate::{
-    api::message::put_prefix,
-    runtime::watch::{LargeEvents, StreamEnd},
+    api::{call_context::CallContext, message::put_prefix},
+    runtime::{
+        client_memory::{Account, Reservation},
+        watch::LargeEvents,
+    },
 };
 
 /// The default HTTP/2 frame size. Ready responses are batched until they fill a frame. Events that
@@ -22,10 +32,6 @@ const FRAME_SIZE_BYTES: usize = 16 << 10;
 
 /// Maximum size of a response without its events.
 const HEAD_SIZE_BYTES: usize = 64;
-
-/// The size of the deferred events that are read at once. Each piece shows the hub that the client
-/// is still reading.
-const PIECE_SIZE_BYTES: usize = 128 << 10;
 
 /// Responses that wait to be sent, in order.
 pub(super) struct WatchFrames {
@@ -92,7 +98,7 @@ impl WatchFrames {
         Ok(())
     }
 
-    /// Encodes the start of a message whose events follow through [`Self::take_deferred`].
+    /// Encodes the start of a message whose events follow through [`Self::take_piece`].
     fn add_deferred(
         &mut self,
         message: &WatchResponse,
@@ -106,41 +112,82 @@ impl WatchFrames {
         Ok(())
     }
 
+    /// Removes and returns the next frame, if any, once its memory is reserved.
+    pub(super) async fn next(
+        &mut self,
+        service: &Service,
+        account: &Arc<Account>,
+    ) -> Result<Option<Bytes>, Status> {
+        if let Some(frame) = self.take(account).await? {
+            return Ok(Some(frame));
+        }
+        let Some(piece) = self.take_piece()? else { return Ok(None) };
+        let call = CallContext::new(Arc::clone(account));
+        // Boxed, so that the futures of idle streams stay small.
+        Box::pin(call.scope(load_piece(service, piece))).await.map(Some)
+    }
+
     /// The next deferred events, which follow all frames of [`Self::take`].
-    pub(super) fn take_deferred(&mut self) -> Result<Option<DeferredEvents>, StreamEnd> {
+    fn take_piece(&mut self) -> Result<Option<EventPiece>, Status> {
         if !self.is_sending_deferred {
             return Ok(None);
         }
-        let piece = self.large.next_piece(PIECE_SIZE_BYTES)?;
+        let piece = self.large.next_piece().map_err(end_status)?;
         self.is_sending_deferred = piece.is_some();
         Ok(piece)
     }
 
-    /// Removes and returns the next frame, if any.
-    pub(super) fn take(&mut self) -> Result<Option<Bytes>, StreamEnd> {
-        if let Some(frame) = self.ready.pop_front() {
-            return Ok(Some(frame));
+    /// The next frame that needs no read.
+    async fn take(&mut self, account: &Arc<Account>) -> Result<Option<Bytes>, Status> {
+        if self.ready.is_empty() && self.is_sending_large {
+            let reservation = reserve(account, WatchOptions::LARGE_SIZE_BYTES).await?;
+            if let Some(chunk) = self.large.next_chunk().map_err(end_status)? {
+                return Ok(Some(reservation.attach(chunk)));
+            }
+            self.is_sending_large = false;
         }
-        if self.is_sending_large {
-            let chunk = self.large.next_chunk()?;
-            self.is_sending_large = chunk.is_some();
-            return Ok(chunk);
+        let frame = match self.ready.pop_front() {
+            Some(frame) => frame,
+            // An idle stream keeps no buffer.
+            None => std::mem::take(&mut self.written).freeze(),
+        };
+        if frame.is_empty() {
+            return Ok(None);
         }
-        // An idle stream keeps no buffer.
-        let frame = std::mem::take(&mut self.written).freeze();
-        Ok((!frame.is_empty()).then_some(frame))
+        Ok(Some(reserve(account, frame.len()).await?.attach(frame)))
     }
+}
+
+/// Waits for the memory of a frame. A small frame needs none, and never waits.
+async fn reserve(account: &Arc<Account>, size_bytes: usize) -> Result<Reservation, Status> {
+    let reserving = account.reserve(Pool::Responses, size_bytes, None);
+    reserving.wait().await.ok_or_else(errors::response_queue_full)
+}
+
+/// Reserves the memory for a part of a large revision, and then reads it if necessary.
+async fn load_piece(service: &Service, piece: EventPiece) -> Result<Bytes, Status> {
+    let reservation = service.reserve_batch(piece.size_bytes(), false).await?;
+    let events = match piece {
+        EventPiece::Loaded(events) => events,
+        EventPiece::Unread(batch) => {
+            service.read_batch(batch).await?.pop().ok_or_else(errors::unexpected_reply)?
+        }
+    };
+    Ok(reservation.attach(events))
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use kvraft_proto::etcdserverpb::ResponseHeader;
 
     use super::*;
+    use crate::runtime::client_memory::ClientPools;
 
     /// Any mix of small and large events decodes to the responses that were added.
-    #[test]
-    fn frames_are_the_messages_in_order() {
+    #[tokio::test]
+    async fn frames_are_the_messages_in_order() {
+        let account = new_account(1 << 20);
         let sizes = [10, FRAME_SIZE_BYTES, 0, 3 * FRAME_SIZE_BYTES, FRAME_SIZE_BYTES - 1, 7];
         let mut frames = new_frames();
         let mut sent = Vec::new();
@@ -157,7 +204,7 @@ mod tests {
                 let message = WatchResponse { header, watch_id: revision, ..Default::default() };
                 frames.add((message, events_for(vec![0, i64::MAX], events.into()))).unwrap();
             }
-            while let Some(frame) = frames.take().unwrap() {
+            while let Some(frame) = frames.take(&account).await.unwrap() {
                 sent.extend_from_slice(&frame);
             }
         }
@@ -175,15 +222,34 @@ mod tests {
         assert!(rest.is_empty());
     }
 
-    #[test]
-    fn large_events_are_sent_in_chunks_after_their_header() {
+    #[tokio::test]
+    async fn large_events_are_sent_in_chunks_after_their_header() {
+        let account = new_account(1 << 20);
         let events = Bytes::from(vec![7; 2 * WatchOptions::LARGE_SIZE_BYTES + 1]);
         let mut frames = new_frames();
         frames.add((WatchResponse::default(), events_for(Vec::new(), events.clone()))).unwrap();
         assert!(!frames.has_room());
-        let sent: Vec<_> = iter::from_fn(|| frames.take().unwrap()).collect();
+        let sent: Vec<_> =
+            iter::from_fn(|| frames.take(&account).now_or_never()?.unwrap()).collect();
         assert_eq!(sent.len(), 4);
         assert_eq!(sent[1..].concat(), events);
+    }
+
+    #[tokio::test]
+    async fn chunk_waits_until_the_transport_has_dropped_an_earlier_one() {
+        let account = new_account(WatchOptions::LARGE_SIZE_BYTES);
+        let events = Bytes::from(vec![7; 2 * WatchOptions::LARGE_SIZE_BYTES]);
+        let mut frames = new_frames();
+        frames.add((WatchResponse::default(), events_for(Vec::new(), events))).unwrap();
+        let _header = frames.take(&account).await.unwrap().unwrap();
+        let chunk = frames.take(&account).await.unwrap().unwrap();
+        assert!(frames.take(&account).now_or_never().is_none());
+        drop(chunk);
+        assert!(frames.take(&account).await.unwrap().is_some());
+    }
+
+    fn new_account(unread_size_bytes: usize) -> Arc<Account> {
+        Account::open(&ClientPools::new(1 << 20, unread_size_bytes), 1, "client".into())
     }
 
     fn events_for(also: Vec<i64>, events: Bytes) -> kvraft_kv::WatchResponse {

@@ -4,16 +4,23 @@
 //! page cache, each batch therefore first requests all records of the next one from the system. The
 //! disk loads them concurrently while this batch is sent, and they take no memory of the process.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use kvraft_base::MemoryTable;
 use kvraft_kv::{PairBatch, StoredPairs};
 use kvraft_store::{TableReader, TableView};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::read_ahead::{in_parallel, part_size};
-use crate::disk::page_cache;
+use crate::{disk::page_cache, os::blocking::in_background};
+
+/// The most batches that are read at once. Each occupies a thread of the blocking pool.
+const READER_COUNT_MAX: usize = 8;
 
 /// The number of batches that prefetch after a miss. Successful prefetching hides further misses,
 /// so it must not stop at the first batch that has none.
@@ -23,7 +30,7 @@ const PREFETCH_BATCH_COUNT: u32 = 256;
 const LOOKUPS_PER_THREAD_MIN: usize = 16;
 
 /// The table that the state machine currently reads.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct DirectReads {
     /// `None` once the core has stopped, so that the table can be opened again.
     table: Mutex<Option<TableReader>>,
@@ -31,6 +38,18 @@ pub(super) struct DirectReads {
     prefetch_count: AtomicU32,
     /// Whether the last prefetch waited for index rows. The next one then uses several threads.
     is_index_cold: AtomicBool,
+    readers: Arc<Semaphore>,
+}
+
+impl Default for DirectReads {
+    fn default() -> Self {
+        Self {
+            table: Mutex::default(),
+            prefetch_count: AtomicU32::default(),
+            is_index_cold: AtomicBool::default(),
+            readers: Arc::new(Semaphore::new(READER_COUNT_MAX)),
+        }
+    }
 }
 
 impl DirectReads {
@@ -38,8 +57,26 @@ impl DirectReads {
         *self.table.lock() = table;
     }
 
+    /// Reads a batch on the blocking pool, in order of arrival.
+    pub(super) async fn read_in_background(
+        self: Arc<Self>,
+        batch: PairBatch,
+    ) -> (StoredPairs, Option<PairBatch>) {
+        if batch.has_events() {
+            // Only the core can read events, so this call does not block.
+            return batch.read_stored(&MemoryTable::default());
+        }
+        // The closure owns the permit, because it keeps running if the caller is cancelled.
+        let permit = Arc::clone(&self.readers).acquire_owned().await;
+        in_background(move || {
+            let _permit = permit;
+            self.read(batch)
+        })
+        .await
+    }
+
     /// Calls [`PairBatch::read_stored`], which may block.
-    pub(super) fn read(&self, batch: PairBatch) -> (StoredPairs, Option<PairBatch>) {
+    fn read(&self, batch: PairBatch) -> (StoredPairs, Option<PairBatch>) {
         let table = self.table.lock().clone();
         let Some(view) = table.and_then(|table| table.view().ok()) else {
             // An empty table leaves all pairs to the core, which reports the cause.

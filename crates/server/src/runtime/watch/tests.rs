@@ -30,12 +30,12 @@ fn start() -> Watchers {
                 let kv = vec![7; VALUE_SIZE_BYTES].into();
                 let change = KeyChange {
                     revision: 2,
+                    sub: 0,
                     key,
                     is_delete: false,
                     kv,
                     prev_kv: None,
                     lost: None,
-                    prev_record: None,
                 };
                 let found = match wanted.from.revision {
                     1 => Err(ChangesError::Damaged { newest: Revision(2) }),

@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvraft_base::{Instant, MemberId, MemoryTable};
 use kvraft_kv::{
-    Answer, DeferredEvents, DeferredPairs, DeferredSizes, KeyValue, PairBatch, PutResponse, Query,
-    RequestError, Response, ResponseOp, StoredPairs, TxnResponse, WatchResponse,
+    Answer, DeferredEvents, DeferredPairs, DeferredSizes, EventPiece, KeyValue, PairBatch,
+    PutResponse, Query, RequestError, Response, ResponseOp, StoredPairs, TxnResponse,
+    WatchResponse,
 };
 use kvraft_replica::{ClientRequest, Failure, LaneId, MachineLane, Outcome, Reply};
 
@@ -148,7 +149,7 @@ impl World {
     }
 
     /// Encodes a watch response's deferred events, if any. If damage or a snapshot has removed a
-    /// previous value, ends the stream and returns false.
+    /// record, ends the stream and returns false.
     pub(in crate::world) fn load_events(
         &mut self,
         id: MemberId,
@@ -189,13 +190,17 @@ impl World {
 }
 
 fn encode_in_pieces(machine: &MachineLane, mut events: DeferredEvents) -> Option<Bytes> {
-    let piece_bytes = events.size_bytes() / 3;
     let mut encoded = Vec::new();
-    while let Some(piece) = events.next_piece(piece_bytes) {
-        let query = as_server(Query::Pairs(piece.previous_pairs().unwrap_or_default()));
-        let answer = machine.kv().query(&machine.reader().view().ok()?, &query);
-        let Ok(Ok(Answer::Pairs(rows))) = answer else { return None };
-        encoded.extend(piece.encode(&rows));
+    while let Some(piece) = events.next_piece() {
+        match piece {
+            EventPiece::Loaded(loaded) => encoded.extend(loaded),
+            EventPiece::Unread(batch) => {
+                let query = as_server(Query::Pairs(batch));
+                let answer = machine.kv().query(&machine.reader().view().ok()?, &query);
+                let Ok(Ok(Answer::Pairs(rows))) = answer else { return None };
+                encoded.extend(rows.concat());
+            }
+        }
     }
     Some(encoded.into())
 }
