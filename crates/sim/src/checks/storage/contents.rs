@@ -1,9 +1,11 @@
 //! Compares a whole store with the model.
 
-use std::fmt::Debug;
+use std::{fmt::Debug, sync::Arc};
 
-use kvraft_base::{Records, Revision};
-use kvraft_kv::{Answer, AuthQuery, KeyValue, Kv, Query, RangeRequest};
+use kvraft_base::{MemoryTable, Records, Revision};
+use kvraft_kv::{
+    Answer, AuthQuery, ChangesRequest, Cursor, KeyValue, Kv, Query, RangeRequest, WorkBudget,
+};
 
 use crate::{
     model::{Model, State},
@@ -70,6 +72,31 @@ pub(crate) fn compare(
         if found != expected {
             return Err(format!("answers {} {}", brief(&query), contrast(&found, &expected)));
         }
+    }
+    Ok(())
+}
+
+/// Reads the newest revision as a watcher would, and checks that an unfinished entry stays hidden.
+/// Such an entry lasts only a few steps, so the workload's watchers seldom read at that time.
+pub(crate) fn check_unfinished_changes(kv: &Kv) -> Result<(), String> {
+    if !kv.is_applying() && !kv.is_expanding() {
+        return Ok(());
+    }
+    let newest = kv.revision().0;
+    let wanted = ChangesRequest::of_history(Cursor::at(newest), Arc::default());
+    // Unfinished changes are in memory. An empty table keeps this read from causing disk faults.
+    let read = kv.changes(&MemoryTable::default(), &wanted, &mut WorkBudget::of_bytes(usize::MAX));
+    let Some(page) = read.ok().flatten().and_then(|response| response.found.ok()) else {
+        return Ok(());
+    };
+    if kv.is_expanding() {
+        return Err(format!("a watcher can read revision {newest} before a deletion is expanded"));
+    }
+    let has_later = page.changes.iter().any(|change| change.revision > newest);
+    if has_later || page.next > Cursor::at(newest + 1) {
+        return Err(format!(
+            "a watcher can read beyond revision {newest}, into an unfinished entry"
+        ));
     }
     Ok(())
 }
