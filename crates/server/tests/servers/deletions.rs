@@ -1,9 +1,10 @@
-//! Tests the limit that memory puts on a range deletion.
+//! Tests large range deletions under a memory limit.
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, kv_client::KvClient, lease_client::LeaseClient,
-    request_op::Request,
+    DeleteRangeRequest, LeaseGrantRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient,
+    lease_client::LeaseClient, request_op::Request, watch_client::WatchClient,
+    watch_request::RequestUnion,
 };
 
 use super::{
@@ -45,5 +46,37 @@ async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
     let rejected = delete_before("10600").await.unwrap_err();
     assert!(rejected.message().contains("not enough memory"), "{rejected}");
     assert_eq!(delete_before("10500").await.unwrap().into_inner().deleted, 10_500);
+    server.stop().await;
+}
+
+/// The events take 3 MB, of which the server keeps 1 MiB in memory and reads the rest again.
+#[apply(simulated_test)]
+async fn watcher_receives_a_deletion_that_exceeds_its_memory_in_one_message() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = run_with(&single_config(directory.path()), &[("memory-limit", "64MiB")]).await;
+    let mut kv = KvClient::new(connect(&server));
+    let key = |number: usize| format!("{number:03}{}", "k".repeat(9_997));
+    for first in [0, 50, 100] {
+        let puts = (first..first + 50).map(|at| Request::RequestPut(put_request(&key(at), "v")));
+        kv.txn(txn_request(puts)).await.unwrap();
+    }
+    let create = WatchCreateRequest {
+        key: "0".into(),
+        range_end: "9".into(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let requests = stream::iter([request]).chain(stream::pending());
+    let mut watches = WatchClient::new(connect(&server));
+    let mut responses = watches.watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+
+    let delete = DeleteRangeRequest { key: "0".into(), range_end: "9".into(), prev_kv: false };
+    kv.delete_range(delete).await.unwrap();
+    let events = responses.message().await.unwrap().unwrap().events;
+    let previous_keys = events.into_iter().map(|event| event.prev_kv.unwrap().key);
+    assert!(previous_keys.eq((0..150).map(key)));
+    drop(responses);
     server.stop().await;
 }
