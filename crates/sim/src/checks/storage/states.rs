@@ -190,6 +190,7 @@ impl States {
             return Ok(());
         };
         compare_counts(kv, counts, "replaying the log")?;
+        contents::check_unfinished_changes(kv)?;
         if kv.retained_digest().is_some_and(|found| Some(found) != retained) {
             return Err(format!(
                 "after {}, the stored history of keys differs from a replay of the log",
