@@ -273,7 +273,11 @@ impl Starter {
             let responses = self.queries.run(self.startup.query(), None).await;
             self.creates_member_directory = self.startup.creates_member_directory(&responses);
             let step = match (self.startup.decide(&responses), &mut adopter) {
-                (Outcome::Adopt(step), Some(adopter)) => adopter.run(step, self, config).await?,
+                (Outcome::Adopt(step), Some(adopter)) => {
+                    // A conversion may take longer than a supervisor allows a rejected server.
+                    log.clear_rejection();
+                    adopter.run(step, self, config).await?
+                }
                 (outcome, _) => self.carry_out(outcome, &responses, volume, config).await?,
             };
             match step {

@@ -74,6 +74,11 @@ impl WaitLog {
         }
     }
 
+    /// Stops marking the start as rejected, until the next call of [`Self::log`].
+    pub(super) fn clear_rejection(&mut self) {
+        self.rejected = None;
+    }
+
     pub(super) fn log_restore(&mut self, reason: &str, is_routine: bool) {
         if !self.is_due(reason) {
             return;
@@ -228,6 +233,9 @@ mod tests {
             log.log(&obstacle, responses, &Settings::default());
             assert_eq!(crate::Server::is_start_rejected(), is_rejected, "{responses:?}");
         }
+        log.clear_rejection();
+        assert!(!crate::Server::is_start_rejected());
+        log.log(&Obstacle::Missing(Missing::Listing), &silent, &Settings::default());
         drop(log);
         assert!(!crate::Server::is_start_rejected());
     }
