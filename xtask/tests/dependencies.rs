@@ -203,7 +203,7 @@ fn folders_depend_only_on_earlier_folders() {
             let rank = layers.iter().position(|layer| *layer == module);
             let allowed = &layers[..=rank.unwrap_or_else(|| panic!("add {module} to LAYERS"))];
             let used = crate_paths(&source);
-            // Any module may export its former names, and its tests may use the shared helpers.
+            // A module's tests may use the shared helpers.
             let upward = used.iter().filter(|it| *it != "tests" && !allowed.contains(&it.as_str()));
             wrong.extend(upward.map(|used| format!("{name}/src/{file} uses crate::{used}")));
         }
