@@ -59,14 +59,16 @@ pub(crate) use storage::integrity::explain_stall;
 /// The checks that draw their own directives.
 pub(crate) const REGISTRATIONS: &[Registration] = &[quiescence::REGISTRATION];
 
+fn only_if(is_used: bool, check: impl Observer) -> Option<Box<dyn Observer>> {
+    is_used.then(|| Box::new(check) as _)
+}
+
+fn always(check: impl Observer) -> Option<Box<dyn Observer>> {
+    only_if(true, check)
+}
+
 /// Creates the checks of a run. If several fail on one notice, the first is reported.
 pub(crate) fn all(world: &World) -> Vec<Box<dyn Observer>> {
-    fn only_if(is_used: bool, check: impl Observer) -> Option<Box<dyn Observer>> {
-        is_used.then(|| Box::new(check) as _)
-    }
-    fn always(check: impl Observer) -> Option<Box<dyn Observer>> {
-        only_if(true, check)
-    }
     let config = &world.config;
     let plan = &world.plan;
     let checks = [
