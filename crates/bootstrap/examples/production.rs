@@ -16,10 +16,10 @@ async fn main() -> Result<()> {
     let settings = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     let mut bootstrap = Bootstrap::new(ConfigFile::parse(&settings)?)?;
 
+    // Assigning new options would discard those of the file, such as `audit-log`.
+    let options: &mut ServerOptions = &mut bootstrap.options;
     // The server shares the memory limit with the rest of the program.
-    let mut options = ServerOptions::default();
     options.set("memory-limit", "1GiB")?;
-    bootstrap.options = options;
 
     // Only a server that joins a cluster with authentication needs a login.
     if let Ok(password) = env::var("ROOT_PASSWORD") {

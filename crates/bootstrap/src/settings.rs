@@ -79,7 +79,8 @@ pub struct Bootstrap {
     pub(crate) overridden: Option<ConfigFile>,
     /// Credentials for joining a cluster.
     pub login: Login,
-    /// The further options. Initially they are those of the [`ConfigFile`].
+    /// The further options. Initially they are those of the [`ConfigFile`], so change them in
+    /// place: assigning a new value discards those.
     pub options: ServerOptions,
 }
 
