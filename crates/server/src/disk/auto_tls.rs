@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use kvraft_base::{DiskError, DiskFile as _};
 
-use super::{RealFile, give_to_owner, make_directory, parent_of, rename, sync_directory};
+use super::{
+    RealFile, give_to_owner, make_directory, parent_of, remove_durably, rename, sync_directory,
+};
 
 #[derive(Debug)]
 pub(crate) struct StoredCertificate {
@@ -27,6 +29,8 @@ impl StoredCertificate {
     pub(crate) fn write(&self, certificate: &str, key: &str) -> Result<(), DiskError> {
         let folder = parent_of(&self.cert_file);
         make_directory(folder)?;
+        // After a crash, a leftover certificate and the new key would pass for a complete pair.
+        remove_durably(&self.cert_file)?;
         for (path, text) in [(&self.key_file, key), (&self.cert_file, certificate)] {
             let file = RealFile::create(path.with_extension("new"))?;
             give_to_owner(file.path());
