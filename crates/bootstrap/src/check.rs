@@ -27,6 +27,12 @@ impl Bootstrap {
 
     /// Returns the plan, unless that is to refuse the start.
     pub(crate) fn checked_plan(&self) -> Result<&'static StartPlan, Error> {
+        if let Some(key) = self.options.first_reset_key(&self.given_options) {
+            return Err(Error::Settings(anyhow!(
+                "the settings have {key}, but the program has reset it in `Bootstrap::options`. \
+                 Change that field with `set` instead of assigning it, or remove the setting"
+            )));
+        }
         for (key, is_set) in [
             ("restore-at", !self.options.restore_at.is_empty()),
             ("restore-revision", self.options.restore_revision.is_some()),
@@ -82,5 +88,30 @@ impl Bootstrap {
             Fact::ListedWithOthers => config.members.len() > 1,
             Fact::Peers => self.starter().has_peer_settings(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvraft_server::{ConfigFile, ServerOptions};
+
+    use super::*;
+
+    #[test]
+    fn replacing_the_options_of_the_settings_fails_the_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = ConfigFile::parse(
+            "member = 1\ncluster = 1\naudit-log = 'stderr'\n\
+             members = [{ id = 1, peer = '127.0.0.1:2380', client = '127.0.0.1:2379' }]",
+        )
+        .unwrap();
+        file.data_dir = directory.path().join("data");
+        let mut bootstrap = Bootstrap::new(file).unwrap();
+        bootstrap.options.set("memory-limit", "1GiB").unwrap();
+        bootstrap.checked_plan().unwrap();
+
+        bootstrap.options = ServerOptions::default();
+        let error = bootstrap.checked_plan().map(drop).unwrap_err();
+        assert!(format!("{error:#}").contains("the settings have audit-log"), "{error:#}");
     }
 }

@@ -25,6 +25,7 @@ impl Bootstrap {
         let mut founder = self.as_initial_member()?;
         let mut starter = founder.starter();
         let restored = starter.restore(&mut founder.config, read).await;
+        self.given_options.clone_from(&starter.options);
         self.options = starter.options;
         if restored.map_err(|error| Error::in_data_dir(error, &self.config.data_dir))? {
             self.config = founder.config;

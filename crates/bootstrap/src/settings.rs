@@ -77,10 +77,12 @@ pub struct Bootstrap {
     pub(crate) stage: Stage,
     /// The settings as they were given, if `file` has those of an interrupted join instead.
     pub(crate) overridden: Option<ConfigFile>,
+    /// The options of the settings, to detect a program that discards them.
+    pub(crate) given_options: ServerOptions,
     /// Credentials for joining a cluster.
     pub login: Login,
     /// The further options. Initially they are those of the [`ConfigFile`], so change them in
-    /// place: assigning a new value discards those.
+    /// place. A start fails if one of those is back at its default.
     pub options: ServerOptions,
 }
 
@@ -106,10 +108,14 @@ impl Bootstrap {
             let is_pending = PendingJoin::of(data_dir).apply(&mut joining);
             if is_pending.map_err(|error| Error::in_data_dir(error.into(), data_dir))? {
                 let resolved = Self::resolve(joining, flags)?;
-                return Ok(Self { overridden: Some(file), options, ..resolved });
+                return Ok(Self { overridden: Some(file), ..resolved }.with_options(options));
             }
         }
-        Ok(Self { options, ..Self::resolve(file, flags)? })
+        Ok(Self::resolve(file, flags)?.with_options(options))
+    }
+
+    fn with_options(self, options: ServerOptions) -> Self {
+        Self { given_options: options.clone(), options, ..self }
     }
 
     /// As [`Self::with_flags`], for a `file` without options. Disregards an interrupted join.
@@ -161,6 +167,7 @@ impl Bootstrap {
             flags: flags.clone(),
             stage: Stage::Resolved,
             overridden: None,
+            given_options: ServerOptions::default(),
             login: Login::default(),
             options: ServerOptions::default(),
         };

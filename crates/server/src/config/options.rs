@@ -49,6 +49,14 @@ impl ServerOptions {
         self.value(key).map(text_of)
     }
 
+    /// Returns an option that has its default here, but another value in `before`.
+    #[must_use]
+    pub fn first_reset_key(&self, before: &Self) -> Option<&'static str> {
+        let defaults = Self::default();
+        let is_default = |options: &Self, key| options.get(key) == defaults.get(key);
+        Self::KEYS.iter().copied().find(|key| is_default(self, *key) && !is_default(before, *key))
+    }
+
     pub(crate) fn defers_to_coordinator(&self, config: &ServerConfig) -> bool {
         self.coord_chooses_leader && config.coord.is_some()
     }
