@@ -17,7 +17,7 @@ mod membership;
 mod memory_pressure;
 mod permission_gate;
 pub mod read_buffers;
-mod refusal_holds;
+pub mod redirect;
 mod rejoin;
 mod replicated_reads;
 mod root_user;
@@ -34,9 +34,6 @@ pub use membership::{
 };
 pub use memory_pressure::{MemoryGovernor, MemoryPressure, WriteAdmission};
 pub use permission_gate::{Admission, GateRound, Need, PermissionGate, Permissions, UnknownCause};
-pub use refusal_holds::{
-    MovedStream, redirected_keep_alive_hold, request_hold, retried_request_hold, stream_hold,
-};
 pub use rejoin::{ReplaceRefusal, Replacement, share_address};
 pub use replicated_reads::replicated_read;
 pub use root_user::root_user_requests;

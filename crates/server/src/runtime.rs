@@ -10,6 +10,7 @@ pub(crate) mod flight;
 pub(crate) mod guard_updater;
 pub(crate) mod location;
 pub(crate) mod memory;
+pub(crate) mod redirects;
 pub(crate) mod replace;
 pub(crate) mod request_memory;
 pub(crate) mod scheduler;

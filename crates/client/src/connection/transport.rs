@@ -76,6 +76,8 @@ impl Server {
         if endpoint.uri().port_u16().is_none() {
             return Err("expected a port from 1 to 65535, as in 127.0.0.1:2379".to_owned());
         }
+        // A stalled kvraft server fails this client's calls at once, instead of holding them.
+        let endpoint = endpoint.user_agent("kvraft").map_err(|error| error.to_string())?;
         let endpoint = endpoint
             // Use the largest HTTP/2 connection window, so that unread watches do not block the
             // rest of the connection. Each stream has its own window.

@@ -69,7 +69,7 @@ pub(super) fn encode_node(input: &NodeIn, writer: &mut Writer) -> bool {
         NodeIn::LeaderSuspected => _ = writer.u8(24),
         NodeIn::CoordinatorLostLeader => _ = writer.u8(34),
         NodeIn::Silent(peer) => _ = writer.u8(35).u64(peer.0),
-        NodeIn::Movable(ticket) => _ = writer.u8(36).u64(ticket.0),
+        NodeIn::Redirectable(ticket) => _ = writer.u8(36).u64(ticket.0),
         NodeIn::Version { version, founding } => _ = writer.u8(26).u32(*version).u64(*founding),
         NodeIn::Remembered(directories) => encode_directories(directories, writer.u8(27)),
         NodeIn::Limits(limits) => limits.encode(writer.u8(40)),
@@ -234,7 +234,7 @@ pub(super) fn decode_node(
         24 => NodeIn::LeaderSuspected,
         34 => NodeIn::CoordinatorLostLeader,
         35 => NodeIn::Silent(id(reader)?),
-        36 => NodeIn::Movable(Ticket(reader.u64("ticket")?)),
+        36 => NodeIn::Redirectable(Ticket(reader.u64("ticket")?)),
         kind => decode_later(kind, reader, omissions)?,
     })
 }

@@ -90,7 +90,7 @@ fn redact_input(input: NodeIn, redaction: Redaction) -> NodeIn {
         | NodeIn::Connected(_)
         | NodeIn::Disconnected(_)
         | NodeIn::Silent(_)
-        | NodeIn::Movable(_)
+        | NodeIn::Redirectable(_)
         | NodeIn::Durable(_)
         | NodeIn::Released(_)
         | NodeIn::ResetDone(_)

@@ -144,7 +144,7 @@ pub enum NodeIn {
     /// The client stopped waiting, so the outcome is no longer needed.
     Cancel(Ticket),
     /// The request's client would retry on another server after [`Failure::CutOff`].
-    Movable(Ticket),
+    Redirectable(Ticket),
     /// From a peer's connection.
     Frame {
         /// The peer's id, as established when its connection was accepted.
@@ -455,7 +455,7 @@ pub enum Failure {
     #[error("this server is stalled")]
     Stalled,
     /// This server is [unavailable](crate::Unavailability) and reaches no leader, and the request
-    /// is [movable](NodeIn::Movable).
+    /// is [redirectable](NodeIn::Redirectable).
     #[error("this server is cut off from the leader")]
     CutOff,
     /// The query needs a damaged record, of which no copy has arrived yet.

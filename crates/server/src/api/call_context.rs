@@ -11,6 +11,7 @@ use futures::stream;
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, StreamBody};
 use kvraft_base::Index;
+use kvraft_replica::policy::redirect::Client;
 use tokio::task::futures::TaskLocalFuture;
 use tonic::{body::Body, codegen::http::Response};
 
@@ -38,8 +39,10 @@ pub(crate) struct CallContext {
     /// Whether a linearizable read has succeeded since the call arrived. Its further reads are then
     /// linearizable without a read index.
     pub(crate) has_passed_barrier: bool,
-    /// The earliest time at which the call may be refused. `None` if its client would not retry.
-    pub(crate) movable_from: Option<tokio::time::Instant>,
+    pub(crate) client: Client,
+    pub(crate) arrived: Instant,
+    /// The time from which a cut-off server rejects the call's requests, to redirect it.
+    pub(crate) redirectable_from: Option<tokio::time::Instant>,
     /// Whether a request that the call has submitted may have changed something.
     pub(crate) may_have_effect: bool,
 }
@@ -48,14 +51,17 @@ impl CallContext {
     pub(crate) fn new(account: Arc<Account>) -> Self {
         let user = Bytes::new();
         let key = Bytes::new();
-        let timeline = Timeline::new(Instant::now());
+        let arrived = Instant::now();
+        let timeline = Timeline::new(arrived);
         Self {
             account,
             user,
             key,
             timeline,
             has_passed_barrier: false,
-            movable_from: None,
+            client: Client::Other,
+            arrived,
+            redirectable_from: None,
             may_have_effect: false,
         }
     }
@@ -91,9 +97,11 @@ impl CallContext {
         Self::with(|context| context.timeline.on_reply(index, Instant::now()));
     }
 
-    /// The time from which the current call may be refused so that its client repeats it elsewhere.
-    pub(crate) fn movable_from() -> Option<tokio::time::Instant> {
-        Self::with(|context| if context.may_have_effect { None } else { context.movable_from })?
+    /// The time from which the current call may be redirected for lack of a leader.
+    pub(crate) fn redirectable_from() -> Option<tokio::time::Instant> {
+        Self::with(
+            |context| if context.may_have_effect { None } else { context.redirectable_from },
+        )?
     }
 
     /// Records the verified user of the current call.

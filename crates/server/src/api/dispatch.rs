@@ -2,8 +2,9 @@
 //!
 //! In order: call metrics, `hasleader`, `grpc-timeout`, request memory and size limits,
 //! decompression, activity tracking, the audit log, the wait at the permission gate, and the
-//! caller's identity and permission. New checks belong here. The conditions that end a running
-//! stream are in `services::streams`.
+//! caller's identity and permission. New checks belong here. A call that this member cannot serve is
+//! [held or redirected](redirect). The conditions that end a running stream are in
+//! `services::streams`.
 //!
 //! Each call runs in a [`CallContext`], with which `services::scheduling` queues its reads and
 //! writes fairly.
@@ -15,6 +16,7 @@
 
 mod activity;
 mod kv;
+mod redirect;
 mod tracked;
 mod txn_size;
 
@@ -29,6 +31,7 @@ use futures::stream;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{Full, StreamBody};
 use kvraft_proto::{GRPC_PREFIX_SIZE, METADATA_IDENTITY};
+use kvraft_replica::policy::redirect::{Client, redirectable_after};
 use tokio::time::Instant;
 use tonic::{
     Code, Status,
@@ -43,6 +46,7 @@ use tonic::{
 pub(super) use self::kv::KvMethod;
 use self::{
     kv::KvRequest,
+    redirect::HeldCall,
     tracked::{Tracked, quick_method},
 };
 use crate::{
@@ -54,8 +58,8 @@ use crate::{
         message::{self, BodyKind, ReservedBody},
         request_permit::RequestPermit,
         services::{
-            CallKind, RangeParts, Service, ServiceState, is_movable, required_permission,
-            timeout_of, wants_identity,
+            CallKind, RangeParts, Service, ServiceState, client_of, needs_leader,
+            required_permission, timeout_of, wants_identity,
         },
     },
     observe::{metrics::Call, slow_requests::Stage},
@@ -86,8 +90,18 @@ enum Payload {
     Kv(KvRequest, usize),
     /// A message for tonic to decode.
     Encoded(Bytes),
-    /// A stream of such messages.
-    Stream(Body),
+    /// A stream of such messages. `None` once a service has taken the content.
+    Stream(Option<Body>),
+}
+
+impl Payload {
+    /// Decodes `message` if it is for a [`KvMethod`]. A malformed one is left for tonic to reject.
+    fn decode(method: Option<KvMethod>, message: &Bytes, headers: &HeaderMap) -> Self {
+        match method.and_then(|method| method.decode(message::plain_content(message, headers)?)) {
+            Some(request) => Self::Kv(request, message.len()),
+            None => Self::Encoded(message.clone()),
+        }
+    }
 }
 
 /// Like `Box::pin`, but allocates first, so that the compiler can omit a copy of the future. The
@@ -95,17 +109,6 @@ enum Payload {
 pub(super) fn box_in_place<F>(create: impl FnOnce() -> F) -> Pin<Box<F>> {
     let place = Box::new_uninit();
     Box::into_pin(Box::write(place, create()))
-}
-
-/// The error for a call that this server cannot serve, but another may.
-async fn redirect(call: &CallContext) -> Status {
-    if call.may_have_effect {
-        return errors::interrupted();
-    }
-    if let Some(from) = call.movable_from {
-        tokio::time::sleep_until(from).await;
-    }
-    errors::use_another_server()
 }
 
 impl Dispatcher {
@@ -170,11 +173,15 @@ impl Dispatcher {
         let method = quick_method(path);
         let reads_keys = path.starts_with("/etcdserverpb.KV/");
         let mut context = CallContext::new(Arc::clone(&self.account));
-        // The client repeats only unary calls.
-        if call.is_unary() && is_movable(headers) {
-            context.movable_from = Some(Instant::now() + self.state().retried_request_hold());
-        } else if leader.as_ref().is_err_and(errors::is_use_another_server) {
-            context.movable_from = Some(Instant::now() + self.state().redirected_keep_alive_hold());
+        context.client = match client_of(headers) {
+            // The Go client repeats no call that has one request and a stream of responses.
+            Client::Go if call.has_one_request() && !call.is_unary() => Client::Other,
+            client => client,
+        };
+        if context.client == Client::Go && call.is_unary() && !needs_leader(headers) {
+            let is_cut_off = self.state().edge.status_cache.is_cut_off();
+            let delay = redirectable_after(self.state().request_timeout, is_cut_off);
+            context.redirectable_from = Some(Instant::now() + delay);
         }
         // Pin `serving` here and pass it by reference, to keep the future of `dispatch` small: a
         // `timeout` that owned it would hold a second copy.
@@ -191,11 +198,6 @@ impl Dispatcher {
         };
         let code = reply.as_ref().map_or_else(Status::code, |_| Code::Ok);
         let context = tracked.end(code);
-        if let Some(context) = &context
-            && reply.as_ref().is_err_and(errors::is_use_another_server)
-        {
-            reply = Err(Box::pin(redirect(context)).await);
-        }
         if wants_identity {
             self.add_identity(&mut reply);
         }
@@ -224,7 +226,7 @@ impl Dispatcher {
         headers.insert(METADATA_IDENTITY, value);
     }
 
-    /// Receives the request, waits until this server is ready for it, and calls its service.
+    /// Receives the request, and serves it. Repeats that if this server recovers during a hold.
     async fn serve<B>(
         &self,
         request: Request<B>,
@@ -237,24 +239,50 @@ impl Dispatcher {
         let (head, body) = request.into_parts();
         let memory = self.request_memory();
         permit.add(memory, message::headers_size(&head.headers), 0).await?;
-        let payload = if has_one_message {
+        let (mut payload, message) = if has_one_message {
             let method = KvMethod::of(head.uri.path());
             let kind = if method.is_some() { BodyKind::Kv } else { BodyKind::Grpc };
             let size_max = GRPC_PREFIX_SIZE + memory.message_size_bytes_max();
             let bytes = message::receive(memory, body, size_max, kind, &mut permit).await?;
-            self.decode(method, bytes, &head.headers, &mut permit).await?
+            let message = self.unpack(method, bytes, &head.headers, &mut permit).await?;
+            let payload = Payload::decode(method, &message, &head.headers);
+            if let Payload::Kv(request, size_bytes) = &payload {
+                self.count_request(request, size_bytes - GRPC_PREFIX_SIZE);
+            }
+            (payload, Some(message))
         } else {
             // The stream takes the permit: waiting while holding a second one could deadlock.
             let permit = std::mem::replace(&mut permit, self.new_permit());
-            Payload::Stream(message::charge_stream(Body::new(body), memory.clone(), permit))
+            let body = message::charge_stream(Body::new(body), memory.clone(), permit);
+            (Payload::Stream(Some(body)), None)
         };
+        let mut held = HeldCall { head: &head, message: message.as_ref(), decided: None };
+        loop {
+            let error = match self.call_service(&head, &mut payload, &mut permit).await {
+                Err(error) => error,
+                reply => return reply,
+            };
+            Box::pin(self.hold(&mut held, error)).await?;
+            if let Some(message) = &message {
+                payload = Payload::decode(KvMethod::of(head.uri.path()), message, &head.headers);
+            }
+        }
+    }
+
+    /// Waits until this server is ready for the request, and then passes it to its service.
+    async fn call_service(
+        &self,
+        head: &Parts,
+        payload: &mut Payload,
+        permit: &mut RequestPermit,
+    ) -> Result<Reply, Status> {
         CallContext::enter(Stage::Admit);
-        let size_bytes = if let Payload::Kv(_, size) = payload { size } else { 0 };
-        let kind = match &payload {
+        let size_bytes = if let Payload::Kv(_, size) = payload { *size } else { 0 };
+        let kind = match payload {
             Payload::Kv(KvRequest::Range(range), _) => CallKind::of_range(range.serializable),
             _ => CallKind::of(head.uri.path()),
         };
-        let audited = self.begin_audit(&head, &payload)?;
+        let audited = self.begin_audit(head, payload)?;
         let caller = Caller::of(&head.headers, &self.client);
         let calling = pin!(async {
             self.service.admit(kind, size_bytes).await?;
@@ -262,15 +290,15 @@ impl Dispatcher {
             if let Some(action) = required_permission(head.uri.path()) {
                 Box::pin(self.service.permit_call(head.uri.path(), action)).await?;
             }
-            let body = match payload {
-                Payload::Kv(request, _) => return self.call_kv(request, head.headers).await,
+            let body = match std::mem::replace(payload, Payload::Stream(None)) {
+                Payload::Kv(request, _) => return self.call_kv(request, &head.headers).await,
                 Payload::Encoded(message) => {
-                    kv::reject_deep_txn(&head, &message)?;
+                    kv::reject_deep_txn(head, &message)?;
                     Body::new(Full::new(message))
                 }
-                Payload::Stream(body) => body,
+                Payload::Stream(body) => body.ok_or_else(errors::interrupted)?,
             };
-            Box::pin(self.call_tonic(head, body, permit)).await
+            Box::pin(self.call_tonic(head.clone(), body, permit)).await
         });
         let Some(audited) = audited else { return caller.run(calling).await };
         // The result of an HTTP response may be known only once its body is polled.
@@ -283,29 +311,24 @@ impl Dispatcher {
         }
     }
 
-    /// Decompresses a call's only message, and decodes it if it is for a [`KvMethod`]. Malformed
-    /// messages are left for tonic to reject.
-    async fn decode(
+    /// Decompresses a call's only message, and reserves the memory for decoding it.
+    async fn unpack(
         &self,
         method: Option<KvMethod>,
         body: Bytes,
         headers: &HeaderMap,
         permit: &mut RequestPermit,
-    ) -> Result<Payload, Status> {
+    ) -> Result<Bytes, Status> {
         let memory = self.request_memory();
         let received_bytes = body.len();
         let body = message::decompress(memory, message::first_message(body)?, headers)?;
         permit.add(memory, body.len().saturating_sub(received_bytes), 0).await?;
-        if let Some(method) = method
+        if method == Some(KvMethod::Txn)
             && let Some(content) = message::plain_content(&body, headers)
         {
-            permit.add(memory, method.decoded_size(&content), 0).await?;
-            if let Some(request) = method.decode(content) {
-                self.count_request(&request, body.len() - GRPC_PREFIX_SIZE);
-                return Ok(Payload::Kv(request, body.len()));
-            }
+            permit.add(memory, txn_size::decoded_size(&content), 0).await?;
         }
-        Ok(Payload::Encoded(body))
+        Ok(body)
     }
 
     /// Passes a call to tonic's router. The response's body keeps the caller and the permit.
@@ -313,19 +336,20 @@ impl Dispatcher {
         &self,
         head: Parts,
         body: Body,
-        permit: RequestPermit,
+        permit: &mut RequestPermit,
     ) -> Result<Reply, Status> {
         let Ok(mut response) = self.routes.clone().call(Request::from_parts(head, body)).await;
         let status = response.extensions().get::<Status>();
         if let Some(status) = status.and_then(errors::from_tonic_error) {
             return Err(status);
         }
-        if status.is_some_and(errors::is_use_another_server) {
-            return Err(errors::use_another_server());
+        if let Some(status) = status.filter(|status| errors::reason_of(status).is_some()) {
+            return Err(status.clone());
         }
         if let Some(parts) = response.extensions_mut().remove::<RangeParts>() {
             response = parts.into_http(response);
         }
+        let permit = std::mem::replace(permit, self.new_permit());
         Ok(Reply::Http(Caller::current().scope_body(message::hold_until_sent(permit, response))))
     }
 }

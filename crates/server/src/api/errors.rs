@@ -3,19 +3,24 @@
 //! If the code is ambiguous, the [`METADATA_OUTCOME`] metadata states whether the request had no
 //! effect ("failed") or may have had one ("unknown"). Clients that understand it can safely retry
 //! the first kind. Others ignore it.
+//!
+//! An error that is specific to this member has a [`Reason`] as its source, on which the dispatcher
+//! acts.
 
-use std::panic::Location;
+use std::{error::Error as _, panic::Location, sync::Arc};
 
 use kvraft_backup::BackupError;
 use kvraft_base::DiskError;
 use kvraft_kv::RequestError;
 use kvraft_proto::METADATA_OUTCOME;
 use kvraft_raft::Refusal;
-use kvraft_replica::{Failure, Stall, policy::UnknownCause};
+use kvraft_replica::{
+    Failure, Stall,
+    policy::{UnknownCause, redirect::Reason},
+};
 use tonic::{Code, Status, codegen::http::HeaderMap, metadata::MetadataValue};
 
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
-const USE_ANOTHER_SERVER: &str = "there is no connection available";
 
 /// Whether an unsuccessful request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,10 +64,15 @@ pub(crate) fn failed(failure: Failure) -> Status {
         Failure::StateMissing => Status::unavailable(
             "kvraft: this member has lost its state and is waiting for a snapshot from a peer",
         ),
-        Failure::Stalled | Failure::CutOff => use_another_server(),
-        Failure::Damaged => Status::unavailable(format!("kvraft: {failure}; try another server")),
+        Failure::Stalled | Failure::CutOff | Failure::Damaged => {
+            Status::unavailable(format!("kvraft: {failure}; try another server"))
+        }
     };
-    with_certainty(status, Certainty::Failed)
+    let status = with_certainty(status, Certainty::Failed);
+    match Reason::of(failure) {
+        Some(reason) => with_reason(status, reason),
+        None => status,
+    }
 }
 
 /// The queue of responses that wait for memory is full. The request may have taken effect, so the
@@ -120,12 +130,16 @@ pub(crate) fn exceeds_request_memory() -> Status {
 pub(crate) fn audit_blocked() -> Status {
     let text = "kvraft: this server cannot write its audit log, and audit-log-strict rejects the \
                 request; use another endpoint, or repair the log's destination";
-    with_certainty(Status::unavailable(text), Certainty::Failed)
+    with_reason(with_certainty(Status::unavailable(text), Certainty::Failed), Reason::AuditBlocked)
 }
 
 /// This server is shutting down.
 pub(crate) fn stopped(certainty: Certainty) -> Status {
-    with_certainty(Status::unavailable("etcdserver: server stopped"), certainty)
+    let status = with_certainty(Status::unavailable("etcdserver: server stopped"), certainty);
+    match certainty {
+        Certainty::Failed => with_reason(status, Reason::Stopping),
+        Certainty::Unknown => status,
+    }
 }
 
 /// The operation has not started, but a later attempt may succeed.
@@ -156,15 +170,14 @@ pub(crate) fn leader_unknown() -> Status {
     with_certainty(Status::unavailable("kvraft: no leader is currently known"), Certainty::Failed)
 }
 
-/// This server is temporarily unavailable, but others can serve. This exact message makes etcd's Go
-/// client retry a write on another server. After any other error, the application would have to
-/// retry.
-pub(crate) fn use_another_server() -> Status {
-    with_certainty(Status::unavailable(USE_ANOTHER_SERVER), Certainty::Failed)
+/// Marks an error of a request without any effect, which another member may not have returned.
+pub(crate) fn with_reason(mut status: Status, reason: Reason) -> Status {
+    status.set_source(Arc::new(reason));
+    status
 }
 
-pub(crate) fn is_use_another_server(status: &Status) -> bool {
-    status.message() == USE_ANOTHER_SERVER
+pub(crate) fn reason_of(status: &Status) -> Option<Reason> {
+    status.source()?.downcast_ref().copied()
 }
 
 /// Whether the error states that the request has had no effect.
@@ -172,7 +185,7 @@ pub(crate) fn has_failed(status: &Status) -> bool {
     status.metadata().get(METADATA_OUTCOME).is_some_and(|outcome| outcome == "failed")
 }
 
-/// Replaces [`use_another_server`] if a part of the call may have taken effect.
+/// Ends a stream, or a call of which a part may have taken effect, on an unavailable server.
 pub(crate) fn interrupted() -> Status {
     let text = "kvraft: this server became unavailable during the request; use another endpoint";
     with_certainty(Status::unavailable(text), Certainty::Unknown)
@@ -184,7 +197,7 @@ pub(crate) fn permissions_unknown(cause: UnknownCause) -> Status {
         "kvraft: this server has no leader, and its permissions are unknown because {cause}; \
          restore the quorum, or stop the server and run `kvraft export`"
     );
-    with_certainty(Status::unavailable(text), Certainty::Failed)
+    with_reason(with_certainty(Status::unavailable(text), Certainty::Failed), Reason::NoState)
 }
 
 /// Ends a stream or waiting call on a stalled server. The code makes clients try another server.
@@ -196,12 +209,13 @@ pub(crate) fn stalled(cause: Stall) -> Status {
 /// Rewords a transient login error, because etcd's Go client cancels its watches permanently if a
 /// login fails with one of etcd's own messages.
 pub(crate) fn login_unavailable(status: Status) -> Status {
-    match status.code() {
-        Code::Unavailable | Code::ResourceExhausted => Status::unavailable(format!(
-            "kvraft: login is temporarily unavailable: {}",
-            status.message()
-        )),
-        _ => status,
+    if !matches!(status.code(), Code::Unavailable | Code::ResourceExhausted) {
+        return status;
+    }
+    let text = format!("kvraft: login is temporarily unavailable: {}", status.message());
+    match reason_of(&status) {
+        Some(reason) => with_reason(Status::unavailable(text), reason),
+        None => Status::unavailable(text),
     }
 }
 
@@ -272,7 +286,7 @@ pub(crate) fn trailers(status: &Status) -> Result<HeaderMap, Status> {
     Ok(trailers)
 }
 
-fn with_certainty(mut status: Status, certainty: Certainty) -> Status {
+pub(crate) fn with_certainty(mut status: Status, certainty: Certainty) -> Status {
     let value = match certainty {
         Certainty::Failed => MetadataValue::from_static("failed"),
         Certainty::Unknown => MetadataValue::from_static("unknown"),

@@ -138,8 +138,11 @@ impl Ports {
             let setup = service.clone().set_up_root(PendingRoot::of(&config.data_dir));
             spawn_until(stopping, setup);
         }
+        let gate = edge.gate.subscribe();
         let condition = edge.status_cache.condition();
-        tokio::spawn(report_health(reporter, edge.gate.subscribe(), condition, stopping.clone()));
+        let audit = edge.redirects.is_audit_redirecting.subscribe();
+        tokio::spawn(report_health(reporter, gate, condition, audit, stopping.clone()));
+        spawn_until(stopping, service.clone().report_audit());
         spawn_until(stopping, service.clone().confirm_permissions());
         spawn_until(stopping, service.clone().serve_delegated_checks());
         spawn_until(stopping, service.clone().log_rejections());
@@ -205,18 +208,20 @@ async fn monitor_memory(service: services::Service, connections: ConnectionPermi
 
 /// Maintains the gRPC health status. The server as a whole is healthy while it runs, since a
 /// restart would not restore a leader. The service `etcdserverpb.KV` reports readiness: a leader is
-/// known, so are the permissions, and the server does not send its clients away.
+/// known, so are the permissions, and the server does not redirect its clients.
 async fn report_health(
     mut reporter: HealthReporter,
     mut gate: watch::Receiver<PermissionGate>,
     mut condition: watch::Receiver<Condition>,
+    mut is_audit_redirecting: watch::Receiver<bool>,
     stopping: CancellationToken,
 ) {
     // The empty name is the server as a whole.
     reporter.set_service_status("", ServingStatus::Serving).await;
     let mut was_ready = false;
     loop {
-        let is_available = condition.borrow_and_update().unavailability.is_none();
+        let is_available = condition.borrow_and_update().unavailability.is_none()
+            && !*is_audit_redirecting.borrow_and_update();
         let ready = gate.borrow_and_update().is_ready() && is_available;
         if ready && !was_ready {
             // Programs that launch etcd wait for this exact message.
@@ -228,6 +233,7 @@ async fn report_health(
         tokio::select! {
             changed = gate.changed() => if changed.is_err() { return },
             changed = condition.changed() => if changed.is_err() { return },
+            changed = is_audit_redirecting.changed() => if changed.is_err() { return },
             () = stopping.cancelled() => break,
         }
     }

@@ -13,7 +13,7 @@ use crate::{
     config::ServerOptions,
     observe::{logs::hex, tracer},
     peers::{ConnectionKind, PeerEvent, PeerListener, ReplaceRequest, Replaced},
-    runtime::{driver::Driver, edge::ServerEdge, replace::replace_member},
+    runtime::{driver::Driver, edge::ServerEdge, redirects::Redirects, replace::replace_member},
 };
 
 /// The recipients of peer events.
@@ -33,8 +33,12 @@ impl PeerListener for PeerEvents {
             PeerEvent::Connected { peer } => {
                 self.driver.on_connected(peer);
                 self.tokens.on_peer();
+                self.with_redirects(|redirects| redirects.on_connected(peer));
             }
-            PeerEvent::Disconnected { peer } => self.driver.on_disconnected(peer, false),
+            PeerEvent::Disconnected { peer } => {
+                self.driver.on_disconnected(peer, false);
+                self.with_redirects(|redirects| redirects.on_disconnected(peer));
+            }
             PeerEvent::Superseded { peer, .. } => {
                 if let Some(edge) = self.edge.upgrade() {
                     edge.on_fatal(Fatal::Superseded { peer });
@@ -55,6 +59,7 @@ impl PeerListener for PeerEvents {
 
     fn on_silent(&self, peer: MemberId) {
         self.driver.on_disconnected(peer, true);
+        self.with_redirects(|redirects| redirects.on_silent(peer));
     }
 
     fn on_bulk_reconnected(&self, peer: MemberId) {
@@ -135,12 +140,21 @@ impl PeerEvents {
         }
     }
 
-    /// Passes a frame to the scheduler, the delegated checks or the core. Returns false if the
-    /// core's inbox is full.
+    fn with_redirects(&self, update: impl FnOnce(&Redirects)) {
+        if let Some(edge) = self.edge.upgrade() {
+            update(&edge.redirects);
+        }
+    }
+
+    /// Passes a frame to its part of the edge, or to the core. Returns false if the core's inbox is
+    /// full.
     fn route_frame(&self, peer: MemberId, kind: ConnectionKind, payload: Bytes) -> bool {
         let (token, payload) = tracer::unwrap(payload);
         if let Some(edge) = self.edge.upgrade() {
-            if edge.scheduler.on_frame(peer, &payload) || edge.delegation.on_frame(peer, &payload) {
+            if edge.scheduler.on_frame(peer, &payload)
+                || edge.delegation.on_frame(peer, &payload)
+                || edge.redirects.on_frame(peer, &payload)
+            {
                 return true;
             }
             if let Some(tracer) = &edge.tracer {

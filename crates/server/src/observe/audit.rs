@@ -250,6 +250,11 @@ impl AuditLog {
         admission
     }
 
+    /// Whether strict mode now rejects the audited requests that are not essential.
+    pub(crate) fn is_rejecting(&self) -> bool {
+        self.is_strict && self.is_blocked(&self.queue.lock())
+    }
+
     /// In strict mode, the second half of the queue is left for essential requests and denials.
     fn is_blocked(&self, queue: &Queue) -> bool {
         queue.is_failing

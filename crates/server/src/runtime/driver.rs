@@ -201,9 +201,9 @@ impl Pending<'_> {
     }
 
     /// Reports that the client would retry the request on another server.
-    pub(crate) fn mark_movable(&self) {
+    pub(crate) fn mark_redirectable(&self) {
         if let Some(ticket) = self.ticket {
-            self.driver.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::Movable(ticket))));
+            self.driver.core.send(CoreIn::Lane(LaneIn::Node(NodeIn::Redirectable(ticket))));
         }
     }
 }

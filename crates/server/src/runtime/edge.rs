@@ -29,6 +29,7 @@ use crate::{
         driver::ServerStatus,
         flight::flush_flight_recorders,
         memory::MemoryMonitor,
+        redirects::Redirects,
         scheduler::RequestScheduler,
         shared_gate::SharedGate,
         status_cache::{KnownMembers, StatusCache},
@@ -43,6 +44,7 @@ pub(crate) struct ServerEdge {
     pub(crate) status_cache: Arc<StatusCache>,
     pub(crate) gate: SharedGate,
     pub(crate) delegation: Delegation,
+    pub(crate) redirects: Redirects,
     /// Whether this server has started with a root password, even one without effect.
     pub(crate) has_root_password: AtomicBool,
     /// The peer transport. It is set late, because it needs the driver, which needs this
@@ -100,6 +102,7 @@ impl ServerEdge {
             status_cache: Arc::default(),
             gate: SharedGate::new(gate),
             delegation: Delegation::new(),
+            redirects: Redirects::default(),
             has_root_password: AtomicBool::new(false),
             peers: OnceLock::new(),
             on_fatal,

@@ -157,28 +157,43 @@ impl StatusCache {
         self.condition.borrow().stall
     }
 
-    pub(crate) fn is_stepping_aside(&self) -> bool {
+    pub(crate) fn unavailability(&self) -> Option<Unavailability> {
+        self.condition.borrow().unavailability
+    }
+
+    pub(crate) fn is_redirecting_for_stall(&self) -> bool {
         self.condition.borrow().redirecting_stall().is_some()
     }
 
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.condition.borrow().unavailability == Some(Unavailability::CutOff)
+        self.unavailability() == Some(Unavailability::CutOff)
     }
 
-    /// Waits until this server is stalled and sends its clients to other servers, and returns the
-    /// cause. Ignores stalls for which `is_relevant` returns false.
-    pub(crate) async fn stepping_aside(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {
-        let cause = |it: &Condition| it.redirecting_stall().filter(|stall| is_relevant(*stall));
-        let mut condition = self.condition.subscribe();
-        let found = condition.wait_for(|it| cause(it).is_some()).await;
-        found.ok().and_then(|it| cause(&it)).expect("the status cache outlives this call")
+    /// Waits until this server is unavailable for a relevant cause, and returns that.
+    pub(crate) async fn wait_until_unavailable(
+        &self,
+        is_relevant: impl Fn(Unavailability) -> bool,
+    ) -> Unavailability {
+        self.wait_for(|it| it.unavailability.filter(|cause| is_relevant(*cause))).await
     }
 
-    /// Waits until this server is [cut off](Unavailability::CutOff).
+    /// Like [`Self::wait_until_unavailable`], for stalls only.
+    pub(crate) async fn wait_until_stalled(&self, is_relevant: impl Fn(Stall) -> bool) -> Stall {
+        self.wait_for(|it| it.redirecting_stall().filter(|stall| is_relevant(*stall))).await
+    }
+
     pub(crate) async fn wait_until_cut_off(&self) {
-        let is_cut_off = |it: &Condition| it.unavailability == Some(Unavailability::CutOff);
-        // `wait_for` cannot fail, because `self` holds the sender.
-        drop(self.condition().wait_for(is_cut_off).await);
+        self.wait_until_unavailable(|cause| cause == Unavailability::CutOff).await;
+    }
+
+    pub(crate) async fn wait_until_available(&self) {
+        self.wait_for(|it| it.unavailability.is_none().then_some(())).await;
+    }
+
+    async fn wait_for<T>(&self, find: impl Fn(&Condition) -> Option<T>) -> T {
+        let mut condition = self.condition.subscribe();
+        let found = condition.wait_for(|it| find(it).is_some()).await;
+        found.ok().and_then(|it| find(&it)).expect("the status cache outlives this call")
     }
 
     pub(crate) fn condition(&self) -> watch::Receiver<Condition> {

@@ -1,33 +1,38 @@
-//! Tests which clients a server without a leader sends to other members, and when.
+//! Tests which clients an unavailable server redirects to other members, and when.
 
-use std::time::Duration;
+use std::{fs, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use kvraft_proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseTimeToLiveRequest, RangeRequest, WatchResponse, kv_client::KvClient,
-    lease_client::LeaseClient, watch_client::WatchClient,
+    LeaseTimeToLiveRequest, MemberRemoveRequest, RangeRequest, WatchResponse,
+    cluster_client::ClusterClient, kv_client::KvClient, lease_client::LeaseClient,
+    watch_client::WatchClient,
 };
 use kvraft_proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use kvraft_server::{Server, ServerConfig};
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::{Request, Status, Streaming, transport::Channel};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{Code, Request, Status, Streaming, codegen::http, transport::Channel};
 
 use super::{
-    apply, channel, put_request, range_request, run, simulated_test, start_cluster, stop_all,
-    watch_request,
+    apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, run,
+    run_all, run_with, simulated_test, soon, start_cluster, stop_all, until, watch_request,
 };
 
 const REDIRECT: &str = "there is no connection available";
 
 /// Connects with the user agent of etcd's Go client.
-fn go_channel(config: &ServerConfig) -> Channel {
+pub(super) fn go_channel(config: &ServerConfig) -> Channel {
     let endpoint = Channel::from_shared(format!("http://{}", config.listen_client)).unwrap();
     endpoint.user_agent("grpc-go/1.80.0").unwrap().connect_lazy()
 }
 
-fn go_request<T>(message: T) -> Request<T> {
+pub(super) fn go_request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("client-api-version", "3.7".parse().unwrap());
     request
@@ -42,25 +47,27 @@ async fn start() -> (Vec<Server>, Vec<ServerConfig>, TempDir) {
     (servers, configs, directory)
 }
 
-async fn watch(connection: Channel) -> Streaming<WatchResponse> {
-    let requests = stream::iter([watch_request("k", 0)]).chain(stream::pending());
+/// Opens a stream with a watcher of `key` for each of the start revisions.
+async fn watch(connection: Channel, key: &str, starts: &[i64]) -> Streaming<WatchResponse> {
+    let requests: Vec<_> = starts.iter().map(|start| watch_request(key, *start)).collect();
+    let requests = stream::iter(requests).chain(stream::pending());
     let response = WatchClient::new(connection).watch(go_request(requests)).await;
     let mut responses = response.unwrap().into_inner();
-    assert!(responses.message().await.unwrap().unwrap().created);
+    for _ in starts {
+        assert!(responses.message().await.unwrap().unwrap().created);
+    }
     responses
 }
 
 #[apply(simulated_test)]
-async fn only_go_clients_are_sent_away_and_their_requests_have_no_effect() {
+async fn only_go_clients_are_redirected_and_their_requests_have_no_effect() {
     let (mut servers, configs, _directory) = start().await;
     stop_all(servers.split_off(1)).await;
     sleep(Duration::from_secs(4)).await;
 
     let mut go = KvClient::new(go_channel(&configs[0]));
-    let began = Instant::now();
     let refusal = go.put(go_request(put_request("k", ""))).await.unwrap_err();
     assert_eq!(refusal.message(), REDIRECT);
-    assert!(began.elapsed() * 100 > configs[0].request_time_max(), "the refusal is held");
     assert_eq!(go.range(go_request(range_request("k"))).await.unwrap_err().message(), REDIRECT);
     let mut leases = LeaseClient::new(go_channel(&configs[0]));
     let grant = go_request(LeaseGrantRequest { ttl: 60, id: 0 });
@@ -83,8 +90,10 @@ async fn only_go_clients_are_sent_away_and_their_requests_have_no_effect() {
     with_leader.metadata_mut().insert("hasleader", "true".parse().unwrap());
     assert_eq!(go.put(with_leader).await.unwrap_err().message(), "etcdserver: no leader");
     let mut other = KvClient::new(channel(&configs[0]));
+    let began = Instant::now();
     let failure = other.put(put_request("k", "")).await.unwrap_err();
     assert_eq!(failure.message(), "etcdserver: no leader");
+    assert!(began.elapsed() >= configs[0].request_time_max());
 
     servers.push(run(&configs[1]).await);
     assert_eq!(other.range(range_request("k")).await.unwrap().into_inner().count, 0);
@@ -123,7 +132,7 @@ async fn keep_alive(
 }
 
 #[apply(simulated_test)]
-async fn keep_alive_stream_is_moved_early_only_with_a_short_lease() {
+async fn keep_alive_stream_is_redirected_early_only_with_a_short_lease() {
     let (mut servers, configs, _directory) = start().await;
     let mut leases = LeaseClient::new(go_channel(&configs[0]));
     let mut streams = Vec::new();
@@ -149,7 +158,7 @@ async fn keep_alive_stream_is_moved_early_only_with_a_short_lease() {
 }
 
 #[apply(simulated_test)]
-async fn keep_alive_stream_with_a_token_is_not_moved_early() {
+async fn keep_alive_stream_with_a_token_is_not_redirected_early() {
     let (mut servers, configs, _directory) = start().await;
     let mut leases = LeaseClient::new(go_channel(&configs[0]));
     leases.lease_grant(LeaseGrantRequest { ttl: 5, id: 1 }).await.unwrap();
@@ -163,7 +172,7 @@ async fn keep_alive_stream_with_a_token_is_not_moved_early() {
 
 /// "No leader" closes the sessions that require a leader, which must outlast a slow election.
 #[apply(simulated_test)]
-async fn moved_keep_alive_stream_is_redirected_until_other_streams_end() {
+async fn reopened_keep_alive_stream_is_redirected_until_other_streams_end() {
     let (mut servers, configs, _directory) = start().await;
     let mut leases = LeaseClient::new(go_channel(&configs[0]));
     leases.lease_grant(LeaseGrantRequest { ttl: 5, id: 1 }).await.unwrap();
@@ -179,8 +188,11 @@ async fn moved_keep_alive_stream_is_redirected_until_other_streams_end() {
     }
     let refusal = loop {
         let began = Instant::now();
-        let refusal = keep_alive(&mut leases, 1, &[]).await.unwrap_err();
-        if refusal.message() != REDIRECT {
+        let refusal = match keep_alive(&mut leases, 1, &[]).await {
+            Ok(mut renewals) => renewals.message().await.unwrap_err(),
+            Err(refusal) => refusal,
+        };
+        if !refusal.message().ends_with("use another endpoint") {
             break refusal;
         }
         assert!(began.elapsed() * 500 > configs[0].request_time_max(), "the refusal is held");
@@ -190,63 +202,190 @@ async fn moved_keep_alive_stream_is_redirected_until_other_streams_end() {
     stop_all(servers).await;
 }
 
+/// Whether the stream ends, without any response before.
+async fn is_redirected(mut responses: Streaming<WatchResponse>) -> bool {
+    let Ok(next) = timeout(Duration::from_secs(5), responses.message()).await else { return false };
+    assert_eq!(next.unwrap_err().code(), Code::Unavailable);
+    true
+}
+
 #[apply(simulated_test)]
 async fn only_the_watches_of_go_clients_end() {
     let (mut servers, configs, _directory) = start().await;
-    let mut go = watch(go_channel(&configs[0])).await;
-    let mut other = watch(channel(&configs[0])).await;
+    let go = watch(go_channel(&configs[0]), "k", &[0, 2, 5, 100]).await;
+    let other = watch(channel(&configs[0]), "k", &[0]).await;
     stop_all(servers.split_off(1)).await;
-    let progress = go.message().await.unwrap().unwrap();
-    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (0, 4));
-    assert_eq!(go.message().await.unwrap_err().message(), REDIRECT);
-    timeout(Duration::from_secs(3), other.message()).await.unwrap_err();
+    assert!(is_redirected(go).await);
+    assert!(!is_redirected(other).await);
     stop_all(servers).await;
 }
 
-/// Without the notification, the client would resume from a compacted revision.
+/// The client would resume at the revision of the creation, and get the put from before it.
 #[apply(simulated_test)]
-async fn idle_watch_gets_the_current_revision_before_it_ends() {
+async fn watch_stays_if_its_key_has_changed_just_before_its_creation() {
     let (mut servers, configs, _directory) = start().await;
-    let mut responses = watch(go_channel(&configs[0])).await;
+    let mut with_event = watch(go_channel(&configs[0]), "other", &[0]).await;
+    KvClient::new(channel(&configs[0])).put(put_request("other", "")).await.unwrap();
+    assert_eq!(with_event.message().await.unwrap().unwrap().events.len(), 1);
+    let without_event = watch(go_channel(&configs[0]), "other", &[0]).await;
+    stop_all(servers.split_off(1)).await;
+    assert!(is_redirected(with_event).await);
+    assert!(!is_redirected(without_event).await);
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn watch_stays_if_the_revision_after_its_last_event_is_compacted() {
+    let (mut servers, configs, _directory) = start().await;
     let mut kv = KvClient::new(channel(&configs[0]));
-    for _ in 0..3 {
-        kv.put(put_request("other", "")).await.unwrap();
+    for key in ["k", "k", "other", "other"] {
+        kv.put(put_request(key, "")).await.unwrap();
     }
-    kv.compact(CompactionRequest { revision: 7, physical: false }).await.unwrap();
+    let mut idle = watch(go_channel(&configs[0]), "k", &[2]).await;
+    assert_eq!(idle.message().await.unwrap().unwrap().events.len(), 2);
+    let mut busy = watch(go_channel(&configs[0]), "other", &[2]).await;
+    assert_eq!(busy.message().await.unwrap().unwrap().events.len(), 5);
+    kv.compact(CompactionRequest { revision: 8, physical: false }).await.unwrap();
     stop_all(servers.split_off(1)).await;
-    let progress = responses.message().await.unwrap().unwrap();
-    assert_eq!((progress.watch_id, progress.header.unwrap().revision), (0, 7));
-    assert_eq!(responses.message().await.unwrap_err().message(), REDIRECT);
+    assert!(is_redirected(busy).await);
+    assert!(!is_redirected(idle).await);
     stop_all(servers).await;
 }
 
 #[apply(simulated_test)]
-async fn watcher_that_starts_in_the_future_gets_no_revision_and_holds_up_no_other() {
+async fn every_other_new_watch_stream_with_a_token_is_refused() {
     let (mut servers, configs, _directory) = start().await;
-    let starts = [0, 5, 2, 100];
-    let requests = stream::iter(starts.map(|start| watch_request("k", start)));
-    let requests = go_request(requests.chain(stream::pending()));
-    let response = WatchClient::new(go_channel(&configs[0])).watch(requests).await;
-    let mut responses = response.unwrap().into_inner();
-    for _ in starts {
-        assert!(responses.message().await.unwrap().unwrap().created);
-    }
     stop_all(servers.split_off(1)).await;
-    let mut notified = Vec::new();
-    for _ in 0..2 {
-        let progress = responses.message().await.unwrap().unwrap();
-        notified.push((progress.watch_id, progress.header.unwrap().revision, progress.canceled));
+    sleep(Duration::from_secs(4)).await;
+    let mut watches = WatchClient::new(go_channel(&configs[0]));
+    for is_refused in [true, false, true] {
+        let mut request = go_request(stream::pending());
+        request.metadata_mut().insert("token", "any".parse().unwrap());
+        assert_eq!(watches.watch(request).await.is_err(), is_refused);
     }
-    notified.sort_unstable();
-    assert_eq!(notified, [(0, 4, false), (2, 4, false)]);
-    assert_eq!(responses.message().await.unwrap_err().message(), REDIRECT);
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn returning_write_uses_few_attempts_and_is_served_once_there_is_a_leader() {
+    let (mut servers, configs, _directory) = start().await;
+    stop_all(servers.split_off(1)).await;
+    sleep(Duration::from_secs(4)).await;
+    let writing = async {
+        let mut attempt_count = 1;
+        // A new connection must not make the request look new.
+        let put = async || {
+            KvClient::new(go_channel(&configs[0])).put(go_request(put_request("k", ""))).await
+        };
+        while let Err(refusal) = put().await {
+            assert_eq!(refusal.message(), REDIRECT);
+            attempt_count += 1;
+        }
+        attempt_count
+    };
+    let repairing = async {
+        sleep(Duration::from_secs(40)).await;
+        run(&configs[1]).await
+    };
+    let (attempt_count, server) = tokio::join!(writing, repairing);
+    assert!(attempt_count <= 15, "{attempt_count}");
+    let found = KvClient::new(channel(&configs[0])).range(range_request("k")).await.unwrap();
+    assert_eq!(found.get_ref().kvs[0].version, 1);
+    stop_all(servers.into_iter().chain([server])).await;
+}
+
+/// Repeats a get on one connection, as the Go client does. Returns whether a `GOAWAY` arrives.
+async fn is_asked_to_reconnect(config: &ServerConfig) -> bool {
+    let socket = TcpStream::connect(config.listen_client).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    tokio::spawn(connection);
+    for _ in 0..12 {
+        let request = http::Request::post("http://service/etcdserverpb.KV/Range")
+            .header("content-type", "application/grpc")
+            .header("user-agent", "grpc-go/1.80.0")
+            .header("client-api-version", "3.7");
+        let Ok((response, mut body)) = client.send_request(request.body(()).unwrap(), false) else {
+            return true;
+        };
+        body.send_data(Bytes::from_static(b"\0\0\0\0\x03\x0a\x01k"), true).unwrap();
+        let response = response.await.expect("a held call outlasts the GOAWAY");
+        assert_eq!(Status::from_header_map(response.headers()).unwrap().message(), REDIRECT);
+    }
+    false
+}
+
+/// Runs in real time, because a simulation reports unlimited free space.
+#[apply(bounded_test)]
+async fn returning_client_must_reconnect_beside_a_healthy_quorum() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut configs = cluster_configs(directory.path(), 3);
+    configs[2].limits.disk_reserve = 1 << 60;
+    let servers = run_all(&configs).await;
+    until(async || http_get(servers[2].local_addr(), "/health").await.contains("STALLED")).await;
+    until(async || http_get(servers[0].local_addr(), "/health").await.contains(" 200 ")).await;
+    assert!(is_asked_to_reconnect(&configs[2]).await);
+    stop_all(servers).await;
+}
+
+/// A load balancer would have no ready member for the new connection.
+#[apply(simulated_test)]
+async fn returning_client_keeps_its_connection_if_the_other_members_are_down() {
+    let (mut servers, configs, _directory) = start().await;
+    stop_all(servers.split_off(1)).await;
+    assert!(!is_asked_to_reconnect(&configs[0]).await);
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
+async fn removed_member_redirects_the_writes_of_go_clients() {
+    let (mut servers, configs, _directory) = start().await;
+    servers.pop().unwrap().stop().await;
+    servers.push(Server::start_with(configs[2].clone(), Arc::new(|_| {})).await.unwrap());
+    let mut other = KvClient::new(channel(&configs[2]));
+    soon(async || other.put(put_request("other", "")).await.ok()).await;
+    let mut cluster = ClusterClient::new(channel(&configs[0]));
+    let remove = MemberRemoveRequest { id: configs[2].member.0 };
+    soon(async || cluster.member_remove(remove).await.ok()).await;
+    let is_stopped = |status: Status| status.message() == "etcdserver: server stopped";
+    until(async || other.range(range_request("k")).await.is_err_and(is_stopped)).await;
+    let put = KvClient::new(go_channel(&configs[2])).put(go_request(put_request("k", ""))).await;
+    assert_eq!(put.unwrap_err().message(), REDIRECT);
+    stop_all(servers).await;
+}
+
+#[apply(bounded_test)]
+async fn blocked_audit_log_redirects_until_all_logs_are_blocked() {
+    let directory = tempfile::tempdir().unwrap();
+    let configs = cluster_configs(directory.path(), 2);
+    let logs = ["first.log", "second.log"].map(|name| directory.path().join(name));
+    let start = async |at: usize| {
+        run_with(&configs[at], &[("audit-log", logs[at].to_str().unwrap())]).await
+    };
+    let servers = futures::future::join_all([start(0), start(1)]).await;
+    let put = async |at: usize, key| {
+        KvClient::new(go_channel(&configs[at])).put(go_request(put_request(key, ""))).await
+    };
+    let readiness = async || http_get(servers[0].local_addr(), "/readyz").await;
+    let block = async |at: usize| {
+        soon(async || put(at, "before").await.ok()).await;
+        fs::remove_file(&logs[at]).unwrap();
+        fs::create_dir(&logs[at]).unwrap();
+        soon(async || put(at, "blocked").await.err()).await
+    };
+
+    assert_eq!(block(0).await.message(), REDIRECT);
+    until(async || readiness().await.contains("cannot write its audit log")).await;
+
+    assert!(block(1).await.message().contains("audit log"));
+    until(async || readiness().await.starts_with("HTTP/1.1 200")).await;
+    assert!(put(0, "after").await.unwrap_err().message().contains("audit log"));
     stop_all(servers).await;
 }
 
 #[apply(simulated_test)]
 async fn peers_that_are_down_do_not_delay_readiness() {
     let directory = tempfile::tempdir().unwrap();
-    let configs = super::cluster_configs(directory.path(), 3);
+    let configs = cluster_configs(directory.path(), 3);
     let server = run(&configs[0]).await;
     server.wait_until_accepted(|reason| panic!("{reason}")).await;
     server.stop().await;

@@ -1,6 +1,9 @@
 //! Tests how a stalled server handles streams, requests and health probes.
 
-use std::sync::{Arc, Mutex, mpsc};
+use std::{
+    sync::{Arc, Mutex, mpsc},
+    time::Duration,
+};
 
 use futures::{StreamExt as _, stream};
 use kvraft_proto::{
@@ -13,11 +16,12 @@ use kvraft_proto::{
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use kvraft_replica::Fatal;
-use tokio::io::AsyncReadExt as _;
-use tonic::{Code, Status, Streaming};
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Status, Streaming, transport::Channel};
 
 use super::{
     apply, bounded_test, channel, cluster_configs, http_get, put_request, range_request, read_all,
+    redirects::{go_channel, go_request},
     run, run_all, send_http, simulated_test, soon, stop_all, until, watch_request,
 };
 
@@ -33,7 +37,7 @@ async fn end_of<T>(mut responses: Streaming<T>) -> Status {
 /// Blocks the core thread of a server by giving it a fatal-error handler that blocks. The handler
 /// runs on that thread when the server is removed from the cluster.
 #[apply(simulated_test)]
-async fn blocked_core_ends_all_streams_and_fails_readiness() {
+async fn blocked_core_ends_only_the_calls_of_clients_that_retry_and_fails_readiness() {
     let directory = tempfile::tempdir().unwrap();
     let configs = cluster_configs(directory.path(), 3);
     let (release, released) = mpsc::channel::<()>();
@@ -43,7 +47,8 @@ async fn blocked_core_ends_all_streams_and_fails_readiness() {
     let others = [run(&configs[0]).await, run(&configs[1]).await];
     let server = crate::try_start(configs[2].clone(), Some(Arc::new(block))).await.unwrap();
     let address = server.local_addr();
-    let connection = channel(&configs[2]);
+    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
+    let connection = endpoint.user_agent("kvraft").unwrap().connect_lazy();
     until(async || http_get(address, "/readyz").await.starts_with("HTTP/1.1 200")).await;
 
     let mut leases = LeaseClient::new(connection.clone());
@@ -68,9 +73,15 @@ async fn blocked_core_ends_all_streams_and_fails_readiness() {
     let election = LeaderRequest { name: "lock".into() };
     let mut observe = ElectionClient::new(connection).observe(election).await.unwrap().into_inner();
     observe.message().await.unwrap();
-    let mut json =
-        send_http(address, "POST /v3/watch", r#"{"create_request":{"key":"aw=="}}"#).await;
-    json.read_u8().await.unwrap();
+    let open_watch = async |connection| {
+        let creations = stream::iter([watch_request("k", 1)]).chain(stream::pending());
+        let opened = WatchClient::new(connection).watch(go_request(creations)).await;
+        let mut responses = opened.unwrap().into_inner();
+        responses.message().await.unwrap();
+        responses
+    };
+    let go_watch = open_watch(go_channel(&configs[2])).await;
+    let mut other_watch = open_watch(channel(&configs[2])).await;
 
     let mut cluster = ClusterClient::new(channel(&configs[0]));
     let remove = MemberRemoveRequest { id: configs[2].member.0 };
@@ -82,18 +93,23 @@ async fn blocked_core_ends_all_streams_and_fails_readiness() {
     for status in [end_of(watch).await, end_of(keep_alive).await, end_of(observe).await, lock] {
         assert!(status.code() == Code::Unavailable && status.message().contains(cause), "{status}");
     }
-    assert!(read_all(json).await.contains(cause));
+    assert!(end_of(go_watch).await.message().contains(cause));
     let readiness = http_get(address, "/readyz").await;
     assert!(readiness.starts_with("HTTP/1.1 503") && readiness.contains(cause), "{readiness}");
-    let rejection = kv.range(queued).await.unwrap_err();
-    assert_eq!(rejection.message(), "there is no connection available");
+    for (mut kv, is_held) in [(kv, false), (KvClient::new(channel(&configs[2])), true)] {
+        let began = Instant::now();
+        let rejection = kv.range(queued.clone()).await.unwrap_err();
+        assert_eq!(rejection.message(), "there is no connection available");
+        assert_eq!(began.elapsed() >= configs[2].request_time_max(), is_held);
+    }
+    timeout(Duration::from_secs(1), other_watch.message()).await.unwrap_err();
     drop(release);
     stop_all(others.into_iter().chain([server])).await;
 }
 
 /// Runs in real time, because a simulation reports unlimited free space.
 #[apply(bounded_test)]
-async fn full_follower_steps_aside_without_an_alarm() {
+async fn full_follower_redirects_without_an_alarm() {
     let directory = tempfile::tempdir().unwrap();
     let mut configs = cluster_configs(directory.path(), 3);
     configs[2].limits.disk_reserve = 1 << 60;

@@ -6,5 +6,6 @@ pub(super) mod deferred;
 pub(super) mod delegation;
 pub(super) mod memory;
 pub(super) mod policies;
+pub(super) mod redirects;
 pub(super) mod requests;
 pub(super) mod scheduling;

@@ -21,8 +21,8 @@ use super::{
     context::Context,
     forwards::{Forwards, Kind, Remote, refusal_for_peer, refuse_forward},
     leases::LeaseTimers,
-    movable::MovableRequests,
     pending::{ForwardedTo, LeaderRequest, OriginalRequest, ParkedRequest, PendingRequests, reply},
+    redirectable::RedirectableRequests,
     resends::Resends,
 };
 use crate::messages::{
@@ -48,7 +48,7 @@ pub(super) struct RequestPath<'a> {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Clients {
     pending: PendingRequests,
-    movable: MovableRequests,
+    redirectable: RedirectableRequests,
     resends: Resends,
     /// Requests that peers forwarded to this server.
     forwards: Forwards,
@@ -64,7 +64,7 @@ impl Clients {
     pub(super) fn new() -> Self {
         Self {
             pending: PendingRequests::default(),
-            movable: MovableRequests::default(),
+            redirectable: RedirectableRequests::default(),
             resends: Resends::default(),
             forwards: Forwards::new(),
             appended_attempts: AppendedAttempts::default(),
@@ -98,7 +98,7 @@ impl Clients {
     pub(super) fn redact(&mut self, redaction: Redaction) {
         let Self {
             pending,
-            movable: _,
+            redirectable: _,
             resends: _,
             forwards: _,
             appended_attempts: _,
@@ -298,7 +298,7 @@ impl Clients {
         }
         self.resends.resend(path.cx, &mut self.pending, now.instant, out);
         if path.admission.health.is_cut_off() {
-            self.movable.reject(&mut self.pending, out);
+            self.redirectable.reject(&mut self.pending, out);
         }
         if !self.pending.has_parked() || now.instant < self.parked_retry_at {
             return;
@@ -337,8 +337,8 @@ impl Clients {
         self.retry_parked();
     }
 
-    pub(super) fn on_movable(&mut self, ticket: Ticket) {
-        self.movable.insert(&self.pending, ticket);
+    pub(super) fn on_redirectable(&mut self, ticket: Ticket) {
+        self.redirectable.insert(&self.pending, ticket);
     }
 
     pub(super) fn on_connected(&mut self, now: Instant, peer: MemberId) {

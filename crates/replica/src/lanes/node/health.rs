@@ -1,5 +1,5 @@
-//! Decides whether a server that is stalled, short of disk space or cut off steps aside, by giving
-//! up leadership and sending its clients to other members.
+//! Decides whether a server that is stalled, short of disk space or cut off gives up leadership and
+//! [redirects](crate::policy::redirect) its clients.
 //!
 //! The decision depends on the health of the other members. While any member is degraded, every
 //! member that knows of it broadcasts its own [`Health`] once a second. A healthy cluster sends
@@ -41,7 +41,7 @@ const LEADERLESS_TIMEOUT_UNITS: u32 = 3;
 /// election timeout, so attempts must not follow each other directly.
 const TRANSFER_RETRY_ELECTION_TIMEOUTS: u32 = 3;
 
-/// The reason why a server sends its clients to other members, and fails its readiness checks.
+/// The reason why a server redirects its clients, and fails its readiness checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unavailability {
     /// The server makes no progress, and is not needed as the leader.
@@ -97,7 +97,7 @@ impl ClusterHealth {
         cx: &Context,
         stall: Option<Stall>,
     ) -> Option<Unavailability> {
-        let steps_aside = |stall: &Stall| match stall {
+        let redirects = |stall: &Stall| match stall {
             _ if cx.is_leading() => false,
             // This server still applies entries, so it keeps serving unless another voter is
             // healthy.
@@ -105,7 +105,7 @@ impl ClusterHealth {
             _ => true,
         };
         let cut_off = self.is_cut_off().then_some(Unavailability::CutOff);
-        stall.filter(steps_aside).map(Unavailability::Stalled).or(cut_off)
+        stall.filter(redirects).map(Unavailability::Stalled).or(cut_off)
     }
 
     pub(super) fn is_cut_off(&self) -> bool {

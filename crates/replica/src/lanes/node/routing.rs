@@ -72,7 +72,7 @@ impl Node {
         match input {
             NodeIn::Client { ticket, request } => self.on_client(now, ticket, request, out),
             NodeIn::Cancel(ticket) => self.on_cancel(ticket, out),
-            NodeIn::Movable(ticket) => clients.on_movable(ticket),
+            NodeIn::Redirectable(ticket) => clients.on_redirectable(ticket),
             NodeIn::Frame { from, frame } => self.on_frame(now, from, frame, out),
             NodeIn::Undelivered { to, frame, reason } => {
                 clients.on_undelivered(instant, to, frame, reason, out);

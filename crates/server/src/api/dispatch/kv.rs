@@ -4,18 +4,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvraft_proto::{
-    GRPC_PREFIX_SIZE,
-    etcdserverpb::{self as pb, kv_server::Kv as _},
-};
+use kvraft_proto::{GRPC_PREFIX_SIZE, etcdserverpb as pb};
 use prost::Message;
 use tonic::{
-    Extensions, Request, Status,
+    Status,
     codegen::http::{HeaderMap, request::Parts},
-    metadata::MetadataMap,
 };
 
-use super::{Dispatcher, Reply, activity, box_in_place, txn_size};
+use super::{Dispatcher, Reply, activity, box_in_place};
 use crate::{
     api::{
         audit,
@@ -52,11 +48,6 @@ impl KvMethod {
         }
     }
 
-    /// Estimates the additional memory of the decoded request, for methods where it can be large.
-    pub(super) fn decoded_size(self, message: &[u8]) -> usize {
-        if self == Self::Txn { txn_size::decoded_size(message) } else { 0 }
-    }
-
     /// Returns `None` if `message` is not a valid request for this method.
     pub(super) fn decode(self, message: Bytes) -> Option<KvRequest> {
         let request = match self {
@@ -74,22 +65,22 @@ impl Dispatcher {
     pub(super) async fn call_kv(
         &self,
         request: KvRequest,
-        headers: HeaderMap,
+        headers: &HeaderMap,
     ) -> Result<Reply, Status> {
         let service = &self.service;
         match request {
             KvRequest::Range(range) => {
-                encode(box_in_place(|| service.serve_range(wrap(range, headers))).await?)
+                encode(box_in_place(|| service.serve_range(headers, range)).await?)
             }
             KvRequest::Put(put) => {
                 let change = activity::put_change(&put);
-                let response = box_in_place(|| service.serve_put(wrap(put, headers))).await?;
+                let response = box_in_place(|| service.serve_put(headers, put)).await?;
                 self.record_changes(response.get_ref().header, &[change]);
                 encode(response)
             }
             KvRequest::DeleteRange(delete) => {
                 let change = activity::delete_change(&delete);
-                let response = service.delete_range(wrap(delete, headers)).await?;
+                let response = box_in_place(|| service.serve_delete(headers, delete)).await?;
                 if response.get_ref().deleted > 0 {
                     self.record_changes(response.get_ref().header, &[change]);
                 }
@@ -99,7 +90,7 @@ impl Dispatcher {
                 let possible = activity::PossibleChanges::of(&txn);
                 let mut changes = Vec::new();
                 let audited = audit::needs_branches().then(|| txn.clone());
-                let response = service.txn(wrap(txn, headers)).await?;
+                let response = box_in_place(|| service.serve_txn(headers, txn)).await?;
                 if let Some(txn) = audited {
                     audit::note_branches(&txn, response.get_ref());
                 }
@@ -125,10 +116,6 @@ pub(super) fn reject_deep_txn(head: &Parts, message: &Bytes) -> Result<(), Statu
         ));
     }
     Ok(())
-}
-
-fn wrap<T>(message: T, headers: HeaderMap) -> Request<T> {
-    Request::from_parts(MetadataMap::from_headers(headers), Extensions::new(), message)
 }
 
 /// Encodes a response, or streams the [`LargeResponse`] that its handler has attached.

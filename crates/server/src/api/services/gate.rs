@@ -8,7 +8,10 @@ use kvraft_base::Instant;
 use kvraft_kv::AuthStatus;
 use kvraft_replica::{
     Failure, Stall,
-    policy::{Admission, GateRound, Need, PermissionGate, UnknownCause, delegation::AccessRequest},
+    policy::{
+        Admission, GateRound, Need, PermissionGate, UnknownCause, delegation::AccessRequest,
+        redirect::Reason,
+    },
 };
 use tonic::Status;
 
@@ -61,7 +64,7 @@ impl Service {
         let need = match kind {
             CallKind::Status => return Ok(()),
             _ if self.status_cache().stall() == Some(Stall::Core) => {
-                return Err(errors::use_another_server());
+                return Err(errors::failed(Failure::Stalled));
             }
             CallKind::Delegable => return Ok(()),
             CallKind::Events | CallKind::SerializableRead => Need::Permissions,
@@ -74,12 +77,12 @@ impl Service {
         // Without a leader or during a stall, a stream opens at once, so that its `EndConditions`
         // can end it. Each of its messages still waits for the gate.
         let is_stream = kind == CallKind::Events;
-        if is_stream && (!gate.has_leader() || self.status_cache().is_stepping_aside()) {
+        if is_stream && (!gate.has_leader() || self.status_cache().is_redirecting_for_stall()) {
             return Ok(());
         }
         let reservation = self.0.driver.request_memory().hold(size_bytes);
         if reservation.is_none() && gate.is_following() {
-            return Err(errors::use_another_server());
+            return Err(errors::failed(Failure::Stalled));
         }
         // A full queue must not end a client's watch. A stream needs no more memory while it
         // waits than once it is open.
@@ -113,9 +116,10 @@ impl Service {
     /// Waits until this server meets `need`, for at most the request timeout.
     pub(crate) async fn wait_for_gate(&self, need: Need) -> Result<AuthStatus, Status> {
         let deadline = self.0.driver.now() + self.0.request_timeout;
-        let is_movable = CallContext::movable_from().is_some();
+        let is_redirectable = CallContext::redirectable_from().is_some();
         // A cut-off server soon relies on its local permissions.
-        let moves_if_cut_off = is_movable && need == Need::CurrentState;
+        let fails_if_cut_off = is_redirectable && need == Need::CurrentState;
+        let is_relevant = |stall| is_redirectable || stall == Stall::Core;
         let mut changes = self.gate().subscribe();
         loop {
             let gate = *changes.borrow_and_update();
@@ -128,11 +132,11 @@ impl Service {
             tokio::select! {
                 _ = changes.changed() => {}
                 () = self.0.driver.sleep_until(until) => {}
-                _ = self.status_cache().stepping_aside(|stall| is_movable || stall == Stall::Core) => {
-                    return Err(errors::use_another_server());
+                _ = self.status_cache().wait_until_stalled(is_relevant) => {
+                    return Err(errors::failed(Failure::Stalled));
                 }
-                () = self.status_cache().wait_until_cut_off(), if moves_if_cut_off => {
-                    return Err(errors::use_another_server());
+                () = self.status_cache().wait_until_cut_off(), if fails_if_cut_off => {
+                    return Err(errors::failed(Failure::CutOff));
                 }
                 () = self.0.stopping.cancelled() => return Err(errors::stopped(Certainty::Failed)),
             }
@@ -151,7 +155,7 @@ impl Service {
         loop {
             let gate = self.gate().wait_for(|gate| gate.wanted_read().is_some()).await;
             let round = gate.wanted_read().expect("the gate wants a read");
-            // A follower with a full queue can send its clients elsewhere, but a leader cannot.
+            // A follower with a full queue can redirect its clients, but a leader cannot.
             let urgency = if gate.is_following() { Urgency::Ordinary } else { Urgency::Urgent };
             let catching_up = async {
                 while self.confirming_read(urgency).await.is_err() {
@@ -206,13 +210,15 @@ impl Service {
 
 /// The error for a request that the gate has not admitted. All of them invite a retry.
 fn rejection(gate: &PermissionGate, need: Need) -> Status {
-    let Some(cause) = gate.obstacle(need) else { return errors::use_another_server() };
+    let Some(cause) = gate.obstacle(need) else { return errors::failed(Failure::Stalled) };
     match cause {
-        _ if gate.is_following() => errors::use_another_server(),
-        UnknownCause::RootPending | UnknownCause::UnappliedChange => errors::use_another_server(),
+        _ if gate.is_following() => errors::failed(Failure::Stalled),
+        UnknownCause::RootPending | UnknownCause::UnappliedChange => {
+            errors::failed(Failure::Stalled)
+        }
         UnknownCause::Unconfirmed if !gate.has_leader() => errors::failed(Failure::NoLeader),
         UnknownCause::Unconfirmed | UnknownCause::Incomplete => {
-            errors::timed_out(Certainty::Failed)
+            errors::with_reason(errors::timed_out(Certainty::Failed), Reason::NoLeader)
         }
         UnknownCause::StateMissing => errors::failed(Failure::StateMissing),
         UnknownCause::Damaged | UnknownCause::UndecidedChange => errors::permissions_unknown(cause),

@@ -9,7 +9,10 @@ use kvraft_proto::{
 };
 use kvraft_replica::policy::{client_memory::Pool, replicated_read};
 use prost::Message;
-use tonic::{Status, codegen::BoxStream, metadata::MetadataMap};
+use tonic::{
+    Status,
+    codegen::{BoxStream, http::HeaderMap},
+};
 
 use super::{
     GrpcRequest, GrpcResult, Service, convert, errors, expect_reply, layout::Layout,
@@ -24,16 +27,16 @@ use crate::{
 impl Service {
     pub(crate) async fn serve_range(
         &self,
-        request: GrpcRequest<pb::RangeRequest>,
+        metadata: &HeaderMap,
+        range: pb::RangeRequest,
     ) -> GrpcResult<pb::RangeResponse> {
-        let (metadata, _, range) = request.into_parts();
         let is_single_key = range.range_end.is_empty();
         let tracer = if is_single_key { self.0.edge.tracer.as_deref() } else { None };
         let traced = tracer.map(|tracer| {
             // A read needs no session. A client that sends one does so only for tracing.
-            let session = session_of(&metadata).ok().flatten();
+            let session = session_of(metadata).ok().flatten();
             let traced = TracedGet::new(session, &range.key);
-            (tracer, tracer.on_request(trace_token(&metadata), &traced.received()), traced)
+            (tracer, tracer.on_request(trace_token(metadata), &traced.received()), traced)
         });
         let range = convert::range_request(range).map_err(errors::refused)?;
         range.check().map_err(errors::refused)?;
@@ -74,14 +77,14 @@ impl Service {
 
     pub(crate) async fn serve_put(
         &self,
-        request: GrpcRequest<pb::PutRequest>,
+        metadata: &HeaderMap,
+        put: pb::PutRequest,
     ) -> GrpcResult<pb::PutResponse> {
-        let session = session_of(request.metadata())?;
-        let (metadata, _, put) = request.into_parts();
+        let session = session_of(metadata)?;
         let size_bytes = put.encoded_len();
         let traced = self.0.edge.tracer.as_deref().map(|tracer| {
             let traced = TracedPut::new(session, &put.key, &put.value);
-            (tracer, tracer.on_request(trace_token(&metadata), &traced.received()), traced)
+            (tracer, tracer.on_request(trace_token(metadata), &traced.received()), traced)
         });
         let put = Request::Put(convert::put_request(put));
         let (response, delivery) = self.write_reserved(put, size_bytes, session).await?;
@@ -93,34 +96,13 @@ impl Service {
         let response = convert::put_response(response, header);
         Ok(with_token(delivery.respond(response), token))
     }
-}
 
-#[tonic::async_trait]
-impl Kv for Service {
-    async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
-        self.serve_range(request).await
-    }
-
-    async fn range_stream(
+    pub(crate) async fn serve_delete(
         &self,
-        request: GrpcRequest<pb::RangeRequest>,
-    ) -> GrpcResult<BoxStream<pb::RangeStreamResponse>> {
-        // The dispatcher replaces this empty body with the parts; see `RangeParts`.
-        let mut response = tonic::Response::new(futures::stream::empty().boxed());
-        response.extensions_mut().insert(self.stream_range(request)?);
-        Ok(response)
-    }
-
-    async fn put(&self, request: GrpcRequest<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
-        self.serve_put(request).await
-    }
-
-    async fn delete_range(
-        &self,
-        request: GrpcRequest<pb::DeleteRangeRequest>,
+        metadata: &HeaderMap,
+        delete: pb::DeleteRangeRequest,
     ) -> GrpcResult<pb::DeleteRangeResponse> {
-        let session = session_of(request.metadata())?;
-        let delete = request.into_inner();
+        let session = session_of(metadata)?;
         let size_bytes = delete.encoded_len();
         let delete = Request::DeleteRange(convert::delete_request(delete));
         let (response, delivery) = self.write_reserved(delete, size_bytes, session).await?;
@@ -129,9 +111,12 @@ impl Kv for Service {
         Ok(delivery.respond(convert::delete_response(response, header)))
     }
 
-    async fn txn(&self, request: GrpcRequest<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
-        let session = session_of(request.metadata())?;
-        let txn = request.into_inner();
+    pub(crate) async fn serve_txn(
+        &self,
+        metadata: &HeaderMap,
+        txn: pb::TxnRequest,
+    ) -> GrpcResult<pb::TxnResponse> {
+        let session = session_of(metadata)?;
         let size_bytes = txn.encoded_len();
         let txn = convert::txn_request(txn).map_err(errors::refused)?;
         // A transaction without writes is served as a read, and never enters the log.
@@ -155,12 +140,48 @@ impl Kv for Service {
         let header = self.header(response.revision);
         Ok(delivery.respond(convert::txn_response(response, header)))
     }
+}
+
+#[tonic::async_trait]
+impl Kv for Service {
+    async fn range(&self, request: GrpcRequest<pb::RangeRequest>) -> GrpcResult<pb::RangeResponse> {
+        let (metadata, _, range) = request.into_parts();
+        self.serve_range(metadata.as_ref(), range).await
+    }
+
+    async fn range_stream(
+        &self,
+        request: GrpcRequest<pb::RangeRequest>,
+    ) -> GrpcResult<BoxStream<pb::RangeStreamResponse>> {
+        // The dispatcher replaces this empty body with the parts; see `RangeParts`.
+        let mut response = tonic::Response::new(futures::stream::empty().boxed());
+        response.extensions_mut().insert(self.stream_range(request)?);
+        Ok(response)
+    }
+
+    async fn put(&self, request: GrpcRequest<pb::PutRequest>) -> GrpcResult<pb::PutResponse> {
+        let (metadata, _, put) = request.into_parts();
+        self.serve_put(metadata.as_ref(), put).await
+    }
+
+    async fn delete_range(
+        &self,
+        request: GrpcRequest<pb::DeleteRangeRequest>,
+    ) -> GrpcResult<pb::DeleteRangeResponse> {
+        let (metadata, _, delete) = request.into_parts();
+        self.serve_delete(metadata.as_ref(), delete).await
+    }
+
+    async fn txn(&self, request: GrpcRequest<pb::TxnRequest>) -> GrpcResult<pb::TxnResponse> {
+        let (metadata, _, txn) = request.into_parts();
+        self.serve_txn(metadata.as_ref(), txn).await
+    }
 
     async fn compact(
         &self,
         request: GrpcRequest<pb::CompactionRequest>,
     ) -> GrpcResult<pb::CompactionResponse> {
-        let session = session_of(request.metadata())?;
+        let session = session_of(request.metadata().as_ref())?;
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let revision = kvraft_base::Revision(revision);
         let compact = Request::Compact(CompactRequest { revision, physical });
@@ -177,7 +198,7 @@ impl Kv for Service {
 }
 
 /// The client's tracing token, if any.
-fn trace_token(metadata: &MetadataMap) -> Option<&str> {
+fn trace_token(metadata: &HeaderMap) -> Option<&str> {
     metadata.get(METADATA_TRACE)?.to_str().ok()
 }
 
@@ -205,14 +226,14 @@ fn mismatch(response: &Response) -> Status {
 }
 
 /// Parses the request's session from its metadata, if present.
-fn session_of(metadata: &MetadataMap) -> Result<Option<SessionOp>, Status> {
+fn session_of(metadata: &HeaderMap) -> Result<Option<SessionOp>, Status> {
     let Some(client) = number(metadata, METADATA_CLIENT)? else { return Ok(None) };
     let op = number(metadata, METADATA_OP)?.ok_or_else(|| errors::bad_metadata(METADATA_OP))?;
     let acked = number(metadata, METADATA_ACKED)?.unwrap_or(0);
     Ok(Some(SessionOp { client: ClientId(client), op: OpId(op), acked: OpId(acked) }))
 }
 
-fn number(metadata: &MetadataMap, key: &str) -> Result<Option<u64>, Status> {
+fn number(metadata: &HeaderMap, key: &str) -> Result<Option<u64>, Status> {
     let Some(value) = metadata.get(key) else { return Ok(None) };
     let parsed = value.to_str().ok().and_then(|text| text.parse().ok());
     parsed.map(Some).ok_or_else(|| errors::bad_metadata(key))

@@ -59,7 +59,12 @@ impl Lease for Service {
             let service = service.clone();
             async move { service.keep_alive(request.map_err(unreadable)?.id).await }
         });
-        Ok(tonic::Response::new(end_conditions.apply_to_keep_alives(responses)))
+        let refusal = end_conditions.refusal();
+        let mut response = tonic::Response::new(end_conditions.apply_to_keep_alives(responses));
+        if let Some(refusal) = refusal {
+            response.extensions_mut().insert(refusal);
+        }
+        Ok(response)
     }
 
     async fn lease_time_to_live(

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use kvraft_proto::METADATA_IDENTITY;
+use kvraft_replica::policy::redirect::Client;
 use tonic::codegen::http::{HeaderMap, HeaderName, header::USER_AGENT};
 
 use crate::api::{auth::token, message::find_header};
@@ -22,32 +23,37 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     find_header(headers, &HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Whether the client repeats a call on another server after [`use_another_server`], many times.
-/// Only etcd's Go client does; the others give up too soon for an election. A call with `hasleader`
-/// expects "no leader" instead.
-///
-/// [`use_another_server`]: crate::api::errors::use_another_server
-pub(crate) fn is_movable(headers: &HeaderMap) -> bool {
-    is_go_client(headers) && !needs_leader(headers)
+/// Identifies the client by its user agent.
+pub(crate) fn client_of(headers: &HeaderMap) -> Client {
+    let agent = find_header(headers, &USER_AGENT).and_then(|agent| agent.to_str().ok());
+    match agent.unwrap_or_default() {
+        agent if agent.starts_with("kvraft") || agent.starts_with("Patroni/") => Client::Failover,
+        agent if agent.contains("grpc-go/") && find_header(headers, &API_VERSION).is_some() => {
+            Client::Go
+        }
+        _ => Client::Other,
+    }
 }
 
-/// Whether a keep-alive stream may move before its server reports "no leader". The Go client's
-/// `KeepAlive` sets `hasleader` but no timeout, and opens a new stream after any error.
+/// The major and minor release of etcd's Go client. An unknown one counts as the oldest.
+pub(super) fn api_version(headers: &HeaderMap) -> (u32, u32) {
+    let parse = || {
+        let (major, minor) = find_header(headers, &API_VERSION)?.to_str().ok()?.split_once('.')?;
+        major.parse().ok().zip(minor.parse().ok())
+    };
+    parse().unwrap_or_default()
+}
+
+/// Whether a keep-alive stream may be redirected before its server reports "no leader". The Go
+/// client's `KeepAlive` sets `hasleader` but no timeout, and opens a new stream after any error.
 ///
 /// A client with a token logs in for each stream. Many such logins at once could outlast a short
 /// lease, and a refused one hides the loss of the leader from the client's sessions.
-pub(super) fn is_movable_keep_alive(headers: &HeaderMap) -> bool {
-    is_go_client(headers)
+pub(super) fn is_redirectable_keep_alive(headers: &HeaderMap) -> bool {
+    client_of(headers) == Client::Go
         && needs_leader(headers)
         && timeout_of(headers).is_none()
         && token(headers).is_none()
-}
-
-/// Whether the call comes from etcd's Go client.
-fn is_go_client(headers: &HeaderMap) -> bool {
-    let is_go = |agent: &str| agent.contains("grpc-go/");
-    find_header(headers, &API_VERSION).is_some()
-        && find_header(headers, &USER_AGENT).is_some_and(|agent| agent.to_str().is_ok_and(is_go))
 }
 
 /// Whether the client asks this server to identify its cluster.

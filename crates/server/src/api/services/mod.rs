@@ -32,6 +32,7 @@ mod outage;
 mod permission;
 mod quotas;
 mod range_stream;
+mod redirect;
 mod reply;
 mod reserving;
 mod root_user;
@@ -41,8 +42,8 @@ mod snapshot;
 mod streams;
 mod watch;
 mod watch_frames;
-mod watch_move;
 mod watch_permissions;
+mod watch_redirect;
 
 use std::{sync::Arc, time::Duration};
 
@@ -69,7 +70,6 @@ use kvraft_replica::{
     policy::{
         WriteAdmission,
         fairness::{Job, key_of_write},
-        redirected_keep_alive_hold, request_hold, retried_request_hold,
     },
 };
 use tokio::time::Instant;
@@ -81,9 +81,10 @@ pub(crate) use self::{
     large_response::LargeResponse,
     maintenance::{ETCD_CLUSTER_VERSION, ETCD_VERSION},
     membership::Schemes,
-    metadata::{is_movable, timeout_of, wants_identity},
+    metadata::{client_of, needs_leader, timeout_of, wants_identity},
     permission::required_permission,
     range_stream::RangeParts,
+    redirect::RefusedStream,
     snapshot::SnapshotSlots,
 };
 use self::{
@@ -135,23 +136,6 @@ pub(crate) struct ServiceState {
     /// The hash of root's password, if this server has started with it to enable authentication.
     pub(crate) root_hash: Option<Bytes>,
     pub(crate) tokens: Arc<Tokens>,
-}
-
-impl ServiceState {
-    /// The usual time between the arrival of a request and an error that sends its client away.
-    pub(crate) fn request_hold(&self) -> Duration {
-        request_hold(self.request_timeout)
-    }
-
-    /// Like [`Self::request_hold`], for a client that repeats its request on any endpoint.
-    pub(crate) fn retried_request_hold(&self) -> Duration {
-        retried_request_hold(self.request_timeout, self.edge.status_cache.stall())
-    }
-
-    /// Like [`Self::request_hold`], for a keep-alive stream that requires a leader.
-    pub(crate) fn redirected_keep_alive_hold(&self) -> Duration {
-        redirected_keep_alive_hold(self.request_timeout)
-    }
 }
 
 /// All services of one server; cheap to copy.
@@ -229,7 +213,7 @@ impl Service {
         let blocks_table = |stall| !matches!(stall, Stall::DiskFull | Stall::Snapshot);
         let outcome = tokio::select! {
             outcome = self.0.driver.request_from_table(request) => outcome,
-            cause = self.status_cache().stepping_aside(blocks_table) => {
+            cause = self.status_cache().wait_until_stalled(blocks_table) => {
                 return Err(errors::stalled(cause));
             }
         };
@@ -296,6 +280,10 @@ impl Service {
         session: Option<SessionOp>,
     ) -> Result<Result<Response, RequestError>, Status> {
         self.check_member()?;
+        // The write must not queue behind those that wait for a leader.
+        if CallContext::redirectable_from().is_some() && self.status_cache().is_cut_off() {
+            return Err(errors::failed(Failure::CutOff));
+        }
         if self.0.edge.metrics.integrity.needs_lost_record(&request) {
             // Only a client that may read these keys learns that one of them is lost.
             let ranges = LostRecords::ranges_read_by(&request);

@@ -8,7 +8,7 @@ use tonic::{Status, codegen::http::HeaderMap};
 
 use super::{
     Service, errors,
-    metadata::{is_movable_keep_alive, needs_leader},
+    metadata::{is_redirectable_keep_alive, needs_leader},
     streams::{KEEP_ALIVE_PATH, ends_without_leader},
 };
 
@@ -19,15 +19,20 @@ impl Service {
             return Ok(());
         }
         let gate = self.gate().get();
-        let is_movable = path == KEEP_ALIVE_PATH && is_movable_keep_alive(headers);
-        if is_movable && gate.redirects_keep_alives(self.0.driver.now()) {
-            return Err(errors::use_another_server());
+        // Such a stream opens, and its `EndConditions` redirect it.
+        if path == KEEP_ALIVE_PATH && self.redirects_new_keep_alive(headers) {
+            return Ok(());
         }
         match ends_without_leader(path) {
             true if !gate.accepts_stream(self.0.driver.now()) => Err(stream_error(&gate)),
             false if !gate.has_leader() => Err(errors::failed(Failure::NoLeader)),
             _ => Ok(()),
         }
+    }
+
+    pub(super) fn redirects_new_keep_alive(&self, headers: &HeaderMap) -> bool {
+        is_redirectable_keep_alive(headers)
+            && self.gate().get().redirects_keep_alives(self.0.driver.now())
     }
 
     /// Waits until the streams that set `hasleader` must end, and returns their error.
@@ -42,7 +47,7 @@ impl Service {
     }
 
     /// Waits for [`PermissionGate::short_leases_move_at`].
-    pub(super) async fn short_leases_must_move(&self) {
+    pub(super) async fn short_leases_overdue(&self) {
         self.wait_until(self.gate().subscribe(), PermissionGate::short_leases_move_at).await;
     }
 

@@ -10,6 +10,7 @@ use kvraft_kv::{
     Answer, KeyValue, PART_SIZE_BYTES, RangeRequest, RangeStream, Requester, SortOrder, SortTarget,
 };
 use kvraft_proto::{GRPC_PREFIX_SIZE, etcdserverpb as pb};
+use kvraft_replica::policy::redirect::Reason;
 use prost::{
     Message as _,
     encoding::{encoded_len_varint, key_len},
@@ -95,14 +96,27 @@ impl RangeParts {
     /// The gRPC message of the next part, and whether it is the last.
     async fn next(&mut self) -> Result<(Bytes, bool), Status> {
         let is_first = self.stream.is_at_start();
-        let (query, linearizable) = self.stream.next_query();
         let mut by = None;
         if !is_first {
             // The token may expire mid-stream, and the client cannot send a new one.
             let client = self.service.revalidate(self.client.clone()).await?;
             by = Some(Requester { auth_revision: u64::MAX, ..client });
         }
-        let (answer, mut reservation) = self.service.read_reserved(by, query, linearizable).await?;
+        let until = self.service.0.driver.now() + self.service.0.request_timeout;
+        let (answer, mut reservation) = loop {
+            let (query, linearizable) = self.stream.next_query();
+            let error = match self.service.read_reserved(by.clone(), query, linearizable).await {
+                Ok(read) => break read,
+                Err(error) => error,
+            };
+            // No client repeats this call, so it outlasts a short stall, as in etcd.
+            let stall = self.service.status_cache().stall();
+            match errors::reason_of(&error).map(|reason| reason.during(stall)) {
+                Some(reason @ (Reason::Stalled | Reason::NoLeader))
+                    if self.service.wait_for_recovery(reason, until).await => {}
+                _ => return Err(error),
+            }
+        };
         expect_reply!(Answer::Range(mut found) = answer);
         // The pairs are either in the answer, or deferred and still to be read.
         let mut rows: Vec<_> = found.kvs.iter().map(KeyValue::encode).collect();

@@ -34,12 +34,12 @@ pub(super) async fn outcome(
 }
 
 async fn wait_for_reply(pending: &mut Pending<'_>) -> Option<Reply> {
-    // Most requests end before they become movable, and so cost the core no further input.
-    if let Some(from) = CallContext::movable_from() {
+    // Most requests end before they become redirectable, and so cost the core no further input.
+    if let Some(from) = CallContext::redirectable_from() {
         if let Ok(reply) = timeout_at(from, pending.reply()).await {
             return reply;
         }
-        pending.mark_movable();
+        pending.mark_redirectable();
     }
     pending.reply().await
 }

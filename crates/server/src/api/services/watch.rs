@@ -6,13 +6,15 @@
 use std::{convert::Infallible, pin::Pin, sync::Arc, task::Poll};
 
 use bytes::Bytes;
-use futures::stream;
+use futures::{future::OptionFuture, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use kvraft_base::Instant;
 use kvraft_kv::{EvictionCause, WatchRequest, WatchResponse};
 use kvraft_proto::etcdserverpb::{
     self as pb, watch_create_request::FilterType, watch_request::RequestUnion,
 };
+use kvraft_replica::policy::redirect::{self, Reason};
 use tonic::{
     Code, Status, Streaming,
     body::Body,
@@ -27,8 +29,8 @@ use tonic::{
 use tonic_prost::ProstDecoder;
 
 use super::{
-    Service, errors, streams::unreadable, watch_frames::WatchFrames, watch_move::WatchMove,
-    watch_permissions::WatchPermissions,
+    Service, client_of, errors, streams::unreadable, watch_frames::WatchFrames,
+    watch_permissions::WatchPermissions, watch_redirect::WatchRedirect,
 };
 use crate::{
     api::message::{GRPC_ENCODING, ReservedBody, grpc_response},
@@ -82,8 +84,14 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
     });
     let decoder = ProstDecoder::default();
     let requests = Streaming::new_request(decoder, body, encoding, size_bytes_max);
-    let moving = WatchMove::new(&service, &head.headers);
-    let end_conditions = service.end_conditions(&MetadataMap::from_headers(head.headers));
+    let redirect = WatchRedirect::new(&service, &head.headers).map(Box::new);
+    if let Some(refusal) = redirect.as_ref().and_then(|redirect| redirect.refusal()) {
+        let mut response = grpc_response(HeaderMap::new(), Body::empty());
+        response.extensions_mut().insert(refusal);
+        return Ok(response);
+    }
+    let kind = client_of(&head.headers);
+    let end_conditions = service.watch_conditions(&MetadataMap::from_headers(head.headers));
     let end_conditions = Box::pin(async move { end_conditions.reached().await });
     let watch = service.0.driver.watch();
     let count = service.0.edge.metrics.watch_stream();
@@ -96,7 +104,8 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
         watch,
         permissions,
         count,
-        moving,
+        kind,
+        redirect,
         unchecked: None,
     };
     // Boxed, since it is moved for every frame.
@@ -170,7 +179,8 @@ struct Client {
     watch: WatchStream,
     permissions: WatchPermissions,
     count: WatchStreamCount,
-    moving: WatchMove,
+    kind: redirect::Client,
+    redirect: Option<Box<WatchRedirect>>,
     /// A response that is held back for a permission check, because users or roles changed before
     /// it arrived.
     unchecked: Option<WatchResponse>,
@@ -195,11 +205,8 @@ impl Client {
             {
                 return Ok(message);
             }
-            if self.moving.is_ready() {
-                return Err(errors::use_another_server());
-            }
-            let accepts_requests =
-                self.watch.waiting_count() < UNREAD_COUNT_MAX && !self.moving.has_begun();
+            let accepts_requests = self.watch.waiting_count() < UNREAD_COUNT_MAX;
+            let redirected = self.redirect.as_mut().map(|redirect| redirect.reached());
             let requests = if accepts_requests { self.requests.as_mut() } else { None };
             let request = async {
                 match requests {
@@ -218,7 +225,7 @@ impl Client {
                     Some(request) => self.handle(request).await.map_err(as_retryable)?,
                     None => self.requests = None,
                 },
-                () = self.moving.due() => self.moving.begin(&self.service, &self.watch),
+                Some(status) = OptionFuture::from(redirected) => return Err(status),
             }
         }
     }
@@ -229,10 +236,34 @@ impl Client {
         response: WatchResponse,
     ) -> Result<Option<WatchMessage>, Status> {
         if !self.permissions.is_up_to_date(&self.service) {
-            let lost = self.permissions.renew(&self.service).await.map_err(as_retryable)?;
+            let lost = self.renew_permissions().await.map_err(as_retryable)?;
             lost.into_iter().for_each(|watch_id| self.watch.cancel(watch_id));
         }
         Ok(self.message_of(response))
+    }
+
+    /// Returns the watchers that have lost their permission. As in etcd, the stream outlasts the time
+    /// in which this server catches up.
+    async fn renew_permissions(&mut self) -> Result<Vec<i64>, Status> {
+        loop {
+            let error = match self.permissions.renew(&self.service).await {
+                Err(error) if self.kind != redirect::Client::Failover => error,
+                result => return result,
+            };
+            let reason = errors::reason_of(&error);
+            let Some(reason @ (Reason::NoLeader | Reason::Stalled)) = reason else {
+                return Err(error);
+            };
+            let redirected = self.redirect.as_mut().map(|redirect| redirect.reached());
+            tokio::select! {
+                has_recovered = self.service.wait_for_recovery(reason, Instant::NEVER) => {
+                    if !has_recovered {
+                        return Err(error);
+                    }
+                }
+                Some(status) = OptionFuture::from(redirected) => return Err(status),
+            }
+        }
     }
 
     async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
@@ -247,7 +278,9 @@ impl Client {
                     self.service.barrier().await?;
                 }
                 let revision = self.service.published_status().revision;
-                self.moving.on_create(&request);
+                if let Some(redirect) = &mut self.redirect {
+                    redirect.on_request(&request);
+                }
                 self.watch.create(request, revision);
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.watch.cancel(cancel.watch_id),
@@ -261,10 +294,10 @@ impl Client {
 
     /// Converts a response to protobuf. Returns `None` if the client may not see it.
     fn message_of(&mut self, mut response: WatchResponse) -> Option<WatchMessage> {
-        if !self.moving.on_response(&mut response) {
-            return None;
-        }
         let cancel_reason = self.permissions.on_response(&mut response)?;
+        if let Some(redirect) = &mut self.redirect {
+            redirect.on_response(&response);
+        }
         self.count.on_response(response.created, response.canceled);
         let message = pb::WatchResponse {
             header: self.service.header(kvraft_base::Revision(response.revision)),
@@ -298,7 +331,7 @@ pub(super) fn end_status(end: StreamEnd) -> Status {
 fn as_retryable(status: Status) -> Status {
     match status.code() {
         Code::ResourceExhausted => Status::unavailable(status.message()),
-        Code::Unavailable if status.message() == errors::NO_LEADER => errors::leader_unknown(),
+        _ if errors::reason_of(&status) == Some(Reason::NoLeader) => errors::leader_unknown(),
         _ => status,
     }
 }

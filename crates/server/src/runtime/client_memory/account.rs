@@ -5,17 +5,16 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use kvraft_replica::policy::MovedStream;
 use kvraft_replica::policy::client_memory::{
     Demand, Grant, JsonBudget, Place, Pool, Reserved, Traffic,
 };
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{ClientPools, Pools, Waiter};
@@ -64,7 +63,11 @@ pub(crate) struct Account {
     evicted_bytes: AtomicUsize,
     pub(crate) incoming: Direction,
     pub(crate) outgoing: Direction,
-    pub(crate) moved_stream: parking_lot::Mutex<Option<MovedStream>>,
+    pub(crate) opened_at: Instant,
+    /// Cancelled when the client must use a new connection for further calls.
+    pub(crate) reconnect: CancellationToken,
+    /// Whether the last stream that could be redirected at its opening was refused.
+    pub(crate) has_refused_stream: AtomicBool,
 }
 
 /// One direction of a connection.
@@ -112,7 +115,9 @@ impl Account {
             evicted_bytes: AtomicUsize::new(0),
             incoming: Direction::default(),
             outgoing: Direction::default(),
-            moved_stream: parking_lot::Mutex::default(),
+            opened_at: Instant::now(),
+            reconnect: CancellationToken::new(),
+            has_refused_stream: AtomicBool::new(false),
         });
         pools.accounts.lock().insert(connection, Arc::downgrade(&account));
         account

@@ -6,13 +6,13 @@ use kvraft_replica::{Stall, Unavailability};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) stall: Option<Stall>,
-    /// The reason why this server directs its clients to other servers.
+    /// The reason why this server redirects its clients.
     pub(crate) unavailability: Option<Unavailability>,
     pub(crate) is_disk_low: bool,
 }
 
 impl Condition {
-    /// The stall because of which this server directs its clients to other servers.
+    /// The stall because of which this server redirects its clients.
     pub(crate) fn redirecting_stall(self) -> Option<Stall> {
         match self.unavailability? {
             Unavailability::Stalled(stall) => Some(stall),
@@ -23,7 +23,9 @@ impl Condition {
     pub(crate) fn log_change(self, before: Self) {
         let cut_off = Some(Unavailability::CutOff);
         if self.unavailability == cut_off && before.unavailability != cut_off {
-            tracing::info!("no leader is reachable; sending etcd's Go clients to other members");
+            tracing::info!(
+                "no leader is reachable; redirecting etcd's Go clients to other members"
+            );
         }
         if self.is_disk_low && !before.is_disk_low {
             tracing::warn!(
@@ -41,7 +43,7 @@ impl Condition {
             None => tracing::info!("server is no longer stalled"),
             Some(cause) if self.redirecting_stall().is_some() => tracing::warn!(
                 %cause,
-                "server is stalled; closing streams and sending clients to other members"
+                "server is stalled; redirecting clients to other members"
             ),
             Some(cause) => tracing::warn!(
                 %cause,

@@ -3,11 +3,19 @@
 //! - The request can never take effect: no leader has accepted it, or can still receive it.
 //!   `Responses` checks that for commands, against the log.
 //! - A cut-off server rejects only the requests of clients that would retry.
+//! - A call that keeps returning uses up few attempts: after two quick redirects, each hold doubles
+//!   its age, until a hold lasts a request timeout. No hold lasts two.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use kvraft_base::{MemberId, Ticket};
-use kvraft_replica::{ClientRequest, Failure, Frame, Outcome};
+use kvraft_base::{Instant, MemberId, Ticket};
+use kvraft_replica::{
+    ClientRequest, Failure, Frame, Outcome,
+    policy::redirect::{Attempt, CallId, Decision},
+};
 
 use crate::{
     types::{Counter, Rule},
@@ -15,10 +23,13 @@ use crate::{
     world::{Findings, Notice, Observer, World},
 };
 
+/// The longest time in which the Go client repeats a redirected call on the same server.
+const RETURN_TIME: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Default)]
 struct Request {
     is_command: bool,
-    is_movable: bool,
+    is_redirectable: bool,
     /// The numbers of the attempts that were sent to a leader, and not rejected.
     attempts: BTreeSet<u64>,
 }
@@ -26,17 +37,34 @@ struct Request {
 #[derive(Debug, Default)]
 pub(crate) struct Redirects {
     pending: BTreeMap<(MemberId, Ticket), Request>,
+    returning: BTreeMap<(MemberId, CallId), Returns>,
+}
+
+/// The redirects of one call that have followed each other closely.
+#[derive(Clone, Copy, Debug)]
+struct Returns {
+    first_at: Instant,
+    last_at: Instant,
+    count: u32,
 }
 
 impl Observer for Redirects {
     fn observe(&mut self, world: &World, notice: &Notice<'_>, out: &mut Findings) {
+        if let Some(&(id, attempt, decision)) = notice.report::<(MemberId, Attempt, Decision)>()
+            && let Some(problem) = self.on_decision(world, (id, attempt.call), decision)
+        {
+            out.fail(Rule::FailureHasACause, format!("server {id} {problem}"));
+        }
         match *notice {
+            Notice::Ended(id) => self.returning.retain(|(server, _), _| *server != id),
             Notice::Request { id, ticket, request, .. } => {
                 let is_command = matches!(request, ClientRequest::Propose(_));
                 self.pending.insert((id, ticket), Request { is_command, ..Request::default() });
             }
             Notice::Movable(id, ticket) => {
-                self.pending.entry((id, ticket)).and_modify(|request| request.is_movable = true);
+                self.pending
+                    .entry((id, ticket))
+                    .and_modify(|request| request.is_redirectable = true);
             }
             Notice::FrameSent { from, to, frame, result: Ok(()), .. } => {
                 self.on_frame(from, to, frame, out);
@@ -51,13 +79,37 @@ impl Observer for Redirects {
                     out.fail(Rule::FailureHasACause, format!("{detail}, {problem}"));
                 }
             }
-            Notice::Tick => self.pending.retain(|(id, ticket), _| world.is_pending(*id, *ticket)),
+            Notice::Tick => {
+                self.pending.retain(|(id, ticket), _| world.is_pending(*id, *ticket));
+                self.returning.retain(|_, returns| world.now < returns.last_at + RETURN_TIME);
+            }
             _ => {}
         }
     }
 }
 
 impl Redirects {
+    fn on_decision(
+        &mut self,
+        world: &World,
+        call: (MemberId, CallId),
+        decision: Decision,
+    ) -> Option<&'static str> {
+        let Decision::Redirect(redirect) = decision else {
+            return Some("fails a call that its client would repeat");
+        };
+        let now = world.now;
+        let known = self.returning.get(&call).filter(|it| now < it.last_at + RETURN_TIME);
+        let (first_at, count) = known.map_or((now, 0), |it| (it.first_at, it.count));
+        self.returning.insert(call, Returns { first_at, last_at: redirect.at, count: count + 1 });
+        let timeout = world.config.request_time_max();
+        let hold = redirect.at.since(now);
+        if count >= 2 && hold < now.since(first_at).min(timeout) {
+            return Some("uses up the attempts of a call that keeps returning");
+        }
+        (hold >= timeout * 2).then_some("holds a call that another server could serve")
+    }
+
     fn on_frame(&mut self, from: MemberId, to: MemberId, frame: &Frame, out: &mut Findings) {
         if let Frame::ForwardRefused { attempt, .. } = frame {
             if let Some(request) = self.pending.get_mut(&(to, attempt.ticket)) {
@@ -76,7 +128,7 @@ impl Request {
     fn problem_with(&self, failure: Failure, out: &mut Findings) -> Option<&'static str> {
         out.counts.add_if(Counter::RejectedByCutOffServer, failure == Failure::CutOff);
         match failure {
-            Failure::CutOff if !self.is_movable => Some("whose client would not retry"),
+            Failure::CutOff if !self.is_redirectable => Some("whose client would not retry"),
             Failure::CutOff | Failure::Stalled if !self.is_command && !self.attempts.is_empty() => {
                 Some("which a leader may still carry out")
             }

@@ -6,9 +6,7 @@ use bytes::Bytes;
 use kvraft_base::{MemberId, Ticket};
 use kvraft_history::OpName;
 use kvraft_kv::{AuthStatus, Command, Origin, Query, Request, Requester};
-use kvraft_replica::{
-    ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply, policy::retried_request_hold,
-};
+use kvraft_replica::{ClientRequest, Failure, LaneIn, NodeIn, Outcome, Reply};
 
 use super::scheduling::Sender;
 use crate::{
@@ -111,18 +109,8 @@ impl World {
         self.schedule_request(id, ticket, sender, request);
         // Half of the requests stand for those of etcd's Go client.
         if ticket.0.is_multiple_of(2) {
-            self.mark_movable_after_hold(id, ticket);
+            self.make_redirectable(id, ticket, operation);
         }
-    }
-
-    fn mark_movable_after_hold(&mut self, id: MemberId, ticket: Ticket) {
-        let stall = self.servers[&id].lanes.as_ref().and_then(|lanes| lanes.node.stall());
-        self.after(retried_request_hold(self.config.request_time_max(), stall), move |world| {
-            if world.is_pending(id, ticket) {
-                world.publish(&Notice::Movable(id, ticket));
-                world.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Movable(ticket)));
-            }
-        });
     }
 
     pub(crate) fn is_pending(&self, id: MemberId, ticket: Ticket) -> bool {

@@ -29,7 +29,9 @@ impl Source {
     fn of(input: &LaneIn) -> Option<Self> {
         match input {
             LaneIn::Node(
-                NodeIn::Client { ticket, .. } | NodeIn::Cancel(ticket) | NodeIn::Movable(ticket),
+                NodeIn::Client { ticket, .. }
+                | NodeIn::Cancel(ticket)
+                | NodeIn::Redirectable(ticket),
             ) => Some(Self::Request(*ticket)),
             LaneIn::Node(
                 NodeIn::Frame { from: peer, .. }

@@ -15,7 +15,7 @@ use kvraft_kv::Versions;
 use kvraft_raft::Status;
 use kvraft_replica::{
     JournalIn, JournalLane, LaneId, LaneOutput, NodeIn, Now, OpenOptions, Replica, ReplicaError,
-    Reply,
+    Reply, policy::redirect::Redirector,
 };
 use kvraft_simdisk::SimDisk;
 use kvraft_store::Note;
@@ -64,6 +64,7 @@ pub(crate) struct Lanes {
     pub(in crate::world) scheduling: Option<Scheduling>,
     pub(in crate::world) memory: Memory,
     pub(in crate::world) admissions: Option<Admissions>,
+    pub(in crate::world) redirector: Redirector,
     /// The watch streams that have ended because their deferred events could not be read.
     pub(in crate::world) aborted_streams: Vec<u64>,
 }
@@ -277,6 +278,7 @@ impl Server {
             scheduling: None,
             memory: Memory::new(),
             admissions: None,
+            redirector: Redirector::default(),
             aborted_streams: Vec::new(),
         });
         Ok(found)

@@ -55,16 +55,19 @@ const CONNECTION_WINDOW_SIZE_BYTES: usize = 16 << 20;
 /// bytes each, fit into a stream's default flow control window.
 const SMALL_FRAMES_SIZE_BYTES: usize = 32 * ENTRY_SIZE_BYTES_MAX;
 
-/// How long a stopping server waits for the client to close the connection, as in gRPC for Go.
+/// The wait for the client to close the connection after a `GOAWAY`, as in gRPC for Go.
 const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A connection event other than a request.
 enum Signal {
-    Stop,
-    Evicted { held_bytes: usize },
+    /// The client must send no further calls on this connection. Those in progress continue.
+    GoAway,
+    Evicted {
+        held_bytes: usize,
+    },
 }
 
-/// Serves until the client disconnects, or until the server stops and all requests are answered.
+/// Serves until the client disconnects, or until all requests are answered after a `GOAWAY`.
 pub(super) async fn serve(
     socket: impl AsyncRead + AsyncWrite + Unpin,
     meter: Arc<SocketMeter>,
@@ -78,7 +81,10 @@ pub(super) async fn serve(
     let pings = connection.ping_pong().expect("the ping handle is taken only here");
     let mut pinger = Pinger::new(endpoint.keep_alive, meter, pings);
     let mut signals = FuturesUnordered::<BoxFuture<'_, Signal>>::new();
-    signals.push(stopping.cancelled().map(|()| Signal::Stop).boxed());
+    let reconnect = &endpoint.dispatcher.account.reconnect;
+    for token in [&stopping, reconnect] {
+        signals.push(token.cancelled().map(|()| Signal::GoAway).boxed());
+    }
     let eviction = endpoint.dispatcher.account.eviction();
     signals.push(eviction.map(|held_bytes| Signal::Evicted { held_bytes }).boxed());
     let mut calls = FuturesUnordered::new();
@@ -87,7 +93,7 @@ pub(super) async fn serve(
     repoll_fn(|context| {
         while let Poll::Ready(Some(signal)) = signals.poll_next_unpin(context) {
             match signal {
-                Signal::Stop => connection.graceful_shutdown(),
+                Signal::GoAway => connection.graceful_shutdown(),
                 Signal::Evicted { held_bytes } => {
                     return Poll::Ready(Err(Closing::Evicted { held_bytes }));
                 }
@@ -124,7 +130,7 @@ pub(super) async fn serve(
         pinger.poll(context, &flusher).map(|()| Err(Closing::PingTimeout))
     })
     .await?;
-    if stopping.is_cancelled() {
+    if stopping.is_cancelled() || reconnect.is_cancelled() {
         // Input that arrives after the close resets the connection, which discards the responses
         // that are still on their way.
         timeout(LINGER_TIME_MAX, poll_fn(|context| flusher.poll_eof(context))).await.ok();

@@ -27,6 +27,7 @@ use crate::{
     api::{
         errors,
         message::{Repeatable, ReservedBody, is_ok},
+        services::RefusedStream,
         transport::Endpoint,
     },
     runtime::client_memory::Account,
@@ -105,6 +106,10 @@ pub(super) async fn send(
     account: Option<Arc<Account>>,
 ) -> Result<(), h2::Error> {
     let (mut head, mut body) = response.into_parts();
+    if head.extensions.get::<RefusedStream>().is_some() {
+        respond.send_reset(Reason::REFUSED_STREAM);
+        return Ok(());
+    }
     let reserved = head.extensions.remove::<ReservedBody>();
     let account = if reserved.is_some() { None } else { account };
     let is_end = is_head || body.is_end_stream();

@@ -140,12 +140,12 @@ fn error_line(status: &Status) -> Bytes {
 }
 
 /// Converts HTTP headers to gRPC metadata. As in etcd, these are the headers with the prefix
-/// `Grpc-Metadata-`, `Authorization` and `Grpc-Timeout`.
+/// `Grpc-Metadata-`, `Authorization`, `Grpc-Timeout` and `User-Agent`.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = name.as_str();
-        let own = matches!(name, "authorization" | "grpc-timeout").then_some(name);
+        let own = matches!(name, "authorization" | "grpc-timeout" | "user-agent").then_some(name);
         let name = name.strip_prefix("grpc-metadata-").or(own);
         if let Some(Ok(name)) = name.map(str::parse::<HeaderName>) {
             metadata.append(name, value.clone());

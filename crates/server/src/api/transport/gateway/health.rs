@@ -47,6 +47,9 @@ impl Check {
             if let Some(cause) = dispatcher.state().edge.status_cache.stall() {
                 return Err(format!("this server is stalled: {cause}"));
             }
+            if is_audit_redirecting(dispatcher) {
+                return Err("this server cannot write its audit log".to_owned());
+            }
             let read = admitted_read(dispatcher, serializable).await;
             read.map_err(|status| status.message().to_owned())
         };
@@ -118,9 +121,9 @@ pub(super) async fn probe(
     respond(StatusCode::OK, TEXT, if is_verbose { report + "ok\n" } else { "ok\n".to_owned() })
 }
 
-/// Serves `/health`, which fails on an alarm, a stall, no leader, or a failed read. With
-/// `serializable=true` it is a liveness probe and ignores stalls and unknown permissions, since a
-/// restart would interrupt a snapshot transfer.
+/// Serves `/health`, which fails on an alarm, a redirect, or a failed read. With
+/// `serializable=true` it is a liveness probe and ignores redirects and unknown permissions, since
+/// a restart would interrupt a snapshot transfer.
 pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Body> {
     let serializable = has_parameter(query, "serializable", "true");
     let snapshot = dispatcher.state().edge.status_cache.snapshot();
@@ -129,6 +132,8 @@ pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Bod
         format!("ALARM {name}")
     } else if !serializable && let Some(cause) = snapshot.condition.stall {
         format!("STALLED: {cause}")
+    } else if !serializable && is_audit_redirecting(dispatcher) {
+        "AUDIT LOG BLOCKED".to_owned()
     } else if !serializable && snapshot.raft.leader.is_none() {
         "RAFT NO LEADER".to_owned()
     } else {
@@ -144,6 +149,11 @@ pub(super) async fn health(dispatcher: &Dispatcher, query: &str) -> Response<Bod
     // The value is a string, and clients compare it as one.
     let body = serde_json::json!({ "health": is_healthy.to_string(), "reason": reason });
     respond(status, JSON, body.to_string())
+}
+
+/// If all logs are blocked, the members stay ready, so that requests that free space reach them.
+fn is_audit_redirecting(dispatcher: &Dispatcher) -> bool {
+    *dispatcher.state().edge.redirects.is_audit_redirecting.borrow()
 }
 
 /// Reads as a client would, but does not wait for a leader that is overdue.

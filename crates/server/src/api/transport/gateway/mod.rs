@@ -27,6 +27,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use kvraft_backup::STORAGE_VERSION;
 use kvraft_proto::DESCRIPTORS;
+use kvraft_replica::policy::redirect::HOLD_MIN;
 use prost_reflect::DescriptorPool;
 use tonic::{
     Code, Status,
@@ -106,13 +107,16 @@ async fn serve_call(
     method: &paths::Method,
     request: Request<Body>,
 ) -> Response<Body> {
-    let held_until = tokio::time::Instant::now() + dispatcher.state().request_hold();
+    let held_until = tokio::time::Instant::now() + HOLD_MIN;
     let result = call::call(dispatcher, method, request).await;
     // The client must learn if its write may have taken effect.
     let is_repeatable = result.as_ref().err().is_none_or(errors::has_failed);
     let mut response = result.unwrap_or_else(|status| error_response(&status));
     let is_unavailable = response.status() == StatusCode::SERVICE_UNAVAILABLE;
-    if is_unavailable && is_repeatable && dispatcher.state().edge.status_cache.is_stepping_aside() {
+    if is_unavailable
+        && is_repeatable
+        && dispatcher.state().edge.status_cache.is_redirecting_for_stall()
+    {
         tokio::time::sleep_until(held_until).await;
         response.extensions_mut().insert(CloseConnection);
     }

@@ -1,4 +1,5 @@
-//! The requests whose clients would retry on another server.
+//! The requests that a cut-off server rejects, so that it can [redirect](crate::policy::redirect)
+//! them.
 //!
 //! Invariant: a request is rejected only while it is a read, or waits for a leader. In both cases it
 //! can never take effect.
@@ -13,9 +14,9 @@ use crate::messages::{Failure, LaneOutput, Outcome};
 
 /// Finished requests are removed lazily.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct MovableRequests(BTreeSet<Ticket>);
+pub(super) struct RedirectableRequests(BTreeSet<Ticket>);
 
-impl MovableRequests {
+impl RedirectableRequests {
     pub(super) fn insert(&mut self, pending: &PendingRequests, ticket: Ticket) {
         self.0.insert(ticket);
         if self.0.len() > 2 * pending.count() {

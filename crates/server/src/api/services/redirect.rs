@@ -1,0 +1,201 @@
+//! Carries out the [`Redirector`]'s decisions: waits for their time or for this server's recovery,
+//! and asks clients to reconnect.
+//!
+//! [`Redirector`]: kvraft_replica::policy::redirect::Redirector
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use kvraft_base::Instant;
+use kvraft_replica::{
+    Unavailability,
+    policy::{
+        PermissionGate,
+        redirect::{Attempt, CallId, Client, Decision, HOLD_MIN, Reason, Redirect, Stream},
+    },
+};
+use tonic::{Status, codegen::http::HeaderMap};
+
+use super::{
+    Service, errors,
+    metadata::{client_of, needs_leader, timeout_of},
+    streams::{KEEP_ALIVE_PATH, WATCH_PATH},
+};
+use crate::{
+    api::auth::token,
+    runtime::{client_memory::Account, redirects::AUDIT_REPORT_INTERVAL},
+};
+
+impl Service {
+    /// Identifies a call that has arrived `age` ago. `message` is `None` for a stream of requests.
+    pub(crate) fn call_id(
+        &self,
+        (path, headers): (&str, &HeaderMap),
+        message: Option<&[u8]>,
+        age: Duration,
+    ) -> CallId {
+        let account = self.account();
+        let now = self.0.driver.now();
+        let deadline =
+            timeout_of(headers).map_or(Instant::NEVER, |time| now + time.saturating_sub(age));
+        let Some(message) = message else {
+            return CallId::of_stream(account.connection, path, deadline);
+        };
+        // A new connection has another port.
+        let host = account.address.rsplit_once(':').map_or("", |(host, _)| host);
+        CallId::of_request(host, path, message, deadline)
+    }
+
+    pub(crate) fn decide_redirect(&self, attempt: Attempt) -> Decision {
+        let now = self.0.driver.now();
+        let redirects = &self.0.edge.redirects;
+        // No member would accept the request, so its client must learn the cause.
+        if attempt.reason == Reason::AuditBlocked
+            && !redirects.can_another_audit(&self.published_status())
+        {
+            return Decision::Fail(now);
+        }
+        let decision = redirects.redirector.lock().decide(now, attempt, self.0.request_timeout);
+        match decision {
+            Decision::Redirect(redirect) => {
+                Decision::Redirect(self.reconnect_if_trapped(&self.account(), redirect))
+            }
+            Decision::Fail(_) => decision,
+        }
+    }
+
+    /// Makes a client that may know only one address open a new connection to it. Its call is
+    /// then held only until the `GOAWAY` has been sent.
+    fn reconnect_if_trapped(&self, account: &Account, redirect: Redirect) -> Redirect {
+        let now = self.0.driver.now();
+        let redirects = &self.0.edge.redirects;
+        if redirect.keeps_returning
+            && !account.reconnect.is_cancelled()
+            && redirects.may_others_serve(&self.published_status())
+            && redirects.redirector.lock().admit_reconnect(now, account.opened_at.elapsed())
+        {
+            account.reconnect.cancel();
+            return Redirect { at: redirect.at.min(now + HOLD_MIN), ..redirect };
+        }
+        redirect
+    }
+
+    /// Waits until `reason` may have passed, but not beyond `until` or the server's shutdown.
+    /// Returns whether the call should be served again.
+    pub(crate) async fn wait_for_recovery(&self, reason: Reason, until: Instant) -> bool {
+        let recovery = async {
+            // The published state can lag behind the rejection.
+            tokio::time::sleep(HOLD_MIN).await;
+            match reason {
+                Reason::Stopping => std::future::pending().await,
+                Reason::AuditBlocked => {
+                    let mut state = self.0.edge.redirects.is_audit_redirecting.subscribe();
+                    drop(state.wait_for(|is_redirecting| !is_redirecting).await);
+                }
+                Reason::NoLeader | Reason::Stalled | Reason::DiskFull | Reason::NoState => {
+                    self.status_cache().wait_until_available().await;
+                    self.gate().wait_for(PermissionGate::is_ready).await;
+                }
+            }
+        };
+        until > self.0.driver.now()
+            && tokio::select! {
+                () = recovery => true,
+                () = self.0.driver.sleep_until(until) => false,
+                () = self.0.stopping.cancelled() => false,
+            }
+    }
+
+    /// Keeps the peers and the readiness checks informed of the audit log, if there is one.
+    pub(crate) async fn report_audit(self) {
+        let edge = &self.0.edge;
+        let Some(log) = edge.audit.get() else { return };
+        loop {
+            tokio::time::sleep(AUDIT_REPORT_INTERVAL).await;
+            if let Some(peers) = edge.peers.get() {
+                edge.redirects.report_audit(log, &self.published_status(), peers);
+            }
+        }
+    }
+}
+
+/// As an extension of an HTTP response, replaces it with HTTP/2's `REFUSED_STREAM`. gRPC then opens
+/// the stream on its next endpoint, without the knowledge of etcd's client.
+#[derive(Clone, Copy)]
+pub(crate) struct RefusedStream;
+
+/// An open stream of etcd's Go client.
+#[derive(Clone)]
+pub(super) struct StreamRedirect {
+    service: Service,
+    account: Arc<Account>,
+    kind: Stream,
+    call: CallId,
+    needs_leader: bool,
+    has_token: bool,
+}
+
+impl StreamRedirect {
+    /// Returns `None` for any other client.
+    pub(super) fn new(service: &Service, kind: Stream, headers: &HeaderMap) -> Option<Self> {
+        let path = match kind {
+            Stream::Watch => WATCH_PATH,
+            Stream::KeepAlive => KEEP_ALIVE_PATH,
+        };
+        (client_of(headers) == Client::Go).then(|| Self {
+            service: service.clone(),
+            account: service.account(),
+            kind,
+            call: service.call_id((path, headers), None, Duration::ZERO),
+            needs_leader: needs_leader(headers),
+            has_token: token(headers).is_some(),
+        })
+    }
+
+    /// Refuses every other new stream with a token. The client logs in before each stream, so with
+    /// two endpoints, its streams would otherwise always reach the same one.
+    pub(super) fn refusal(&self) -> Option<RefusedStream> {
+        let is_refused = self.has_token
+            && self.cause().is_some()
+            && !self.account.has_refused_stream.fetch_not(Ordering::Relaxed);
+        is_refused.then_some(RefusedStream)
+    }
+
+    /// The current reason to redirect the stream.
+    pub(super) fn cause(&self) -> Option<Unavailability> {
+        self.service.status_cache().unavailability().filter(|cause| self.applies(*cause))
+    }
+
+    fn applies(&self, cause: Unavailability) -> bool {
+        self.kind.is_redirected(cause, self.needs_leader)
+    }
+
+    /// Waits until this server cannot serve the stream, and has held it for long enough.
+    pub(super) async fn due(self) -> Unavailability {
+        let Service(state) = &self.service;
+        loop {
+            self.service.status_cache().wait_until_unavailable(|cause| self.applies(cause)).await;
+            let redirector = &state.edge.redirects.redirector;
+            let now = state.driver.now();
+            let redirect = redirector.lock().redirect(now, self.call, state.request_timeout);
+            let redirect = self.service.reconnect_if_trapped(&self.account, redirect);
+            tokio::select! {
+                () = state.driver.sleep_until(redirect.at) => {}
+                () = self.service.status_cache().wait_until_available() => {}
+            }
+            if let Some(cause) = self.cause() {
+                return cause;
+            }
+        }
+    }
+}
+
+/// The error that ends a redirected stream.
+pub(super) fn stream_error(cause: Unavailability) -> Status {
+    match cause {
+        Unavailability::Stalled(stall) => errors::stalled(stall),
+        Unavailability::CutOff => errors::interrupted(),
+    }
+}
