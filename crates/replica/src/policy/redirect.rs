@@ -8,8 +8,8 @@
 //! Invariants:
 //! - only a call without any effect is held or redirected;
 //! - from its second return on, a call is held for at least `min(its age, 5/4 * request timeout)`,
-//!   unless its client must reconnect. Its attempts therefore last about as long as with etcd, where
-//!   each takes one request timeout;
+//!   unless its client must reconnect. Its attempts therefore last about as long as with etcd,
+//!   where each takes one request timeout;
 //! - the call of a client that does not retry waits for the request timeout, unless etcd would have
 //!   failed it too;
 //! - at most [`CALL_COUNT_MAX`] calls are remembered. Any further call gets the longest hold.

@@ -2,8 +2,8 @@
 //!
 //! In order: call metrics, `hasleader`, `grpc-timeout`, request memory and size limits,
 //! decompression, activity tracking, the audit log, the wait at the permission gate, and the
-//! caller's identity and permission. New checks belong here. A call that this member cannot serve is
-//! [held or redirected](redirect). The conditions that end a running stream are in
+//! caller's identity and permission. New checks belong here. A call that this member cannot serve
+//! is [held or redirected](redirect). The conditions that end a running stream are in
 //! `services::streams`.
 //!
 //! Each call runs in a [`CallContext`], with which `services::scheduling` queues its reads and

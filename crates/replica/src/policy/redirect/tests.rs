@@ -103,7 +103,8 @@ fn reconnections_are_limited_per_member_and_per_client() {
     let mut member = Redirector::default();
     let now = Instant::ZERO + millis(3000);
     assert!(!member.admit_reconnect(now, millis(1000)));
-    assert_eq!((0..1000).filter(|_| member.admit_reconnect(now, millis(3000))).count(), 100);
+    let admitted = (0..1000).map(|_| u32::from(member.admit_reconnect(now, millis(3000))));
+    assert_eq!(admitted.sum::<u32>(), 100);
     let later = Instant::ZERO + Duration::from_secs(60);
     assert!(!member.admit_reconnect(later, Duration::from_secs(44)));
     assert!(member.admit_reconnect(later, Duration::from_secs(45)));

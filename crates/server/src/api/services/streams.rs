@@ -127,7 +127,9 @@ impl EndConditions {
     fn on_keep_alive(&mut self, response: &pb::LeaseKeepAliveResponse) {
         // Without `hasleader`, etcd's Go client retries only `KeepAliveOnce`, which has one
         // response. A longer stream belongs to a program that expects etcd's errors.
-        self.redirect.take_if(|_| !self.needs_leader);
+        if !self.needs_leader {
+            self.redirect = None;
+        }
         self.redirect_at = None;
         if self.redirects_short_leases && response.ttl > 0 {
             let ttl = Duration::from_secs(response.ttl.unsigned_abs());

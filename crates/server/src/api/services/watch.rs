@@ -242,8 +242,8 @@ impl Client {
         Ok(self.message_of(response))
     }
 
-    /// Returns the watchers that have lost their permission. As in etcd, the stream outlasts the time
-    /// in which this server catches up.
+    /// Returns the watchers that have lost their permission. As in etcd, the stream outlasts the
+    /// time in which this server catches up.
     async fn renew_permissions(&mut self) -> Result<Vec<i64>, Status> {
         loop {
             let error = match self.permissions.renew(&self.service).await {

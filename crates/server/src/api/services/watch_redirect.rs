@@ -1,5 +1,5 @@
-//! Ends the watch stream of etcd's Go client on an unavailable server, so that the client resumes it
-//! on another.
+//! Ends the watch stream of etcd's Go client on an unavailable server, so that the client resumes
+//! it on another.
 //!
 //! Invariants:
 //! - the stream gets no response that etcd would not send;

@@ -1,7 +1,7 @@
 //! Holds and redirects the requests that stand for those of etcd's Go client.
 //!
-//! Each decision is reported as `(MemberId, Attempt, Decision)`. A held request is not served again:
-//! once its server recovers, the client gets the failure, and retries.
+//! Each decision is reported as `(MemberId, Attempt, Decision)`. A held request is not served
+//! again: once its server recovers, the client gets the failure, and retries.
 
 use kvraft_base::{Instant, MemberId, Ticket};
 use kvraft_history::OpName;
