@@ -236,7 +236,7 @@ impl Node {
     /// Whether this server is [unavailable](Self::unavailability) because of a stall. The node then
     /// rejects the writes and linearizable reads of all clients.
     #[must_use]
-    pub fn is_stepping_aside(&self) -> bool {
+    pub fn is_redirecting_for_stall(&self) -> bool {
         matches!(self.unavailability(), Some(Unavailability::Stalled(_)))
     }
 

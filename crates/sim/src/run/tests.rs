@@ -40,7 +40,9 @@ fn server_with_a_hung_lane_steps_aside_and_recovers() {
             run_until(&mut run, 20);
             let node = &run.world.servers[&id].lanes.as_ref().unwrap().node;
             assert!(node.stall().is_some_and(|it| causes.contains(&it)), "{:?}", node.stall());
-            assert!(node.is_stepping_aside() && run.world.leader().is_some_and(|it| it != id));
+            assert!(
+                node.is_redirecting_for_stall() && run.world.leader().is_some_and(|it| it != id)
+            );
             let committed = run.world.ledger.agreed().len();
             run_until(&mut run, 23);
             assert!(run.world.ledger.agreed().len() > committed, "the others continue");

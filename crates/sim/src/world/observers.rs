@@ -110,7 +110,7 @@ pub(crate) enum Notice<'a> {
     /// A server responds to a request.
     Reply(MemberId, &'a Reply),
     /// The client of a pending request would retry it on another server.
-    Movable(MemberId, Ticket),
+    Redirectable(MemberId, Ticket),
     /// A server's watch hub receives a client's input.
     WatchInput(&'a WatchIn),
     /// A server's watch hub responds on this stream.

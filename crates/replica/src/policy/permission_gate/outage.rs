@@ -131,7 +131,7 @@ impl PermissionGate {
     /// The time at which the keep-alive streams of short leases move to another server. An ordinary
     /// election is over by then.
     #[must_use]
-    pub fn short_leases_move_at(&self) -> Instant {
+    pub fn short_leases_redirect_at(&self) -> Instant {
         self.after_leader_loss(self.election_timeout / 2)
     }
 

@@ -38,7 +38,10 @@ fn stalled_server_steps_aside_and_returns() {
             assert_eq!(group.nodes[&id].stall(), None, "{cause:?} is reported too early");
             group.advance(SECOND * 11);
             assert_eq!(group.nodes[&id].stall(), Some(cause));
-            assert!(group.nodes[&id].is_stepping_aside() && !group.follows(C, id), "{cause:?}");
+            assert!(
+                group.nodes[&id].is_redirecting_for_stall() && !group.follows(C, id),
+                "{cause:?}"
+            );
             let rejected = group.put(id);
             let served = group.put(C);
             group.settle();

@@ -46,9 +46,9 @@ impl Service {
         self.wait_until(self.gate().subscribe(), PermissionGate::leader_overdue_at).await;
     }
 
-    /// Waits for [`PermissionGate::short_leases_move_at`].
+    /// Waits for [`PermissionGate::short_leases_redirect_at`].
     pub(super) async fn short_leases_overdue(&self) {
-        self.wait_until(self.gate().subscribe(), PermissionGate::short_leases_move_at).await;
+        self.wait_until(self.gate().subscribe(), PermissionGate::short_leases_redirect_at).await;
     }
 
     /// Waits for [`PermissionGate::recovery_overdue_at`].

@@ -61,7 +61,7 @@ impl Observer for Redirects {
                 let is_command = matches!(request, ClientRequest::Propose(_));
                 self.pending.insert((id, ticket), Request { is_command, ..Request::default() });
             }
-            Notice::Movable(id, ticket) => {
+            Notice::Redirectable(id, ticket) => {
                 self.pending
                     .entry((id, ticket))
                     .and_modify(|request| request.is_redirectable = true);

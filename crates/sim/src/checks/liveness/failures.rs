@@ -35,7 +35,7 @@ struct Pending {
     started: Option<Instant>,
     /// The leader's rejection, which was checked when it was sent. A full connection counts as one.
     refusal: Option<Refusal>,
-    /// Whether the server was stepping aside on arrival, and so must not forward a write.
+    /// Whether the server was redirecting for a stall on arrival, and so must not forward a write.
     was_stalled: bool,
     /// The receiver, term and time of the last forwarded copy, if the command can be resent.
     forwarded: Option<(MemberId, Term, Instant)>,
@@ -218,7 +218,7 @@ impl Failures {
 }
 
 fn is_stalled_follower(world: &World, id: MemberId) -> bool {
-    world.servers.lanes(id).is_some_and(|lanes| lanes.node.is_stepping_aside())
+    world.servers.lanes(id).is_some_and(|lanes| lanes.node.is_redirecting_for_stall())
         && !world.has_cause(id, &[Cause::Leaderless], world.ago(TICK))
 }
 

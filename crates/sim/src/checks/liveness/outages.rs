@@ -66,12 +66,13 @@ impl Process {
     ) -> Option<&'static str> {
         let now = world.local_time(id);
         let ends_streams = gate.streams_end_at() <= now;
-        let moves_leases = gate.short_leases_move_at() <= now;
+        let redirects_leases = gate.short_leases_redirect_at() <= now;
         let redirects = gate.redirects_keep_alives(now);
         if world.servers.lanes(id)?.node.raft().knows_leader() {
             self.has_had_leader = true;
             self.leaderless_since = None;
-            let is_wrong = ends_streams || moves_leases || redirects || !gate.accepts_stream(now);
+            let is_wrong =
+                ends_streams || redirects_leases || redirects || !gate.accepts_stream(now);
             return is_wrong.then_some("has a leader, but ends or rejects streams");
         }
         let since = *self.leaderless_since.get_or_insert(now);
@@ -80,7 +81,7 @@ impl Process {
         if (self.has_had_leader || is_overdue) && gate.accepts_stream(now) {
             return Some("has no leader, but accepts a new stream that requires one");
         }
-        if moves_leases != (now.since(since) >= world.config.election_timeout / 2) {
+        if redirects_leases != (now.since(since) >= world.config.election_timeout / 2) {
             return Some("does not move short leases half a timeout after losing its leader");
         }
         if redirects != (self.has_had_leader && !is_overdue) {

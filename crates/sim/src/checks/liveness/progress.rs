@@ -113,7 +113,7 @@ fn quorum_lacks(world: &World, committed: Index) -> Option<&'static str> {
     members
         .iter()
         .any(|id| is_stuck(&world.servers[id]))
-        .then_some("a stalled server does not step aside")
+        .then_some("a stalled server does not redirect its clients")
 }
 
 /// Whether a follower whose disk or `MachineLane` hangs with entries pending still accepts
@@ -126,7 +126,7 @@ fn is_stuck(server: &Server) -> bool {
     let status = lanes.node.raft().own_status();
     let is_stalled = (server.disk_hangs && status.durable < status.last.index)
         || (server.hung_lane == Some(LaneId::Machine) && status.applied < status.commit);
-    is_stalled && status.role != RoleName::Leader && !lanes.node.is_stepping_aside()
+    is_stalled && status.role != RoleName::Leader && !lanes.node.is_redirecting_for_stall()
 }
 
 /// There must be a leader and no pending membership change, and all members that still have a disk

@@ -24,7 +24,7 @@ impl World {
         let is_cut_off = self.unavailability(id) == Some(Unavailability::CutOff);
         self.after(redirectable_after(self.config.request_time_max(), is_cut_off), move |world| {
             if world.is_pending(id, ticket) {
-                world.publish(&Notice::Movable(id, ticket));
+                world.publish(&Notice::Redirectable(id, ticket));
                 world.deliver_to(id, LANE_DELAY, LaneIn::Node(NodeIn::Redirectable(ticket)));
             }
         });

@@ -61,7 +61,7 @@ fn deadlines_count_from_the_loss_of_the_leader() {
         observe(&mut gate, now, LEADERLESS);
         assert!(!gate.accepts_stream(Instant(now)));
         assert_eq!(gate.streams_end_at(), Instant(210));
-        assert_eq!(gate.short_leases_move_at(), Instant(60));
+        assert_eq!(gate.short_leases_redirect_at(), Instant(60));
         assert_eq!(gate.redirects_keep_alives(Instant(now)), now < 210);
         assert_eq!(gate.leader_overdue_at(), Instant(10) + GRACE_PERIOD);
     }
