@@ -97,18 +97,22 @@ fn build_command(root: &Path, options: &ConditionsOptions) -> Result<Command> {
     let build_prober = || Go::find(root)?.tool("outages", "./outages");
     let prober = options.prober.clone().map_or_else(build_prober, Ok)?;
     let kvraft = options.kvraft.clone().map_or_else(|| build_kvraft(root, "dist"), Ok)?;
-    // Selecting a test enables the same features as `cargo test`, so that its libraries are reused.
-    run(
-        cargo(root).args("build --workspace --locked --bin conditions --test documents".split(' '))
-    )?;
     let target = target_folder(root)?;
-    let mut command = Command::new(target.join("debug/conditions"));
+    let mut command = Command::new(build_conditions(root)?);
     command.args(["table", "--jobs", &options.jobs.unwrap_or(JOB_COUNT_DEFAULT).to_string()]);
     command.arg("--kvraft").arg(kvraft).arg("--etcd").arg(etcd);
     command.arg("--prober").arg(prober).arg("--out").arg(target.join("conditions"));
     command.args(options.starts.then_some("--starts"));
     command.args(options.rounds.map(|count| format!("--rounds={count}")));
     Ok(command)
+}
+
+pub(crate) fn build_conditions(root: &Path) -> Result<PathBuf> {
+    // Selecting a test enables the same features as `cargo test`, so that its libraries are reused.
+    run(
+        cargo(root).args("build --workspace --locked --bin conditions --test documents".split(' '))
+    )?;
+    Ok(target_folder(root)?.join("debug/conditions"))
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ use crate::run::{
 };
 use crate::tools::need;
 
-pub(crate) use clients::install_python;
+pub(crate) use clients::{compile_with_jetcd, install_node, install_python};
 pub(crate) use go::Go;
 pub(crate) use group::Group;
 pub(crate) use histories::{DAILY_SEED_COUNT, build_quick_releases};

@@ -9,6 +9,7 @@ mod certificate;
 mod chaos;
 mod chart;
 mod ci;
+mod client_table;
 mod cluster;
 mod conditions;
 mod conformance;
@@ -92,6 +93,8 @@ enum Job {
     Conformance(ConformanceOptions),
     /// Compare kvraft with etcd on slow disks, full disks and bad networks
     Conditions(conditions::ConditionsOptions),
+    /// Check that no real client is worse off than with etcd when members fail
+    ClientTable(client_table::ClientTableOptions),
     /// Damage the data directories of real servers, and check what they serve and keep
     Damage(damage::DamageOptions),
     /// Check that `kvraft chaos` reports faulty programs and libraries, and no corrected ones
@@ -186,6 +189,7 @@ impl Job {
     fn tools(&self) -> &'static [&'static str] {
         match self {
             Self::BrowserTests { .. } => browser_tests::TOOLS,
+            Self::ClientTable(_) => client_table::TOOLS,
             Self::Screenshots { .. } => &["chromium", "npm"],
             Self::Packages { .. } => packages::TOOLS,
             Self::Site(options) if options.test => &["chromium", "git", "npm"],
@@ -231,6 +235,7 @@ fn main() -> Result<()> {
         Job::Recordings(options) => site::recordings::recordings(&root, &options),
         Job::Conformance(options) => conformance::conformance(&root, &options),
         Job::Conditions(options) => conditions::conditions(&root, &options),
+        Job::ClientTable(options) => client_table::client_table(&root, &options),
         Job::Damage(options) => damage::damage(&root, &options),
         Job::Mistakes(options) => mistakes::mistakes(&root, &options),
         Job::Coverage(options) => coverage::coverage(&root, &options),

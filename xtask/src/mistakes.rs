@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use self::Certainty::{Proven, Suspected};
-use crate::conformance::{Go, install_python};
+use crate::conformance::{Go, compile_with_jetcd, install_python};
 use crate::run::{
     Step, build_debug, cargo, kvraft_path, line, need_tools_of, run, run_steps, target_folder,
 };
@@ -162,27 +162,8 @@ impl Checker<'_> {
     }
 
     fn jetcd(&self) -> Result<()> {
-        let sources = self.root.join("tests/conformance/mistakes/jetcd");
-        let compile = |version: &str| {
-            let folder = self.folder.join(format!("jetcd-{version}"));
-            let mut maven = Command::new("mvn");
-            maven.current_dir(&sources).args(["--batch-mode", "--quiet"]);
-            maven.arg("dependency:copy-dependencies").arg(format!("-Djetcd.version={version}"));
-            run(maven.arg(format!("-DoutputDirectory={}", folder.display())))?;
-            let classes = format!("{0}:{0}/*", folder.display());
-            let mut javac = Command::new("javac");
-            javac.args([
-                "-Xlint:all,-processing,-classfile,-path",
-                "-Werror",
-                "-cp",
-                &classes,
-                "-d",
-            ]);
-            run(javac.arg(&folder).arg(sources.join("Publish.java")))?;
-            anyhow::Ok(
-                ["java", "-XX:TieredStopAtLevel=1", "-cp", &classes, "Publish"].map(OsString::from),
-            )
-        };
+        let source = self.root.join("tests/conformance/mistakes/jetcd/Publish.java");
+        let compile = |version| compile_with_jetcd(self.root, version, &source, &self.folder);
         let flags = "-n 1 --faults requests --until-judged";
         self.expect_mistake("duplicate-write", flags, &compile("0.8.2")?)?;
         self.expect_nothing(FAULTY_SEED_COUNT, flags, &compile("0.8.7")?)

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 /// Each command, and some of the programs that it needs.
-const COMMANDS: [(&str, &str); 19] = [
+const COMMANDS: [(&str, &str); 20] = [
     ("bench", "etcdctl go"),
     ("bench-storage", "etcdctl go"),
     ("browser-tests", "chromium etcdctl npm"),
@@ -12,6 +12,7 @@ const COMMANDS: [(&str, &str); 19] = [
     ("check-crates", "tar"),
     ("check-memory", "etcdctl go"),
     ("ci", "actionlint chromium go helm promtool"),
+    ("client-table", "go mvn npm protoc python3 strace"),
     ("conditions", "strace"),
     ("conformance", "etcdctl go"),
     ("determinism", "git"),

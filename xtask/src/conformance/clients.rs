@@ -1,6 +1,7 @@
 //! Tests with popular etcd clients in other languages. Our tests in each language cover the
 //! client's whole API. They must also pass against etcd, which shows that they are not too strict.
 
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -36,10 +37,10 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
             command.current_dir(&tests).env("PYTHONDONTWRITEBYTECODE", "1");
             command
         };
-        let sources = ["--config", "pyproject.toml", ".", "../mistakes"];
+        let sources = ["--config", "pyproject.toml", ".", "../mistakes", "../table"];
         run(program("ruff").args(["check", "--quiet"]).args(sources))?;
         run(program("ruff").args(["format", "--quiet", "--diff"]).args(sources))?;
-        run(program("ty").args(["check", "--quiet", "../mistakes"]))?;
+        run(program("ty").args(["check", "--quiet", "../mistakes", "../table"]))?;
         let test = |client: &str, cluster: &Cluster| {
             let file = format!("test_{client}.py");
             run_suite(program("pytest").args(["--verbose", "--no-header", &file]), cluster)
@@ -60,15 +61,7 @@ pub(crate) fn python<'a>(root: &'a Path, servers: &'a [PathBuf], quick: bool) ->
 
 pub(crate) fn node<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
     Step::new("Node's client: etcd3", || {
-        // Copy the tests into the target directory, because Node needs `node_modules` next to the
-        // test files.
-        let tests = target_folder(root)?.join("conformance/node");
-        fs::create_dir_all(&tests)?;
-        for file in fs::read_dir(root.join("tests/conformance/node"))? {
-            let file = file?;
-            fs::copy(file.path(), tests.join(file.file_name()))?;
-        }
-        run(&mut npm(&tests, "ci --no-audit --no-fund --loglevel=error"))?;
+        let tests = install_node(root)?;
         run(&mut npm(&tests, "run --silent lint"))?;
         on_each(servers, BOTH, |cluster| run_suite(&mut npm(&tests, "run --silent test"), cluster))
     })
@@ -85,6 +78,41 @@ pub(crate) fn java<'a>(root: &'a Path, servers: &'a [PathBuf]) -> Step<'a> {
             run_suite(command.arg(libraries), cluster)
         })
     })
+}
+
+/// Copies `tests/conformance/node` into the target directory, installs its packages there, and
+/// returns the copy. Node needs `node_modules` next to the programs.
+pub(crate) fn install_node(root: &Path) -> Result<PathBuf> {
+    let copy = target_folder(root)?.join("conformance/node");
+    fs::create_dir_all(&copy)?;
+    for file in fs::read_dir(root.join("tests/conformance/node"))? {
+        let file = file?;
+        fs::copy(file.path(), copy.join(file.file_name()))?;
+    }
+    run(&mut npm(&copy, "ci --no-audit --no-fund --loglevel=error"))?;
+    Ok(copy)
+}
+
+/// Compiles a Java file with a release of jetcd, below `parent`, and returns its command line.
+pub(crate) fn compile_with_jetcd(
+    root: &Path,
+    version: &str,
+    source: &Path,
+    parent: &Path,
+) -> Result<Vec<OsString>> {
+    let folder = parent.join(format!("jetcd-{version}"));
+    let mut maven = Command::new("mvn");
+    maven.current_dir(root.join("tests/conformance/mistakes/jetcd"));
+    maven.args(["--batch-mode", "--quiet", "dependency:copy-dependencies"]);
+    maven.arg(format!("-Djetcd.version={version}"));
+    run(maven.arg(format!("-DoutputDirectory={}", folder.display())))?;
+    let classes = format!("{0}:{0}/*", folder.display());
+    let mut javac = Command::new("javac");
+    javac.args(["-Xlint:all,-processing,-classfile,-path", "-Werror", "-cp", &classes]);
+    run(javac.arg("-d").arg(&folder).arg(source))?;
+    let class = source.file_stem().context("the Java file has no name")?.to_string_lossy();
+    let line = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", &classes, &class];
+    Ok(line.map(OsString::from).into())
 }
 
 /// Installs `tests/conformance/NAME/requirements.txt` into a virtual environment and returns its

@@ -149,6 +149,7 @@ impl Go {
             "./options",
             "./outages",
             "./runbooks",
+            "./table/go",
         ]))?;
         run(self.command("test").arg("./mixes"))
     }

@@ -10,7 +10,7 @@ use super::inputs::Inputs;
 use super::new_seeds::simulate_new_seeds;
 use crate::conformance::{CHART_TOOLS, Group, QUICK_TOOLS};
 use crate::part::Part;
-use crate::{browser_tests, conditions, damage, fuzz, packages, release, vm};
+use crate::{browser_tests, client_table, conditions, damage, fuzz, packages, release, vm};
 
 type Run = fn(&Inputs<'_>, Part) -> Result<()>;
 
@@ -67,6 +67,10 @@ const CHECKS: &[Check] = &[
     Check::new("damage", checks::damage_directories).needs(&[damage::TOOLS]),
     Check::new("conditions", checks::compare_conditions).needs(&[&["go"], conditions::TOOLS]),
     Check::new("outages", checks::compare_outages).split(4).needs(&[&["go"], conditions::TOOLS]),
+    Check::new("client-table", |inputs, _| {
+        client_table::check_nightly(inputs.root, inputs.kvraft()?)
+    })
+    .needs(&[client_table::TOOLS]),
     Check::new("memory", checks::check_memory_limit).needs(&[GO_TOOLS]),
     Check::new("mixes", checks::compare_mixes).split(4).needs(&[GO_TOOLS]),
     Check::new("soak", checks::run_soak).needs(&[GO_TOOLS]),

@@ -9,7 +9,7 @@ use kvraft_launcher::Janitor;
 use serde::de::DeserializeOwned;
 use tokio::process::Command;
 
-use crate::Options;
+use crate::{Options, Servers};
 
 /// The trials of one row.
 pub(crate) struct Trials {
@@ -36,12 +36,12 @@ impl Trials {
     /// figures in that order.
     pub(crate) async fn run_pair<T: DeserializeOwned>(
         &self,
-        options: &Options,
+        servers: &Servers,
         directory: &Path,
     ) -> Result<(T, T)> {
         let (kvraft, etcd) = tokio::join!(
-            self.spawn("kvraft", &options.kvraft, directory),
-            self.spawn("etcd", &options.etcd, directory)
+            self.spawn("kvraft", &servers.kvraft, directory),
+            self.spawn("etcd", &servers.etcd, directory)
         );
         Ok((kvraft.context("kvraft")?, etcd.context("etcd")?))
     }
@@ -56,13 +56,17 @@ impl Trials {
         let data = directory.join("data");
         fs::create_dir_all(&data).with_context(|| format!("cannot create {}", data.display()))?;
         let janitor = Janitor::start(Some(&data))?;
-        let mut command = Command::from(isolated(&std::env::current_exe()?));
+        // Linux can divide the CPU between sessions, so that a busy trial does not starve another.
+        // The session is also the process group that the janitor kills.
+        let trial = isolated(&std::env::current_exe()?);
+        let mut command = Command::new("setsid");
+        command.arg(trial.get_program()).args(trial.get_args());
         command.args(["trial", system]);
         command.arg(fs::canonicalize(program)?).arg(&directory).args(&self.arguments);
         // Variables such as `HTTP_PROXY` and `RES_OPTIONS` would change how members connect.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = command.process_group(0).spawn()?;
+        let child = command.spawn()?;
         let group = child.id().context("the trial has no process id")?;
         janitor.adopt(group);
         let output = child.wait_with_output().await?;
@@ -88,7 +92,7 @@ pub(crate) async fn run_rounds<T: DeserializeOwned>(
     let results = stream::iter(rounds).map(async |(index, round)| {
         let row = &rows[index];
         let directory = options.out.join(&row.name).join(format!("round-{round}"));
-        let pair = row.run_pair(options, &directory).await;
+        let pair = row.run_pair(&options.servers, &directory).await;
         eprintln!("{}: round {round} of {round_count}", row.name);
         (index, pair.with_context(|| format!("round {round}")))
     });

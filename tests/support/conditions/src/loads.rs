@@ -45,7 +45,7 @@ async fn repeat(row: Row, options: &Options) -> Result<(Run, Result<(), String>)
     let mut runs = Vec::new();
     loop {
         let directory = root.join(format!("run-{}", runs.len() + 1));
-        let (kvraft, etcd) = trials.run_pair(options, &directory).await?;
+        let (kvraft, etcd) = trials.run_pair(&options.servers, &directory).await?;
         let run = Run { kvraft, etcd };
         if run.is_clean() && !options.keep_logs {
             fs::remove_dir_all(if runs.is_empty() { &root } else { &directory })?;

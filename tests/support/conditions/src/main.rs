@@ -1,5 +1,6 @@
-//! Compares kvraft with etcd under a table of conditions and outages, for `cargo xtask conditions`.
-//! It is a separate program, so that `xtask` needs no async runtime.
+//! Compares kvraft with etcd under a table of conditions and outages, for `cargo xtask conditions`
+//! and `cargo xtask client-table`. It is a separate program, so that `xtask` needs no async
+//! runtime.
 //!
 //! Each run of each system is a child process in new user, network and mount namespaces.
 //!
@@ -12,12 +13,14 @@
 //! - the host's network, mounts and resolver stay unchanged;
 //! - no server or data directory outlives this process.
 
+mod clients;
 mod cluster;
 mod cpu;
 mod effects;
 mod isolation;
 mod loads;
 mod names;
+mod network;
 mod outages;
 mod readiness;
 mod report;
@@ -59,6 +62,8 @@ type Measurement = (String, [String; 2]);
 enum Job {
     /// Run rows, and print their tables
     Table(Options),
+    /// Run real clients through outages, and print their table
+    Clients(clients::Options),
     /// Run one system once, in the current namespaces, and print its figures as JSON
     Trial {
         system: System,
@@ -74,14 +79,35 @@ enum TrialKind {
     Load { row: String },
     Start { row: String },
     Outage { row: String, prober: PathBuf },
+    Clients(clients::Trial),
 }
 
 #[derive(clap::Args)]
-struct Options {
+struct Servers {
     #[arg(long)]
     kvraft: PathBuf,
     #[arg(long)]
     etcd: PathBuf,
+}
+
+impl Servers {
+    /// Checks that trials can run, and that each program is the system that its flag names.
+    async fn check(&self) -> Result<()> {
+        output(&mut isolated("true".as_ref()))
+            .context("cannot create namespaces: allow user namespaces, or run as root")?;
+        for (program, name) in [(&self.kvraft, "kvraft"), (&self.etcd, "etcd")] {
+            let version = ServerProgram::detect(program).await?.version().to_owned();
+            ensure!(version.starts_with(name), "--{name} names {version}");
+            eprintln!("{version}: {}", program.display());
+        }
+        Ok(())
+    }
+}
+
+#[derive(clap::Args)]
+struct Options {
+    #[command(flatten)]
+    servers: Servers,
     /// A build of `tests/conformance/outages`
     #[arg(long)]
     prober: PathBuf,
@@ -133,6 +159,7 @@ impl Options {
 async fn main() -> Result<()> {
     match Job::parse() {
         Job::Table(options) => run_tables(&options).await,
+        Job::Clients(options) => clients::run_table(&options).await,
         Job::Trial { system, program, directory, kind } => {
             println!("{}", run_trial(kind, system, &program, &directory).await?);
             Ok(())
@@ -158,18 +185,13 @@ async fn run_trial(
             let outage = OUTAGES.into_iter().find(|it| it.name() == row).context("unknown row")?;
             to_string_pretty(&outages::trial(outage, program, &prober, directory).await?)?
         }
+        TrialKind::Clients(trial) => to_string_pretty(&trial.run(program, directory).await?)?,
     })
 }
 
 async fn run_tables(options: &Options) -> Result<()> {
     let (rows, outages) = select(options)?;
-    output(&mut isolated("true".as_ref()))
-        .context("cannot create namespaces: allow user namespaces, or run as root")?;
-    for (program, name) in [(&options.kvraft, "kvraft"), (&options.etcd, "etcd")] {
-        let version = ServerProgram::detect(program).await?.version().to_owned();
-        ensure!(version.starts_with(name), "--{name} names {version}");
-        eprintln!("{version}: {}", program.display());
-    }
+    options.servers.check().await?;
     fs::create_dir_all(&options.out)?;
     let mut failures = Vec::new();
     if options.starts {

@@ -4,7 +4,6 @@
 
 mod criteria;
 mod figures;
-mod network;
 mod prober;
 mod round;
 mod scenario;

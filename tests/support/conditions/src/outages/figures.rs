@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     criteria,
-    network::SUBNET,
     prober::{Attempt, CONNECTED, NEW, Record, series},
 };
+use crate::network::SUBNET;
 
 /// The outcome of a probe that received no error, and had no gap of [`WAIT_TIME_MIN`].
 const SERVED: &str = "served";

@@ -8,7 +8,6 @@ use tokio::time::sleep;
 
 use super::{
     figures::{Figures, Timeline},
-    network::Network,
     prober::{Prober, now},
     scenario::{
         Fault::{FullDisk, HangingDisk, Kill, Partition},
@@ -23,6 +22,7 @@ use super::{
 use crate::{
     cluster::{Cluster, POLL_INTERVAL},
     effects::hang_syncs,
+    network::Network,
     space,
     table::{Filler, Scope},
 };

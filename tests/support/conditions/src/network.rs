@@ -12,7 +12,7 @@ use kvraft_harness::output;
 use crate::cluster::Cluster;
 
 /// The start of every host's address.
-pub(super) const SUBNET: &str = "10.77.0.";
+pub(crate) const SUBNET: &str = "10.77.0.";
 
 const UNUSED_MAC_ADDRESS: &str = "02:00:00:00:00:01";
 
@@ -23,7 +23,7 @@ struct Host {
     address: String,
 }
 
-pub(super) struct Network {
+pub(crate) struct Network {
     /// The clients' `eth0` is the bridge.
     clients: Host,
     members: Vec<Host>,
@@ -56,7 +56,7 @@ impl Host {
 
 impl Network {
     /// Moves the members of a cluster that has not started yet. They no longer use its proxies.
-    pub(super) fn new(cluster: &mut Cluster) -> Result<Self> {
+    pub(crate) fn new(cluster: &mut Cluster) -> Result<Self> {
         let clients =
             Host { namespace: "/proc/self/ns/net".into(), address: format!("{SUBNET}254") };
         clients.ip("link add eth0 type bridge")?;
@@ -82,14 +82,18 @@ impl Network {
     }
 
     /// Drops all packets between a member and its peers.
-    pub(super) fn cut_from_peers(&mut self, index: usize) -> Result<()> {
+    pub(crate) fn cut_from_peers(&mut self, index: usize) -> Result<()> {
         let mut peers = self.members.clone();
         let member = peers.remove(index);
         peers.iter().try_for_each(|peer| self.cut(&member, peer))
     }
 
+    pub(crate) fn cut_between(&mut self, first: usize, second: usize) -> Result<()> {
+        self.cut(&self.members[first].clone(), &self.members[second].clone())
+    }
+
     /// Drops all packets between a member and the clients.
-    pub(super) fn cut_from_clients(&mut self, index: usize) -> Result<()> {
+    pub(crate) fn cut_from_clients(&mut self, index: usize) -> Result<()> {
         self.cut(&self.members[index].clone(), &self.clients.clone())
     }
 
@@ -102,7 +106,7 @@ impl Network {
         Ok(())
     }
 
-    pub(super) fn repair(&mut self) -> Result<()> {
+    pub(crate) fn repair(&mut self) -> Result<()> {
         for (sender, receiver) in self.cuts.drain(..) {
             sender.ip(&format!("neighbour delete {} dev eth0", receiver.address))?;
         }
