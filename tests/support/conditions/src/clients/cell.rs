@@ -15,6 +15,10 @@ pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const FAULT: &str = "fault";
 pub(super) const REPAIR: &str = "repair";
 
+/// The prefix of the requests before the fault. A program that has just started may be slow, so
+/// they do not count.
+pub(super) const WARM_UP: &str = "warm-up/";
+
 /// The commands to a program and its output, each with its time.
 pub(super) type Transcript = Vec<(Duration, String)>;
 
@@ -32,7 +36,8 @@ pub(crate) struct Cell {
     /// The requests that were sent between the fault and the repair.
     pub(super) outage_requests: usize,
     pub(super) outage_failures: usize,
-    pub(super) failures: usize,
+    /// The failures of the requests that were sent after the recovery.
+    pub(super) later_failures: usize,
     /// The requests with the short timeout that failed before it.
     pub(super) early_failures: usize,
     /// The shortest time after which a patient write failed before the repair. Afterwards, chance
@@ -62,9 +67,9 @@ pub(super) enum Lease {
 }
 
 pub(super) const HEADER: &str = "\
-| row | failed | failed early | patient write fails after, s | failed but applied \
-| repeated writes | empty responses | repeated events | missed events | ended watches | lease \
-| verdict |\n|---|---|---|---|---|---|---|---|---|---|---|---|";
+| row | failed in outage | failed afterwards | failed early | patient write fails after, s \
+| failed but applied | repeated writes | empty responses | repeated events | missed events \
+| ended watches | lease | verdict |\n|---|---|---|---|---|---|---|---|---|---|---|---|---|";
 
 struct Request {
     is_write: bool,
@@ -88,6 +93,7 @@ impl Cell {
         let mut phase = "";
         for (time, line) in transcript {
             match *Vec::from_iter(line.split(' ')) {
+                ["get" | "put" | "ok" | "failed", key, ..] if key.starts_with(WARM_UP) => {}
                 [mark @ (FAULT | REPAIR)] => phase = mark,
                 [command @ ("get" | "put"), key, seconds] => {
                     let request = Request {
@@ -144,7 +150,7 @@ impl Cell {
             self.lost_writes += usize::from(request.is_write && stored.is_none());
             return;
         };
-        self.failures += 1;
+        self.later_failures += usize::from(!request.is_in_outage);
         self.outage_failures += usize::from(request.is_in_outage);
         self.applied_failures += usize::from(stored.is_some());
         if request.timeout == SHORT_TIMEOUT {
@@ -163,9 +169,10 @@ impl Cell {
     }
 
     /// Formats the values under [`HEADER`].
-    pub(super) fn columns(&self) -> [String; 10] {
+    pub(super) fn columns(&self) -> [String; 11] {
         [
-            self.failures.to_string(),
+            self.outage_failures.to_string(),
+            self.later_failures.to_string(),
             self.early_failures.to_string(),
             self.patience.map_or_else(|| "never".into(), |it| format!("{:.1}", it.as_secs_f64())),
             self.applied_failures.to_string(),
@@ -201,10 +208,16 @@ mod tests {
             "get a 3,put b 90,get c 3,failed a,failed c why,failed b,repair,get d 3,failed d";
         let cell = condense(lines, &[]).unwrap();
         assert_eq!((cell.outage_requests, cell.outage_failures), (4, 3));
-        assert_eq!((cell.failures, cell.early_failures), (4, 2));
+        assert_eq!((cell.later_failures, cell.early_failures), (1, 2));
         assert_eq!(cell.patience, Some(Duration::from_secs(4)));
         let cell = condense("put a 90,repair,failed a", &[]).unwrap();
-        assert_eq!((cell.failures, cell.patience), (1, None));
+        assert_eq!((cell.outage_failures, cell.patience), (1, None));
+    }
+
+    #[test]
+    fn warm_up_does_not_count() {
+        let cell = condense("get warm-up/a 3,failed warm-up/a", &[]).unwrap();
+        assert_eq!((cell.outage_requests, cell.outage_failures), (1, 0));
     }
 
     #[test]

@@ -31,7 +31,8 @@ pub(super) fn compare(row: Row, kvraft: &Cell, etcd: &Cell) -> Vec<String> {
             causes.push(format!("{} {name}, against {} with etcd", counts[0], counts[1]));
         }
     };
-    compare_counts("failed requests", |it| it.failures, true);
+    compare_counts("failures during the outage", |it| it.outage_failures, true);
+    compare_counts("failures after the recovery", |it| it.later_failures, true);
     compare_counts("early failures", |it| it.early_failures, true);
     compare_counts("failed but applied writes", |it| it.applied_failures, true);
     let may_repeat = etcd.repeated_writes > 0 || row.is_random();
@@ -89,8 +90,9 @@ mod tests {
 
     #[test]
     fn each_harm_fails_only_if_etcd_spares_the_client() {
-        let harms: [fn(&mut Cell); 12] = [
-            |cell| cell.failures = 3,
+        let harms: [fn(&mut Cell); 13] = [
+            |cell| cell.outage_failures = 3,
+            |cell| cell.later_failures = 3,
             |cell| cell.early_failures = 3,
             |cell| cell.applied_failures = 3,
             |cell| cell.repeated_writes = 1,
@@ -115,7 +117,7 @@ mod tests {
 
     #[test]
     fn only_a_random_client_has_a_wide_margin() {
-        let failing = |failures| Cell { failures, ..Cell::default() };
+        let failing = |outage_failures| Cell { outage_failures, ..Cell::default() };
         let is_worse =
             |row, kvraft, etcd| !compare(row, &failing(kvraft), &failing(etcd)).is_empty();
         assert!(!is_worse(GO, 22, 20));

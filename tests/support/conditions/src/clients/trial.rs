@@ -14,7 +14,7 @@ use tokio::time::{Instant, interval, sleep};
 
 use super::{
     admin::{Admin, PASSWORD, enable_passwords},
-    cell::{Cell, FAULT, Lease, REPAIR, SHORT_TIMEOUT},
+    cell::{Cell, FAULT, Lease, REPAIR, SHORT_TIMEOUT, WARM_UP},
     program::Program,
     rows::{Access, Endpoints, Row},
     scenario::Scenario,
@@ -51,8 +51,7 @@ const CYCLE: [(&str, bool); 5] =
 /// The longest wait for the programs, which all start at once.
 const SETUP_TIME_MAX: Duration = Duration::from_secs(180);
 
-/// The times with requests before the fault, and after the recovery.
-const LEAD_TIME: Duration = Duration::from_secs(3);
+/// The time with requests after the recovery.
 const TAIL_TIME: Duration = Duration::from_secs(5);
 
 /// The time after the fault without patient writes. Within it, a member's random election timeout
@@ -194,8 +193,13 @@ impl Run {
     async fn go_through_outage(&mut self) -> Result<()> {
         let target = self.admin(TARGET).await?;
         let leader = self.admin(LEADER).await?;
-        self.send_requests(LEAD_TIME, SHORT_TIMEOUT).await?;
-        sleep(REQUEST_INTERVAL).await;
+        for program in &mut self.programs {
+            for command in ["get", "put"] {
+                let key = format!("{WARM_UP}{}/{command}", program.row);
+                program.send(format!("{command} {key} {}", SHORT_TIMEOUT.as_secs())).await?;
+            }
+        }
+        sleep(SHORT_TIMEOUT).await;
         target.write_below(&[BUSY], "before").await?;
         let term = leader.leading_term().await?;
 
