@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -11,7 +12,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::{join_all, try_join_all};
 use kvraft_chaos::Links;
-use kvraft_launcher::{Member, Program, members};
+use kvraft_launcher::{Member, Program};
 use kvraft_proto::etcdserverpb::{
     MoveLeaderRequest, StatusRequest, StatusResponse, kv_client::KvClient,
     maintenance_client::MaintenanceClient,
@@ -34,16 +35,31 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// is reaped, so signals that are sent under the lock cannot reach another process.
 pub(crate) type Pids = Arc<Mutex<BTreeMap<u64, u32>>>;
 
+/// The processes, to which it dereferences, their proxies and a connection to each.
 pub(crate) struct Cluster {
+    processes: kvraft_launcher::Cluster,
     /// The directory for logs.
     pub(crate) directory: PathBuf,
-    pub(crate) members: Vec<Member>,
     /// A connection to each member. Requests bypass the proxies.
     pub(crate) channels: Vec<Channel>,
     pub(crate) links: Links,
     pub(crate) pids: Pids,
     /// Descriptions of the members that exited on their own.
     pub(crate) exits: Vec<String>,
+}
+
+impl Deref for Cluster {
+    type Target = kvraft_launcher::Cluster;
+
+    fn deref(&self) -> &Self::Target {
+        &self.processes
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.processes
+    }
 }
 
 impl Cluster {
@@ -53,7 +69,10 @@ impl Cluster {
         std::os::unix::fs::symlink(program, &alias)?;
         let names = (1..=count).map(|number| format!("m{number}"));
         let first_port = kvraft_ports::free_ports(2 * count)?;
-        let mut members = members(&Program::Etcd(alias), directory, names, first_port)?;
+        let program = Program::Etcd(alias);
+        let mut processes =
+            kvraft_launcher::Cluster::new(&program, directory, names, first_port, WAIT_TIME_MAX)?;
+        let members = &mut processes.servers;
         let peers = members.iter().map(|it| it.peer.parse()).collect::<Result<Vec<_>, _>>()?;
         let pids = Pids::default();
         let shared = Arc::clone(&pids);
@@ -65,25 +84,29 @@ impl Cluster {
             fs::create_dir(volume(member))?;
             channels.push(Endpoint::new(format!("http://{}", member.client))?.connect_lazy());
         }
-        Ok(Self { directory: directory.into(), members, channels, links, pids, exits: Vec::new() })
+        Ok(Self {
+            processes,
+            directory: directory.into(),
+            channels,
+            links,
+            pids,
+            exits: Vec::new(),
+        })
     }
 
     pub(crate) fn indexes(&self) -> Vec<usize> {
-        (0..self.members.len()).collect()
-    }
-
-    pub(crate) fn add_flag(&mut self, flag: &str) {
-        self.members.iter_mut().for_each(|member| member.flags.push(flag.to_owned()));
+        (0..self.servers.len()).collect()
     }
 
     /// Starts the members that are not running.
     pub(crate) fn start(&mut self) -> Result<()> {
         self.reap();
-        let list = self.members[0].program.initial_cluster(&self.members);
         let mut pids = self.pids.lock();
-        for (number, member) in (1..).zip(&mut self.members).filter(|it| it.1.process().is_err()) {
-            member.start(&["--initial-cluster", &list])?;
-            pids.insert(number, member.process()?.pid());
+        for index in self.indexes() {
+            if self.processes.pid(index).is_err() {
+                self.processes.start_founder(index, &[])?;
+                pids.insert(index as u64 + 1, self.processes.pid(index)?);
+            }
         }
         Ok(())
     }
@@ -96,12 +119,12 @@ impl Cluster {
     /// Kills a member, and does not record it as an exit if it is already dead.
     pub(crate) fn discard(&mut self, index: usize) {
         self.pids.lock().remove(&(index as u64 + 1));
-        self.members[index].kill();
+        self.processes.kill(index);
     }
 
     /// Stops a member with SIGTERM, and waits until it has exited.
     pub(crate) async fn stop(&mut self, index: usize) -> Result<()> {
-        let member = &mut self.members[index];
+        let member = &mut self.processes.servers[index];
         let deadline = Instant::now() + WAIT_TIME_MAX;
         member.process()?.signal("TERM")?;
         while Instant::now() < deadline {
@@ -118,7 +141,7 @@ impl Cluster {
     /// Records the members that have exited.
     pub(crate) fn reap(&mut self) {
         let mut pids = self.pids.lock();
-        for (number, member) in (1..).zip(&mut self.members) {
+        for (number, member) in (1..).zip(&mut self.processes.servers) {
             if let Some(status) = member.reap() {
                 pids.remove(&number);
                 self.exits.push(format!("{} exited ({status})", member.name));
@@ -128,7 +151,7 @@ impl Cluster {
 
     pub(crate) fn running(&mut self) -> Vec<usize> {
         self.reap();
-        self.indexes().into_iter().filter(|it| self.members[*it].process().is_ok()).collect()
+        self.indexes().into_iter().filter(|it| self.servers[*it].process().is_ok()).collect()
     }
 
     /// Repeats `attempt` until it succeeds, a member is down, or [`WAIT_TIME_MAX`] has passed.
@@ -154,7 +177,7 @@ impl Cluster {
     pub(crate) async fn start_and_wait(&mut self, indexes: &[usize]) -> Result<Result<Duration>> {
         let start = Instant::now();
         self.start()?;
-        let addresses: Vec<_> = indexes.iter().map(|it| self.members[*it].client.clone()).collect();
+        let addresses: Vec<_> = indexes.iter().map(|it| self.servers[*it].client.clone()).collect();
         let reads = try_join_all(addresses.iter().map(|address| await_read(address, start)));
         let exit = async {
             while self.running() == self.indexes() {

@@ -68,18 +68,18 @@ impl Effects {
             }
             Condition::PeerTls => {
                 cluster.add_flag("--peer-auto-tls");
-                cluster.members.iter_mut().for_each(|member| member.has_peer_tls = true);
+                cluster.servers.iter_mut().for_each(|member| member.has_peer_tls = true);
             }
             Condition::Link(mbit) => cluster.links.throttle_peers(bytes_per_second(mbit)),
             Condition::Syncs(scope, ms) => {
-                let members = cluster.members.iter_mut().enumerate();
+                let members = cluster.servers.iter_mut().enumerate();
                 members.filter(|it| scope.includes(it.0)).for_each(|it| delay_syncs(it.1, ms));
             }
             Condition::Lookups(fault) => {
                 let name_servers = self.name_servers.insert(NameServers::start().await?);
                 name_servers.set_fault(matches!(fault, NameFault::Slow(_)).then_some(fault));
                 let wrapper = NameServers::wrapper(&cluster.directory)?;
-                for member in &mut cluster.members {
+                for member in &mut cluster.servers {
                     let host = format!("{}.test", member.name);
                     let address = member.advertised_peer.take();
                     member.advertised_peer = address.map(|it| it.replace("127.0.0.1", &host));
@@ -94,7 +94,7 @@ impl Effects {
             }
             Condition::Files(count) => {
                 let wrapper = ["prlimit".to_owned(), format!("--nofile={count}")];
-                cluster.members.iter_mut().for_each(|it| it.wrapper.extend(wrapper.clone()));
+                cluster.servers.iter_mut().for_each(|it| it.wrapper.extend(wrapper.clone()));
             }
             Condition::Full(filler) => space::limit(filler, cluster)?,
             Condition::Alone | Condition::Pauses | Condition::Values(_) | Condition::ViaLeader => {}
@@ -107,9 +107,9 @@ impl Effects {
         for condition in self.row.0 {
             match *condition {
                 Condition::Lookups(fault) => self.set_name_fault(Some(fault)),
-                Condition::PeerTls => cluster.members.iter().try_for_each(verify_peer_tls)?,
+                Condition::PeerTls => cluster.servers.iter().try_for_each(verify_peer_tls)?,
                 Condition::Files(count) => {
-                    for member in &cluster.members {
+                    for member in &cluster.servers {
                         verify_file_limit(member, count)?;
                         self.idle_clients.extend(connect_idle_clients(member, count).await?);
                     }
@@ -124,7 +124,7 @@ impl Effects {
     pub(crate) async fn disturb(&self, cluster: &Cluster) -> Result<()> {
         if self.row.0.iter().any(|it| matches!(it, Condition::Pauses)) {
             for index in cluster.followers().await {
-                let pid = cluster.members[index].process()?.pid();
+                let pid = cluster.servers[index].process()?.pid();
                 sleep(PAUSE_TIME).await;
                 signal(pid, "STOP")?;
                 sleep(PAUSE_TIME).await;
@@ -157,7 +157,8 @@ impl Effects {
         if let Some(limit) = self.cpu_limit.take() {
             limit.finish().await?;
         }
-        for (index, member) in cluster.members.iter_mut().enumerate() {
+        let directory = cluster.directory.clone();
+        for (index, member) in cluster.servers.iter_mut().enumerate() {
             let is_slow =
                 |it: &_| matches!(it, Condition::Syncs(scope, _) if scope.includes(index));
             if self.row.0.iter().any(is_slow) {
@@ -166,7 +167,7 @@ impl Effects {
             }
             member.wrapper.clear();
             if self.name_servers.is_some() {
-                member.wrapper.extend(NameServers::wrapper(&cluster.directory)?);
+                member.wrapper.extend(NameServers::wrapper(&directory)?);
             }
         }
         if let Some(name_servers) = &self.name_servers {

@@ -62,8 +62,9 @@ impl Network {
         clients.ip("link add eth0 type bridge")?;
         clients.bring_up()?;
         let mut members = Vec::new();
-        for (number, member) in (1..).zip(&mut cluster.members) {
-            let namespace = cluster.directory.join(format!("data/{}.net", member.name));
+        let directory = cluster.directory.clone();
+        for (number, member) in (1..).zip(&mut cluster.servers) {
+            let namespace = directory.join(format!("data/{}.net", member.name));
             let host = Host { namespace, address: format!("{SUBNET}{number}") };
             // `unshare` mounts the namespace on this file, so that it outlives a killed member.
             File::create(&host.namespace)?;

@@ -162,7 +162,7 @@ pub(crate) async fn fill_and_free(
 }
 
 fn affected(cluster: &Cluster, scope: Scope) -> impl Iterator<Item = &Member> {
-    cluster.members.iter().enumerate().filter(move |it| scope.includes(it.0)).map(|it| it.1)
+    cluster.servers.iter().enumerate().filter(move |it| scope.includes(it.0)).map(|it| it.1)
 }
 
 fn free_bytes(path: &Path) -> Result<u64> {

@@ -126,7 +126,7 @@ impl Run {
 
     /// The members' addresses, beginning with the target's.
     fn addresses(&self) -> Vec<String> {
-        let address = |index: usize| self.cluster.members[index].client.clone();
+        let address = |index: usize| self.cluster.servers[index].client.clone();
         [TARGET, OTHER_FOLLOWER, LEADER].map(address).into()
     }
 
@@ -231,7 +231,7 @@ impl Run {
         match self.scenario {
             Scenario::CutOff => self.network.cut_from_peers(TARGET),
             Scenario::Stalled => {
-                self.tracer = Some(hang_syncs(&self.cluster.members[TARGET]).await?);
+                self.tracer = Some(hang_syncs(&self.cluster.servers[TARGET]).await?);
                 Ok(())
             }
             Scenario::LostQuorum => {

@@ -109,7 +109,7 @@ impl Prober {
         roles: Roles,
     ) -> Result<Self> {
         let list = |indexes: &[usize]| {
-            let addresses = indexes.iter().map(|index| cluster.members[*index].client.as_str());
+            let addresses = indexes.iter().map(|index| cluster.servers[*index].client.as_str());
             addresses.collect::<Vec<_>>().join(",")
         };
         let records = cluster.directory.join("attempts.jsonl");

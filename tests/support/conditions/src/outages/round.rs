@@ -109,7 +109,7 @@ impl Round {
 
     async fn run(&mut self, prober: &mut Prober) -> Result<Timeline> {
         let outage = self.outage;
-        let target = &self.cluster.members[outage.target(self.roles)];
+        let target = &self.cluster.servers[outage.target(self.roles)];
         let endpoint = target.client.clone();
         // This copy reads only the lines from now on.
         let mut log = Log::new(&target.log.path);
@@ -154,12 +154,12 @@ impl Round {
         match self.outage {
             BadMember(Kill, _) => self.kill(&[target]),
             BadMember(Partition, _) | PartitionedEndpoint(_) => self.network.cut_from_peers(target),
-            BadMember(FullDisk, _) => space::exhaust(&self.cluster.members[target]),
+            BadMember(FullDisk, _) => space::exhaust(&self.cluster.servers[target]),
             BadMember(HangingDisk, _) | HangingEndpoint(_) => {
-                self.tracer = Some(hang_syncs(&self.cluster.members[target]).await?);
+                self.tracer = Some(hang_syncs(&self.cluster.servers[target]).await?);
                 Ok(())
             }
-            FrozenLeader => self.cluster.members[leader].process()?.signal("STOP"),
+            FrozenLeader => self.cluster.servers[leader].process()?.signal("STOP"),
             VanishedLeader => {
                 self.network.cut_from_peers(leader)?;
                 self.network.cut_from_clients(leader)
@@ -173,7 +173,7 @@ impl Round {
     fn kill(&mut self, indexes: &[usize]) -> Result<()> {
         // All members receive the signal first, because `discard` waits for the exit.
         for index in indexes {
-            self.cluster.members[*index].process()?.signal("KILL")?;
+            self.cluster.servers[*index].process()?.signal("KILL")?;
         }
         indexes.iter().for_each(|index| self.cluster.discard(*index));
         Ok(())
