@@ -1,7 +1,7 @@
 //! Holds, redirects or fails a call whose error has a [`Reason`].
 
 use bytes::Bytes;
-use kvraft_replica::policy::redirect::{Attempt, Decision, Reason};
+use kvraft_replica::policy::redirect::{Attempt, Decision, HOLD_MIN, Reason};
 use tonic::{Status, codegen::http::request::Parts};
 
 use super::{Dispatcher, KvMethod};
@@ -47,7 +47,14 @@ impl Dispatcher {
             }
         };
         call.decided = Some((reason, decision));
-        if self.service.wait_for_recovery(reason, decision.at()).await {
+        // A permit does not charge a small request. A held stream needs no more than an open one.
+        let reservation = call.message.map(|message| self.request_memory().hold(message.len()));
+        let is_queue_full = matches!(reservation, Some(None));
+        let mut until = decision.at();
+        if is_queue_full {
+            until = until.min(self.state().driver.now() + HOLD_MIN);
+        }
+        if self.service.wait_for_recovery(reason, until).await {
             return Ok(());
         }
         // The client repeats a read after any such error, and this one names the repair.
