@@ -33,6 +33,10 @@ pub const HOLD_MIN: Duration = Duration::from_millis(100);
 /// without it, the Go client's `KeepAliveOnce` would spin.
 pub const KEEP_ALIVE_HOLD: Duration = Duration::from_millis(25);
 
+/// The longest hold of an open keep-alive stream. The `KeepAliveOnce` calls of a client look like
+/// one returning stream if they have no deadline, and a longer hold would let their leases expire.
+const KEEP_ALIVE_HOLD_MAX: Duration = Duration::from_millis(500);
+
 /// Streams have unlimited attempts, but each can cost a login.
 const STREAM_HOLD_MAX: Duration = Duration::from_secs(60);
 
@@ -135,6 +139,15 @@ impl Stream {
             Unavailability::CutOff => !needs_leader,
             // Only a blocked core keeps a member from passing keep-alives to its leader.
             Unavailability::Stalled(stall) => self == Self::Watch || stall == Stall::Core,
+        }
+    }
+
+    /// The longest hold of an open stream.
+    #[must_use]
+    pub fn hold_max(self) -> Duration {
+        match self {
+            Self::Watch => STREAM_HOLD_MAX,
+            Self::KeepAlive => KEEP_ALIVE_HOLD_MAX,
         }
     }
 }

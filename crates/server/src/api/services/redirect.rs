@@ -181,8 +181,9 @@ impl StreamRedirect {
             let now = state.driver.now();
             let redirect = redirector.lock().redirect(now, self.call, state.request_timeout);
             let redirect = self.service.reconnect_if_trapped(&self.account, redirect);
+            let until = redirect.at.min(now + self.kind.hold_max());
             tokio::select! {
-                () = state.driver.sleep_until(redirect.at) => {}
+                () = state.driver.sleep_until(until) => {}
                 () = self.service.status_cache().wait_until_available() => {}
             }
             if let Some(cause) = self.cause() {
