@@ -31,7 +31,7 @@ enum Stage {
     Serving(BoxFuture<'static, Unavailability>),
     /// The future returns whether a resumed watcher would get an event from before its creation.
     Replaying(BoxFuture<'static, bool>),
-    /// Only a further response can make the resumption harmless.
+    /// Only a further response can make the resumption harmless. A full disk ends the stream.
     Staying,
 }
 
@@ -104,7 +104,11 @@ impl WatchRedirect {
                         None => self.restart(),
                     }
                 }
-                Stage::Staying => std::future::pending().await,
+                Stage::Staying => {
+                    let is_full = |stall| stall == Stall::DiskFull;
+                    let stall = self.service.status_cache().wait_until_stalled(is_full).await;
+                    return stream_error(Unavailability::Stalled(stall));
+                }
             }
         }
     }
