@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kvraft_proto::METADATA_IDENTITY;
+use kvraft_proto::{METADATA_CLIENT, METADATA_IDENTITY};
 use kvraft_replica::policy::redirect::Client;
 use tonic::codegen::http::{HeaderMap, HeaderName, header::USER_AGENT};
 
@@ -14,6 +14,7 @@ static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 static API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 static IDENTITY: HeaderName = HeaderName::from_static(METADATA_IDENTITY);
+static SESSION_CLIENT: HeaderName = HeaderName::from_static(METADATA_CLIENT);
 
 /// The margin added to a client's timeout on the server.
 const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
@@ -23,7 +24,7 @@ pub(crate) fn needs_leader(headers: &HeaderMap) -> bool {
     find_header(headers, &HAS_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Identifies the client by its user agent.
+/// Identifies the client by its user agent, or by its session.
 pub(crate) fn client_of(headers: &HeaderMap) -> Client {
     let agent = find_header(headers, &USER_AGENT).and_then(|agent| agent.to_str().ok());
     match agent.unwrap_or_default() {
@@ -31,6 +32,8 @@ pub(crate) fn client_of(headers: &HeaderMap) -> Client {
         agent if agent.contains("grpc-go/") && find_header(headers, &API_VERSION).is_some() => {
             Client::Go
         }
+        // Up to release 0.3.1, `kvraft-client` has no user agent of its own.
+        _ if find_header(headers, &SESSION_CLIENT).is_some() => Client::Failover,
         _ => Client::Other,
     }
 }
@@ -86,6 +89,15 @@ pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn client_with_a_session_changes_members() {
+        let mut headers = HeaderMap::new();
+        headers.insert(USER_AGENT, "tonic/0.14.2".parse().unwrap());
+        assert_eq!(client_of(&headers), Client::Other);
+        headers.insert(METADATA_CLIENT, "1".parse().unwrap());
+        assert_eq!(client_of(&headers), Client::Failover);
+    }
 
     #[test]
     fn grpc_timeout_is_parsed() {
