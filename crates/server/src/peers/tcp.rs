@@ -83,7 +83,8 @@ async fn connect_with_retries(address: SocketAddr) -> io::Result<TcpStream> {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::future::ready;
 

@@ -340,7 +340,7 @@ async fn returning_client_keeps_its_connection_if_the_other_members_are_down() {
 async fn removed_member_redirects_the_writes_of_go_clients() {
     let (mut servers, configs, _directory) = start().await;
     servers.pop().unwrap().stop().await;
-    servers.push(Server::start_with(configs[2].clone(), Arc::new(|_| {})).await.unwrap());
+    servers.push(crate::try_start(configs[2].clone(), Some(Arc::new(|_| {}))).await.unwrap());
     let mut other = KvClient::new(channel(&configs[2]));
     soon(async || other.put(put_request("other", "")).await.ok()).await;
     let mut cluster = ClusterClient::new(channel(&configs[0]));

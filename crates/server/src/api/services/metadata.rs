@@ -32,7 +32,7 @@ pub(crate) fn client_of(headers: &HeaderMap) -> Client {
         agent if agent.contains("grpc-go/") && find_header(headers, &API_VERSION).is_some() => {
             Client::Go
         }
-        // Up to release 0.3.1, `kvraft-client` has no user agent of its own.
+        // A session makes a retry safe, and exists for that purpose.
         _ if find_header(headers, &SESSION_CLIENT).is_some() => Client::Failover,
         _ => Client::Other,
     }
