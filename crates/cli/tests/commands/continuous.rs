@@ -21,6 +21,7 @@ use kvraft_client::{
 use kvraft_launcher::Guard;
 use kvraft_migrate::continuous::{self, Policy};
 use kvraft_server::RealDisk;
+use tokio_util::sync::CancellationToken;
 
 use crate::doubles::{NoMessages, proxy_without};
 use crate::nodes::{
@@ -267,8 +268,11 @@ async fn backup_that_ends_with_a_deletion_resumes_only_in_the_same_history() {
     for expected in ["resuming after revision 3", "the backup of another cluster"] {
         let connect = |_: &[String]| anyhow::Ok(server.connect());
         let policy = Policy { keep: TEST_TIME_MAX, base_every: TEST_TIME_MAX };
+        let reporter = Arc::new(NoMessages);
+        let metrics = continuous::Metrics::default();
+        let stop = CancellationToken::new();
         let run =
-            continuous::run(server.connect(), &connect, &folder, policy, Arc::new(NoMessages));
+            continuous::run(server.connect(), &connect, &folder, policy, reporter, metrics, &stop);
         let message = format!("{:#}", run.await.unwrap_err());
         assert!(message.contains(expected), "{message}");
         server.kill();

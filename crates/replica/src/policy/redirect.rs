@@ -40,10 +40,11 @@ const KEEP_ALIVE_HOLD_MAX: Duration = Duration::from_millis(500);
 /// Streams have unlimited attempts, but each can cost a login.
 const STREAM_HOLD_MAX: Duration = Duration::from_secs(60);
 
-/// An equal request that arrives later after its first redirect comes from a polling client.
+/// The time after a first redirect within which an equal request counts as a retry.
 const FIRST_RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Request timeouts until a later return. The other members may hold the call meanwhile.
+/// The longest gap between later attempts, in request timeouts. Other members may hold the call
+/// meanwhile.
 const RETURN_REQUEST_TIMEOUTS_MAX: u32 = 8;
 
 /// The time in which a client reopens a stream, including its login.

@@ -77,10 +77,10 @@ impl Redirects {
     /// Omits a peer that fell silent long before another did, which suggests its own failure.
     fn possibly_running(&self, now: Instant) -> Vec<MemberId> {
         let peers = self.peers.lock();
-        let heard_at = |peer: &Peer| peer.silent_since.unwrap_or(now);
-        let latest = peers.values().map(heard_at).max().unwrap_or(now);
+        let last_contact_at = |peer: &Peer| peer.silent_since.unwrap_or(now);
+        let latest = peers.values().map(last_contact_at).max().unwrap_or(now);
         let recent =
-            peers.iter().filter(|(_, peer)| latest <= heard_at(peer) + ISOLATION_SPREAD_MAX);
+            peers.iter().filter(|(_, peer)| latest <= last_contact_at(peer) + ISOLATION_SPREAD_MAX);
         recent.map(|(id, _)| *id).collect()
     }
 

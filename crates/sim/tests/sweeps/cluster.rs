@@ -6,7 +6,7 @@ use kvraft_sim::{Choices, Scenario, run, run_scenario};
 #[test]
 fn seeds_of_every_size_are_clean() {
     for servers in 1..=7 {
-        crate::run_clean(20, |_| Choices { servers: Some(servers), ..Choices::default() }, |_| []);
+        crate::run_clean(20, |_| Choices { servers: Some(servers), ..Choices::default() }, &[]);
     }
 }
 

@@ -60,7 +60,7 @@ impl Service {
         let decision = redirects.redirector.lock().decide(now, attempt, self.0.request_timeout);
         match decision {
             Decision::Redirect(redirect) => {
-                Decision::Redirect(self.reconnect_if_trapped(&self.account(), redirect))
+                Decision::Redirect(self.request_reconnect_if_returning(&self.account(), redirect))
             }
             Decision::Fail(_) => decision,
         }
@@ -68,7 +68,7 @@ impl Service {
 
     /// Makes a client that may know only one address open a new connection to it. Its call is
     /// then held only until the `GOAWAY` has been sent.
-    fn reconnect_if_trapped(&self, account: &Account, redirect: Redirect) -> Redirect {
+    fn request_reconnect_if_returning(&self, account: &Account, redirect: Redirect) -> Redirect {
         let now = self.0.driver.now();
         let redirects = &self.0.edge.redirects;
         if redirect.keeps_returning
@@ -180,7 +180,7 @@ impl StreamRedirect {
             let redirector = &state.edge.redirects.redirector;
             let now = state.driver.now();
             let redirect = redirector.lock().redirect(now, self.call, state.request_timeout);
-            let redirect = self.service.reconnect_if_trapped(&self.account, redirect);
+            let redirect = self.service.request_reconnect_if_returning(&self.account, redirect);
             let until = redirect.at.min(now + self.kind.hold_max());
             tokio::select! {
                 () = state.driver.sleep_until(until) => {}

@@ -1,4 +1,4 @@
-//! Checks that a server sends its clients away once it has waited for a leader for longer than an
+//! Checks that a server redirects its clients once it has waited for a leader for longer than an
 //! election takes, and no sooner.
 //!
 //! The exact bounds start when the server loses its leader. A server that wrongly keeps its leader
