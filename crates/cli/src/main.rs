@@ -28,7 +28,7 @@ use tokio::runtime::Builder;
 
 use self::arguments::{Arguments, Command, CompletionArgs};
 
-/// A server's blocking threads for reads, snapshot downloads, name lookups and the watch hub.
+/// A server's blocking threads for reads, snapshot downloads and the watch hub.
 const IO_THREAD_COUNT_MAX: usize = 24;
 
 fn main() -> ExitCode {

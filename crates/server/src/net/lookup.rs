@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - a lookup that hangs does not keep a later one from finding the name's new addresses;
-//! - apart from [`EXTRA_LOOKUP_COUNT_MAX`] such lookups, one per name is running, so retries cannot
-//!   exhaust the blocking threads;
+//! - apart from [`EXTRA_LOOKUP_COUNT_MAX`] such lookups, one per name is running;
+//! - lookups have their own threads, so hanging ones cannot fill the runtime's blocking pool;
 //! - a result never replaces that of a lookup which started later;
 //! - a response that the name does not exist ends the fallback, because the addresses may then
 //!   belong to another host.
@@ -16,6 +16,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     path::Path,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -33,6 +34,9 @@ const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 /// The limit of lookups that run beside an earlier one of their name, in the whole process.
 const EXTRA_LOOKUP_COUNT_MAX: usize = 8;
+
+/// The limit of running lookups in each direction. Further ones start when a caller retries.
+const RUNNING_COUNT_MAX: usize = 32;
 
 /// Finished lookups are dropped when there are this many names, failed ones first. Callers of the
 /// peer port choose some of the names.
@@ -187,21 +191,25 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
         Self::evict(&mut names);
         let extra_count: usize =
             names.values().map(|name| name.running_count().saturating_sub(1)).sum();
+        let running_count: usize = names.values().map(Name::running_count).sum();
         let name = names.entry(address.to_owned()).or_insert_with(Name::new);
         let latest = name.latest.subscribe();
-        if name.running_count() > 0
-            && (name.has_recent_lookup() || extra_count >= EXTRA_LOOKUP_COUNT_MAX)
-        {
+        let can_join = name.running_count() > 0
+            && (name.has_recent_lookup() || extra_count >= EXTRA_LOOKUP_COUNT_MAX);
+        if can_join || running_count >= RUNNING_COUNT_MAX {
             return latest;
         }
         let started_at = Instant::now();
         name.started_at = Some(started_at);
         let sender = name.latest.clone();
         let address = address.to_owned();
-        tokio::task::spawn_blocking(move || {
+        let spawned = thread::Builder::new().name("kvraft-lookup".to_owned()).spawn(move || {
             let resolved = resolve(&address);
             sender.send_modify(|finished| finished.record(&address, started_at, resolved));
         });
+        if let Err(error) = spawned {
+            tracing::warn!(%error, "cannot start a thread for a name lookup; retrying");
+        }
         latest
     }
 
@@ -284,6 +292,34 @@ mod tests {
             set_start(&lookups, Instant::now().checked_sub(REPEAT_DELAY).unwrap());
         }
         assert_eq!(running_count(&lookups), 1 + EXTRA_LOOKUP_COUNT_MAX);
+    }
+
+    #[test]
+    fn hanging_lookup_leaves_the_blocking_pool_free() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.max_blocking_threads(1).enable_time().build().unwrap();
+        runtime.block_on(async {
+            let _respond = start_hanging(&Lookups(Mutex::default()));
+            let other_work = tokio::task::spawn_blocking(|| ());
+            time::timeout(TEST_TIME_MAX, other_work).await.unwrap().unwrap();
+        });
+    }
+
+    #[tokio::test]
+    async fn lookup_beyond_the_limit_starts_after_another_has_ended() {
+        let lookups = Lookups(Mutex::default());
+        let mut hanging = Vec::new();
+        for number in 0..RUNNING_COUNT_MAX {
+            let (respond, response) = mpsc::channel();
+            let resolve = move |_: &str| Ok(response.recv().unwrap_or_default());
+            lookups.join_or_start(&format!("other{number}:1"), resolve);
+            hanging.push(respond);
+        }
+        let mut waiting = Box::pin(lookups.share("peer:1", |_| Ok(addresses(1))));
+        assert!(futures::poll!(&mut waiting).is_pending());
+        assert_eq!(lookups.0.lock()["peer:1"].started_at, None);
+        hanging.pop().unwrap().send(addresses(2)).unwrap();
+        assert_eq!(time::timeout(TEST_TIME_MAX, waiting).await.unwrap().unwrap(), addresses(1));
     }
 
     #[tokio::test]
