@@ -152,7 +152,10 @@ impl JsonResponses {
             }
         }
         json.shrink_to_fit();
-        Ok(self.account.correct(reservation, pool, json.len()).attach(json.into()))
+        // The rest of the frame keeps its reservation while the client reads this chunk. Even a tiny
+        // chunk is then charged, because only reserved bytes reveal a stalled client.
+        let size_bytes = json.len() + if self.data.is_empty() { 0 } else { SMALL_SIZE_BYTES };
+        Ok(self.account.correct(reservation, pool, size_bytes).attach(json.into()))
     }
 
     /// Converts the next part of a message that is split.
@@ -244,5 +247,30 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
     match Status::from_header_map(headers) {
         Some(status) if status.code() != Code::Ok => Err(status),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::Full;
+
+    use super::{super::paths::find, *};
+    use crate::runtime::client_memory::ClientPools;
+
+    #[tokio::test]
+    async fn small_message_is_charged_only_while_its_frame_has_more() {
+        let pools = ClientPools::new(1 << 20, 1 << 20);
+        let account = Account::open(&pools, 1, "client".into());
+        // Two messages that have only a watch id.
+        let frame = Bytes::from([0, 0, 0, 0, 2, 0x10, 7].repeat(2));
+        let response = Response::new(Body::new(Full::new(frame)));
+        let method = find("/v3/watch").unwrap().descriptor.clone();
+        let mut responses = JsonResponses::new(response, method, account).unwrap();
+
+        let first = responses.next_chunk().await.unwrap().unwrap();
+        assert!(pools.used_bytes(&Pool::ALL) > 0);
+        drop(first);
+        let _last = responses.next_chunk().await.unwrap().unwrap();
+        assert_eq!(pools.used_bytes(&Pool::ALL), 0);
     }
 }
