@@ -224,8 +224,6 @@ pub(super) fn try_forced(scene: &Scene<'_>, prng: &mut Prng) -> Result<(), Strin
                 continue;
             }
             1 => peer.cluster = OTHER_CLUSTER,
-            // An older build sends only its member list.
-            2 => (peer.identity.member, peer.identity.directories) = Default::default(),
             _ => {}
         }
         alive.extend((peer.cluster == CLUSTER && !peer.identity.is_empty).then_some(id));
