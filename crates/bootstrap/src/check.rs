@@ -101,7 +101,7 @@ mod tests {
     fn replacing_the_options_of_the_settings_fails_the_start() {
         let directory = tempfile::tempdir().unwrap();
         let mut file = ConfigFile::parse(
-            "member = 1\ncluster = 1\naudit-log = 'stderr'\n\
+            "data-dir = 'data'\nmember = 1\ncluster = 1\naudit-log = 'stderr'\n\
              members = [{ id = 1, peer = '127.0.0.1:2380', client = '127.0.0.1:2379' }]",
         )
         .unwrap();

@@ -18,7 +18,10 @@ const POLL_COUNT_MAX: u64 = 3;
 /// panic is an error.
 fn assert_no_false_verdict(text: &str) {
     let scenario: Scenario = text.parse().expect("the plan is valid");
-    assert_eq!(scenario.to_string().parse(), Ok(scenario.clone()), "{text}");
+    // A late `set first-phase` can leave faults after that phase, which a written plan may not have.
+    if scenario.validate().is_ok() {
+        assert_eq!(scenario.to_string().parse(), Ok(scenario.clone()), "{text}");
+    }
     let is_beyond = !scenario.beyond_assumptions().is_empty();
     let poll_count = Cell::new(0);
     let report = run_scenario(scenario, &|| {

@@ -231,13 +231,17 @@ mod tests {
             (Obstacle::Rejections(vec!["b:1: it cannot reach it".to_owned()]), &silent, true),
         ] {
             log.log(&obstacle, responses, &Settings::default());
-            assert_eq!(crate::Server::is_start_rejected(), is_rejected, "{responses:?}");
+            assert_eq!(
+                crate::daemons::server::Server::is_start_rejected(),
+                is_rejected,
+                "{responses:?}"
+            );
         }
         log.clear_rejection();
-        assert!(!crate::Server::is_start_rejected());
+        assert!(!crate::daemons::server::Server::is_start_rejected());
         log.log(&Obstacle::Missing(Missing::Listing), &silent, &Settings::default());
         drop(log);
-        assert!(!crate::Server::is_start_rejected());
+        assert!(!crate::daemons::server::Server::is_start_rejected());
     }
 
     #[test]

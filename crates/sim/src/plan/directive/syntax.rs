@@ -134,7 +134,8 @@ impl Directive {
     pub(crate) fn drawn(line: &str) -> Self {
         match Self::parse(line, |_| Ok(())) {
             Some(Ok(directive)) => directive,
-            other => panic!("the drawn line `{line}` is not a valid directive: {other:?}"),
+            Some(Err(reason)) => panic!("the drawn line `{line}` is invalid: {reason}"),
+            None => panic!("the drawn line `{line}` is not a directive"),
         }
     }
 }
