@@ -267,6 +267,22 @@ async fn every_other_new_watch_stream_with_a_token_is_refused() {
 }
 
 #[apply(simulated_test)]
+async fn every_other_keep_alive_stream_is_refused_instead_of_getting_no_leader() {
+    let (mut servers, configs, _directory) = start().await;
+    stop_all(servers.split_off(1)).await;
+    sleep(Duration::from_secs(6)).await;
+    let mut leases = LeaseClient::new(go_channel(&configs[0]));
+    for is_refused in [true, false, true] {
+        let mut request = go_request(stream::pending());
+        request.metadata_mut().insert("token", "any".parse().unwrap());
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        let error = leases.lease_keep_alive(request).await.unwrap_err();
+        assert_eq!(error.message() != "etcdserver: no leader", is_refused, "{error}");
+    }
+    stop_all(servers).await;
+}
+
+#[apply(simulated_test)]
 async fn returning_write_uses_few_attempts_and_is_served_once_there_is_a_leader() {
     let (mut servers, configs, _directory) = start().await;
     stop_all(servers.split_off(1)).await;

@@ -108,6 +108,18 @@ impl Service {
             }
     }
 
+    /// Refuses every other keep-alive stream of the Go client that would get "no leader". A
+    /// redirected request uses two of the client's endpoints, so the stream's attempts could
+    /// otherwise all reach this one, until its leases expire.
+    pub(crate) fn refuse_keep_alive(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Option<RefusedStream> {
+        let applies = path == KEEP_ALIVE_PATH && client_of(headers) == Client::Go;
+        applies.then(|| RefusedStream::alternate(&self.account())).flatten()
+    }
+
     /// Keeps the peers and the readiness checks informed of the audit log, if there is one.
     pub(crate) async fn report_audit(self) {
         let edge = &self.0.edge;
@@ -125,6 +137,13 @@ impl Service {
 /// the stream on its next endpoint, without the knowledge of etcd's client.
 #[derive(Clone, Copy)]
 pub(crate) struct RefusedStream;
+
+impl RefusedStream {
+    /// Returns a refusal at every other call, so that a client with one endpoint still gets through.
+    fn alternate(account: &Account) -> Option<Self> {
+        (!account.has_refused_stream.fetch_not(Ordering::Relaxed)).then_some(Self)
+    }
+}
 
 /// An open stream of etcd's Go client.
 #[derive(Clone)]
@@ -157,10 +176,8 @@ impl StreamRedirect {
     /// Refuses every other new stream with a token. The client logs in before each stream, so with
     /// two endpoints, its streams would otherwise always reach the same one.
     pub(super) fn refusal(&self) -> Option<RefusedStream> {
-        let is_refused = self.has_token
-            && self.cause().is_some()
-            && !self.account.has_refused_stream.fetch_not(Ordering::Relaxed);
-        is_refused.then_some(RefusedStream)
+        let applies = self.has_token && self.cause().is_some();
+        applies.then(|| RefusedStream::alternate(&self.account)).flatten()
     }
 
     /// The current reason to redirect the stream.
