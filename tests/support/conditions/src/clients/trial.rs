@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 use kvraft_launcher::Guard;
-use tokio::time::{Instant, interval, sleep};
+use tokio::time::{Instant, interval, sleep, sleep_until};
 
 use super::{
     admin::{Admin, PASSWORD, enable_passwords},
@@ -64,6 +64,10 @@ const QUIET_TIME: Duration = Duration::from_secs(8);
 
 /// The time for which patient writes outlast the outage.
 const SPARE_TIME: Duration = Duration::from_secs(30);
+
+/// The time for which Node's client rejects requests after a failure. Without this wait, the system
+/// that recovers sooner would have more failures afterwards.
+const CIRCUIT_BREAKER_TIME: Duration = Duration::from_secs(5);
 
 /// The TTL for clients that can renew a lease during the outage, which is longer.
 const SHORT_TTL: Duration = Duration::from_secs(20);
@@ -219,11 +223,13 @@ impl Run {
         }
 
         self.programs.iter().for_each(|program| program.note(REPAIR.to_owned()));
+        let repaired_at = Instant::now();
         self.tracer = None;
         self.network.repair()?;
         self.cluster.start()?;
         self.await_readiness().await.context("the cluster does not recover")?;
         self.admin(TARGET).await?.write_below(&[BUSY, IDLE], "after").await?;
+        sleep_until(repaired_at + CIRCUIT_BREAKER_TIME).await;
         self.send_requests(TAIL_TIME, SHORT_TIMEOUT).await
     }
 
