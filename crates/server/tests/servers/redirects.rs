@@ -123,12 +123,22 @@ async fn keep_alive(
     id: i64,
     metadata: &[(&'static str, &str)],
 ) -> Result<Streaming<LeaseKeepAliveResponse>, Status> {
-    let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
-    let mut request = go_request(requests);
-    for (name, value) in [("hasleader", "true")].iter().chain(metadata) {
-        request.metadata_mut().insert(*name, value.parse().unwrap());
-    }
-    Ok(leases.lease_keep_alive(request).await?.into_inner())
+    let request = || {
+        let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
+        let mut request = go_request(requests);
+        for (name, value) in [("hasleader", "true")].iter().chain(metadata) {
+            request.metadata_mut().insert(*name, value.parse().unwrap());
+        }
+        request
+    };
+    let opened = match leases.lease_keep_alive(request()).await {
+        // gRPC for Go opens a refused stream once more.
+        Err(error) if error.message().starts_with("h2 protocol error") => {
+            leases.lease_keep_alive(request()).await
+        }
+        opened => opened,
+    };
+    Ok(opened?.into_inner())
 }
 
 #[apply(simulated_test)]
