@@ -41,7 +41,8 @@ const IDLE: &str = "idle/";
 /// The revision after that of the trial's first write.
 const FIRST_WATCHED_REVISION: i64 = 3;
 
-const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+/// Divides none of the clients' timeouts, so that no request races with the end of another.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(440);
 
 /// The commands that each client repeats, and whether they are patient. The length has no factor in
 /// common with a number of endpoints, so a round-robin balancer sends each kind to each member.
