@@ -167,7 +167,8 @@ impl Dispatcher {
         let path = request.uri().path();
         let headers = request.headers();
         let leader = self.service.check_leader(path, headers);
-        let refusal = leader.is_err().then(|| self.service.refuse_keep_alive(path, headers));
+        let rejection_hold =
+            leader.is_err().then(|| self.service.hold_rejection(&self.account, path, headers));
         let timeout = timeout_of(headers);
         let wants_identity = wants_identity(headers);
         let call = Call::begin(&self.state().edge.metrics, path, headers, timeout);
@@ -191,14 +192,12 @@ impl Dispatcher {
         let slow_requests = &self.state().edge.metrics.slow_requests;
         let mut tracked = Tracked { serving, method, slow_requests };
         let mut reply = match (leader, timeout) {
-            (Err(status), _) => match refusal.flatten() {
-                Some(refusal) => {
-                    let mut response = status.into_http();
-                    response.extensions_mut().insert(refusal);
-                    Ok(Reply::Http(response))
+            (Err(status), _) => {
+                if let Some(hold) = rejection_hold.flatten() {
+                    Box::pin(tokio::time::sleep(hold)).await;
                 }
-                None => Err(status),
-            },
+                Err(status)
+            }
             (Ok(()), None) => tracked.serving.as_mut().await,
             (Ok(()), Some(timeout)) => tokio::time::timeout(timeout, tracked.serving.as_mut())
                 .await

@@ -123,22 +123,12 @@ async fn keep_alive(
     id: i64,
     metadata: &[(&'static str, &str)],
 ) -> Result<Streaming<LeaseKeepAliveResponse>, Status> {
-    let request = || {
-        let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
-        let mut request = go_request(requests);
-        for (name, value) in [("hasleader", "true")].iter().chain(metadata) {
-            request.metadata_mut().insert(*name, value.parse().unwrap());
-        }
-        request
-    };
-    let opened = match leases.lease_keep_alive(request()).await {
-        // gRPC for Go opens a refused stream once more.
-        Err(error) if error.message().starts_with("h2 protocol error") => {
-            leases.lease_keep_alive(request()).await
-        }
-        opened => opened,
-    };
-    Ok(opened?.into_inner())
+    let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending());
+    let mut request = go_request(requests);
+    for (name, value) in [("hasleader", "true")].iter().chain(metadata) {
+        request.metadata_mut().insert(*name, value.parse().unwrap());
+    }
+    Ok(leases.lease_keep_alive(request).await?.into_inner())
 }
 
 #[apply(simulated_test)]
@@ -277,17 +267,17 @@ async fn every_other_new_watch_stream_with_a_token_is_refused() {
 }
 
 #[apply(simulated_test)]
-async fn every_other_keep_alive_stream_is_refused_instead_of_getting_no_leader() {
+async fn redirect_is_held_only_on_the_connection_of_a_rejected_keep_alive_stream() {
     let (mut servers, configs, _directory) = start().await;
     stop_all(servers.split_off(1)).await;
     sleep(Duration::from_secs(6)).await;
-    let mut leases = LeaseClient::new(go_channel(&configs[0]));
-    for is_refused in [true, false, true] {
-        let mut request = go_request(stream::pending());
-        request.metadata_mut().insert("token", "any".parse().unwrap());
-        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
-        let error = leases.lease_keep_alive(request).await.unwrap_err();
-        assert_eq!(error.message() != "etcdserver: no leader", is_refused, "{error}");
+    let searching = go_channel(&configs[0]);
+    keep_alive(&mut LeaseClient::new(searching.clone()), 1, &[]).await.unwrap_err();
+    for (channel, key, is_held) in [(go_channel(&configs[0]), "a", false), (searching, "b", true)] {
+        let began = Instant::now();
+        let put = go_request(put_request(key, ""));
+        assert_eq!(KvClient::new(channel).put(put).await.unwrap_err().message(), REDIRECT);
+        assert_eq!(began.elapsed() > Duration::from_millis(500), is_held, "{key}");
     }
     stop_all(servers).await;
 }

@@ -60,7 +60,10 @@ impl Service {
         let decision = redirects.redirector.lock().decide(now, attempt, self.0.request_timeout);
         match decision {
             Decision::Redirect(redirect) => {
-                Decision::Redirect(self.request_reconnect_if_returning(&self.account(), redirect))
+                let account = self.account();
+                let at = redirect.at.max(account.keep_alive_search.lock().redirect_at_min(now));
+                let redirect = Redirect { at, ..redirect };
+                Decision::Redirect(self.request_reconnect_if_returning(&account, redirect))
             }
             Decision::Fail(_) => decision,
         }
@@ -108,16 +111,19 @@ impl Service {
             }
     }
 
-    /// Refuses every other keep-alive stream of the Go client that would get "no leader". A
-    /// redirected request uses two of the client's endpoints, so the stream's attempts could
-    /// otherwise all reach this one, until its leases expire.
-    pub(crate) fn refuse_keep_alive(
+    /// Records that a call gets "no leader" at once. Returns the time to hold that error.
+    pub(crate) fn hold_rejection(
         &self,
+        account: &Account,
         path: &str,
         headers: &HeaderMap,
-    ) -> Option<RefusedStream> {
-        let applies = path == KEEP_ALIVE_PATH && client_of(headers) == Client::Go;
-        applies.then(|| RefusedStream::alternate(&self.account())).flatten()
+    ) -> Option<Duration> {
+        // A client with a password logs in before each stream, with that stream's metadata.
+        let is_attempt = matches!(path, KEEP_ALIVE_PATH | "/etcdserverpb.Auth/Authenticate");
+        if !is_attempt || client_of(headers) != Client::Go {
+            return None;
+        }
+        account.keep_alive_search.lock().on_rejection(self.0.driver.now())
     }
 
     /// Keeps the peers and the readiness checks informed of the audit log, if there is one.
@@ -137,13 +143,6 @@ impl Service {
 /// the stream on its next endpoint, without the knowledge of etcd's client.
 #[derive(Clone, Copy)]
 pub(crate) struct RefusedStream;
-
-impl RefusedStream {
-    /// Returns a refusal at every other call, so that a client with one endpoint still gets through.
-    fn alternate(account: &Account) -> Option<Self> {
-        (!account.has_refused_stream.fetch_not(Ordering::Relaxed)).then_some(Self)
-    }
-}
 
 /// An open stream of etcd's Go client.
 #[derive(Clone)]
@@ -176,8 +175,10 @@ impl StreamRedirect {
     /// Refuses every other new stream with a token. The client logs in before each stream, so with
     /// two endpoints, its streams would otherwise always reach the same one.
     pub(super) fn refusal(&self) -> Option<RefusedStream> {
-        let applies = self.has_token && self.cause().is_some();
-        applies.then(|| RefusedStream::alternate(&self.account)).flatten()
+        let is_refused = self.has_token
+            && self.cause().is_some()
+            && !self.account.has_refused_stream.fetch_not(Ordering::Relaxed);
+        is_refused.then_some(RefusedStream)
     }
 
     /// The current reason to redirect the stream.

@@ -14,10 +14,12 @@ use bytes::Bytes;
 use kvraft_replica::policy::client_memory::{
     Demand, Grant, JsonBudget, Place, Pool, Reserved, Traffic,
 };
+use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{ClientPools, Pools, Waiter};
+use crate::runtime::keep_alive_search::KeepAliveSearch;
 
 /// Messages up to this size are not charged: an open call already uses as much memory.
 pub(crate) const SMALL_SIZE_BYTES: usize = 4 << 10;
@@ -68,6 +70,7 @@ pub(crate) struct Account {
     pub(crate) reconnect: CancellationToken,
     /// Whether the last stream that could be redirected at its opening was refused.
     pub(crate) has_refused_stream: AtomicBool,
+    pub(crate) keep_alive_search: Mutex<KeepAliveSearch>,
 }
 
 /// One direction of a connection.
@@ -118,6 +121,7 @@ impl Account {
             opened_at: Instant::now(),
             reconnect: CancellationToken::new(),
             has_refused_stream: AtomicBool::new(false),
+            keep_alive_search: Mutex::default(),
         });
         pools.accounts.lock().insert(connection, Arc::downgrade(&account));
         account
