@@ -264,7 +264,7 @@ mod tests {
         // Two messages that have only a watch id.
         let frame = Bytes::from([0, 0, 0, 0, 2, 0x10, 7].repeat(2));
         let response = Response::new(Body::new(Full::new(frame)));
-        let method = find("/v3/watch").unwrap().descriptor.clone();
+        let method = find("/v3/watch").unwrap().descriptor;
         let mut responses = JsonResponses::new(response, method, account).unwrap();
 
         let first = responses.next_chunk().await.unwrap().unwrap();
