@@ -12,7 +12,7 @@
 //!   where each takes one request timeout;
 //! - the call of a client that does not retry waits for the request timeout, unless etcd would have
 //!   failed it too;
-//! - at most [`CALL_COUNT_MAX`] calls are remembered. Any further call gets the longest hold.
+//! - at most `CALL_COUNT_MAX` calls are remembered. Any further call gets the longest hold.
 
 mod watchers;
 
