@@ -10,7 +10,10 @@ use kvraft_replica::{
     policy::redirect::{Attempt, CallId, Client, Decision, HOLD_MIN, Reason, redirectable_after},
 };
 
-use crate::world::{LANE_DELAY, World, observers::Notice};
+use crate::{
+    wording::debug_text,
+    world::{LANE_DELAY, World, observers::Notice},
+};
 
 impl World {
     /// Lets the core reject a pending request for lack of a leader. The requests of one `operation`
@@ -30,7 +33,7 @@ impl World {
         });
         let Some(operation) = operation else { return };
         let Some(waiter) = self.server(id).tickets.remove(&ticket) else { return };
-        let call = CallId::of_request("", &format!("{operation:?}"), &[], Instant::NEVER);
+        let call = CallId::of_request("", &debug_text(&operation), &[], Instant::NEVER);
         let arrived = self.now;
         let on_end = move |world: &mut Self, reply: Option<Reply>| {
             let decision = reply.as_ref().and_then(|reply| world.decide(id, call, arrived, reply));
