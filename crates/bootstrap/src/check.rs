@@ -100,11 +100,15 @@ mod tests {
     #[test]
     fn replacing_the_options_of_the_settings_fails_the_start() {
         let directory = tempfile::tempdir().unwrap();
-        let mut file = ConfigFile::parse(
-            "data-dir = 'data'\nmember = 1\ncluster = 1\naudit-log = 'stderr'\n\
-             members = [{ id = 1, peer = '127.0.0.1:2380', client = '127.0.0.1:2379' }]",
-        )
-        .unwrap();
+        let settings = r#"
+            name = "a"
+            data-dir = "data"
+            listen-client = "127.0.0.1:4379"
+            listen-peer = "127.0.0.1:4380"
+            members = [{ id = 1, name = "a", peer = "127.0.0.1:4380" }]
+            audit-log = "stderr"
+        "#;
+        let mut file = ConfigFile::parse(settings).unwrap();
         file.data_dir = directory.path().join("data");
         let mut bootstrap = Bootstrap::new(file).unwrap();
         bootstrap.options.set("memory-limit", "1GiB").unwrap();
