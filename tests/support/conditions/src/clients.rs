@@ -90,17 +90,11 @@ async fn run_rows(scenario: Scenario, access: Access, options: &Options) -> Resu
 
 /// Prints a line of the table, and describes its failures.
 fn report(scenario: Scenario, (row, (kvraft, etcd)): &Line) -> Vec<String> {
-    let excused = judge::without_reconnection_delay(scenario, *row, kvraft, etcd);
-    let mut causes = judge::compare(*row, &excused, etcd);
-    let is_worse = !judge::compare(*row, kvraft, etcd).is_empty();
+    let mut causes = judge::compare(*row, kvraft, etcd);
     causes.extend(judge::check_failure_share(scenario, *row, kvraft));
     let pairs = kvraft.columns().into_iter().zip(etcd.columns());
     let columns: Vec<_> = pairs.map(|(kvraft, etcd)| format!("{kvraft} / {etcd}")).collect();
-    let verdict = match (causes.is_empty(), is_worse) {
-        (true, false) => "ok",
-        (true, true) => "WORSE: reconnects late, a documented limit",
-        (false, _) => "FAILED",
-    };
+    let verdict = if causes.is_empty() { "ok" } else { "FAILED" };
     println!("| {row} | {} | {verdict} |", columns.join(" | "));
     causes.iter().map(|cause| format!("{}, {row}: {cause}", scenario.name())).collect()
 }

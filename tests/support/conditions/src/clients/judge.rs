@@ -59,22 +59,6 @@ pub(super) fn compare(row: Row, kvraft: &Cell, etcd: &Cell) -> Vec<String> {
     causes
 }
 
-/// Returns kvraft's cell without the failures of a Go client that finds no member behind a Service.
-/// A member cannot distinguish [`Scenario::Split`] from [`Scenario::CutOff`], in which that client
-/// must be asked to reconnect.
-pub(super) fn without_reconnection_delay(
-    scenario: Scenario,
-    row: Row,
-    kvraft: &Cell,
-    etcd: &Cell,
-) -> Cell {
-    let applies = scenario == Scenario::Split
-        && row.client.starts_with("go-")
-        && row.endpoints == Endpoints::Service;
-    let later_failures = if applies { etcd.later_failures } else { kvraft.later_failures };
-    Cell { later_failures, ..kvraft.clone() }
-}
-
 fn margin(row: Row, [kvraft, etcd]: [usize; 2]) -> usize {
     // If each request fails with probability 1/2, the difference of two counts has half their sum
     // as its variance.
@@ -129,18 +113,6 @@ mod tests {
             assert!(compare(GO, &harmed, &harmed).is_empty(), "{harmed:?}");
             assert!(compare(GO, &unharmed, &harmed).is_empty(), "{harmed:?}");
         }
-    }
-
-    #[test]
-    fn only_a_split_excuses_the_late_reconnection_behind_a_service() {
-        let service = Row::new("go-3.7", Endpoints::Service, Access::Open);
-        let late = Cell { later_failures: 10, ..Cell::default() };
-        let remaining = |scenario, row| {
-            without_reconnection_delay(scenario, row, &late, &Cell::default()).later_failures
-        };
-        assert_eq!(remaining(Scenario::Split, service), 0);
-        assert_eq!(remaining(Scenario::LostQuorum, service), 10);
-        assert_eq!(remaining(Scenario::Split, GO), 10);
     }
 
     #[test]
