@@ -1,7 +1,7 @@
 //! Decides what a member does with a call that it cannot serve, although another member may.
 //!
 //! etcd's Go client repeats a redirected call on its next endpoint, and gives up after 100
-//! attempts. A member cannot tell whether that endpoint is healthy, or even another one. So it
+//! attempts. A member cannot know whether that endpoint is healthy, or even another one. So it
 //! redirects a call at once, and holds it for longer each time that it returns. A held call is
 //! served as soon as the member recovers.
 //!

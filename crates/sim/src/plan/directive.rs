@@ -133,7 +133,7 @@ directives! {
     /// Requires a healthy cluster to serve requests within their round trips.
     "expect-low-latency" [""] ExpectLowLatency {};
 
-    /// Requires an idle cluster to come to rest.
+    /// Requires an idle cluster to become quiescent.
     "expect-rest" [""] ExpectRest {};
 
     /// Damages copies of the disks at the end of the run.

@@ -3,7 +3,7 @@
 //! A start may take any time, because the server loads its data or waits for other members. The
 //! server therefore keeps extending systemd's start timeout, which systemd does not cap. It stops
 //! once its peers have rejected it for [`REJECTION_TIME_MAX`], so that `systemctl restart` fails.
-//! The server does not exit by itself: the unit decides when to stop it, and whether to try again.
+//! The server does not exit for that: the unit decides when to stop it, and whether to try again.
 //!
 //! The crate `sd-notify` is not used, because it takes the name of an abstract socket for a path.
 
@@ -30,7 +30,7 @@ const EXTENSION_INTERVAL: Duration = Duration::from_secs(10);
 /// The time that each extension requests.
 const EXTENSION: Duration = Duration::from_secs(60);
 
-/// Outlasts rejections that end by themselves, such as that of a moved server. With [`EXTENSION`],
+/// Outlasts temporary rejections, such as that of a moved server. With [`EXTENSION`],
 /// it adds up to the `TimeoutStartSec` of `kvraft.service`.
 const REJECTION_TIME_MAX: Duration = Duration::from_secs(120);
 

@@ -35,7 +35,7 @@ const ROWS: [Row; 24] = [
     Row::new("go-3.7", Two, Password),
     // jetcd takes turns, retries only reads, and has no deadlines.
     Row::new("jetcd", Three, Open),
-    // It resumes streams by itself, over grpc-java's one connection.
+    // jetcd resumes streams automatically, over grpc-java's one connection.
     Row::new("jetcd", Service, Open),
     // It logs in again after some errors.
     Row::new("jetcd", One, Password),
