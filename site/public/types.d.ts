@@ -48,7 +48,7 @@ export interface LiveStep extends Step {
   time: number;
 }
 
-/** A command of `crates/live`. */
+/** A command of `crates/sim/src/live.rs`. */
 export type Command = { do: string } & Record<string, string | number>;
 
 export interface Exercise {

@@ -81,7 +81,7 @@ clusterTest("the Cluster tab @image", async ({ page, clusterUrl }) => {
 });
 
 clusterTest("the Keys tab @image", async ({ page, start }) => {
-  const sample = (name: string) => readFileSync(`../../crates/kubernetes/testdata/${name}.pb`);
+  const sample = (name: string) => readFileSync(`../../crates/keyspace/testdata/${name}.pb`);
   const samples = { configmaps: "config-map", deployments: "deployment", secrets: "secret" };
   for (const [resource, name] of Object.entries(samples)) {
     for (const object of ["billing/api", "search/api", "shop/cart", "shop/checkout", "shop/web"]) {

@@ -122,7 +122,7 @@ const LAYERS: [(&str, &str); 9] = [
     ("test", "kernel cluster settings run search simulation"),
     (
         "sim",
-        "wording time clock heap network trace shrink settings plan types model world checks workloads faults run search replay stage",
+        "wording time clock heap network trace shrink settings plan types model world checks workloads faults run search replay stage live",
     ),
     ("kv", "types api index state read machine watch"),
     ("server", "os config disk observe net peers runtime api daemons"),

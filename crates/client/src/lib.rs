@@ -75,11 +75,11 @@ pub use kvraft_base::{ClientId, OpId};
 pub use kvraft_coord::ClusterIdentity;
 /// A coordinator's information about the leader.
 pub use kvraft_coord::LeaderInfo;
+/// Certificates and keys, for [`Builder::tls`].
+pub use kvraft_net::tls::{TlsError, TlsSettings};
 /// The generated protobuf types for requests and responses.
 pub use kvraft_proto as proto;
 pub use kvraft_session::{EndpointId, RetryPolicy};
-/// Certificates and keys, for [`Builder::tls`].
-pub use kvraft_tls::{TlsError, TlsSettings};
 pub use recipes::election::{Election, Leadership};
 pub use recipes::lock::Lock;
 pub use recipes::update::Update;

@@ -5,11 +5,11 @@
 
 use std::{collections::VecDeque, ops::RangeInclusive, pin::pin};
 
+use crate::kubernetes::Location;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use kvraft_client::{Client, proto::etcdserverpb::RangeRequest};
-use kvraft_kubernetes::Location;
 
 use crate::{
     Pages,

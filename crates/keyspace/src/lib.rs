@@ -9,13 +9,14 @@
 
 pub mod deletions;
 mod history;
+pub mod kubernetes;
 mod pages;
 pub mod revert;
 pub mod usage;
 
+use crate::kubernetes::Location;
 use bytes::Bytes;
 use kvraft_client::prefix_end;
-use kvraft_kubernetes::Location;
 
 pub use self::pages::{PAGE_SIZE_BYTES, Pages, SavedState};
 

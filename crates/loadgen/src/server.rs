@@ -4,7 +4,7 @@ use std::{io, num::NonZeroU32, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
 use kvraft_client::{Client, Error};
-use kvraft_tls::{Connector, Stream, TlsSettings};
+use kvraft_net::tls::{Connector, Stream, TlsSettings};
 use tokio::net::TcpStream;
 use tonic::codegen::http::{HeaderValue, Uri};
 

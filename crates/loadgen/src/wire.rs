@@ -22,7 +22,7 @@ use h2::{
     client::{Builder, Connection, SendRequest},
 };
 use kvraft_client::proto::GRPC_PREFIX_SIZE;
-use kvraft_tls::Stream;
+use kvraft_net::tls::Stream;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{

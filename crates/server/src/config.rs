@@ -39,8 +39,8 @@ mod value;
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
 use kvraft_base::{MemberId, MemberInfo, Members, MembersDraft, MembersError, id_text};
+use kvraft_net::tls::TlsSettings;
 use kvraft_raft::LeaseReads;
-use kvraft_tls::TlsSettings;
 use kvraft_trace::clock::{IDENTITY_SIZE_BYTES_MAX, is_identity};
 use serde::{Deserialize, Serialize};
 

@@ -49,8 +49,8 @@ pub use disk::staged_restore::RESTORE_DIRECTORY;
 pub use disk::volatile::VolatileDisk;
 pub use disk::{FLIGHT_DIRECTORY, LOCK_FILE, RealDisk, create_file};
 /// Certificates and keys of a port.
-pub use kvraft_authority::AuthorityRewriter;
-pub use kvraft_tls::{TlsError, TlsSettings};
+pub use kvraft_net::authority::AuthorityRewriter;
+pub use kvraft_net::tls::{TlsError, TlsSettings};
 pub use observe::logs::{LOG_COLOUR_VARIABLE, LogStyle, Severity, log_unfiltered, start_logs};
 pub use os::contain::is_panic_contained;
 pub use os::exit::set_exit_hook;

@@ -20,6 +20,7 @@ mod checks;
 mod clock;
 mod faults;
 mod heap;
+pub mod live;
 mod model;
 mod network;
 mod plan;

@@ -11,7 +11,7 @@ use kvraft_client::{
     Client, Code, Error,
     proto::{etcdserverpb::RangeRequest, kvraft::v1::ChangesRequest, mvccpb::KeyValue},
 };
-use kvraft_kubernetes::{Object, is_secret};
+use kvraft_keyspace::kubernetes::{Object, is_secret};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

@@ -1,4 +1,5 @@
 //! The page of `kvraft ui`: the members, load and keys of a running kvraft or etcd cluster.
+//! `kvraft status` prints the same findings, from [`health`].
 //!
 //! The page polls a JSON API, which this crate serves on loopback and answers through the client
 //! library. The API is private to the page, and may change with it.
@@ -18,6 +19,7 @@
 mod data;
 mod edit;
 mod guard;
+pub mod health;
 mod history;
 mod metrics;
 mod monitor;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kvraft_health::{Histogram, Metrics, Series};
+use crate::health::{Histogram, Metrics, Series};
 
 /// The gauges and counters that the page shows for each member, summed over their labels.
 const GAUGES: [&str; 6] = [

@@ -8,14 +8,14 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use crate::health::{ConnectionFlags, Examiner, LocalCluster, uses_tls};
 use anyhow::{Context as _, Result};
 use futures::future::join_all;
 use kvraft_client::{
     Builder, Client, ClusterIdentity, Discovery, diagnosis::without_scheme,
     proto::etcdserverpb::Member,
 };
-use kvraft_control::ClusterStatus;
-use kvraft_health::{ConnectionFlags, Examiner, LocalCluster, uses_tls};
+use kvraft_launcher::control::ClusterStatus;
 use parking_lot::Mutex;
 
 use crate::{
@@ -125,7 +125,7 @@ impl Monitor {
         let ids = self.state.lock().await.ids.clone();
         let found = LocalCluster::find(&ids, FAULT_FIND_TIMEOUT).await;
         let local = found.context("no `kvraft cluster` on this machine runs these servers")?;
-        kvraft_control::inject(local.base_port, fault).await
+        kvraft_launcher::control::inject(local.base_port, fault).await
     }
 
     /// Replaces the client for keys if the trusted addresses have changed.

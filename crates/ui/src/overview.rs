@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use crate::health::{Finding, Latency, Report};
 use bytes::Bytes;
 use kvraft_client::{
     diagnosis::without_scheme,
@@ -10,8 +11,7 @@ use kvraft_client::{
         kvraft::v1::{Busy, TopResponse},
     },
 };
-use kvraft_control::ClusterStatus;
-use kvraft_health::{Finding, Latency, Report};
+use kvraft_launcher::control::ClusterStatus;
 use serde::Serialize;
 
 use crate::{
@@ -288,8 +288,8 @@ fn busiest(responses: &[&TopResponse], rows: impl Fn(&TopResponse) -> &Vec<Busy>
 mod tests {
     use std::sync::Arc;
 
+    use crate::health::Metrics;
     use kvraft_client::proto::etcdserverpb::{ResponseHeader, StatusResponse};
-    use kvraft_health::Metrics;
 
     use super::*;
     use crate::probe::Failure;

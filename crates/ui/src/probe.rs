@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use crate::health::{Metrics, Observation, Scraper};
 use anyhow::Result;
 use kvraft_client::{
     Builder, Client, Code, Discovery, EndpointId, Error,
@@ -11,7 +12,6 @@ use kvraft_client::{
         kvraft::v1::TopResponse,
     },
 };
-use kvraft_health::{Metrics, Observation, Scraper};
 use tokio::time::timeout;
 
 use crate::Options;

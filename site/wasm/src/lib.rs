@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kvraft_live::{Link, Session};
+use kvraft_sim::live::{Link, Session};
 #[cfg(target_arch = "wasm32")]
 use wasm_bindgen::prelude::wasm_bindgen;
 
@@ -19,7 +19,7 @@ extern "C" {
 #[cfg_attr(target_arch = "wasm32", wasm_bindgen)]
 pub struct Simulator(Session);
 
-/// The two messages of a [`kvraft_live::Response`]. That name would hide a global in JavaScript.
+/// The two messages of a [`kvraft_sim::live::Response`]. That name would hide a global in JavaScript.
 #[cfg_attr(target_arch = "wasm32", wasm_bindgen(getter_with_clone))]
 pub struct Messages {
     pub status: String,
@@ -42,7 +42,7 @@ impl Simulator {
     pub fn execute(&mut self, command: &str, clock_ms: f64) -> Messages {
         let clock = Duration::from_secs_f64(clock_ms / 1e3);
         self.0.advance(clock);
-        let kvraft_live::Response { status, run, .. } = self.0.execute(command, clock);
+        let kvraft_sim::live::Response { status, run, .. } = self.0.execute(command, clock);
         Messages { status, run }
     }
 }

@@ -19,7 +19,7 @@ import {
 } from "./cluster";
 
 /** A value that kube-apiserver wrote. */
-const sample = (name: string) => readFileSync(`../../crates/kubernetes/testdata/${name}.pb`);
+const sample = (name: string) => readFileSync(`../../crates/keyspace/testdata/${name}.pb`);
 
 test("the tree shows live and history sizes on request", async ({ page, clusterUrl }) => {
   for (let count = 0; count < 3; count++) await put("space/logs/today", "x".repeat(102_384));

@@ -1,5 +1,5 @@
-// Command schema prints crates/kubernetes/src/schema.txt, the protobuf field numbers and JSON names
-// of Kubernetes' built-in kinds. crates/kubernetes/src/schema.rs describes the format.
+// Command schema prints crates/keyspace/src/kubernetes/schema.txt, the protobuf field numbers and JSON names
+// of Kubernetes' built-in kinds. crates/keyspace/src/kubernetes/schema.rs describes the format.
 package main
 
 import (

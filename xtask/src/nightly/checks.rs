@@ -55,7 +55,7 @@ pub(super) fn repeat_tests(inputs: &Inputs<'_>, part: Part) -> Result<()> {
 
 pub(super) fn test_post_quantum(inputs: &Inputs<'_>, _: Part) -> Result<()> {
     let root = inputs.root;
-    let selection = ["--locked", "--package=kvraft-tls", PACKAGED_FEATURES];
+    let selection = ["--locked", "--package=kvraft-net", PACKAGED_FEATURES];
     run(cargo(root).arg("test").args(selection))?;
     run(cargo(root).arg("clippy").args(selection).args(["--all-targets", "--", "--deny=warnings"]))
 }

@@ -14,7 +14,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
-use kvraft_authority::AuthorityRewriter;
+use kvraft_net::authority::AuthorityRewriter;
 use tokio::{net::TcpStream, sync::Mutex};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body};

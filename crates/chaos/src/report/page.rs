@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kvraft_control::ServerState;
 use kvraft_history::{
     Action, HistoryEvent, OpName, Outcome,
     words::{describe_operation, describe_seen, word},
 };
+use kvraft_launcher::control::ServerState;
 use kvraft_trace::run::{
     self, Band, BandKind, Change, Clock, Event, NodeId, NodeKind, Power, Role, Run,
 };

@@ -12,7 +12,7 @@ use std::{process::ExitCode, time::Duration};
 use anyhow::{Result, bail, ensure};
 use kvraft_base::units::format_size;
 use kvraft_client::{Client, diagnosis::without_scheme};
-use kvraft_health::{Kind, Report, format_latency};
+use kvraft_ui::health::{Kind, Report, format_latency};
 use serde_json::json;
 
 use self::examine::examine;

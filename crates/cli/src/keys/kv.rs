@@ -162,7 +162,7 @@ pub(crate) async fn get(args: GetArgs) -> Result<()> {
 
 /// Replaces a Kubernetes object by its YAML. Returns false for any other value.
 fn decode(value: &mut Bytes) -> bool {
-    let Some(object) = kvraft_kubernetes::Object::decode(value) else { return false };
+    let Some(object) = kvraft_keyspace::kubernetes::Object::decode(value) else { return false };
     let mut yaml = object.to_yaml();
     // Each value is printed with a newline of its own.
     yaml.pop();

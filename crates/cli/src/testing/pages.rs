@@ -128,7 +128,8 @@ where
 pub(super) async fn handle_commands(socket: &mut Socket, session: &SessionThread) {
     while let Some(Ok(message)) = socket.next().await {
         let Message::Text(text) = message else { continue };
-        let Some(kvraft_live::Response { status, run, .. }) = session.ask(text.to_string()).await
+        let Some(kvraft_sim::live::Response { status, run, .. }) =
+            session.ask(text.to_string()).await
         else {
             return;
         };

@@ -324,7 +324,7 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
         // run prints the same notes when it ends.
         if args.ui {
             for fault in scenario.plan.faults() {
-                if let Some(absent) = kvraft_live::absent_server(&scenario, &fault.fault) {
+                if let Some(absent) = kvraft_sim::live::absent_server(&scenario, &fault.fault) {
                     eprintln!("note: \"{fault}\" has no effect: {absent}");
                 }
             }
@@ -344,7 +344,7 @@ fn scenario_of(args: &SimArgs) -> Result<(Scenario, Origin), String> {
         let seed = args.seed.unwrap_or(1);
         let servers = args.servers.unwrap_or(3);
         let command = format!("kvraft sim --seed {seed} -n {servers}");
-        return Ok((kvraft_live::calm_scenario(seed, servers), Origin::Drawn(command)));
+        return Ok((kvraft_sim::live::calm_scenario(seed, servers), Origin::Drawn(command)));
     }
     let seed = args.seed.unwrap_or_else(|| kvraft_server::random_u64() >> 32);
     let choices = args.choices(args.servers.or(Some(3)), trace_line_count);

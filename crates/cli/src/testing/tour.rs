@@ -11,8 +11,8 @@ use axum::{
     routing::get,
 };
 use futures::{SinkExt, StreamExt};
-use kvraft_live::{Link, Session};
 use kvraft_sim::Scenario;
+use kvraft_sim::live::{Link, Session};
 use kvraft_tour::{File, Plan};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;

@@ -71,7 +71,7 @@ fn page_does_not_recreate_an_object_without_its_namespace() {
     node.put("/registry/namespaces/default", "{}");
     let (_page, url) = open_page(&node, &node.client);
     let key = BASE64_STANDARD.encode("/registry/secrets/shop/login");
-    let value = BASE64_STANDARD.encode(include_bytes!("../../../kubernetes/testdata/secret.pb"));
+    let value = BASE64_STANDARD.encode(include_bytes!("../../../keyspace/testdata/secret.pb"));
     let draft = json!({"key": key, "value": value, "revision": 2, "mayBePermanent": false});
     node.wait_for_text("skips this object", || post(&url, "recreate", &draft.to_string()));
 }

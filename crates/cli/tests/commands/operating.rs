@@ -138,7 +138,7 @@ fn noop_server_acknowledges_requests_and_stores_nothing() {
 #[test]
 fn decoded_values_form_a_yaml_stream() {
     let node = cluster("decode", 1).remove(0);
-    let object = include_bytes!("../../../kubernetes/testdata/config-map.pb");
+    let object = include_bytes!("../../../keyspace/testdata/config-map.pb");
     success(&node.execute_with_input(&["put", "a", "--command-timeout=4m"], object));
     let yaml = node.wait(&["get", "", "--prefix", "--decode", "--print-value-only"], |_| true);
     assert!(yaml.starts_with("---\napiVersion: v1\nkind: ConfigMap\n"), "{yaml}");

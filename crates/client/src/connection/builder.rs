@@ -9,8 +9,8 @@ use std::{
 };
 
 use kvraft_coord::ClusterIdentity;
+use kvraft_net::tls::{Connector, TlsError, TlsSettings};
 use kvraft_session::{ConfigError, EndpointId, Mode, RetryPolicy, Session};
-use kvraft_tls::{Connector, TlsError, TlsSettings};
 use kvraft_trace::clock::is_identity;
 use tokio::{runtime::Handle, sync::watch};
 

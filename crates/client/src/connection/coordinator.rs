@@ -8,9 +8,9 @@ use std::{future::pending, io, sync::Weak, time::Duration};
 use kvraft_coord::{
     ClusterIdentity, LINE_SIZE_BYTES_MAX, LeaderInfo, ToClient, ToCoordinator, decode, encode,
 };
-use kvraft_recorder::lines::{LineReader, connect, with_token, write_line};
+use kvraft_net::recorder::lines::{LineReader, connect, with_token, write_line};
+use kvraft_net::tls::{Stream, TlsSettings};
 use kvraft_session::EndpointId;
-use kvraft_tls::{Stream, TlsSettings};
 use tokio::io::{WriteHalf, split};
 
 use crate::connection::{

@@ -17,7 +17,7 @@ use std::{
 
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use kvraft_coord::ClusterIdentity;
-use kvraft_tls::{Connector, Stream};
+use kvraft_net::tls::{Connector, Stream};
 use parking_lot::Mutex;
 use tokio::{
     net::{TcpStream, UnixStream},

@@ -15,9 +15,9 @@ use std::{
 };
 
 use kvraft_base::{ClientId, OpId};
+use kvraft_net::recorder::{Outbox, Sender, text};
+use kvraft_net::tls::TlsSettings;
 use kvraft_proto::METADATA_TRACE;
-use kvraft_recorder::{Outbox, Sender, text};
-use kvraft_tls::TlsSettings;
 use kvraft_trace::action::Action;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

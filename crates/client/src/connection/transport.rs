@@ -8,9 +8,9 @@ use std::{
 };
 
 use kvraft_coord::ClusterIdentity;
+use kvraft_net::tls::Connector;
 use kvraft_proto::METADATA_OUTCOME;
 use kvraft_session::Failure;
-use kvraft_tls::Connector;
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use tonic::{

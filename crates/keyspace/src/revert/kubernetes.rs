@@ -28,6 +28,7 @@ mod requirements;
 
 use std::collections::{HashMap, HashSet};
 
+use crate::kubernetes::{Address, Facts, Location, NAMESPACES};
 use anyhow::Result;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -35,7 +36,6 @@ use kvraft_client::{
     Client, Code, Error,
     proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
 };
-use kvraft_kubernetes::{Address, Facts, Location, NAMESPACES};
 
 use self::{encryption::Evidence, requirements::PredictedState};
 use super::{Note, Outcome, Remedy, Revert, Selection, Source};

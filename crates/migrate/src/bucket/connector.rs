@@ -33,7 +33,7 @@ impl Connector {
     fn build(&self, options: &ClientOptions) -> anyhow::Result<reqwest::Client> {
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("kvraft/", env!("CARGO_PKG_VERSION")))
-            .tls_backend_preconfigured(kvraft_tls::https_config(self.ca_file.as_deref())?)
+            .tls_backend_preconfigured(kvraft_net::tls::https_config(self.ca_file.as_deref())?)
             .https_only(!is_on(options, ClientConfigKey::AllowHttp))
             .connect_timeout(CONNECT_TIMEOUT)
             .http1_only();

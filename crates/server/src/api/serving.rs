@@ -9,12 +9,12 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use kvraft_net::tls::Acceptor;
 use kvraft_replica::policy::{
     PermissionGate,
     client_memory::{CONNECTION_SIZE_BYTES, Pool},
     liveness::KeepAlive,
 };
-use kvraft_tls::Acceptor;
 use tokio::{sync::watch, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::codec::CompressionEncoding;

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use kvraft_base::{ClusterId, MemberId};
+use kvraft_net::tls::TlsSettings;
 use kvraft_replica::IntegrityOptions;
-use kvraft_tls::TlsSettings;
 
 use super::{
     AuthToken, JoinInfo, LISTEN_OFF, Limits, LogFormat, MemberConfig, MemberEntry, MetricsDetail,

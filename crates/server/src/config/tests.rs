@@ -4,8 +4,8 @@ use std::{fs, time::Duration};
 
 use kvraft_base::{MemberId, limits};
 use kvraft_fuzzing::read_mutated;
+use kvraft_net::tls::{TlsSettings, TlsVersion};
 use kvraft_proto::etcdserverpb as pb;
-use kvraft_tls::{TlsSettings, TlsVersion};
 
 use super::{
     ConfigError, ConfigFile, JoinInfo, Limits, LogFormat, MemberConfig, ServerConfig, derived_id,

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use kvraft_tls::{TlsSettings, TlsVersion};
+use kvraft_net::tls::{TlsSettings, TlsVersion};
 
 use super::{ConfigError, ConfigFile};
 
@@ -78,7 +78,10 @@ pub(super) fn resolve(file: &mut ConfigFile) -> Result<(TlsSettings, TlsSettings
 /// As in etcd, an empty string means unset.
 fn version(key: &'static str, text: Option<String>) -> Result<Option<TlsVersion>, ConfigError> {
     let version = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
-    version.map_err(|error: kvraft_tls::TlsError| ConfigError::Tls { key, why: error.to_string() })
+    version.map_err(|error: kvraft_net::tls::TlsError| ConfigError::Tls {
+        key,
+        why: error.to_string(),
+    })
 }
 
 /// Checks the dependencies between settings.

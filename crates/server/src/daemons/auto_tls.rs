@@ -3,7 +3,7 @@
 
 use std::error::Error;
 
-use kvraft_tls::{Acceptor, TlsError, TlsSettings, generate_certificate};
+use kvraft_net::tls::{Acceptor, TlsError, TlsSettings, generate_certificate};
 
 use crate::{config::ServerConfig, disk::auto_tls::StoredCertificate};
 

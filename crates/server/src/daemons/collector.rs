@@ -19,8 +19,8 @@ mod nodes;
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use kvraft_recorder::wire::{Frame, Reader, Writer, invalid_data};
-use kvraft_tls::{Stream, TlsSettings};
+use kvraft_net::recorder::wire::{Frame, Reader, Writer, invalid_data};
+use kvraft_net::tls::{Stream, TlsSettings};
 use kvraft_trace::{clock, record::Record, shiviz};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

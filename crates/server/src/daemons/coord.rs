@@ -24,11 +24,11 @@ use kvraft_coord::{
     Coordinator, Input, LINE_SIZE_BYTES_MAX, LinkId, Output, Settings, ToClient, ToCoordinator,
     ToServer, decode, encode,
 };
-use kvraft_recorder::{
+use kvraft_net::recorder::{
     Sender,
     lines::{LineReader, with_token, write_line},
 };
-use kvraft_tls::{Stream, TlsSettings};
+use kvraft_net::tls::{Stream, TlsSettings};
 use serde::{Deserialize, Serialize};
 use tokio::{io::split, sync::mpsc, task::JoinSet, time::MissedTickBehavior};
 

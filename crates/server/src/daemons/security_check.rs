@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use kvraft_tls::{
+use kvraft_net::tls::{
     EXPIRY_NOTICE, Purpose, Reason, TlsError, TlsSettings, TlsVersion, own_certificate_problems,
     revocation_warnings,
 };

@@ -16,12 +16,12 @@ use std::{
 use bytes::Bytes;
 use kvraft_base::{ClusterId, Disk, Instant};
 use kvraft_kv::{Origin, VERSION_GUARD_FOLDER, Versions, WatchOptions};
+use kvraft_net::tls::Acceptor;
 use kvraft_replica::{
     ClientRequest, DiskSize, Fatal, IntegrityOptions, MachineOptions, MemoryBudget, NodeOptions,
     Now, OpenOptions, Outcome, Replica, SNAPSHOT_CHUNK_BYTES,
 };
 use kvraft_store::{Identity, Options};
-use kvraft_tls::Acceptor;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -92,7 +92,7 @@ pub struct Server {
     /// The task that reports to the coordinator, if there is one.
     coordinator_link: JoinSet<()>,
     /// The task that sends trace records, if tracing is enabled.
-    traces: Option<kvraft_recorder::Sender>,
+    traces: Option<kvraft_net::recorder::Sender>,
 }
 
 impl Server {

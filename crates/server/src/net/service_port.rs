@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use kvraft_tls::{Acceptor, Stream, TlsSettings};
+use kvraft_net::tls::{Acceptor, Stream, TlsSettings};
 use tokio::task::JoinSet;
 
 use super::listener::{Listener, Port, RejectionLog, Remote, tcp};

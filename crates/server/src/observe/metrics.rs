@@ -31,9 +31,9 @@ use std::{
 };
 
 use kvraft_base::MemberId;
+use kvraft_net::tls::TlsSettings;
 use kvraft_raft::Status;
 use kvraft_store::Space;
-use kvraft_tls::TlsSettings;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::io::{InspectReader, InspectWriter};

@@ -3,7 +3,7 @@
 //! The replica is unaware of tracing. The server's IO layer converts its normal outputs (peer
 //! frames and events) to trace actions, and attaches a tracing token to outgoing frames.
 //!
-//! Invariant: recording never blocks and leaves no gaps, as `kvraft-recorder` guarantees.
+//! Invariant: recording never blocks and leaves no gaps, as `kvraft_net::recorder` guarantees.
 //!
 //! Heartbeats and the messages that confirm reads are not recorded, since they would dominate the
 //! trace.
@@ -20,9 +20,9 @@ use std::{
 
 use bytes::Bytes;
 use kvraft_base::{ClusterId, MemberId, limits};
+use kvraft_net::recorder::{Outbox, Sender};
+use kvraft_net::tls::TlsSettings;
 use kvraft_raft::{Event, Membership};
-use kvraft_recorder::{Outbox, Sender};
-use kvraft_tls::TlsSettings;
 use kvraft_trace::{action::Action, token::Token};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

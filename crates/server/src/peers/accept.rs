@@ -5,8 +5,8 @@ use std::{io::ErrorKind, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use kvraft_base::{DecodeError, Index, MemberId};
+use kvraft_net::tls::Stream;
 use kvraft_replica::ClaimError;
-use kvraft_tls::Stream;
 use tokio::{
     io::BufReader,
     sync::{Notify, Semaphore},

@@ -13,7 +13,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use futures::{FutureExt as _, StreamExt as _, stream};
-use kvraft_tls::{ClientCertificate, Rejection};
+use kvraft_net::tls::{ClientCertificate, Rejection};
 
 use super::connect::{STEP_TIMEOUT_MAX, socket_name};
 use crate::{

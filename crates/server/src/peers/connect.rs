@@ -11,7 +11,7 @@ use std::{fmt, io, net::SocketAddr, time::Duration};
 
 use futures::{SinkExt, StreamExt};
 use kvraft_base::{ClusterId, MemberId};
-use kvraft_tls::Stream;
+use kvraft_net::tls::Stream;
 use tokio::{
     net::{TcpStream, UnixStream},
     time,

@@ -13,8 +13,8 @@ use std::{
 };
 
 use kvraft_base::{ClusterId, DecodeError, Index, Prng};
+use kvraft_net::tls::Stream;
 use kvraft_replica::ClaimError;
-use kvraft_tls::Stream;
 use tokio::time;
 use tokio_tungstenite::{WebSocketStream, tungstenite};
 

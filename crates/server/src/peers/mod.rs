@@ -35,8 +35,8 @@ use kvraft_base::{
     ClusterId, Index, MemberId,
     limits::{FRAME_SIZE_BYTES_CEILING, FRAME_SIZE_BYTES_MAX},
 };
+use kvraft_net::tls::{Acceptor, Connector, TlsError, TlsSettings};
 use kvraft_replica::PeerIdentity;
-use kvraft_tls::{Acceptor, Connector, TlsError, TlsSettings};
 use parking_lot::{Mutex, RwLock};
 use tokio::{
     runtime::Handle,

@@ -15,8 +15,8 @@
 use std::{io::ErrorKind, time::Duration};
 
 use kvraft_base::{ClusterId, Index, MemberId};
+use kvraft_net::tls::TlsSettings;
 use kvraft_replica::startup::{EtcdData, RestoreReport};
-use kvraft_tls::TlsSettings;
 use tokio_tungstenite::tungstenite::{self, http::StatusCode};
 
 use super::{

@@ -3,9 +3,9 @@
 use std::{io, net::SocketAddr};
 
 use kvraft_base::DiskError;
+use kvraft_net::tls::TlsError;
 use kvraft_replica::ReplicaError;
 use kvraft_store::OpenError;
-use kvraft_tls::TlsError;
 
 use crate::{config::ConfigError, net::listener::BindError, peers::PeerError};
 

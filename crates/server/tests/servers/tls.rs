@@ -9,13 +9,13 @@ use std::{
 
 use kvraft_base::MemberId;
 use kvraft_client::{Client, Error, proto::etcdserverpb::AlarmRequest};
+use kvraft_net::tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
 use kvraft_proto::etcdserverpb::{
     MemberAddRequest, MemberPromoteRequest, cluster_client::ClusterClient,
 };
 use kvraft_server::{
     JoinInfo, Server, ServerConfig, TlsSettings, ask_members, check_tls, probe_peer,
 };
-use kvraft_tls::{Acceptor, Connector, HANDSHAKE_MAX, LOOK_INTERVAL, TlsVersion};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kvraft_client::{Client, TlsSettings};
-use kvraft_health::{ConnectionFlags, Examiner, LocalCluster, Observation, Report, Scraper};
+use kvraft_ui::health::{ConnectionFlags, Examiner, LocalCluster, Observation, Report, Scraper};
 
 use super::split::find_split;
 use crate::common::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures::future::try_join_all;
 use kvraft_client::Client;
-use kvraft_health::Scraper;
+use kvraft_ui::health::Scraper;
 
 use crate::{common::connection::Connection, output::print};
 

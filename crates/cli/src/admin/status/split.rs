@@ -1,7 +1,7 @@
 //! Finds out whether the given endpoints belong to several clusters.
 
 use kvraft_client::{Client, EndpointId, diagnosis::without_scheme};
-use kvraft_health::{EndpointGroup, Report};
+use kvraft_ui::health::{EndpointGroup, Report};
 use tokio::time::timeout;
 
 use crate::common::{

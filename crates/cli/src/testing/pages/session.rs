@@ -3,7 +3,7 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use kvraft_live::{Response, Session};
+use kvraft_sim::live::{Response, Session};
 use tokio::sync::oneshot;
 
 /// Interval at which a running simulation checks for commands.

@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
-use kvraft_live::Session;
+use kvraft_sim::live::Session;
 use kvraft_sim::{Live, Scenario};
 
 use crate::testing::pages::{self, SessionThread};

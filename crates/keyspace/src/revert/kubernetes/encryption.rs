@@ -3,9 +3,9 @@
 //! One unreadable value fails every list of its resource. The API server's configuration is not
 //! stored, so the evidence is whether a current object of that resource has the same encryption key.
 
+use crate::kubernetes::encryption_key;
 use anyhow::Result;
 use kvraft_base::Escaped;
-use kvraft_kubernetes::encryption_key;
 
 use super::{Candidate, ObjectChecker, Source, Verdict};
 

@@ -1,7 +1,7 @@
 //! The rules for particular kinds.
 
+use crate::kubernetes::{Address, DEFINITIONS, Facts, NAMESPACES, SERVICES};
 use anyhow::{Result, ensure};
-use kvraft_kubernetes::{Address, DEFINITIONS, Facts, NAMESPACES, SERVICES};
 
 use super::{
     Candidate, Note, ObjectChecker, Outcome, Selection, Verdict, requirements::DEPTH_MAX,

@@ -1,9 +1,9 @@
 //! Checks that an object's dependencies will exist after the revert: its Namespace, its custom
 //! resource definition, its volume and an owner.
 
+use crate::kubernetes::{Facts, NAMESPACES, Owner};
 use anyhow::Result;
 use kvraft_client::proto::mvccpb::KeyValue;
-use kvraft_kubernetes::{Facts, NAMESPACES, Owner};
 
 use super::{Candidate, Note, ObjectChecker, Outcome, Remedy, Selection, Verdict};
 

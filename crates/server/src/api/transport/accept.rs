@@ -14,9 +14,9 @@ use std::{
     time::Duration,
 };
 
-use kvraft_authority::AuthorityRewriter;
+use kvraft_net::authority::AuthorityRewriter;
+use kvraft_net::tls::{Acceptor, Stream};
 use kvraft_replica::policy::MemoryPressure;
-use kvraft_tls::{Acceptor, Stream};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader},

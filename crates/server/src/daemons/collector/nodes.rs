@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use kvraft_recorder::{
+use kvraft_net::recorder::{
     skip_numbers,
     wire::{REPLACED, invalid_data},
 };

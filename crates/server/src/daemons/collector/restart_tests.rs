@@ -3,7 +3,7 @@
 //! The nodes' buffers and the tracing server's state are real. Function calls replace the sockets.
 
 use kvraft_base::Prng;
-use kvraft_recorder::Outbox;
+use kvraft_net::recorder::Outbox;
 use kvraft_trace::{
     action::Action,
     record::{Log, Record},

@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, os::fd::AsRawFd as _};
 
-use kvraft_recorder::{Outbox, Sender};
+use kvraft_net::recorder::{Outbox, Sender};
 use kvraft_trace::{
     action::Action, clock::VectorClock, record::Log, tracer::Tracer, verify::verify,
 };

@@ -16,9 +16,9 @@ use kvraft_coord::{
     Hello, LINE_SIZE_BYTES_MAX, LogEnd, Membership, NO_LEADER, Report, ToCoordinator, ToServer,
     decode, encode,
 };
+use kvraft_net::recorder::lines::{LineReader, connect, with_token, write_line};
+use kvraft_net::tls::{Stream, TlsSettings};
 use kvraft_raft::RoleName;
-use kvraft_recorder::lines::{LineReader, connect, with_token, write_line};
-use kvraft_tls::{Stream, TlsSettings};
 use kvraft_trace::action::Action;
 use tokio::{
     io::{WriteHalf, split},

@@ -1,6 +1,6 @@
 //! The expiry of this server's certificates. Each scrape reads the files, which may be replaced.
 
-use kvraft_tls::{Expiry, TlsSettings};
+use kvraft_net::tls::{Expiry, TlsSettings};
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::Registry;

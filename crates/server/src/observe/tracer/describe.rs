@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvraft_base::{Entry as LogEntry, EntryKind, Index, MemberId, Position, Term};
 use kvraft_kv::{Command as KvCommand, Request, SessionOp};
+use kvraft_net::recorder::text;
 use kvraft_raft::{AppendOutcome, Body, Event, Message};
-use kvraft_recorder::text;
 use kvraft_replica::Frame;
 use kvraft_trace::{
     action::{

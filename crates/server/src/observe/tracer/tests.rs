@@ -3,8 +3,8 @@
 
 use kvraft_base::{Entry, EntryKind, Index, Position, Term};
 use kvraft_kv::{Command, Origin, PutRequest, Request};
+use kvraft_net::recorder::{BUFFER_SIZE_BYTES_MAX, wire};
 use kvraft_raft::{Body, Message};
-use kvraft_recorder::{BUFFER_SIZE_BYTES_MAX, wire};
 use kvraft_replica::Frame;
 use kvraft_trace::{clock::VectorClock, record::Record};
 

@@ -8,12 +8,12 @@ use kvraft_base::{
     ClusterId, Disk as _, Index, MemberId, Members, Revision, limits::FRAME_SIZE_BYTES_CEILING,
 };
 use kvraft_fuzzing::read_mutated;
+use kvraft_net::tls::TlsSettings;
 use kvraft_proto::etcdserverpb::{Member, MemberListResponse};
 use kvraft_replica::{
     PeerIdentity,
     startup::{RestoreReport, RestoredCopy},
 };
-use kvraft_tls::TlsSettings;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

@@ -1,0 +1,218 @@
+//! The background task that sends records to the tracing server while the node runs.
+//!
+//! Invariant: a failure is logged and retried, and never blocks the node.
+
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
+
+use crate::tls::{Stream, TlsSettings};
+use tokio::{
+    io::{ReadHalf, WriteHalf, split},
+    runtime::Handle,
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::recorder::{
+    lines::{self, run_step},
+    outbox::{Buffer, Outbox},
+    wire::{Frame, PAYLOAD_SIZE_BYTES_MAX, REPLACED, Reader, Writer},
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The timeout for the response to a greeting or a batch, after which the connection is considered
+/// dead. It doubles after each timeout, because a batch may need longer on a slow link.
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(160);
+
+/// Time limit for flushing the remaining records at shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Minimum interval between warnings about dropped records.
+const DROP_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Approximate size of a batch in bytes. A single line can exceed it.
+const BATCH_SIZE_BYTES: usize = 256 << 10;
+
+/// The task that sends records. Dropping it stops the task, after a last flush in the background.
+#[derive(Debug)]
+pub struct Sender {
+    stop: DropGuard,
+    task: JoinHandle<()>,
+}
+
+impl Sender {
+    /// Sends records to the tracing server at `address`, a `host:port`, over TLS if it begins with
+    /// `https://`. The task ends early if another process takes over this node's name.
+    #[must_use]
+    pub fn start(outbox: Arc<Outbox>, address: String, tls: TlsSettings, runtime: &Handle) -> Self {
+        let stop = CancellationToken::new();
+        let task = runtime.spawn(send_records(outbox, address, tls, stop.clone()));
+        Self { stop: stop.drop_guard(), task }
+    }
+
+    /// Whether the task has ended.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.task.is_finished()
+    }
+
+    /// Flushes the remaining records for up to a second, and waits until the task has ended.
+    pub async fn stop(self) {
+        drop(self.stop);
+        drop(self.task.await);
+    }
+}
+
+async fn send_records(
+    outbox: Arc<Outbox>,
+    address: String,
+    tls: TlsSettings,
+    stop: CancellationToken,
+) {
+    let mut drops = DropLog { logged: 0, next: Instant::now() };
+    if stop.run_until_cancelled(reconnect_loop(&outbox, &address, &tls, &mut drops)).await.is_some()
+    {
+        // Do not reconnect: if two processes took turns using one identity, their record numbers
+        // would collide and both would lose records.
+        outbox.buffer().on_replaced();
+        tracing::warn!(%address, "tracing stopped: another process uses the same tracing identity");
+        return;
+    }
+    let flushed = timeout(FLUSH_TIMEOUT, flush_and_close(&outbox, &address, &tls)).await;
+    let count = outbox.buffer().waiting.len();
+    if !matches!(flushed, Ok(Ok(()))) && count > 0 {
+        tracing::warn!(count, "trace records did not reach the tracing server before shutdown");
+    }
+    drops.next = Instant::now();
+    drops.log(&outbox);
+}
+
+/// Sends records and reconnects. Returns only if another process takes over this node's name.
+async fn reconnect_loop(outbox: &Outbox, address: &str, tls: &TlsSettings, drops: &mut DropLog) {
+    let mut is_logged = false;
+    let mut response_timeout = RESPONSE_TIMEOUT_MIN;
+    loop {
+        let next_attempt = Instant::now() + RETRY_INTERVAL;
+        let Err(error) = match connect(outbox, address, tls, response_timeout).await {
+            Ok(link) => {
+                is_logged = false;
+                send_until_error(outbox, link, drops).await
+            }
+            Err(error) => Err(error),
+        };
+        if error.to_string() == REPLACED {
+            return;
+        }
+        outbox.buffer().on_unreachable();
+        if error.kind() == io::ErrorKind::TimedOut {
+            response_timeout = (response_timeout * 2).min(RESPONSE_TIMEOUT_MAX);
+        }
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::warn!(%address, %error, "cannot reach the tracing server; retrying");
+        }
+        drops.log(outbox);
+        // An idle node notices a restart of the tracing server only when it sends again. It then
+        // reconnects at once, because other nodes' records wait for its own.
+        tokio::time::sleep_until(next_attempt).await;
+    }
+}
+
+/// A connection that has completed the handshake.
+struct Link {
+    reader: Reader<ReadHalf<Stream>>,
+    writer: Writer<WriteHalf<Stream>>,
+    response_timeout: Duration,
+}
+
+async fn connect(
+    outbox: &Outbox,
+    address: &str,
+    tls: &TlsSettings,
+    response_timeout: Duration,
+) -> io::Result<Link> {
+    let (reader, writer) = split(lines::connect(address, tls).await?);
+    let mut reader = Reader::new(reader);
+    let mut writer = Writer::new(writer);
+    let identity = outbox.buffer().tracer.identity().to_string();
+    writer.write(&Frame::Hello(identity)).await?;
+    match run_step("greeting", response_timeout, reader.read()).await? {
+        Some(Frame::Welcome(clock)) => {
+            outbox.start(&clock);
+            tracing::info!(%address, "connected to the tracing server");
+            Ok(Link { reader, writer, response_timeout })
+        }
+        Some(Frame::Refused(why)) => Err(io::Error::other(why)),
+        _ => Err(io::Error::other("the remote end is not a tracing server")),
+    }
+}
+
+/// Sends records in batches until the connection fails.
+async fn send_until_error(
+    outbox: &Outbox,
+    mut link: Link,
+    drops: &mut DropLog,
+) -> io::Result<Infallible> {
+    loop {
+        send_all(outbox, &mut link).await?;
+        drops.log(outbox);
+        outbox.filled.notified().await;
+    }
+}
+
+/// Sends batches until the buffer is empty.
+async fn send_all(outbox: &Outbox, link: &mut Link) -> io::Result<()> {
+    loop {
+        let (lines, own) = batch(&outbox.buffer());
+        if lines.is_empty() {
+            return Ok(());
+        }
+        link.writer.write(&Frame::Records(lines)).await?;
+        match run_step("sending records", link.response_timeout, link.reader.read()).await? {
+            Some(Frame::Taken(acked)) if acked >= own => outbox.buffer().acknowledge(own),
+            Some(Frame::Refused(why)) => return Err(io::Error::other(why)),
+            _ => return Err(io::Error::other("the connection to the tracing server ended")),
+        }
+    }
+}
+
+/// Encodes the oldest pending records, and returns them with the number of the last one.
+fn batch(buffer: &Buffer) -> (String, u64) {
+    let mut lines = String::new();
+    let mut own = 0;
+    for record in &buffer.waiting {
+        let line = record.to_json();
+        assert!(line.len() < PAYLOAD_SIZE_BYTES_MAX / 2, "a record must fit into half a frame");
+        lines.push_str(&line);
+        lines.push('\n');
+        own = record.own();
+        if lines.len() >= BATCH_SIZE_BYTES {
+            break;
+        }
+    }
+    (lines, own)
+}
+
+async fn flush_and_close(outbox: &Outbox, address: &str, tls: &TlsSettings) -> io::Result<()> {
+    let mut link = connect(outbox, address, tls, RESPONSE_TIMEOUT_MIN).await?;
+    send_all(outbox, &mut link).await?;
+    link.writer.write(&Frame::Bye).await
+}
+
+/// Rate-limits the warnings about newly dropped records.
+struct DropLog {
+    logged: u64,
+    next: Instant,
+}
+
+impl DropLog {
+    fn log(&mut self, outbox: &Outbox) {
+        let lost = outbox.buffer().lost_count();
+        if lost > self.logged && Instant::now() >= self.next {
+            tracing::warn!(lost, "dropped trace records because the send buffer is full");
+            self.logged = lost;
+            self.next = Instant::now() + DROP_LOG_INTERVAL;
+        }
+    }
+}
