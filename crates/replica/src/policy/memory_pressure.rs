@@ -32,7 +32,7 @@ const BASE_BYTES: u64 = 16 << 20;
 
 /// The memory that a deletion leaves to the rest of a server. It exceeds [`BASE_BYTES`] because the
 /// allocator keeps the pages of the previous deletion, and of its watchers' reads, for a while.
-const DELETION_HEADROOM_BYTES: u64 = 38 << 20;
+const DELETION_HEADROOM_BYTES: u64 = 41 << 20;
 
 /// The closeness of a process to its memory limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -108,7 +108,7 @@ impl MemoryGovernor {
         self.leased_bytes = state.leases as u64 + state.leased_deletion;
         // The measured memory may include an earlier deletion, so it must not lower this limit.
         let room_bytes = self.data_bytes_max().saturating_sub(state.leases as u64);
-        let headroom_bytes = DELETION_HEADROOM_BYTES.min(self.limit_bytes / 5 * 3);
+        let headroom_bytes = DELETION_HEADROOM_BYTES.min(self.limit_bytes / 3 * 2);
         let room_bytes = room_bytes.min(self.limit_bytes - headroom_bytes);
         self.deletion_bytes_max = kv.deletion_memory_max(room_bytes);
         state

@@ -12,7 +12,7 @@ use super::{
     until,
 };
 
-/// A deletion may take 26 MiB, which is enough for 8,600 of these keys, however much memory is in
+/// A deletion may take 23 MiB, which is enough for 7,600 of these keys, however much memory is in
 /// use at the time.
 #[apply(simulated_test)]
 async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
@@ -43,9 +43,9 @@ async fn deletion_of_long_keys_is_rejected_only_if_it_exceeds_the_memory() {
         let delete = DeleteRangeRequest { key: "0".into(), range_end: end.into(), prev_kv: false };
         kv.clone().delete_range(delete).await
     };
-    let rejected = delete_before("08700").await.unwrap_err();
+    let rejected = delete_before("07700").await.unwrap_err();
     assert!(rejected.message().contains("not enough memory"), "{rejected}");
-    assert_eq!(delete_before("08500").await.unwrap().into_inner().deleted, 8_500);
+    assert_eq!(delete_before("07500").await.unwrap().into_inner().deleted, 7_500);
     server.stop().await;
 }
 
