@@ -106,6 +106,7 @@ fn watch(service: Service, request: http::Request<Body>) -> Result<http::Respons
         count,
         kind,
         redirect,
+        has_watched: false,
         unchecked: None,
     };
     // Boxed, since it is moved for every frame.
@@ -181,6 +182,8 @@ struct Client {
     count: WatchStreamCount,
     kind: redirect::Client,
     redirect: Option<Box<WatchRedirect>>,
+    /// Whether a watcher has been requested on this stream, and admitted.
+    has_watched: bool,
     /// A response that is held back for a permission check, because users or roles changed before
     /// it arrived.
     unchecked: Option<WatchResponse>,
@@ -242,47 +245,60 @@ impl Client {
         Ok(self.message_of(response))
     }
 
-    /// Returns the watchers that have lost their permission. As in etcd, the stream outlasts the
-    /// time in which this server catches up.
+    /// Returns the watchers that have lost their permission.
     async fn renew_permissions(&mut self) -> Result<Vec<i64>, Status> {
         loop {
-            let error = match self.permissions.renew(&self.service).await {
-                Err(error) if self.kind != redirect::Client::Failover => error,
-                result => return result,
-            };
-            let reason = errors::reason_of(&error);
-            let Some(reason @ (Reason::NoLeader | Reason::Stalled)) = reason else {
-                return Err(error);
-            };
-            let redirected = self.redirect.as_mut().map(|redirect| redirect.reached());
-            tokio::select! {
-                has_recovered = self.service.wait_for_recovery(reason, Instant::NEVER) => {
-                    if !has_recovered {
-                        return Err(error);
-                    }
-                }
-                Some(status) = OptionFuture::from(redirected) => return Err(status),
+            match self.permissions.renew(&self.service).await {
+                Ok(lost) => return Ok(lost),
+                Err(error) => self.outlast(error).await?,
             }
         }
+    }
+
+    /// Waits until the step that has failed with `error` can be repeated, or returns the error that
+    /// ends the stream. As in etcd, watchers outlast the time in which this server catches up,
+    /// because resuming them could repeat or lose events.
+    async fn outlast(&mut self, error: Status) -> Result<(), Status> {
+        let Some(reason @ (Reason::NoLeader | Reason::Stalled)) = errors::reason_of(&error) else {
+            return Err(error);
+        };
+        if self.kind == redirect::Client::Failover || !self.has_watched {
+            return Err(error);
+        }
+        let redirected = self.redirect.as_mut().map(|redirect| redirect.reached());
+        tokio::select! {
+            has_recovered = self.service.wait_for_recovery(reason, Instant::NEVER) => {
+                if has_recovered { Ok(()) } else { Err(error) }
+            }
+            Some(status) = OptionFuture::from(redirected) => Err(status),
+        }
+    }
+
+    async fn create(&mut self, mut request: WatchRequest) -> Result<(), Status> {
+        while let Err(error) = self.permissions.admit(&self.service, &mut request).await {
+            self.outlast(error).await?;
+        }
+        // A watch without a start revision starts at this server's current revision, which must not
+        // be stale.
+        while request.start_revision == 0
+            && !self.service.gate().get().has_caught_up()
+            && let Err(error) = self.service.barrier().await
+        {
+            self.outlast(error).await?;
+        }
+        let revision = self.service.published_status().revision;
+        if let Some(redirect) = &mut self.redirect {
+            redirect.on_request(&request);
+        }
+        self.watch.create(request, revision);
+        self.has_watched = true;
+        Ok(())
     }
 
     async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
         self.service.0.edge.metrics.calls.on_stream_request("/etcdserverpb.Watch/Watch");
         match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => {
-                let mut request = watch_request(create);
-                self.permissions.admit(&self.service, &mut request).await?;
-                if request.start_revision == 0 && !self.service.gate().get().has_caught_up() {
-                    // A watch without a start revision starts at this server's current revision,
-                    // which must not be stale.
-                    self.service.barrier().await?;
-                }
-                let revision = self.service.published_status().revision;
-                if let Some(redirect) = &mut self.redirect {
-                    redirect.on_request(&request);
-                }
-                self.watch.create(request, revision);
-            }
+            Some(RequestUnion::CreateRequest(create)) => self.create(watch_request(create)).await?,
             Some(RequestUnion::CancelRequest(cancel)) => self.watch.cancel(cancel.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.watch.ask_progress(self.service.published_status().revision);
